@@ -6,12 +6,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from conformance.tla import cfg
+from kvledger.cache.groups import Group, GroupPlan
 from kvledger.config import Settings
-from kvledger.groups import Group, GroupPlan
 from kvledger.keys import KeySpace
+from kvledger.lookup.questions import Lookup, MakeLookup
+from kvledger.lookup.service import LookupCounters
 from kvledger.protocol import Job, Kind
-from kvledger.scheduler.lookup import LookupCounters
-from kvledger.scheduler.questions import Lookup, MakeLookup
 
 BLOCK_SIZE = 2
 """Tokens per block: a step may also end inside one."""

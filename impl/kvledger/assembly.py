@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Protocol
 
 import torch
 
+from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
-from kvledger.groups import GroupPlan
 from kvledger.keys import KeySpace
+from kvledger.lookup.service import LookupService
 from kvledger.mooncake.client import MooncakeClient, StoreClient
 from kvledger.mooncake.embedded import EmbeddedStore
 from kvledger.mooncake.rejoin import RejoiningClient
@@ -22,7 +23,6 @@ from kvledger.mooncake.selftest import self_test
 from kvledger.observe.meter import Meter
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Breaker, Ledger, PinTable
-from kvledger.scheduler.lookup import LookupService
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.shutdown import shutdown_budget_s
 from kvledger.worker.fence import Fence, record_fence

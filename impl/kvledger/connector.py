@@ -30,24 +30,25 @@ from kvledger.assembly import (
     on_embedded,
     recompute_failed_loads,
 )
+from kvledger.cache.copies import check_copies
+from kvledger.cache.layers import stored_layers
+from kvledger.cache.plan import plan_groups, plan_nothing
+from kvledger.cache.ranks import rank_number
+from kvledger.cache.shared_heads import HEAD_MAJOR, share_heads
+from kvledger.cache.tables import BlockIds
 from kvledger.config import Settings
 from kvledger.errors import ProtocolError
-from kvledger.groups import plan_groups, plan_nothing, stored_layers
-from kvledger.heads import HEAD_MAJOR, share_heads
+from kvledger.identity.namespace import build_keys
 from kvledger.keys import KeySpace
 from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata, RankStore
 from kvledger.mooncake.embedded import EmbeddedStore, ensure_embedded, keep_alive
 from kvledger.mooncake.installed import check_direct, installed_distribution
-from kvledger.namespace import build_keys
 from kvledger.observe.events import StoreEvents
 from kvledger.observe.stats import LedgerPromMetrics, LedgerStats, Summary
 from kvledger.place import Joined, Place, check_one_store, decided, settings_here
 from kvledger.plugin import share_vllm_logging
-from kvledger.ranks import rank_number
 from kvledger.releases import check_vllm
 from kvledger.scheduler.side import SchedulerSide
-from kvledger.scheduler.tables import BlockIds
-from kvledger.worker.copies import check_copies
 from kvledger.worker.rank_side import RankSide
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 Key: `kvl1@[<cache_prefix>@]<fingerprint>[.<epoch>]@r<shard>[of<shards>]@g<group>@<block hash in hex>`. Two engines share
 objects exactly when everything that decides the bytes is equal, because all of it is in the fingerprint. Tokens are
 never hashed here: block hashes come from vLLM, which covers tokens, parents, multimodal inputs, salt, and an adapter's
-name and path; what lies behind these `scheduler/names.py` has mixed in.
+name and path; what lies behind these `identity/names.py` has mixed in.
 
 Jobs, ledger and lookups know a block by its *name*: its hash, and in a model with several cache groups one more byte that
 says which. The same tokens have the same hash in each group.

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from conformance.refinement.targets import find
-from kvledger.groups import GroupPlan
+from kvledger.cache.groups import GroupPlan
 from kvledger_conformance.suite import machines
 from kvledger_conformance.suite.driver import replay
 from kvledger_conformance.suite.properties import CONTRACT, PROPERTIES, Impossible

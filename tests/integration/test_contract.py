@@ -252,8 +252,8 @@ class TestFailedLoads:
         monkeypatch.setattr(lanes, "RESTART_PAUSE_S", 0.01)
         filled(engines, ranks=2)
         engine = engines(ranks=2, retry_backoff_s=0.01)
-        station = engine.ranks[1].connector.rank_side._crew.stations[kind][0]
-        for lane in station:
+        stage = engine.ranks[1].connector.rank_side._threads.stages[kind][0]
+        for lane in stage:
             lane._run = lane._prepare = broken
         for i in range(100):  # one for each lane and one that is told; more while saving pauses
             if engine.connector.snapshot()["never"]:
@@ -261,7 +261,7 @@ class TestFailedLoads:
             assert engine.scheduler.reset_prefix_cache()
             engine.add(f"dies{i}", PROMPT_A if kind is Kind.LOAD else [i, *PROMPT_B])
             engine.run_to_idle()
-            for lane in station:
+            for lane in stage:
                 if lane._deaths:
                     lane._thread.join(30)
         assert engine.connector.snapshot()["never"] == [kind.value]

@@ -14,7 +14,7 @@ BLOCKS = [0, 1, 2, 3]
 
 def hold_copies(rank: Rank) -> Gate:
     """Hold the rank's copies of blocks before they begin."""
-    gate, layout = Gate(), crew(rank).store.means.layouts[0]
+    gate, layout = Gate(), threads(rank).store.context.layouts[0]
     gather = layout.gather
 
     def held(*args: Any) -> None:
@@ -25,8 +25,8 @@ def hold_copies(rank: Rank) -> Gate:
     return gate
 
 
-def crew(rank: Rank) -> Any:
-    return rank.side._crew
+def threads(rank: Rank) -> Any:
+    return rank.side._threads
 
 
 def overwrite(rank: Rank) -> None:
@@ -78,7 +78,7 @@ def test_a_copy_that_ends_after_its_job_was_given_up_is_thrown_away(make_rank):
     assert [r.result for r in reports] == [Result.INDETERMINATE]
     overwrite(rank)
     held.open()
-    while crew(rank).running():
+    while threads(rank).running():
         rank.side.wait_idle(0.01)
 
     assert [r.result for r in rank.run(job(2, Kind.STORE, [5], [5]))] == [Result.DONE]

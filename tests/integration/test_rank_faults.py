@@ -131,19 +131,19 @@ class TestStoreFaults:
         assert {r.job_id for r in rank.side.take_reports()} >= {2}
 
 
-def crew(rank: Rank) -> Any:
+def threads(rank: Rank) -> Any:
     """The rank's lanes and what they run; parts of it are broken by these tests."""
-    return rank.side._crew
+    return rank.side._threads
 
 
 def lane(rank: Rank, name: str) -> Any:
     """One lane of the rank."""
-    return next(found for found in crew(rank).lanes() if found.name == name)
+    return next(found for found in threads(rank).lanes() if found.name == name)
 
 
 def wait_for_lanes(rank: Rank) -> None:
     """Until no lane is inside a job any more."""
-    while crew(rank).running():
+    while threads(rank).running():
         rank.side.wait_idle(0.01)
 
 
@@ -195,7 +195,7 @@ class TestRefused:
         rank.client.add(Fault(operation="put", code=self.NO_SPACE, positions=frozenset({0})))
         gate.open()
         rank.submit(job(2, Kind.STORE, [1, 2], [1, 2]))
-        while 2 in crew(rank).running() or rank.client.calls("put") < 4:
+        while 2 in threads(rank).running() or rank.client.calls("put") < 4:
             rank.side.wait_idle(0.01)
         rank.client.clear()
         assert sorted(r.job_id for r in rank.reports()) == [1, 2]
@@ -366,11 +366,11 @@ def store_fault(**fault) -> Callable[[Rank], None]:
 
 def broken_copy(name: str) -> Callable[[Rank], None]:
     """The local copy of that name raises."""
-    return lambda rank: setattr(crew(rank).store.means.layouts[0], name, Broken(OOM))
+    return lambda rank: setattr(threads(rank).store.context.layouts[0], name, Broken(OOM))
 
 
 def no_slot(rank: Rank) -> None:
-    crew(rank).store.staging.take = lambda most, timeout_s: None
+    threads(rank).store.staging.take = lambda most, timeout_s: None
 
 
 def hung_device(rank: Rank) -> None:
@@ -378,7 +378,7 @@ def hung_device(rank: Rank) -> None:
 
 
 def open_breaker(rank: Rank) -> None:
-    breaker = crew(rank).store.breaker
+    breaker = threads(rank).store.breaker
     for _ in range(100):
         breaker.failure(time.monotonic())
 
@@ -399,7 +399,7 @@ def lost_lane(name: str) -> Callable[[Rank], None]:
         if name == "load":  # the other lane would take the job as well
             other = lane(rank, "load 2")
             other.ask_to_stop()
-            rank.side._desk.wake()
+            rank.side._ledger.wake()
             assert other.join(30)
 
     return lose
@@ -504,7 +504,7 @@ class TestNoSilence:
         rank.client.add(Fault(operation="put", call=1, gate=gate))
         rank.submit(*(job(n, Kind.STORE, [n], [n]) for n in (1, 2, 3)))
         assert gate.reached.wait(10)
-        while len(crew(rank).store.outbox.waiting()) < 2:
+        while len(threads(rank).store.send_queue.waiting()) < 2:
             rank.side.wait_idle(0.01)
         dead = lane(rank, "put")
         dead._prepare = dead._run = Broken(RuntimeError("out of the guard"))
@@ -534,7 +534,7 @@ class TestNoSilence:
         for job_id in (1, 2, 3):
             rank.run(job(job_id, kind, [3], [0 if kind is Kind.LOAD else 7]))
         assert rank.side.snapshot().breakers == {}
-        assert not any(transfer.breaker.is_open for transfer in (crew(rank).store, *crew(rank).loads))
+        assert not any(transfer.breaker.is_open for transfer in (threads(rank).store, *threads(rank).loads))
 
     def test_a_store_that_fails_opens_it(self, make_rank):
         """The control of the test above."""
@@ -554,7 +554,7 @@ class TestNoSilence:
         while rank.run(job(number, Kind.LOAD, [3], [0]))[0].result is not Result.DONE:
             assert time.monotonic() < deadline
             number += 1
-        assert not any(transfer.breaker.is_open for transfer in crew(rank).loads)
+        assert not any(transfer.breaker.is_open for transfer in threads(rank).loads)
 
     @pytest.mark.parametrize("mode", ["staged", "direct"])
     def test_a_lane_that_dies_reports_its_job_and_those_behind_it_and_starts_again(self, make_rank, caplog, mode):
@@ -597,7 +597,7 @@ class TestNoSilence:
         rank.submit(job(1, Kind.STORE, [0], [0]))
         assert gate.reached.wait(10)
         rank.submit(job(2, Kind.STORE, [1], [1]))
-        while not crew(rank).store.outbox.waiting():
+        while not threads(rank).store.send_queue.waiting():
             rank.side.wait_idle(0.01)
         begun = time.monotonic()
         rank.side.close()

@@ -10,8 +10,8 @@ from demo.faults import Fault, Gate
 from kvledger.config import load_settings
 from kvledger.errors import ConfigError
 from kvledger.protocol import Kind, Ledger, PinTable, Report, Result, StepPlan
-from kvledger.worker.crew import objects_per_call
 from kvledger.worker.fence import Fence
+from kvledger.worker.threads import objects_per_call
 from tests.support.ranks import BLOCKS, LAYERS, OBJECT_BYTES, Rank, job, same_block
 
 DEVICES = ["cpu", *(["cuda"] if torch.cuda.is_available() else [])]

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from kvledger.groups import GroupPlan
-from kvledger.scheduler.request_lookups import Asked
+from kvledger.cache.groups import GroupPlan
+from kvledger.lookup.request_lookups import Asked
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.suite.properties import Violation
 

@@ -14,9 +14,9 @@ from vllm.v1.request import Request, RequestStatus
 
 from demo.faults import FaultyStore
 from kvledger.assembly import Parts
+from kvledger.cache.layers import PLACE_BYTES
 from kvledger.config import Settings
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.groups import PLACE_BYTES
 from kvledger.keys import KeySpace, parse_key
 from kvledger.mooncake.client import MooncakeClient, StoreClient
 from kvledger.mooncake.embedded import EmbeddedStore, list_keys

@@ -1,6 +1,6 @@
 """Plans of cache groups, without a model."""
 
-from kvledger.groups import Group, GroupPlan
+from kvledger.cache.groups import Group, GroupPlan
 
 
 def full(index: int = 0, block_size: int = 4) -> Group:

@@ -21,7 +21,7 @@ from kvledger.cli import recorded
 from kvledger.config import Settings, load_settings
 from kvledger.observe import events
 from kvledger.observe.metrics import METRICS
-from kvledger.scheduler.request_options import what_is_wrong
+from kvledger.request_options import what_is_wrong
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PROMISED: dict[str, Any] = json.loads((Path(__file__).parent / "promises-b7d0c5a.json").read_text(encoding="utf-8"))

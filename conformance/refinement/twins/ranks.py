@@ -7,8 +7,8 @@ from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger.mooncake import client as mooncake_client
 from kvledger.protocol import Job, Kind, Ledger, RankLedger, Report, Result
 from kvledger.worker import loads
-from kvledger.worker.desk import Desk
 from kvledger.worker.loads import StagedLoad
+from kvledger.worker.locked_ledger import LockedRankLedger
 from kvledger.worker.rank_side import RankSide
 from kvledger.worker.staging import StagingArea
 from kvledger.worker.transfer import Run
@@ -47,10 +47,10 @@ def raise_before_try() -> Iterator[Swap]:
 def release_on_timeout() -> Iterator[Swap]:
     """A transfer call that timed out is reported while its bytes may still move."""
 
-    def quarantine(self: Desk, job_id: int, bad: tuple[int, ...]) -> bool:
+    def quarantine(self: LockedRankLedger, job_id: int, bad: tuple[int, ...]) -> bool:
         return self.finish(job_id, Result.INDETERMINATE, bad)
 
-    yield Desk, "quarantine", quarantine
+    yield LockedRankLedger, "quarantine", quarantine
 
 
 RANK_PATCHES["late-get-after-report"] = RANK_PATCHES["release-on-timeout"]
@@ -122,15 +122,15 @@ def unloaded_reported_good() -> Iterator[Swap]:
     """A load starts at another block on each rank; of one that fails only the failed part is reported."""
 
     def move(self: StagedLoad, run: Run) -> None:
-        (part,) = self.means.parts(run.job)
+        (part,) = self.context.parts(run.job)
         positions = list(part.positions)
-        turn = self.means.rank % len(positions)
+        turn = self.context.rank % len(positions)
         failed: set[int] = set()
         for position in positions[turn:] + positions[:turn]:
             if not failed:
                 with self._slot(run, 1) as slot:
                     size = part.object_bytes
-                    arrived = loads.get_batch(self.means, run, [position], [slot.pointer(0)], [[size]], size)
+                    arrived = loads.get_batch(self.context, run, [position], [slot.pointer(0)], [[size]], size)
                     self._fill(run, part, [position], arrived, slot)
                 failed = run.outcome.unproven & {position}
         run.outcome.unproven = failed

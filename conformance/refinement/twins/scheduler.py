@@ -8,13 +8,13 @@ from weakref import WeakKeyDictionary
 
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger import assembly
+from kvledger.lookup.rechecks import Rechecks
 from kvledger.protocol import Job, Kind, Ledger, Released, Report, Result, Settled
 from kvledger.protocol.ledger import OpenJob
 from kvledger.protocol.pins import PinTable
 from kvledger.protocol.selection import Selection
 from kvledger.protocol.tracker import Tracker
 from kvledger.scheduler.admissions import Admissions
-from kvledger.scheduler.rechecks import Rechecks
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.worker.fence import Fence
 from kvledger.worker.rank_side import RankSide

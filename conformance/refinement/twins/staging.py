@@ -7,10 +7,10 @@ from typing import Any
 
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger.protocol import Breaker, Job, RankLedger, Result
+from kvledger.worker.context import Part, RankContext
 from kvledger.worker.layout import CacheLayout
 from kvledger.worker.loads import StagedLoad
-from kvledger.worker.means import Means, Part
-from kvledger.worker.outbox import Parcel, Sending
+from kvledger.worker.send_queue import SlotBatch, StoreProgress
 from kvledger.worker.staged_store import StagedStore
 from kvledger.worker.staging import Slot, StagingArea
 from kvledger.worker.transfer import Run
@@ -26,7 +26,7 @@ def load_told_before_copy() -> Iterator[Swap]:
     """A load is reported when the store has answered, and then copied into its blocks."""
 
     def fill(self: StagedLoad, run: Run, part: Part, batch: Sequence[int], arrived: Sequence[int], slot: Slot) -> None:
-        self.means.desk.finish(run.job.job_id, Result.DONE, ())
+        self.context.ledger.finish(run.job.job_id, Result.DONE, ())
         rows = slot.some([batch.index(p) for p in arrived])[:, : part.layout.object_bytes]
         part.layout.scatter([run.job.block_ids[p] for p in arrived], rows)
         run.outcome.prove(arrived)
@@ -39,9 +39,9 @@ def copied_told_before_copy() -> Iterator[Swap]:
     """A rank says that a store's blocks are copied when it begins to copy them."""
     copy = StagedStore._copy
 
-    def tell_and_copy(self: StagedStore, sending: Sending) -> None:
-        self.means.desk.copied(sending.job.job_id)
-        copy(self, sending)
+    def tell_and_copy(self: StagedStore, progress: StoreProgress) -> None:
+        self.context.ledger.copied(progress.job.job_id)
+        copy(self, progress)
 
     yield StagedStore, "_copy", tell_and_copy
 
@@ -49,27 +49,27 @@ def copied_told_before_copy() -> Iterator[Swap]:
 @named_patch(STAGING_PATCHES, "given-up-copy-is-sent")
 def given_up_copy_is_sent() -> Iterator[Swap]:
     """Nobody looks, after a copy out of blocks, whether the job still had them. (Before it is sent, or either alone is enough.)"""
-    gather, go_on, copied = CacheLayout.gather, Means.go_on, threading.local()
+    gather, go_on, copied = CacheLayout.gather, RankContext.go_on, threading.local()
 
     def noted(self: CacheLayout, block_ids: Sequence[int], out: Any) -> None:
         gather(self, block_ids, out)
         copied.just = True
 
-    def without_a_look(self: Means, job: Job, *, guarded: bool = False) -> None:
+    def without_a_look(self: RankContext, job: Job, *, guarded: bool = False) -> None:
         just, copied.just = getattr(copied, "just", False), False
         if not just:
             go_on(self, job, guarded=guarded)
 
     yield CacheLayout, "gather", noted
-    yield Means, "go_on", without_a_look
-    yield StagedStore, "_still_wanted", lambda _self, _parcel: True
+    yield RankContext, "go_on", without_a_look
+    yield StagedStore, "_still_wanted", lambda _self, _batch: True
 
 
 @named_patch(STAGING_PATCHES, "copy-into-blocks-not-guarded")
 def copy_into_blocks_not_guarded() -> Iterator[Swap]:
     """A load is given up at its bound also while it is copied into its blocks."""
-    go_on = Means.go_on
-    yield Means, "go_on", lambda self, job, **_guarded: go_on(self, job)
+    go_on = RankContext.go_on
+    yield RankContext, "go_on", lambda self, job, **_guarded: go_on(self, job)
 
 
 # -- slots ------------------------------------------------------------------
@@ -80,9 +80,9 @@ def slot_free_while_sent() -> Iterator[Swap]:
     """A put's slot is given back when its call begins."""
     put, give_back = StagedStore._put, StagingArea.give_back
 
-    def early(self: StagedStore, objects: list[tuple[Parcel, int]]) -> list[int]:
-        for parcel in {parcel for parcel, _ in objects}:
-            give_back(self.staging, parcel.slot)
+    def early(self: StagedStore, objects: list[tuple[SlotBatch, int]]) -> list[int]:
+        for batch in {batch for batch, _ in objects}:
+            give_back(self.staging, batch.slot)
         return put(self, objects)
 
     yield StagedStore, "_put", early
@@ -94,9 +94,9 @@ def late_put_forgotten() -> Iterator[Swap]:
     """A put's slot is given back when its call gives up, though its bytes may still be read."""
     end = StagedStore._end
 
-    def forget(self: StagedStore, parcel: Parcel, result: Result) -> None:
-        parcel.moving = False
-        end(self, parcel, result)
+    def forget(self: StagedStore, batch: SlotBatch, result: Result) -> None:
+        batch.moving = False
+        end(self, batch, result)
 
     yield StagedStore, "_end", forget
 
@@ -106,10 +106,10 @@ def failed_put_keeps_slot() -> Iterator[Swap]:
     """A slot whose objects the store did not take is never given back."""
     end = StagedStore._end
 
-    def keep(self: StagedStore, parcel: Parcel, result: Result) -> None:
-        end(self, parcel, result)
-        if not parcel.sending.goes_well:
-            self.staging._take(parcel.slot.first, len(parcel.slot.rows))
+    def keep(self: StagedStore, batch: SlotBatch, result: Result) -> None:
+        end(self, batch, result)
+        if not batch.progress.goes_well:
+            self.staging._take(batch.slot.first, len(batch.slot.rows))
 
     yield StagedStore, "_end", keep
 

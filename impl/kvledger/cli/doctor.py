@@ -301,9 +301,9 @@ def _check_device(settings: Settings) -> None:
 
 def _check_integrity(settings: Settings) -> None:
     if settings.integrity != "off" and importlib.util.find_spec("torch"):
-        from kvledger.worker.checksum import make_seal
+        from kvledger.worker.checksum import make_checksum
 
-        make_seal(settings.integrity)
+        make_checksum(settings.integrity)
 
 
 def host(settings: Settings) -> Findings:

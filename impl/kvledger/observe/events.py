@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from vllm.distributed.kv_events import MEDIUM_CPU, BlockRemoved, BlockStored
 from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys, maybe_convert_block_hash, to_event_extra_keys
 
-from kvledger.groups import Group, GroupPlan
+from kvledger.cache.groups import Group, GroupPlan
 from kvledger.protocol import Job, Settled
 
 if TYPE_CHECKING:

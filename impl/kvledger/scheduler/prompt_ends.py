@@ -6,10 +6,10 @@ Contract G23; `docs/protocol.md`, "Hits that end within a block". Model: `Tail`.
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from kvledger.groups import GroupPlan
+from kvledger.cache.groups import GroupPlan
+from kvledger.identity.names import BlockNames
 from kvledger.protocol import Job, Ledger
-from kvledger.scheduler.names import BlockNames
-from kvledger.scheduler.request_options import Options
+from kvledger.request_options import Options
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

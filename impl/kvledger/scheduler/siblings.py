@@ -8,7 +8,7 @@ step's output, when our store job would long be under way. The model's `SiblingL
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from kvledger.groups import GroupPlan
+from kvledger.cache.groups import GroupPlan
 from kvledger.protocol import NO_BLOCK
 
 if TYPE_CHECKING:

@@ -10,11 +10,17 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.errors import ProtocolError
-from kvledger.groups import GroupPlan
 from kvledger.identity.adapters import Adapters
+from kvledger.identity.names import BlockNames
 from kvledger.keys import KeySpace
+from kvledger.lookup.hits import Hits
+from kvledger.lookup.pace import Stopwatch
+from kvledger.lookup.rechecks import EVERY_S
+from kvledger.lookup.request_lookups import RequestLookups
+from kvledger.lookup.service import LookupService
 from kvledger.observe import readings
 from kvledger.observe.actions import Actions
 from kvledger.observe.faults import Faults
@@ -22,17 +28,11 @@ from kvledger.observe.meter import Figures, Meter
 from kvledger.observe.metrics import HITS_DECLINED, SCHEDULER
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import NO_BLOCK, Copied, Job, Kind, Ledger, LedgerView, Report, Settled, StepPlan
+from kvledger.request_options import Options
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.epochs import Epochs, ToldVersion
-from kvledger.scheduler.hits import Hits
-from kvledger.scheduler.lookup import LookupService
-from kvledger.scheduler.names import BlockNames
 from kvledger.scheduler.origins import Origins
-from kvledger.scheduler.pace import Stopwatch
 from kvledger.scheduler.prompt_ends import Handed, PromptEnds
-from kvledger.scheduler.rechecks import EVERY_S
-from kvledger.scheduler.request_lookups import RequestLookups
-from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.siblings import Siblings
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ import torch
 from kvledger.errors import ConfigError
 
 
-class Seal(Protocol):
+class Checksum(Protocol):
     """What is done to rows of a slot, uint8 of shape (objects, object bytes and trailer)."""
 
     trailer_bytes: int
@@ -26,7 +26,7 @@ class Seal(Protocol):
         """Rows whose trailer is not that of their bytes."""
 
 
-class NoSeal:
+class NoChecksum:
     """`integrity: off`: objects have no trailer."""
 
     trailer_bytes = 0
@@ -61,14 +61,14 @@ class Crc32c:
         return self._crc32c(row[: -self.trailer_bytes].data)
 
 
-def make_seal(integrity: str) -> Seal:
+def make_checksum(integrity: str) -> Checksum:
     """What the setting `integrity` asks for.
 
     Raises:
         ConfigError: the library for it is not installed.
     """
     if integrity == "off":
-        return NoSeal()
+        return NoChecksum()
     try:
         library = importlib.import_module("crc32c")
     except ImportError as e:

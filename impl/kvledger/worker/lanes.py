@@ -1,6 +1,6 @@
 """A thread of a rank that runs one piece of work after the other, is restarted when it dies, and says so.
 
-While it is down it is not `alive`, and nothing may be queued for it.
+Logs and metrics call such a thread a lane. While it is down it is not `alive`, and nothing may be queued for it.
 """
 
 import threading
@@ -14,10 +14,10 @@ START_TIMEOUT_S = 30.0
 """Longest wait for `prepare` at start; a lane that takes longer is down until it has come back."""
 
 Work = TypeVar("Work")
-"""What a lane takes and runs: a job, or parcels of several."""
+"""What a lane takes and runs: a job, or batches of several."""
 
 
-class Lane(Generic[Work]):
+class WorkerThread(Generic[Work]):
     """Takes work from `take` and runs it, until it is stopped.
 
     `take` waits and answers None once its argument is true. `prepare` runs in the thread before the first work and after
@@ -32,7 +32,7 @@ class Lane(Generic[Work]):
         take: Callable[[Callable[[], bool]], Work | None],
         run: Callable[[Work], None],
         prepare: Callable[[], None],
-        lost: "Callable[[Lane[Work], Work | None, BaseException, bool], None]",
+        lost: "Callable[[WorkerThread[Work], Work | None, BaseException, bool], None]",
     ) -> None:
         self.name = name
         self._take = take

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from kvledger.keys import Piece
 from kvledger.mooncake.codes import is_indeterminate
 from kvledger.protocol import Breaker, Result
-from kvledger.worker.heads import HeadsByLayer
-from kvledger.worker.means import Means, NoSlotError, Part
+from kvledger.worker.context import NoSlotError, Part, RankContext
+from kvledger.worker.head_layouts import HeadsByLayer
 from kvledger.worker.outcome import classify_get
 from kvledger.worker.staging import Slot, StagingArea
 from kvledger.worker.transfer import Run, Transfer
@@ -22,19 +22,19 @@ class DirectLoad(Transfer):
 
     touches_blocks = True
 
-    def __init__(self, means: Means, breaker: Breaker, batch_objects: int) -> None:
-        super().__init__(means, breaker)
+    def __init__(self, context: RankContext, breaker: Breaker, batch_objects: int) -> None:
+        super().__init__(context, breaker)
         self._batch_objects = batch_objects
 
     def _move(self, run: Run) -> None:
         """The fence comes first: an earlier step may still write the target blocks."""
-        run.fence.wait(self.means.fence_timeout_s)
+        run.fence.wait(self.context.fence_timeout_s)
         for part, batch in self._batches(run, self._batch_objects):
             if run.job.shards:
-                arrived = get_elsewhere(self.means, run, batch, part.object_bytes, self._into_blocks(run, part))
+                arrived = get_elsewhere(self.context, run, batch, part.object_bytes, self._into_blocks(run, part))
             else:
                 pointers, sizes = part.layout.segments([run.job.block_ids[p] for p in batch])
-                arrived = get_batch(self.means, run, batch, pointers, sizes, part.object_bytes)
+                arrived = get_batch(self.context, run, batch, pointers, sizes, part.object_bytes)
             run.outcome.prove(arrived)
 
     def _into_blocks(self, run: Run, part: Part) -> Place:
@@ -51,16 +51,16 @@ class StagedLoad(Transfer):
 
     touches_blocks = False
 
-    def __init__(self, means: Means, breaker: Breaker, staging: StagingArea) -> None:
-        super().__init__(means, breaker)
+    def __init__(self, context: RankContext, breaker: Breaker, staging: StagingArea) -> None:
+        super().__init__(context, breaker)
         self.staging = staging
 
     def _move(self, run: Run) -> None:
         """A failed batch ends the job: vLLM recomputes from the first bad block on."""
-        for part in self.means.parts(run.job):
+        for part in self.context.parts(run.job):
             left = part.positions
             while left and run.outcome.result is Result.DONE:
-                self.means.go_on(run.job)
+                self.context.go_on(run.job)
                 with self._slot(run, min(len(left), self.staging.batch_objects)) as slot:
                     batch, left = left[: len(slot.rows)], left[len(slot.rows) :]
                     pointers, sizes = (
@@ -69,14 +69,14 @@ class StagedLoad(Transfer):
                     )
                     if run.job.shards:
                         place = self._into_slot(batch, slot, part.object_bytes)
-                        arrived = get_elsewhere(self.means, run, batch, part.object_bytes, place)
+                        arrived = get_elsewhere(self.context, run, batch, part.object_bytes, place)
                     else:
-                        arrived = get_batch(self.means, run, batch, pointers, sizes, part.object_bytes)
+                        arrived = get_batch(self.context, run, batch, pointers, sizes, part.object_bytes)
                     self._fill(run, part, batch, arrived, slot)
 
     def _into_slot(self, batch: Sequence[int], slot: Slot, whole: int) -> Place:
         """One head after the other; row i of the slot is for position `batch[i]`."""
-        size = whole // self.means.heads.per_shard
+        size = whole // self.context.heads.per_shard
         start = {position: slot.pointer(row)[0] for row, position in enumerate(batch)}
         return lambda position, piece, _: [(start[position] + piece.at * size, piece.heads * size, piece.skip * size)]
 
@@ -87,36 +87,36 @@ class StagedLoad(Transfer):
         """
         row_of = {position: row for row, position in enumerate(batch)}
         rows = slot.some([row_of[p] for p in arrived])[:, : part.object_bytes]
-        broken = {arrived[i] for i in self.means.seal.broken(rows)}
+        broken = {arrived[i] for i in self.context.checksum.broken(rows)}
         if broken:
             self._reject(run, sorted(broken))
             arrived = [p for p in arrived if p not in broken]
             rows = slot.some([row_of[p] for p in arrived])
         if not arrived:
             return
-        run.fence.wait(self.means.fence_timeout_s)  # an earlier step may still write the target blocks
-        self.means.go_on(run.job, guarded=True)
+        run.fence.wait(self.context.fence_timeout_s)  # an earlier step may still write the target blocks
+        self.context.go_on(run.job, guarded=True)
         part.layout.scatter([run.job.block_ids[p] for p in arrived], rows[:, : part.layout.object_bytes])
-        self.means.go_on(run.job)
+        self.context.go_on(run.job)
         run.outcome.prove(arrived)
 
     def _reject(self, run: Run, positions: Sequence[int]) -> None:
         """These arrived, and are not what was stored: nobody shall read them again."""
-        self.means.faults.record(
+        self.context.faults.record(
             "get wrong checksum", "objects that changed in the store or on the way; removed", count=len(positions)
         )
         for position in positions:
             run.note(position, Result.FAILED, 0)
-        self.means.remove([run.names[p] for p in positions])
+        self.context.remove([run.names[p] for p in positions])
 
     @contextmanager
     def _slot(self, run: Run, count: int) -> Iterator[Slot]:
         """A slot for the next objects. One whose bytes may still move goes to quarantine instead of back."""
-        slot = self.staging.take(count, self.means.slot_timeout_s)
+        slot = self.staging.take(count, self.context.slot_timeout_s)
         if slot is None:
-            raise NoSlotError(self.means.slot_timeout_s)
+            raise NoSlotError(self.context.slot_timeout_s)
         try:
-            self.means.go_on(run.job)
+            self.context.go_on(run.job)
             yield slot
         finally:
             if run.moving:
@@ -126,11 +126,16 @@ class StagedLoad(Transfer):
 
 
 def get_batch(
-    means: Means, run: Run, batch: Sequence[int], pointers: list[list[int]], sizes: Sequence[list[int]], whole: int
+    context: RankContext,
+    run: Run,
+    batch: Sequence[int],
+    pointers: list[list[int]],
+    sizes: Sequence[list[int]],
+    whole: int,
 ) -> Sequence[int]:
     """One call of the store; the positions that arrived whole, with so many bytes. Notes what failed."""
     run.moving = True
-    codes = means.get([run.names[p] for p in batch], pointers, sizes, whole)
+    codes = context.get([run.names[p] for p in batch], pointers, sizes, whole)
     run.moving = any(c < 0 and is_indeterminate(c) for c in codes)
     if codes.count(whole) == len(codes):
         return batch
@@ -140,11 +145,11 @@ def get_batch(
     return [position for position, code in zip(batch, codes, strict=True) if code == whole]
 
 
-def get_elsewhere(means: Means, run: Run, batch: Sequence[int], whole: int, place: Place) -> Sequence[int]:
+def get_elsewhere(context: RankContext, run: Run, batch: Sequence[int], whole: int, place: Place) -> Sequence[int]:
     """As `get_batch`, of objects that engines of other tensor parallel sizes may have stored: of each block the heads of this
     rank, out of as many objects as they lie in.
     """
-    heads = means.heads
+    heads = context.heads
     names: list[str] = []
     pointers: list[int] = []
     sizes: list[int] = []
@@ -152,9 +157,9 @@ def get_elsewhere(means: Means, run: Run, batch: Sequence[int], whole: int, plac
     positions: list[int] = []
     for position in batch:
         of = run.job.shards[position] or heads.shards
-        for piece in heads.pieces(means.shard, of):
+        for piece in heads.pieces(context.shard, of):
             name = run.job.hashes[position]
-            keys = means.keys.object_keys(shard=piece.shard, names=[name], epoch=run.job.epoch, of=of)
+            keys = context.keys.object_keys(shard=piece.shard, names=[name], epoch=run.job.epoch, of=of)
             for pointer, size, offset in place(position, piece, heads.total // of):
                 names += keys
                 pointers.append(pointer)
@@ -162,7 +167,7 @@ def get_elsewhere(means: Means, run: Run, batch: Sequence[int], whole: int, plac
                 offsets.append(offset)
                 positions.append(position)
     run.moving = True
-    codes = means.get_parts(names, pointers, sizes, offsets)
+    codes = context.get_parts(names, pointers, sizes, offsets)
     run.moving = any(is_indeterminate(c) for c in codes)
     failed = {position: code for position, code in zip(positions, codes, strict=True) if code != 0}
     for position, code in failed.items():

@@ -21,14 +21,14 @@ from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Figures, Meter
 from kvledger.protocol import Copied, Job, Kind, RankLedger, RankSnapshot, RankView, Report, StepPlan
 from kvledger.shutdown import shutdown_budget_s
-from kvledger.worker.checksum import make_seal
-from kvledger.worker.crew import Crew, running_jobs
-from kvledger.worker.desk import Desk
+from kvledger.worker.checksum import make_checksum
+from kvledger.worker.context import RankContext
 from kvledger.worker.fence import Fence, record_fence
-from kvledger.worker.heads import HeadsByLayer, HeadsFirst
-from kvledger.worker.lanes import Lane
+from kvledger.worker.head_layouts import HeadsByLayer, HeadsFirst
+from kvledger.worker.lanes import WorkerThread
 from kvledger.worker.layout import CacheLayout
-from kvledger.worker.means import Means
+from kvledger.worker.locked_ledger import LockedRankLedger
+from kvledger.worker.threads import TransferThreads, running_jobs
 
 logger = logging.getLogger(__name__)
 
@@ -88,10 +88,12 @@ class RankSide:
         self._record_fence = record_fence
         self._direct = settings.resolved_transfer_mode == "direct"
         stuck_after_s = settings.transfer_timeout_s + (settings.quarantine_s if self._direct else 0.0)
-        self._desk = Desk(RankLedger(rank=rank, stuck_after_s=stuck_after_s, quarantine_s=settings.quarantine_s), clock)
+        self._ledger = LockedRankLedger(
+            RankLedger(rank=rank, stuck_after_s=stuck_after_s, quarantine_s=settings.quarantine_s), clock
+        )
         self._faults = Faults(f"rank {rank}")
         self.meter = Meter(clock)
-        self._crew: Crew | None = None
+        self._threads: TransferThreads | None = None
         self._device = torch.device("cpu")
         self._fences: dict[int, Fence] = {}
         self._before_forward = Fence(None)
@@ -124,11 +126,11 @@ class RankSide:
             layouts = {group: HeadsByLayer(layout.layers, heads.per_shard) for group, layout in layouts.items()}
         elif heads is not None and heads.per_shard > 1:
             layouts = {group: HeadsFirst(layout.layers, heads.per_shard) for group, layout in layouts.items()}
-        means = Means(
-            desk=self._desk,
+        context = RankContext(
+            ledger=self._ledger,
             client=self._client,
             layouts=layouts,
-            seal=make_seal(self._settings.integrity),
+            checksum=make_checksum(self._settings.integrity),
             keys=self._keys,
             rank=self._rank,
             replicas=self._replicas,
@@ -138,8 +140,8 @@ class RankSide:
             fence_timeout_s=0.9 * self._settings.transfer_timeout_s,
             slot_timeout_s=min(self._settings.transfer_timeout_s / 2, self._settings.stall_timeout_s),
         )
-        self._device = means.device
-        self._crew = Crew(self._settings, means, lambda job_id: self._fences.pop(job_id, Fence(None)))
+        self._device = context.device
+        self._threads = TransferThreads(self._settings, context, lambda job_id: self._fences.pop(job_id, Fence(None)))
         for group, layout in layouts.items():
             logger.info(
                 "rank %d, cache group %d: %d blocks of %d bytes in %d runs (%s), %s transfers",
@@ -151,12 +153,12 @@ class RankSide:
                 layout.describe(),
                 self._settings.resolved_transfer_mode,
             )
-        self._crew.start(self._rank)
+        self._threads.start(self._rank)
 
     def unregister(self) -> None:
         """The KV cache's memory goes away (vLLM hook `unregister_kv_caches`). No job is open: vLLM waits for them before."""
-        if self._crew is not None:
-            self._crew.unregister_blocks()
+        if self._threads is not None:
+            self._threads.unregister_blocks()
 
     def restore(self) -> None:
         """There is memory at the KV cache's addresses again (vLLM hook `restore_kv_caches`).
@@ -164,8 +166,8 @@ class RankSide:
         Raises:
             StoreError: the store refused to register it.
         """
-        if self._crew is not None:
-            self._crew.register_blocks()
+        if self._threads is not None:
+            self._threads.register_blocks()
 
     # -- one step ----------------------------------------------------------
 
@@ -192,7 +194,7 @@ class RankSide:
         late = self._clock() + self._settings.load_timeout_s
         self._loads.update((job.job_id, (job, late)) for job in plan.jobs if job.kind is Kind.LOAD)
         for job_id in plan.cancelled:
-            self._desk.cancel(job_id)  # no fault: a client has hung up
+            self._ledger.cancel(job_id)  # no fault: a client has hung up
 
     def start_loads(self) -> None:
         """`RankAccept` for the step's loads (vLLM hook `start_load_kv`)."""
@@ -219,10 +221,10 @@ class RankSide:
         for job in jobs:
             del self._told[job.job_id]
             if obstacle:
-                self._desk.drop(job)
+                self._ledger.drop(job)
             else:
                 self._fences[job.job_id] = fence
-                self._desk.accept(job)
+                self._ledger.accept(job)
         if obstacle:
             self._dropped(obstacle, len(jobs))
         else:
@@ -232,15 +234,15 @@ class RankSide:
         """Why no job of this kind can be run now; empty if it can."""
         if self._closed:
             return "shutdown"
-        if self._crew is None:
+        if self._threads is None:
             return "no KV cache layers"
-        return self._crew.obstacle(kind, self._given_up)
+        return self._threads.obstacle(kind, self._given_up)
 
     def _drop_if_down(self, kind: Kind) -> None:
         """A lane may die between a look at it and the queuing of a job: then nobody else would report the job."""
         obstacle = self._obstacle(kind)
         if obstacle:
-            self._dropped(obstacle, self._desk.drop_queued(kind))
+            self._dropped(obstacle, self._ledger.drop_queued(kind))
 
     def _dropped(self, why: str, jobs: int) -> None:
         if jobs:
@@ -257,7 +259,7 @@ class RankSide:
     def _drop_told(self, why: str) -> None:
         """`RankDrop` of jobs told but never submitted (a step whose hook was skipped, a forward that raised)."""
         for job in self._told.values():
-            self._desk.drop(job)
+            self._ledger.drop(job)
         self._dropped(why, len(self._told))
         self._told = {}
 
@@ -267,17 +269,17 @@ class RankSide:
         In a step without a forward it waits up to `IDLE_WAIT_S` for one.
         """
         if not self._forward:
-            self._desk.wait_report(IDLE_WAIT_S)
-        stuck = self._desk.expire()
+            self._ledger.wait_report(IDLE_WAIT_S)
+        stuck = self._ledger.expire()
         self._stuck(len(stuck))
         self._given_up.update(stuck)
         self._end_late_loads()
-        if self._crew is not None:
-            self._given_up &= self._crew.running()
+        if self._threads is not None:
+            self._given_up &= self._threads.running()
             for kind in Kind:
                 self._drop_if_down(kind)
-        self._results.copied += self._desk.take_copied()
-        reports = self._desk.take_reports()
+        self._results.copied += self._ledger.take_copied()
+        reports = self._ledger.take_reports()
         for report in reports:
             self._fences.pop(report.job_id, None)
             job, _ = self._loads.pop(report.job_id, (None, 0.0))
@@ -293,9 +295,9 @@ class RankSide:
         """A load that takes longer than its request should wait is failed, unless bytes may move in its blocks."""
         now = self._clock()
         for job_id in [j for j, (_, late) in self._loads.items() if now >= late]:
-            if self._desk.cancel(job_id):
+            if self._ledger.cancel(job_id):
                 self._late_load()
-            elif not self._direct and self._desk.give_up(job_id):
+            elif not self._direct and self._ledger.give_up(job_id):
                 self._late_load()
                 self._given_up.add(job_id)
 
@@ -326,41 +328,43 @@ class RankSide:
 
     def over(self) -> frozenset[Kind]:
         """Kinds of jobs that this rank will never run again (told with its reports: whoever asks for such a job gets one)."""
-        return frozenset(Kind) if self._crew is None else self._crew.over()
+        return frozenset(Kind) if self._threads is None else self._threads.over()
 
     # -- end ---------------------------------------------------------------
 
     def view(self) -> RankView:
         """The rank's ledger in the model's words; a copy."""
-        return self._desk.view()
+        return self._ledger.view()
 
     def snapshot(self) -> RankFigures:
         """Figures for gauges and tests."""
         return RankFigures(
-            **asdict(self._desk.snapshot()),
+            **asdict(self._ledger.snapshot()),
             faults=self._faults.counts(),
             breakers=self._faults.transitions(),
             lanes=self._lanes(),
-            quarantined_rows=self._crew.quarantined_rows() if self._crew is not None else 0,
+            quarantined_rows=self._threads.quarantined_rows() if self._threads is not None else 0,
         )
 
     def _lanes(self) -> dict[str, bool]:
-        return {lane.name: lane.alive for lane in self._crew.lanes()} if self._crew is not None else {}
+        return {lane.name: lane.alive for lane in self._threads.lanes()} if self._threads is not None else {}
 
     def telemetry(self) -> Figures:
         """What vLLM's stats have not heard yet (vLLM hook `get_kv_connector_stats`, after `collect`); mostly nothing."""
-        if not self.meter.is_due(busy=not self._desk.is_idle()):
+        if not self.meter.is_due(busy=not self._ledger.is_idle()):
             return {}
-        rank, crew = str(self._rank), self._crew
-        figures = readings.of_jobs(rank, self._desk.census())
-        figures |= readings.of_threads(rank, self._faults, crew.breakers() if crew is not None else {}, self._lanes())
-        if crew is not None:
-            figures[metrics.QUARANTINED.series(rank, "staging")] = crew.quarantined_rows()
+        rank, threads = str(self._rank), self._threads
+        figures = readings.of_jobs(rank, self._ledger.census())
+        figures |= readings.of_threads(
+            rank, self._faults, threads.breakers() if threads is not None else {}, self._lanes()
+        )
+        if threads is not None:
+            figures[metrics.QUARANTINED.series(rank, "staging")] = threads.quarantined_rows()
         return self.meter.take(figures)
 
     def wait_idle(self, timeout_s: float) -> bool:
         """Wait until no job is open on this rank."""
-        return self._desk.wait_idle(timeout_s)
+        return self._ledger.wait_idle(timeout_s)
 
     def close(self) -> None:
         """Report what is queued, end the lanes, close the client. Idempotent.
@@ -372,18 +376,18 @@ class RankSide:
         self._closed = True
         deadline = time.monotonic() + shutdown_budget_s(self._settings.shutdown_timeout_s)
         for kind in Kind:
-            self._dropped("shutdown", self._desk.drop_queued(kind))
-        if self._crew is not None:
-            self._crew.ask_to_stop()
-            for lane in self._crew.lanes():
+            self._dropped("shutdown", self._ledger.drop_queued(kind))
+        if self._threads is not None:
+            self._threads.ask_to_stop()
+            for lane in self._threads.lanes():
                 if not lane.join(max(0.1, deadline - time.monotonic())):
                     self._leave(lane)
-            self._crew.end_waiting()
+            self._threads.end_waiting()
         self._client.close(max(0.1, deadline - time.monotonic()))
         self._faults.flush()
 
-    def _leave(self, lane: Lane[Any]) -> None:
+    def _leave(self, lane: WorkerThread[Any]) -> None:
         """The lane is still inside a call at shutdown: what it does to a slot is nobody's concern any more."""
         logger.warning("rank %d: %s lane is still inside a store call at shutdown", self._rank, lane.name)
         if not self._direct:
-            self._stuck(sum(self._desk.give_up(job_id) for job_id in running_jobs(lane)))
+            self._stuck(sum(self._ledger.give_up(job_id) for job_id in running_jobs(lane)))

@@ -1,7 +1,7 @@
 """A job that one lane runs alone, from first probe to its result: every load, and stores that read KV blocks directly.
 
 Per block only what provably arrived counts: result list of the right length, code, byte count. Batches bound the bytes
-and segments in flight. After each wait the job asks the desk whether it may go on: one that was given up touches nothing
+and segments in flight. After each wait the job asks the ledger whether it may go on: one that was given up touches nothing
 more, because its blocks may belong to someone else by then.
 """
 
@@ -11,8 +11,8 @@ from dataclasses import InitVar, dataclass, field
 from typing import ClassVar
 
 from kvledger.protocol import Breaker, Job, Result
+from kvledger.worker.context import GivenUpError, NoSlotError, Part, RankContext, StoreCallError
 from kvledger.worker.fence import Fence, FenceTimeoutError
-from kvledger.worker.means import GivenUpError, Means, NoSlotError, Part, StoreCallError
 from kvledger.worker.outcome import Outcome, says_store_down
 
 
@@ -46,8 +46,8 @@ class Transfer(abc.ABC):
     touches_blocks: ClassVar[bool]
     """Whether the store reads or writes KV blocks themselves, and not a slot."""
 
-    def __init__(self, means: Means, breaker: Breaker) -> None:
-        self.means = means
+    def __init__(self, context: RankContext, breaker: Breaker) -> None:
+        self.context = context
         self.breaker = breaker
 
     @abc.abstractmethod
@@ -56,11 +56,11 @@ class Transfer(abc.ABC):
 
     def run(self, job: Job, fence: Fence) -> None:
         """From `RankStart` to `RankFinish` or `RankQuarantine`: run the job to its one exit."""
-        run = Run(job, fence, self.means.names(job), self.means.share(job))
-        faults, kind = self.means.faults, job.kind.value
+        run = Run(job, fence, self.context.names(job), self.context.share(job))
+        faults, kind = self.context.faults, job.kind.value
         try:
-            self.means.go_on(job)
-            if faults.allowed(kind, self.breaker, self.means.clock()):
+            self.context.go_on(job)
+            if faults.allowed(kind, self.breaker, self.context.clock()):
                 self._move(run)
             else:
                 faults.record(f"{kind} not tried", "the store is left alone for a while (breaker)")
@@ -85,23 +85,23 @@ class Transfer(abc.ABC):
         job = run.job
         result, bad = run.outcome.close()
         if run.store_down:
-            self.means.faults.failed(job.kind.value, self.breaker, self.means.clock())
+            self.context.faults.failed(job.kind.value, self.breaker, self.context.clock())
         elif result in (Result.DONE, Result.REFUSED):
-            self.means.faults.worked(job.kind.value, self.breaker)
+            self.context.faults.worked(job.kind.value, self.breaker)
         if self.touches_blocks and run.moving:
-            self.means.desk.quarantine(job.job_id, bad)
+            self.context.ledger.quarantine(job.job_id, bad)
         else:
-            self.means.desk.finish(job.job_id, result, bad)
+            self.context.ledger.finish(job.job_id, result, bad)
 
     def _batches(
         self, run: Run, size: int, *, only: Collection[int] | None = None
     ) -> Iterator[tuple[Part, Sequence[int]]]:
         """Batches of positions (`only` these), each of one cache group, as long as everything goes well and the job is still
         ours."""
-        for part in self.means.parts(run.job):
+        for part in self.context.parts(run.job):
             positions = part.positions if only is None else [p for p in part.positions if p in only]
             for start in range(0, len(positions), size):
                 if run.outcome.result is not Result.DONE:
                     return
-                self.means.go_on(run.job)
+                self.context.go_on(run.job)
                 yield part, positions[start : start + size]

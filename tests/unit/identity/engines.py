@@ -12,10 +12,10 @@ from vllm.engine.arg_utils import EngineArgs
 from vllm.utils.torch_utils import kv_cache_dtype_str_to_dtype
 from vllm.v1.kv_cache_interface import FullAttentionSpec, KVCacheConfig, KVCacheGroupSpec
 
+from kvledger.cache.plan import plan_groups
 from kvledger.config import load_settings
-from kvledger.groups import plan_groups
+from kvledger.identity.namespace import namespace_facts
 from kvledger.keys import Heads
-from kvledger.namespace import namespace_facts
 from kvledger_conformance.engine.compat import TINY_MODEL
 from kvledger_conformance.engine.oracle import LAYERS
 

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from vllm.lora.request import LoRARequest
 
-from kvledger.groups import GroupPlan
+from kvledger.cache.groups import GroupPlan
 from kvledger.identity.adapters import Adapters
-from kvledger.scheduler.names import BlockNames
+from kvledger.identity.names import BlockNames
 from tests.support.plans import make_plan
 from tests.unit.identity.engines import make_adapter
 

@@ -729,9 +729,9 @@ def test_an_override_by_function_needs_a_version(tmp_path: Path) -> None:
 IN_ANOTHER_PROCESS = """
 import pickle, sys
 from kvledger.config import load_settings
-from kvledger.groups import plan_groups
+from kvledger.cache.plan import plan_groups
 from kvledger.keys import fingerprint
-from kvledger.namespace import namespace_facts
+from kvledger.identity.namespace import namespace_facts
 config, cache = pickle.load(sys.stdin.buffer)
 print(fingerprint(namespace_facts(config, cache, plan_groups(config, cache), load_settings({}, {}))))
 """

@@ -7,24 +7,24 @@ import pytest
 
 from kvledger.protocol import Job, Kind, RankLedger, Result
 from kvledger.worker import lanes
-from kvledger.worker.desk import Desk
-from kvledger.worker.lanes import Lane
+from kvledger.worker.lanes import WorkerThread
+from kvledger.worker.locked_ledger import LockedRankLedger
 
 BOUND_S = 30.0
 
 
 class Owner:
-    """What a lane needs: a desk, jobs that succeed or raise, and a note of each death."""
+    """What a lane needs: a ledger, jobs that succeed or raise, and a note of each death."""
 
     def __init__(self) -> None:
-        self.desk = Desk(RankLedger(rank=0, stuck_after_s=60, quarantine_s=60))
+        self.ledger = LockedRankLedger(RankLedger(rank=0, stuck_after_s=60, quarantine_s=60))
         self.errors: dict[int, BaseException] = {}
         self.prepare: Callable[[], object] = lambda: None
         self.deaths: list[tuple[int | None, str, bool]] = []
         self.heard = threading.Semaphore(0)
-        self.lane = Lane(
+        self.lane = WorkerThread(
             "store",
-            take=lambda stopping: self.desk.next_job(Kind.STORE, stopping),
+            take=lambda stopping: self.ledger.next_job(Kind.STORE, stopping),
             run=self.run,
             prepare=self.prepares,
             lost=self.lost,
@@ -36,21 +36,21 @@ class Owner:
     def run(self, job: Job) -> None:
         if job.job_id in self.errors:
             raise self.errors[job.job_id]
-        self.desk.finish(job.job_id, Result.DONE, ())
+        self.ledger.finish(job.job_id, Result.DONE, ())
 
-    def lost(self, lane: Lane[Job], job: Job | None, error: BaseException, over: bool) -> None:
+    def lost(self, lane: WorkerThread[Job], job: Job | None, error: BaseException, over: bool) -> None:
         assert lane is self.lane
         assert not lane.alive
         self.deaths.append((None if job is None else job.job_id, type(error).__name__, over))
         if job is not None:
-            self.desk.finish(job.job_id, Result.FAILED, (0,))
-        self.desk.drop_queued(Kind.STORE)
+            self.ledger.finish(job.job_id, Result.FAILED, (0,))
+        self.ledger.drop_queued(Kind.STORE)
         self.heard.release()
 
     def do(self, job_id: int) -> Result:
-        self.desk.accept(Job(job_id=job_id, kind=Kind.STORE, generation=1, block_ids=(1,), hashes=(b"h",)))
-        assert self.desk.wait_idle(BOUND_S)
-        return self.desk.take_reports()[0].result
+        self.ledger.accept(Job(job_id=job_id, kind=Kind.STORE, generation=1, block_ids=(1,), hashes=(b"h",)))
+        assert self.ledger.wait_idle(BOUND_S)
+        return self.ledger.take_reports()[0].result
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def owner(monkeypatch) -> Iterator[Owner]:
     made = Owner()
     yield made
     made.lane.ask_to_stop()
-    made.desk.wake()
+    made.ledger.wake()
     assert made.lane.join(BOUND_S)
     assert not made.lane.alive
 

@@ -1,0 +1,38 @@
+"""Draft models that read ahead (EAGLE, MTP and the like): what they cache of a token depends on the next ones, too.
+
+So what a block holds of them depends on tokens behind it, of which its hash says nothing. vLLM's own cache drops the last
+block of each hit for that. kvledger makes these tokens part of the block's name, and nothing has to be dropped.
+"""
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.kv_cache_interface import KVCacheConfig
+
+
+def tokens_ahead(vllm_config: "VllmConfig") -> int:
+    """How many tokens behind the last computed one the draft model reads; 0 without one that does."""
+    return int(getattr(vllm_config, "num_prefill_lookahead_tokens", 0))
+
+
+def drafting_groups(kv_cache_config: "KVCacheConfig") -> frozenset[int]:
+    """Cache groups with layers of the draft model, as vLLM marks them; where it cannot tell, all, which is what it does.
+
+    It marks no group without layers on this rank. With pipeline parallelism the draft's may be on another one.
+    """
+    groups = kv_cache_config.kv_cache_groups
+    marked = frozenset(i for i, group in enumerate(groups) if getattr(group, "is_eagle_group", False))
+    elsewhere = frozenset(i for i, group in enumerate(groups) if not group.layer_names)
+    return marked | elsewhere if marked else frozenset(range(len(groups)))
+
+
+def heads_differ(vllm_config: "VllmConfig") -> bool:
+    """Whether a draft model caches other KV heads than the served model: ranks do not divide them alike."""
+    speculative = vllm_config.speculative_config
+    if speculative is None or not speculative.uses_draft_kv_cache():
+        return False
+    target, draft = vllm_config.model_config, speculative.draft_model_config
+    if target.use_mla or draft.use_mla:
+        return bool(target.use_mla != draft.use_mla)
+    return bool(target.get_total_num_kv_heads() != draft.get_total_num_kv_heads())

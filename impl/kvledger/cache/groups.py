@@ -1,0 +1,200 @@
+"""The cache groups that are stored, and which blocks of each group a hit needs."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from kvledger.cache.block_order import Order, Woven
+from kvledger.protocol import NO_BLOCK
+
+if TYPE_CHECKING:
+    pass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Group:
+    """A cache group: layers that share a block table. `index` is vLLM's number of it."""
+
+    index: int
+    block_size: int
+    """Tokens per block."""
+    layer_names: tuple[str, ...]
+    window: int | None = None
+    """How many computed tokens the next one's layers look back at; None: all."""
+    chunk: int | None = None
+    """They look back to the last multiple of so many tokens instead (chunked local attention)."""
+    recurrent: bool = False
+    """A block is the layers' state at its end, in place of KV: the next token needs the last one (`window` is 1)."""
+    reads_ahead: bool = False
+    """Whether a draft model has layers in it that read tokens behind the block (`GroupPlan.ahead`)."""
+
+    def first_seen(self, tokens: int) -> int:
+        """Index of the first block that is looked at once so many tokens are computed; core has freed those before it."""
+        if self.chunk is not None:
+            return tokens // self.chunk * self.chunk // self.block_size
+        return 0 if self.window is None else max(0, tokens - self.window) // self.block_size
+
+    @property
+    def slides(self) -> bool:
+        """Whether core frees blocks of running requests, because nothing looks at them any more."""
+        return self.window is not None or self.chunk is not None
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupPlan:
+    """The groups that are stored. Blocks of a request are counted over all of them, in the order in which they become full.
+
+    `hash_block_size` tokens have one of vLLM's hashes; a block is named by the last one in it, for hashes chain.
+    """
+
+    groups: tuple[Group, ...]
+    hash_block_size: int
+    num_blocks: int
+    num_ranks: int
+    max_blocks_per_request: int
+    """Most that a request has at a time."""
+    replicas: int = 1
+    """Ranks that hold the same KV, one after the other: with MLA all, with few KV heads some."""
+    other_layers: frozenset[str] = frozenset()
+    """Layers of groups that nobody stores, because vLLM makes what they hold anew."""
+    ahead: int = 0
+    """How many tokens behind a block its content depends on, in groups that read ahead."""
+    core_unit: int = 0
+    """Hits of core's own may end within a block, after a multiple of so many tokens; 0: only behind whole blocks."""
+    tail_unit: int = 0
+    """So may those of the store."""
+
+    @property
+    def num_shards(self) -> int:
+        """Objects that a block has in the store."""
+        return self.num_ranks // self.replicas
+
+    @cached_property
+    def order(self) -> Order:
+        """How blocks of the groups follow each other."""
+        return Order([group.block_size for group in self.groups])
+
+    def count(self, tokens: int) -> int:
+        """Blocks that are full with so many tokens."""
+        return self.order.count(tokens)
+
+    def begun(self, tokens: int) -> int:
+        """Blocks that so many tokens need: full ones, and those that they begin."""
+        return self.count(-(-tokens // self.order.tokens) * self.order.tokens)
+
+    def end(self, blocks: int) -> int:
+        """Tokens with which so many blocks are full."""
+        return self.order.end(blocks)
+
+    @cached_property
+    def slides(self) -> bool:
+        """Whether there are layers that do not look at everything."""
+        return any(group.slides for group in self.groups)
+
+    @cached_property
+    def recurrent(self) -> bool:
+        """Whether there are layers with states in place of KV."""
+        return any(group.recurrent for group in self.groups)
+
+    @cached_property
+    def steadiest(self) -> Group:
+        """The group of whose blocks core keeps most: one that looks at everything, if there is one."""
+        return min(self.groups, key=lambda group: group.slides)
+
+    def place(self, index: int) -> tuple[Group, int]:
+        """Group, and index within it, of the request's block at `index`."""
+        group, i = self.order.place(index)
+        return self.groups[group], i
+
+    def hit(self, tokens: int) -> int:
+        """Blocks of the longest hit within so many tokens: it ends where a block of each group does."""
+        return self.count(tokens - tokens % self.order.tokens)
+
+    def longest_hit(self, tokens: int) -> int:
+        """Tokens of the longest hit within so many."""
+        return tokens - tokens % (self.tail_unit or self.order.tokens)
+
+    def hit_before(self, index: int) -> int:
+        """Blocks of the longest hit that does not need the block at `index`, nor any behind it."""
+        group, i = self.place(index)
+        return self.hit(i * group.block_size)
+
+    def always_seen(self, blocks: int) -> Sequence[int]:
+        """Of the first so many blocks those that every hit needs."""
+        width = self.count(self.order.tokens)
+        columns = [range(c, blocks, width) for c in range(width) if not self.place(c)[0].slides]
+        return columns[0] if len(columns) == 1 else sorted(i for column in columns for i in column)
+
+    def seen_back(self, blocks: int) -> list[int]:
+        """What layers that look back only so far will look at behind a hit of so many blocks, the last one first."""
+        tokens = self.end(blocks)
+        first = {group.index: group.first_seen(tokens) for group in self.groups if group.slides}
+        begin = min((first[g.index] * g.block_size for g in self.groups if g.slides), default=tokens)
+        places = ((i, *self.place(i)) for i in range(blocks - 1, self.count(begin) - 1, -1))
+        return [i for i, group, at in places if group.slides and at >= first[group.index]]
+
+    def not_seen(self, first: int, blocks: int) -> list[int]:
+        """Of the blocks from `first` on those that a hit of so many blocks does not need."""
+        if not self.slides:
+            return []
+        needed = {*self.always_seen(blocks), *self.seen_back(blocks)}
+        return [i for i in range(first, blocks) if i not in needed]
+
+    @property
+    def whole_loads(self) -> bool:
+        """Whether core can use all of a load or nothing: what came of it may lack what its layers will look at."""
+        return len(self.groups) > 1 or self.slides
+
+    def table(self, tables: Sequence[Sequence[int]], is_kept: Callable[[int], bool] | None = None) -> Sequence[int]:
+        """Block ids of a request, given vLLM's table of each of its groups; `NO_BLOCK` where it has none.
+
+        Of groups that slide, and only of these, also where it has one that `is_kept` does not want.
+        """
+        mine = [tables[group.index] for group in self.groups]
+        if len(mine) == 1 and (is_kept is None or not self.slides):
+            return mine[0]
+
+        def run(group: int, start: int, stop: int) -> Sequence[int]:
+            blocks = mine[group][start:stop]
+            if is_kept is None or not self.groups[group].slides:
+                return blocks
+            return [b if b != NO_BLOCK and is_kept(b) else NO_BLOCK for b in blocks]
+
+        length = (
+            min(len(table) * group.block_size for table, group in zip(mine, self.groups, strict=True)) if mine else 0
+        )
+        return Woven(self.order, self.count(length), run)
+
+    def with_states(
+        self, tables: Sequence[Sequence[int]], handed: Sequence[tuple[int, int, int]]
+    ) -> Sequence[Sequence[int]]:
+        """vLLM's tables of a request, of recurrent groups only the states that vLLM hands over in this step.
+
+        `handed` are (group, block id, tokens). A table says where a state lies, not which: the last block is written again
+        with each token, and may hold the state of any (contract G9). States within a block have no name here.
+        """
+        mine = list(tables)
+        for group in self.groups:
+            if group.recurrent:
+                ends = {tokens: block_id for index, block_id, tokens in handed if index == group.index}
+                size = group.block_size
+                mine[group.index] = [ends.get((i + 1) * size, NO_BLOCK) for i in range(len(tables[group.index]))]
+        return mine
+
+    def tail(
+        self, tables: Sequence[Sequence[int]], handed: Sequence[tuple[int, int, int]]
+    ) -> tuple[int, Sequence[int]] | None:
+        """Where a prompt has ended within a block, if vLLM hands over the states there (see `with_states`): after how many
+        tokens, and the blocks that hold the begin of each group's."""
+        size = self.order.tokens
+        ends = {tokens for _, _, tokens in handed if tokens % size}
+        if not self.tail_unit or len(ends) != 1:
+            return None
+        (end,) = ends
+        states = {index: block_id for index, block_id, tokens in handed if tokens == end}
+        blocks = [
+            states.get(group.index, NO_BLOCK) if group.recurrent else tables[group.index][end // size]
+            for group in self.groups
+        ]
+        return None if NO_BLOCK in blocks else (end, blocks)

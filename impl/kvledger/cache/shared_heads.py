@@ -1,0 +1,76 @@
+"""Whether engines of other tensor parallel sizes read this one's objects, decided once, at start.
+
+An object holds one rank's heads in known places (`worker/head_layouts.py`), and its key says which of how many shards it is. So an
+engine writes as many objects as it has ranks, and one with another number of ranks reads what it needs of them: a part of
+one, or several (`Heads.pieces`).
+"""
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from kvledger.cache.drafts import heads_differ
+from kvledger.cache.groups import GroupPlan
+from kvledger.cache.plan import layer_specs
+from kvledger.cache.ranks import stage_ranks
+from kvledger.config import Settings
+from kvledger.errors import ConfigError
+from kvledger.keys import Heads
+
+HEAD_MAJOR = ("LBHNC", "BLHNC")
+"""Layouts of vLLM's in which a block keeps each head in one piece, and a layer's heads side by side."""
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+    from vllm.v1.kv_cache_interface import KVCacheConfig
+
+
+def share_heads(
+    plan: GroupPlan, vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig", settings: Settings
+) -> tuple[GroupPlan, Heads | None]:
+    """How objects are shared with engines of other tensor parallel sizes, and the plan with the ranks that hold the same heads.
+
+    None: they are not, for a reason that the log names.
+
+    Raises:
+        ConfigError: `share_tp` asks for what is not possible.
+    """
+    tp = vllm_config.parallel_config.tensor_parallel_size
+    specs = [layer_specs(kv_cache_config.kv_cache_groups[group.index].kv_cache_spec)[0] for group in plan.groups]
+    if settings.share_tp == "off":
+        return plan, None
+    latent = all(getattr(spec, "max_tp_shards", None) == 1 for spec in specs)
+    ranks = stage_ranks(vllm_config.parallel_config)
+    if latent and plan.replicas == ranks and not heads_differ(vllm_config):
+        return plan, Heads(1, 1)  # MLA: every rank holds all of it
+    total = vllm_config.model_config.get_total_num_kv_heads()
+    heads = [getattr(spec, "num_heads", 0) if getattr(spec, "has_layer_views", True) else 0 for spec in specs]
+    obstacle = _obstacle(vllm_config, kv_cache_config, settings, heads, total)
+    if not obstacle:
+        shards = min(tp, total)
+        return replace(plan, replicas=ranks // shards), Heads(total, shards)
+    if settings.share_tp == "on":
+        raise ConfigError(field="share_tp", value="on", remedy=f"{obstacle}; set share_tp to auto or off")
+    return plan, None
+
+
+def _obstacle(
+    vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig", settings: Settings, heads: list[int], total: int
+) -> str:
+    """Why engines of other tensor parallel sizes cannot read these objects; empty if they can."""
+    tp = vllm_config.parallel_config.tensor_parallel_size
+    if heads_differ(vllm_config):
+        return "the draft model has other KV heads than the served one"
+    if vllm_config.parallel_config.decode_context_parallel_size > 1:
+        return "ranks with the same heads hold different tokens (decode_context_parallel_size)"
+    layout = kv_cache_config.kv_cache_layout
+    if total > 1 and settings.resolved_transfer_mode == "direct" and layout not in HEAD_MAJOR:
+        return f"the KV cache has the layout {layout}, in which direct transfers would read heads token by token"
+    if settings.integrity != "off":
+        return "a checksum is one of a whole object, and others read parts of it"
+    if getattr(vllm_config.cache_config, "calculate_kv_scales", False):  # not in every release
+        return "each rank works out scales of its own (calculate_kv_scales)"
+    if max(tp, total) % min(tp, total) or any(n != max(1, total // tp) for n in heads):
+        return f"not every cache group has the model's {total} KV heads, divided among ranks"
+    if len({tensor.layer_stride for tensor in kv_cache_config.kv_cache_tensors}) > 1:
+        return "layers have caches of different sizes"
+    return ""

@@ -1,0 +1,169 @@
+"""What is asked of the store for one request, part by part, and what its answers mean for a hit.
+
+Spec: `ExternalHit` and `Missed`. A part is a run of names, and its answer how many of them are there before the first that
+is not.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from kvledger.cache.groups import GroupPlan
+
+
+def leading(found: Sequence[int]) -> int:
+    """How many are there before the first that is not."""
+    return next((i for i, one in enumerate(found) if one != 1), len(found))
+
+
+@dataclass(slots=True, eq=False)
+class Lookup:
+    """The longest run of `hashes`, from the first on, that the store holds for every rank."""
+
+    hashes: Sequence[bytes]
+    epoch: str
+    asked_at: float
+    found: int = 0
+    """Length of that run; while the lookup is not `done`, as far as it is known."""
+    missed: bytes | None = None
+    """The first hash that was not there, if the store said so (not after a failure)."""
+    failed: bool = False
+    elsewhere: dict[bytes, int] = field(default_factory=dict)
+    """Names that engines of another tensor parallel size have stored, and in how many shards."""
+    done: bool = False
+    deadline: float = math.inf
+    """Counted from when the store is first asked about it, or the scheduler waits for it: not while nobody does either."""
+
+    def next(self, most: int) -> Sequence[bytes]:
+        """What to ask now, `most` names at most."""
+        return self.hashes[self.found : self.found + most]
+
+    def hear(self, asked: Sequence[bytes], found: Sequence[int]) -> bool:
+        """For each name that was asked 1 if the store has it, 0 if not, or a code; whether the lookup is over."""
+        good = leading(found)
+        self.found += good
+        self.failed = good < len(found) and found[good] < 0
+        if good < len(asked) and not self.failed:
+            self.missed = asked[good]
+        return good < len(asked) or self.found == len(self.hashes)
+
+
+MakeLookup = Callable[[Sequence[bytes], str, float], Lookup]
+"""From names, key epoch, and the time (s)."""
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class WholeLookup(Lookup):
+    """The longest hit that is usable as a whole, of a model with layers that do not look at everything.
+
+    First all blocks of the groups that do, as for any model. Then what the others will look at behind the end of that run,
+    the last block first; where one is missing the hit can only end before it, and the same is asked for there.
+    `hashes` are names of the request's blocks from `first` on; a hit ends where a block of each group does.
+    """
+
+    plan: GroupPlan
+    first: int
+    _end: int = field(init=False)
+    """Where the hit ends, if all that is left to ask is there."""
+    _left: Sequence[int] = field(init=False)
+    """Positions in `hashes`."""
+    _back: bool = False
+    """Whether what is left is about layers that look back only so far."""
+
+    def __post_init__(self) -> None:
+        self._end = len(self.hashes)
+        self._left = self.plan.always_seen(self._end)
+        if not self._left:
+            self._look_back()
+
+    def _look_back(self) -> None:
+        self._back = True
+        self._left = [i - self.first for i in self.plan.seen_back(self.first + self._end) if i >= self.first]
+
+    def next(self, most: int) -> Sequence[bytes]:
+        """What to ask now, `most` names at most."""
+        return [self.hashes[i] for i in self._left[:most]]
+
+    def hear(self, asked: Sequence[bytes], found: Sequence[int]) -> bool:
+        """See `Lookup.hear`."""
+        good = leading(found)
+        if good < len(found) and found[good] < 0:
+            self.failed = True
+            return True
+        if good < len(asked):
+            self.missed = self.missed or asked[good]
+            self._end = max(0, self.plan.hit_before(self.first + self._left[good]) - self.first)
+            self._look_back()
+        else:
+            self._left = self._left[good:]
+            if not self._left and not self._back:
+                self._look_back()
+        if not self._left:
+            self.found = self._end
+        return not self._left
+
+
+@dataclass(frozen=True, slots=True)
+class Tail:
+    """The begin of a block of each group, up to where some prompt has ended: `tokens` behind the last whole blocks, and the
+    names that it has in the store."""
+
+    tokens: int
+    names: Sequence[bytes]
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class TailLookup(WholeLookup):
+    """As `WholeLookup`, where core can go on within a block: the longest tail behind the first run of blocks, if there is any.
+
+    It has all that layers will look at behind it but that run: its groups look at everything, or at the last state.
+    """
+
+    tails: Callable[[int], Sequence[Tail]]
+    """Those that there may be behind so many of the request's blocks, the longest first."""
+    tail: Tail | None = None
+    """What the hit has beside the blocks that were found."""
+    gone: list[bytes] = field(default_factory=list)
+    """Names of tails that the store does not have."""
+    _candidates: Sequence[Tail] | None = None
+    _signs: bool = True
+    """Whether one name of each candidate is asked for, to see which there are."""
+
+    def _look_back(self) -> None:
+        if self._candidates is None:
+            self._candidates = self.tails(self.first + self._end)
+        if not self._candidates:
+            super(TailLookup, self)._look_back()
+
+    def next(self, most: int) -> Sequence[bytes]:
+        """See `Lookup.next`."""
+        if not self._candidates:
+            return super(TailLookup, self).next(most)
+        if self._signs:
+            return [tail.names[-1] for tail in self._candidates]
+        return self._candidates[0].names
+
+    def hear(self, asked: Sequence[bytes], found: Sequence[int]) -> bool:
+        """See `Lookup.hear`."""
+        if not self._candidates:
+            over = super(TailLookup, self).hear(asked, found)
+            if not self._candidates:
+                return over
+            self.found = 0  # not before the tails have been asked for
+            return False
+        if min(found) < 0:
+            self.failed = True
+            return True
+        if not self._signs and leading(found) == len(found):
+            self.found, self.tail = self._end, self._candidates[0]
+            return True
+        there = [1 if one == 1 else 0 for one in found] if self._signs else [0, *[1] * (len(self._candidates) - 1)]
+        self._signs = False
+        self.gone += [name for tail, one in zip(self._candidates, there, strict=True) if not one for name in tail.names]
+        self._candidates = [tail for tail, one in zip(self._candidates, there, strict=True) if one]
+        if self._candidates:
+            return False
+        self._look_back()
+        if not self._left:
+            self.found = self._end
+        return not self._left

@@ -1,0 +1,299 @@
+"""Lookups beyond the local hit: how many leading blocks the store holds, for every rank.
+
+Own thread and own store client (no memory contributed, no socket to rank 0). One call to the store is for everybody who
+waits, so that many requests that arrive together cost a few calls, not one each. The scheduler thread waits at most its
+step's allowance, then answers None; a lookup that misses its deadline, fails, or finds the breaker open is a miss. So
+is every lookup once the thread has died too often in a row.
+"""
+
+import logging
+import math
+import queue
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+
+from kvledger.keys import KeySpace
+from kvledger.lookup.other_tp_sizes import Stretch, find_elsewhere
+from kvledger.lookup.questions import Lookup, MakeLookup
+from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.codes import Code
+from kvledger.observe import metrics, readings
+from kvledger.observe.faults import Faults
+from kvledger.observe.meter import Meter
+from kvledger.protocol import Breaker
+from kvledger.shutdown import shutdown_budget_s
+
+RESTARTS = 3
+"""Most restarts of the thread in a row; a call that came back begins a new row."""
+
+
+@dataclass(slots=True)
+class LookupCounters:
+    """How lookups ended. `keys` counts keys probed, `calls` the calls to the store that it took."""
+
+    asked: int = 0
+    answered: int = 0
+    timed_out: int = 0
+    failed: int = 0
+    refused: int = 0
+    keys: int = 0
+    calls: int = 0
+    dead: int = 0
+    """Misses because the thread had died."""
+    faults: dict[str, int] = field(default_factory=dict)
+    """Occurrences by kind, codes by key; replaced as a whole, so that readers need no lock."""
+    breakers: dict[str, int] = field(default_factory=dict)
+    """How often the breaker opened, probed and closed; replaced likewise."""
+
+
+class LookupService:
+    """Asks the store which blocks it holds, on its own thread."""
+
+    def __init__(
+        self,
+        *,
+        client: StoreClient,
+        keys: KeySpace,
+        shards: int,
+        chunk_blocks: int,
+        timeout_s: float,
+        breaker: Breaker,
+        clock: Callable[[], float] = time.monotonic,
+        meter: Meter | None = None,
+    ) -> None:
+        self._client = client
+        self._keys = keys
+        self._shards = shards
+        self._chunk_blocks = chunk_blocks
+        self._timeout_s = timeout_s
+        self._breaker = breaker
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._answered = threading.Condition()
+        self._queue: queue.SimpleQueue[Lookup | None] = queue.SimpleQueue()
+        self._open: deque[Lookup] = deque()  # the thread's own, as the next: taken up, not in a call
+        self._asking: list[Lookup] = []  # in the call that is out
+        self._heard_at = -math.inf  # when the store last answered in time
+        self.counters = LookupCounters()
+        self._faults = Faults("lookups")
+        self._meter = meter or Meter(clock)
+        self._dead = False
+        self._thread = threading.Thread(target=self._loop, name="kvledger-lookup", daemon=True)
+        self._thread.start()
+
+    # -- the scheduler's thread ------------------------------------------------
+
+    def ask(self, hashes: Sequence[bytes], epoch: str, make: MakeLookup = Lookup) -> Lookup:
+        """Start a lookup of these names. While the breaker is open it is a miss at once. Never blocks."""
+        now = self._clock()
+        lookup = make(hashes, epoch, now)
+        self.counters.asked += 1
+        if not self.alive():
+            self._miss_of_the_dead([lookup])
+            return lookup
+        with self._lock:
+            allowed = self._faults.allowed("lookup", self._breaker, now)
+        if not allowed:
+            self.counters.refused += 1
+            lookup.done = True
+            return lookup
+        self._queue.put(lookup)
+        if not self.alive():  # it died meanwhile, perhaps after it had answered all that was queued
+            self._miss_of_the_dead([lookup])
+        return lookup
+
+    def alive(self) -> bool:
+        """Whether the thread answers lookups."""
+        return not self._dead and self._thread.is_alive()
+
+    def readings(self) -> dict[str, float]:
+        """Figures for vLLM's stats."""
+        ends = ("answered", "timed_out", "failed", "refused", "dead")
+        return {
+            **{metrics.LOOKUPS.series(end): getattr(self.counters, end) for end in ends},
+            **readings.of_threads(
+                metrics.SCHEDULER, self._faults, {"lookup": self._breaker.is_open}, {"lookup": self.alive()}
+            ),
+        }
+
+    def result(self, lookup: Lookup, wait_s: float) -> int | None:
+        """Blocks found, or None while unknown. Waits at most `wait_s`; past the deadline the answer is 0 for good."""
+        if not lookup.done:
+            self._count_down(lookup)
+            with self._answered:
+                self._answered.wait_for(lambda: lookup.done, wait_s)
+            if not lookup.done and self._clock() >= lookup.deadline:
+                self._time_out(lookup)
+        return lookup.found if lookup.done else None
+
+    def _count_down(self, lookup: Lookup) -> None:
+        lookup.deadline = min(lookup.deadline, self._clock() + self._timeout_s)
+
+    def _time_out(self, lookup: Lookup) -> None:
+        """Silence is a failure of the store's; if it has answered others meanwhile, it is only busy."""
+        self.counters.timed_out += 1
+        self._faults.record("lookup timed out", f"no answer within {self._timeout_s:g} s (lookup_timeout_s): a miss")
+        if self._heard_at <= lookup.deadline - self._timeout_s:
+            self._failure()
+        self._miss([lookup])
+
+    def drop(self, lookup: Lookup) -> None:
+        """Nobody wants to know any more."""
+        self._miss([lookup])
+
+    def _miss(self, lookups: Sequence[Lookup]) -> None:
+        with self._answered:
+            for lookup in lookups:
+                if not lookup.done:
+                    lookup.found, lookup.done = 0, True
+            self._answered.notify_all()
+
+    def _miss_of_the_dead(self, lookups: Sequence[Lookup]) -> None:
+        self.counters.dead += len(lookups)
+        self._miss(lookups)
+
+    def close(self, timeout_s: float) -> None:
+        """End the thread, then the client; bounded by `timeout_s` and by what vLLM grants (`shutdown_budget_s`)."""
+        deadline = time.monotonic() + shutdown_budget_s(timeout_s)
+        self._queue.put(None)
+        self._thread.join(max(0.0, deadline - time.monotonic()))
+        if self._thread.is_alive():
+            self._faults.record("still asking", "the lookup thread is inside a store call at shutdown")
+        self._client.close(max(0.1, deadline - time.monotonic()))
+        self._faults.flush()
+
+    # -- the lookups' thread ---------------------------------------------------
+
+    def _loop(self) -> None:
+        deaths = 0
+        while deaths <= RESTARTS:
+            try:
+                while self._take_up():
+                    self._serve()
+                    deaths = 0
+            except BaseException as error:  # noqa: BLE001 - whatever ends the thread, nobody may wait for it
+                deaths += 1
+                self._die(error, over=deaths > RESTARTS)
+            else:
+                return
+
+    def _take_up(self) -> bool:
+        """Take up all that is queued, and wait for it if nothing else is open; False once the service is closed."""
+        while not self._open or not self._queue.empty():
+            lookup = self._queue.get()
+            if lookup is None:
+                return False
+            self._open.append(lookup)
+        return True
+
+    def _die(self, error: BaseException, *, over: bool) -> None:
+        """The thread starts again, or is dead from now on: then those that wait are answered, after it is marked so."""
+        self._dead = over
+        ends, then = "died", "it goes on; if this comes again, report it"
+        if over:
+            ends, then = (
+                "ended",
+                "it died too often: from now on every lookup is a miss, nothing is loaded; restart vLLM",
+            )
+        cause = f"{type(error).__name__}: {error!s:.300}"
+        self._faults.record(f"lookup thread {ends}", f"{cause}; {then}", level=logging.ERROR, error=error)
+        self._publish()
+        self._miss(self._asking)
+        if over:
+            while not self._queue.empty():
+                left = self._queue.get()
+                if left is not None:
+                    self._open.append(left)
+            self._miss_of_the_dead(self._open)
+
+    def _serve(self) -> None:
+        """One call to the store, for as many lookups as it has room for; those that need another go to the end."""
+        parts = self._parts()
+        if not parts:
+            return
+        begun = self._clock()
+        answers = self._probe(parts)
+        now = self._clock()
+        if any(one.failed for one in answers):
+            self._failure()
+        elif now - begun < self._timeout_s:  # a store that always answers late must not close the breaker
+            self._heard_at = now
+            with self._lock:
+                self._faults.worked("lookup", self._breaker)
+            self._publish()
+        with self._answered:
+            for (lookup, _), answer in zip(parts, answers, strict=True):
+                self._note(lookup, answer)
+            self._answered.notify_all()
+
+    def _parts(self) -> list[tuple[Lookup, Sequence[bytes]]]:
+        """The next hashes of each lookup, `chunk_blocks` in all."""
+        parts, room = [], self._chunk_blocks
+        while room > 0 and self._open:
+            lookup = self._open.popleft()
+            if not lookup.done:
+                self._count_down(lookup)
+                hashes = lookup.next(room)
+                parts.append((lookup, hashes))
+                room -= len(hashes)
+        self._asking = [lookup for lookup, _ in parts]
+        return parts
+
+    def _note(self, lookup: Lookup, answer: Stretch) -> None:
+        """Add what one call said about a lookup: that it is over, or goes on."""
+        if not lookup.done and not lookup.hear(answer.names, answer.found):
+            self._open.append(lookup)
+            return
+        self._meter.observe(metrics.LOOKUP_TIME, self._clock() - lookup.asked_at)
+        if lookup.done:  # nobody waits for it any more
+            return
+        lookup.done = True
+        if answer.failed:
+            self.counters.failed += 1
+        else:
+            self.counters.answered += 1
+
+    def _probe(self, parts: Sequence[tuple[Lookup, Sequence[bytes]]]) -> list[Stretch]:
+        """What the store has of each part, for every shard."""
+        heads, shards = self._keys.heads, range(self._shards)
+        asked = [Stretch(lookup, hashes, shards) for lookup, hashes in parts]
+        self._ask(asked)
+        if heads is not None:
+            find_elsewhere(asked, heads, self._shards // heads.shards, self._ask)
+        return asked
+
+    def _ask(self, stretches: Sequence[Stretch]) -> None:
+        """Ask which blocks of these are there, in one call."""
+        names = [name for one in stretches for name in one.keys(self._keys)]
+        answers = iter(self._exists(names) if names else ())
+        for one in stretches:
+            one.hear([list(islice(answers, len(one.names))) for _ in one.shards])
+
+    def _exists(self, names: list[str]) -> list[int]:
+        """For each name 1, 0 or a code; whatever goes wrong is a code."""
+        self.counters.keys += len(names)
+        self.counters.calls += 1
+        try:
+            answers = self._client.exists(names)
+        except Exception as e:  # noqa: BLE001 - a lookup must never end the thread: it is a miss
+            self._faults.raised("exists", e)
+        else:
+            if isinstance(answers, list) and len(answers) == len(names):
+                self._faults.answers("exists", [a for a in answers if a not in (0, 1)])
+                return answers
+            self._faults.record(
+                "exists wrong length", f"not one answer for each of {len(names)} keys: {answers!r:.200}"
+            )
+        return [int(Code.TRANSFER_FAIL)] * len(names)
+
+    def _failure(self) -> None:
+        with self._lock:
+            self._faults.failed("lookup", self._breaker, self._clock())
+        self._publish()
+
+    def _publish(self) -> None:
+        self.counters.faults, self.counters.breakers = self._faults.counts(), self._faults.transitions()

@@ -1,0 +1,206 @@
+"""What every transfer of a rank works with: the store's client, the rank's memory, its ledger, and how calls are made."""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+
+from kvledger.keys import Heads, KeySpace
+from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.codes import Code
+from kvledger.observe import metrics
+from kvledger.observe.faults import Faults, answer_name
+from kvledger.observe.meter import Meter
+from kvledger.protocol import Job, Kind
+from kvledger.worker.checksum import Checksum
+from kvledger.worker.layout import CacheLayout
+from kvledger.worker.locked_ledger import LockedRankLedger
+
+PARTS_PER_CALL = 512
+"""Over TCP a client that queues some 2,048 ranges for one peer is stuck (contract S-11)."""
+
+
+class GivenUpError(Exception):
+    """The job was given up while it ran: it is already reported, and its blocks are no longer ours to touch."""
+
+
+class NoSlotError(RuntimeError):
+    """No staging memory is free; the job fails and is retried later."""
+
+    def __init__(self, waited_s: float) -> None:
+        super().__init__(
+            f"no staging memory came free within {waited_s:g} s: it is all in transfers that do not end, or in quarantine "
+            "after them; is the store alive? (else raise staging_bytes)"
+        )
+
+
+class StoreCallError(RuntimeError):
+    """A call of the store's client raised. It is counted already."""
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """The objects of a job that are of one cache group: their positions in it, where they lie, and their size in the store,
+    with the trailer of `integrity`."""
+
+    positions: Sequence[int]
+    layout: CacheLayout
+    object_bytes: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankContext:
+    """All threads of a rank use this at once, so everything here is thread-safe or never changes."""
+
+    ledger: LockedRankLedger
+    client: StoreClient
+    layouts: Mapping[int, CacheLayout]
+    """By cache group. One that has no layers on this rank is not there."""
+    checksum: Checksum
+    keys: KeySpace
+    rank: int
+    replicas: int
+    """Ranks that hold the same KV as this one, itself included: they share one object per block, and the work of storing it."""
+    faults: Faults
+    meter: Meter
+    clock: Callable[[], float]
+    fence_timeout_s: float
+    """Longest wait for the forward before a job: shorter than the job may be without progress, so that it says why it ended."""
+    slot_timeout_s: float
+    """Longest wait for staging memory: shorter than a job may be without progress, and than core waits for its blocks."""
+
+    @property
+    def heads(self) -> Heads:
+        """How objects are shared with engines of other tensor parallel sizes.
+
+        Raises:
+            ValueError: they are not, and still a job names shards.
+        """
+        if self.keys.heads is None:
+            raise ValueError("a job names shards, and this rank shares with no other tensor parallel size")
+        return self.keys.heads
+
+    @property
+    def device(self) -> torch.device:
+        """Where the blocks are."""
+        return next(iter(self.layouts.values())).device
+
+    @property
+    def largest(self) -> CacheLayout:
+        """The layout of the largest objects."""
+        return max(self.layouts.values(), key=lambda layout: layout.object_bytes)
+
+    def object_bytes(self, layout: CacheLayout) -> int:
+        """Bytes of one object in the store: those of a block on this rank, and the trailer of `integrity`."""
+        return layout.object_bytes + self.checksum.trailer_bytes
+
+    def share(self, job: Job) -> Sequence[int]:
+        """Positions that this rank moves: all of a load; of a store every so many-th, beginning with another one in each job,
+        for most jobs have one block."""
+        first = 0 if job.kind is Kind.LOAD else (self.rank - job.job_id) % self.replicas
+        return range(first, len(job.hashes), 1 if job.kind is Kind.LOAD else self.replicas)
+
+    def parts(self, job: Job) -> list[Part]:
+        """This rank's share of the job by cache groups."""
+        share = self.share(job)
+        if len(self.layouts) == 1:
+            (layout,) = self.layouts.values()
+            return [Part(share, layout, self.object_bytes(layout))]
+        by_group: defaultdict[int, list[int]] = defaultdict(list)
+        for position in share:
+            by_group[self.keys.group_of(job.hashes[position])].append(position)
+        parts = [(positions, self.layouts[group]) for group, positions in sorted(by_group.items())]
+        return [Part(positions, layout, self.object_bytes(layout)) for positions, layout in parts]
+
+    def go_on(self, job: Job, *, guarded: bool = False) -> None:
+        """Ask before each stage of a job; see `RankLedger.proceed`.
+
+        Raises:
+            GivenUpError: the job is over already.
+        """
+        if not self.ledger.proceed(job.job_id, guarded=guarded):
+            raise GivenUpError
+
+    @property
+    def shard(self) -> int:
+        """Which objects of a block are this rank's."""
+        return self.rank // self.replicas
+
+    def names(self, job: Job) -> list[str]:
+        """The job's object keys on this rank, one per position."""
+        return self.keys.object_keys(shard=self.shard, names=job.hashes, epoch=job.epoch)
+
+    def call(
+        self,
+        operation: str,
+        keys: int,
+        good: tuple[int, ...],
+        call: Callable[[], list[int]],
+        sizes: Sequence[list[int]] = (),
+    ) -> list[int]:
+        """The store's answer, one entry per key; indeterminate ones if there are not exactly as many. Counts what is bad, and
+        the `sizes` of what was moved.
+
+        Raises:
+            StoreCallError: the client raised.
+        """
+        begin = self.clock()
+        try:
+            answers = call()
+        except Exception as e:
+            self.faults.raised(operation, e)
+            raise StoreCallError from e
+        finally:
+            self.meter.observe(metrics.CALL_TIME, self.clock() - begin, str(self.rank), operation)
+        if not isinstance(answers, list) or len(answers) != keys:
+            self.faults.record(f"{operation} wrong length", f"not one answer for each of {keys} keys: {answers!r:.200}")
+            return [int(Code.TRANSFER_FAIL)] * keys
+        self.faults.answers(operation, [a for a in answers if a not in good])
+        if self.meter.on:
+            self._measure(operation, good, answers, sizes)
+        return answers
+
+    def _measure(self, operation: str, good: tuple[int, ...], answers: list[int], sizes: Sequence[list[int]]) -> None:
+        rank, codes = str(self.rank), Counter("OK" if a in good else answer_name(a) for a in answers)
+        for code, count in codes.items():
+            self.meter.add(metrics.OBJECTS, count, rank, operation, code)
+        if sizes:
+            moved = sum(sum(size) for answer, size in zip(answers, sizes, strict=True) if answer in good)
+            self.meter.add(metrics.BYTES, moved, rank, operation)
+
+    def exists(self, names: list[str]) -> list[int]:
+        """For each key 1, 0 or a code; a probe moves no bytes."""
+        return self.call("exists", len(names), (0, 1), lambda: self.client.exists(names))
+
+    def put(self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], *, keep: bool) -> list[int]:
+        """For each key 0 or a code."""
+        return self.call(
+            "put", len(names), (0,), lambda: self.client.put(names, pointers, list(sizes), keep=keep), sizes
+        )
+
+    def get(self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], whole: int) -> list[int]:
+        """For each key the bytes that were read, `whole` of them if all is well, or a code."""
+        return self.call("get", len(names), (whole,), lambda: self.client.get(names, pointers, list(sizes)), sizes)
+
+    def get_parts(self, names: list[str], pointers: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
+        """For each key 0 if its `size` bytes from `offset` on were read, or a code."""
+        codes: list[int] = []
+        for start in range(0, len(names), PARTS_PER_CALL):
+            some = slice(start, start + PARTS_PER_CALL)
+            codes += self._get_parts(names[some], pointers[some], sizes[some], offsets[some])
+        return codes
+
+    def _get_parts(self, names: list[str], pointers: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
+        def call() -> list[int]:
+            read, wrong = self.client.get_parts(names, pointers, sizes, offsets), int(Code.INVALID_READ)
+            return [0 if n == size else n if n < 0 else wrong for n, size in zip(read, sizes, strict=True)]
+
+        return self.call("get", len(names), (0,), call, [[size] for size in sizes])
+
+    def remove(self, names: list[str]) -> None:
+        """Take objects that must not be read again out of the store; a store that does not do it has been counted."""
+        try:
+            self.call("remove", len(names), (0, int(Code.OBJECT_NOT_FOUND)), lambda: self.client.remove(names))
+        except StoreCallError:  # counted there; the load has failed anyway
+            return

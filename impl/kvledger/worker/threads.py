@@ -1,0 +1,285 @@
+"""The lanes of one rank: which there are, what each runs, and what becomes of the work of one that died.
+
+Staged: `store` copies blocks into slots, `put` sends slots, and two lanes load, so that one copies into blocks while the
+other waits for the store. Direct: one lane for stores, one for loads. Loads never wait for stores, nor stores for loads.
+"""
+
+import logging
+from collections.abc import Callable, Collection, Iterator
+from typing import Any
+
+import torch
+
+from kvledger.config import Settings
+from kvledger.errors import ConfigError
+from kvledger.protocol import Breaker, Job, Kind, Result
+from kvledger.worker.context import RankContext
+from kvledger.worker.direct_store import DirectStore
+from kvledger.worker.fence import Fence
+from kvledger.worker.lanes import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread
+from kvledger.worker.loads import DirectLoad, StagedLoad
+from kvledger.worker.send_queue import SendQueue, SlotBatch
+from kvledger.worker.staged_store import StagedStore
+from kvledger.worker.staging import StagingArea
+from kvledger.worker.transfer import Transfer
+
+logger = logging.getLogger(__name__)
+
+BREAKER_OPEN_MAX_S = 60.0
+STAGED_LOADS = 2
+"""Loads that run at a time: one copies into blocks while the other waits for the store."""
+
+Stage = list[WorkerThread[Any]]
+"""Lanes that do the same."""
+
+
+class TransferThreads:
+    """All lanes of a rank. `fence_of` hands out what was recorded when a job was accepted, once."""
+
+    def __init__(self, settings: Settings, context: RankContext, fence_of: Callable[[int], Fence]) -> None:
+        self._settings = settings
+        self._context = context
+        self._fence_of = fence_of
+        self._direct = settings.resolved_transfer_mode == "direct"
+        self._areas: list[StagingArea] = []
+        self._send_queue = SendQueue(context.clock)
+        self._registered: set[int] = set()
+        self.store: StagedStore | DirectStore
+        self.loads: list[Transfer]
+        self.stages: dict[Kind, list[Stage]] = self._direct_stages() if self._direct else self._staged_stages()
+        """What a job of each kind passes, one after the other."""
+
+    # -- who does what -------------------------------------------------------
+
+    def _direct_stages(self) -> dict[Kind, list[Stage]]:
+        self.register_blocks()
+        batch = self._direct_batch()
+        store = self.store = DirectStore(self._context, self._breaker(), batch)
+        self.loads = [DirectLoad(self._context, self._breaker(), batch)]
+        return {
+            Kind.STORE: [[self._job_lane("store", Kind.STORE, store.run)]],
+            Kind.LOAD: [self._load_lanes()],
+        }
+
+    def _staged_stages(self) -> dict[Kind, list[Stage]]:
+        store = self.store = StagedStore(
+            self._context,
+            self._breaker(),
+            self._staging(),
+            self._send_queue,
+            refused_retry_s=self._settings.refused_retry_s,
+        )
+        area = self._staging()
+        self.loads = [StagedLoad(self._context, self._breaker(), area) for _ in range(STAGED_LOADS)]
+        return {
+            Kind.STORE: [[self._job_lane("store", Kind.STORE, store.gather)], [self._put_lane(store)]],
+            Kind.LOAD: [self._load_lanes()],
+        }
+
+    def _load_lanes(self) -> Stage:
+        names = ["load", *(f"load {n}" for n in range(2, len(self.loads) + 1))]
+        return [self._job_lane(name, Kind.LOAD, load.run) for name, load in zip(names, self.loads, strict=True)]
+
+    def _job_lane(self, name: str, kind: Kind, run: Callable[[Job, Fence], None]) -> WorkerThread[Job]:
+        ledger = self._context.ledger
+        return WorkerThread(
+            name,
+            take=lambda stopping: ledger.next_job(kind, stopping),
+            run=lambda job: run(job, self._fence_of(job.job_id)),
+            prepare=self._prepare,
+            lost=lambda lane, job, error, over: self._job_lost(kind, lane, job, error, over),
+        )
+
+    def _put_lane(self, store: StagedStore) -> WorkerThread[list[SlotBatch]]:
+        def lost(
+            lane: WorkerThread[list[SlotBatch]], batches: list[SlotBatch] | None, error: BaseException, over: bool
+        ) -> None:
+            store.lost(batches or [])
+            self._died(Kind.STORE, lane, error, over)
+            if over:
+                self.end_waiting()
+
+        return WorkerThread(
+            "put",
+            take=lambda stopping: self._send_queue.take(store.staging.batch_objects, stopping),
+            run=store.send,
+            prepare=lambda: None,
+            lost=lost,
+        )
+
+    def _prepare(self) -> None:
+        device = self._context.device
+        if device.type == "cuda":
+            torch.cuda.set_device(device)
+            torch.cuda.set_stream(torch.cuda.Stream(device))
+
+    def _breaker(self) -> Breaker:
+        """One per lane that calls the store: each is used by its own thread only."""
+        return Breaker(
+            threshold=self._settings.breaker_failures, initial_s=self._settings.breaker_open_s, max_s=BREAKER_OPEN_MAX_S
+        )
+
+    def _staging(self) -> StagingArea:
+        area = StagingArea(
+            total_bytes=self._settings.staging_bytes // len(Kind),
+            batch_bytes=self._settings.max_batch_bytes,
+            object_bytes=self._context.object_bytes(self._context.largest),
+            pin_memory=self._context.device.type == "cuda",
+            quarantine_s=self._settings.quarantine_s,
+            clock=self._context.clock,
+        )
+        area.register(self._context.client.register)
+        self._areas.append(area)
+        return area
+
+    def _direct_batch(self) -> int:
+        segments = max(layout.segments_per_object for layout in self._context.layouts.values())
+        return objects_per_call(self._settings, segments, self._context.largest.object_bytes)
+
+    # -- memory --------------------------------------------------------------
+
+    def register_blocks(self) -> None:
+        """Direct transfers: the store's client knows the memory of the KV cache from now on.
+
+        Raises:
+            StoreError: it refuses.
+        """
+        regions = {region for layout in self._context.layouts.values() for region in layout.regions()}
+        for address, size in regions if self._direct else ():
+            if address not in self._registered:
+                self._context.client.register(address, size)
+                self._registered.add(address)
+
+    def unregister_blocks(self) -> None:
+        """Undo `register_blocks`: other memory will lie at these addresses. Nothing may be on its way."""
+        while self._registered:
+            self._context.client.unregister(self._registered.pop())
+
+    # -- life ----------------------------------------------------------------
+
+    def lanes(self) -> Iterator[WorkerThread[Any]]:
+        """Every lane once."""
+        for stages in self.stages.values():
+            for stage in stages:
+                yield from stage
+
+    def breakers(self) -> dict[str, bool]:
+        """Whether stores and loads are held back after failures."""
+        return {
+            Kind.STORE.value: self.store.breaker.is_open,
+            Kind.LOAD.value: any(load.breaker.is_open for load in self.loads),
+        }
+
+    def quarantined_rows(self) -> int:
+        """Rows of staging memory in quarantine."""
+        return sum(area.quarantined() for area in self._areas)
+
+    def start(self, rank: int) -> None:
+        """Start every lane; one that is not ready in time says so."""
+        for lane in self.lanes():
+            if not lane.start():
+                logger.error(
+                    "kvledger rank %d: the %s lane is not ready (a failure, or longer than %g s); until it is, its jobs "
+                    "are dropped",
+                    rank,
+                    lane.name,
+                    START_TIMEOUT_S,
+                )
+
+    def obstacle(self, kind: Kind, given_up: Collection[int]) -> str:
+        """Why no job of this kind can be run now; empty if it can."""
+        for stage in self.stages[kind]:
+            alive = [lane for lane in stage if lane.alive]
+            if not alive:
+                return f"{stage[0].name} lane is down"
+            if all(self._is_stuck(lane, given_up) for lane in alive):
+                return f"{stage[0].name} lane is inside a call that does not end"
+        return ""
+
+    def over(self) -> frozenset[Kind]:
+        """Kinds of jobs that nobody here will ever run again: all lanes of one of their stages have died for good."""
+        return frozenset(
+            kind for kind, stages in self.stages.items() if any(all(lane.over for lane in s) for s in stages)
+        )
+
+    def _is_stuck(self, lane: WorkerThread[Any], given_up: Collection[int]) -> bool:
+        running = running_jobs(lane)
+        return bool(running) and running <= set(given_up)
+
+    def running(self) -> set[int]:
+        """Ids of the jobs that some lane is in, given up or not."""
+        return {job_id for lane in self.lanes() for job_id in running_jobs(lane)}
+
+    def ask_to_stop(self) -> None:
+        """Each lane ends after its current work."""
+        for lane in self.lanes():
+            lane.ask_to_stop()
+        for area in self._areas:
+            area.close()
+        self._context.ledger.wake()
+        self._send_queue.wake()
+
+    def end_waiting(self) -> None:
+        """Once the lanes have ended: report the jobs whose objects nobody will send any more."""
+        left = self.store.give_up_waiting() if isinstance(self.store, StagedStore) else 0
+        if left:
+            self._context.faults.record("store not sent", "copied blocks that nobody will send any more", count=left)
+
+    # -- death ---------------------------------------------------------------
+
+    def _job_lost(self, kind: Kind, lane: WorkerThread[Job], job: Job | None, error: BaseException, over: bool) -> None:
+        """A lane died: report its job (nobody knows what was moved), and those that wait if nobody else runs them."""
+        ledger = self._context.ledger
+        if job is not None and ledger.proceed(job.job_id):
+            bad = tuple(range(len(job.block_ids)))
+            if self._direct:
+                ledger.quarantine(job.job_id, bad)
+            else:
+                ledger.finish(job.job_id, Result.INDETERMINATE, bad)
+        self._died(kind, lane, error, over)
+
+    def _died(self, kind: Kind, lane: WorkerThread[Any], error: BaseException, over: bool) -> None:
+        """Runs in the lane."""
+        others = any(other.alive for stage in self.stages[kind] if lane in stage for other in stage)
+        ends, then = "died", f"it starts again in {RESTART_PAUSE_S:g} s; if this comes again, report it"
+        if over and others:
+            ends, then = "ended", f"it died too often; another goes on with every {kind.value}; report it"
+        elif over:
+            ends = "ended"
+            then = f"it died too often: from now on this rank only computes and will {kind.value} nothing; restart vLLM"
+        cause = f"{type(error).__name__}: {error!s:.300}"
+        self._context.faults.record(f"{lane.name} lane {ends}", f"{cause}; {then}", level=logging.ERROR, error=error)
+        if not others:
+            dropped = self._context.ledger.drop_queued(kind)
+            if dropped:
+                self._context.faults.dropped(f"{lane.name} lane is down", dropped)
+
+
+def running_jobs(lane: WorkerThread[Any]) -> set[int]:
+    """Ids of the jobs whose work a lane is in."""
+    work = lane.running
+    if work is None:
+        return set()
+    return {work.job_id} if isinstance(work, Job) else {batch.job.job_id for batch in work}
+
+
+def objects_per_call(settings: Settings, segments: int, size: int) -> int:
+    """Direct transfers: objects of so many segments and bytes in one call, such that the calls of both lanes together stay
+    below the limits.
+
+    That of segments is the length of a queue of Mooncake's TCP transport; RDMA has none.
+
+    Raises:
+        ConfigError: a single object is too much.
+    """
+    most = settings.max_batch_bytes // size
+    if settings.protocol == "tcp":
+        most = min(most, settings.max_segments_in_flight // len(Kind) // segments)
+    if most < 1:
+        raise ConfigError(
+            field="transfer_mode",
+            value="direct",
+            remedy=f"one block is {segments} segments of {size} bytes together, "
+            "more than max_segments_in_flight / 2 or max_batch_bytes allow; use transfer_mode staged",
+        )
+    return most

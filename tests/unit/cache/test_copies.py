@@ -1,0 +1,32 @@
+"""vLLM's own copy of a block, tried at start."""
+
+import pytest
+import torch
+
+from kvledger.cache.copies import check_copies
+from kvledger.errors import ConfigError
+
+BLOCKS, LAYERS, PAGE = 5, 2, 64
+
+
+def overlaid(*pages: int) -> dict[str, torch.Tensor]:
+    """Two layers of each cache group in one allocation: those of a number lie on one another, with so many bytes of a block."""
+    memory = torch.randint(256, (LAYERS, BLOCKS, PAGE), dtype=torch.uint8)
+    return {
+        f"layers.{layer * len(pages) + group}.attn": memory[layer, :, :page]
+        for layer in range(LAYERS)
+        for group, page in enumerate(pages)
+    }
+
+
+def test_a_vllm_that_copies_a_part_of_a_block_is_refused():
+    with pytest.raises(ConfigError, match=r"#55112; 'layers.1.attn'"):
+        check_copies(overlaid(16, PAGE), BLOCKS)
+
+
+@pytest.mark.parametrize("pages", [(PAGE, 16), (PAGE, PAGE)])
+def test_one_that_copies_all_of_it_is_not(pages):
+    caches = overlaid(*pages)
+    others = {name: cache[3:].clone() for name, cache in caches.items()}
+    check_copies(caches, BLOCKS)
+    assert all(torch.equal(cache[3:], others[name]) for name, cache in caches.items())

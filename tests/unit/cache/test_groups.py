@@ -1,0 +1,273 @@
+"""Cache groups: what a plan says of a model that is supported, and each refusal of one that is not."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from vllm.config import ParallelConfig
+from vllm.v1.kv_cache_interface import (
+    ChunkedLocalAttentionSpec,
+    CircularBufferSpec,
+    FullAttentionSpec,
+    HiddenStateCacheSpec,
+    KVCacheConfig,
+    KVCacheGroupSpec,
+    KVCacheSpec,
+    MambaSpec,
+    MLAAttentionSpec,
+    RSWASpec,
+    SinkFullAttentionSpec,
+    SlidingWindowSpec,
+    UniformTypeKVCacheSpecs,
+)
+
+from kvledger.cache.groups import Group, GroupPlan
+from kvledger.cache.layers import PLACE_BYTES, stored_layers
+from kvledger.cache.plan import plan_groups
+from kvledger.errors import ConfigError
+from kvledger.identity.names import group_names, tail_names
+from kvledger.worker.layout import CacheLayout
+
+SHAPE: dict[str, Any] = {"block_size": 16, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
+FULL = FullAttentionSpec(**SHAPE)
+SLIDING = SlidingWindowSpec(**SHAPE, sliding_window=64)
+CHUNKED = ChunkedLocalAttentionSpec(**SHAPE, attention_chunk_size=64)
+STATE = MambaSpec(block_size=16, shapes=((4,),), dtypes=(torch.float32,), mamba_cache_mode="align")
+UNIFORM = UniformTypeKVCacheSpecs(block_size=16, kv_cache_specs={"layer0": FULL, "other0": FULL})
+HASHES = [bytes([i]) for i in range(8)]
+
+
+def make_plan(
+    *,
+    specs: Sequence[KVCacheSpec] = (FULL,),
+    max_model_len: int = 100,
+    hash_block_size: int | None = None,
+    transfer: bool = True,
+    caching: bool = True,
+    backend: str | None = None,
+    hit_unit: int | None = None,
+    **parallel: int,
+) -> GroupPlan:
+    """The plan for a pool of 50 blocks; `parallel` sets fields of vLLM's ParallelConfig."""
+    groups = [
+        KVCacheGroupSpec([f"layer{i}", f"other{i}"], spec, enable_kv_transfer=transfer) for i, spec in enumerate(specs)
+    ]
+    cache = KVCacheConfig(50, kv_cache_tensors=[], kv_cache_groups=groups, hash_block_size=hash_block_size)
+    cache.cache_hit_alignment_tokens = hit_unit
+    config = SimpleNamespace(
+        parallel_config=ParallelConfig(**parallel),
+        model_config=SimpleNamespace(max_model_len=max_model_len),
+        cache_config=SimpleNamespace(enable_prefix_caching=caching),
+        max_in_flight_tokens=32,
+    )
+    config.parallel_config.distributed_executor_backend = backend  # given to it, it would change the environment
+    return plan_groups(config, cache)
+
+
+def test_a_model_with_one_full_attention_group():
+    assert make_plan() == GroupPlan(
+        groups=(Group(index=0, block_size=16, layer_names=("layer0", "other0")),),
+        hash_block_size=16,
+        num_blocks=50,
+        num_ranks=1,
+        max_blocks_per_request=7,
+    )
+
+
+def test_ranks_of_decode_context_parallelism_divide_the_tokens_of_a_block():
+    plan = make_plan(specs=[FULL, STATE], hash_block_size=16, tensor_parallel_size=4, decode_context_parallel_size=2)
+    assert ([group.block_size for group in plan.groups], plan.num_shards) == ([32, 16], 4)
+
+
+def test_groups_keep_vllms_numbers_and_what_is_made_anew_is_left_out():
+    """A ring of raw keys, for instance: vLLM fills it again."""
+    ring = CircularBufferSpec(**SHAPE)
+    plan = make_plan(specs=[FULL, ring, SLIDING])
+    assert [group.index for group in plan.groups] == [0, 2]
+    assert plan.other_layers == {"layer1", "other1"}
+    caches = {name: torch.zeros(50, 16) for i in range(3) for name in (f"layer{i}", f"other{i}")}
+    assert {group: list(layers) for group, layers in stored_layers(plan, caches).items()} == {
+        0: ["layer0", "other0"],
+        2: ["layer2", "other2"],
+    }
+
+
+def test_a_request_holds_a_window_and_a_step_of_a_sliding_group():
+    """Of 1,000 tokens 63 blocks; sliding: 63 tokens back and 32 in flight, which touch seven blocks."""
+    assert make_plan(specs=[FULL, SLIDING], max_model_len=1000).max_blocks_per_request == 63 + 7
+
+
+def test_a_request_holds_the_begin_and_the_end_of_a_step_as_recurrent_state():
+    """However many tokens it computes; and the states of draft tokens, where vLLM keeps any."""
+    assert make_plan(specs=[FULL, STATE], max_model_len=1000).max_blocks_per_request == 63 + 2
+    assert make_plan(specs=[replace(STATE, num_speculative_blocks=3)], max_model_len=1000).max_blocks_per_request == 5
+
+
+def test_a_state_is_stored_where_vllm_hands_it_over_and_loaded_where_its_table_has_it():
+    """vLLM writes the last block of the table again with each token, and what lies there may be the state of any."""
+    plan = make_plan(specs=[FULL, STATE])
+    tables = [[1, 2, 3], [0, 5, 6]]
+    assert list(plan.table(tables)) == [1, 0, 2, 5, 3, 6]
+    handed = [(1, 5, 32)]
+    assert list(plan.table(plan.with_states(tables, handed), lambda _: True)) == [1, 0, 2, 5, 3, 0]
+
+
+def test_a_state_within_a_block_is_not_taken_for_that_at_its_end():
+    plan = make_plan(specs=[FULL, STATE], hash_block_size=8)
+    assert list(plan.with_states([[1, 2], [0, 5]], [(1, 5, 24)])[1]) == [0, 0]
+
+
+@pytest.mark.parametrize(
+    ("specs", "hit_unit", "tail_unit"),
+    [
+        ([FULL, STATE], 8, 8),
+        ([FULL, STATE], 16, 0),  # core goes on behind whole blocks only
+        ([FULL, SLIDING, STATE], 8, 0),
+        ([FULL, SLIDING], 8, 0),
+        ([replace(FULL, block_size=32), STATE], 8, 0),
+    ],
+)
+def test_hits_may_end_within_a_block_where_core_can_go_on_there(specs, hit_unit, tail_unit):
+    plan = make_plan(specs=specs, hash_block_size=8, hit_unit=hit_unit)
+    assert plan.tail_unit == tail_unit
+    assert plan.longest_hit(31) == (24 if tail_unit else 31 // plan.order.tokens * plan.order.tokens)
+
+
+def test_a_prompt_that_ends_within_a_block_leaves_its_begin():
+    """Of attention the block of the request, of recurrent layers the state that vLLM hands over."""
+    plan = make_plan(specs=[FULL, STATE, STATE], hash_block_size=8, hit_unit=8)
+    tables = [[1, 2, 3], [0, 5, 6], [0, 7, 8]]
+    assert plan.tail(tables, [(1, 9, 24), (2, 10, 24)]) == (24, [2, 9, 10])
+    assert plan.tail(tables, [(1, 5, 32), (2, 7, 32)]) is None
+    assert plan.tail(tables, [(1, 9, 24)]) is None
+    assert tail_names(plan, HASHES, 24) == [HASHES[2] + bytes([group]) for group in range(3)]
+
+
+def test_a_hit_needs_the_state_at_its_end_and_no_other():
+    plan = make_plan(specs=[FULL, STATE])
+    assert plan.always_seen(6) == range(0, 6, 2)
+    assert plan.seen_back(6) == [5]
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [FULL, MLAAttentionSpec(**SHAPE), SinkFullAttentionSpec(**SHAPE, sink_len=16), SLIDING, STATE, UNIFORM],
+    ids=lambda s: type(s).__name__,
+)
+def test_what_vllm_reuses_by_prefix_is_stored(spec):
+    assert make_plan(specs=[spec]).groups[0].layer_names == ("layer0", "other0")
+
+
+def test_chunked_layers_are_stored_beside_others():
+    assert [group.chunk is None for group in make_plan(specs=[FULL, CHUNKED]).groups] == [True, False]
+
+
+def test_ranks_are_those_of_all_stages():
+    assert make_plan(tensor_parallel_size=4).num_ranks == 4
+    assert make_plan(tensor_parallel_size=4, pipeline_parallel_size=2).num_ranks == 8
+    assert make_plan(tensor_parallel_size=4, prefill_context_parallel_size=2).num_ranks == 8
+
+
+def test_ranks_that_divide_only_the_prompts_hold_the_same():
+    """Unless decode-context parallelism divides the KV among them."""
+    plan = make_plan(tensor_parallel_size=2, prefill_context_parallel_size=4)
+    assert (plan.replicas, plan.num_shards) == (4, 2)
+    divided = make_plan(tensor_parallel_size=2, prefill_context_parallel_size=4, decode_context_parallel_size=4)
+    assert (divided.replicas, divided.num_shards) == (1, 8)
+
+
+def test_a_launcher_outside_may_start_engines_of_one_rank():
+    assert make_plan(backend="external_launcher").num_ranks == 1
+
+
+def test_a_rank_without_layers_of_a_group_has_place_holders():
+    """So that a hit needs an object of every rank, whichever has layers."""
+    plan = make_plan(specs=[FULL, SLIDING])
+    here = {name: torch.zeros(50, 16) for name in ("layer0", "other0")}
+    assert {index: list(layers) for index, layers in stored_layers(plan, here).items()} == {
+        0: ["layer0", "other0"],
+        1: ["none"],
+    }
+    assert CacheLayout.from_tensors(stored_layers(plan, {}, heads=4)[0], 50).object_bytes == 4 * PLACE_BYTES
+
+
+@pytest.mark.parametrize(("tokens", "blocks"), [(1, 1), (16, 1), (17, 2)])
+def test_the_longest_request_takes_whole_blocks(tokens, blocks):
+    assert make_plan(max_model_len=tokens).max_blocks_per_request == blocks
+
+
+@pytest.mark.parametrize(("hash_block_size", "per_block"), [(None, 1), (16, 1), (8, 2), (4, 4)])
+def test_a_block_is_named_by_its_last_hash(hash_block_size, per_block):
+    names = group_names(make_plan(hash_block_size=hash_block_size), HASHES)
+    assert list(names) == [HASHES[i] for i in range(per_block - 1, 8, per_block)]
+    assert names[1:2] == list(names)[1:2]
+
+
+@pytest.mark.parametrize(
+    ("given", "field", "value", "remedy"),
+    [
+        (
+            {"specs": [FULL, RSWASpec(**SHAPE, rswa_window=32)]},
+            "model",
+            ["FullAttentionSpec", "RSWASpec"],
+            "serve this model",
+        ),
+        (
+            {"specs": [FULL, replace(STATE, mamba_cache_mode="none")]},
+            "mamba_cache_mode",
+            "none",
+            "enable_prefix_caching",
+        ),
+        ({"specs": [RSWASpec(**SHAPE, rswa_window=32)]}, "model", ["RSWASpec"], "that vLLM itself reuses"),
+        ({"specs": [HiddenStateCacheSpec(**SHAPE)]}, "model", ["HiddenStateCacheSpec"], "that vLLM itself reuses"),
+        (
+            {"specs": [FullAttentionSpec(**SHAPE, non_causal=True)]},
+            "model",
+            ["FullAttentionSpec (non-causal)"],
+            "reuses",
+        ),
+        ({"specs": [CHUNKED]}, "model", ["ChunkedLocalAttentionSpec"], "no block at all"),
+        ({"caching": False}, "enable_prefix_caching", False, "switch it on"),
+        ({"transfer": False}, "model", ["FullAttentionSpec"], "that vLLM itself reuses"),
+        (
+            {"backend": "external_launcher", "tensor_parallel_size": 2},
+            "distributed_executor_backend",
+            "external_launcher",
+            "use mp or ray",
+        ),
+        ({"hash_block_size": 5}, "hash_block_size", 5, "divide the block size (16)"),
+        ({"hash_block_size": 32}, "hash_block_size", 32, "divide the block size (16)"),
+    ],
+)
+def test_what_is_not_supported_is_refused_by_name_with_a_remedy(given, field, value, remedy):
+    with pytest.raises(ConfigError) as refusal:
+        make_plan(**given)
+    assert (refusal.value.field, refusal.value.value) == (field, value)
+    assert remedy in refusal.value.remedy
+
+
+def test_layers_that_share_kv_are_stored_once_with_the_layer_that_owns_it():
+    """Gemma 3n: vLLM hands over the shared layers, too; they are views of their targets and in no group."""
+    storage = torch.arange(2 * 50 * 16, dtype=torch.float32).view(2, 50, 16)
+    caches = {"shared0": storage[0], "other0": storage[1], "layer0": storage[0], "shared1": storage[1][:]}
+    stored = stored_layers(make_plan(), caches)[0]
+    assert list(stored) == ["layer0", "other0"]
+    assert all(stored[name] is caches[name] for name in stored)
+    assert CacheLayout.from_tensors(stored, 50).object_bytes == 2 * 16 * 4
+
+
+@pytest.mark.parametrize("foreign", [torch.zeros(50, 16), torch.zeros(16, 50).T])
+def test_a_layer_with_a_cache_of_its_own_outside_the_group_is_refused(foreign):
+    caches = {"layer0": torch.zeros(50, 16), "other0": torch.zeros(50, 16), "draft.0": foreign}
+    with pytest.raises(ConfigError, match=r"kv_caches = \['draft.0'\]: layers with a cache of their own"):
+        stored_layers(make_plan(), caches)
+
+
+def test_other_strides_on_the_same_address_are_no_shared_layer():
+    storage = torch.zeros(50, 50)
+    caches = {"layer0": storage, "other0": torch.zeros(50, 50), "draft.0": storage.T}
+    with pytest.raises(ConfigError, match="draft"):
+        stored_layers(make_plan(), caches)

@@ -1,0 +1,75 @@
+"""Which engines share objects with those of other tensor parallel sizes."""
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvledger.cache.groups import Group, GroupPlan
+from kvledger.cache.shared_heads import share_heads
+from kvledger.config import load_settings
+from kvledger.errors import ConfigError
+from kvledger.keys import Heads
+
+
+def shared(
+    tp: int,
+    total: int,
+    *,
+    draft: int | None = None,
+    mla: bool = False,
+    divided: int = 1,
+    layout: str = "LBNHC",
+    **extra: Any,
+) -> Heads | None:
+    """How a model with so many KV heads is shared, with a draft model in its cache group if that has any; `divided`: among
+    how many ranks both kinds of context parallelism divide the tokens."""
+
+    def model(heads: int, latent: bool) -> Any:
+        return SimpleNamespace(use_mla=latent, get_total_num_kv_heads=lambda: heads)
+
+    speculative = SimpleNamespace(uses_draft_kv_cache=lambda: True, draft_model_config=model(draft or 0, latent=False))
+    config: Any = SimpleNamespace(
+        parallel_config=SimpleNamespace(
+            tensor_parallel_size=tp, decode_context_parallel_size=divided, prefill_context_parallel_size=divided
+        ),
+        model_config=model(total, mla),
+        cache_config=SimpleNamespace(),
+        speculative_config=speculative if draft else None,
+    )
+    spec = SimpleNamespace(num_heads=max(1, total // tp), max_tp_shards=1 if mla else None)
+    cache: Any = SimpleNamespace(
+        kv_cache_groups=[SimpleNamespace(kv_cache_spec=spec)], kv_cache_tensors=[], kv_cache_layout=layout
+    )
+    plan = GroupPlan(
+        groups=(Group(index=0, block_size=16, layer_names=("l",)),),
+        hash_block_size=16, num_blocks=9, num_ranks=tp, max_blocks_per_request=9,
+    )  # fmt: skip
+    settings = load_settings({"master_server_address": "h:1", "protocol": "tcp", **extra}, {})
+    return share_heads(plan, config, cache, settings)[1]
+
+
+def test_ranks_that_divide_the_tokens_of_mla_share_with_nobody_else():
+    """One tensor parallel rank holds all heads, and still not all of a block."""
+    assert shared(1, 1, mla=True) == Heads(1, 1)
+    assert shared(1, 1, mla=True, divided=2) is None
+
+
+def test_a_draft_model_with_as_many_heads_is_shared_with_the_rest():
+    assert shared(4, 2, draft=2) == shared(4, 2) == Heads(2, 2)
+
+
+@pytest.mark.parametrize("model", [{"tp": 4, "total": 2, "draft": 4}, {"tp": 1, "total": 1, "draft": 8, "mla": True}])
+def test_a_draft_model_with_other_heads_is_not(model):
+    """Four ranks have one head of either model each, but those that have the same of one differ in the other."""
+    assert shared(**model) is None
+    with pytest.raises(ConfigError, match="the draft model has other KV heads"):
+        shared(**model, share_tp="on")
+
+
+def test_direct_transfers_are_shared_where_a_block_has_each_head_in_one_piece():
+    assert [shared(2, 4, transfer_mode="direct", layout=name) for name in ("LBHNC", "BLHNC")] == 2 * [Heads(4, 2)]
+    assert shared(2, 4, transfer_mode="direct", layout="LBNHC") is None
+    assert shared(2, 1, transfer_mode="direct", layout="LBNHC") == Heads(1, 1)
+    with pytest.raises(ConfigError, match="layout LBNHC, in which direct transfers would read heads token by token"):
+        shared(2, 4, transfer_mode="direct", layout="LBNHC", share_tp="on")

@@ -1,0 +1,69 @@
+"""What one request may ask of the store, and what becomes of one that cannot be understood."""
+
+import pytest
+from vllm import SamplingParams
+from vllm.v1.request import Request
+
+from kvledger.observe.faults import Faults
+from kvledger.request_options import NOTHING, USUAL, Options, RequestOptions
+
+
+def request(params: object) -> Request:
+    """vLLM's own, as its API makes it of the field `kv_transfer_params`."""
+    sampling = SamplingParams(max_tokens=1, extra_args={"kv_transfer_params": params})
+    return Request("r", [1, 2, 3], sampling, None)
+
+
+@pytest.mark.parametrize("params", [None, {}, {"do_remote_decode": True, "lmcache.skip_save": "yes"}])
+def test_a_request_that_asks_nothing_of_kvledger_is_stored_and_loaded(params):
+    faults = Faults("test")
+    assert Options(faults).of(request(params)) is USUAL
+    assert faults.counts() == {}
+
+
+@pytest.mark.parametrize(
+    ("given", "load", "most_stored", "keep"),
+    [
+        ({}, True, USUAL.most_stored, False),
+        ({"load": False}, False, USUAL.most_stored, False),
+        ({"store": False}, True, 0, False),
+        ({"store": False, "max_store_tokens": 100}, True, 0, False),
+        ({"max_store_tokens": 100, "keep": True}, True, 100, True),
+        ({"max_store_tokens": 0}, True, 0, False),
+    ],
+)
+def test_options(given, load, most_stored, keep):
+    options = Options(Faults("test")).of(request({"kvledger": given}))
+    assert (options.load, options.most_stored, options.keep) == (load, most_stored, keep)
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        ("off", "'off' is no dictionary with some of load, store, max_store_tokens, keep"),
+        ({"stroe": False}, "'stroe' is none of load, store, max_store_tokens, keep"),
+        ({"store": "no"}, "store = 'no' is not true or false"),
+        ({"store": 0}, "store = 0 is not true or false"),
+        ({"load": True, "max_store_tokens": True}, "max_store_tokens = True is not a number from 0 on"),
+        ({"max_store_tokens": -1}, "max_store_tokens = -1 is not a number from 0 on"),
+        ({"max_store_tokens": None}, "max_store_tokens = None is not a number from 0 on"),
+    ],
+)
+def test_what_cannot_be_understood_is_neither_stored_nor_loaded_and_said_once(given, said, caplog):
+    faults = Faults("test")
+    options, asking = Options(faults), request({"kvledger": given})
+    assert options.of(asking) is options.of(asking) is NOTHING
+    assert (NOTHING.load, NOTHING.most_stored) == (False, 0)
+    assert faults.counts() == {"request options refused": 1}
+    assert caplog.messages[0].endswith(f"in its kv_transfer_params['kvledger'] {said}")
+
+
+def test_a_long_value_is_cut_in_the_log(caplog):
+    Options(Faults("test")).of(request({"kvledger": {"keep": "x" * 10_000}}))
+    assert len(caplog.messages[0]) < 300
+
+
+def test_options_go_with_their_request():
+    options = Options(Faults("test"))
+    first, second = request({"kvledger": {"store": False}}), request({"kvledger": {"load": False}})
+    assert (options.of(first), options.of(second)) == (RequestOptions(store=False), RequestOptions(load=False))
