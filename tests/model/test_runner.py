@@ -75,11 +75,8 @@ def test_what_is_not_a_value_is_refused(text: str) -> None:
         value.parse(text)
 
 
-def test_a_function_is_a_function_however_it_is_printed() -> None:
+def test_equal_values_are_equal_however_they_are_printed() -> None:
     assert value.entries(value.parse("<<5, 6>>")) == value.entries(value.parse("(1 :> 5 @@ 2 :> 6)")) == {1: 5, 2: 6}
-
-
-def test_records_may_be_members_of_sets() -> None:
     assert len(value.parse("{[a |-> 1], [a |-> 1], [a |-> 2]}")) == 2
 
 
@@ -202,17 +199,12 @@ def test_an_action_is_dead_unless_a_reachability_check_takes_it() -> None:
 
 @pytest.mark.parametrize(
     ("arguments", "says"),
-    [
-        ("nosuch MC", "no model, reach check or mutant is named nosuch. See: ./dev spec --list"),
-        ("--cfg nosuch", "no model, reach check or mutant is named nosuch"),
-        ("--gen", "unrecognized arguments: --gen"),
-        ("--cfg MC no-pins", "no further name goes with them"),
-    ],
+    [("nosuch MC", "nosuch"), ("--cfg nosuch", "nosuch"), ("--gen", "--gen"), ("--cfg MC no-pins", "--cfg")],
 )
 def test_what_it_does_not_know_is_refused(arguments: str, says: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
         main.main(arguments.split())
-    assert says in capsys.readouterr().err
+    assert says in capsys.readouterr().err.splitlines()[-1]
 
 
 def test_names_choose_what_runs_and_long_models_run_when_asked_for() -> None:

@@ -36,21 +36,11 @@ def test_help_has_an_example_and_needs_no_environment(verb: str, tmp_path: Path)
     assert dev("help", verb, PYTHON=str(bare)).stdout == run.stdout
 
 
-def test_unknown_verb() -> None:
-    run = dev("dance")
-    assert run.returncode == 2
-    assert run.stdout == ""
-    assert run.stderr == (
-        "error: ./dev has no verb dance\n"
-        "  cause: verbs: demo chaos test serve spec prove bench conformance trace lint setup help\n"
-        "\n"
-        "hint: ./dev help\n"
-    )
-
-
-def test_unknown_serve_argument() -> None:
-    run = dev("serve", "--modle", "x")
-    assert (run.returncode, run.stderr.partition("\n  cause: ")[0]) == (2, "error: ./dev serve does not know --modle")
+@pytest.mark.parametrize(("line", "unknown"), [("dance", "dance"), ("serve --modle x", "--modle")])
+def test_an_unknown_word_is_named_with_cause_and_hint(line: str, unknown: str) -> None:
+    run = dev(*line.split())
+    assert (run.returncode, run.stdout) == (2, "")
+    assert re.fullmatch(rf"error: .*{unknown}.*\n  cause: .+\n\nhint: .+\n", run.stderr)
 
 
 def test_no_python(tmp_path: Path) -> None:

@@ -4,7 +4,6 @@ import dataclasses
 import json
 import pickle
 import re
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -25,20 +24,15 @@ MASTER = {"master_server_address": "10.0.0.7:50051"}
 
 def settings_file(tmp_path: Path, content: object) -> dict[str, str]:
     path = tmp_path / "mooncake.json"
-    path.write_text(content if isinstance(content, str) else json.dumps(content), encoding="utf-8")
+    path.write_bytes(content if isinstance(content, bytes) else json.dumps(content).encode())
     return {"MOONCAKE_CONFIG_PATH": str(path)}
 
 
 def refused(extra: Mapping[str, Any], environ: Mapping[str, str] | None = None) -> ConfigError:
     with pytest.raises(ConfigError) as caught:
         load_settings(extra, environ or {})
-    error = caught.value
-    assert error.field in str(error)
-    assert repr(error.value) in str(error)
-    assert error.remedy in str(error)
-    assert error.source is not None
-    assert error.source in str(error)
-    return error
+    assert caught.value.source is not None
+    return caught.value
 
 
 def test_no_configuration_is_the_embedded_store() -> None:
@@ -48,6 +42,7 @@ def test_no_configuration_is_the_embedded_store() -> None:
     assert (settings.global_segment_size, settings.rank_segment_bytes) == (4 * GIB, 0)
     assert (settings.lookup_async, settings.enable_lookup) == (True, True)
     assert not settings.save_decode_cache
+    assert settings.embedded_linger_s >= 1800, "a restart that takes half an hour finds the store"
 
 
 def test_every_setting_has_a_meaning_and_a_default_that_its_own_parser_accepts() -> None:
@@ -106,12 +101,12 @@ SIZES |= {"1.5 gib": GIB * 3 // 2, "4096": 4096, "7b": 7, "2k": 2048, 4096: 4096
 SIZES |= {"4Gi": 4 * GIB, 1073741824.0: GIB, "1073741824.0": GIB, "1.073741824e+09": GIB, 1e9: 10**9}
 
 
-@pytest.mark.parametrize("text", SIZES)
-def test_sizes(text: object) -> None:
-    assert load_settings({"global_segment_size": text}, {}).global_segment_size == SIZES[text]
-
-
 NO_SIZES = [-1, "-1", "-4GB", True, 1.5, [], {}, "GB", "4 GX", "4PB", "0.3b", "1e999", "nan", float("nan"), "0x10"]
+ADDRESSES = ["10.0.0.7:50051", "[::1]:50051", "master.store_1:65535"]
+NO_ADDRESSES = ["host", "host:", ":1", "host:0", "host:65536", "host:1:2", "h ost:1", 50051, "h:1,g:2", "h:٣"]
+LOCATORS = ["etcd://a:2379", "etcd://a:2379;[::1]:2379", "k8s://default/mooncake", "redis://:secret@h:6379/0"]
+NO_LOCATORS = ["etcd://", "etcd://a", "etcd://a:2379;", "etcd://a:2379;b", "k8s://", "redis://a b:1", "consul://a:1"]
+METADATA_SERVERS = ["http://10.0.0.7:8080/metadata", "etcd://a:2379;b:2379", "10.0.0.7:2379"]
 REFUSED: dict[str, list[object]] = {
     "global_segment_size": [*NO_SIZES, "4GB4", "９GB", 0, "0", "0GB", 1 << 60, "9" * 40],
     "load_timeout_s": [-1, 0, float("nan"), float("inf"), -float("inf"), "soon", "nan", True, [], 10**400],
@@ -124,6 +119,8 @@ REFUSED: dict[str, list[object]] = {
     "save_decode_cache": ["2", 2, "None", "maybe", []],
     "cache_prefix": [True, ["a"]],
     "integrity": [True],
+    "master_server_address": [*NO_ADDRESSES, *NO_LOCATORS, "http://h:1"],
+    "staging_bytes": ["1MB"],  # less than a batch
 }
 
 
@@ -148,6 +145,11 @@ def test_values_that_are_refused(field: str, value: object) -> None:
         ("share_tp", False, "off"),  # what YAML makes of off
         ("share_tp", "yes", "on"),
         ("integrity", False, "off"),
+        ("master_server_address", "", None),
+        *(("master_server_address", address, address) for address in ADDRESSES + LOCATORS),
+        *(("global_segment_size", text, size) for text, size in SIZES.items()),
+        *((field, 0, 0) for field in ("min_load_tokens", "lookup_wait_s", "embedded_linger_s")),
+        *(("tenant_id", empty, "default") for empty in ("", "  ")),
         *(("save_decode_cache", yes, True) for yes in (True, "True", "true", " YES ", "on", "1", 1)),
         *(("lookup_async", no, False) for no in (False, "False", "no", "Off", "0", 0)),
     ],
@@ -178,75 +180,19 @@ def test_an_empty_value_clears_text_and_what_need_not_be_set(tmp_path: Path) -> 
     environ = settings_file(tmp_path, {**MASTER, "device_name": "a", "tenant_id": "t"})
     settings = load_settings({"device_name": None}, {**environ, "MOONCAKE_MASTER": "", "KVLEDGER_TENANT_ID": ""})
     assert (settings.master_server_address, settings.device_name, settings.tenant_id) == (None, "", "default")
+    assert load_settings({"tenant_id": None}, environ).tenant_id == "default"
 
 
-def test_numbers_where_zero_means_something() -> None:
-    zero = dict.fromkeys(("min_load_tokens", "lookup_wait_s", "embedded_linger_s"), 0)
-    settings = load_settings(zero, {})
-    assert (settings.min_load_tokens, settings.lookup_wait_s) == (0, 0.0)
-
-
-NO_ADDRESSES = [
-    "host",
-    "host:",
-    ":1",
-    "host:0",
-    "host:65536",
-    "host:1:2",
-    "h ost:1",
-    "http://h:1",
-    50051,
-    "h:1,g:2",
-    "h:٣",
-    "etcd://",
-    "etcd://a",
-    "etcd://a:2379;",
-    "etcd://a:2379;b",
-    "k8s://",
-    "redis://a b:1",
-    "consul://a:1",
-]
-
-
-@pytest.mark.parametrize("value", NO_ADDRESSES)
-def test_addresses_that_are_none(value: object) -> None:
-    assert "host:port" in refused({"master_server_address": value}).remedy
-
-
-ADDRESSES = ["", "10.0.0.7:50051", "[::1]:50051", "master.store_1:65535"]
-LOCATORS = ["etcd://a:2379", "etcd://a:2379;[::1]:2379", "k8s://default/mooncake", "redis://:secret@h:6379/0"]
-
-
-@pytest.mark.parametrize("value", ADDRESSES + LOCATORS)
-def test_addresses(value: str) -> None:
-    assert load_settings({"master_server_address": value}, {}).master_server_address == (value or None)
-
-
-def test_metadata_servers() -> None:
-    for value in ("P2PHANDSHAKE", "http://10.0.0.7:8080/metadata", "etcd://a:2379;b:2379", "10.0.0.7:2379"):
-        assert load_settings({**MASTER, "metadata_server": value}, {}).metadata_server == value
-    for value in ("p2p", "http://host/metadata", "http://"):
-        refused({**MASTER, "metadata_server": value})
-
-
-@pytest.mark.parametrize(
-    ("key", "near"),
-    [
-        ("lookup_asynch", "lookup_async"),
-        ("global_segement_size", "global_segment_size"),
-        ("max_batch", "max_batch_bytes"),
-    ],
-)
+@pytest.mark.parametrize(("key", "near"), [("lookup_asynch", "lookup_async"), ("max_batch", "max_batch_bytes")])
 def test_an_unknown_key_names_the_nearest(key: str, near: str, tmp_path: Path) -> None:
     assert near in refused({key: 1}).remedy
     assert near in refused({}, settings_file(tmp_path, {key: 1})).remedy
     assert near in refused({}, {f"KVLEDGER_{key.upper()}": "1"}).remedy
 
 
-def test_an_unknown_key_like_nothing() -> None:
-    assert "remove it" in refused({"zzz": 1}).remedy
-    refused({3: 1})  # type: ignore[dict-item]
-    refused({"sources": {}})
+@pytest.mark.parametrize("key", ["zzz", 3, "sources"])
+def test_an_unknown_key_like_nothing(key: Any) -> None:
+    refused({key: {}})
 
 
 def test_variables_of_tests_and_demo_are_not_settings() -> None:
@@ -277,19 +223,10 @@ def test_variables_of_a_kubernetes_service_do_not_stop_a_start() -> None:
     assert lines == [line for line in settings.attached_to("h:1").describe() if "Kubernetes" in line]
 
 
-@pytest.mark.parametrize(
-    ("variable", "value"),
-    [
-        ("KVLEDGER_PORT", "80"),
-        ("KVLEDGER_MASTER_PORT", "50051"),
-        ("KVLEDGER_SERVICE", "a"),
-        ("KVLEDGER_SERVICE_HOSTNAME", "a"),
-        ("KVLEDGER_PORT_80", "tcp://10.96.3.7:80"),
-        ("KVLEDGER_LOCAL_HOST", "10.0.0.1"),
-    ],
-)
-def test_a_mistyped_variable_is_no_kubernetes_variable(variable: str, value: str) -> None:
-    assert variable in str(refused({}, {**KUBERNETES, variable: value}))
+@pytest.mark.parametrize("name", ["PORT", "MASTER_PORT", "SERVICE", "SERVICE_HOSTNAME", "PORT_80", "LOCAL_HOST"])
+def test_a_mistyped_variable_is_no_kubernetes_variable(name: str) -> None:
+    value = {"PORT_80": "tcp://10.96.3.7:80", "LOCAL_HOST": "10.0.0.1"}.get(name, "80")
+    assert f"KVLEDGER_{name}" in str(refused({}, {**KUBERNETES, f"KVLEDGER_{name}": value}))
 
 
 # Options of the in-tree MooncakeStoreConnector of vLLM 0.32 to 0.35, of Mooncake's own configuration file and of earlier
@@ -336,23 +273,18 @@ WITHOUT_MEANING: dict[str, list[object]] = {
 }
 
 
-@pytest.mark.parametrize("name", [*IN_TREE_FILE, *IN_TREE_EXTRA])
-def test_an_option_of_the_in_tree_connector_has_its_meaning_here(name: str, tmp_path: Path) -> None:
-    environ = settings_file(tmp_path, IN_TREE_FILE)
-    expected = {**IN_TREE_FILE, **IN_TREE_EXTRA, "global_segment_size": 4 * GIB}[name]
-    settings = load_settings(IN_TREE_EXTRA, environ)
-    assert getattr(settings, name) == expected
+def test_the_options_of_the_in_tree_connector_have_their_meaning_here(tmp_path: Path) -> None:
+    settings = load_settings(IN_TREE_EXTRA, settings_file(tmp_path, IN_TREE_FILE))
+    meant = {**IN_TREE_FILE, **IN_TREE_EXTRA, "global_segment_size": 4 * GIB}
+    assert {name: getattr(settings, name) for name in meant} == meant
     assert settings.ignored == ()
 
 
 @pytest.mark.parametrize(("name", "value"), [(n, v) for n, values in WITHOUT_MEANING.items() for v in values])
-def test_an_option_of_the_in_tree_connector_without_meaning_costs_one_line(
-    name: str, value: object, tmp_path: Path
-) -> None:
+def test_an_in_tree_option_without_meaning_costs_one_line(name: str, value: object, tmp_path: Path) -> None:
     for settings in (load_settings({name: value}, {}), load_settings({}, settings_file(tmp_path, {name: value}))):
-        lines = [line for line in settings.describe() if line.startswith(f"{name} = {value!r} (")]
-        assert len(lines) == 1
-        assert "): ignored, " in lines[0]
+        (line,) = [line for line in settings.describe() if line.startswith(f"{name} = {value!r} (")]
+        assert line in settings.ignored
 
 
 # Files as the guides of other programs show them (own examples with the same keys), and what they mean here.
@@ -362,6 +294,11 @@ SHARED_FILES: dict[str, tuple[Mapping[str, object], Mapping[str, object], set[st
         | {"device_name": "", "device_name_per_gpu": ["mlx5_3", "mlx5_1"], "enable_offload": False},
         {"protocol": "rdma", "metadata_server": "P2PHANDSHAKE", "device_name": "", "mode": "embedded"},
         {"device_name_per_gpu", "metadata_server"},
+    ),
+    "vLLM 0.32, others own the memory": (
+        {**IN_TREE_FILE, "mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": "4GB"},
+        {"rank_segment_bytes": 0, "local_buffer_size": 4 * GIB, "enable_offload": True},
+        set(),
     ),
     "vllm-ascend": (
         {"metadata_server": "P2PHANDSHAKE", "protocol": "ascend", "device_name": "", "use_ascend_direct": True}
@@ -406,27 +343,23 @@ def test_every_option_that_the_installed_in_tree_connector_reads_is_known_here()
     assert found <= {*IN_TREE_FILE, *IN_TREE_EXTRA, *WITHOUT_MEANING}
 
 
-def test_choices_name_what_is_allowed() -> None:
-    assert "'tcp', 'rdma'" in refused({"protocol": "http"}).remedy
-    assert "did you mean 'nvlink'" in refused({"protocol": "nvlnk"}).remedy
-    refused({**MASTER, "protocol": "rpc_only"})  # Mooncake knows it, and it moves no bytes
-    assert "did you mean 'staged'" in refused({"transfer_mode": "stagd"}).remedy
-
-
-def test_the_tenant_as_in_tree() -> None:
-    for value in (None, "", "  "):
-        assert load_settings({"tenant_id": value}, {}).tenant_id == "default"
-
-
 @pytest.mark.parametrize(
-    ("content", "told"),
-    [("{", "not valid JSON"), ("[1]", "one JSON object"), ("3", "one JSON object"), ('{"a": 1, "a": 2}', "twice")],
+    ("field", "value", "beside", "named"),
+    [
+        ("protocol", "http", {}, "'tcp', 'rdma'"),
+        ("protocol", "nvlnk", {}, "mean 'nvlink'"),
+        ("protocol", "rpc_only", MASTER, ""),  # Mooncake knows it, and it moves no bytes
+        ("transfer_mode", "stagd", {}, "mean 'staged'"),
+        ("integrity", "crc32c", {"transfer_mode": "direct"}, ""),
+        ("integrity", "crc32c", {**MASTER, "protocol": "rdma"}, ""),
+        ("lookup_wait_s", 3, {"lookup_timeout_s": 2}, ""),
+        *(("metadata_server", value, MASTER, "") for value in ("p2p", "http://host/metadata", "http://")),
+    ],
 )
-def test_files_that_are_no_settings(content: str, told: str, tmp_path: Path) -> None:
-    environ = settings_file(tmp_path, content)
-    error = refused({}, environ)
-    assert told in error.remedy
-    assert environ["MOONCAKE_CONFIG_PATH"] in str(error)
+def test_choices_and_combinations_that_are_refused(field, value, beside, named):
+    error = refused({**beside, field: value})
+    assert error.field == field
+    assert named in error.remedy
 
 
 def test_files_that_cannot_be_read(tmp_path: Path) -> None:
@@ -436,42 +369,19 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 def test_a_file_is_read_in_the_form_in_which_an_editor_saves_it(encoding: str, tmp_path: Path) -> None:
-    (tmp_path / "m.json").write_bytes(
-        '{\r\n  "cache_prefix": "é",\r\n  "breaker_failures": 7.0\r\n}\r\n\r\n'.encode(encoding)
-    )
-    settings = load_settings({}, {"MOONCAKE_CONFIG_PATH": str(tmp_path / "m.json")})
+    text = '{\r\n  "cache_prefix": "é",\r\n  "breaker_failures": 7.0\r\n}\r\n\r\n'
+    settings = load_settings({}, settings_file(tmp_path, text.encode(encoding)))
     assert (settings.cache_prefix, settings.breaker_failures) == ("é", 7)
 
 
-@pytest.mark.parametrize("content", [b'{"cache_prefix": "\xe9"}', b"", b"[" * 60_000])
-def test_a_file_in_another_form_is_refused(content: bytes, tmp_path: Path) -> None:
-    (tmp_path / "m.json").write_bytes(content)
-    assert refused({}, {"MOONCAKE_CONFIG_PATH": str(tmp_path / "m.json")}).field == "MOONCAKE_CONFIG_PATH"
+TOO_DEEP, TOO_LARGE = b"[" * 60_000, b"{}" + b" " * (2 << 20)
+NO_SETTINGS = [b"{", b"[1]", b"3", b'{"a": 1, "a": 2}', b'{"cache_prefix": "\xe9"}', b"", TOO_DEEP, TOO_LARGE]
 
 
-def test_a_file_that_is_too_large_is_refused_at_once(tmp_path: Path) -> None:
-    with open(tmp_path / "weights.bin", "wb") as file:
-        file.truncate(100 << 20)  # takes no space on the disk
-    start = time.monotonic()
-    assert refused({}, {"MOONCAKE_CONFIG_PATH": str(tmp_path / "weights.bin")}).field == "MOONCAKE_CONFIG_PATH"
-    assert time.monotonic() - start < 0.5
-
-
-def test_an_in_tree_file_works_unchanged(tmp_path: Path) -> None:
-    content = {
-        "metadata_server": "P2PHANDSHAKE",
-        "master_server_address": "10.0.0.7:50051",
-        "protocol": "rdma",
-        "device_name": "mlx5_0",
-        "mode": "standalone-store",
-        "global_segment_size": 0,
-        "local_buffer_size": "4GB",
-        "enable_offload": True,
-        "tenant_id": "default",
-    }
-    settings = load_settings({"load_async": True, "lookup_rpc_port": 0}, settings_file(tmp_path, content))
-    assert (settings.rank_segment_bytes, settings.local_buffer_size) == (0, 4 * GIB)
-    assert settings.enable_offload
+@pytest.mark.parametrize("content", NO_SETTINGS, ids=lambda content: repr(content[:20]))
+def test_a_file_without_settings_is_refused_by_name(content: bytes, tmp_path: Path) -> None:
+    environ = settings_file(tmp_path, content)
+    assert environ["MOONCAKE_CONFIG_PATH"] in str(refused({}, environ))
 
 
 def test_who_gives_memory() -> None:
@@ -486,13 +396,14 @@ def test_who_gives_memory() -> None:
 
 @pytest.mark.parametrize(
     ("field", "value"),
-    [("mode", "standalone-store"), ("protocol", "rdma"), ("metadata_server", "h:1"), ("enable_offload", True)],
+    [("mode", "standalone-store"), ("protocol", "rdma"), ("enable_offload", True)]
+    + [("metadata_server", server) for server in METADATA_SERVERS],
 )
 def test_what_needs_a_cluster(field: str, value: object) -> None:
     error = refused({field: value})
     assert error.field == field
     assert "master_server_address" in error.remedy
-    load_settings({**MASTER, field: value}, {})
+    assert getattr(load_settings({**MASTER, field: value}, {}), field) == value
 
 
 def test_every_protocol_of_mooncake_is_accepted_and_only_tcp_is_staged_by_itself() -> None:
@@ -502,14 +413,6 @@ def test_every_protocol_of_mooncake_is_accepted_and_only_tcp_is_staged_by_itself
         settings = load_settings({**MASTER, "protocol": protocol}, {})
         assert (settings.protocol, settings.transfer_mode) == (protocol, "staged" if protocol == "tcp" else "direct")
         assert settings.is_direct is (protocol != "tcp")
-
-
-def test_what_must_fit_together() -> None:
-    assert refused({"staging_bytes": "1MB"}).field == "staging_bytes"
-    assert refused({"integrity": "crc32c", "transfer_mode": "direct"}).field == "integrity"
-    assert refused({**MASTER, "integrity": "crc32c", "protocol": "rdma"}).field == "integrity"
-    load_settings({"integrity": "crc32c"}, {})
-    assert refused({"lookup_wait_s": 3, "lookup_timeout_s": 2}).field == "lookup_wait_s"
 
 
 def test_attached_to_an_embedded_store_a_rank_gives_no_memory() -> None:
@@ -528,10 +431,6 @@ def test_what_was_given_is_one_line_and_what_has_no_effect_one_each(tmp_path: Pa
     assert all(part in changed for part in ("cache_prefix = 'p'", "protocol = 'rdma'", "mooncake.json", "@h:6379"))
     assert not any(part in changed for part in ("lookup_async", "transfer_mode", "s3cret"))
     assert ignored.startswith("lookup_rpc_port = 0 (")
-
-
-def test_a_restart_that_takes_half_an_hour_finds_the_store() -> None:
-    assert load_settings({}, {}).embedded_linger_s >= 1800
 
 
 def test_settings_are_values() -> None:

@@ -27,6 +27,8 @@ def test_without_a_limit_it_is_what_the_host_has_left(tmp_path):
     proc = host(tmp_path, "0::/user.slice\n")
     limited(tmp_path / "cg" / "user.slice", memory__max="max", memory__current=5)
     assert memory_available(proc, tmp_path / "cg") == 8192 * MIB
+    (proc / "self" / "cgroup").unlink()  # a kernel without groups
+    assert memory_available(proc, tmp_path / "cg") == 8192 * MIB
 
 
 @pytest.mark.parametrize("limit_at", ["", "pod", "pod/box"])
@@ -48,12 +50,6 @@ def test_the_older_kind_of_groups_under_the_hosts_name(tmp_path):
         memory__stat="total_inactive_file 0",
     )
     assert memory_available(proc, tmp_path / "cg") == 0
-
-
-def test_a_kernel_without_groups(tmp_path):
-    proc = host(tmp_path, "")
-    (proc / "self" / "cgroup").unlink()
-    assert memory_available(proc, tmp_path / "cg") == 8192 * MIB
 
 
 def test_here():

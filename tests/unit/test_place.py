@@ -6,34 +6,23 @@ import json
 import pytest
 
 from kvledger.config import load_settings
-from kvledger.errors import ConfigError
 from kvledger.place import DECIDED, Joined, Place, check_one_store, decided, settings_here
+from tests.unit.refusals import refuses
 
 SOMEWHERE_ELSE = {"host": "node2", "network": "another"}
+OTHER_VARIABLES = {"MOONCAKE_MASTER": "10.9.9.9:50051", "KVLEDGER_CACHE_PREFIX": "mine", "KVLEDGER_NO_SUCH_THING": "1"}
 
 
-def test_a_rank_without_the_variables_has_the_settings_of_the_first_process():
+@pytest.mark.parametrize("own", [{}, OTHER_VARIABLES])
+def test_a_rank_has_the_settings_of_the_first_process_whatever_its_own_environment(own):
     environ = {"MOONCAKE_MASTER": "10.0.0.5:50051", "KVLEDGER_SAVE_DECODE_CACHE": "1"}
 
-    extra = json.loads(json.dumps(decided({"cache_prefix": "blue"}, environ)))  # it crosses process boundaries
+    extra = json.loads(json.dumps(decided({"tenant_id": "blue"}, environ)))  # it crosses process boundaries
 
-    first = load_settings({"cache_prefix": "blue"}, environ)
-    assert settings_here(extra, {}) == first
-    assert settings_here(extra, {}).sources == first.sources
-
-
-def test_a_rank_s_own_environment_changes_nothing():
-    extra = decided({}, {"MOONCAKE_MASTER": "10.0.0.5:50051"})
-
-    other = {"MOONCAKE_MASTER": "10.9.9.9:50051", "KVLEDGER_CACHE_PREFIX": "mine", "KVLEDGER_NO_SUCH_SETTING": "1"}
-
-    assert settings_here(extra, other) == settings_here(extra, {})
-
-
-def test_what_was_decided_stays_when_it_is_asked_again():
-    extra = decided({}, {"MOONCAKE_MASTER": "10.0.0.5:50051"})
-
-    assert decided(extra, {"MOONCAKE_MASTER": "10.9.9.9:50051"}) == extra
+    first = load_settings({"tenant_id": "blue"}, environ)
+    assert settings_here(extra, own) == first
+    assert settings_here(extra, own).sources == first.sources
+    assert decided(extra, own) == extra, "what was decided stays when it is asked again"
 
 
 def test_each_host_has_its_own_address():
@@ -52,9 +41,8 @@ def test_an_engine_on_two_hosts_needs_a_master():
 
     extra[DECIDED]["place"] = SOMEWHERE_ELSE
 
-    with pytest.raises(ConfigError) as refused:
+    with refuses("master_server_address"):
         settings_here(extra, {})
-    assert refused.value.field == "master_server_address"
 
 
 def test_a_password_stays_in_the_environment():
@@ -62,9 +50,8 @@ def test_a_password_stays_in_the_environment():
 
 
 def test_a_wrong_setting_is_refused_by_the_process_that_decides():
-    with pytest.raises(ConfigError) as refused:
+    with refuses("cache_prefx"):
         decided({"cache_prefx": "blue"}, {})
-    assert refused.value.field == "cache_prefx"
 
 
 HERE = Place("node1", "one")
@@ -82,9 +69,8 @@ EMBEDDED = Joined("127.0.0.1:4711", embedded=True, place=HERE)
     ],
 )
 def test_a_rank_in_another_store_is_refused(own, rank):
-    with pytest.raises(ConfigError) as refused:
+    with refuses("master_server_address"):
         check_one_store(own, [own, rank])
-    assert refused.value.field == "master_server_address"
 
 
 def test_two_names_of_a_master_are_reported_and_not_refused(caplog):

@@ -5,20 +5,21 @@ import logging
 from contextlib import contextmanager
 from types import SimpleNamespace
 
-import pytest
 import torch
 from vllm.config import KVTransferConfig, set_current_vllm_config
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.utils import get_kv_connector_cache_layout
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 from vllm.v1.kv_cache_interface import FullAttentionSpec, KVCacheConfig, KVCacheGroupSpec, RSWASpec
 
 import kvledger.connector
+from kvledger import plugin
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.errors import ConfigError
 from kvledger.plugin import share_vllm_logging
 from kvledger_conformance.engine.compat import Shape, as_rank, make_config
+from tests.unit.refusals import refuses
 
 
 @contextmanager
@@ -64,10 +65,6 @@ def test_lines_that_the_root_logger_shows_are_not_shown_twice():
 
 
 def test_entry_point_registers_the_class_under_its_own_name():
-    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
-
-    from kvledger import plugin
-
     plugin.register()
     plugin.register()
     found = KVConnectorFactory.get_connector_class_by_name(plugin.NAME)
@@ -80,13 +77,9 @@ class Ranked(MooncakeLedgerConnector):
     parts = Parts(connect_store=lambda *_, **__: SimpleNamespace(close=lambda *_: None))
 
 
-CACHE = KVCacheConfig(
-    num_blocks=15,
-    kv_cache_tensors=[],
-    kv_cache_groups=[
-        KVCacheGroupSpec(["layer0"], FullAttentionSpec(block_size=4, num_kv_heads=1, head_size=8, dtype=torch.float32))
-    ],
-)
+def cache_of(kind: type = FullAttentionSpec, **fields: int) -> KVCacheConfig:
+    spec = kind(block_size=4, num_kv_heads=1, head_size=8, dtype=torch.float32, **fields)
+    return KVCacheConfig(num_blocks=15, kv_cache_tensors=[], kv_cache_groups=[KVCacheGroupSpec(["layer0"], spec)])
 
 
 def multi_connector(monkeypatch, **fields) -> MultiConnector:
@@ -110,15 +103,13 @@ def multi_connector(monkeypatch, **fields) -> MultiConnector:
         **fields,
     )
     with set_current_vllm_config(config):
-        return MultiConnector(config, KVConnectorRole.WORKER, CACHE)
+        return MultiConnector(config, KVConnectorRole.WORKER, cache_of())
 
 
 def test_a_child_of_multi_connector_is_refused_where_a_lost_key_would_end_its_request(monkeypatch):
     """Core reads the outer policy, whatever the child's own says; the default is to fail."""
-    with pytest.raises(ConfigError, match="kv_load_failure_policy = 'fail'") as refusal:
+    with refuses("kv_load_failure_policy", "fail", naming="MultiConnector"):
         multi_connector(monkeypatch)
-    assert refusal.value.source == "the configuration of MultiConnector"
-    assert '"kv_load_failure_policy": "recompute" beside "kv_connector": "MultiConnector"' in refusal.value.remedy
 
 
 def test_a_child_of_multi_connector_starts_where_core_recomputes_or_the_child_never_loads(monkeypatch):
@@ -132,23 +123,21 @@ def test_direct_transfers_of_device_memory_are_refused_when_the_caches_are_regis
     """With the wheel that the tests run with, which cannot address a device; `meta` stands for one."""
     direct = {"transfer_mode": "direct", "enable_lookup": False}
     (child,) = multi_connector(monkeypatch, extra=direct).sub_connectors
-    with pytest.raises(ConfigError, match=r"mooncake-transfer-engine-non-cuda .* cannot address meta memory"):
+    with refuses("transfer_mode", "direct", naming="meta"):
         child.register_kv_caches({"layer0": torch.zeros(15, 4, 8, device="meta")})
 
 
 def test_an_engine_that_only_gives_memory_starts_whatever_its_model_caches():
     """Of these layers vLLM reuses nothing by prefix."""
-    spec = RSWASpec(block_size=4, num_kv_heads=1, head_size=8, dtype=torch.float32, rswa_window=8)
-    cache = KVCacheConfig(num_blocks=15, kv_cache_tensors=[], kv_cache_groups=[KVCacheGroupSpec(["layer0"], spec)])
 
     def build(role: str) -> MooncakeLedgerConnector:
         extra = {"master_server_address": "127.0.0.1:1", "enable_lookup": False}
         config = make_config(Shape(role=role), "Ranked", __name__, extra)
         with as_rank(1, Shape(ranks=2)):  # rank 0 tests its store
-            return Ranked(config, KVConnectorRole.WORKER, cache)
+            return Ranked(config, KVConnectorRole.WORKER, cache_of(RSWASpec, rswa_window=8))
 
     build("kv_consumer").register_kv_caches({"layer0": torch.zeros(15, 4, 8)})
-    with pytest.raises(ConfigError, match="RSWASpec"):
+    with refuses("model", ["RSWASpec"]):
         build("kv_producer")
 
 

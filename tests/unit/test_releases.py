@@ -13,8 +13,9 @@ from packaging.version import Version
 
 import kvledger
 from kvledger import releases
-from kvledger.errors import ConfigError, StoreError
+from kvledger.errors import StoreError
 from kvledger.releases import MOONCAKE, VLLM, check_mooncake, check_vllm, text
+from tests.unit.refusals import refuses
 
 ONLY = """
 import importlib.metadata, pkgutil, sys
@@ -43,30 +44,26 @@ kvledger.cli.app.main()
 PROJECT = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
 
 
-@pytest.fixture(autouse=True)
-def _nothing_was_said_yet() -> None:
+@pytest.mark.parametrize(
+    ("check", "version", "warnings"),
+    [
+        *((check_vllm, tried, 0) for tried in ("0.32.0", "0.32.1+cpu", "0.33.0", "0.33.1.dev7+g0a1b2c3")),
+        *((check_vllm, no_release, 1) for no_release in ("dev", "0.1.dev1+g0a1b2c3")),
+        *((check_mooncake, tried, 0) for tried in ("0.3.13", "0.3.13.post1", "0.3.14", "0.3.14.post2", None, "weird")),
+        *((check_mooncake, newer, 1) for newer in ("0.3.15", "0.4.0", "1.0.0rc1")),
+    ],
+)
+def test_an_accepted_release_costs_one_line_if_it_was_never_tried(check, version, warnings, caplog):
     releases._say_once.cache_clear()
-
-
-@pytest.mark.parametrize("version", ["0.32.0", "0.32.1+cpu", "0.33.0", "0.33.1.dev7+g0a1b2c3"])
-def test_releases_of_vllm_that_work(version: str, caplog: pytest.LogCaptureFixture) -> None:
-    check_vllm(version)
-    assert not caplog.records
+    check(version)
+    check(version)
+    assert [record.levelno for record in caplog.records] == [logging.WARNING] * warnings
 
 
 @pytest.mark.parametrize("version", ["0.9.2", "0.31.4", "0.34.0rc1", "0.34.0", "0.35.0", "1.0.0"])
 def test_any_other_release_of_vllm_is_refused_with_one_to_install(version: str) -> None:
-    with pytest.raises(ConfigError) as caught:
+    with refuses("vllm", version, naming=f"vllm>={text(VLLM[0])},<{text(VLLM[1])}"):
         check_vllm(version)
-    assert (caught.value.field, caught.value.value) == ("vllm", version)
-    assert f"vllm>={text(VLLM[0])},<{text(VLLM[1])}" in caught.value.remedy
-
-
-@pytest.mark.parametrize("version", ["dev", "0.1.dev1+g0a1b2c3"])
-def test_a_vllm_that_names_no_release_costs_one_line(version: str, caplog: pytest.LogCaptureFixture) -> None:
-    check_vllm(version)
-    check_vllm(version)
-    assert [record.levelno for record in caplog.records] == [logging.WARNING]
 
 
 @pytest.mark.parametrize("version", ["0.3.12", "0.3.9.post2", "0.2.99"])
@@ -75,19 +72,6 @@ def test_an_old_mooncake_is_refused(version: str) -> None:
         check_mooncake(version)
     assert version in caught.value.remedy
     assert text(MOONCAKE[0]) in caught.value.remedy
-
-
-@pytest.mark.parametrize("version", ["0.3.13", "0.3.13.post1", "0.3.14", "0.3.14.post2", None, "weird"])
-def test_a_mooncake_that_was_tried_is_taken(version: str | None, caplog: pytest.LogCaptureFixture) -> None:
-    check_mooncake(version)
-    assert not caplog.records
-
-
-@pytest.mark.parametrize("version", ["0.3.15", "0.4.0", "1.0.0rc1"])
-def test_a_mooncake_that_was_never_tried_costs_one_line(version: str, caplog: pytest.LogCaptureFixture) -> None:
-    check_mooncake(version)
-    check_mooncake(version)
-    assert [record.levelno for record in caplog.records] == [logging.WARNING]
 
 
 @pytest.mark.parametrize(

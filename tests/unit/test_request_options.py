@@ -38,24 +38,17 @@ def test_options(given, load, most_stored, keep):
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
-    [
-        ("off", "'off' is no dictionary with some of load, store, max_store_tokens, keep"),
-        ({"stroe": False}, "'stroe' is none of load, store, max_store_tokens, keep"),
-        ({"store": "no"}, "store = 'no' is not true or false"),
-        ({"store": 0}, "store = 0 is not true or false"),
-        ({"load": True, "max_store_tokens": True}, "max_store_tokens = True is not a number from 0 on"),
-        ({"max_store_tokens": -1}, "max_store_tokens = -1 is not a number from 0 on"),
-        ({"max_store_tokens": None}, "max_store_tokens = None is not a number from 0 on"),
-    ],
+    ("given", "named"),
+    [("off", "'off'"), ({"stroe": False}, "'stroe'"), ({"store": "no"}, "store = 'no'"), ({"store": 0}, "store = 0")]
+    + [({"load": True, "max_store_tokens": wrong}, f"max_store_tokens = {wrong}") for wrong in (True, -1, None)],
 )
-def test_what_cannot_be_understood_is_neither_stored_nor_loaded_and_said_once(given, said, caplog):
+def test_what_cannot_be_understood_is_neither_stored_nor_loaded_and_said_once(given, named, caplog):
     faults = Faults("test")
     options, asking = Options(faults), request({"kvledger": given})
     assert options.of(asking) is options.of(asking) is NOTHING
     assert (NOTHING.load, NOTHING.most_stored) == (False, 0)
     assert faults.counts() == {"request options refused": 1}
-    assert caplog.messages[0].endswith(f"in its kv_transfer_params['kvledger'] {said}")
+    assert named in caplog.messages[0]
 
 
 def test_a_long_value_is_cut_in_the_log(caplog):

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from kvledger.cache.copies import check_copies
-from kvledger.errors import ConfigError
+from tests.unit.refusals import refuses
 
 BLOCKS, LAYERS, PAGE = 5, 2, 64
 
@@ -20,7 +20,7 @@ def overlaid(*pages: int) -> dict[str, torch.Tensor]:
 
 
 def test_a_vllm_that_copies_a_part_of_a_block_is_refused():
-    with pytest.raises(ConfigError, match=r"#55112; 'layers.1.attn'"):
+    with refuses("prefix_match_unit", naming="layers.1.attn"):
         check_copies(overlaid(16, PAGE), BLOCKS)
 
 

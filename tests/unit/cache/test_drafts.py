@@ -1,5 +1,6 @@
 """Draft models that read ahead: what blocks are called where their content depends on the tokens behind them."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -8,20 +9,18 @@ from vllm import SamplingParams
 from vllm.v1.request import Request
 
 from kvledger.cache.drafts import drafting_groups
-from kvledger.cache.groups import Group, GroupPlan
 from kvledger.identity.names import WithNextTokens, group_names
+from tests.support.plans import full, make_plan
 
 SIZE = 4
 
 
-def names(tokens: list[int], ahead: int = 1, **plan: Any) -> list[bytes]:
-    """Names of a prompt's blocks, with hashes that count them."""
+def names(tokens: list[int], ahead: int = 1, drafting: tuple[bool, ...] = (True,)) -> list[bytes]:
+    """Names of a prompt's blocks, with hashes that count them. `drafting`: which groups have layers of the draft."""
     request = Request("r", tokens, SamplingParams(max_tokens=1), None)
     hashes = [bytes([i]) for i in range(len(tokens) // SIZE)]
-    groups = plan.pop("groups", (Group(index=0, block_size=SIZE, layer_names=("l",), reads_ahead=True),))
-    made = GroupPlan(
-        groups=groups, hash_block_size=SIZE, num_blocks=9, num_ranks=1, max_blocks_per_request=9, ahead=ahead, **plan
-    )
+    groups = (replace(full(i, SIZE), reads_ahead=reads) for i, reads in enumerate(drafting))
+    made = replace(make_plan(*groups), ahead=ahead)
     return list(group_names(made, hashes, WithNextTokens(hashes, request, SIZE, ahead)))
 
 
@@ -42,8 +41,7 @@ def test_a_draft_that_reads_further_tells_more_apart():
 
 
 def test_groups_without_layers_of_the_draft_are_named_by_hash_alone():
-    groups = tuple(Group(index=i, block_size=SIZE, layer_names=(f"l{i}",), reads_ahead=i == 1) for i in range(2))
-    (target, draft), (same, other) = (names([1] * 4 + [next_token], groups=groups) for next_token in (2, 3))
+    (target, draft), (same, other) = (names([1] * 4 + [next_token], drafting=(False, True)) for next_token in (2, 3))
     assert target == same
     assert draft != other
 

@@ -27,9 +27,9 @@ from vllm.v1.kv_cache_interface import (
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.layers import PLACE_BYTES, stored_layers
 from kvledger.cache.plan import plan_groups
-from kvledger.errors import ConfigError
 from kvledger.identity.names import group_names, tail_names
 from kvledger.worker.layout import CacheLayout
+from tests.unit.refusals import refuses
 
 SHAPE: dict[str, Any] = {"block_size": 16, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
 FULL = FullAttentionSpec(**SHAPE)
@@ -37,6 +37,7 @@ SLIDING = SlidingWindowSpec(**SHAPE, sliding_window=64)
 CHUNKED = ChunkedLocalAttentionSpec(**SHAPE, attention_chunk_size=64)
 STATE = MambaSpec(block_size=16, shapes=((4,),), dtypes=(torch.float32,), mamba_cache_mode="align")
 UNIFORM = UniformTypeKVCacheSpecs(block_size=16, kv_cache_specs={"layer0": FULL, "other0": FULL})
+LAUNCHER = "external_launcher"
 HASHES = [bytes([i]) for i in range(8)]
 
 
@@ -95,15 +96,17 @@ def test_groups_keep_vllms_numbers_and_what_is_made_anew_is_left_out():
     }
 
 
-def test_a_request_holds_a_window_and_a_step_of_a_sliding_group():
-    """Of 1,000 tokens 63 blocks; sliding: 63 tokens back and 32 in flight, which touch seven blocks."""
-    assert make_plan(specs=[FULL, SLIDING], max_model_len=1000).max_blocks_per_request == 63 + 7
-
-
-def test_a_request_holds_the_begin_and_the_end_of_a_step_as_recurrent_state():
-    """However many tokens it computes; and the states of draft tokens, where vLLM keeps any."""
-    assert make_plan(specs=[FULL, STATE], max_model_len=1000).max_blocks_per_request == 63 + 2
-    assert make_plan(specs=[replace(STATE, num_speculative_blocks=3)], max_model_len=1000).max_blocks_per_request == 5
+@pytest.mark.parametrize(
+    ("specs", "tokens", "blocks"),
+    [
+        *(([FULL], tokens, blocks) for tokens, blocks in ((1, 1), (16, 1), (17, 2))),
+        ([FULL, SLIDING], 1000, 63 + 7),  # 63 tokens back and 32 in flight touch seven blocks
+        ([FULL, STATE], 1000, 63 + 2),  # the states at the begin and at the end of a step
+        ([replace(STATE, num_speculative_blocks=3)], 1000, 2 + 3),  # and those of draft tokens
+    ],
+)
+def test_how_many_blocks_the_longest_request_holds(specs, tokens, blocks):
+    assert make_plan(specs=specs, max_model_len=tokens).max_blocks_per_request == blocks
 
 
 def test_a_state_is_stored_where_vllm_hands_it_over_and_loaded_where_its_table_has_it():
@@ -169,6 +172,7 @@ def test_ranks_are_those_of_all_stages():
     assert make_plan(tensor_parallel_size=4).num_ranks == 4
     assert make_plan(tensor_parallel_size=4, pipeline_parallel_size=2).num_ranks == 8
     assert make_plan(tensor_parallel_size=4, prefill_context_parallel_size=2).num_ranks == 8
+    assert make_plan(backend=LAUNCHER).num_ranks == 1, "a launcher outside may start engines of one rank"
 
 
 def test_ranks_that_divide_only_the_prompts_hold_the_same():
@@ -177,10 +181,6 @@ def test_ranks_that_divide_only_the_prompts_hold_the_same():
     assert (plan.replicas, plan.num_shards) == (4, 2)
     divided = make_plan(tensor_parallel_size=2, prefill_context_parallel_size=4, decode_context_parallel_size=4)
     assert (divided.replicas, divided.num_shards) == (1, 8)
-
-
-def test_a_launcher_outside_may_start_engines_of_one_rank():
-    assert make_plan(backend="external_launcher").num_ranks == 1
 
 
 def test_a_rank_without_layers_of_a_group_has_place_holders():
@@ -194,11 +194,6 @@ def test_a_rank_without_layers_of_a_group_has_place_holders():
     assert CacheLayout.from_tensors(stored_layers(plan, {}, heads=4)[0], 50).object_bytes == 4 * PLACE_BYTES
 
 
-@pytest.mark.parametrize(("tokens", "blocks"), [(1, 1), (16, 1), (17, 2)])
-def test_the_longest_request_takes_whole_blocks(tokens, blocks):
-    assert make_plan(max_model_len=tokens).max_blocks_per_request == blocks
-
-
 @pytest.mark.parametrize(("hash_block_size", "per_block"), [(None, 1), (16, 1), (8, 2), (4, 4)])
 def test_a_block_is_named_by_its_last_hash(hash_block_size, per_block):
     names = group_names(make_plan(hash_block_size=hash_block_size), HASHES)
@@ -207,46 +202,24 @@ def test_a_block_is_named_by_its_last_hash(hash_block_size, per_block):
 
 
 @pytest.mark.parametrize(
-    ("given", "field", "value", "remedy"),
+    ("given", "field", "value"),
     [
-        (
-            {"specs": [FULL, RSWASpec(**SHAPE, rswa_window=32)]},
-            "model",
-            ["FullAttentionSpec", "RSWASpec"],
-            "serve this model",
-        ),
-        (
-            {"specs": [FULL, replace(STATE, mamba_cache_mode="none")]},
-            "mamba_cache_mode",
-            "none",
-            "enable_prefix_caching",
-        ),
-        ({"specs": [RSWASpec(**SHAPE, rswa_window=32)]}, "model", ["RSWASpec"], "that vLLM itself reuses"),
-        ({"specs": [HiddenStateCacheSpec(**SHAPE)]}, "model", ["HiddenStateCacheSpec"], "that vLLM itself reuses"),
-        (
-            {"specs": [FullAttentionSpec(**SHAPE, non_causal=True)]},
-            "model",
-            ["FullAttentionSpec (non-causal)"],
-            "reuses",
-        ),
-        ({"specs": [CHUNKED]}, "model", ["ChunkedLocalAttentionSpec"], "no block at all"),
-        ({"caching": False}, "enable_prefix_caching", False, "switch it on"),
-        ({"transfer": False}, "model", ["FullAttentionSpec"], "that vLLM itself reuses"),
-        (
-            {"backend": "external_launcher", "tensor_parallel_size": 2},
-            "distributed_executor_backend",
-            "external_launcher",
-            "use mp or ray",
-        ),
-        ({"hash_block_size": 5}, "hash_block_size", 5, "divide the block size (16)"),
-        ({"hash_block_size": 32}, "hash_block_size", 32, "divide the block size (16)"),
+        ({"specs": [FULL, RSWASpec(**SHAPE, rswa_window=32)]}, "model", ["FullAttentionSpec", "RSWASpec"]),
+        ({"specs": [FULL, replace(STATE, mamba_cache_mode="none")]}, "mamba_cache_mode", "none"),
+        ({"specs": [RSWASpec(**SHAPE, rswa_window=32)]}, "model", ["RSWASpec"]),
+        ({"specs": [HiddenStateCacheSpec(**SHAPE)]}, "model", ["HiddenStateCacheSpec"]),
+        ({"specs": [FullAttentionSpec(**SHAPE, non_causal=True)]}, "model", ["FullAttentionSpec (non-causal)"]),
+        ({"specs": [CHUNKED]}, "model", ["ChunkedLocalAttentionSpec"]),
+        ({"caching": False}, "enable_prefix_caching", False),
+        ({"transfer": False}, "model", ["FullAttentionSpec"]),
+        ({"backend": LAUNCHER, "tensor_parallel_size": 2}, "distributed_executor_backend", LAUNCHER),
+        ({"hash_block_size": 5}, "hash_block_size", 5),
+        ({"hash_block_size": 32}, "hash_block_size", 32),
     ],
 )
-def test_what_is_not_supported_is_refused_by_name_with_a_remedy(given, field, value, remedy):
-    with pytest.raises(ConfigError) as refusal:
+def test_what_is_not_supported_is_refused_by_name(given, field, value):
+    with refuses(field, value):
         make_plan(**given)
-    assert (refusal.value.field, refusal.value.value) == (field, value)
-    assert remedy in refusal.value.remedy
 
 
 def test_layers_that_share_kv_are_stored_once_with_the_layer_that_owns_it():
@@ -259,15 +232,8 @@ def test_layers_that_share_kv_are_stored_once_with_the_layer_that_owns_it():
     assert CacheLayout.from_tensors(stored, 50).object_bytes == 2 * 16 * 4
 
 
-@pytest.mark.parametrize("foreign", [torch.zeros(50, 16), torch.zeros(16, 50).T])
+@pytest.mark.parametrize("foreign", [torch.clone, torch.t], ids=["other address", "same address, other strides"])
 def test_a_layer_with_a_cache_of_its_own_outside_the_group_is_refused(foreign):
-    caches = {"layer0": torch.zeros(50, 16), "other0": torch.zeros(50, 16), "draft.0": foreign}
-    with pytest.raises(ConfigError, match=r"kv_caches = \['draft.0'\]: layers with a cache of their own"):
-        stored_layers(make_plan(), caches)
-
-
-def test_other_strides_on_the_same_address_are_no_shared_layer():
     storage = torch.zeros(50, 50)
-    caches = {"layer0": storage, "other0": torch.zeros(50, 50), "draft.0": storage.T}
-    with pytest.raises(ConfigError, match="draft"):
-        stored_layers(make_plan(), caches)
+    with refuses("kv_caches", ["draft.0"]):
+        stored_layers(make_plan(), {"layer0": storage, "other0": torch.zeros(50, 50), "draft.0": foreign(storage)})

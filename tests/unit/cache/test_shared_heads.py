@@ -1,15 +1,16 @@
 """Which engines share objects with those of other tensor parallel sizes."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.shared_heads import share_heads
 from kvledger.config import load_settings
-from kvledger.errors import ConfigError
 from kvledger.keys import Heads
+from tests.support.plans import make_plan
+from tests.unit.refusals import refuses
 
 
 def shared(
@@ -41,10 +42,7 @@ def shared(
     cache: Any = SimpleNamespace(
         kv_cache_groups=[SimpleNamespace(kv_cache_spec=spec)], kv_cache_tensors=[], kv_cache_layout=layout
     )
-    plan = GroupPlan(
-        groups=(Group(index=0, block_size=16, layer_names=("l",)),),
-        hash_block_size=16, num_blocks=9, num_ranks=tp, max_blocks_per_request=9,
-    )  # fmt: skip
+    plan = replace(make_plan(), num_ranks=tp)
     settings = load_settings({"master_server_address": "h:1", "protocol": "tcp", **extra}, {})
     return share_heads(plan, config, cache, settings)[1]
 
@@ -63,7 +61,7 @@ def test_a_draft_model_with_as_many_heads_is_shared_with_the_rest():
 def test_a_draft_model_with_other_heads_is_not(model):
     """Four ranks have one head of either model each, but those that have the same of one differ in the other."""
     assert shared(**model) is None
-    with pytest.raises(ConfigError, match="the draft model has other KV heads"):
+    with refuses("share_tp", "on", naming="draft"):
         shared(**model, share_tp="on")
 
 
@@ -71,5 +69,5 @@ def test_direct_transfers_are_shared_where_a_block_has_each_head_in_one_piece():
     assert [shared(2, 4, transfer_mode="direct", layout=name) for name in ("LBHNC", "BLHNC")] == 2 * [Heads(4, 2)]
     assert shared(2, 4, transfer_mode="direct", layout="LBNHC") is None
     assert shared(2, 1, transfer_mode="direct", layout="LBNHC") == Heads(1, 1)
-    with pytest.raises(ConfigError, match="layout LBNHC, in which direct transfers would read heads token by token"):
+    with refuses("share_tp", "on", naming="LBNHC"):
         shared(2, 4, transfer_mode="direct", layout="LBNHC", share_tp="on")

@@ -56,6 +56,7 @@ def write(path: Path, *events: dict[str, object]) -> Path:
     return path
 
 
+BEGIN = {"action": "BeginGeneration", "req": "b", "gen": 2, "table": [4], "external": 0}
 STORE = {
     "action": "EmitStore", "req": "a", "gen": 1, "job": 1, "table": [4], "hashes": ["x"], "blocks": [4], "names": ["x"],
 }  # fmt: skip
@@ -76,22 +77,14 @@ def test_a_staged_store_reads_a_block_until_it_is_copied_on_each_rank(tmp_path):
 
 
 def test_a_block_may_be_shared_under_its_hash_while_it_is_read(tmp_path):
-    begin = {"action": "BeginGeneration", "req": "b", "gen": 2, "table": [4], "external": 0}
-    shared = recorded.read(write(tmp_path / "shared.jsonl", STORE, {**begin, "hashes": ["x"]}))
+    shared = recorded.read(write(tmp_path / "shared.jsonl", STORE, {**BEGIN, "hashes": ["x"]}))
     assert shared.broken == {}
-    taken = recorded.read(write(tmp_path / "taken.jsonl", STORE, {**begin, "hashes": ["y"]}))
+    taken = recorded.read(write(tmp_path / "taken.jsonl", STORE, {**BEGIN, "hashes": ["y"]}))
     assert list(taken.broken) == [1]
 
 
 def test_blocks_that_a_window_has_slid_out_of_are_nobodys(tmp_path):
-    slid = {
-        "action": "BeginGeneration",
-        "req": "b",
-        "gen": 2,
-        "table": [0, 0, 4],
-        "hashes": ["x", "y", "z"],
-        "external": 0,
-    }
+    slid = {**BEGIN, "table": [0, 0, 4], "hashes": ["x", "y", "z"]}
     assert recorded.read(write(tmp_path / "slid.jsonl", slid))
 
 

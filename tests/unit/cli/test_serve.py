@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvledger.cli.serve import split_arguments
-from kvledger.errors import ConfigError
+from tests.unit.refusals import refuses
 
 GIVEN = {"kv_connector_extra_config": {"cache_prefix": "a"}}
 
@@ -47,6 +47,5 @@ def test_a_file_of_arguments_is_read_and_stays_an_argument(tmp_path: Path, text:
     [(["--kv-transfer-config", "{'a': 1}"], "--kv-transfer-config"), (["--config", "/nowhere.yaml"], "--config")],
 )
 def test_what_cannot_be_read_is_named(arguments: list[str], field: str) -> None:
-    with pytest.raises(ConfigError) as refusal:
+    with refuses(field, arguments[1]):
         split_arguments(arguments)
-    assert (refusal.value.field, refusal.value.value) == (field, arguments[1])

@@ -34,6 +34,13 @@ def save_tensors(path: Path, seed: int) -> None:
     save_file(tensors(seed=seed), path)
 
 
+def poke(path: Path, at: int, count: int) -> None:
+    """Overwrites some bytes of a file."""
+    with path.open("r+b") as f:
+        f.seek(at)
+        f.write(b"\x77" * count)
+
+
 def make_model(
     folder: Path,
     *,
@@ -86,17 +93,8 @@ def engine_facts(
     **engine: Any,
 ) -> dict[str, Any]:
     """The facts of an engine that serves `model`; `change` is what vLLM would have decided elsewhere than here."""
-    config = EngineArgs(
-        **{
-            "model": str(model),
-            "skip_tokenizer_init": True,
-            "dtype": "float32",
-            "block_size": 32,
-            "max_model_len": 64,
-            "enforce_eager": True,
-            **engine,
-        }
-    ).create_engine_config()
+    usual = {"dtype": "float32", "block_size": 32, "max_model_len": 64, "enforce_eager": True}
+    config = EngineArgs(model=str(model), skip_tokenizer_init=True, **usual | engine).create_engine_config()
     spec = FullAttentionSpec(
         block_size=config.cache_config.block_size,
         num_kv_heads=2,

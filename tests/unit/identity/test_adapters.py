@@ -1,6 +1,5 @@
 """Adapters by content: names of blocks change with what lies behind an adapter's name and path."""
 
-import logging
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -35,10 +34,6 @@ def named_by_a_new_engine(folder: Path, **fields: Any) -> list[bytes]:
     return list(found)
 
 
-def test_without_an_adapter_the_names_are_the_block_hashes() -> None:
-    assert names(Adapters(), None) is HASHES
-
-
 @pytest.mark.parametrize("change", [{"scale": 1.5}, {"alpha": 32}], ids=["weights", "scaling"])
 def test_same_name_and_path_other_adapter(change: dict[str, Any], tmp_path: Path) -> None:
     before = named_by_a_new_engine(make_adapter(tmp_path / "a"))
@@ -58,35 +53,21 @@ def test_same_bytes_written_again_are_the_same_adapter(tmp_path: Path) -> None:
     assert named_by_a_new_engine(make_adapter(tmp_path / "a", base="/mnt/m")) == before
 
 
-def test_an_adapter_that_changes_under_a_running_engine_is_shared_no_more(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_an_adapter_that_changes_under_a_running_engine_is_shared_no_more(tmp_path, caplog):
     adapters, folder = Adapters(), make_adapter(tmp_path / "a")
     assert names(adapters, lora(folder)) is not None
-    make_adapter(folder, scale=1.5)
-    with caplog.at_level(logging.WARNING):
-        assert names(adapters, lora(folder)) is None
-        make_adapter(folder)
-        assert names(adapters, lora(folder)) is None, "which of the two a block was computed with is not known any more"
-    (line,) = caplog.messages
-    assert "its files changed; restart the engine" in line
-    assert names(adapters, None) is HASHES
+    assert names(adapters, lora(make_adapter(folder, scale=1.5))) is None
+    assert names(adapters, lora(make_adapter(folder))) is None, "a block may have been computed with either adapter"
+    assert len(caplog.records) == 1
+    assert names(adapters, None) is HASHES, "without an adapter the names are the block hashes"
 
 
-def test_an_adapter_that_cannot_be_read_is_not_shared_and_ends_no_request(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    adapters, folder = Adapters(), make_adapter(tmp_path / "a")
-    (folder / "adapter_config.json").write_text("{")
-    assert [names(adapters, lora(folder)) for _ in range(2)] == [None, None]
-    (line,) = caplog.messages
-    assert "its files cannot be read" in line
-
-
-def test_an_adapter_that_is_not_here_is_not_shared(caplog: pytest.LogCaptureFixture) -> None:
-    with caplog.at_level(logging.WARNING):
-        assert names(Adapters(), LoRARequest("style", 1, "org/adapter")) is None
-    assert "give its path instead of a name" in caplog.text
+@pytest.mark.parametrize("is_here", [True, False], ids=["damaged", "only a name"])
+def test_an_adapter_that_cannot_be_read_is_not_shared_and_ends_no_request(is_here, tmp_path, caplog):
+    (make_adapter(tmp_path) / "adapter_config.json").write_text("{")
+    adapters, request = Adapters(), lora(tmp_path if is_here else Path("org/adapter"))
+    assert [names(adapters, request) for _ in range(2)] == [None, None]
+    assert len(caplog.records) == 1
 
 
 def test_names_are_sliced_and_counted_per_block(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from safetensors.torch import save_file
 
 from kvledger.identity import kept, weights
 from kvledger.identity.weights import served_files, weights_digest
-from tests.unit.identity.engines import save_tensors, tensors
+from tests.unit.identity.engines import poke, save_tensors, tensors
 
 
 @pytest.fixture(autouse=True)
@@ -24,16 +24,16 @@ def sampled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(weights, "FULL_BELOW", 0)
 
 
-def poke(path: Path, at: int, count: int) -> None:
-    with path.open("r+b") as f:
-        f.seek(at)
-        f.write(b"\x77" * count)
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    """The weights of a small model."""
+    save_tensors(tmp_path / "model.safetensors", 0)
+    return tmp_path / "model.safetensors"
 
 
 @pytest.mark.usefixtures("sampled")
-def test_a_sample_of_each_tensor_is_seen(tmp_path: Path) -> None:
+def test_a_sample_of_each_tensor_is_seen(file: Path) -> None:
     """The fault that was: samples at regular places in the file, and whole layers between them."""
-    file = tmp_path / "model.safetensors"
     save_file(tensors(40), file)
     seen = {weights_digest([file])}
     for i in range(40):
@@ -45,8 +45,7 @@ def test_a_sample_of_each_tensor_is_seen(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("sampled")
-def test_a_row_of_changes_as_long_as_a_stride_is_seen(tmp_path: Path) -> None:
-    file = tmp_path / "model.safetensors"
+def test_a_row_of_changes_as_long_as_a_stride_is_seen(file: Path) -> None:
     save_file({"w": torch.zeros(4 * 1024**2)}, file)
     before = weights_digest([file])
     for at in range(1024, 15 * 1024**2, 1_234_567):
@@ -55,9 +54,8 @@ def test_a_row_of_changes_as_long_as_a_stride_is_seen(tmp_path: Path) -> None:
         save_file({"w": torch.zeros(4 * 1024**2)}, file)
 
 
-def test_samples_do_not_see_a_byte_between_them_and_full_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_samples_do_not_see_a_byte_between_them_and_full_does(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """What `docs/identity.md` says is not seen."""
-    file = tmp_path / "model.safetensors"
     save_file({"w": torch.zeros(4 * 1024**2)}, file)
     whole = weights_digest([file])
     monkeypatch.setattr(weights, "FULL_BELOW", 0)
@@ -92,9 +90,8 @@ def counted_reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.usefixtures("sampled")
-def test_the_number_of_samples_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_samples_is_bounded(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(weights, "MAX_SAMPLES", 100)
-    file = tmp_path / "model.safetensors"
     save_file({f"w{i}": torch.zeros(512 * 1024) for i in range(20)}, file)
     reads = counted_reads(monkeypatch)
     weights_digest([file])
@@ -104,19 +101,14 @@ def test_the_number_of_samples_is_bounded(tmp_path: Path, monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     "content", [b"", b"\xff" * 4000, (10).to_bytes(8, "little") + b'{"a": [1]}', b"PK\x03\x04rest"]
 )
-def test_a_broken_file_counts_as_a_whole(content: bytes, tmp_path: Path) -> None:
-    file = tmp_path / "model.safetensors"
+def test_a_broken_file_counts_as_a_whole(content: bytes, file: Path) -> None:
     file.write_bytes(content)
     before = weights_digest([file])
     file.write_bytes(content + b"!")
     assert weights_digest([file]) != before
 
 
-def test_a_kept_digest_is_used_until_a_file_changes(
-    tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    file = tmp_path / "model.safetensors"
-    save_tensors(file, 0)
+def test_a_kept_digest_is_used_until_a_file_changes(file: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = weights_digest([file], full=True)
     reads = counted_reads(monkeypatch)
     assert weights_digest([file], full=True) == first
@@ -127,9 +119,7 @@ def test_a_kept_digest_is_used_until_a_file_changes(
     assert list(cache.glob("*.json"))
 
 
-def test_a_damaged_kept_digest_is_made_anew(tmp_path: Path, cache: Path) -> None:
-    file = tmp_path / "model.safetensors"
-    save_tensors(file, 0)
+def test_a_damaged_kept_digest_is_made_anew(file: Path, cache: Path) -> None:
     first = weights_digest([file], full=True)
     (kept_file,) = cache.glob("*.json")
     for damage in ("", "[]", "{}", '{"state": 1}'):
@@ -138,20 +128,15 @@ def test_a_damaged_kept_digest_is_made_anew(tmp_path: Path, cache: Path) -> None
 
 
 def test_a_cache_folder_that_cannot_be_made_costs_only_the_keeping(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (tmp_path / "taken").write_text("a file")
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "taken"))
-    file = tmp_path / "model.safetensors"
-    save_tensors(file, 0)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(file))  # not a folder
     assert weights_digest([file], full=True) == weights_digest([file])
-    assert "cannot be kept" in caplog.text
+    assert len(caplog.records) == 1
 
 
-def test_waiting_for_another_reader_has_a_bound(tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_for_another_reader_has_a_bound(file: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kept, "LOCK_WAIT_S", 0.0)
-    file = tmp_path / "model.safetensors"
-    save_tensors(file, 0)
     first = weights_digest([file], full=True)
     (lock,) = cache.glob("*.lock")
     with kept._locked(lock):

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import cast
+from typing import Any
 
 import pytest
 from vllm import SamplingParams
@@ -15,15 +15,13 @@ from kvledger.identity.adapters import Adapters
 from kvledger.identity.names import BlockNames, group_names
 from kvledger.lookup.hits import Hits
 from kvledger.lookup.request_lookups import RequestLookups
-from kvledger.lookup.service import LookupService
-from kvledger.mooncake.client import StoreClient
 from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Meter
-from kvledger.protocol import Breaker
 from kvledger.request_options import Options
 from tests.support.ledgers import make_ledger
-from tests.support.lookups import BOUND_S, HASHES, KEYS, Store
+from tests.support.lookups import BOUND_S, HASHES, Store
 from tests.support.plans import full, make_plan, sliding
+from tests.unit.lookup.services import make_service
 
 BLOCK = 4
 
@@ -31,34 +29,11 @@ BLOCK = 4
 @contextmanager
 def make_hits(plan: GroupPlan, store: Store, forget: Callable[..., None] = lambda *_: None) -> Iterator[Hits]:
     settings, ledger = Settings(lookup_wait_s=BOUND_S), make_ledger()
-    service = LookupService(
-        client=cast(StoreClient, store),
-        keys=KEYS,
-        shards=1,
-        chunk_blocks=8,
-        timeout_s=BOUND_S,
-        breaker=Breaker(threshold=2, initial_s=1, max_s=1),
-        clock=time.monotonic,
-    )
-    lookups = RequestLookups(
-        settings=settings,
-        plan=plan,
-        names=BlockNames(plan, Adapters()),
-        ledger=ledger,
-        options=Options(Faults("test")),
-        lookups=service,
-        clock=time.monotonic,
-        is_cached=lambda _: False,
-    )
-    yield Hits(
-        settings=settings,
-        plan=plan,
-        ledger=ledger,
-        lookups=lookups,
-        clock=time.monotonic,
-        meter=Meter(time.monotonic),
-        forget=forget,
-    )
+    service = make_service(store, time.monotonic)
+    shared: dict[str, Any] = {"settings": settings, "plan": plan, "ledger": ledger, "clock": time.monotonic}
+    names, options = BlockNames(plan, Adapters()), Options(Faults("test"))
+    lookups = RequestLookups(**shared, names=names, options=options, lookups=service, is_cached=lambda _: False)
+    yield Hits(**shared, lookups=lookups, meter=Meter(time.monotonic), forget=forget)
     service.close(BOUND_S)
 
 

@@ -1,39 +1,22 @@
 """Does the store still have what this engine believes stored? Asked once a minute for each prompt."""
 
-from typing import cast
+from types import SimpleNamespace
 
 import pytest
 
 from kvledger.lookup.rechecks import EVERY_S, Rechecks
-from kvledger.lookup.service import LookupService
-from kvledger.mooncake.client import StoreClient
-from kvledger.protocol import Breaker
 from tests.support.ledgers import make_ledger
-from tests.support.lookups import BOUND_S, HASHES, KEYS, Store
-
-
-class Clock:
-    now = 1000.0
-
-    def __call__(self) -> float:
-        return self.now
+from tests.support.lookups import BOUND_S, HASHES, Store
+from tests.unit.lookup.services import make_service
 
 
 @pytest.fixture
 def asked():
     """A store, a clock, and the rechecks of an engine that has stored the first four of six blocks."""
-    store, clock, ledger = Store(), Clock(), make_ledger()
+    store, clock, ledger = Store(), SimpleNamespace(now=1000.0), make_ledger()
     ledger._selection.known.add(HASHES[:4])
-    service = LookupService(
-        client=cast(StoreClient, store),
-        keys=KEYS,
-        shards=1,
-        chunk_blocks=8,
-        timeout_s=BOUND_S,
-        breaker=Breaker(threshold=2, initial_s=1, max_s=1),
-        clock=clock,
-    )
-    yield store, clock, Rechecks(service, ledger, clock, lambda lookup: service.result(lookup, BOUND_S))
+    service = make_service(store, lambda: clock.now)
+    yield store, clock, Rechecks(service, ledger, lambda: clock.now, lambda lookup: service.result(lookup, BOUND_S))
     service.close(BOUND_S)
 
 

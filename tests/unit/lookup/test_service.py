@@ -3,17 +3,15 @@
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import cast
 
 import pytest
 
 from kvledger.lookup.questions import Lookup
-from kvledger.lookup.service import LookupService
-from kvledger.mooncake.client import StoreClient
-from kvledger.protocol import Breaker
+from kvledger.lookup.service import RESTARTS
 from tests.support.lookups import BOUND_S, HASHES, KEYS, Store
+from tests.unit.lookup.services import OPEN_S, TIMEOUT_S, make_service
 
-TIMEOUT_S, OPEN_S = 10.0, 60.0
+FAULTS = {"exception": "exists RuntimeError", "code": "exists RPC_FAIL", "timeout": "lookup timed out"}
 
 
 class World:
@@ -22,20 +20,19 @@ class World:
     def __init__(self) -> None:
         self.now = 100.0
         self.store = Store()
-        self.service = LookupService(
-            client=cast(StoreClient, self.store),
-            keys=KEYS,
-            shards=2,
-            chunk_blocks=2,
-            timeout_s=TIMEOUT_S,
-            breaker=Breaker(threshold=2, initial_s=OPEN_S, max_s=OPEN_S),
-            clock=lambda: self.now,
-        )
+        self.service = make_service(self.store, lambda: self.now, shards=2, chunk_blocks=2)
 
     def ask(self, hashes: list[bytes] = HASHES, epoch: str = "") -> tuple[Lookup, int | None]:
         """A new question and its answer."""
         lookup = self.service.ask(hashes, epoch)
         return lookup, self.service.result(lookup, BOUND_S)
+
+    def hang(self, hashes: list[bytes]) -> Lookup:
+        """A new question. The store hangs in its call."""
+        self.store.works.clear()
+        lookup = self.service.ask(hashes, "")
+        assert self.store.entered.wait(BOUND_S)
+        return lookup
 
     def fail(self, how: str) -> None:
         """One lookup fails. After a timeout the store still hangs."""
@@ -88,9 +85,7 @@ class TestAnswers:
     def test_of_many_that_wait_together_come_from_a_few_calls(self, world):
         """As many blocks a call as a long lookup has; those that need another call take turns."""
         world.store.answers = {(HASHES[3], 1): 0}
-        world.store.works.clear()
-        world.service.ask(HASHES[:1], "")
-        assert world.store.entered.wait(BOUND_S)
+        world.hang(HASHES[:1])
         together = [world.service.ask(HASHES[first:last], "") for first, last in ((0, 1), (1, 2), (2, 6), (5, 6))]
         world.store.works.set()
         assert [world.service.result(lookup, BOUND_S) for lookup in together] == [1, 1, 1, 1]
@@ -111,18 +106,19 @@ class TestFailures:
         assert (world.service.counters.failed, world.service.counters.answered) == (1, 0)
         assert len(world.store.asked) == 2
 
-    def test_an_exception_of_the_client_is_a_logged_miss_and_the_next_lookup_works(self, world, caplog):
-        world.fail("exception")
-        assert "RuntimeError: broke" in caplog.text
-        assert world.service.counters.failed == 1
-        assert world.ask()[1] == 6
+    @pytest.mark.parametrize("answers", [[], None])
+    def test_an_answer_of_another_length_is_a_counted_miss(self, world, answers):
+        world.store.exists = lambda keys: answers
+        assert world.ask()[1] == 0
+        assert (world.service.counters.faults, world.service.counters.failed) == ({"exists wrong length": 1}, 1)
 
-    @pytest.mark.parametrize("how", ["exception", "code", "timeout"])
+    @pytest.mark.parametrize("how", FAULTS)
     def test_in_a_row_open_the_breaker_and_lookups_are_misses_at_once_until_a_probe_works(self, world, how):
         counters = world.service.counters
         for _ in range(2):
             world.fail(how)
         assert counters.refused == 0
+        assert (counters.faults, counters.breakers) == ({FAULTS[how]: 2}, {"lookup breaker opened": 1})
         assert (counters.failed, counters.timed_out) == ((0, 2) if how == "timeout" else (2, 0))
         for later in (0.0, OPEN_S - 0.1):
             world.now += later
@@ -136,10 +132,11 @@ class TestFailures:
         assert [world.ask()[1] for _ in range(3)] == [6, 6, 6]
         assert counters.refused == 2
 
-    def test_with_a_success_between_them_leave_the_breaker_closed(self, world):
+    def test_with_a_success_between_them_leave_the_breaker_closed(self, world, caplog):
         for _ in range(3):
             world.fail("exception")
             assert world.ask()[1] == 6
+        assert "RuntimeError: broke" in caplog.text
 
 
 class TestBounds:
@@ -153,9 +150,7 @@ class TestBounds:
         assert world.service.result(lookup, BOUND_S) == 6
 
     def test_at_its_deadline_a_lookup_is_a_miss_for_good_and_counted_once(self, world):
-        world.store.works.clear()
-        late = world.service.ask(HASHES, "")
-        assert world.store.entered.wait(BOUND_S)
+        late = world.hang(HASHES)
         world.now += TIMEOUT_S - 0.1
         assert world.service.result(late, 0.0) is None
         world.now += 0.1
@@ -168,9 +163,7 @@ class TestBounds:
 
     def test_the_deadline_does_not_run_while_the_store_is_not_asked_and_nobody_waits(self, world):
         """A request's lookup may begin long before the request is scheduled, and queue behind others."""
-        world.store.works.clear()
-        world.service.ask(HASHES[:1], "")
-        assert world.store.entered.wait(BOUND_S)
+        world.hang(HASHES[:1])
         early = world.service.ask(HASHES[1:2], "")
         world.now += 2 * TIMEOUT_S
         assert world.service.result(early, 0.0) is None
@@ -179,9 +172,7 @@ class TestBounds:
 
     @pytest.mark.parametrize("why", ["late", "dropped"])
     def test_lookups_that_nobody_waits_for_any_more_are_not_asked(self, world, why):
-        world.store.works.clear()
-        world.service.ask(HASHES[:1], "")
-        assert world.store.entered.wait(BOUND_S)
+        world.hang(HASHES[:1])
         unwanted = world.service.ask(HASHES[1:2], "")
         if why == "late":
             assert world.service.result(unwanted, 0.0) is None
@@ -213,12 +204,39 @@ class TestBounds:
         assert (world.service.counters.timed_out, world.service.counters.refused) == (2, 0)
         go_on.set()
 
-    def test_closing_waits_for_a_hung_store_no_longer_than_asked(self, world):
-        world.store.works.clear()
-        world.service.ask(HASHES, "")
-        assert world.store.entered.wait(BOUND_S)
+    @pytest.mark.parametrize("timeout_s", [0.05, 600.0])
+    def test_closing_waits_for_a_hung_store_no_longer_than_asked_or_than_vllm_grants(self, world, timeout_s):
+        world.hang(HASHES)
         begun = time.monotonic()
-        world.service.close(0.05)
+        world.service.close(timeout_s)
         assert time.monotonic() - begun < BOUND_S / 2
         assert world.store.closed_in == pytest.approx(0.1)
         assert world.service._thread.daemon, "it must not keep the process from ending"
+
+
+class TestAThreadThatDies:
+    def test_answers_and_goes_on(self, world, caplog):
+        world.store.error = SystemExit("out")
+        assert world.ask()[1] == 0
+        world.store.error = None
+        assert world.ask()[1] == 6
+        assert world.service.counters.faults == {"lookup thread died": 1}
+        assert "SystemExit: out" in caplog.text
+
+    def test_too_often_in_a_row_makes_waiting_and_later_lookups_misses_at_once(self, world, caplog):
+        service, store = world.service, world.store
+        store.error = SystemExit("out")
+        assert [world.ask()[1] for _ in range(RESTARTS)] == [0] * RESTARTS
+        store.works.clear()
+        waiting = [service.ask(HASHES, "") for _ in range(3)]
+        store.works.set()
+        assert [service.result(lookup, BOUND_S / 2) for lookup in waiting] == [0, 0, 0]
+        service._thread.join(BOUND_S)
+        assert not service.alive()
+
+        assert [service.result(service.ask(HASHES, ""), 0.0) for _ in range(3)] == [0, 0, 0]
+
+        assert len(store.asked) == RESTARTS + 1
+        assert (service.counters.dead, service.counters.timed_out) == (2 + 3, 0)
+        assert service.counters.faults["lookup thread ended"] == 1
+        assert sum("lookup thread ended" in line for line in caplog.messages) == 1

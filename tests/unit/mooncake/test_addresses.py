@@ -11,9 +11,10 @@ from types import SimpleNamespace
 import pytest
 
 from kvledger.config import load_settings
-from kvledger.errors import ConfigError, StoreError
+from kvledger.errors import StoreError
 from kvledger.mooncake import addresses
 from kvledger.mooncake.addresses import own_address, settle_family, split_address
+from tests.unit.refusals import refuses
 
 LOOPBACK = ["::1", "127.0.0.1"]
 """In Debian's order."""
@@ -91,6 +92,7 @@ def test_a_name_with_both_families_means_ipv4(master, own):
 def test_a_master_without_ipv4_makes_mooncake_use_ipv6(master):
     assert joined_as(master) == "fd77::2"
     assert os.environ["MC_USE_IPV6"] == "1"
+    assert split_address(master) in {("six", 1), ("fd77::1", 1)}
 
 
 def test_a_mooncake_that_is_loaded_already_is_not_changed(monkeypatch):
@@ -136,9 +138,8 @@ def test_a_host_ip_that_others_cannot_use_is_passed_over_with_a_line(caplog, giv
 
 @pytest.mark.parametrize("named", ["127.0.0.1", "localhost", "localhost:7", "0.0.0.0", "[::1]:7", "::1", "fd77::2"])
 def test_an_address_that_others_cannot_use_is_refused_where_memory_is_given(caplog, named):
-    with pytest.raises(ConfigError) as caught:
+    with refuses("local_hostname", named):
         joined_as(local_hostname=named)
-    assert (caught.value.field, caught.value.value) == ("local_hostname", named)
     assert joined_as(local_hostname=named, gives_memory=False) == named
     assert len(caplog.messages) == 1
 
@@ -154,8 +155,3 @@ def test_with_the_master_on_this_host_there_may_be_no_others(caplog, named):
 def test_a_name_that_nobody_knows():
     with pytest.raises(StoreError, match=r"nohost\.invalid"):
         joined_as("nohost.invalid:1")
-
-
-def test_an_address_is_split():
-    assert split_address("alpha:1") == ("alpha", 1)
-    assert split_address("[fd77::1]:50051") == ("fd77::1", 50051)

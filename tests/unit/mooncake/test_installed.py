@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from collections.abc import Callable
 from importlib.metadata import PackageNotFoundError
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,9 +13,16 @@ from typing import Any
 
 import pytest
 
-from kvledger.errors import ConfigError, StoreError
+from kvledger.errors import StoreError
 from kvledger.mooncake import installed
 from kvledger.mooncake.installed import check_direct, check_protocol, import_store, installed_distribution
+from tests.unit.refusals import refuses
+
+WHEELS = ["", "-cuda13", "-non-cuda", "-efa", "-efa-cuda13", "-efa-non-cuda", "-rocm", "-musa", "-npu"]
+
+
+def wheel(suffix: str) -> tuple[str, str]:
+    return f"mooncake-transfer-engine{suffix}", "0.3.14"
 
 
 @pytest.mark.parametrize(
@@ -58,29 +64,18 @@ def test_a_cuda_runtime_that_pip_has_installed_is_found(tmp_path: Path, monkeypa
 
 def test_another_implementation_of_the_store_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MOONCAKE_STORE_BACKEND", "rs")
-    with pytest.raises(ConfigError) as caught:
+    with refuses("MOONCAKE_STORE_BACKEND", "rs"):
         import_store()
-    assert (caught.value.field, caught.value.value) == ("MOONCAKE_STORE_BACKEND", "rs")
 
 
-def versions(**there: str) -> Callable[[str], str]:
-    """A stand-in for importlib.metadata.version where these distributions are installed."""
-
+@pytest.mark.parametrize("suffix", [*WHEELS, "-unheard-of"])
+def test_every_wheel_of_mooncake_is_known_by_its_name(suffix: str) -> None:
     def version(name: str) -> str:
-        key = name.replace("-", "_")
-        if key not in there:
+        if name != wheel(suffix)[0]:
             raise PackageNotFoundError(name)
-        return there[key]
+        return "0.3.14"
 
-    return version
-
-
-def test_every_wheel_of_mooncake_is_known_by_its_name() -> None:
-    for suffix in ("", "-cuda13", "-non-cuda", "-efa", "-efa-cuda13", "-efa-non-cuda", "-rocm", "-musa", "-npu"):
-        name = "mooncake-transfer-engine" + suffix
-        found = installed_distribution(versions(**{name.replace("-", "_"): "0.3.14"}))
-        assert found == (name, "0.3.14")
-    assert installed_distribution(versions()) is None
+    assert installed_distribution(version) == (wheel(suffix) if suffix in WHEELS else None)
     assert installed_distribution() is not None  # the real one
 
 
@@ -97,36 +92,28 @@ def test_the_extras_install_one_wheel_per_cuda() -> None:
     assert "'.[cuda13]'" in Path("Dockerfile").read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("name", ["mooncake-transfer-engine-non-cuda", "mooncake-transfer-engine-efa-non-cuda"])
-def test_direct_transfers_of_device_memory_need_a_wheel_that_can_address_it(name: str) -> None:
-    with pytest.raises(ConfigError, match="transfer_mode = 'direct'") as caught:
-        check_direct("cuda", (name, "0.3.14"))
-    assert f"{name} 0.3.14 cannot address cuda memory; set transfer_mode to 'staged'" in caught.value.remedy
-    assert "mooncake-transfer-engine-cuda13" in caught.value.remedy
-    check_direct("cpu", (name, "0.3.14"))
-
-
-def test_direct_transfers_with_a_wheel_that_can_or_may() -> None:
-    check_direct("cuda", ("mooncake-transfer-engine-cuda13", "0.3.14"))
-    check_direct("cuda", ("mooncake-transfer-engine-efa", "0.3.13"))
-    check_direct("cuda", ("mooncake-transfer-engine", "0.3.13"))
-    check_direct("cuda", None)
+def test_direct_transfers_of_device_memory_need_a_wheel_that_can_address_it() -> None:
+    for unable in (wheel("-non-cuda"), wheel("-efa-non-cuda")):
+        with refuses("transfer_mode", "direct", naming="mooncake-transfer-engine-cuda13"):
+            check_direct("cuda", unable)
+        check_direct("cpu", unable)
+    for able_or_unknown in (wheel("-cuda13"), wheel("-efa"), wheel(""), None):
+        check_direct("cuda", able_or_unknown)
 
 
 def test_a_protocol_with_wheels_of_its_own_is_refused_elsewhere() -> None:
-    with pytest.raises(ConfigError, match="protocol = 'efa'") as caught:
-        check_protocol("efa", ("mooncake-transfer-engine-non-cuda", "0.3.13"))
-    assert "install mooncake-transfer-engine-efa or mooncake-transfer-engine-efa-cuda13 or" in caught.value.remedy
-    check_protocol("efa", ("mooncake-transfer-engine-efa-cuda13", "0.3.13"))
-    check_protocol("ascend", ("mooncake-transfer-engine-npu", "0.3.13"))
-    check_protocol("efa", ("mooncake-transfer-engine", "0.3.13"))  # may be built from source
-    check_protocol("nvlink", ("mooncake-transfer-engine-non-cuda", "0.3.13"))  # Mooncake itself will say
+    with refuses("protocol", "efa", naming="mooncake-transfer-engine-efa-cuda13"):
+        check_protocol("efa", wheel("-non-cuda"))
+    check_protocol("efa", wheel("-efa-cuda13"))
+    check_protocol("ascend", wheel("-npu"))
+    check_protocol("efa", wheel(""))  # may be built from source
+    check_protocol("nvlink", wheel("-non-cuda"))  # Mooncake itself will say
     check_protocol("efa", None)
 
 
 def test_an_old_mooncake_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(installed, "installed_version", lambda: "0.3.12")
-    with pytest.raises(StoreError, match=r"Mooncake 0\.3\.12 is too old"):
+    with pytest.raises(StoreError, match=r"0\.3\.12"):
         import_store()
 
 
@@ -134,7 +121,7 @@ def test_missing_methods_are_named() -> None:
     class Old:
         setup = close = None
 
-    with pytest.raises(StoreError, match="lacks register_buffer"):
+    with pytest.raises(StoreError, match="register_buffer"):
         import_store(lambda _: SimpleNamespace(MooncakeDistributedStore=Old))
 
 

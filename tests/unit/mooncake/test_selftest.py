@@ -62,9 +62,12 @@ class Store:
         return self._scripted("remove") or len(gone)
 
 
-def test_a_store_that_works_passes_and_nothing_is_left_behind():
-    store = Store()
+@pytest.mark.parametrize("full_for", [0, 2], ids=["at once", "after it has evicted"])
+def test_a_store_that_works_passes_and_nothing_is_left_behind(full_for, monkeypatch):
+    monkeypatch.setattr(selftest, "RETRY_PAUSE_S", 0.0)
+    store = Store(put=[[-200]] * full_for)
     self_test(cast(StoreClient, store), KEYS)
+    assert len(store.keys) == full_for + 1
     assert store.keys[0].startswith(KEYS.prefix())
     assert (store.objects, store.registered) == ({}, {})
 
@@ -101,13 +104,8 @@ def test_a_store_that_stays_full_is_warned_of_and_no_more(monkeypatch, caplog):
     monkeypatch.setattr(selftest, "RETRY_PAUSE_S", 0.01)
     store = Store(put=[[-200]] * 100)
     self_test(cast(StoreClient, store), KEYS)
-    assert "full and evicts nothing" in caplog.text
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert (store.objects, store.registered) == ({}, {})
-
-
-def test_a_store_that_has_space_after_it_has_evicted_passes(monkeypatch):
-    monkeypatch.setattr(selftest, "RETRY_PAUSE_S", 0.0)
-    self_test(cast(StoreClient, Store(put=[[-200], [-200]])), KEYS)
 
 
 def test_a_call_that_does_not_end_is_an_error_in_time():

@@ -53,13 +53,8 @@ def test_a_request_resumed_in_the_step_that_preempted_it_stays_although_it_is_li
     admissions.begin(request_)
     assert not admissions.end_if_preempted("r")
     assert admissions.is_current(request_)
-
-
-def test_a_second_preemption_after_the_resumption_counts(admissions, request_):
-    for _ in range(2):
-        admissions.begin(request_)
-        preempt(request_)
-    assert admissions.end_if_preempted("r")
+    preempt(request_)
+    assert admissions.end_if_preempted("r"), "a second preemption counts"
 
 
 def test_another_object_with_the_same_id_is_another_admission(admissions, request_):

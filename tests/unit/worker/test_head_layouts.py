@@ -34,7 +34,7 @@ def expected_object(caches: dict[str, torch.Tensor], block: int) -> torch.Tensor
 
 
 @pytest.mark.parametrize("form", [heads_outermost, tokens_outermost])
-def test_copies_of_a_device_take_a_bounded_part_of_its_memory(form, monkeypatch):
+def test_a_device_copies_in_bounded_parts_the_same_bytes_as_a_host(form, monkeypatch):
     caches, target = form(1), form(9)
     layout = laid_out(caches)
     monkeypatch.setattr("kvledger.worker.layout.DEVICE_BYTES", 2 * layout.object_bytes + 1)
@@ -44,20 +44,13 @@ def test_copies_of_a_device_take_a_bounded_part_of_its_memory(form, monkeypatch)
     layout._gather_from_device(torch.tensor(wanted), out)
 
     assert all(torch.equal(row, expected_object(caches, b)) for row, b in zip(out, wanted, strict=True))
+    by_host = torch.zeros_like(out)
+    layout.gather(wanted, by_host)
+    assert torch.equal(by_host, out)
     untouched = expected_object(target, 4)
     laid_out(target).scatter([0, 1, 2, 3, 5], out)
     assert torch.equal(expected_object(target, 5), expected_object(caches, 2))
     assert torch.equal(expected_object(target, 4), untouched)
-
-
-def test_a_host_copies_the_same_bytes_as_a_device():
-    caches = tokens_outermost(1)
-    layout = laid_out(caches)
-    out = torch.empty((2, layout.object_bytes), dtype=torch.uint8)
-
-    layout.gather([5, 2], out)
-
-    assert all(torch.equal(row, expected_object(caches, b)) for row, b in zip(out, (5, 2), strict=True))
 
 
 @pytest.mark.parametrize("shards", [1, 4])

@@ -1,18 +1,16 @@
 """Address arithmetic over every form of KV cache that vLLM hands out, bytes compared with a slow, obvious reader."""
 
 import ctypes
+from collections.abc import Callable, Sequence
 
 import pytest
 import torch
 
-from kvledger.errors import ConfigError
 from kvledger.worker.layout import CacheLayout
+from tests.unit.refusals import refuses
 
 BLOCKS = 6
-
-
-def devices() -> list[str]:
-    return ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]
+DEVICES = ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]
 
 
 def filled(shape: tuple[int, ...], device: str) -> torch.Tensor:
@@ -20,51 +18,20 @@ def filled(shape: tuple[int, ...], device: str) -> torch.Tensor:
     return (torch.arange(count, dtype=torch.int64) * 2654435761 % 251).to(torch.uint8).view(shape).to(device)
 
 
-def blocks_outermost(device):
-    return {f"l{i}": filled((BLOCKS, 2, 4, 8), device) + i for i in range(3)}
+FORMS: dict[str, Callable[[str], Sequence[torch.Tensor]]] = {
+    "blocks outermost": lambda device: [filled((BLOCKS, 2, 4, 8), device) + i for i in range(3)],
+    "planes outermost": lambda device: [filled((2, BLOCKS, 4, 8), device) + i for i in range(2)],
+    "heads before blocks": lambda device: [filled((3, BLOCKS, 4, 8), device).permute(1, 0, 2, 3)],
+    "interleaved layers": lambda device: filled((BLOCKS, 3, 2, 4, 8), device).unbind(1),
+    "padded blocks": lambda device: [filled((BLOCKS * 80 + 7,), device).as_strided((BLOCKS, 2, 32), (80, 32, 1), 7)],
+    "kernel blocks": lambda device: [filled((BLOCKS * 2, 4, 8), device)],
+    "two layers in one storage": lambda device: filled((2, BLOCKS, 8, 8), device).unbind(0),
+    "four byte items": lambda device: [filled((BLOCKS, 2, 4, 32), device).view(torch.float32)],
+}
 
 
-def planes_outermost(device):
-    return {f"l{i}": filled((2, BLOCKS, 4, 8), device) + i for i in range(2)}
-
-
-def heads_before_blocks(device):
-    return {"l0": filled((3, BLOCKS, 4, 8), device).permute(1, 0, 2, 3)}
-
-
-def interleaved_layers(device):
-    whole = filled((BLOCKS, 3, 2, 4, 8), device)
-    return {f"l{i}": whole[:, i] for i in range(3)}
-
-
-def padded_blocks(device):
-    storage = filled((BLOCKS * 80 + 7,), device)
-    return {"l0": torch.as_strided(storage, (BLOCKS, 2, 32), (80, 32, 1), 7)}
-
-
-def kernel_blocks(device):
-    return {"l0": filled((BLOCKS * 2, 4, 8), device)}
-
-
-def two_layers_in_one_storage(device):
-    storage = filled((2 * BLOCKS * 64,), device)
-    return {f"l{i}": storage[i * BLOCKS * 64 : (i + 1) * BLOCKS * 64].view(BLOCKS, 8, 8) for i in range(2)}
-
-
-def four_byte_items(device):
-    return {"l0": filled((BLOCKS, 2, 4, 32), device).view(torch.float32)}
-
-
-FORMS = [
-    blocks_outermost,
-    planes_outermost,
-    heads_before_blocks,
-    interleaved_layers,
-    padded_blocks,
-    kernel_blocks,
-    two_layers_in_one_storage,
-    four_byte_items,
-]
+def make_caches(form: str, device: str = "cpu") -> dict[str, torch.Tensor]:
+    return {f"l{i}": tensor for i, tensor in enumerate(FORMS[form](device))}
 
 
 def block_of(tensor: torch.Tensor, block: int) -> torch.Tensor:
@@ -80,10 +47,10 @@ def expected_object(caches: dict[str, torch.Tensor], block: int) -> torch.Tensor
     return torch.cat([block_of(t, block) for t in caches.values()])
 
 
-@pytest.mark.parametrize("device", devices())
+@pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("form", FORMS)
 def test_gather_reads_exactly_the_blocks_bytes(form, device):
-    caches = form(device)
+    caches = make_caches(form, device)
     layout = CacheLayout.from_tensors(caches, BLOCKS)
     wanted = [4, 0, 3]
     out = torch.empty((3, layout.object_bytes), dtype=torch.uint8)
@@ -94,10 +61,10 @@ def test_gather_reads_exactly_the_blocks_bytes(form, device):
         assert torch.equal(row, expected_object(caches, block))
 
 
-@pytest.mark.parametrize("device", devices())
+@pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("form", FORMS)
 def test_scatter_writes_the_blocks_and_not_a_byte_beside_them(form, device):
-    source, target = form(device), form(device)
+    source, target = make_caches(form, device), make_caches(form, device)
     layout = CacheLayout.from_tensors(target, BLOCKS)
     storages = {t.untyped_storage().data_ptr(): t for t in target.values()}
     for tensor in storages.values():
@@ -119,7 +86,7 @@ def test_scatter_writes_the_blocks_and_not_a_byte_beside_them(form, device):
 
 @pytest.mark.parametrize("form", FORMS)
 def test_copies_of_a_device_take_a_bounded_part_of_its_memory(form, monkeypatch):
-    caches, target = form("cpu"), form("cpu")
+    caches, target = make_caches(form), make_caches(form)
     layout = CacheLayout.from_tensors(caches, BLOCKS)
     monkeypatch.setattr("kvledger.worker.layout.DEVICE_BYTES", 2 * layout.object_bytes + 1)
     wanted = torch.tensor([4, 0, 3, 1, 2])
@@ -135,7 +102,7 @@ def test_copies_of_a_device_take_a_bounded_part_of_its_memory(form, monkeypatch)
 
 @pytest.mark.parametrize("form", FORMS)
 def test_direct_segments_are_the_same_bytes_in_the_same_order(form):
-    caches = form("cpu")
+    caches = make_caches(form)
     layout = CacheLayout.from_tensors(caches, BLOCKS)
     all_pointers, all_sizes = layout.segments(range(BLOCKS))
     for block, pointers, sizes in zip(range(BLOCKS), all_pointers, all_sizes, strict=True):
@@ -149,24 +116,24 @@ def test_direct_segments_are_the_same_bytes_in_the_same_order(form):
 
 
 def test_layers_that_share_one_cache_count_once():
-    caches = blocks_outermost("cpu")
+    caches = make_caches("blocks outermost")
     caches["shared"] = caches["l0"]
     assert len(CacheLayout.from_tensors(caches, BLOCKS).layers) == 3
 
 
 def test_neighbours_in_memory_are_one_segment():
-    assert CacheLayout.from_tensors(interleaved_layers("cpu"), BLOCKS).segments_per_object == 1
-    assert CacheLayout.from_tensors(two_layers_in_one_storage("cpu"), BLOCKS).segments_per_object == 2
-    assert CacheLayout.from_tensors(planes_outermost("cpu"), BLOCKS).segments_per_object == 4
+    assert CacheLayout.from_tensors(make_caches("interleaved layers"), BLOCKS).segments_per_object == 1
+    assert CacheLayout.from_tensors(make_caches("two layers in one storage"), BLOCKS).segments_per_object == 2
+    assert CacheLayout.from_tensors(make_caches("planes outermost"), BLOCKS).segments_per_object == 4
 
 
 def test_each_storage_is_one_region():
-    assert len(CacheLayout.from_tensors(interleaved_layers("cpu"), BLOCKS).regions()) == 1
+    assert len(CacheLayout.from_tensors(make_caches("interleaved layers"), BLOCKS).regions()) == 1
 
 
 @pytest.mark.parametrize("block", [-1, BLOCKS])
 def test_no_address_outside_the_pool_is_computed(block):
-    layout = CacheLayout.from_tensors(blocks_outermost("cpu"), BLOCKS)
+    layout = CacheLayout.from_tensors(make_caches("blocks outermost"), BLOCKS)
     out = torch.empty((1, layout.object_bytes), dtype=torch.uint8)
     with pytest.raises(IndexError, match="outside the pool"):
         layout.segments([block])
@@ -176,12 +143,7 @@ def test_no_address_outside_the_pool_is_computed(block):
         layout.scatter([block], out)
 
 
-def test_unknown_form_is_an_error_that_names_the_layer():
-    with pytest.raises(ConfigError, match=r"kv_caches\['odd'\]"):
-        CacheLayout.from_tensors({"odd": torch.empty(4, 5, 7)}, BLOCKS)
-
-
-def test_overlapping_elements_are_refused():
-    overlapping = torch.as_strided(torch.empty(100), (BLOCKS, 4, 4), (10, 2, 1))
-    with pytest.raises(ConfigError, match="overlap"):
-        CacheLayout.from_tensors({"l": overlapping}, BLOCKS)
+@pytest.mark.parametrize("tensor", [torch.empty(4, 5, 7), torch.empty(100).as_strided((BLOCKS, 4, 4), (10, 2, 1))])
+def test_an_unknown_form_or_overlapping_elements_are_refused_by_layer(tensor):
+    with refuses("kv_caches['odd']"):
+        CacheLayout.from_tensors({"odd": tensor}, BLOCKS)

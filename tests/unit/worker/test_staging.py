@@ -3,6 +3,7 @@
 import random
 import threading
 import time
+from typing import Any
 
 import pytest
 import torch
@@ -20,16 +21,9 @@ BOUND_S = 30.0
 class Area(StagingArea):
     """An area on a clock that the test sets."""
 
-    def __init__(self, *, total_bytes: int, batch_bytes: int, object_bytes: int, quarantine_s: float) -> None:
+    def __init__(self, **sizes: Any) -> None:
         self.now = 0.0
-        super().__init__(
-            total_bytes=total_bytes,
-            batch_bytes=batch_bytes,
-            object_bytes=object_bytes,
-            pin_memory=False,
-            quarantine_s=quarantine_s,
-            clock=lambda: self.now,
-        )
+        super().__init__(**sizes, pin_memory=False, clock=lambda: self.now)
 
     def get(self, count: int) -> Slot:
         """Rows for a transfer; the test fails if there are none."""
