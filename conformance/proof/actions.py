@@ -4,7 +4,7 @@ import functools
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from conformance.proof.syntax import Apply, Binder, Expr, Module, Refused
+from conformance.proof.syntax import Apply, Binder, Expr, Module, Refused, inside, parts
 
 AND = {"$ConjList", "\\land"}
 PRIMES = {"'", "UNCHANGED"}
@@ -95,22 +95,11 @@ class _Given:
             return set()
         if expr.kind == "variable":
             return {expr.name} if wanted else set()
-        inside = wanted or expr.name in PRIMES
-        parts = [*expr.args, *(binder.domain for binder in expr.binders)]
-        if expr.kind == "defined":
-            body = self.module.definitions[expr.key].body
-            inside = inside or self._primes(body)  # perhaps a parameter
-            parts.append(body)
-        return set().union(*(self.named(part, inside) for part in parts))
-
-    def _primes(self, expr: Expr) -> bool:
-        """Whether there is a prime in an expression."""
-        if not isinstance(expr, Apply):
-            return False
-        parts = [*expr.args, *(binder.domain for binder in expr.binders)]
-        if expr.kind == "defined":
-            parts.append(self.module.definitions[expr.key].body)
-        return expr.name in PRIMES or any(map(self._primes, parts))
+        wanted = wanted or expr.name in PRIMES
+        if expr.kind == "defined" and not wanted:  # a prime in the definition may stand on a parameter
+            body = inside(self.module, self.module.definitions[expr.key].body)
+            wanted = any(isinstance(part, Apply) and part.name in PRIMES for part in body)
+        return set().union(*(self.named(part, wanted) for part in parts(self.module, expr)))
 
 
 def complete(module: Module, what: str, expr: Expr, primed: bool) -> None:

@@ -1,25 +1,14 @@
 """Numbers: sums, differences, comparisons."""
 
-from conformance.proof.logic import truth
+from operator import add, ge, gt, le, lt, sub
+
 from conformance.proof.syntax import Apply
 from conformance.proof.translate import Scope, Translator, rule
-from conformance.proof.values import INTEGER, Scalar, Value
+from conformance.proof.values import INTEGER, Value
+
+OPERATORS = {"+": add, "-": sub, "<": lt, ">": gt, "\\leq": le, "\\geq": ge}
 
 
-@rule("+", "-", "*")
+@rule(*OPERATORS)
 def _arithmetic(t: Translator, e: Apply, s: Scope) -> Value:
-    a, b = (t.number(arg, s) for arg in e.args)
-    return Scalar(INTEGER, a + b if e.name == "+" else a - b if e.name == "-" else a * b)
-
-
-@rule("<", ">", "\\leq", "\\geq", "<=", ">=", "=<")
-def _compare(t: Translator, e: Apply, s: Scope) -> Value:
-    a, b = (t.number(arg, s) for arg in e.args)
-    match e.name:
-        case "<":
-            return truth(a < b)
-        case ">":
-            return truth(a > b)
-        case "\\geq" | ">=":
-            return truth(a >= b)
-    return truth(a <= b)
+    return OPERATORS[e.name](*(t.formula(arg, s, INTEGER) for arg in e.args))

@@ -1,6 +1,7 @@
 """Checks proofs: every obligation by the solvers, whether any step is possible at all, and what breaks an obligation that fails."""
 
 import concurrent.futures
+import functools
 import multiprocessing
 import time
 from collections.abc import Iterator
@@ -62,7 +63,7 @@ def check_part(prover: Prover, part: Part, options: Options) -> Report:
     world = Arbitrary(prover.names)
     made = prover.obligations(part, world)
     axioms = world.axioms()
-    report = Report(prover.module.name, part.name, any(instance.example(prover, part, size) for size in SIZES))
+    report = Report(prover.module.name, part.name, any(instance.possible(prover, part, size) for size in SIZES))
     for goal in made.goals:
         result = Result(goal.name, str(goal.place))
         started = time.monotonic()
@@ -79,27 +80,12 @@ def check_part(prover: Prover, part: Part, options: Options) -> Report:
     return report
 
 
-@dataclass(frozen=True, slots=True)
-class _Task:
-    module: Module
-    proof: Proof
-    part: int
-    options: Options
-
-
-def _run(task: _Task) -> Report:
-    z3.set_param("memory_max_size", 4096)
-    prover = Prover(task.module, task.proof)
-    return check_part(prover, prover.parts()[task.part], task.options)
-
-
 def check(proof: Proof, module: Module, options: Options, jobs: int) -> Iterator[Report]:
     """Check a proof of a parsed module, parts in parallel; the reports in the order of the parts.
 
     Raises:
         Refused: the module has what is not understood, or an action leaves a variable open.
     """
-    parts = Prover(module, proof).parts()
-    tasks = [_Task(module, proof, i, options) for i in range(len(parts))]
-    with concurrent.futures.ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn")) as pool:
-        yield from pool.map(_run, tasks)
+    prover, spawn = Prover(module, proof), multiprocessing.get_context("spawn")
+    with concurrent.futures.ProcessPoolExecutor(jobs, spawn, z3.set_param, ("memory_max_size", 4096)) as pool:
+        yield from pool.map(functools.partial(check_part, prover, options=options), prover.parts())

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 
 import z3
 
+from conformance.proof.values import unknown
+
 
 def key(member: z3.ExprRef, holds: z3.BoolRef, arguments: Sequence[z3.ExprRef]) -> str:
     """The same for two sets that differ in the names of their arguments only."""
@@ -29,18 +31,13 @@ class Count:
     arguments: tuple[z3.ExprRef, ...]
 
     def number(self, arguments: Sequence[z3.ExprRef]) -> z3.ArithRef:
-        sorts = [x.sort() for x in arguments]
-        number: z3.ArithRef = z3.Function(f"count {self.id}", *sorts, z3.IntSort())(*arguments)
-        return number
+        return unknown(f"count {self.id}", arguments, z3.IntSort())
 
     def has(self, arguments: Sequence[z3.ExprRef], member: z3.ExprRef) -> z3.BoolRef:
-        sorts = [x.sort() for x in (*arguments, member)]
-        has: z3.BoolRef = z3.Function(f"counted {self.id}", *sorts, z3.BoolSort())(*arguments, member)
-        return has
+        return unknown(f"counted {self.id}", [*arguments, member], z3.BoolSort())
 
     def witness(self, name: str, arguments: Sequence[z3.ExprRef]) -> z3.ExprRef:
-        sorts = [x.sort() for x in arguments]
-        return z3.Function(f"{name} {self.id}", *sorts, self.member.sort())(*arguments)
+        return unknown(f"{name} {self.id}", arguments, self.member.sort())
 
 
 def _closed(bound: Sequence[z3.ExprRef], body: z3.BoolRef, *patterns: Sequence[z3.ExprRef]) -> z3.BoolRef:
@@ -106,7 +103,7 @@ def of_three(whole: Count, a: Count, b: Count) -> Iterable[z3.BoolRef]:
     One of the three has all names around it that the others have.
     """
     at = max((whole, a, b), key=lambda count: len(count.arguments)).arguments
-    split = z3.Function(f"split {whole.id} {a.id} {b.id}", *(x.sort() for x in at), whole.member.sort())(*at)
+    split = unknown(f"split {whole.id} {a.id} {b.id}", at, whole.member.sort())
     w, p, q = (count.has(count.arguments, split) for count in (whole, a, b))
     apart = z3.Or(w != z3.Or(p, q), z3.And(p, q))
     numbers = [count.number(count.arguments) for count in (whole, a, b)]

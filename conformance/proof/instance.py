@@ -1,27 +1,14 @@
 """Finite instances: at most n members per constant set, everything counted. What fails there is shown as a state and a step."""
 
-from collections.abc import Callable, Iterator, Mapping
+import itertools
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import z3
 
-from conformance.proof.obligations import Goal, Obligations, Part, Prover
+from conformance.proof.obligations import Obligations, Part, Prover
 from conformance.proof.translate import Translator
-from conformance.proof.values import (
-    BOOLEAN,
-    INTEGER,
-    NUMERAL,
-    Atom,
-    Function,
-    Scalar,
-    Set,
-    Tuple,
-    Type,
-    Value,
-    atoms,
-    flat,
-    unflat,
-)
+from conformance.proof.values import Function, Set, Value, atoms, unflat
 from conformance.proof.world import Finite
 
 TIMEOUT_MS = 120_000
@@ -58,53 +45,26 @@ class _Reader:
 
     def show(self, value: Value) -> str:
         match value:
-            case Scalar(type_, term):
-                return self._scalar(type_, self.model.eval(term, model_completion=True))
-            case Tuple(items):
-                return f"<<{', '.join(map(self.show, items))}>>"
+            case tuple():
+                return f"<<{', '.join(map(self.show, value))}>>"
             case Set():
                 return "{" + ", ".join(self.show(x) for x in self._members(value)) + "}"
             case Function():
                 pairs = [f"{self.show(x)} :> {self.show(value.at(x))}" for x in self._members(value.domain)]
                 return f"({' @@ '.join(pairs)})" if pairs else "<<>>"
+        found = str(self.model.eval(value, model_completion=True))
+        return self.world.labels.get(found, found)
 
-    def constants(self) -> dict[str, str]:
-        """The constant sets."""
-        return {name: self.show(Set(Atom(name), self._has(name))) for name in self.world.names.sets}
+    def holds(self, formula: z3.BoolRef) -> bool:
+        return bool(z3.is_true(self.model.eval(formula, model_completion=True)))
 
-    def _has(self, name: str) -> Callable[[Value], z3.BoolRef]:
-        return lambda value: self.world.member(name, next(flat(value)))
-
-    def _scalar(self, type_: Atom, found: z3.ExprRef) -> str:
-        if type_ in (INTEGER, NUMERAL):
-            return str(found)
-        if type_ == BOOLEAN:
-            return "TRUE" if z3.is_true(found) else "FALSE"
-        for label, element in zip(self.world.labels[type_.name], self.world.elements[type_.name], strict=True):
-            if element.eq(found):
-                return label
-        return str(found)
+    def state(self, t: Translator, primed: bool) -> dict[str, str]:
+        return {name: self.show(t.variables[name, primed]) for name in t.module.variables}
 
     def _members(self, of: Set) -> Iterator[Value]:
-        for value in _all(self.world, of.member):
-            if z3.is_true(self.model.eval(of.has(value), model_completion=True)):
+        for terms in itertools.product(*(self.world.all(self.world.sort(atom)) for atom in atoms(of.member))):
+            if self.holds(of.has(value := unflat(of.member, terms))):
                 yield value
-
-
-def _all(world: Finite, type_: Type) -> Iterator[Value]:
-    """All values of a flat type."""
-    choices: list[list[z3.ExprRef]] = [[]]
-    for atom in atoms(type_):
-        choices = [[*choice, element] for choice in choices for element in world.all(world.sort(atom))]
-    for choice in choices:
-        yield unflat(type_, iter(choice))
-
-
-def _states(t: Translator, reader: _Reader) -> tuple[dict[str, str], dict[str, str]]:
-    def shown(primed: bool) -> dict[str, str]:
-        return {name: reader.show(value) for (name, is_primed), value in t.variables.items() if is_primed == primed}
-
-    return shown(False), shown(True)
 
 
 def _solve(made: Obligations, *formulas: z3.BoolRef) -> z3.ModelRef | None:
@@ -115,7 +75,7 @@ def _solve(made: Obligations, *formulas: z3.BoolRef) -> z3.ModelRef | None:
     """
     solver = z3.SolverFor("ALL")
     solver.set("timeout", TIMEOUT_MS)
-    solver.add(*made.translator.world.rules, *formulas)
+    solver.add(*formulas)
     answer = solver.check()
     if answer == z3.unknown:
         raise TimeoutError(
@@ -132,40 +92,23 @@ def counterexample(prover: Prover, part: Part, goal: str, size: int) -> Countere
     """
     world = Finite(prover.names, size)
     made = prover.obligations(part, world)
-    return _refuted(made, made.goal(goal), world)
-
-
-def _refuted(made: Obligations, goal: Goal, world: Finite) -> Counterexample | None:
-    model = _solve(made, *goal.hypotheses, z3.Not(goal.formula))
+    wanted, t = made.goal(goal), made.translator
+    model = _solve(made, *wanted.hypotheses, z3.Not(wanted.formula))
     if model is None:
         return None
-    failing = [n for n in goal.needs if not z3.is_true(model.eval(n.formula, model_completion=True))]
-    why = f"{failing[0].place}: {failing[0].what}" if failing else ""
-    return _shown(made, world, model, made.part.kind == "action" and not goal.needs, why)
-
-
-def _shown(made: Obligations, world: Finite, model: z3.ModelRef, step: bool, why: str) -> Counterexample:
     reader = _Reader(world, model)
-    before, after = _states(made.translator, reader)
-    before = reader.constants() | before
     choices = {name: reader.show(value) for name, value in made.choices.items()}
-    return Counterexample(world.size, choices, before, after if step else {}, why)
+    before = {name: reader.show(t.constant(name)) for name in prover.names.sets} | reader.state(t, primed=False)
+    after = reader.state(t, primed=True) if part.action and not wanted.needs else {}
+    why = next((f"{need.place}: {need.what}" for need in wanted.needs if not reader.holds(need.formula)), "")
+    return Counterexample(size, choices, before, after, why)
 
 
-def example(prover: Prover, part: Part, size: int) -> Counterexample | None:
-    """A step (or an initial state) that the hypotheses of a part allow, or None: then its obligations say nothing.
+def possible(prover: Prover, part: Part, size: int) -> bool:
+    """Whether the hypotheses of a part allow a step (or an initial state). If not, its obligations say nothing.
 
     Raises:
-        TimeoutError: neither was found in time.
+        TimeoutError: there was no answer in time.
     """
-    world = Finite(prover.names, size)
-    made = prover.obligations(part, world)
-    model = _solve(made, *made.hypotheses)
-    return None if model is None else _shown(made, world, model, part.kind == "action", "")
-
-
-def holds(prover: Prover, part: Part, size: int) -> Mapping[str, bool]:
-    """Whether each goal of a part holds with at most `size` members per set, all counted."""
-    world = Finite(prover.names, size)
-    made = prover.obligations(part, world)
-    return {goal.name: _refuted(made, goal, world) is None for goal in made.goals}
+    made = prover.obligations(part, Finite(prover.names, size))
+    return _solve(made, *made.hypotheses) is not None

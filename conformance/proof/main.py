@@ -5,6 +5,7 @@ import json
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import asdict
 from pathlib import Path
 
 from conformance.proof import check, obligations, report, sany
@@ -67,5 +68,5 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(f"{proof.module}: refused: {problem}", file=sys.stderr)
             return 2
     if options.json:
-        options.json.write_text(json.dumps(report.as_json(reports), indent=1) + "\n")
+        options.json.write_text(json.dumps([asdict(r) for r in reports], indent=1) + "\n")
     return 0 if all(r.ok for r in reports) else 1

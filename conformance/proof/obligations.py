@@ -12,7 +12,7 @@ from conformance.proof.actions import Action
 from conformance.proof.syntax import Apply, Expr, Module, Place, conjuncts
 from conformance.proof.translate import Need, Scope, Translator
 from conformance.proof.values import Value
-from conformance.proof.world import Arbitrary, Names, World
+from conformance.proof.world import Names, World
 from conformance.tla import tlc
 
 PROOFS = tlc.SPEC / "proofs.toml"
@@ -112,29 +112,19 @@ class Prover:
     def obligations(self, part: Part, world: World) -> Obligations:
         """The obligations of a part."""
         made = Obligations(part, Translator(self.module, world, self.types))
-        made.hypotheses += self._assumptions(made.translator)
-        match part.kind:
-            case "initial":
-                self._initial(made)
-            case "meaning":
-                self._meaning(made)
-            case "implied":
-                self._implied(made)
-            case _:
-                self._action(made)
+        made.hypotheses += [made.translator.formula(e, Scope({})) for e in self.module.assumptions]
+        if part.action:
+            self._action(made, part.action)
+        else:
+            {"initial": self._initial, "meaning": self._meaning, "implied": self._implied}[part.kind](made)
         return made
-
-    def _assumptions(self, t: Translator) -> list[z3.BoolRef]:
-        return [t.formula(e, Scope({})) for e in self.module.assumptions]
 
     def _invariant(self, t: Translator) -> list[z3.BoolRef]:
         return [t.formula(e, Scope({})) for _, e in self.invariants()]
 
     def _goals(self, made: Obligations, wanted: Sequence[tuple[str, Expr]], primed: bool) -> None:
-        with made.translator.negated():
-            for name, e in wanted:
-                formula = made.translator.formula(e, Scope({}, primed))
-                made.goals.append(Goal(name, e.place, made.hypotheses, formula))
+        for name, e in wanted:
+            made.goals.append(Goal(name, e.place, made.hypotheses, made.translator.formula(e, Scope({}, primed))))
 
     def _meaningful(self, made: Obligations, exprs: Sequence[Expr], scope: Scope) -> None:
         """Adds the obligation that expressions, read one after the other, mean something."""
@@ -166,23 +156,15 @@ class Prover:
             self._meaningful(made, [e for _, e in properties], Scope({}))
         self._goals(made, properties, primed=False)
 
-    def _action(self, made: Obligations) -> None:
-        t, action = made.translator, made.part.action
-        if action is None:
-            raise ValueError(f"part {made.part.name} has no action")
+    def _action(self, made: Obligations, action: Action) -> None:
+        t = made.translator
         made.hypotheses += self._invariant(t)
         scope = Scope({})
         for binder in action.binders:
             domain = t.set(binder.domain, scope)
-            for key, name in zip(binder.keys, binder.names, strict=True):
-                made.choices[name] = chosen = t.new(domain.member, name)
-                made.hypotheses.append(t.has(chosen, domain))
-                scope = scope.naming(key, chosen)
+            made.choices[binder.name] = chosen = t.new(domain.member, binder.name)
+            made.hypotheses.append(t.has(chosen, domain))
+            scope = scope.naming(binder.key, chosen)
         self._meaningful(made, [action.body], scope)
         made.hypotheses.append(t.formula(action.body, scope))
         self._goals(made, self.invariants(), primed=True)
-
-
-def axioms(world: World) -> list[z3.BoolRef]:
-    """What holds in a world besides the hypotheses."""
-    return world.axioms() if isinstance(world, Arbitrary) else world.rules

@@ -1,8 +1,6 @@
-"""A proof's reports as a table and as JSON."""
+"""A proof's reports as text."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
-from typing import Any
 
 from conformance.proof.check import Report, Result
 
@@ -42,8 +40,3 @@ def summary(module: str, reports: Sequence[Report], seconds: float) -> str:
         "proved" if not failed and not empty else f"NOT PROVED ({failed} obligations failed, {empty} parts are empty)"
     )
     return f"{module}: {total - failed} of {total} obligations, for sets of any finite size: {verdict}; {seconds:.0f} s"
-
-
-def as_json(reports: Sequence[Report]) -> list[dict[str, Any]]:
-    """The reports, for other programs."""
-    return [asdict(report) for report in reports]

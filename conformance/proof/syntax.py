@@ -1,5 +1,6 @@
 """A parsed TLA+ module: expressions with their places, and the refusal of what is not understood."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -16,9 +17,6 @@ class Place:
         return f"{self.module}.tla line {self.line}, column {self.column}"
 
 
-NOWHERE = Place("?", 0, 0)
-
-
 class Refused(Exception):
     """The module has something that is not understood, or understood and not allowed: nothing is guessed."""
 
@@ -32,30 +30,11 @@ class Refused(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Number:
-    """A numeral."""
+class Written:
+    """A numeral or a string literal."""
 
     place: Place
-    value: int
-
-
-@dataclass(frozen=True, slots=True)
-class Text:
-    """A string literal."""
-
-    place: Place
-    value: str
-
-
-OTHER = "$Other"
-"""SANY's text for the condition OTHER."""
-
-
-@dataclass(frozen=True, slots=True)
-class Old:
-    """`@`, the value that EXCEPT replaces."""
-
-    place: Place
+    value: int | str
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,10 +47,10 @@ class Unread:
 
 @dataclass(frozen=True, slots=True)
 class Binder:
-    """`x, y \\in S`: the keys of the names and the domain."""
+    """`x \\in S`: one bound name, its key and its domain."""
 
-    keys: tuple[str, ...]
-    names: tuple[str, ...]
+    key: str
+    name: str
     domain: "Expr"
 
 
@@ -90,14 +69,13 @@ class Apply:
     binders: tuple[Binder, ...] = ()
 
 
-Expr = Number | Text | Old | Unread | Apply
+Expr = Written | Unread | Apply
 
 
 @dataclass(frozen=True, slots=True)
 class Definition:
     """An operator of the module: `name(parameters) == body`. The standard modules' operators are built in."""
 
-    name: str
     parameters: tuple[str, ...]
     body: Expr
 
@@ -132,8 +110,15 @@ def conjuncts(expr: Expr) -> list[Expr]:
     return [expr]
 
 
-def opened(module: Module, expr: Expr) -> Expr:
-    """The body behind a name without arguments, or the expression itself."""
-    while isinstance(expr, Apply) and expr.kind == "defined" and not expr.args:
-        expr = module.definitions[expr.key].body
-    return expr
+def inside(module: Module, expr: Expr) -> Iterator[Expr]:
+    """An expression and all its parts, with the bodies of the definitions that it names."""
+    yield expr
+    if isinstance(expr, Apply):
+        for part in parts(module, expr):
+            yield from inside(module, part)
+
+
+def parts(module: Module, expr: Apply) -> list[Expr]:
+    """The arguments and domains of an application, and the body if it names a definition."""
+    body = [module.definitions[expr.key].body] if expr.kind == "defined" else []
+    return [*expr.args, *(binder.domain for binder in expr.binders), *body]

@@ -2,70 +2,33 @@
 
 from collections.abc import Iterator
 
-from conformance.proof.syntax import (
-    OTHER,
-    Apply,
-    Expr,
-    Module,
-    Number,
-    Old,
-    Place,
-    Refused,
-    Text,
-    Unread,
-    conjuncts,
-    opened,
-)
+from conformance.proof.syntax import Apply, Expr, Module, Place, Refused, Written, conjuncts, inside
 from conformance.proof.translate import Scope, Translator
 from conformance.proof.values import SetOf, Type
 from conformance.proof.world import Arbitrary, Names
 
 
-def _texts(expr: Expr) -> Iterator[str]:
-    match expr:
-        case Text(_, text):
-            yield text
-        case Apply():
-            for part in (*expr.args, *(binder.domain for binder in expr.binders)):
-                yield from _texts(part)
-
-
-def _assumed(module: Module) -> list[Apply]:
-    return [part for top in module.assumptions for part in conjuncts(top) if isinstance(part, Apply)]
-
-
 def names(module: Module) -> Names:
-    """The constant sets, string literals, finite sets and numerals that are assumed to be no members."""
-    texts = {text for d in module.definitions.values() for text in _texts(d.body)} - {OTHER}
-    finite, numerals = set(), set()
-    for part in _assumed(module):
-        match part:
+    """The constant sets, the string literals, and the sets that are assumed to be finite."""
+    everything = (part for definition in module.definitions.values() for part in inside(module, definition.body))
+    texts = {e.value for e in everything if isinstance(e, Written) and isinstance(e.value, str)}
+    finite = set()
+    for assumed in (part for top in module.assumptions for part in conjuncts(top)):
+        match assumed:
             case Apply(name="IsFiniteSet", args=(Apply(kind="constant", name=name),)):
                 finite.add(name)
-            case Apply(name="\\notin", args=(Number(_, number), Apply(kind="constant", name=name))):
-                numerals.add((name, number))
-    return Names(tuple(module.constants), tuple(sorted(texts)), frozenset(finite), tuple(sorted(numerals)))
+    return Names(tuple(module.constants), tuple(sorted(texts)), frozenset(finite))
 
 
 def _declared(module: Module, expr: Expr) -> Iterator[tuple[str, Apply]]:
-    """`x \\in S` and `x \\subseteq S` among the conjuncts, with the names of definitions opened."""
-    for part in conjuncts(opened(module, expr)):
-        inner = opened(module, part)
-        if inner is not part:
-            yield from _declared(module, inner)
-        elif isinstance(inner, Apply) and inner.name in {"\\in", "\\subseteq"}:
-            left = inner.args[0]
-            if isinstance(left, Apply) and left.kind == "variable":
-                yield left.name, inner
-
-
-def _is_state(expr: Expr) -> bool:
-    """Whether an expression names a variable: then it does not give a type."""
-    match expr:
-        case Number() | Text() | Old() | Unread():
-            return False
-        case Apply():
-            return expr.kind == "variable" or any(map(_is_state, (*expr.args, *(b.domain for b in expr.binders))))
+    """`x \\in S` and `x \\subseteq S` among the conjuncts, with definitions opened. An S that names a variable gives no type."""
+    for part in conjuncts(expr):
+        match part:
+            case Apply(kind="defined", args=()):
+                yield from _declared(module, module.definitions[part.key].body)
+            case Apply(name="\\in" | "\\subseteq", args=(Apply(kind="variable", name=name), of)):
+                if not any(isinstance(e, Apply) and e.kind == "variable" for e in inside(module, of)):
+                    yield name, part
 
 
 def types(module: Module, invariant: str) -> dict[str, Type]:
@@ -77,7 +40,7 @@ def types(module: Module, invariant: str) -> dict[str, Type]:
     translator = Translator(module, Arbitrary(names(module)), {})
     found: dict[str, Type] = {}
     for name, conjunct in _declared(module, module.body(invariant)):
-        if name not in found and not _is_state(conjunct.args[1]):
+        if name not in found:
             of = translator.set(conjunct.args[1], Scope({}))
             found[name] = of.member if conjunct.name == "\\in" else SetOf(of.member)
     for name in module.variables:

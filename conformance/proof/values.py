@@ -3,30 +3,11 @@
 A set is known by what it has, a function by its domain and what it gives: neither is a term of the solver's.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import TypeAlias
 
 import z3
-
-
-@dataclass(frozen=True, slots=True)
-class Atom:
-    """Values that are one term. Each constant set has an atom of its name: its members, and numerals that stand for "none"."""
-
-    name: str
-
-    def __str__(self) -> str:
-        return self.name
-
-
-@dataclass(frozen=True, slots=True)
-class TupleOf:
-    """Tuples of a fixed length."""
-
-    items: "tuple[Type, ...]"
-
-    def __str__(self) -> str:
-        return f"<<{', '.join(map(str, self.items))}>>"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,27 +31,11 @@ class FunctionOf:
         return f"function from {self.argument} to {self.result}"
 
 
-Type = Atom | TupleOf | SetOf | FunctionOf
-BOOLEAN, INTEGER, TEXT = Atom("BOOLEAN"), Atom("Int"), Atom("STRING")
-NUMERAL = Atom("numeral")
-"""A number written out, before it is known whether it is a number or a "none" beside the members of a constant set."""
-ANYTHING = Atom("anything")
+Type = str | tuple["Type", ...] | SetOf | FunctionOf
+"""The type of a term is a name: of a constant set, or one of the following. A tuple has a tuple of types."""
+BOOLEAN, INTEGER, TEXT = "BOOLEAN", "Int", "STRING"
+ANYTHING = "any type"
 """The members of {}."""
-
-
-@dataclass(frozen=True, slots=True)
-class Scalar:
-    """One term."""
-
-    type: Atom
-    term: z3.ExprRef
-
-
-@dataclass(frozen=True, slots=True)
-class Tuple:
-    """A tuple, part by part."""
-
-    items: "tuple[Value, ...]"
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,41 +54,23 @@ class Function:
     at: "Callable[[Value], Value]"
 
 
-Value = Scalar | Tuple | Set | Function
+Value: TypeAlias = z3.ExprRef | tuple["Value", ...] | Set | Function
 
 
 class Mismatch(Exception):
     """Two values of which one cannot say whether they are equal, because they are of different kinds."""
 
 
-def kind(value: Value) -> str:
-    """What a value is, in words."""
+def type_of(value: Value) -> Type:
+    """The type of a value. What a function gives is not known before it is applied."""
     match value:
-        case Scalar():
-            return f"an element of {value.type}"
-        case Tuple():
-            return f"a tuple of {len(value.items)}"
+        case tuple():
+            return tuple(map(type_of, value))
         case Set():
-            return f"a set of {value.member}"
+            return SetOf(value.member)
         case Function():
-            return f"a function on {value.domain.member}"
-
-
-def joined_atoms(a: Atom, b: Atom) -> Atom:
-    """The type of what may be either of two terms.
-
-    Raises:
-        Mismatch: there is none.
-    """
-    if a == b or b == ANYTHING:
-        return a
-    if a == ANYTHING:
-        return b
-    if NUMERAL in (a, b):
-        other = b if a == NUMERAL else a
-        if other not in (BOOLEAN, TEXT):
-            return other
-    raise Mismatch(f"{a} beside {b}")
+            return FunctionOf(value.domain.member, ANYTHING)
+    return BOOLEAN if z3.is_bool(value) else str(value.sort().name()).partition("/")[0]  # see `world._listed`
 
 
 def joined(a: Type, b: Type) -> Type:
@@ -136,51 +83,36 @@ def joined(a: Type, b: Type) -> Type:
         return a
     if a == ANYTHING:
         return b
-    match a, b:
-        case Atom(), Atom():
-            return joined_atoms(a, b)
-        case TupleOf(), TupleOf() if len(a.items) == len(b.items):
-            return TupleOf(tuple(joined(x, y) for x, y in zip(a.items, b.items, strict=True)))
-        case SetOf(), SetOf():
-            return SetOf(joined(a.member, b.member))
-        case FunctionOf(), FunctionOf():
-            return FunctionOf(joined(a.argument, b.argument), joined(a.result, b.result))
     raise Mismatch(f"{a} beside {b}")
 
 
-def atoms(type: Type) -> Iterator[Atom]:  # noqa: A002  (it is one)
-    """The atoms of a type that is flat: an atom, or tuples of them.
+def atoms(type_: Type) -> list[str]:
+    """The types of the terms of a flat type: an element, or a tuple of elements.
 
     Raises:
-        Mismatch: it is a set or a function.
+        Mismatch: the type is not flat.
     """
-    match type:
-        case Atom():
-            yield INTEGER if type == NUMERAL else type
-        case TupleOf():
-            for item in type.items:
-                yield from atoms(item)
-        case _:
-            raise Mismatch(f"{type} where only elements and tuples of them can be")
+    parts = type_ if isinstance(type_, tuple) else (type_,)
+    if not all(isinstance(part, str) for part in parts):
+        raise Mismatch(f"not understood: {type_} where only an element or a tuple of elements can be")
+    return list(map(str, parts))
 
 
-def flat(value: Value) -> Iterator[z3.ExprRef]:
-    """The terms of a value of a flat type."""
-    match value:
-        case Scalar():
-            yield value.term
-        case Tuple():
-            for item in value.items:
-                yield from flat(item)
-        case _:
-            raise Mismatch(f"{kind(value)} where only elements and tuples of them can be")
+def flat(value: Value, type_: Type) -> tuple[z3.ExprRef, ...]:
+    """The terms of a value of a flat type.
+
+    Raises:
+        Mismatch: the value is not of that type, or the type is not flat.
+    """
+    atoms(joined(type_of(value), type_))
+    return value if isinstance(value, tuple) else (value,)
 
 
-def unflat(type: Type, terms: Iterator[z3.ExprRef]) -> Value:  # noqa: A002
+def unflat(type_: Type, terms: Sequence[z3.ExprRef]) -> Value:
     """The value of a flat type that has these terms."""
-    match type:
-        case Atom():
-            return Scalar(INTEGER if type == NUMERAL else type, next(terms))
-        case TupleOf():
-            return Tuple(tuple(unflat(item, terms) for item in type.items))
-    raise Mismatch(f"{type} where only elements and tuples of them can be")
+    return tuple(terms) if isinstance(type_, tuple) else terms[0]
+
+
+def unknown(name: str, arguments: Sequence[z3.ExprRef], sort: z3.SortRef) -> z3.ExprRef:
+    """The solver's uninterpreted function of this name, applied to the arguments."""
+    return z3.Function(name, *(x.sort() for x in arguments), sort)(*arguments)

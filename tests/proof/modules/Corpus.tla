@@ -4,37 +4,35 @@
 (*   Nonsense_…   does not mean anything in some states (TLC would stop there);   Refused_…   is not understood.        *)
 EXTENDS Integers, FiniteSets
 CONSTANTS S, W
-ASSUME IsFiniteSet(S) /\ S # {} /\ 0 \notin S
+ASSUME IsFiniteSet(S) /\ S # {}
 VARIABLES A,    \* a subset of S
           f,    \* a function on S
           g,    \* a function of functions
           h,    \* sets by element
-          o,    \* elements or none
           P,    \* pairs
           n,    \* a number
           c     \* a colour
-vars == <<A, f, g, h, o, P, n, c>>
-Inv == /\ A \subseteq S /\ f \in [S -> S] /\ g \in [S -> [S -> Nat]] /\ h \in [S -> SUBSET S] /\ o \in [S -> {0} \cup S]
+vars == <<A, f, g, h, P, n, c>>
+Inv == /\ A \subseteq S /\ f \in [S -> S] /\ g \in [S -> [S -> Nat]] /\ h \in [S -> SUBSET S]
        /\ P \subseteq S \X W /\ n \in Nat /\ c \in {"red", "green"}
-Init == /\ A = {} /\ f = [x \in S |-> x] /\ g = [x \in S |-> [y \in S |-> 0]] /\ h = [x \in S |-> {}] /\ o = [x \in S |-> 0]
+Init == /\ A = {} /\ f = [x \in S |-> x] /\ g = [x \in S |-> [y \in S |-> 0]] /\ h = [x \in S |-> {}]
         /\ P = {} /\ n = 0 /\ c = "red"
 Next == UNCHANGED vars
+p == [x \in A |-> f[x]]    \* a function on a part of S
 
 (* connectives, in the order in which they are evaluated *)
-True_Guarded == \A x \in S : o[x] # 0 => f[o[x]] \in S
-True_GuardedOr == \A x \in S : o[x] = 0 \/ f[o[x]] \in S
-True_If == \A x \in S : (IF o[x] = 0 THEN x ELSE f[o[x]]) \in S
+True_Guarded == \A x \in S : x \in A => p[x] \in S
+True_GuardedOr == \A x \in S : x \notin A \/ p[x] \in S
+True_If == \A x \in S : (IF x \notin A THEN x ELSE p[x]) \in S
 True_Iff == \A x \in S : (x \in A) <=> ~(x \notin A)
 False_Iff == \A x \in S : (x \in A) <=> (x \in h[x])
-True_Case == (CASE c = "red" -> 1 [] c = "green" -> 2) \in {1, 2}
-True_Other == (CASE c = "red" -> 1 [] OTHER -> n) >= 0
-False_Case == (CASE c = "red" -> 1 [] c = "green" -> 2) = 1
+Refused_Case == (CASE c = "red" -> 1 [] c = "green" -> 2) \in {1, 2}
+True_Strings == c = "red" <=> c # "green"
+False_Strings == c = "red"
 True_Let == LET d == {x \in S : f[x] \in A}  k(x) == x \in d IN \A x \in S : k(x) <=> f[x] \in A
-Nonsense_Unguarded == \A x \in S : f[o[x]] \in S
-Nonsense_OrderOfAnd == \A x \in S : ~(f[o[x]] \in A /\ o[x] # 0)
-Nonsense_Case == (CASE c = "red" -> 1) = 1
-Nonsense_CaseOfTwo == (CASE n >= 0 -> 1 [] n >= 1 -> 2) = 1
-Nonsense_Later == LET d == {x \in S : f[o[x]] \in A} IN \A x \in d : x = x
+Nonsense_Unguarded == \A x \in S : p[x] \in S
+Nonsense_OrderOfAnd == \A x \in S : ~(p[x] \in A /\ x \in A)
+Nonsense_Later == LET d == {x \in S : p[x] \in A} IN \A x \in d : x = x
 
 (* quantifiers *)
 True_Nonempty == \E x \in S : TRUE
@@ -43,18 +41,12 @@ True_Empty == \A x \in {} : FALSE
 True_Exists == (\E x \in A : x \in h[x]) => \E y \in S : y \in A \cap h[y]
 False_ForallExists == (\A x \in S : \E y \in S : y \in h[x]) => \E y \in S : \A x \in S : y \in h[x]
 True_Several == \A x, y \in A, z \in S : x \in S /\ y \in A /\ z \in S
-True_SubsetChosen == \A T \in SUBSET A : T \subseteq S
-False_SubsetChosen == \A T \in SUBSET S : T \subseteq A
-True_FunctionChosen == \A e \in [S -> A] : \A x \in S : e[x] \in A
+Refused_EverySubset == \A T \in SUBSET A : T \subseteq S
+Refused_EveryFunction == \A e \in [S -> A] : \A x \in S : e[x] \in A
 Refused_AllSubsets == \E T \in SUBSET S : \A x \in S : x \in T <=> f[x] \in A
 Refused_NoDomain == \A x : x = x
 Refused_TupleOfNames == \A <<x, y>> \in P : x \in S
-
-(* CHOOSE *)
-True_Choose == A # {} => (CHOOSE x \in A : TRUE) \in A
-False_ChooseOfTwo == A # {} => \A x \in A : x = CHOOSE y \in A : TRUE
-Nonsense_Choose == (CHOOSE x \in A : TRUE) \in S
-Nonsense_ChooseNone == (CHOOSE x \in S : x \in A) \in A
+Refused_Choose == A # {} => (CHOOSE x \in A : TRUE) \in A
 
 (* sets *)
 True_Union == \A x \in A \cup {} : x \in S
@@ -66,18 +58,14 @@ True_Enumerated == \A x, y \in S : {x, y} = {y, x} /\ {x, x} = {x}
 True_Filter == {x \in S : x \in A} = A
 True_Image == {f[x] : x \in A} \subseteq S
 False_Image == {f[x] : x \in S} = S
-Nonsense_Image == {f[o[x]] : x \in S} \subseteq S
+Nonsense_Image == {p[x] : x \in S} \subseteq S
 True_Pairs == \A t \in P : t[1] \in S /\ t[2] \in W
 True_Product == {<<t[1], t[2]>> : t \in P} = P
 False_Product == P = S \X W
 True_Sets == h \in [S -> SUBSET S]
 True_Extensional == (\A x \in S : x \in A) => A = S
 False_Subset == A \subseteq {x \in S : f[x] = x}
-True_None == 0 \notin S /\ \A x \in S : x # 0
-True_OneOrNone == \A x \in S : o[x] # 0 => o[x] \in S
-False_None == \A x \in S : o[x] \in S
 Refused_Mixed == \A x \in S, y \in W : x # y
-Refused_NoneOfAnother == \A y \in W : y # 0
 Refused_One == \A x \in S : x # 1
 Refused_SetAsNumber == n = A
 Refused_UnionOfSets == UNION {h[x] : x \in S} \subseteq S
@@ -86,28 +74,34 @@ Refused_Sequence == Cardinality(<<n, n>>) = 2
 Refused_OperatorAsArgument == LET t(F(_), x) == F(x) IN t(LAMBDA y : y, n) = n
 
 (* functions *)
-True_Domain == DOMAIN f = S
-True_Constant == [x \in S |-> n][CHOOSE x \in S : TRUE] = n
+Refused_Domain == DOMAIN f = S
+True_Constant == \A y \in S : [x \in S |-> n][y] = n
 True_Except == \A x, y \in S : [f EXCEPT ![x] = y][x] = y
 True_ExceptElsewhere == \A x, y, z \in S : z # x => [f EXCEPT ![x] = y][z] = f[z]
-True_ExceptDomain == \A x, y \in S : DOMAIN [f EXCEPT ![x] = y] = S
-True_ExceptOld == \A x, y \in S : [g EXCEPT ![x][y] = @ + 1][x][y] = g[x][y] + 1
+True_ExceptDomain == \A x \in A : [p EXCEPT ![x] = x] \in [A -> S]
+True_ExceptOld == \A x, y \in S : [g EXCEPT ![x][y] = g[x][y] + 1][x][y] = g[x][y] + 1
 True_ExceptTwice == \A x, y, z \in S : [f EXCEPT ![x] = y, ![x] = z] = [f EXCEPT ![x] = z]
-False_ExceptOld == \A x, y \in S : [g EXCEPT ![x][y] = @ + 1][y][x] = g[y][x]
-Nonsense_Except == \A x \in S : [f EXCEPT ![o[x]] = x][x] \in S
-Nonsense_ExceptInner == [g EXCEPT ![CHOOSE x \in S : TRUE][o[CHOOSE x \in S : TRUE]] = 1] # g
+False_ExceptOld == \A x, y \in S : [g EXCEPT ![x][y] = g[x][y] + 1][y][x] = g[y][x]
+Nonsense_Except == \A x \in S : [p EXCEPT ![x] = x] \in [A -> S]
+Nonsense_ExceptInner == \A x \in S : [[y \in S |-> p] EXCEPT ![x][x] = x] \in [S -> [A -> S]]
 True_FunctionsEqual == (\A x \in S : f[x] = x) => f = [x \in S |-> x]
 False_FunctionsEqual == f = [x \in S |-> x]
 False_SmallerDomain == [x \in A |-> f[x]] = f
 Nonsense_SmallerDomain == \A x \in S : [y \in A |-> y][x] = x
-True_FunctionSet == [f EXCEPT ![CHOOSE x \in S : TRUE] = CHOOSE x \in S : TRUE] \in [S -> S]
+True_FunctionSet == \A x, y \in S : [f EXCEPT ![x] = y] \in [S -> S]
 False_FunctionSet == [x \in A |-> x] \in [S -> S]
+False_EmptyDomain == f \in [{} -> S]
+Refused_At == \A x \in S : [f EXCEPT ![x] = @] = f
+Refused_ArgumentOfAnotherSet == \A w \in W : f[w] \in S
 Refused_SeveralArguments == [x, y \in S |-> n] = [x, y \in S |-> n]
 
 (* numbers and cardinalities *)
 True_Sum == n + 1 > n /\ n - 1 < n /\ n >= 0 /\ n <= n
 False_Sum == n - 1 \in Nat
-True_Range == n \in 0 .. n
+Refused_Times == n * 1 = n
+Refused_TruthAsNumber == (n = n) = 1
+Refused_MixedBranches == (IF n = 0 THEN TRUE ELSE 1) = 1
+Refused_Range == n \in 0 .. n
 True_CardinalityEmpty == Cardinality({}) = 0 /\ (Cardinality(A) = 0 <=> A = {})
 True_CardinalityOne == \A x \in S : Cardinality({y \in S : y = x}) = 1
 True_CardinalityMore == \A x \in S : x \notin A => Cardinality(A \cup {x}) = Cardinality(A) + 1
