@@ -122,12 +122,10 @@ def _elsewhere(arguments: argparse.Namespace, argv: list[str]) -> int:
     from kvledger_conformance.suite import loading, venvs
 
     loading.check_release(arguments.vllm)
-    rest, own, skip = [], ("--vllm", "--venvs", "--with"), False
-    for argument in argv:
-        if skip or argument in own:
-            skip = not skip
-        elif not argument.startswith(tuple(f"{o}=" for o in own)):
-            rest.append(argument)
+    own = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for option in ("--vllm", "--venvs", "--with"):
+        own.add_argument(option)
+    _, rest = own.parse_known_args(argv)
     root = (arguments.venvs or venvs.default_root()).resolve()
     python = venvs.python_for(arguments.vllm, root, tuple(arguments.requirements))
     connector = [] if arguments.requirements else [arguments.target.partition(":")[0].partition(".")[0]]

@@ -90,21 +90,14 @@ def load(name: str, text: str, names: dict[str, str] | None = None) -> Graph:
     """
     graph = Graph(name)
     names = names or {}
-    seen: set[tuple[str, str, str]] = set()
-    for line in text.splitlines():
-        statement = line.rstrip()
-        edge = _EDGE.match(statement)
-        if edge:
-            one = (edge[1], names.get(edge[3], edge[3]), edge[2])
-            if one not in seen:
-                seen.add(one)
-                graph.edges.append(one)
-            continue
-        node = _NODE.match(statement)
-        if node:
+    for line in map(str.rstrip, text.splitlines()):
+        if edge := _EDGE.match(line):
+            graph.edges.append((edge[1], names.get(edge[3], edge[3]), edge[2]))
+        elif node := _NODE.match(line):
             graph.states[node[1]] = node[2]
             if node[3]:
                 graph.initial.append(node[1])
+    graph.edges = list(dict.fromkeys(graph.edges))
     return graph
 
 
@@ -147,5 +140,5 @@ def check_lock(graphs: list[Graph], lock: Path) -> list[str]:
     return [
         f"slice {g.name}: locked {kept.get(g.name)}, now {g.summary()}"
         for g in graphs
-        if kept.get(g.name) != json.loads(json.dumps(g.summary()))
+        if kept.get(g.name) != g.summary()
     ]

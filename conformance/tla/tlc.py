@@ -138,24 +138,13 @@ def _run(command: list[str], folder: Path, timeout_s: float) -> tuple[str, int]:
         return output, process.returncode
 
 
-def check(
-    module: str,
-    cfg_text: str,
-    *,
-    timeout_s: float,
-    heap: str = "2g",
-    short: bool = False,
-    folder: Path | None = None,
-) -> Run:
-    """Run TLC on a module of the specification (or, of the same name, in `folder`), see `launch`."""
-    path, folders = (find(f"{module}.tla"), FOLDERS) if folder is None else (folder / f"{module}.tla", ())
+def check(module: str, cfg_text: str, *, timeout_s: float, short: bool = False) -> Run:
+    """Run TLC on a module of the specification, see `launch`."""
     with tempfile.TemporaryDirectory(prefix="kvledger-tlc-") as scratch:
         started = time.monotonic()
-        output, code = launch(
-            path, cfg_text, Path(scratch), timeout_s=timeout_s, heap=heap, short=short, folders=folders,
-        )  # fmt: skip
+        output, code = launch(find(f"{module}.tla"), cfg_text, Path(scratch), timeout_s=timeout_s, short=short)
     run = read(output, code)
     if code in OUT_OF_TIME:
-        run = Run("timeout", output=output, distinct=_number(r"([\d,]+) distinct states found", output))
+        run = Run("timeout", output=output, distinct=run.distinct)
     run.seconds = time.monotonic() - started
     return run

@@ -7,6 +7,7 @@ store they move when they like: nobody joins the engine's `world` then, and `res
 """
 
 import math
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -95,8 +96,6 @@ class Engine:
     """Aborts that arrive while the next step runs."""
     pace: str = "late"
     lag: str = "gpu"
-    observe: Callable[[str], None] = lambda _point: None
-    """Called at each point of a step where kvledger's state is compared with the model's."""
 
     def __post_init__(self) -> None:
         self.world.on_begin = self._transfer_begins
@@ -280,7 +279,6 @@ class Engine:
         self.world.pause(False)
         self.rest()
         self.check()
-        self.observe("settle")
         return self.last_output if self.flights[-1:] != before or self.core is None else None
 
     def let_time_pass(self) -> None:
@@ -297,7 +295,6 @@ class Engine:
         result = self._land(flight)
         self._drain_aborts()
         self.scheduler.update_from_output(output, result)
-        self.observe("update")
 
     def _turn_of_two(self, fail_forward: bool) -> None:
         """vLLM's own `step_with_batch_queue`."""
@@ -323,7 +320,6 @@ class Engine:
         self.starve = 0 if output.preempted_req_ids else max(0, self.starve - 1)
         self._after_schedule(output)
         self.check()
-        self.observe("schedule")
         lagging = self.lag.startswith(("worker", "rank")) and self.core is not None
         metadata = compat.metadata_for(output, 2 if lagging else len(self.ranks))
         flight = Flight(
@@ -405,7 +401,6 @@ class Engine:
             transfers = compat.run_hooks(rank.connector, flight.output, flight.metadata, forward, before_collect)
         flight.transfers[rank.index] = transfers
         self._note_load_reports(rank, transfers)
-        self.observe(f"hooks{rank.index}")
 
     def _run_forward(self, rank: Rank, flight: Flight) -> None:
         if rank is not self.ranks[0]:  # tensor parallel: no rank has a token before all have
@@ -454,12 +449,9 @@ class Engine:
             raise self.found[0]
         for transfer in self.world.moving():
             self._check_transfer(transfer)
-        owners: dict[int, int] = {}
-        for table in self.tables().values():
-            for block in table:
-                owners[block] = owners.get(block, 0) + 1
+        owners = Counter(block for table in self.tables().values() for block in table)
         for block in self.pool.blocks:
-            if not block.is_null and block.ref_cnt < owners.get(block.block_id, 0):
+            if not block.is_null and block.ref_cnt < owners[block.block_id]:
                 what = f"block {block.block_id} has {block.ref_cnt} references and {owners[block.block_id]} owners"
                 self.breach("references-exact", what)
         if self.refine is not None and not self.borrowed:
