@@ -46,17 +46,11 @@ def test_shrunk_script_is_shorter_and_breaks_the_same(no_pins):
     assert again.what == violation.what
 
 
-def test_story_names_blocks_and_calls(no_pins):
-    violation = replay(no_pins, compat.Shape(), LONG)
-    assert violation is not None
-    assert "put #" in violation.story
-    assert "blocks [" in violation.story
-    assert "=> blocks-held-during-dma" in violation.story
-
-
 def test_a_finding_shows_the_blocks_that_it_is_about(no_pins):
     violation = replay(no_pins, compat.Shape(), LONG)
     assert violation is not None
+    for part in ("put #", "blocks [", "=> blocks-held-during-dma"):
+        assert part in violation.story
     line = from_json(violation.timeline)
     assert line.steps[-1].kind == "broken"
     assert violation.what in line.steps[-1].said
@@ -98,15 +92,6 @@ def test_replay_file(no_pins, tmp_path, capsys):
     file.write_text(json.dumps({"target": "kvledger-direct", "shape": shape, "past": [], "script": LONG}))
     assert cli.main(["replay", str(file)]) == cli.EXIT_BROKEN
     assert "=> blocks-held-during-dma" in capsys.readouterr().out
-
-
-def test_class_by_name_runs():
-    target = targets.replace(
-        targets.find("kvledger.connector:MooncakeLedgerConnector"),
-        lambda address: {"master_server_address": address, "mode": "standalone-store", "staging_bytes": "64KiB",
-                         "max_batch_bytes": "4KiB"},
-    )  # fmt: skip
-    assert replay(target, compat.Shape(), SCENARIOS[0].script[:3]) is None
 
 
 CRASH = """

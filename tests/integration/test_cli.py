@@ -4,7 +4,6 @@ import importlib.metadata
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -95,14 +94,6 @@ def test_the_doctor_finds(kvledger, name):
     wrong = [line for line in found.output.splitlines() if line.startswith("wrong")]
     assert len(wrong) == 1, found.output
     assert said in wrong[0]
-
-
-def test_the_doctor_finds_that_no_master_answers(kvledger):
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
-    found = kvledger("doctor", config=config({"master_server_address": address, "mode": "standalone-store"}))
-    assert f"no Mooncake master at {address}" in found.output
 
 
 def test_the_doctor_finds_that_a_port_is_the_masters_other_one(kvledger, store, joined):

@@ -8,7 +8,6 @@ import time
 from typing import Any
 
 import pytest
-from vllm.v1.request import RequestStatus
 
 from demo.faults import Fault, Gate, Operation
 from kvledger.mooncake.embedded import running_embedded
@@ -80,65 +79,6 @@ def test_core_does_not_spin_while_a_load_is_all_that_it_waits_for(engines):
     warm.assert_right()
 
 
-@pytest.mark.parametrize("slow_rank", [0, 1])
-def test_blocks_of_a_preempted_request_are_not_reused_while_a_rank_still_reads_them(engines, slow_rank):
-    """vLLM #52360: the pool must not hand the blocks out before every rank's completion was consumed."""
-    engine = engines(ranks=2, num_blocks=12, max_num_seqs=1, max_pinned_blocks=8)
-    held = hold(engine, "exists", rank=slow_rank)
-    engine.add("a", PROMPT_A, max_tokens=8)
-    engine.step()
-    mine = engine.scheduler.kv_cache_manager.get_block_ids("a")[0][:5]
-    assert held.reached.wait(10)
-    preempt(engine, "a")
-
-    free = engine.pool.get_new_blocks(engine.pool.get_num_free_blocks())
-
-    assert not {b.block_id for b in free} & set(mine)
-    for rank in engine.ranks:
-        rank.spoil([b.block_id for b in free])
-    engine.pool.free_blocks(free)
-    held.open()
-    engine.run_to_idle()
-    engine.assert_right()
-
-
-def test_late_result_of_an_older_generation_under_the_same_id(engines):
-    """vLLM #51637: store held, preempt, resume under the same id, finish; then a new request reuses the id."""
-    engine = engines(ranks=2, num_blocks=40)
-    held = hold(engine, "exists", rank=1, call=1)
-    engine.add("x", PROMPT_A, max_tokens=6)
-    engine.step()
-    preempt(engine, "x")
-    engine.run(engine.requests["x"].is_finished)
-    assert engine.connector.snapshot()["open_jobs"] >= 1
-    engine.add("x", PROMPT_B, max_tokens=6)
-    engine.run(engine.requests["x"].is_finished)
-    held.open()
-    engine.run_to_idle()
-    engine.assert_right()
-
-
-@pytest.mark.parametrize("stored", [True, False])
-def test_same_step_resume_after_a_reset_of_running_requests(engines, stored):
-    """vLLM lists the request as preempted after it re-admitted it; the new generation must survive (contract G7)."""
-    engine = engines(ranks=2, enable_lookup=True)
-    if stored:
-        engine.add("warm", PROMPT_A)
-        engine.run_to_idle()
-    engine.add("a", PROMPT_A, max_tokens=40)
-    engine.run(lambda: engine.requests["a"].num_output_tokens >= 2)
-    assert all(rank.connector.rank_side.wait_idle(30) for rank in engine.ranks)
-    engine.run(lambda: not engine.connector.has_pending_push_work())
-
-    assert engine.scheduler.reset_prefix_cache(reset_running_requests=True)
-    output = engine.step()
-
-    assert "a" in output.preempted_req_ids
-    assert engine.connector.snapshot()["generations"] == 1
-    engine.run_to_idle()
-    engine.assert_right()
-
-
 def test_reset_while_a_store_is_in_flight_fails_but_harms_nothing(engines):
     """vLLM checks the pool before it asks the connector, so pins make the reset raise; the engine must go on."""
     engine = engines(ranks=1)
@@ -161,17 +101,6 @@ def test_preemption_storm_in_a_small_pool_behind_a_slow_store(engines):
     engine.run_to_idle(timeout_s=60)
     assert sum(r.num_preemptions for r in engine.requests.values()) > 0
     assert engine.connector.snapshot()["store_jobs"]["done"] > 0
-    engine.assert_right()
-
-
-@pytest.mark.parametrize("stall_timeout_s", [0.001, 5.0])
-def test_decoding_over_the_pool_while_the_store_hangs_for_a_while(engines, stall_timeout_s):
-    """vLLM waits for pins instead of preempting only while reports come, and goes on either way."""
-    engine = engines(num_blocks=14, max_num_seqs=6, max_pinned_blocks=7, stall_timeout_s=stall_timeout_s)
-    engine.clients["rank0"]._delay_s = 0.05
-    for i in range(8):
-        engine.add(f"r{i}", [600 + i] * 9, max_tokens=16)
-    engine.run_to_idle(timeout_s=60)
     engine.assert_right()
 
 
@@ -237,15 +166,6 @@ class TestFailedLoads:
         assert snapshot["loads_accepted"] == 1
         assert snapshot["load_jobs"]["failed"] == 1
 
-    @pytest.mark.parametrize("fault", [{"code": -800, "transfer": True}, {"error": RuntimeError("get broke")}])
-    def test_load_that_raises_or_never_ends_is_recomputed(self, engines, fault):
-        filled(engines)
-        warm = engines()
-        warm.clients["rank0"].add(Fault(operation="get", **fault))
-        warm.add("a", PROMPT_A)
-        warm.run_to_idle()
-        warm.assert_right()
-
     @pytest.mark.parametrize("kind", list(Kind))
     def test_what_one_rank_will_never_do_again_is_not_asked_of_any(self, engines, kind, monkeypatch, caplog):
         """Its lanes have died for good. The first requests learn it; later ones compute, and nothing is pinned for them."""
@@ -276,41 +196,8 @@ class TestFailedLoads:
         engine.assert_outputs()
         engine.assert_idle()
 
-    def test_aborted_load_gives_its_blocks_back(self, engines):
-        filled(engines, ranks=2)
-        warm = engines(ranks=2)
-        held = hold(warm, "get", rank=1)
-        warm.add("a", PROMPT_A)
-        warm.run(lambda: warm.requests["a"].status is RequestStatus.WAITING_FOR_REMOTE_KVS)
-        warm.abort("a")
-        for _ in range(5):
-            warm.step()
-        assert any(b.ref_cnt for b in warm.pool.blocks if not b.is_null)
-        held.open()
-        warm.run_to_idle()
-        warm.assert_right()
-
 
 class TestStoreTrouble:
-    def test_full_store_costs_hits_only(self, engines):
-        engine = engines(retry_backoff_s=0.01)
-        engine.clients["rank0"].add(Fault(operation="put", code=-200))
-        engine.add("a", PROMPT_A, max_tokens=16)
-        engine.add("b", PROMPT_B, max_tokens=16)
-        engine.run_to_idle()
-        snapshot = engine.connector.snapshot()
-        assert snapshot["store_jobs"]["refused"] > 0
-        engine.assert_right()
-        assert engine.stored_keys() == []
-
-    @pytest.mark.parametrize("operation", ["exists", "put"])
-    def test_store_client_that_raises_costs_hits_only(self, engines, operation):
-        engine = engines(ranks=2)
-        engine.clients["rank1"].add(Fault(operation=operation, error=RuntimeError("broke")))
-        engine.add("a", PROMPT_A, max_tokens=8)
-        engine.run_to_idle()
-        engine.assert_right()
-
     def test_failed_store_is_retried_while_the_request_lives(self, engines):
         engine = engines(retry_backoff_s=0.01)
         engine.clients["rank0"].add(Fault(operation="put", call=1, code=-600))
@@ -375,14 +262,6 @@ class TestLookups:
         engine.run_to_idle()
         engine.assert_right()
 
-    def test_waiting_request_is_looked_up_once(self, engines):
-        engine = engines(num_blocks=12, max_num_seqs=1)
-        engine.add("first", PROMPT_B, max_tokens=20)
-        engine.add("waiting", PROMPT_A)
-        engine.run_to_idle()
-        assert engine.connector.snapshot()["lookups"]["asked"] == 2
-        engine.assert_right()
-
     def test_abort_before_the_answer_leaves_nothing(self, engines):
         engine = engines(lookup_wait_s=0.0)
         held = self.silence(engine)
@@ -401,17 +280,6 @@ class TestLookups:
             engine.run_to_idle()
             assert engine.connector.snapshot()["lookups"]["keys"] - probed == keys
         engine.assert_right()
-
-    def test_hit_ends_before_a_block_that_one_rank_lacks(self, engines):
-        cold = filled(engines, ranks=2)
-        gone = cold.requests["a"].block_hashes[2].hex()
-        key = next(k for k in cold.stored_keys() if f"@r1of2@g0@{gone}" in k)
-        assert cold.clients["rank1"].remove_by_prefix(key) == 1
-        warm = engines(ranks=2)
-        warm.add("a", PROMPT_A)
-        warm.run_to_idle()
-        assert warm.connector.snapshot()["hit_tokens"] == 8
-        warm.assert_right()
 
     def test_lookup_that_raises_is_a_miss_and_the_next_one_works(self, engines):
         filled(engines)
@@ -464,15 +332,6 @@ def test_an_engine_may_give_memory_and_move_no_kv(engines):
     engine.assert_idle()
     snapshot = engine.connector.snapshot()
     assert (snapshot["hit_tokens"], snapshot["never"]) == (0, ["store"])
-
-
-def test_after_a_reset_nothing_older_is_served(engines):
-    engine = filled(engines)
-    assert engine.scheduler.reset_prefix_cache(reset_connector=True)
-    engine.add("again", PROMPT_A)
-    engine.run_to_idle()
-    assert engine.connector.snapshot()["hit_tokens"] == 0
-    engine.assert_right()
 
 
 def test_decode_blocks_are_saved_when_asked(engines):

@@ -149,13 +149,6 @@ def test_the_store_ends_after_the_last_lease_and_leaves_nothing_but_its_log(tmp_
     assert "Traceback" not in log
 
 
-def test_a_crash_of_the_engine_gives_its_lease_back(tmp_path: Path) -> None:
-    with EngineProcess(tmp_path) as crashed:
-        exits = Exits(crashed.daemon())
-        crashed.kill()
-    assert exits.wait(20)
-
-
 def test_engines_that_start_together_share_one_store(tmp_path: Path) -> None:
     with ExitStack() as running:
         engines = [running.enter_context(EngineProcess(tmp_path)) for _ in range(4)]

@@ -22,6 +22,7 @@ def test_what_was_refused_is_stored_by_the_next_request_and_holds_up_no_other(en
     engine.add("refused", PROMPT)
     engine.run_to_idle()
     assert engine.stored_keys() == []
+    assert engine.connector.snapshot()["store_jobs"]["refused"] > 0
 
     engine.add("other", [300, *PROMPT])
     engine.add("again", PROMPT)

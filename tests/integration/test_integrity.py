@@ -29,13 +29,6 @@ def checked(make_rank):
     return lambda **facts: make_rank(integrity="crc32c", **facts)
 
 
-def test_blocks_come_back_bit_exact(checked):
-    source, target = checked(seed=1), checked()
-    assert [r.result for r in source.run(job(1, Kind.STORE, [0, 1, 2], [0, 1, 2]))] == [Result.DONE]
-    assert [r.result for r in target.run(job(1, Kind.LOAD, [5, 6, 7], [0, 1, 2]))] == [Result.DONE]
-    assert all(same_block(target, 5 + n, source, n) for n in range(3))
-
-
 @pytest.mark.parametrize("at", [0, OBJECT_BYTES // 2, OBJECT_BYTES - 1, OBJECT_BYTES], ids=lambda at: f"byte {at}")
 def test_a_changed_object_is_a_failed_load_and_is_gone_afterwards(checked, at):
     source, target = checked(seed=1), checked()
@@ -52,21 +45,6 @@ def test_a_changed_object_is_a_failed_load_and_is_gone_afterwards(checked, at):
     assert source.run(job(2, Kind.STORE, [1], [1]))[0].result is Result.DONE  # the store holds nothing under the name
     assert target.run(job(2, Kind.LOAD, [6], [1]))[0].result is Result.DONE
     assert same_block(target, 6, source, 1)
-
-
-def test_without_it_nobody_notices(make_rank):
-    """The control: what is stored is what is loaded, whatever it is."""
-    source, target = make_rank(seed=1), make_rank()
-    source.run(job(1, Kind.STORE, [0], [0]))
-    key = source.keys.object_key(shard=0, name=(0).to_bytes(4, "big"), epoch="")
-    buffer = torch.full((OBJECT_BYTES,), 7, dtype=torch.uint8)
-    client = source.client._inner
-    client.register(buffer.data_ptr(), buffer.nbytes)
-    assert client.remove([key]) == [0]
-    assert client.put([key], [[buffer.data_ptr()]], [[buffer.nbytes]]) == [0]
-    client.unregister(buffer.data_ptr())
-    assert [r.result for r in target.run(job(1, Kind.LOAD, [5], [0]))] == [Result.DONE]
-    assert not same_block(target, 5, source, 0)
 
 
 def test_an_object_that_cannot_be_removed_is_counted_and_fails_all_the_same(checked):

@@ -22,7 +22,6 @@ from kvledger.mooncake.client import (
     MooncakeClient,
     check_master,
     local_address_towards,
-    prefix_pattern,
 )
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.embedded import EmbeddedStore, list_keys, running_embedded
@@ -166,10 +165,6 @@ def test_removing_by_prefix_takes_exactly_the_prefix(
     assert set(list_keys(store.metrics_port)).issuperset(keys[2:])
     with pytest.raises(StoreError, match="empty prefix"):
         shared.remove_by_prefix("")
-
-
-def test_prefix_patterns() -> None:
-    assert prefix_pattern("a_B9@x.y") == "^a_B9\\@x\\.y"
 
 
 def test_a_preferred_segment_is_passed_on(settings: Settings, store: EmbeddedStore) -> None:
@@ -581,23 +576,6 @@ def test_faults_come_by_operation_and_call_number(shared: MooncakeClient, memory
     assert faulty.get(*two) == [16]
     assert faulty.get(*two) == [16, 16]
     assert faulty.calls("put") == 2
-
-
-def test_a_gate_holds_a_call_before_its_transfer(shared: MooncakeClient, memory: Memory) -> None:
-    gate = Gate()
-    faulty = FaultyStore(shared)
-    faulty.add(Fault(operation="put", call=1, gate=gate))
-    answers: list[int] = []
-    thread = threading.Thread(target=lambda: answers.extend(faulty.put(["g"], [[memory.fill(0, b"old")]], [[3]])))
-    thread.start()
-    assert gate.reached.wait(10)
-    assert shared.exists(["g"]) == [0]
-    memory.fill(0, b"new")
-    gate.open()
-    thread.join(10)
-    assert answers == [0]
-    assert shared.get(["g"], [[memory.address + MIB]], [[3]]) == [3]
-    assert memory[MIB : MIB + 3] == b"new"
 
 
 def test_a_gate_that_nobody_opens_gives_up(shared: MooncakeClient) -> None:

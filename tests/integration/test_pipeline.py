@@ -30,14 +30,15 @@ def test_stages_may_have_another_number_of_ranks(engines):
     warm.assert_right()
 
 
-def test_a_block_that_one_stage_has_lost_is_no_hit(engines):
-    cold = engines(ranks=2, stages=2, depth=2)
+@pytest.mark.parametrize("stages", [1, 2])
+def test_a_block_that_one_rank_has_lost_is_no_hit(engines, stages):
+    cold = engines(ranks=2, stages=stages, depth=stages)
     cold.add("a", PROMPTS[0])
     cold.run_to_idle()
     third = cold.requests["a"].block_hashes[2].hex()
     (key,) = (k for k in cold.stored_keys() if k.endswith(third) and "@r1" in k)
     assert cold.clients["rank0"].remove([key]) == [0]
-    warm = engines(ranks=2, stages=2, depth=2)
+    warm = engines(ranks=2, stages=stages, depth=stages)
     warm.add("a", PROMPTS[0])
     warm.run_to_idle()
     assert warm.connector.snapshot()["hit_tokens"] == 8

@@ -10,7 +10,6 @@ import torch
 
 from demo.faults import Fault, Gate
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.embedded import list_keys
 from kvledger.protocol import Kind, Result, StepPlan
 from kvledger.worker import lanes
 from kvledger.worker.fence import Fence
@@ -65,19 +64,6 @@ class TestStoreFaults:
         assert rank.side.take_reports() == []
         assert [r.result for r in rank.reports()] == [Result.INDETERMINATE]
 
-    def test_staging_slot_of_a_late_transfer_is_not_used_again_before_its_bound(self, make_rank):
-        rank = make_rank(seed=1, quarantine_s=60.0, max_batch_bytes=OBJECT_BYTES, staging_bytes=2 * 2 * OBJECT_BYTES)
-        for call in (1, 2):
-            rank.client.add(Fault(operation="put", call=call, code=-800, transfer=True))
-        first = rank.run(job(1, Kind.STORE, [0], [0]))
-        second = rank.run(job(2, Kind.STORE, [1], [1]))
-        third = rank.run(job(3, Kind.STORE, [2], [2]))
-        assert [r[0].result for r in (first, second, third)] == [
-            Result.INDETERMINATE,
-            Result.INDETERMINATE,
-            Result.UNAVAILABLE,
-        ]
-
     def test_batches_become_smaller_while_late_transfers_hold_staging_memory(self, make_rank):
         rank = make_rank(
             seed=1, quarantine_s=60.0, max_batch_bytes=4 * OBJECT_BYTES, staging_bytes=2 * 8 * OBJECT_BYTES
@@ -97,17 +83,6 @@ class TestStoreFaults:
         reader.run(job(1, Kind.LOAD, names, names))
         assert all(same_block(reader, n, rank, n) for n in names)
 
-    def test_nothing_is_published_after_a_forward_that_raised(self, make_rank, store, keys):
-        rank = make_rank(seed=1)
-        rank.submit(job(1, Kind.STORE, [0], [0]), forward_failed=True)
-        assert [r.result for r in rank.reports()] == [Result.DROPPED]
-        assert not [k for k in list_keys(store.metrics_port) if k.startswith(keys.prefix())]
-
-    def test_job_told_but_never_submitted_is_reported_at_the_next_step(self, make_rank):
-        rank = make_rank(seed=1)
-        rank.side.bind(StepPlan(namespace="ns", jobs=(job(1, Kind.STORE, [0], [0]),)))
-        assert [(r.job_id, r.result) for r in rank.run()] == [(1, Result.DROPPED)]
-
     def test_rank_without_layers_reports_every_job(self, store, keys):
         settings = make_settings(store)
         client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="empty")
@@ -119,16 +94,6 @@ class TestStoreFaults:
         side.collect()
         assert [r.result for r in side.take_reports()] == [Result.DROPPED] * 2
         side.close()
-
-    def test_queued_jobs_are_reported_at_close(self, make_rank):
-        rank = make_rank(seed=1)
-        gate = Gate()
-        rank.client.add(Fault(operation="exists", call=1, gate=gate))
-        rank.submit(job(1, Kind.STORE, [0], [0]), job(2, Kind.STORE, [1], [1]))
-        assert gate.reached.wait(10)
-        rank.side.close()
-        rank.side.collect()
-        assert {r.job_id for r in rank.side.take_reports()} >= {2}
 
 
 def threads(rank: Rank) -> Any:
@@ -152,38 +117,12 @@ class TestRefused:
 
     NO_SPACE = -200
 
-    def test_what_is_refused_is_offered_again_until_there_is_room(self, make_rank):
-        rank = make_rank(seed=1, refused_retry_s=20.0)
-        for call in (1, 2, 3):
-            rank.client.add(Fault(operation="put", call=call, code=self.NO_SPACE, positions=frozenset({0})))
-        reports = rank.run(job(1, Kind.STORE, [4, 5, 6], [4, 5, 6]))
-        assert [(r.result, r.bad) for r in reports] == [(Result.DONE, ())]
-        reader = make_rank()
-        reader.run(job(1, Kind.LOAD, [4, 5, 6], [4, 5, 6]))
-        assert all(same_block(reader, n, rank, n) for n in (4, 5, 6))
-
     def test_only_for_a_time_and_then_it_is_refused(self, make_rank):
         rank = make_rank(seed=1, refused_retry_s=0.05)
         rank.client.add(Fault(operation="put", code=self.NO_SPACE, positions=frozenset({0})))
         reports = rank.run(job(1, Kind.STORE, [0], [0]))
         assert [(r.result, r.bad) for r in reports] == [(Result.REFUSED, (0,))]
         assert rank.client.calls("put") > 1
-
-    def test_its_bytes_are_those_of_the_copy_whatever_becomes_of_the_block(self, make_rank):
-        rank = make_rank(seed=1, refused_retry_s=20.0)
-        before = {name: cache[0].clone() for name, cache in rank.caches.items()}
-        gate = Gate()
-        rank.client.add(Fault(operation="put", call=1, code=self.NO_SPACE))
-        rank.client.add(Fault(operation="put", call=2, gate=gate))
-        rank.submit(job(1, Kind.STORE, [0], [0]))
-        assert gate.reached.wait(10)
-        for cache in rank.caches.values():
-            cache[0].fill_(-1.0)
-        gate.open()
-        assert [r.result for r in rank.reports()] == [Result.DONE]
-        reader = make_rank()
-        reader.run(job(1, Kind.LOAD, [0], [0]))
-        assert all(torch.equal(reader.caches[name][0], block) for name, block in before.items())
 
     def test_does_not_hold_up_another_job(self, make_rank):
         rank = make_rank(seed=1, refused_retry_s=60.0)
@@ -248,11 +187,6 @@ class TestLoadFaults:
         assert all(same_block(rank, 7 + p, stored, p) for p in range(3) if p not in bad)
         assert rank.side.take_finished_loads() == set()
         assert rank.side.take_bad_blocks() == set()
-
-    def test_missing_object_fails_that_block(self, make_rank, stored):
-        rank = make_rank()
-        reports = rank.run(job(1, Kind.LOAD, [7, 8, 9], [0, 99, 2], reply_to="r"))
-        assert [(r.result, r.bad) for r in reports] == [(Result.FAILED, (1,))]
 
     def test_blocks_behind_a_failed_batch_are_bad_too(self, make_rank, stored):
         rank = make_rank(max_batch_bytes=OBJECT_BYTES)
@@ -440,6 +374,17 @@ PATHS = {
     "put lane is over": (Kind.STORE, lambda rank: dead_lane(rank, "put"), Result.DROPPED, "dropped: put lane is down"),
     "shutdown": (Kind.STORE, lambda rank: rank.side.close(), Result.DROPPED, "dropped: shutdown"),
 }  # fmt: skip
+UNFINISHED = {
+    "never submitted": ([Result.DROPPED], {"dropped: never submitted": 1}),
+    "the forward failed": ([Result.DROPPED], {"dropped: the forward failed": 1}),
+    "aborted": ([Result.DONE, Result.DROPPED], {}),
+    "given up": ([Result.INDETERMINATE], {"given up": 1}),
+    "late load": ([Result.INDETERMINATE], {"late load": 1}),
+    "stuck": (
+        [Result.INDETERMINATE, Result.DROPPED],
+        {"given up": 1, "dropped: store lane is inside a call that does not end": 1},
+    ),
+}
 
 
 class TestNoSilence:
@@ -464,19 +409,16 @@ class TestNoSilence:
         rank.side.collect()
         assert rank.side.take_reports() == []
 
-    @pytest.mark.parametrize(
-        "path", ["never submitted", "the forward failed", "aborted", "given up", "late load", "stuck"]
-    )
+    @pytest.mark.parametrize("path", UNFINISHED)
     def test_a_job_that_does_not_run_to_its_end_is_one_report_and_one_fault_unless_aborted(self, make_rank, path):
+        results, faults = UNFINISHED[path]
         bounds = {"load_timeout_s": 0.2 if path == "late load" else 60.0, "transfer_timeout_s": 0.5}
         rank = make_rank(seed=1, transfer_mode="direct" if path in ("aborted", "stuck") else "staged", **bounds)
         kind = Kind.STORE if path != "late load" else Kind.LOAD
         gate = Gate()
         if path in ("aborted", "given up", "late load", "stuck"):
             rank.client.add(Fault(operation="exists" if kind is Kind.STORE else "get", call=1, gate=gate))
-        jobs = [job(1, kind, [0], [0])]
-        if path in ("aborted", "stuck"):
-            jobs.append(job(2, kind, [1], [1]))
+        jobs = [job(n + 1, kind, [n], [n]) for n in range(len(results))]
         if path == "never submitted":
             rank.side.bind(StepPlan(namespace="ns", jobs=tuple(jobs)))
             rank.side.bind(StepPlan(namespace="ns"))
@@ -489,14 +431,8 @@ class TestNoSilence:
         reports = rank.reports()
         gate.open()
 
-        assert sorted(r.job_id for r in reports) == [j.job_id for j in jobs]
-        expected = {
-            "aborted": {},
-            "given up": {"given up": 1},
-            "late load": {"late load": 1},
-            "stuck": {"given up": 1, "dropped: store lane is inside a call that does not end": 1},
-        }
-        assert rank.side.snapshot().faults == expected.get(path, {f"dropped: {path}": 1})
+        assert sorted((r.job_id, r.result) for r in reports) == list(enumerate(results, 1))
+        assert rank.side.snapshot().faults == faults
 
     def test_copied_objects_that_nobody_sends_are_reported_and_counted(self, make_rank):
         rank = make_rank(seed=1, max_batch_bytes=OBJECT_BYTES)

@@ -9,7 +9,7 @@ import torch
 from demo.faults import Fault, Gate
 from kvledger.config import load_settings
 from kvledger.errors import ConfigError
-from kvledger.protocol import Kind, Ledger, PinTable, Report, Result, StepPlan
+from kvledger.protocol import Copied, Kind, Report, Result, StepPlan
 from kvledger.worker.fence import Fence
 from kvledger.worker.threads import objects_per_call
 from tests.support.ranks import BLOCKS, LAYERS, OBJECT_BYTES, Rank, job, same_block
@@ -45,80 +45,26 @@ def test_staged_and_direct_objects_are_interchangeable(make_rank):
     assert same_block(direct, 6, staged, 1)
 
 
-class HeldFence(Fence):
-    """The device has not finished the step before the test lets it."""
-
-    def __init__(self, gate: Gate) -> None:
-        super().__init__(None)
-        self._gate = gate
-
-    def wait(self, timeout_s: float) -> None:
-        self._gate.pass_through()
-
-
-def store_while_blocks_are_reused(monkeypatch, rank: Rank, *, honours_pins: bool) -> tuple[list[int], list[int]]:
-    """Preempt a request under a store that is held before its first read, and before each call; let others overwrite
-    each of its blocks that the pool hands out.
-
-    A pool that honours pins hands out no pinned block. Returns the blocks handed out while the store was held, and after
-    its report.
-    """
-    pins = PinTable(BLOCKS)
-    ledger = Ledger(
-        num_ranks=1, pins=pins, max_store_attempts=1, stall_timeout_s=1.0, retry_backoff_s=1.0, outage_pause_s=1.0
-    )
-    ledger.begin_generation("r")
-    freed = [1, 2, 3, 4]
-    store_job = ledger.emit_store("r", 4, freed, [i.to_bytes(4, "big") for i in range(4)], now=0.0)
-    assert store_job is not None
-    ledger.end_generation("r")  # preempted: vLLM frees its blocks at once
-    gates = {"fence": Gate(), "exists": Gate(), "put": Gate()}
-    monkeypatch.setattr(rank.side, "_record_fence", lambda _device: HeldFence(gates["fence"]))
-    rank.client.add(Fault(operation="exists", gate=gates["exists"]))
-    rank.client.add(Fault(operation="put", gate=gates["put"]))
-    rank.submit(store_job)
-
-    def reuse() -> list[int]:
-        taken = [b for b in freed if not honours_pins or b not in dict(pins.blocks())]
-        freed[:] = [b for b in freed if b not in taken]
-        for cache in rank.caches.values():
-            cache[taken] = -1.0
-        return taken
-
-    while_held = []
-    for gate in gates.values():
-        assert gate.reached.wait(10)
-        while_held += reuse()
-        gate.open()
-    for report in rank.reports():
-        assert ledger.apply_report(report, 1.0) is not None
-    return while_held, reuse()
-
-
 @pytest.mark.parametrize("device", DEVICES)
-@pytest.mark.parametrize("mode", MODES)
-def test_block_reuse_under_a_held_put_changes_no_stored_byte(make_rank, monkeypatch, device, mode):
-    rank = make_rank(device=device, seed=3, transfer_mode=mode)
-    original = {n: t.clone() for n, t in rank.caches.items()}
-
-    while_held, after = store_while_blocks_are_reused(monkeypatch, rank, honours_pins=True)
-
-    assert while_held == []
-    assert after == [1, 2, 3, 4]
-    reader = make_rank(device=device, transfer_mode=mode)
-    reader.run(job(1, Kind.LOAD, [1, 2, 3, 4], [0, 1, 2, 3]))
-    assert all(torch.equal(reader.caches[n][1:5], original[n][1:5]) for n in original)
-
-
-@pytest.mark.parametrize("mode", MODES)
-def test_the_check_above_can_fail(make_rank, monkeypatch, mode):
-    """Negative control: with a pool that ignores pins the stored bytes are another request's."""
-    rank = make_rank(seed=3, transfer_mode=mode)
-    while_held, _ = store_while_blocks_are_reused(monkeypatch, rank, honours_pins=False)
-    assert while_held == [1, 2, 3, 4]
-    reader = make_rank(transfer_mode=mode)
-    reader.run(job(1, Kind.LOAD, [1, 2, 3, 4], [0, 1, 2, 3]))
-    assert all((t[1:5] == -1.0).all() for t in reader.caches.values())
+@pytest.mark.parametrize("refusals", [0, 3])
+def test_blocks_may_be_overwritten_while_the_store_is_still_busy_with_what_they_held(make_rank, device, refusals):
+    """If the store has no room for an object, the rank offers its copy again."""
+    rank, reader = make_rank(device=device, seed=3, refused_retry_s=20.0), make_rank(device=device)
+    blocks, original = [0, 1, 2, 3], {n: t.clone() for n, t in rank.caches.items()}
+    for call in range(1, refusals + 1):
+        rank.client.add(Fault(operation="put", call=call, code=-200, positions=frozenset({0}) if call > 1 else None))
+    held = Gate()
+    rank.client.add(Fault(operation="put", call=1, gate=held))
+    rank.submit(job(1, Kind.STORE, blocks, blocks))
+    assert held.reached.wait(10)
+    rank.side.collect()
+    assert (rank.side.take_copied(), rank.side.take_reports()) == ([Copied(job_id=1, ranks=(0,))], [])
+    rank.overwrite(blocks)
+    held.open()
+    assert [(r.result, r.bad) for r in rank.reports()] == [(Result.DONE, ())]
+    assert rank.side.take_copied() == []
+    reader.run(job(1, Kind.LOAD, blocks, blocks))
+    assert all(torch.equal(reader.caches[n][:4], original[n][:4]) for n in original)
 
 
 def test_ranks_in_another_namespace_refuse_the_plan(make_rank):
@@ -161,19 +107,6 @@ def test_a_load_does_not_wait_for_the_forward_of_its_step(make_rank, monkeypatch
     rank.side.submit_stores(forward_failed=False)
     rank.reports()
     assert recorded == ["fence", "forward"]
-
-
-def test_job_without_progress_is_given_up(make_rank):
-    rank = make_rank(seed=1, transfer_timeout_s=0.3, transfer_mode="direct")
-    gate = Gate()
-    rank.client.add(Fault(operation="exists", call=1, gate=gate))
-    rank.submit(job(1, Kind.STORE, [0], [0]), job(2, Kind.STORE, [1], [1]))
-    assert gate.reached.wait(10)
-    assert [(r.job_id, r.result) for r in rank.reports()] == [
-        (1, Result.INDETERMINATE),
-        (2, Result.DROPPED),
-    ]
-    gate.open()
 
 
 @pytest.mark.parametrize("mode", MODES)

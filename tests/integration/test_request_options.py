@@ -29,16 +29,9 @@ def test_no_more_is_stored_than_the_request_allows(engines, options, stored):
     engine.add_with_options("a", PROMPT, options)
     engine.run_to_idle()
     assert len(engine.stored_keys()) == stored
-    engine.assert_right()
-
-
-def test_what_it_did_not_store_another_request_with_the_same_tokens_does(engines):
-    engine = engines()
-    engine.add_with_options("a", PROMPT, {"store": False})
-    engine.run_to_idle()
     engine.add("b", PROMPT)
     engine.run_to_idle()
-    assert len(engine.stored_keys()) == BLOCKS
+    assert len(engine.stored_keys()) == BLOCKS, "another request stores the rest"
     engine.assert_right()
 
 

@@ -77,6 +77,11 @@ class Rank:
         self.side.collect()
         return self.side.take_reports()
 
+    def overwrite(self, blocks: list[int]) -> None:
+        """Other requests have these blocks now."""
+        for cache in self.caches.values():
+            cache[blocks] = -1.0
+
     def run(self, *jobs: Job) -> list[Report]:
         self.submit(*jobs)
         return self.reports()
