@@ -2,10 +2,6 @@
 
 import dataclasses
 import json
-import os
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -17,6 +13,7 @@ from kvledger_conformance.suite import report, runner, shrinking, targets
 from kvledger_conformance.suite.driver import Script, driving, replay
 from kvledger_conformance.suite.properties import Impossible
 from kvledger_conformance.suite.scenarios import SCENARIOS
+from tests.support.processes import python
 
 LONG: Script = [
     {"do": "add", "name": "y", "blocks": "b", "tail": 2, "tokens": 3},
@@ -103,13 +100,6 @@ console(run=lambda _: 1 / 0)
 
 
 def test_a_crash_ends_the_process_whatever_the_connector_s_threads_do():
-    run = subprocess.run(
-        [sys.executable, "-c", CRASH],
-        check=False,
-        capture_output=True,
-        text=True,
-        timeout=300,  # a busy machine; without the end that is tested it would be for ever
-        env={**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(Path(cli.__file__).parent.parent)},
-    )
+    run = python("-c", CRASH, PYTHONHASHSEED="0")
     assert run.returncode == 1
     assert run.stderr.endswith("ZeroDivisionError: division by zero\n")

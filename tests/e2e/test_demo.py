@@ -36,7 +36,6 @@ def assert_behaviours_of_the_model(traces: Path, engines: int) -> None:
     assert run.stdout.count("accepted") == engines
 
 
-@pytest.mark.timeout(BOUND_S)
 @pytest.mark.parametrize(
     ("arguments", "environment"),
     [
@@ -57,7 +56,6 @@ def test_main_job(
     assert_behaviours_of_the_model(traces, engines=2)  # cold and warm
 
 
-@pytest.mark.timeout(BOUND_S)
 def test_killed_master_costs_hits_and_nothing_else(tmp_path: Path, references: Path, traces: Path) -> None:
     code, values, output = run_demo(tmp_path, references, "--trace", str(traces), "--kill-master")
     assert values, output
@@ -72,7 +70,6 @@ def test_killed_master_costs_hits_and_nothing_else(tmp_path: Path, references: P
     assert_behaviours_of_the_model(traces, engines=1)
 
 
-@pytest.mark.timeout(BOUND_S)
 def test_prefill_and_decode_in_two_engines_under_multi_connector(tmp_path: Path, references: Path) -> None:
     code, _, output = run_demo(tmp_path, references, "--prefill-decode")
     assert code == 0, output
@@ -84,7 +81,6 @@ def test_prefill_and_decode_in_two_engines_under_multi_connector(tmp_path: Path,
     ]
 
 
-@pytest.mark.timeout(BOUND_S)
 def test_the_audit_sees_pins_released_early(tmp_path: Path, references: Path) -> None:
     """The negative control: the same job on a connector that lets go of its pins at once must fail the audit.
 

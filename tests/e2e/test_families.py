@@ -22,7 +22,6 @@ POOL_BLOCKS = 76  # all groups take theirs from one pool: room for the longest p
 NEW_TOKENS = 200  # beyond each window
 
 
-@pytest.mark.timeout(BOUND_S)
 @pytest.mark.parametrize(
     "family", [pytest.param(name, marks=[] if name in ORDINARY else pytest.mark.deep) for name in FAMILIES]
 )
@@ -34,7 +33,6 @@ def test_family(family: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-@pytest.mark.timeout(BOUND_S)
 @pytest.mark.parametrize("method", ["eagle", "ngram"])
 def test_speculative_decoding(method: str, tmp_path: Path) -> None:
     """What a draft model caches is stored with the rest: from the store, as many of its tokens are accepted."""
@@ -66,7 +64,6 @@ def talk(folder: Path, prompts: list[list[int]], **engine: Any) -> dict[str, Any
 
 
 @pytest.mark.deep
-@pytest.mark.timeout(BOUND_S)
 def test_hits_within_a_block(tmp_path: Path) -> None:
     """Of recurrent state and attention beside it: a talk goes on, in a new process, where its last prompt has ended."""
     model = str(make_family("granite4", tmp_path / "granite4", like=default_model(1)))

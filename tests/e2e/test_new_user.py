@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from kvledger.mooncake.daemon import free_ports
+from tests.support.processes import processes_with, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 INSTALL_TIMEOUT_S = 1800.0
@@ -118,21 +119,12 @@ class NewUser:
 def user(request, tmp_path: Path) -> Iterator[NewUser]:
     source = f"kvledger[cpu] @ git+file://localhost{ROOT}"
     if request.param == "wheel":
-        build = ["git", "clone", "-q", str(ROOT), str(tmp_path / "clone")]
-        subprocess.run(build, check=True, timeout=120)
-        build = [
-            "python3",
-            "-m",
-            "pip",
-            "wheel",
-            "-q",
-            "--no-deps",
-            "-w",
-            str(tmp_path / "wheel"),
-            str(tmp_path / "clone"),
-        ]
-        subprocess.run(build, check=True, timeout=300)
-        (wheel,) = (tmp_path / "wheel").iterdir()
+        clone, wheels = tmp_path / "clone", tmp_path / "wheel"
+        subprocess.run(["git", "clone", "-q", ROOT, clone], check=True, timeout=120)
+        subprocess.run(
+            ["python3", "-m", "pip", "wheel", "-q", "--no-deps", "-w", wheels, clone], check=True, timeout=300
+        )
+        (wheel,) = wheels.iterdir()
         source = f"{wheel}[cpu]"
     home = tmp_path / "home"
     home.mkdir()
@@ -140,19 +132,6 @@ def user(request, tmp_path: Path) -> Iterator[NewUser]:
     yield new
     if (home / "kvledger-env/bin/kvledger").exists():
         subprocess.run([home / "kvledger-env/bin/kvledger", "store", "stop"], check=False, timeout=60)
-
-
-def processes_of(user: NewUser) -> list[str]:
-    """Command lines of processes that run out of the user's environment."""
-    found = []
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        try:
-            text = path.read_bytes().replace(b"\0", b" ").decode(errors="replace")
-        except OSError:
-            continue
-        if str(user.home) in text:
-            found.append(text)
-    return found
 
 
 def test_the_second_answer_comes_from_the_store(user: NewUser) -> None:
@@ -165,7 +144,4 @@ def test_the_second_answer_comes_from_the_store(user: NewUser) -> None:
     assert second == first
     assert re.search(r"KV Transfer metrics: .*hit_tokens=[1-9]", log), log[-6000:]
     user.run("kvledger store stop", 60.0)
-    deadline = time.monotonic() + 30.0
-    while processes_of(user) and time.monotonic() < deadline:
-        time.sleep(0.2)
-    assert processes_of(user) == []
+    wait_until(lambda: not processes_with(str(user.home), "cmdline"), pause_s=0.2)

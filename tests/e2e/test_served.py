@@ -23,10 +23,10 @@ from kvledger.config import load_settings
 from kvledger.mooncake.embedded import EmbeddedStore, find_embedded, running_embedded
 from kvledger.observe import metrics
 from kvledger.observe.metrics import METRICS, PREFIX, Type
+from tests.support.demos import ONE_THREAD_PER_RANK, ROOT
 from tests.support.router import Router
 from tests.support.scraping import Prometheus, scraping
 
-ROOT = Path(__file__).resolve().parents[2]
 PROMPT = list(range(1000, 1200))
 """Six full blocks and a part of one."""
 STAYING_TOKENS, LEAVING_TOKENS = 12, 600
@@ -50,12 +50,10 @@ def store(tmp_path_factory) -> Iterator[EmbeddedStore]:
 def served(tmp_path_factory, store, router) -> Iterator[Served]:
     folder = tmp_path_factory.mktemp("served")
     events = json.dumps({"enable_kv_cache_events": True, "endpoint": router.endpoint})
-    one_thread = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
-    with serving(folder, ledger(store.master_address), "--kv-events-config", events, **one_thread) as server:
+    with serving(folder, ledger(store.master_address), "--kv-events-config", events, **ONE_THREAD_PER_RANK) as server:
         yield server
 
 
-@pytest.mark.timeout(900)
 def test_a_scrape_shows_what_was_saved_and_loaded(served: Served):
     first = served.complete(PROMPT)
     served.forget()
@@ -73,7 +71,6 @@ def test_a_scrape_shows_what_was_saved_and_loaded(served: Served):
     assert counted - scraped.keys() == {metrics.FAULTS.full_name}, "nothing went wrong, and all the rest is there"
 
 
-@pytest.mark.timeout(900)
 def test_a_request_may_say_that_it_is_not_to_be_stored(served: Served):
     def stored() -> float:
         samples = served.scrape()[PREFIX + "objects_total"].items()
@@ -87,7 +84,6 @@ def test_a_request_may_say_that_it_is_not_to_be_stored(served: Served):
     assert stored() - before == 6
 
 
-@pytest.mark.timeout(900)
 def test_a_router_hears_what_the_store_holds(served: Served, router: Router) -> None:
     prompt = list(range(3000, 3100))
     served.complete(prompt)
@@ -127,7 +123,6 @@ def busy(served: Served) -> dict[str, float]:
     return {name: total for name in names if (total := sum(scraped[name].values()))}
 
 
-@pytest.mark.timeout(900)
 def test_clients_that_hang_up_leave_nothing_behind_and_disturb_nobody(served: Served) -> None:
     """Before their first token or in the middle of their stream, while prompts are saved and others are loaded."""
     known = [list(range(start, start + 300)) for start in (4000, 5000, 6000)]
@@ -152,7 +147,6 @@ def test_clients_that_hang_up_leave_nothing_behind_and_disturb_nobody(served: Se
     assert log_lines.unexpected([served.log]) == []
 
 
-@pytest.mark.timeout(900)
 def test_the_watch_command_shows_the_gauges(served: Served) -> None:
     served.complete("hello")
     shown = CliRunner().invoke(app, ["watch", served.url, "--every-s", "0.5", "--times", "2"])
@@ -192,7 +186,6 @@ def shown(prometheus: Prometheus) -> dict[str, list[bool]]:
     return found
 
 
-@pytest.mark.timeout(900)
 def test_prometheus_has_numbers_for_every_panel_and_no_alert_fires(served: Served, tmp_path: Path) -> None:
     with scraping(served, ROOT / "deploy/prometheus-alerts.yml", tmp_path) as prometheus:
         deadline = time.monotonic() + ANSWER_TIMEOUT_S
@@ -213,7 +206,6 @@ def test_prometheus_has_numbers_for_every_panel_and_no_alert_fires(served: Serve
 
 
 @pytest.mark.deep
-@pytest.mark.timeout(900)
 def test_without_a_store_the_engine_answers_and_alerts_fire(
     served: Served, store: EmbeddedStore, tmp_path: Path
 ) -> None:

@@ -6,82 +6,48 @@ Needs torch with CUDA and Mooncake, not vLLM. `scripts/gpu-check.sh` runs this a
 import pytest
 import torch
 
-from kvledger.config import load_settings
 from kvledger.keys import KeySpace
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.embedded import running_embedded
-from kvledger.protocol import Job, Kind, Result, StepPlan
-from kvledger.worker.rank_side import RankSide
+from kvledger.protocol import Kind, Result
+from tests.support.ranks import BLOCKS, Rank, job, same_block
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
 
-BLOCKS = 64
 LONG_KERNEL_CYCLES = 1_000_000_000  # about half a second
 
 
-@pytest.fixture
-def make_side(tmp_path):
-    sides = []
+@pytest.fixture(params=["staged", "direct"])
+def ranks(request, tmp_path):
+    """A rank whose caches hold random numbers, and a rank whose caches hold zeros."""
+    facts = {"device": "cuda", "transfer_mode": request.param}
     with running_embedded(tmp_path / "store", 64 << 20) as store:
-
-        def make(caches: dict[str, torch.Tensor], mode: str) -> RankSide:
-            settings = load_settings({"transfer_mode": mode}, {}).attached_to(store.master_address)
-            client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="gpu")
-            sides.append(RankSide(settings=settings, rank=0, keys=KeySpace(namespace="gpu"), client=client))
-            sides[-1].register({0: caches}, BLOCKS)
-            return sides[-1]
-
-        yield make
-        for side in sides:
-            side.close()
+        made = [Rank(store, KeySpace(namespace="gpu"), seed=seed, **facts) for seed in (1, None)]
+        yield made
+        for rank in made:
+            rank.side.close()
 
 
-def run(side: RankSide, kind: Kind) -> None:
-    names = tuple(i.to_bytes(4, "big") for i in range(BLOCKS))
-    job = Job(job_id=1, kind=kind, generation=1, block_ids=tuple(range(BLOCKS)), hashes=names)
-    side.bind(StepPlan(namespace="gpu", jobs=(job,)))
-    side.start_loads()
-    side.submit_stores(forward_failed=False)
+def move_all(rank: Rank, kind: Kind) -> None:
+    blocks = list(range(BLOCKS))
+    assert [r.result for r in rank.run(job(1, kind, blocks, blocks))] == [Result.DONE]
 
 
-def finish(side: RankSide) -> None:
-    assert side.wait_idle(60)
-    side.collect()
-    assert [r.result for r in side.take_reports()] == [Result.DONE]
-
-
-def fresh() -> dict[str, torch.Tensor]:
-    return {f"l{i}": torch.zeros((BLOCKS, 2, 16, 64), device="cuda") for i in range(4)}
-
-
-@pytest.mark.parametrize("mode", ["staged", "direct"])
-def test_store_waits_for_the_forward_that_fills_its_blocks(make_side, mode):
-    caches = fresh()
-    side = make_side(caches, mode)
+def test_store_waits_for_the_forward_that_fills_its_blocks(ranks):
+    writer, reader = ranks
     torch.cuda._sleep(LONG_KERNEL_CYCLES)
-    for i, cache in enumerate(caches.values()):
+    for i, cache in enumerate(writer.caches.values()):
         cache.copy_(torch.full_like(cache, i + 1.0))
-    run(side, Kind.STORE)
-    finish(side)
-    read = fresh()
-    reader = make_side(read, mode)
-    run(reader, Kind.LOAD)
-    finish(reader)
-    assert all(torch.equal(read[n], caches[n]) for n in caches)
+    move_all(writer, Kind.STORE)
+    move_all(reader, Kind.LOAD)
+    assert all(same_block(reader, b, writer, b) for b in range(BLOCKS))
 
 
-@pytest.mark.parametrize("mode", ["staged", "direct"])
-def test_load_is_not_overwritten_by_an_earlier_step(make_side, mode):
-    caches = {n: torch.rand_like(t) for n, t in fresh().items()}
-    side = make_side(caches, mode)
-    run(side, Kind.STORE)
-    finish(side)
-    read = fresh()
-    reader = make_side(read, mode)
+def test_load_is_not_overwritten_by_an_earlier_step(ranks):
+    writer, reader = ranks
+    move_all(writer, Kind.STORE)
     torch.cuda._sleep(LONG_KERNEL_CYCLES)
-    for cache in read.values():
+    for cache in reader.caches.values():
         cache.fill_(-1.0)  # a step still in flight writes the blocks' old owner's data
-    run(reader, Kind.LOAD)
-    finish(reader)
+    move_all(reader, Kind.LOAD)
     torch.cuda.synchronize()
-    assert all(torch.equal(read[n], caches[n]) for n in caches)
+    assert all(same_block(reader, b, writer, b) for b in range(BLOCKS))

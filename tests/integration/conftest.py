@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvledger.keys import KeySpace
+from kvledger.mooncake import daemon
 from kvledger.mooncake.embedded import EmbeddedStore, running_embedded
 from tests.support.ranks import Rank
 
@@ -25,7 +26,7 @@ def keys(request) -> KeySpace:
 def make_rank(store, keys):
     made: list[Rank] = []
 
-    def make(**kwargs) -> Rank:
+    def make(keys: KeySpace = keys, **kwargs) -> Rank:
         made.append(Rank(store, keys, **kwargs))
         return made[-1]
 
@@ -41,3 +42,11 @@ def engines(store, request):
 
     with contextlib.ExitStack() as stack:
         yield lambda **facts: stack.enter_context(live_engine(store, cache_prefix=request.node.name, **facts))
+
+
+@pytest.fixture
+def bare_master() -> Iterator[str]:
+    """The address of a master without any memory owner."""
+    master, rpc_port, _ = daemon._start_master()
+    yield f"127.0.0.1:{rpc_port}"
+    daemon._end_master(master)

@@ -2,14 +2,12 @@
 
 from kvledger.cli import stored
 from kvledger.mooncake.embedded import list_keys
-
-PROMPT = list(range(100, 120))
+from tests.support.live import PROMPT
 
 
 def test_a_prompt_is_stored_again_after_the_namespace_was_cleared(store, engines):
     engine = engines()
-    engine.add("first", PROMPT)
-    engine.run_to_idle()
+    engine.serve("first", PROMPT)
     before = engine.stored_keys()
     assert len(before) == 5
 
@@ -17,8 +15,7 @@ def test_a_prompt_is_stored_again_after_the_namespace_was_cleared(store, engines
     (space,) = spaces.values()
     assert stored.clear(engine.clients["rank0"], space, timeout_s=30.0) == len(before)
     assert not set(list_keys(store.metrics_port)) & set(before)
-    engine.add("again", PROMPT)
-    engine.run_to_idle()
+    engine.serve("again", PROMPT)
 
     assert engine.connector.snapshot()["hit_tokens"] == 0, "vLLM had all of it in its own cache"
     assert engine.stored_keys() == before

@@ -1,5 +1,6 @@
 """The `kvledger` command on a real store: the doctor names what is wrong, keys and clear touch one namespace only."""
 
+import contextlib
 import importlib.metadata
 import json
 import os
@@ -7,6 +8,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +20,12 @@ import kvledger as package
 from kvledger.cli.app import app
 from kvledger.config import load_settings
 from kvledger.keys import KeySpace
-from kvledger.mooncake.daemon import FIRST_LEASE_S, _end_master, _start_master
+from kvledger.mooncake.daemon import FIRST_LEASE_S
 from kvledger.mooncake.embedded import list_keys, show_embedded
 from kvledger.plugin import NAME
 from kvledger.protocol import Kind
-from tests.support.ranks import Rank, job
+from tests.support.processes import python
+from tests.support.ranks import job
 
 
 @pytest.fixture
@@ -102,43 +105,41 @@ def test_the_doctor_finds_that_a_port_is_the_masters_other_one(kvledger, store, 
     assert "is the port its RPC port (not its metrics or metadata port)?" in found.output
 
 
-def test_a_store_without_memory_is_found_and_the_store_command_gives_it_some(kvledger):
-    master, port, _ = _start_master()
-    asked = config({"master_server_address": f"127.0.0.1:{port}", "mode": "standalone-store"})
-    owner = config({"master_server_address": f"127.0.0.1:{port}", "global_segment_size": "64MiB"})
-    try:
-        found = kvledger("doctor", config=asked)
-        assert "no space: it is full, or no process gives it memory" in found.output
-        command = [sys.executable, "-m", "kvledger", "store", "--kv-transfer-config", owner]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as store:
-            try:
-                assert store.stdout is not None
-                assert f"its master is at 127.0.0.1:{port}" in store.stdout.readline()
-                assert kvledger("doctor", config=asked).exit_code == 0
-                store.send_signal(signal.SIGINT)
-                assert store.wait(30) == 0
-            finally:
-                store.kill()
-    finally:
-        _end_master(master)
-
-
-def test_the_store_command_without_a_master_is_the_store_that_engines_here_find(kvledger, tmp_path):
-    here = {
-        "KVLEDGER_EMBEDDED_DIR": str(tmp_path),
-        "KVLEDGER_GLOBAL_SEGMENT_SIZE": "64MiB",
-        "KVLEDGER_EMBEDDED_LINGER_S": "0",
-    }
-    command = [sys.executable, "-m", "kvledger", "store"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env={**os.environ, **here}, text=True) as store:
+@contextlib.contextmanager
+def store_command(*arguments: str, **variables: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
+    """A running `kvledger store`, and its first line."""
+    command = [sys.executable, "-m", "kvledger", "store", *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | variables, text=True) as process:
         try:
-            assert store.stdout is not None
-            assert "Ctrl-C lets it go: it ends 0 s after the last engine" in store.stdout.readline()
-            assert kvledger("keys", **here).exit_code == 0
-            store.send_signal(signal.SIGINT)
-            assert store.wait(30) == 0
+            assert process.stdout is not None
+            yield process, process.stdout.readline()
         finally:
-            store.kill()
+            process.kill()
+
+
+def test_a_store_without_memory_is_found_and_the_store_command_gives_it_some(kvledger, bare_master):
+    asked = config({"master_server_address": bare_master, "mode": "standalone-store"})
+    owner = config({"master_server_address": bare_master, "global_segment_size": "64MiB"})
+    assert "no space: it is full, or no process gives it memory" in kvledger("doctor", config=asked).output
+    with store_command("--kv-transfer-config", owner) as (store, said):
+        assert f"its master is at {bare_master}" in said
+        assert kvledger("doctor", config=asked).exit_code == 0
+        store.send_signal(signal.SIGINT)
+        assert store.wait(30) == 0
+
+
+@pytest.mark.parametrize(("end", "status"), [("Ctrl-C", 0), ("stop", 1)])
+def test_the_store_command_without_a_master_is_the_store_that_engines_here_find(kvledger, tmp_path, end, status):
+    """If somebody else stops the store, the command fails, so that a service manager starts it again."""
+    here = {"KVLEDGER_EMBEDDED_DIR": str(tmp_path), "KVLEDGER_EMBEDDED_LINGER_S": "0"}
+    with store_command(KVLEDGER_GLOBAL_SEGMENT_SIZE="64MiB", **here) as (store, said):
+        assert "Ctrl-C lets it go: it ends 0 s after the last engine" in said
+        assert kvledger("keys", **here).exit_code == 0
+        if end == "stop":
+            assert kvledger("store", "stop", **here).exit_code == 0
+        else:
+            store.send_signal(signal.SIGINT)
+        assert store.wait(30) == status
     assert "no embedded store runs here" in kvledger("keys", **here).output
 
 
@@ -156,11 +157,9 @@ def test_keys_lists_namespaces_and_reads_some_back(kvledger, filled):
     assert [cell.strip() for cell in row.split("│")[2:-1]] == ["1", "5", "5", "5", "0.2", "3 of 3"]
 
 
-def test_a_namespace_is_shown_whole_and_as_json(kvledger, filled, store):
+def test_a_namespace_is_shown_whole_and_as_json(kvledger, filled, make_rank):
     long = KeySpace(namespace="ns", cache_prefix="[b]" + "p" * 150)
-    make = Rank(store, long, seed=1)
-    make.run(job(1, Kind.STORE, [0], [0]))
-    make.side.close()
+    make_rank(long, seed=1).run(job(1, Kind.STORE, [0], [0]))
     name = f"{long.cache_prefix}@ns"
     assert name in kvledger("keys", "--master-http", filled["http"], config=filled["config"]).output
     asked = "--json", "--sample", "1", "--master-http", filled["http"]
@@ -172,11 +171,9 @@ def test_a_namespace_is_shown_whole_and_as_json(kvledger, filled, store):
     assert row["bytes"] > 0
 
 
-def test_clear_takes_one_namespace_and_leaves_the_others(kvledger, filled, store, keys):
+def test_clear_takes_one_namespace_and_leaves_the_others(kvledger, filled, store, keys, make_rank):
     others = KeySpace(namespace="ns2", cache_prefix=keys.cache_prefix)
-    make = Rank(store, others, seed=1)
-    make.run(job(1, Kind.STORE, [0], [0]))
-    make.side.close()
+    make_rank(others, seed=1).run(job(1, Kind.STORE, [0], [0]))
     before = set(list_keys(store.metrics_port))
     asked = "--master-http", filled["http"]
     assert kvledger("clear", "nobody", "--yes", *asked, config=filled["config"]).exit_code == 2
@@ -221,24 +218,14 @@ def test_keys_and_clear_start_no_store(kvledger, tmp_path):
 
 # -- the command as a process ------------------------------------------------------
 
-COMMAND = [sys.executable, "-m", "kvledger"]
 SOON_S = 15.0
 """A mistake in the settings is told within this time, whatever the model's size."""
 
 
 def test_a_command_that_succeeds_has_no_error_lines(filled):
     """Mooncake calls it an error that a client without memory has no segment."""
-    command = [
-        *COMMAND,
-        "keys",
-        "--sample",
-        "1",
-        "--master-http",
-        filled["http"],
-        "--kv-transfer-config",
-        filled["config"],
-    ]
-    run = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    where = "--master-http", filled["http"], "--kv-transfer-config", filled["config"]
+    run = python("-m", "kvledger", "keys", "--sample", "1", *where)
     assert (run.returncode, run.stderr) == (0, "")
 
 
@@ -266,11 +253,9 @@ def test_the_doctor_answers_programs_too(kvledger):
 )
 def test_serve_tells_a_mistake_before_it_loads_vllm(tmp_path, arguments, environment, named):
     (tmp_path / "vllm.py").write_text("raise SystemExit('vLLM was loaded')")
-    environment = {**os.environ, "PYTHONPATH": str(tmp_path), "KVLEDGER_EMBEDDED_DIR": str(tmp_path), **environment}
+    variables = {"PYTHONPATH": str(tmp_path), "KVLEDGER_EMBEDDED_DIR": str(tmp_path), **environment}
     begin = time.monotonic()
-    run = subprocess.run(
-        [*COMMAND, "serve", *arguments], env=environment, capture_output=True, text=True, timeout=120, check=False
-    )
+    run = python("-m", "kvledger", "serve", *arguments, **variables)
     assert run.returncode == 1, run.stderr
     assert named in run.stderr
     assert "Traceback" not in run.stderr
@@ -279,7 +264,7 @@ def test_serve_tells_a_mistake_before_it_loads_vllm(tmp_path, arguments, environ
 
 @pytest.fixture(scope="module")
 def bare(tmp_path_factory) -> dict[str, str]:
-    """An environment in which kvledger was installed without an extra."""
+    """An environment in which kvledger was installed without an extra. Python's -S leaves out all other packages."""
     folder: Path = tmp_path_factory.mktemp("bare")
     wanted = ["packaging", "prometheus-client", "rich", "typer"]  # and what they need
     for name in wanted:
@@ -290,24 +275,18 @@ def bare(tmp_path_factory) -> dict[str, str]:
             if needed.name not in wanted and (needed.marker is None or needed.marker.evaluate({"extra": ""})):
                 wanted.append(needed.name)
     paths = [str(folder), str(Path(package.__file__).parents[1])]
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths), "KVLEDGER_EMBEDDED_DIR": str(folder)}
-
-
-def without_extras(bare: dict[str, str], *arguments: str) -> "subprocess.CompletedProcess[str]":
-    """Python's -S leaves out the installed packages."""
-    command = [sys.executable, "-S", "-m", "kvledger", *arguments]
-    return subprocess.run(command, env=bare, capture_output=True, text=True, timeout=120, check=False)
+    return {"PYTHONPATH": os.pathsep.join(paths), "KVLEDGER_EMBEDDED_DIR": str(folder)}
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["serve", "--help"], ["doctor", "--help"]])
 def test_the_command_explains_itself_without_extras(bare, arguments):
-    run = without_extras(bare, *arguments)
+    run = python("-S", "-m", "kvledger", *arguments, **bare)
     assert (run.returncode, run.stderr) == (0, "")
     assert "kvledger" in run.stdout
 
 
 def test_the_doctor_says_what_is_missing_and_how_to_install_it(bare):
-    run = without_extras(bare, "doctor", "--json")
+    run = python("-S", "-m", "kvledger", "doctor", "--json", **bare)
     assert (run.returncode, run.stderr) == (1, "")
     wrong = [finding["text"] for finding in json.loads(run.stdout)["findings"] if not finding["well"]]
     assert [name for name in ("vLLM", "Mooncake") if any(name in text for text in wrong)] == ["vLLM", "Mooncake"]
@@ -320,10 +299,7 @@ def test_the_doctor_names_a_package_that_stops_vllm(tmp_path):
     (tmp_path / "torchvision/__init__.py").write_text("raise RuntimeError('operator torchvision::nms does not exist')")
     (tmp_path / "torchvision-0.28.0.dist-info").mkdir()
     (tmp_path / "torchvision-0.28.0.dist-info/METADATA").write_text("Name: torchvision\nVersion: 0.28.0\n")
-    environment = {**os.environ, "PYTHONPATH": str(tmp_path), "KVLEDGER_EMBEDDED_DIR": str(tmp_path)}
-    run = subprocess.run(
-        [*COMMAND, "doctor", "--json"], env=environment, capture_output=True, text=True, timeout=600, check=False
-    )
+    run = python("-m", "kvledger", "doctor", "--json", PYTHONPATH=str(tmp_path), KVLEDGER_EMBEDDED_DIR=str(tmp_path))
     [wrong] = [finding["text"] for finding in json.loads(run.stdout)["findings"] if not finding["well"]]
     assert "torchvision 0.28.0" in wrong
     assert "uninstall" in wrong

@@ -9,46 +9,31 @@ from typing import Any
 
 import pytest
 
-from demo.faults import Fault, Gate, Operation
+from demo.faults import Fault
 from kvledger.mooncake.embedded import running_embedded
 from kvledger.protocol import Kind
 from kvledger.worker import lanes
 from tests.support.live import LiveEngine, live_engine
+from tests.support.ranks import hold
 
 PROMPT_A = list(range(100, 120))
 PROMPT_B = list(range(200, 220))
 
 
-def filled(engines, **facts) -> LiveEngine:
-    """An idle engine that has served prompt A, and stored it."""
-    engine: LiveEngine = engines(**facts)
-    engine.add("a", PROMPT_A)
-    engine.run_to_idle()
-    return engine
-
-
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("mode", ["staged", "direct"])
 def test_second_engine_serves_the_prompts_from_the_store(engines, ranks, mode):
-    cold = filled(engines, ranks=ranks, transfer_mode=mode)
+    cold = engines(ranks=ranks, transfer_mode=mode)
+    cold.serve("a", PROMPT_A)
     cold.assert_right()
     warm = engines(ranks=ranks, transfer_mode=mode)
 
     warm.add("a", PROMPT_A)
-    warm.add("longer", PROMPT_A + PROMPT_B)
-    warm.run_to_idle()
+    warm.serve("longer", PROMPT_A + PROMPT_B)
 
     warm.assert_right()
     assert warm.connector.snapshot()["hit_tokens"] == 16, "the longer prompt shares the first one's blocks"
     assert len(cold.stored_keys()) == 10 * ranks
-
-
-def hold(engine: LiveEngine, operation: Operation, *, rank: int = 0, call: int | None = None) -> Gate:
-    """Hold this rank's calls of an operation."""
-    held = Gate()
-    client = engine.clients[f"rank{rank}"]
-    client.add(Fault(operation=operation, call=None if call is None else client.calls(operation) + call, gate=held))
-    return held
 
 
 def broken(*_: object) -> None:
@@ -64,9 +49,9 @@ def preempt(engine: LiveEngine, request_id: str) -> None:
 
 
 def test_core_does_not_spin_while_a_load_is_all_that_it_waits_for(engines):
-    filled(engines)
+    engines().serve("a", PROMPT_A)
     warm = engines()
-    held = hold(warm, "get")
+    held = hold(warm.clients["rank0"], "get")
     warm.add("a", PROMPT_A)
     warm.run(held.reached.is_set)
     threading.Timer(0.5, held.open).start()
@@ -82,13 +67,12 @@ def test_core_does_not_spin_while_a_load_is_all_that_it_waits_for(engines):
 def test_reset_while_a_store_is_in_flight_fails_but_harms_nothing(engines):
     """vLLM checks the pool before it asks the connector, so pins make the reset raise; the engine must go on."""
     engine = engines(ranks=1)
-    held = hold(engine, "exists")
+    held = hold(engine.clients["rank0"], "exists")
     engine.add("a", PROMPT_A, max_tokens=8)
     engine.step()
     with pytest.raises(RuntimeError, match="reset"):
         engine.scheduler.reset_prefix_cache(reset_running_requests=True)
     held.open()
-    engine.run_to_idle()
     engine.assert_right()
 
 
@@ -107,7 +91,7 @@ def test_preemption_storm_in_a_small_pool_behind_a_slow_store(engines):
 def test_preempted_requests_find_in_the_store_what_their_own_jobs_saved(engines):
     """A preempted request's queued jobs still run: its resume loads instead of recomputing."""
     engine = engines(num_blocks=40)
-    held = hold(engine, "exists", call=1)
+    held = hold(engine.clients["rank0"], "exists", call=1)
     engine.add("a", PROMPT_A, max_tokens=6)
     engine.step()
     assert held.reached.wait(10)
@@ -123,7 +107,7 @@ def test_preempted_requests_find_in_the_store_what_their_own_jobs_saved(engines)
 class TestAcceptedTokens:
     @pytest.mark.parametrize("accepted", range(17))
     def test_core_may_accept_any_number_up_to_what_was_offered(self, engines, accepted):
-        filled(engines)
+        engines().serve("a", PROMPT_A)
         warm = engines()
         connector = warm.connector
         offer = connector.get_num_new_matched_tokens
@@ -136,19 +120,15 @@ class TestAcceptedTokens:
             return accepted, load_async and accepted > 0
 
         connector.get_num_new_matched_tokens = lowered
-        warm.add("a", PROMPT_A)
-        warm.run_to_idle()
+        warm.serve("a", PROMPT_A)
         warm.assert_right()
         assert warm.connector.snapshot()["hit_tokens"] == accepted
 
     def test_prompt_that_is_stored_whole_leaves_a_token_to_compute(self, engines):
-        cold = engines()
-        cold.add("a", PROMPT_A[:16])
-        cold.run_to_idle()
+        engines().serve("a", PROMPT_A[:16])
         warm = engines()
         for length in (1, 3, 4, 5, 15, 16, 17):
-            warm.add(f"n{length}", PROMPT_A[:length] if length < 17 else [*PROMPT_A[:16], 7])
-            warm.run_to_idle()
+            warm.serve(f"n{length}", PROMPT_A[:length] if length < 17 else [*PROMPT_A[:16], 7])
         warm.assert_right()
 
 
@@ -156,11 +136,10 @@ class TestFailedLoads:
     @pytest.mark.parametrize("bad_block", [0, 2])
     @pytest.mark.parametrize("bad_rank", [0, 1])
     def test_lost_key_costs_a_recomputation_once(self, engines, bad_block, bad_rank):
-        filled(engines, ranks=2)
+        engines(ranks=2).serve("a", PROMPT_A)
         warm = engines(ranks=2)
         warm.clients[f"rank{bad_rank}"].add(Fault(operation="get", code=-704, positions=frozenset({bad_block})))
-        warm.add("a", PROMPT_A)
-        warm.run_to_idle()
+        warm.serve("a", PROMPT_A)
         warm.assert_right()
         snapshot = warm.connector.snapshot()
         assert snapshot["loads_accepted"] == 1
@@ -170,7 +149,7 @@ class TestFailedLoads:
     def test_what_one_rank_will_never_do_again_is_not_asked_of_any(self, engines, kind, monkeypatch, caplog):
         """Its lanes have died for good. The first requests learn it; later ones compute, and nothing is pinned for them."""
         monkeypatch.setattr(lanes, "RESTART_PAUSE_S", 0.01)
-        filled(engines, ranks=2)
+        engines(ranks=2).serve("a", PROMPT_A)
         engine = engines(ranks=2, retry_backoff_s=0.01)
         stage = engine.ranks[1].connector.rank_side._threads.stages[kind][0]
         for lane in stage:
@@ -179,8 +158,7 @@ class TestFailedLoads:
             if engine.connector.snapshot()["never"]:
                 break
             assert engine.scheduler.reset_prefix_cache()
-            engine.add(f"dies{i}", PROMPT_A if kind is Kind.LOAD else [i, *PROMPT_B])
-            engine.run_to_idle()
+            engine.serve(f"dies{i}", PROMPT_A if kind is Kind.LOAD else [i, *PROMPT_B])
             for lane in stage:
                 if lane._deaths:
                     lane._thread.join(30)
@@ -189,8 +167,7 @@ class TestFailedLoads:
 
         jobs = engine.connector.scheduler_side.view().ledger.next_job
         assert engine.scheduler.reset_prefix_cache()
-        engine.add("later", PROMPT_A if kind is Kind.LOAD else range(300, 320))
-        engine.run_to_idle()
+        engine.serve("later", PROMPT_A if kind is Kind.LOAD else range(300, 320))
 
         assert engine.connector.scheduler_side.view().ledger.next_job == jobs
         engine.assert_outputs()
@@ -203,14 +180,13 @@ class TestStoreTrouble:
         engine.clients["rank0"].add(Fault(operation="put", call=1, code=-600))
         engine.add("a", PROMPT_A, max_tokens=40)
         engine.run(lambda: len(engine.stored_keys()) == 5)
-        engine.run_to_idle()
         engine.assert_right()
 
     @pytest.mark.parametrize("mode", ["staged", "direct"])
     def test_pins_never_starve_a_full_length_request_while_the_store_hangs(self, engines, mode):
         """Copied blocks are free although the store has not answered; those that it reads itself are within the budget."""
         engine = engines(stall_timeout_s=0.05, transfer_mode=mode)
-        held = hold(engine, "exists")
+        held = hold(engine.clients["rank0"], "exists")
         for i in range(6):
             engine.add(f"r{i}", [400 + i] * 30, max_tokens=20)
         engine.add("long", list(range(50)), max_tokens=14)
@@ -222,7 +198,6 @@ class TestStoreTrouble:
             assert engine.connector.snapshot()["blocks_pinned"] > 0
             assert engine.connector.snapshot()["blocks_pinned_max"] <= 16
         held.open()
-        engine.run_to_idle()
         engine.assert_right()
 
     def test_dead_master_costs_hits_only_and_no_long_wait(self, tmp_path):
@@ -231,8 +206,7 @@ class TestStoreTrouble:
             running_embedded(tmp_path / "store", 32 << 20) as store,
             live_engine(store, ranks=2, **bounds) as engine,
         ):
-            engine.add("a", PROMPT_A, max_tokens=8)
-            engine.run_to_idle()
+            engine.serve("a", PROMPT_A, max_tokens=8)
             os.kill(store.master_pid, signal.SIGKILL)
             for i in range(8):
                 engine.add(f"r{i}", [500 + i] * 20, max_tokens=20)
@@ -245,26 +219,20 @@ class TestStoreTrouble:
 
 
 class TestLookups:
-    def silence(self, engine: LiveEngine) -> Gate:
-        held = Gate()
-        engine.clients["lookup"].add(Fault(operation="exists", gate=held))
-        return held
-
     def test_silent_store_is_a_miss_after_the_bound_and_never_holds_up_a_step(self, engines):
         engine = engines(lookup_wait_s=0.01, lookup_timeout_s=3.0)
-        held = self.silence(engine)
+        held = hold(engine.clients["lookup"], "exists")
         for i in range(20):
             engine.add(f"r{i}", [500 + i] * 20)
         engine.run(lambda: all(r.is_finished() for r in engine.requests.values()))
         assert engine.slowest_step_s < 1.5  # half of what one blocking lookup would take
         assert engine.connector.snapshot()["lookups"]["timed_out"] > 0
         held.open()
-        engine.run_to_idle()
         engine.assert_right()
 
     def test_abort_before_the_answer_leaves_nothing(self, engines):
         engine = engines(lookup_wait_s=0.0)
-        held = self.silence(engine)
+        held = hold(engine.clients["lookup"], "exists")
         engine.add("a", PROMPT_A)
         engine.step()
         engine.abort("a")
@@ -273,25 +241,21 @@ class TestLookups:
         engine.assert_idle()
 
     def test_blocks_of_the_local_hit_are_probed_once_a_minute_only(self, engines):
-        engine = filled(engines)
+        engine = engines()
+        engine.serve("a", PROMPT_A)
         for name, keys in (("b", 5 + 4), ("c", 4)):
             probed = engine.connector.snapshot()["lookups"]["keys"]
-            engine.add(name, [*PROMPT_A, ord(name), *PROMPT_B[1:]])
-            engine.run_to_idle()
+            engine.serve(name, [*PROMPT_A, ord(name), *PROMPT_B[1:]])
             assert engine.connector.snapshot()["lookups"]["keys"] - probed == keys
         engine.assert_right()
 
     def test_lookup_that_raises_is_a_miss_and_the_next_one_works(self, engines):
-        filled(engines)
+        engines().serve("a", PROMPT_A)
         warm = engines()
         warm.clients["lookup"].add(Fault(operation="exists", call=1, error=RuntimeError("broke")))
-        warm.add("a", PROMPT_A)
-        warm.run_to_idle()
-        assert warm.connector.snapshot()["hit_tokens"] == 0
+        assert warm.serve("a", PROMPT_A) == 0
         assert warm.scheduler.reset_prefix_cache()
-        warm.add("b", PROMPT_A)
-        warm.run_to_idle()
-        assert warm.connector.snapshot()["hit_tokens"] == 16
+        assert warm.serve("b", PROMPT_A) == 16
         warm.assert_right()
 
 
@@ -305,38 +269,28 @@ def test_block_is_stored_only_once_for_requests_that_share_it(engines):
 
 
 def test_producer_saves_and_consumer_loads_only(engines):
-    filled(engines, role="kv_producer")
+    engines(role="kv_producer").serve("a", PROMPT_A)
     consumer = engines(role="kv_consumer")
     consumer.add("a", PROMPT_A)
-    consumer.add("b", PROMPT_B)
-    consumer.run_to_idle()
+    consumer.serve("b", PROMPT_B)
     consumer.assert_right()
     assert consumer.connector.snapshot()["hit_tokens"] == 16
     assert consumer.connector.snapshot()["store_jobs"]["done"] == 0
 
 
-def test_a_consumer_writes_back_what_it_has_decoded_and_no_prompts(engines):
-    consumer = engines(role="kv_consumer", save_decode_cache=True)
-    consumer.add("a", PROMPT_A, max_tokens=21)
-    consumer.run_to_idle()
-    consumer.assert_right()
-    assert len(consumer.stored_keys()) == 5, "of ten blocks those behind the prompt"
+@pytest.mark.parametrize(("role", "stored"), [("kv_both", 10), ("kv_consumer", 5)])
+def test_decode_blocks_are_saved_when_asked_and_a_consumer_saves_no_prompt(engines, role, stored):
+    engine = engines(role=role, save_decode_cache=True)
+    engine.serve("a", PROMPT_A, max_tokens=21)
+    engine.assert_right()
+    assert len(engine.stored_keys()) == stored
 
 
 def test_an_engine_may_give_memory_and_move_no_kv(engines):
-    filled(engines)
+    engines().serve("a", PROMPT_A)
     engine = engines(role="kv_consumer", enable_lookup=False)
-    engine.add("a", PROMPT_A, max_tokens=21)
-    engine.run_to_idle()
+    engine.serve("a", PROMPT_A, max_tokens=21)
     engine.assert_outputs()
     engine.assert_idle()
     snapshot = engine.connector.snapshot()
     assert (snapshot["hit_tokens"], snapshot["never"]) == (0, ["store"])
-
-
-def test_decode_blocks_are_saved_when_asked(engines):
-    engine = engines(save_decode_cache=True)
-    engine.add("a", PROMPT_A, max_tokens=21)
-    engine.run_to_idle()
-    engine.assert_right()
-    assert len(engine.stored_keys()) == 10

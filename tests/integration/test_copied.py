@@ -6,6 +6,7 @@ import pytest
 
 from demo.faults import Gate
 from kvledger.protocol import Kind, Result
+from tests.support.processes import wait_until
 from tests.support.ranks import Rank, job, same_block
 
 BLOCKS = [0, 1, 2, 3]
@@ -13,7 +14,7 @@ BLOCKS = [0, 1, 2, 3]
 
 def hold_copies(rank: Rank) -> Gate:
     """Hold the rank's copies of blocks before they begin."""
-    gate, layout = Gate(), threads(rank).store.context.layouts[0]
+    gate, layout = Gate(), rank.threads.store.context.layouts[0]
     gather = layout.gather
 
     def held(*args: Any) -> None:
@@ -22,10 +23,6 @@ def hold_copies(rank: Rank) -> Gate:
 
     layout.gather = held
     return gate
-
-
-def threads(rank: Rank) -> Any:
-    return rank.side._threads
 
 
 def test_a_copy_that_ends_after_its_job_was_given_up_is_thrown_away(make_rank):
@@ -42,8 +39,7 @@ def test_a_copy_that_ends_after_its_job_was_given_up_is_thrown_away(make_rank):
     assert [r.result for r in reports] == [Result.INDETERMINATE]
     rank.overwrite(BLOCKS)
     held.open()
-    while threads(rank).running():
-        rank.side.wait_idle(0.01)
+    wait_until(lambda: not rank.threads.running())
 
     assert [r.result for r in rank.run(job(2, Kind.STORE, [5], [5]))] == [Result.DONE]
     assert [r.result for r in reader.run(job(1, Kind.LOAD, BLOCKS, BLOCKS))] == [Result.FAILED]
@@ -54,7 +50,6 @@ def test_a_copy_that_ends_after_its_job_was_given_up_is_thrown_away(make_rank):
 @pytest.mark.parametrize("num_blocks", [18, 33])
 def test_a_pool_that_just_fits_a_request_stores_all_of_it(engines, num_blocks):
     engine = engines(num_blocks=num_blocks)
-    engine.add("a", list(range(62)), max_tokens=1)
-    engine.run_to_idle()
+    engine.serve("a", list(range(62)), max_tokens=1)
     engine.assert_right()
     assert len(engine.stored_keys()) == 15

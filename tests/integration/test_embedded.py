@@ -34,6 +34,7 @@ from kvledger.mooncake.embedded import (
     used_bytes,
 )
 from kvledger.mooncake.lease_socket import peer, socket_name
+from tests.support.processes import environment
 
 MIB = 1 << 20
 
@@ -85,9 +86,8 @@ class EngineProcess(subprocess.Popen[str]):
     """Another process that takes a lease, until it is killed or its input ends."""
 
     def __init__(self, folder: Path, script: str = "") -> None:
-        environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         command = [sys.executable, "-c", script or LEASE, str(folder)]
-        super().__init__(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment)
+        super().__init__(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment())
 
     def daemon(self) -> int:
         """The daemon's process id, once the lease is taken."""
@@ -203,24 +203,18 @@ def test_sigterm_ends_it_also_where_its_starter_has_blocked_the_signal(tmp_path:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def test_when_the_master_dies_the_store_ends_and_says_so(tmp_path: Path) -> None:
+@pytest.mark.parametrize("killed", ["master", "daemon"])
+def test_master_and_daemon_end_together_and_the_next_engine_starts_a_new_store(tmp_path: Path, killed: str) -> None:
     with ensured(settings_for(tmp_path, linger_s=60)) as old:
-        os.kill(old.master_pid, signal.SIGKILL)
+        exits = Exits(old.master_pid)
+        os.kill(old.master_pid if killed == "master" else old.pid, signal.SIGKILL)
+        assert exits.wait(20)
         assert old.wait_ended(20)
-        assert "mooncake_master ended by itself (status -9)" in (tmp_path / "daemon.log").read_text()
+        if killed == "master":
+            assert "mooncake_master ended by itself (status -9)" in (tmp_path / "daemon.log").read_text()
         with ensured(settings_for(tmp_path)) as new:
             assert new.pid != old.pid
             assert list_keys(new.metrics_port) == []
-
-
-def test_when_the_daemon_is_killed_its_master_goes_too_and_the_next_engine_starts_a_new_one(tmp_path: Path) -> None:
-    with ensured(settings_for(tmp_path, linger_s=60)) as old:
-        exits = Exits(old.master_pid)
-        os.kill(old.pid, signal.SIGKILL)
-        assert exits.wait(20)
-        assert old.wait_ended(5)
-        with ensured(settings_for(tmp_path)) as new:
-            assert new.pid != old.pid
 
 
 def test_a_smaller_store_than_asked_for_is_said(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -371,8 +365,7 @@ find_embedded(load_settings({{}}, {{}})).stop()
 def run_apart(script: str, *arguments: str, apart: tuple[str, ...] = ("--net", "--mount")) -> str:
     """What a script prints that runs in namespaces of its own."""
     command = ["unshare", *apart, sys.executable, "-c", script, *arguments]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    return subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE, text=True, timeout=300).stdout
+    return subprocess.run(command, env=environment(), check=True, stdout=subprocess.PIPE, text=True, timeout=300).stdout
 
 
 def may_make_namespaces() -> bool:
@@ -458,9 +451,6 @@ def test_the_longest_linger_time_counts_and_a_look_does_not_renew_it(tmp_path: P
         again = show_embedded(settings_for(tmp_path))
         assert again is not None
         assert again.stays_s < shown.stays_s
-        look = find_embedded(settings_for(tmp_path))
-        assert look is not None
-        look.stop()
 
 
 def test_a_new_engine_keeps_the_store_alive_before_it_takes_a_lease(tmp_path: Path) -> None:

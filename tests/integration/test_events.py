@@ -10,18 +10,18 @@ from typing import Any
 import pytest
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
-from demo.faults import Fault, Gate
+from demo.faults import Fault
 from kvledger.keys import parse_key
 from kvledger.mooncake.codes import Code
 from kvledger.observe import events as events_module
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.engine.oracle import prompt_tokens
-from tests.support.live import LiveEngine
+from tests.support.live import PROMPT, LiveEngine
+from tests.support.ranks import hold
 from tests.support.router import Publisher, Router
 from tests.unit.identity.engines import make_adapter
 
 BLOCK = 4
-PROMPT = list(range(100, 120))
 
 
 class Watched:
@@ -104,8 +104,7 @@ def test_at_any_time_what_is_told_is_stored_and_at_rest_all_of_it_is_told(watch,
 
 def test_a_block_is_told_when_the_last_rank_has_stored_it(watch):
     one = watch(ranks=2)
-    gate = Gate()
-    one.engine.clients["rank1"].add(Fault(operation="put", gate=gate))
+    gate = hold(one.engine.clients["rank1"], "put")
     one.engine.add("a", PROMPT)
     one.engine.run(gate.reached.is_set)
     one.engine.run(lambda: one.engine.ranks[0].connector.rank_side.wait_idle(0.0))
@@ -121,8 +120,7 @@ def test_a_block_that_a_lookup_misses_is_told_as_removed_and_as_stored_when_it_i
     one.engine.pool.evict_blocks(set(range(1, one.engine.shape.num_blocks)))
     lost = bytes(one.engine.requests["0"].block_hashes[2])
     assert one.engine.clients["rank0"].remove([k for k in one.engine.stored_keys() if lost.hex() in k]) == [0]
-    gate = Gate()
-    one.engine.clients["rank0"].add(Fault(operation="put", gate=gate))
+    gate = hold(one.engine.clients["rank0"], "put")
     one.engine.add("again", PROMPT)
     one.engine.run(gate.reached.is_set)
     assert lost not in one.believed()
@@ -158,8 +156,7 @@ def test_a_reset_that_core_refuses_takes_only_the_stores_blocks_away(watch):
     """What is on its way then is stored under keys that nobody looks up any more."""
     one = watch(transfer_mode="direct")  # staged, the blocks would be free already
     one.serve(PROMPT)
-    gate = Gate()
-    one.engine.clients["rank0"].add(Fault(operation="put", gate=gate))
+    gate = hold(one.engine.clients["rank0"], "put")
     one.engine.add("runs", [1, 2, 3, 4, 5], max_tokens=8)
     one.engine.run(gate.reached.is_set)
     assert not one.engine.scheduler.reset_prefix_cache(reset_connector=True)
@@ -172,8 +169,7 @@ def test_a_reset_that_core_refuses_takes_only_the_stores_blocks_away(watch):
 def test_events_say_whose_adapter_which_group_and_where(watch, tmp_path):
     one = watch()
     one.serve(PROMPT)
-    one.engine.add_with_adapter("styled", PROMPT, make_adapter(tmp_path / "adapter"))
-    one.engine.run_to_idle()
+    one.engine.serve_with("styled", PROMPT, adapter=make_adapter(tmp_path / "adapter"))
     assert len(one.believed()) == 10
     event, styled = one.router.stored
     assert (styled.lora_id, styled.lora_name, styled.extra_keys) == (1, "style", [("style",)] * 5)

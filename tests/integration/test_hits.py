@@ -2,10 +2,9 @@
 
 import pytest
 
-from demo.faults import Fault, Gate
-from tests.support.live import LiveEngine
+from tests.support.live import PROMPT, LiveEngine
+from tests.support.ranks import hold
 
-PROMPT = list(range(100, 120))
 TAIL = list(range(200, 220))
 HIT = 16
 """Tokens of either that a hit brings: the last block is not needed as a whole."""
@@ -14,25 +13,14 @@ HIT = 16
 @pytest.fixture
 def warm(engines) -> LiveEngine:
     """An engine that has served nothing, on a store that has the prompt; lookups may not hold up a step."""
-    cold = engines()
-    cold.add("a", PROMPT)
-    cold.run_to_idle()
+    engines().serve("a", PROMPT)
     engine: LiveEngine = engines(lookup_wait_s=0.0)
     return engine
 
 
-def held(engine: LiveEngine, client: str, fault: Fault) -> Gate:
-    """The fault's gate, once the client has the fault."""
-    engine.clients[client].add(fault)
-    assert fault.gate is not None
-    return fault.gate
-
-
 class TestOnArrival:
     def test_a_request_is_asked_for_before_there_is_room_for_it_and_only_once(self, engines):
-        cold = engines()
-        cold.add("a", PROMPT)
-        cold.run_to_idle()
+        engines().serve("a", PROMPT)
         engine = engines(max_num_seqs=1)
         engine.add("running", [300] * 20)
         engine.add("waiting", PROMPT)
@@ -46,19 +34,16 @@ class TestOnArrival:
     def test_an_answer_that_ends_within_what_core_has_by_now_is_not_the_last_word(self, engines):
         """While the request waits another one computes its beginning, which the store lacks; the rest is there."""
         cold = engines()
-        cold.add("a", PROMPT + TAIL)
-        cold.run_to_idle()
+        cold.serve("a", PROMPT + TAIL)
         first = cold.requests["a"].block_hashes[0].hex()
         assert cold.clients["rank0"].remove_by_prefix(next(k for k in cold.stored_keys() if k.endswith(first))) == 1
         engine = engines(max_num_seqs=1)
         engine.add("running", PROMPT)
-        engine.add("waiting", PROMPT + TAIL)
-        engine.run_to_idle()
-        assert engine.connector.snapshot()["hit_tokens"] == HIT
+        assert engine.serve("waiting", PROMPT + TAIL) == HIT
         engine.assert_right()
 
     def test_requests_that_arrive_together_cost_one_call(self, warm):
-        gate = held(warm, "lookup", Fault(operation="exists", call=1, gate=Gate()))
+        gate = hold(warm.clients["lookup"], "exists", call=1)
         warm.add("first", PROMPT)
         warm.step()
         assert gate.reached.wait(10)
@@ -81,7 +66,7 @@ class TestOnArrival:
 
 class TestSharing:
     def test_a_second_request_waits_for_the_first_ones_load_and_shares_it(self, warm):
-        gate = held(warm, "rank0", Fault(operation="get", gate=Gate()))
+        gate = hold(warm.clients["rank0"], "get")
         for name in ("first", "second"):
             warm.add(name, PROMPT)
         warm.run(gate.reached.is_set)
@@ -95,11 +80,9 @@ class TestSharing:
     @pytest.mark.parametrize(("how", "loads"), [("fails", 1), ("is aborted", 2), ("takes too long", 2)])
     def test_it_does_not_wait_any_more_if_that_load(self, engines, how, loads):
         """What did not arrive the first request computes at once, and the second shares that."""
-        cold = engines()
-        cold.add("a", PROMPT)
-        cold.run_to_idle()
+        engines().serve("a", PROMPT)
         warm = engines(shared_load_wait_s=0.2 if how == "takes too long" else 60.0)
-        gate = held(warm, "rank0", Fault(operation="get", call=1, gate=Gate(), code=-704 if how == "fails" else None))
+        gate = hold(warm.clients["rank0"], "get", call=1, code=-704 if how == "fails" else None)
         for name in ("first", "second"):
             warm.add(name, PROMPT)
         warm.run(gate.reached.is_set)
@@ -121,8 +104,7 @@ class TestDeclining:
         prompts = [[first] * 20 for first in range(300, 310)]
         for again in (False, True):
             for i, prompt in enumerate(prompts):
-                engine.add(f"{again}{i}", prompt)
-                engine.run_to_idle()
+                engine.serve(f"{again}{i}", prompt)
             assert engine.scheduler.reset_prefix_cache()
         snapshot = engine.connector.snapshot()
         assert (snapshot["loads_accepted"], snapshot["loads_declined"]) == ((3, 7) if declines else (10, 0))
@@ -132,14 +114,12 @@ class TestDeclining:
 def test_an_evicted_prefix_is_stored_again_by_the_next_request(engines):
     """Not only the block at which its lookup stopped."""
     engine = engines()
-    engine.add("a", PROMPT)
-    engine.run_to_idle()
+    engine.serve("a", PROMPT)
     stored = engine.stored_keys()
     engine.clients["rank0"].remove(stored)
     engine.pool.evict_blocks(set(range(1, engine.shape.num_blocks)))
 
-    engine.add("b", PROMPT)
-    engine.run_to_idle()
+    engine.serve("b", PROMPT)
 
     assert engine.stored_keys() == stored
     assert len(stored) == 5

@@ -12,17 +12,16 @@ from prometheus_client import REGISTRY
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorLogging, KVConnectorProm
 from vllm.v1.metrics.prometheus import unregister_vllm_metrics
 
-from demo.faults import Fault, Gate
+from demo.faults import Fault
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.observe.metrics import PREFIX
 from kvledger.plugin import NAME, register
 from kvledger_conformance.engine.compat import Shape, make_config
-from tests.support.live import LiveEngine
+from tests.support.live import PROMPT, LiveEngine
+from tests.support.ranks import hold
 
 OBJECT_BYTES = 64
-PROMPT = list(range(100, 120))
-"""Five blocks. A hit has four of them at most: a token is always left to compute."""
 
 
 class FrontEnd:
@@ -71,8 +70,7 @@ def seen(engines):
 
 def test_what_one_engine_saves_and_another_loads(seen):
     cold, front = seen(ranks=2)
-    cold.add("a", PROMPT)
-    cold.run_to_idle()
+    cold.serve("a", PROMPT)
     assert front.value("lookup_tokens_total", result="miss") == 16
     assert front.value("jobs_total", kind="store", result="done") == front.value("job_seconds_count", kind="store") == 1
     for rank in "01":
@@ -80,8 +78,7 @@ def test_what_one_engine_saves_and_another_loads(seen):
         assert front.value("bytes_total", rank=rank, operation="put") == 5 * OBJECT_BYTES
 
     warm, front = seen(ranks=2)
-    warm.add("a", PROMPT)
-    warm.run_to_idle()
+    warm.serve("a", PROMPT)
     assert front.value("lookup_tokens_total", result="hit") == 16
     assert front.value("lookups_total", result="answered") == front.value("lookup_seconds_count") == 1
     assert front.value("jobs_total", kind="load", result="done") == 1
@@ -106,8 +103,7 @@ def test_an_engine_at_rest_is_shown_at_rest(seen):
 
 def test_a_store_that_does_not_answer_is_seen_while_it_lasts(seen):
     engine, front = seen()
-    gate = Gate()
-    engine.clients["rank0"].add(Fault(operation="put", gate=gate))
+    gate = hold(engine.clients["rank0"], "put")
     engine.add("a", PROMPT)
     engine.run(lambda: (front.value("oldest_job_age_seconds", kind="store") or 0) > 1)
     assert front.value("open_jobs", kind="store") == 1
@@ -121,8 +117,7 @@ def test_a_store_that_does_not_answer_is_seen_while_it_lasts(seen):
 def test_what_the_store_answers_is_shown_by_its_code_and_an_open_breaker_as_open(seen):
     engine, front = seen(breaker_failures=1, max_store_attempts=1)
     engine.clients["rank0"].add(Fault(operation="put", code=int(Code.RPC_FAIL)))
-    engine.add("a", PROMPT)
-    engine.run_to_idle()
+    engine.serve("a", PROMPT)
     assert front.value("objects_total", rank="0", operation="put", code="RPC_FAIL") == 5
     assert front.value("faults_total", rank="0", fault="put RPC_FAIL") == 5
     assert front.value("jobs_total", kind="store", result="unavailable") == 1
@@ -131,8 +126,7 @@ def test_what_the_store_answers_is_shown_by_its_code_and_an_open_breaker_as_open
 
 def test_vllms_log_has_one_line_for_an_interval_in_which_something_happened(seen):
     engine, front = seen()
-    engine.add("a", PROMPT)
-    engine.run_to_idle()
+    engine.serve("a", PROMPT)
     lines: list[str] = []
 
     def log(line: str, *values: str) -> None:
@@ -160,8 +154,7 @@ def test_only_with_vllms_stats_anything_is_collected(seen, wanted):
 
     for connector in connectors:
         connector.get_kv_connector_stats = spied(connector.get_kv_connector_stats)
-    engine.add("a", PROMPT)
-    engine.run_to_idle()
+    engine.serve("a", PROMPT)
     assert engine.connector.snapshot()["store_jobs"]["done"] == 1
     assert len(told) == len(connectors) * engine.steps
     assert any(told) == wanted

@@ -1,16 +1,14 @@
 """The client against a real Mooncake store on loopback: answers, start-up errors, and an end that cannot crash."""
 
 import ctypes
-import os
 import socket
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -25,6 +23,7 @@ from kvledger.mooncake.client import (
 )
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.embedded import EmbeddedStore, list_keys, running_embedded
+from tests.support.processes import python
 
 MIB = 1 << 20
 BUFFER = 4 * MIB
@@ -44,12 +43,6 @@ class Memory:
         """Write there; answers the address."""
         ctypes.memmove(self.address + offset, content, len(content))
         return self.address + offset
-
-
-@pytest.fixture(scope="module")
-def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmbeddedStore]:
-    with running_embedded(tmp_path_factory.mktemp("store"), 64 * MIB) as running:
-        yield running
 
 
 @pytest.fixture(scope="module")
@@ -168,38 +161,22 @@ def test_removing_by_prefix_takes_exactly_the_prefix(
 
 
 def test_a_preferred_segment_is_passed_on(settings: Settings, store: EmbeddedStore) -> None:
-    preferring = load_settings(
-        {"master_server_address": store.master_address, "local_hostname": "127.0.0.1", "preferred_segment": "here:1"},
-        {},
-    )
-    connected = connect(preferring, segment_bytes=MIB * 16)
+    connected = connect(external(store.master_address, preferred_segment="here:1"), segment_bytes=MIB * 16)
     try:
         assert connected._replicate.preferred_segment == "here:1"
     finally:
         connected.close(5)
 
 
-def test_health(settings: Settings, shared: MooncakeClient) -> None:
-    assert shared.health() == client_module.HEALTHY
-
-
 # -- the end ---------------------------------------------------------------
 
 
-def test_after_close_nothing_is_called(settings: Settings, memory: Memory) -> None:
-    closed = connect(settings)
-    closed.close(5)
-    closed.close(5)
-    assert_closed(closed, memory)
-
-
-def test_an_unconnected_client_can_be_closed(memory: Memory) -> None:
-    unconnected = MooncakeClient(name="half-built")
-    assert_closed(unconnected, memory)
-    unconnected.close(1)
-
-
-def assert_closed(client: MooncakeClient, memory: Memory) -> None:
+@pytest.mark.parametrize("connected", [True, False])
+def test_a_closed_or_half_built_client_calls_nothing(settings: Settings, memory: Memory, connected: bool) -> None:
+    client = connect(settings) if connected else MooncakeClient(name="half-built")
+    if connected:
+        assert client.health() == client_module.HEALTHY
+        client.close(5)
     gone = [int(Code.CLIENT_CLOSED)]
     assert client.exists(["a"]) == gone
     assert client.put(["a"], [[memory.address]], [[1]]) == gone
@@ -209,6 +186,7 @@ def assert_closed(client: MooncakeClient, memory: Memory) -> None:
     client.unregister(memory.address)
     with pytest.raises(StoreError, match="closed"):
         client.register(memory.address, 1)
+    client.close(5)
 
 
 def test_close_waits_for_a_call_in_flight(settings: Settings, memory: Memory) -> None:
@@ -294,65 +272,44 @@ def test_a_library_that_always_answers_malformed_is_told_once_and_counted(shared
     assert len(caplog.messages) == 1
 
 
-def test_a_stopped_master_cannot_hold_up_close_or_the_end_of_the_process(tmp_path: Path) -> None:
-    """With the master stopped, a real native call hangs; close returns in its time and the process can end."""
-    with running_embedded(tmp_path, 16 * MIB) as store:
-        script = """
+CONNECT = """
 import os, signal, sys, threading, time
 from kvledger.config import load_settings
 from kvledger.mooncake.client import MooncakeClient
 settings = load_settings({}, {}).attached_to(sys.argv[1])
-client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="t")
-os.kill(int(sys.argv[2]), signal.SIGSTOP)
-threading.Thread(target=client.exists, args=(["a"],), daemon=True).start()
-while not client._in_flight: time.sleep(0.01)
-begin = time.monotonic()
-client.close(0.5)
-took = time.monotonic() - begin
-os.kill(int(sys.argv[2]), signal.SIGCONT)
-print("in time" if took < 5 else took, client.exists(["b"]), flush=True)
+client = MooncakeClient.connect(settings, segment_bytes=int(sys.argv[2]), buffer_bytes=0, name="t")
+def close(timeout_s):
+    begin = time.monotonic()
+    client.close(timeout_s)
+    took = time.monotonic() - begin
+    print("in time" if took < 5 else took, client.exists(["b"]), flush=True)
 """
-        ended = run_python(script, store.master_address, str(store.master_pid))
-    assert ended.returncode == 0, ended.stderr
-    assert ended.stdout.split("\n")[0] == "in time [-10001]"
-
-
-def test_a_client_that_gave_memory_closes_in_its_time_when_the_master_is_gone(tmp_path: Path) -> None:
-    """Mooncake's own close would keep the whole process waiting for about 15 s."""
-    with running_embedded(tmp_path, 16 * MIB) as store:
-        script = """
-import os, signal, sys, time
-from kvledger.config import load_settings
-from kvledger.mooncake.client import MooncakeClient
-settings = load_settings({}, {}).attached_to(sys.argv[1])
-client = MooncakeClient.connect(settings, segment_bytes=16 << 20, buffer_bytes=0, name="owner")
-os.kill(int(sys.argv[2]), signal.SIGKILL)
-begin = time.monotonic()
-client.close(5)
-took = time.monotonic() - begin
-print("in time" if took < 5 else took, client.exists(["b"]), flush=True)
+STOPPED = """
+os.kill(int(sys.argv[3]), signal.SIGSTOP)
+threading.Thread(target=client.exists, args=(["a"],), daemon=True).start()  # a real native call that hangs
+while not client._in_flight: time.sleep(0.01)
+close(0.5)
+os.kill(int(sys.argv[3]), signal.SIGCONT)
+"""
+KILLED = """
+os.kill(int(sys.argv[3]), signal.SIGKILL)
+close(5)  # for a client that gave memory, Mooncake's own close would wait for about 15 s
 os._exit(0)  # Mooncake's exit handler would make up for the wait
 """
-        ended = run_python(script, store.master_address, str(store.master_pid))
-    assert ended.stdout == "in time [-10001]\n", ended.stderr
 
 
-def run_python(script: str, *arguments: str, **environment: str) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run(
-        [sys.executable, "-c", script, *arguments],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path)), **environment},
-    )
+@pytest.mark.parametrize(("script", "given"), [(STOPPED, 0), (KILLED, 16 * MIB)], ids=["stopped", "killed"])
+def test_a_lost_master_cannot_hold_up_close_or_the_end_of_the_process(tmp_path: Path, script: str, given: int) -> None:
+    with running_embedded(tmp_path, 16 * MIB) as store:
+        ended = python("-c", CONNECT + script, store.master_address, str(given), str(store.master_pid), timeout_s=60)
+    assert (ended.returncode, ended.stdout.split("\n")[0]) == (0, "in time [-10001]"), ended.stderr
 
 
 # -- starting --------------------------------------------------------------
 
 
-def external(address: str) -> Settings:
-    return load_settings({"master_server_address": address, "local_hostname": "127.0.0.1"}, {})
+def external(address: str, **extra: Any) -> Settings:
+    return load_settings({"master_server_address": address, "local_hostname": "127.0.0.1", **extra}, {})
 
 
 def test_no_address() -> None:
@@ -402,11 +359,8 @@ def test_an_http_server_is_named_as_such() -> None:
 def test_a_setup_that_mooncake_refuses(store: EmbeddedStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """A real refusal: SSD offload into a folder that does not exist."""
     monkeypatch.setenv("MOONCAKE_OFFLOAD_FILE_STORAGE_PATH", "/nonexistent/kvledger")
-    offload = load_settings(
-        {"master_server_address": store.master_address, "local_hostname": "127.0.0.1", "enable_offload": True}, {}
-    )
     with pytest.raises(StoreError, match="MOONCAKE_OFFLOAD_FILE_STORAGE_PATH"):
-        connect(offload, segment_bytes=16 * MIB)
+        connect(external(store.master_address, enable_offload=True), segment_bytes=16 * MIB)
 
 
 def test_a_segment_that_does_not_fit_is_named_with_its_setting(settings: Settings) -> None:
@@ -416,19 +370,9 @@ def test_a_segment_that_does_not_fit_is_named_with_its_setting(settings: Setting
     assert "device_name" not in caught.value.remedy
 
 
-@pytest.mark.parametrize(("level", "silent"), [(None, True), ("INFO", False)])
-def test_a_start_shows_nothing_of_mooncakes_unless_asked_to(
-    settings: Settings, level: str | None, silent: bool
-) -> None:
-    script = """
-import sys
-from kvledger.config import load_settings
-from kvledger.mooncake.client import MooncakeClient
-settings = load_settings({}, {}).attached_to(sys.argv[1])
-MooncakeClient.connect(settings, segment_bytes=16 << 20, buffer_bytes=0, name="quiet").close(5)
-"""
-    environment = {"MC_LOG_LEVEL": level} if level else {}
-    ended = run_python(script, str(settings.master_server_address), **environment)
+@pytest.mark.parametrize(("variables", "silent"), [({}, True), ({"MC_LOG_LEVEL": "INFO"}, False)])
+def test_a_start_shows_nothing_of_mooncakes_unless_asked_to(store, variables, silent) -> None:
+    ended = python("-c", CONNECT + "client.close(5)", store.master_address, str(16 * MIB), **variables)
     assert ended.returncode == 0
     assert (ended.stderr == "") is silent
 
@@ -449,27 +393,13 @@ def test_the_installed_wheel_is_asked_for_the_protocol(store: EmbeddedStore) -> 
 # -- masters behind a locator ----------------------------------------------
 
 
-class Handle:
+def native_handle(code: int, health: int) -> Mock:
     """What `setup` and `health_check` of a native handle answer; Mooncake needs 22 s to refuse a protocol."""
-
-    def __init__(self, code: int, health: int) -> None:
-        self.code, self.health, self.closed = code, health, 0
-
-    def setup(self, **_: object) -> int:
-        return self.code
-
-    def health_check(self) -> int:
-        return self.health
-
-    def get_hostname(self) -> str:
-        return "here:1"
-
-    def close(self) -> int:
-        self.closed += 1
-        return 0
+    answers = {"setup": code, "health_check": health, "get_hostname": "here:1", "close": 0}
+    return Mock(list(answers), **{f"{name}.return_value": answer for name, answer in answers.items()})
 
 
-def set_up(handle: Handle, address: str, segment_bytes: int = 0, **extra: str) -> MooncakeClient:
+def set_up(handle: Mock, address: str, segment_bytes: int = 0, **extra: str) -> MooncakeClient:
     client = MooncakeClient(name="test")
     settings = load_settings({"master_server_address": address, **extra}, {})
     module = SimpleNamespace(MooncakeDistributedStore=lambda: handle, ReplicateConfig=SimpleNamespace)
@@ -479,7 +409,7 @@ def set_up(handle: Handle, address: str, segment_bytes: int = 0, **extra: str) -
 
 def test_a_protocol_that_mooncake_refuses_is_named_with_the_build() -> None:
     with pytest.raises(StoreError, match=r"mooncake-transfer-engine\S* 0\.3\.\S+ may be built without barex"):
-        set_up(Handle(-1, 0), "10.0.0.7:50051", protocol="barex")
+        set_up(native_handle(-1, 0), "10.0.0.7:50051", protocol="barex")
 
 
 @pytest.mark.parametrize(
@@ -488,7 +418,7 @@ def test_a_protocol_that_mooncake_refuses_is_named_with_the_build() -> None:
 )
 def test_a_refused_start_names_the_one_setting_that_is_likely_wrong(extra: dict[str, Any], named: str) -> None:
     with pytest.raises(StoreError) as caught:
-        set_up(Handle(-1, 0), "10.0.0.7:50051", **extra)
+        set_up(native_handle(-1, 0), "10.0.0.7:50051", **extra)
     names = ("metadata_server", "device_name", "local_hostname", "global_segment_size")
     assert [name for name in names if name in caught.value.remedy] == [named]
 
@@ -496,7 +426,7 @@ def test_a_refused_start_names_the_one_setting_that_is_likely_wrong(extra: dict[
 def test_a_master_that_does_not_know_the_clients_calls_is_suspected_to_be_of_another_release() -> None:
     """Seen with a master of 0.3.9: it listens, and does not register a client of 0.3.13."""
     with pytest.raises(StoreError, match=r"of another release than the installed mooncake-transfer-engine\S* 0\.3\."):
-        set_up(Handle(-900, 0), "10.0.0.7:50051")
+        set_up(native_handle(-900, 0), "10.0.0.7:50051")
 
 
 @pytest.mark.parametrize("address", ["k8s://default/mooncake", "redis://127.0.0.1:1"])
@@ -524,22 +454,22 @@ def test_one_etcd_of_several_is_enough() -> None:
 
 
 def test_the_health_behind_a_locator_is_asked_after_set_up() -> None:
-    handle = Handle(0, client_module.HEALTHY)
+    handle = native_handle(0, client_module.HEALTHY)
     client = set_up(handle, "etcd://a:1;b:1", segment_bytes=1)
     client.close(1)
-    assert handle.closed == 1
-    lost = Handle(0, client_module.UNREACHABLE)
+    assert handle.close.call_count == 1
+    lost = native_handle(0, client_module.UNREACHABLE)
     with pytest.raises(StoreError, match="no master is found through etcd://a:1"):
         set_up(lost, "etcd://a:1")
-    assert lost.closed == 1
+    assert lost.close.call_count == 1
 
 
 def test_a_client_whose_masters_are_gone_is_not_closed_natively(caplog: pytest.LogCaptureFixture) -> None:
-    handle = Handle(0, client_module.HEALTHY)
+    handle = native_handle(0, client_module.HEALTHY)
     client = set_up(handle, "etcd://a:1", segment_bytes=1)
-    handle.health = client_module.UNREACHABLE
+    handle.health_check.return_value = client_module.UNREACHABLE
     client.close(1)
-    assert handle.closed == 0
+    assert handle.close.call_count == 0
     assert "does not answer" in caplog.text
 
 

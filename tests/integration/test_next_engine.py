@@ -2,33 +2,25 @@
 
 import dataclasses
 from pathlib import Path
-from typing import Any
 
 from kvledger.config import load_settings
 from kvledger.mooncake.embedded import ensure_embedded, find_embedded, show_embedded
-from tests.support.live import live_engine
+from tests.support.live import PROMPT, live_engine, on_embedded
 
-PROMPT = list(range(100, 120))
 SLOWEST_START_S = 20 * 60
 """Hundreds of gigabytes of weights from a network disk, then compilation."""
 
 
 def test_the_store_outlives_the_slowest_restart(tmp_path: Path) -> None:
-    own = {"embedded_dir": str(tmp_path), "global_segment_size": "32MiB", "cache_prefix": "restart"}
-    settings = load_settings(own, {})
-
-    def around(extra: dict[str, Any]) -> dict[str, Any]:
-        return {name: value for name, value in extra.items() if name not in ("master_server_address", "mode")} | own
-
+    around = on_embedded(tmp_path)
+    settings = load_settings(around({}), {})
     hits = []
     try:
         for _ in ("first", "next"):
             look = ensure_embedded(dataclasses.replace(settings, embedded_linger_s=0.0))
             with live_engine(look, around=around) as engine:
                 look.release()
-                engine.add("a", PROMPT)
-                engine.run_to_idle()
-                hits.append(engine.connector.snapshot()["hit_tokens"])
+                hits.append(engine.serve("a", PROMPT))
             left = show_embedded(settings)
             assert left is not None
             assert left.users == []

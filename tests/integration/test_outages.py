@@ -13,10 +13,10 @@ from demo.cluster import Cluster, running_cluster
 from demo.faults import Fault
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.embedded import running_embedded
-from tests.support.live import LiveEngine, live_engine
+from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
+from tests.support.processes import wait_until
 from tests.support.relay import relay_to
 
-PROMPT = list(range(100, 120))
 RECOVERED_S = 60.0
 """Longest time from the store's return to the first hit."""
 SILENT_CALL_S = 30.0
@@ -41,35 +41,16 @@ class Customer:
         """Whether a prompt that was never seen before is found in the store when it comes again."""
         self._sent += 1
         prompt = [1000 + self._sent, *PROMPT]
-        before = self._hit_tokens()
+        hit = 0
         for time_ in ("first", "second"):
             self.engine.add(f"{time_} {self._sent}", prompt, max_tokens=2)
-            self.engine.run_to_idle(timeout_s=RECOVERED_S)
+            hit += self.engine.run_to_idle(timeout_s=RECOVERED_S)
             assert self.engine.scheduler.reset_prefix_cache()  # core's own; what is stored stays
-        return self._hit_tokens() > before
-
-    def _hit_tokens(self) -> int:
-        return int(self.engine.connector.snapshot()["hit_tokens"])
+        return hit > 0
 
     def hits_soon(self) -> None:
         """Hits come back without anybody's help."""
-        deadline = time.monotonic() + RECOVERED_S
-        while not self.hits():
-            assert time.monotonic() < deadline, self.engine.connector.snapshot()
-            time.sleep(0.1)
-
-
-def forgotten(engine: LiveEngine) -> None:
-    """The master lists what a dead owner held until it has missed it for some seconds."""
-    deadline = time.monotonic() + RECOVERED_S
-    while engine.poisoned():
-        assert time.monotonic() < deadline, "objects that cannot be read are still listed"
-        time.sleep(0.5)
-
-
-def attach(extra: dict[str, Any]) -> dict[str, Any]:
-    """Without a master's address."""
-    return {name: value for name, value in extra.items() if name not in ("master_server_address", "mode")}
+        wait_until(self.hits, RECOVERED_S, 0.1)
 
 
 def steps(engine: LiveEngine, count: int, pause_s: float) -> None:
@@ -97,26 +78,16 @@ def test_an_outage_uses_up_no_attempt_of_a_request_that_runs_on(store, tmp_path)
     assert verdict.accepted, verdict.story()
 
 
-def test_the_master_is_killed_and_comes_back(cluster):
+@pytest.mark.parametrize("process", ["master", "owner"])
+def test_the_master_or_the_memory_owner_is_killed_and_comes_back(cluster, process):
     with live_engine(cluster, **QUICK) as engine:
         customer = Customer(engine)
         assert customer.hits()
-        cluster.kill_master()
+        getattr(cluster, f"kill_{process}")()
         assert not customer.hits()
-        cluster.start_master()
+        getattr(cluster, f"start_{process}")()
         customer.hits_soon()
-        engine.assert_right()
-
-
-def test_the_memory_owner_is_killed_and_comes_back(cluster):
-    with live_engine(cluster, **QUICK) as engine:
-        customer = Customer(engine)
-        assert customer.hits()
-        cluster.kill_owner()
-        assert not customer.hits()
-        cluster.start_owner()
-        customer.hits_soon()
-        forgotten(engine)
+        wait_until(lambda: not engine.poisoned(), RECOVERED_S, 0.5)  # a dead owner's objects stay listed for a while
         engine.assert_right()
 
 
@@ -128,16 +99,15 @@ def test_one_of_two_memory_owners_is_lost_for_good(cluster):
             assert customer.hits()
         cluster.kill_owner()
         customer.hits_soon()
-        forgotten(engine)
+        wait_until(lambda: not engine.poisoned(), RECOVERED_S, 0.5)  # a dead owner's objects stay listed for a while
         engine.assert_right()
 
 
 def test_the_embedded_store_is_killed(tmp_path):
     """The next one has another address, and an engine that nobody restarts finds it, or starts it."""
-    embedded = {"embedded_dir": str(tmp_path), "global_segment_size": "32MiB", "embedded_linger_s": 0.0}
     with (
         running_embedded(tmp_path, 32 << 20) as store,
-        live_engine(store, ranks=2, around=lambda extra: attach(extra) | embedded, **QUICK) as engine,
+        live_engine(store, ranks=2, around=on_embedded(tmp_path, embedded_linger_s=0.0), **QUICK) as engine,
     ):
         customer, lease = Customer(engine), engine.connector._lease
         engine.store = lease

@@ -1,20 +1,21 @@
 """The rank side when the store refuses, fails, lies or hangs: one report per job, and no byte where it does not belong."""
 
 import dataclasses
+import itertools
 import time
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 from demo.faults import Fault, Gate
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.protocol import Kind, Result, StepPlan
 from kvledger.worker import lanes
 from kvledger.worker.fence import Fence
-from kvledger.worker.rank_side import RankSide
-from tests.support.ranks import BLOCKS, OBJECT_BYTES, Rank, job, make_settings, same_block
+from tests.support.processes import wait_until
+from tests.support.ranks import BLOCKS, OBJECT_BYTES, Rank, hold, job, same_block
 
 
 class NeverPassed:
@@ -83,33 +84,14 @@ class TestStoreFaults:
         reader.run(job(1, Kind.LOAD, names, names))
         assert all(same_block(reader, n, rank, n) for n in names)
 
-    def test_rank_without_layers_reports_every_job(self, store, keys):
-        settings = make_settings(store)
-        client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="empty")
-        side = RankSide(settings=settings, rank=0, keys=keys, client=client)
-        side.register({}, BLOCKS)
-        side.bind(StepPlan(namespace="ns", jobs=(job(1, Kind.STORE, [0], [0]), job(2, Kind.LOAD, [1], [1]))))
-        side.start_loads()
-        side.submit_stores(forward_failed=False)
-        side.collect()
-        assert [r.result for r in side.take_reports()] == [Result.DROPPED] * 2
-        side.close()
-
-
-def threads(rank: Rank) -> Any:
-    """The rank's lanes and what they run; parts of it are broken by these tests."""
-    return rank.side._threads
+    def test_rank_without_layers_reports_every_job(self, make_rank):
+        reports = make_rank(layers=0).run(job(1, Kind.STORE, [0], [0]), job(2, Kind.LOAD, [1], [1]))
+        assert [r.result for r in reports] == [Result.DROPPED] * 2
 
 
 def lane(rank: Rank, name: str) -> Any:
     """One lane of the rank."""
-    return next(found for found in threads(rank).lanes() if found.name == name)
-
-
-def wait_for_lanes(rank: Rank) -> None:
-    """Until no lane is inside a job any more."""
-    while threads(rank).running():
-        rank.side.wait_idle(0.01)
+    return next(found for found in rank.threads.lanes() if found.name == name)
 
 
 class TestRefused:
@@ -134,8 +116,7 @@ class TestRefused:
         rank.client.add(Fault(operation="put", code=self.NO_SPACE, positions=frozenset({0})))
         gate.open()
         rank.submit(job(2, Kind.STORE, [1, 2], [1, 2]))
-        while 2 in threads(rank).running() or rank.client.calls("put") < 4:
-            rank.side.wait_idle(0.01)
+        wait_until(lambda: 2 not in rank.threads.running() and rank.client.calls("put") >= 4)
         rank.client.clear()
         assert sorted(r.job_id for r in rank.reports()) == [1, 2]
 
@@ -150,8 +131,7 @@ class TestRefused:
         rank = make_rank(seed=1, refused_retry_s=60.0)
         rank.client.add(Fault(operation="put", code=self.NO_SPACE))
         rank.submit(job(1, Kind.STORE, [0], [0]))
-        while rank.client.calls("put") < 2:
-            rank.side.wait_idle(0.01)
+        wait_until(lambda: rank.client.calls("put") >= 2)
         rank.side.close()
         rank.side.collect()
         assert [(r.job_id, r.bad) for r in rank.side.take_reports()] == [(1, (0,))]
@@ -194,39 +174,25 @@ class TestLoadFaults:
         reports = rank.run(job(1, Kind.LOAD, [7, 8, 9], [0, 1, 2], reply_to="r"))
         assert [(r.result, r.bad) for r in reports] == [(Result.FAILED, (1, 2))]
 
-    def test_object_of_another_size_is_bad_and_touches_nothing(self, make_rank, store, keys):
-        other = Rank(store, keys, seed=4)
-        smaller = {n: t[:, :, :8].contiguous() for n, t in other.caches.items()}
-        client = MooncakeClient.connect(other.settings, segment_bytes=0, buffer_bytes=0, name="smaller")
-        side = RankSide(settings=other.settings, rank=0, keys=keys, client=client)
-        side.register({0: smaller}, BLOCKS)
-        side.bind(StepPlan(namespace="ns", jobs=(job(1, Kind.STORE, [0], [0]),)))
-        side.submit_stores(forward_failed=False)
-        assert side.wait_idle(10)
-        rank = make_rank()
-        reports = rank.run(job(1, Kind.LOAD, [3], [0]))
-        assert reports[0].bad == (0,)
+    def test_object_of_another_size_is_bad_and_touches_nothing(self, make_rank):
+        smaller, rank = make_rank(seed=4, shape=(BLOCKS, 2, 8, 64)), make_rank()
+        assert smaller.run(job(1, Kind.STORE, [0], [0]))[0].result is Result.DONE
+        assert rank.run(job(1, Kind.LOAD, [3], [0]))[0].bad == (0,)
         assert not any(t.any() for t in rank.caches.values())
-        for s in (side, other.side):
-            s.close()
 
     def test_a_lane_that_sits_in_a_call_leaves_loads_to_the_other_and_two_such_lanes_drop_them(self, make_rank, stored):
         rank = make_rank(load_timeout_s=0.3)
-        gates = [Gate(), Gate()]
-        sit = [Fault(operation="get", call=call, gate=gate) for call, gate in zip((1, 3), gates, strict=True)]
-        for fault in sit:
-            rank.client.add(fault)
+        gates = [hold(rank.client, "get", call=call) for call in (1, 3)]
         results = [rank.run(job(n, Kind.LOAD, [n], [2]))[0].result for n in range(1, 5)]
         assert results == [Result.INDETERMINATE, Result.DONE, Result.INDETERMINATE, Result.DROPPED]
         for gate in gates:
             gate.open()
-        wait_for_lanes(rank)
+        wait_until(lambda: not rank.threads.running())
         assert [r.result for r in rank.run(job(5, Kind.LOAD, [5], [2]))] == [Result.DONE]
 
     def test_asynchronous_load_ends_failed_after_its_bound_and_writes_nothing_later(self, make_rank, stored):
         rank = make_rank(load_timeout_s=0.3)
-        gate = Gate()
-        rank.client.add(Fault(operation="get", gate=gate))
+        gate = hold(rank.client, "get")
         rank.submit(*(job(n, Kind.LOAD, [n], [1], reply_to=f"r{n}") for n in (1, 2, 3)))
         assert {r.job_id: r.result for r in rank.reports()} == {
             1: Result.INDETERMINATE,
@@ -236,14 +202,13 @@ class TestLoadFaults:
         assert rank.side.take_finished_loads() == {"r1", "r2", "r3"}
         assert rank.side.take_bad_blocks() == {1, 2, 3}
         gate.open()
-        wait_for_lanes(rank)
+        wait_until(lambda: not rank.threads.running())
         assert not any(t.any() for t in rank.caches.values())
 
     def test_a_direct_load_is_not_given_up_while_its_bytes_may_move(self, make_rank, stored):
         """However long its request has to wait: the blocks would be given away under them."""
         rank = make_rank(transfer_mode="direct", load_timeout_s=0.1)
-        gate = Gate()
-        rank.client.add(Fault(operation="get", gate=gate))
+        gate = hold(rank.client, "get")
         rank.submit(job(1, Kind.LOAD, [4], [2], reply_to="r"))
         late = time.monotonic() + 0.2
         while time.monotonic() < late:
@@ -270,9 +235,7 @@ class TestLoadFaults:
 
     def test_aborted_load_that_is_still_queued_is_dropped_and_answered(self, make_rank, stored):
         rank = make_rank()
-        gates = [Gate(), Gate()]
-        for call, gate in enumerate(gates, start=1):
-            rank.client.add(Fault(operation="get", call=call, gate=gate))
+        gates = [hold(rank.client, "get", call=call) for call in (1, 2)]
         rank.submit(*(job(n, Kind.LOAD, [n], [1], reply_to=f"r{n}") for n in (1, 2, 3)))
         assert all(gate.reached.wait(10) for gate in gates)
         rank.side.bind(StepPlan(namespace="ns", cancelled=(3,)))
@@ -284,27 +247,17 @@ class TestLoadFaults:
         assert rank.side.take_finished_loads() == {"r1", "r2"}
 
 
-class Broken:
-    """Something that raises when called."""
-
-    def __init__(self, error: BaseException) -> None:
-        self.error = error
-
-    def __call__(self, *args, **kwargs):
-        raise self.error
-
-
 def store_fault(**fault) -> Callable[[Rank], None]:
     return lambda rank: rank.client.add(Fault(**fault))
 
 
 def broken_copy(name: str) -> Callable[[Rank], None]:
     """The local copy of that name raises."""
-    return lambda rank: setattr(threads(rank).store.context.layouts[0], name, Broken(OOM))
+    return lambda rank: setattr(rank.threads.store.context.layouts[0], name, Mock(side_effect=OOM))
 
 
 def no_slot(rank: Rank) -> None:
-    threads(rank).store.staging.take = lambda most, timeout_s: None
+    rank.threads.store.staging.take = lambda most, timeout_s: None
 
 
 def hung_device(rank: Rank) -> None:
@@ -312,7 +265,7 @@ def hung_device(rank: Rank) -> None:
 
 
 def open_breaker(rank: Rank) -> None:
-    breaker = threads(rank).store.breaker
+    breaker = rank.threads.store.breaker
     for _ in range(100):
         breaker.failure(time.monotonic())
 
@@ -320,8 +273,8 @@ def open_breaker(rank: Rank) -> None:
 def dead_lane(rank: Rank, name: str = "store") -> None:
     """Its preparation fails for ever: over."""
     dead = lane(rank, name)
-    dead._prepare = Broken(RuntimeError("no stream"))
-    dead._run = Broken(RuntimeError("out of the guard"))
+    dead._prepare = Mock(side_effect=RuntimeError("no stream"))
+    dead._run = Mock(side_effect=RuntimeError("out of the guard"))
     rank.run(job(90, Kind.STORE, [9], [90]))
     dead._thread.join(30)
     assert not dead._thread.is_alive()
@@ -329,7 +282,7 @@ def dead_lane(rank: Rank, name: str = "store") -> None:
 
 def lost_lane(name: str) -> Callable[[Rank], None]:
     def lose(rank: Rank) -> None:
-        lane(rank, name)._run = Broken(SystemExit("out of the guard"))
+        lane(rank, name)._run = Mock(side_effect=SystemExit("out of the guard"))
         if name == "load":  # the other lane would take the job as well
             other = lane(rank, "load 2")
             other.ask_to_stop()
@@ -436,14 +389,12 @@ class TestNoSilence:
 
     def test_copied_objects_that_nobody_sends_are_reported_and_counted(self, make_rank):
         rank = make_rank(seed=1, max_batch_bytes=OBJECT_BYTES)
-        gate = Gate()
-        rank.client.add(Fault(operation="put", call=1, gate=gate))
+        gate = hold(rank.client, "put", call=1)
         rank.submit(*(job(n, Kind.STORE, [n], [n]) for n in (1, 2, 3)))
         assert gate.reached.wait(10)
-        while len(threads(rank).store.send_queue.waiting()) < 2:
-            rank.side.wait_idle(0.01)
+        wait_until(lambda: len(rank.threads.store.send_queue.waiting()) >= 2)
         dead = lane(rank, "put")
-        dead._prepare = dead._run = Broken(RuntimeError("out of the guard"))
+        dead._prepare = dead._run = Mock(side_effect=RuntimeError("out of the guard"))
         gate.open()
         dead._thread.join(30)
         results = {r.job_id: r.result for r in rank.reports()}
@@ -470,7 +421,7 @@ class TestNoSilence:
         for job_id in (1, 2, 3):
             rank.run(job(job_id, kind, [3], [0 if kind is Kind.LOAD else 7]))
         assert rank.side.snapshot().breakers == {}
-        assert not any(transfer.breaker.is_open for transfer in (threads(rank).store, *threads(rank).loads))
+        assert not any(transfer.breaker.is_open for transfer in (rank.threads.store, *rank.threads.loads))
 
     def test_a_store_that_fails_opens_it(self, make_rank):
         """The control of the test above."""
@@ -486,11 +437,9 @@ class TestNoSilence:
         results = [rank.run(job(n, Kind.LOAD, [3], [0]))[0].result for n in (1, 2)]
         assert results == [Result.FAILED, Result.UNAVAILABLE]
         assert rank.side.snapshot().faults == {"get RPC_FAIL": 1, "load not tried": 1}
-        deadline, number = time.monotonic() + 30, 3
-        while rank.run(job(number, Kind.LOAD, [3], [0]))[0].result is not Result.DONE:
-            assert time.monotonic() < deadline
-            number += 1
-        assert not any(transfer.breaker.is_open for transfer in threads(rank).loads)
+        numbers = itertools.count(3)
+        wait_until(lambda: rank.run(job(next(numbers), Kind.LOAD, [3], [0]))[0].result is Result.DONE)
+        assert not any(transfer.breaker.is_open for transfer in rank.threads.loads)
 
     @pytest.mark.parametrize("mode", ["staged", "direct"])
     def test_a_lane_that_dies_reports_its_job_and_those_behind_it_and_starts_again(self, make_rank, caplog, mode):
@@ -511,9 +460,7 @@ class TestNoSilence:
         assert reports == {1: Result.INDETERMINATE, 2: Result.DROPPED}
         assert rank.side.snapshot().faults == {"store lane died": 1, "dropped: store lane is down": 1}
         assert [r.levelname for r in caplog.records if "store lane died" in r.getMessage()] == ["ERROR"]
-        deadline = time.monotonic() + 30
-        while not stores.alive and time.monotonic() < deadline:
-            time.sleep(0.005)
+        wait_until(lambda: stores.alive)
         assert [r.result for r in rank.run(job(3, Kind.STORE, [2], [2]))] == [Result.DONE]
 
     def test_a_lane_that_is_over_says_once_that_the_rank_only_computes(self, make_rank, caplog):
@@ -527,14 +474,12 @@ class TestNoSilence:
 
     def test_a_put_that_never_returns_does_not_hold_the_end_longer_than_vllm_grants(self, make_rank):
         rank = make_rank(seed=1, shutdown_timeout_s=60.0)
-        gate = Gate()
-        rank.client.add(Fault(operation="put", call=1, gate=gate))
+        gate = hold(rank.client, "put", call=1)
         rank.client.close = lambda timeout_s: None  # it would open the gate
         rank.submit(job(1, Kind.STORE, [0], [0]))
         assert gate.reached.wait(10)
         rank.submit(job(2, Kind.STORE, [1], [1]))
-        while not threads(rank).store.send_queue.waiting():
-            rank.side.wait_idle(0.01)
+        wait_until(rank.threads.store.send_queue.waiting)
         begun = time.monotonic()
         rank.side.close()
         assert time.monotonic() - begun < 2.5

@@ -6,13 +6,13 @@ The device is a parameter: CPU memory always, CUDA where there is one; needs no 
 import pytest
 import torch
 
-from demo.faults import Fault, Gate
+from demo.faults import Fault
 from kvledger.config import load_settings
 from kvledger.errors import ConfigError
 from kvledger.protocol import Copied, Kind, Report, Result, StepPlan
 from kvledger.worker.fence import Fence
 from kvledger.worker.threads import objects_per_call
-from tests.support.ranks import BLOCKS, LAYERS, OBJECT_BYTES, Rank, job, same_block
+from tests.support.ranks import BLOCKS, LAYERS, OBJECT_BYTES, Rank, hold, job, same_block
 
 DEVICES = ["cpu", *(["cuda"] if torch.cuda.is_available() else [])]
 MODES = ["staged", "direct"]
@@ -53,8 +53,7 @@ def test_blocks_may_be_overwritten_while_the_store_is_still_busy_with_what_they_
     blocks, original = [0, 1, 2, 3], {n: t.clone() for n, t in rank.caches.items()}
     for call in range(1, refusals + 1):
         rank.client.add(Fault(operation="put", call=call, code=-200, positions=frozenset({0}) if call > 1 else None))
-    held = Gate()
-    rank.client.add(Fault(operation="put", call=1, gate=held))
+    held = hold(rank.client, "put", call=1)
     rank.submit(job(1, Kind.STORE, blocks, blocks))
     assert held.reached.wait(10)
     rank.side.collect()

@@ -5,10 +5,8 @@ What it still holds may be of other weights, so nothing of it may reach the stor
 
 import pytest
 
-from demo.faults import Fault, Gate
-from tests.support.live import LiveEngine
-
-PROMPT = list(range(100, 120))
+from tests.support.live import PROMPT, LiveEngine
+from tests.support.ranks import hold
 
 
 @pytest.fixture
@@ -25,9 +23,12 @@ def refused(engines) -> LiveEngine:
     return engine
 
 
-def test_blocks_that_core_kept_are_not_stored_under_the_new_epoch(refused):
+@pytest.mark.parametrize("twice", [False, True])
+def test_blocks_that_core_kept_are_not_stored_under_the_new_epoch(refused, twice):
     """ "b" hits what "a" computed before the reset; a new request that shares nothing is not stored either."""
     before = set(refused.stored_keys())
+    if twice:
+        assert refused.scheduler.reset_prefix_cache(reset_connector=True) is False
     refused.add("b", [*PROMPT, *range(300, 308)])
     refused.add("c", list(range(500, 520)))
     refused.step()
@@ -42,25 +43,15 @@ def test_storing_resumes_once_a_reset_succeeds(refused):
     before = set(refused.stored_keys())
     refused.run_to_idle()
     assert refused.scheduler.reset_prefix_cache(reset_connector=True)
-    refused.add("b", PROMPT)
-    refused.run_to_idle()
+    refused.serve("b", PROMPT)
     assert len(set(refused.stored_keys()) - before) == len(PROMPT) // refused.shape.block_size
     refused.assert_right()
-
-
-def test_a_second_refusal_changes_nothing(refused):
-    before = set(refused.stored_keys())
-    assert refused.scheduler.reset_prefix_cache(reset_connector=True) is False
-    refused.add("b", [*PROMPT, *range(300, 308)])
-    refused.run_to_idle()
-    assert set(refused.stored_keys()) == before
 
 
 def test_pins_of_a_store_in_flight_refuse_a_reset_too(engines):
     """Direct, so that the blocks are held until the store has answered, however many steps that takes."""
     engine = engines(transfer_mode="direct")
-    held = Gate()
-    engine.clients["rank0"].add(Fault(operation="exists", gate=held))
+    held = hold(engine.clients["rank0"], "exists")
     engine.add("a", PROMPT, max_tokens=2)
     engine.run(engine.requests["a"].is_finished)
     assert held.reached.wait(30)
@@ -69,7 +60,6 @@ def test_pins_of_a_store_in_flight_refuse_a_reset_too(engines):
     held.open()
     engine.run_to_idle()
     before = set(engine.stored_keys())
-    engine.add("b", [*PROMPT, *range(300, 308)])
-    engine.run_to_idle()
+    engine.serve("b", [*PROMPT, *range(300, 308)])
     assert set(engine.stored_keys()) == before
     engine.assert_right()

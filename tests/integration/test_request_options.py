@@ -8,9 +8,8 @@ import torch
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.embedded import running_embedded
-from tests.support.live import LiveEngine, live_engine
+from tests.support.live import PROMPT, LiveEngine, live_engine
 
-PROMPT = list(range(100, 120))
 BLOCKS = 5
 
 
@@ -26,11 +25,9 @@ BLOCKS = 5
 )
 def test_no_more_is_stored_than_the_request_allows(engines, options, stored):
     engine: LiveEngine = engines()
-    engine.add_with_options("a", PROMPT, options)
-    engine.run_to_idle()
+    engine.serve_with("a", PROMPT, options=options)
     assert len(engine.stored_keys()) == stored
-    engine.add("b", PROMPT)
-    engine.run_to_idle()
+    engine.serve("b", PROMPT)
     assert len(engine.stored_keys()) == BLOCKS, "another request stores the rest"
     engine.assert_right()
 
@@ -38,12 +35,9 @@ def test_no_more_is_stored_than_the_request_allows(engines, options, stored):
 @pytest.mark.parametrize(("options", "loads"), [({}, 1), ({"load": False}, 0)])
 def test_a_hit_is_used_unless_the_request_says_otherwise(engines, options, loads):
     """Without, the store is not even asked."""
-    cold = engines()
-    cold.add("a", PROMPT)
-    cold.run_to_idle()
+    engines().serve("a", PROMPT)
     warm = engines()
-    warm.add_with_options("a", PROMPT, options)
-    warm.run_to_idle()
+    warm.serve_with("a", PROMPT, options=options)
     snapshot = warm.connector.snapshot()
     assert (snapshot["loads_accepted"], snapshot["lookups"]["asked"]) == (loads, loads)
     warm.assert_right()
@@ -51,11 +45,9 @@ def test_a_hit_is_used_unless_the_request_says_otherwise(engines, options, loads
 
 def test_what_is_kept_outlasts_what_is_not(tmp_path):
     with running_embedded(tmp_path / "store", 32 << 20) as small, live_engine(small) as engine:
-        engine.add_with_options("kept", PROMPT, {"keep": True})
-        engine.run_to_idle()
+        engine.serve_with("kept", PROMPT, options={"keep": True})
         kept = engine.stored_keys()
-        engine.add("usual", [300, *PROMPT])
-        engine.run_to_idle()
+        engine.serve("usual", [300, *PROMPT])
         assert len(engine.stored_keys()) == 2 * BLOCKS
         overfill(engine.clients["rank0"])
         assert engine.stored_keys() == kept

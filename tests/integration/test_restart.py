@@ -5,21 +5,17 @@ from collections.abc import Iterator
 import pytest
 from vllm.v1.request import RequestStatus
 
-from demo.faults import Fault, Gate
-from tests.support.live import LiveEngine
-
-PROMPT = list(range(100, 120))
+from demo.faults import Gate
+from tests.support.live import PROMPT, LiveEngine
+from tests.support.ranks import hold
 
 
 @pytest.fixture
 def loading(engines) -> Iterator[tuple[LiveEngine, Gate]]:
     """An engine whose request "a" waits for a load that is held, and will fail for every block."""
-    cold = engines()
-    cold.add("a", PROMPT)
-    cold.run_to_idle()
+    engines().serve("a", PROMPT)
     engine = engines()
-    held = Gate()
-    engine.clients["rank0"].add(Fault(operation="get", gate=held, code=-704))
+    held = hold(engine.clients["rank0"], "get", code=-704)
     engine.add("a", PROMPT)
     engine.run(lambda: engine.requests["a"].status is RequestStatus.WAITING_FOR_REMOTE_KVS)
     yield engine, held
@@ -36,7 +32,6 @@ def test_the_request_is_a_new_generation(loading):
     held.open()
     engine.run(lambda: engine.requests["a"].status is RequestStatus.RUNNING)
     assert generation(engine) == first + 1
-    engine.run_to_idle()
     engine.assert_right()
 
 
@@ -46,10 +41,8 @@ def test_after_a_refused_reset_it_stores_again_once_one_succeeds(loading):
     assert engine.scheduler.reset_prefix_cache(reset_connector=True) is False
     before = set(engine.stored_keys())
     held.open()
-    engine.run_to_idle()
     engine.assert_right()
     assert set(engine.stored_keys()) == before
     assert engine.scheduler.reset_prefix_cache(reset_connector=True)
-    engine.add("b", PROMPT)
-    engine.run_to_idle()
+    engine.serve("b", PROMPT)
     assert len(set(engine.stored_keys()) - before) == len(PROMPT) // engine.shape.block_size

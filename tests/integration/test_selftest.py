@@ -4,7 +4,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -15,6 +14,7 @@ from kvledger.mooncake.client import MooncakeClient, master_answers
 from kvledger.mooncake.embedded import list_keys
 from kvledger.mooncake.selftest import self_test
 from tests.support.hosts import Host, two_hosts, why_not
+from tests.support.processes import wait_until
 
 NO_HOSTS = why_not()
 
@@ -30,14 +30,6 @@ def test_a_store_that_works_passes_and_keeps_nothing(store, keys):
     self_test(client, keys)
     client.close(5.0)
     assert not [key for key in list_keys(store.metrics_port) if selftest.MARK in key]
-
-
-@pytest.fixture
-def bare_master() -> Iterator[str]:
-    """The address of a master without any memory owner."""
-    master, rpc_port, _ = daemon._start_master()
-    yield f"127.0.0.1:{rpc_port}"
-    daemon._end_master(master)
 
 
 def test_a_store_without_any_memory_is_told_with_the_remedy(bare_master, keys, monkeypatch, caplog):
@@ -66,10 +58,7 @@ def ipv6_master() -> Iterator[str]:
     address = f"[::1]:{rpc_port}"
     master = subprocess.Popen([*daemon.master_command(rpc_port, metrics_port), "--rpc_address=::1"])
     try:
-        deadline = time.monotonic() + 30
-        while not master_answers(address, 1.0):
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
+        wait_until(lambda: master_answers(address, 1.0))
         yield address
     finally:
         daemon._end_master(master)

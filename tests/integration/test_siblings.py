@@ -18,10 +18,9 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 
 from kvledger_conformance.engine import oracle
-from tests.support.live import FaultyConnector, LiveEngine
+from tests.support.live import PROMPT, FaultyConnector, LiveEngine
 
 BLOCK = 4
-PROMPT = list(range(100, 120))
 LOADED = 2
 """Blocks that the sibling offers."""
 
@@ -140,23 +139,19 @@ def test_what_rests_on_a_lost_load_is_not_stored(engine_with, others):
 @pytest.mark.parametrize("fails", [False, True])
 def test_nothing_is_stored_any_more_until_a_reset_succeeds_and_hits_go_on(engine_with, caplog, fails):
     engine = engine_with(fails=fails)
-    engine.add("stored before", PROMPT)
-    engine.run_to_idle()
+    engine.serve("stored before", PROMPT)
     before = set(engine.stored_keys())
     assert len(before) == len(PROMPT) // BLOCK
-    engine.add("loads", list(range(300, 320)))
-    engine.run_to_idle()
+    engine.serve("loads", list(range(300, 320)))
     engine.scheduler.reset_prefix_cache()  # without a word to connectors: as if other requests had taken all blocks
-    engine.add("hits", [*PROMPT, *range(500, 520)])
-    engine.run_to_idle()
+    engine.serve("hits", [*PROMPT, *range(500, 520)])
     snapshot = engine.connector.snapshot()
     assert (snapshot["mute"], snapshot["hit_tokens"]) == (True, len(PROMPT))
     assert snapshot["faults"] == {"another connector loads": 1}
     assert set(engine.stored_keys()) == before
 
     assert engine.scheduler.reset_prefix_cache(reset_connector=True)
-    engine.add("stored again", PROMPT)
-    engine.run_to_idle()
+    engine.serve("stored again", PROMPT)
     assert len(engine.stored_keys()) == 2 * len(before)
     engine.assert_right()
 
@@ -166,8 +161,7 @@ def test_nothing_rests_on_a_lost_block_of_which_there_is_an_older_copy(engine_wi
     computed on the lost one, and vLLM itself goes on with that."""
     engine = engine_with(fails=frozenset([1]))
     engine.past = frozenset({"computes-on-right-bytes", "outputs-right"})
-    engine.add("first", PROMPT)
-    engine.run_to_idle()
+    engine.serve("first", PROMPT)
     first = engine.pool.get_cached_block(engine.requests["first"].block_hashes[0], [0])
     assert first is not None
     engine.pool.evict_blocks({first[0].block_id})
@@ -178,7 +172,6 @@ def test_nothing_rests_on_a_lost_block_of_which_there_is_an_older_copy(engine_wi
     assert engine.ranks[0].connector.rank_side.wait_idle(30.0)
     engine.run_to_idle()
     for name in ("computes what was evicted", "hits all of it"):
-        engine.add(name, [*longer, *range(400, 412)])
-        engine.run_to_idle()
+        engine.serve(name, [*longer, *range(400, 412)])
     assert engine.poisoned() == []
     engine.assert_idle()

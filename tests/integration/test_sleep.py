@@ -10,14 +10,13 @@ from typing import Any
 import pytest
 from vllm.config import KVTransferConfig
 
-from demo.faults import Fault, Gate
 from kvledger.assembly import check_sleep_mode
 from kvledger.config import load_settings
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.errors import ConfigError, StoreError
-from tests.support.live import LiveEngine
+from tests.support.live import PROMPT, LiveEngine
+from tests.support.ranks import hold
 
-PROMPT = list(range(100, 120))
 BLOCKS = 5
 
 
@@ -83,19 +82,16 @@ def registered(engine: LiveEngine) -> bool:
 def test_what_is_stored_and_loaded_after_a_sleep_is_right(make, mode):
     """And nothing of before is hit: vLLM resets its caches to sleep."""
     engine = make(transfer_mode=mode)
-    engine.add("a", PROMPT)
-    engine.run_to_idle()
+    engine.serve("a", PROMPT)
     for number in (1, 2):
         engine.core.sleep()
         assert not registered(engine)
         engine.core.wake_up()
         assert registered(engine) is (mode == "direct")
-        engine.add(f"computes {number}", PROMPT)
-        engine.run_to_idle()
+        engine.serve(f"computes {number}", PROMPT)
         assert len(engine.stored_keys()) == (1 + number) * BLOCKS
         assert engine.scheduler.reset_prefix_cache()
-        engine.add(f"loads {number}", PROMPT)
-        engine.run_to_idle()
+        engine.serve(f"loads {number}", PROMPT)
         assert engine.connector.snapshot()["loads_accepted"] == number
     engine.assert_right()
 
@@ -103,8 +99,7 @@ def test_what_is_stored_and_loaded_after_a_sleep_is_right(make, mode):
 def test_an_engine_in_this_process_does_not_sleep_while_it_stores(make):
     """An engine process steps until nothing is in flight; this one is called too early, and says so."""
     engine = make(transfer_mode="direct")
-    held = Gate()
-    engine.clients["rank0"].add(Fault(operation="exists", gate=held))
+    held = hold(engine.clients["rank0"], "exists")
     engine.add("a", PROMPT, max_tokens=1)
     engine.run(engine.requests["a"].is_finished)
     assert held.reached.wait(30)

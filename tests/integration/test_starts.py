@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.processes import processes_with
 from tests.support.starts import starts
 
 PROCESSES = 8
@@ -18,18 +19,6 @@ SETTLED = 25
 MOST_KIB = 50
 """More memory after an engine than before it; 11 were measured, nearly all of it free memory of the allocator."""
 MARK = "KVLEDGER_TEST_RUN"
-
-
-def running(mark: str) -> list[str]:
-    """Processes with this environment, whoever started them."""
-    found = []
-    for process in Path("/proc").glob("[0-9]*"):
-        try:
-            if f"{MARK}={mark}".encode() in (process / "environ").read_bytes().split(b"\0"):
-                found.append((process / "cmdline").read_text().replace("\0", " "))
-        except OSError:  # it has ended, or is somebody else's
-            continue
-    return found
 
 
 def test_a_process_has_after_three_engines_what_it_had_after_two(tmp_path: Path) -> None:
@@ -68,7 +57,7 @@ def test_a_thousand_starts_and_stops_leave_nothing(tmp_path: Path) -> None:
         for child in children:
             child.kill()
             child.wait()
-    assert running(mark) == []
+    assert processes_with(f"{MARK}={mark}", "environ") == []
     assert os.listdir(temporary) == []
     assert set(os.listdir("/dev/shm")) <= shared
     kept = {path.name for folder in tmp_path.glob("[0-9]*") for path in folder.iterdir()}

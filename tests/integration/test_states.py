@@ -22,11 +22,8 @@ def hybrid(engines):
 def test_a_hit_ends_where_a_state_has_been_kept(hybrid, unit, hit):
     """At the end of a block, or where a prompt has ended within one."""
     first, second = hybrid(unit=unit), hybrid(unit=unit)
-    first.add("a", PROMPT)
-    first.run_to_idle()
-    second.add("b", [*PROMPT, 7, 8, 9])
-    second.run_to_idle()
-    assert second.connector.snapshot()["hit_tokens"] == hit
+    first.serve("a", PROMPT)
+    assert second.serve("b", [*PROMPT, 7, 8, 9]) == hit
     second.assert_right()
 
 
@@ -40,9 +37,7 @@ def test_the_end_of_a_prompt_outlives_a_request_that_is_aborted_there(hybrid, de
     for number in range(4):  # admitted at once, without a lookup: whoever gets the blocks
         first.add(str(number), [500 + number] * 13)
     first.assert_right()
-    second.add("b", [*PROMPT, 7, 8, 9])
-    second.run_to_idle()
-    assert second.connector.snapshot()["hit_tokens"] == 22
+    assert second.serve("b", [*PROMPT, 7, 8, 9]) == 22
     second.assert_outputs()
 
 
@@ -50,8 +45,7 @@ def test_what_core_has_itself_within_a_block_is_no_load_of_a_sibling(hybrid):
     """It counts as computed behind what core has asked about: the request's own end is stored all the same."""
     engine = hybrid(unit=1)
     for number, prompt in enumerate((PROMPT, [*PROMPT, 7, 8, 9])):
-        engine.add(str(number), prompt)
-        engine.run_to_idle()
+        engine.serve(str(number), prompt)
     assert engine.connector.snapshot()["declined"]["load_pending"] == 0
     assert not engine.connector.snapshot()["mute"]
     engine.assert_right()
@@ -77,8 +71,7 @@ def test_wrong_versions_of_the_model_are_found(hybrid, monkeypatch, wrong):
     """See `spec/mutants/registry.toml`."""
     monkeypatch.setattr(*wrong)
     first, second = hybrid(unit=1), hybrid(unit=1)
-    first.add("a", PROMPT)
-    first.run_to_idle()
+    first.serve("a", PROMPT)
     second.add("b", [*PROMPT, 7, 8, 9])
     with pytest.raises(Violation, match="computes on wrong KV"):
         second.run_to_idle()

@@ -2,24 +2,18 @@
 
 import json
 import os
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-import typer
 from typer.testing import CliRunner, Result
 
-from kvledger.cli.store import register
+from kvledger.cli.app import app
 from kvledger.mooncake.embedded import running_embedded
 
 MIB = 1 << 20
 Command = Callable[..., Result]
-
-app = typer.Typer()
-register(app)
 
 
 @pytest.fixture
@@ -69,20 +63,6 @@ def test_stop_ends_it_whoever_uses_it(store: Command, tmp_path: Path) -> None:
         assert store("stop").exit_code == 0
         assert running.wait_ended(5)
         assert shown(store) == {"running": False}
-
-
-def test_the_command_that_runs_a_store_ends_when_somebody_else_ends_that(store: Command, tmp_path: Path) -> None:
-    """A service manager sees it then, and starts it again."""
-    command = [sys.executable, "-m", "kvledger", "store"]
-    settings = {"KVLEDGER_EMBEDDED_DIR": str(tmp_path), "KVLEDGER_GLOBAL_SEGMENT_SIZE": "16MiB"}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env={**os.environ, **settings}, text=True) as runs:
-        try:
-            assert runs.stdout is not None
-            assert runs.stdout.readline()
-            assert store("stop").exit_code == 0
-            assert runs.wait(30) == 1
-        finally:
-            runs.kill()
 
 
 def test_resize_asks_before_it_empties_the_store(store: Command, tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ def blocks(engine: LiveEngine, chunks: int) -> int:
 
 
 @pytest.mark.parametrize("save_decode_cache", [False, True])
-def test_blocks_of_every_chunk_are_stored(engines, save_decode_cache):
+def test_blocks_of_every_chunk_are_stored_and_another_engine_hits_them(engines, save_decode_cache):
     engine = engines(save_decode_cache=save_decode_cache)
     stored = []
     for tokens in CHUNKS:
@@ -46,16 +46,7 @@ def test_blocks_of_every_chunk_are_stored(engines, save_decode_cache):
     end(engine)
     engine.assert_idle()
     assert engine.poisoned() == []
-
-
-def test_another_engine_hits_what_a_session_stored(engines):
-    engine = engines()
-    for tokens in CHUNKS:
-        send(engine, tokens)
-    end(engine)
     other = engines()
     prompt = [token for tokens in CHUNKS for token in tokens]
-    other.add("a", prompt)
-    other.run_to_idle()
-    assert other.connector.snapshot()["hit_tokens"] == len(prompt) - other.shape.block_size
+    assert other.serve("a", prompt) == len(prompt) - other.shape.block_size
     other.assert_right()

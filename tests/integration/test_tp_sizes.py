@@ -8,10 +8,11 @@ import torch
 from kvledger.errors import ConfigError
 from kvledger.keys import Heads
 from kvledger.protocol import Kind, Result
-from tests.support.ranks import BLOCKS, LAYERS, Rank, job
+from tests.support.ranks import BLOCKS, LAYERS, Rank, job, make_caches
 
 HEADS, TOKENS, CONTENT = 8, 16, 12
 STORED, TARGETS, NAMES = [1, 5, 2, 7], [3, 4, 9, 8], [0, 1, 2, 3]
+WHOLE = make_caches("cpu", 1, LAYERS, (BLOCKS, HEADS, TOKENS, CONTENT))
 
 
 def interleaved(caches: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
@@ -20,9 +21,8 @@ def interleaved(caches: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
 
 
 @pytest.fixture
-def make_engine(store, keys):
+def make_engine(make_rank, keys):
     """All ranks of an engine, each with its heads of the `whole` caches; empty without them."""
-    made: list[Rank] = []
 
     def make(
         tp: int, whole: dict[str, torch.Tensor] | None = None, *, turn: bool = False, mode: str = "staged"
@@ -37,13 +37,10 @@ def make_engine(store, keys):
                 first = number // replicas * width
                 caches = {name: tensor[:, first : first + width].contiguous() for name, tensor in whole.items()}
             caches = interleaved(caches) if turn else caches
-            ranks.append(Rank(store, space, rank=number, replicas=replicas, caches=caches, transfer_mode=mode))
-        made.extend(ranks)
+            ranks.append(make_rank(space, rank=number, replicas=replicas, caches=caches, transfer_mode=mode))
         return ranks
 
-    yield make
-    for rank in made:
-        rank.side.close()
+    return make
 
 
 def assembled(ranks: list[Rank], name: str, block: int) -> torch.Tensor:
@@ -60,8 +57,7 @@ EVERY_WAY = pytest.mark.parametrize(
 @EVERY_WAY
 @pytest.mark.parametrize(("writers", "readers"), [(1, 2), (2, 1), (1, 4), (4, 2), (2, 4), (1, 16), (16, 2), (4, 4)])
 def test_every_size_reads_what_every_other_has_stored(make_engine, writers, readers, how):
-    whole = {f"layer{i}": torch.rand(BLOCKS, HEADS, TOKENS, CONTENT) for i in range(LAYERS)}
-    for rank in make_engine(writers, whole, **how):
+    for rank in make_engine(writers, WHOLE, **how):
         assert rank.run(job(1, Kind.STORE, STORED, NAMES))[0].result is Result.DONE
     shards = min(writers, HEADS)
     loaders = make_engine(readers, **how)
@@ -69,20 +65,19 @@ def test_every_size_reads_what_every_other_has_stored(make_engine, writers, read
         (report,) = rank.run(job(2, Kind.LOAD, TARGETS, NAMES, reply_to="r", shards=(shards,) * len(NAMES)))
         assert (report.result, report.bad) == (Result.DONE, ())
     for stored, target in zip(STORED, TARGETS, strict=True):
-        assert all(torch.equal(assembled(loaders, name, target), whole[name][stored]) for name in whole)
+        assert all(torch.equal(assembled(loaders, name, target), WHOLE[name][stored]) for name in WHOLE)
 
 
 @EVERY_WAY
 def test_one_job_may_read_blocks_of_several_sizes(make_engine, how):
-    whole = {f"layer{i}": torch.rand(BLOCKS, HEADS, TOKENS, CONTENT) for i in range(LAYERS)}
     for writers, blocks, names in ((1, [1], [0]), (2, [5, 2], [1, 2]), (4, [7], [3])):
-        for rank in make_engine(writers, whole, **how):
+        for rank in make_engine(writers, WHOLE, **how):
             rank.run(job(1, Kind.STORE, blocks, names))
     loaders = make_engine(2, **how)
     for rank in loaders:
         assert rank.run(job(2, Kind.LOAD, TARGETS, NAMES, reply_to="r", shards=(1, 0, 2, 4)))[0].bad == ()
     for stored, target in zip(STORED, TARGETS, strict=True):
-        assert all(torch.equal(assembled(loaders, name, target), whole[name][stored]) for name in whole)
+        assert all(torch.equal(assembled(loaders, name, target), WHOLE[name][stored]) for name in WHOLE)
 
 
 def test_direct_transfers_refuse_a_cache_that_keeps_the_heads_of_a_token_side_by_side(make_engine):
@@ -92,8 +87,7 @@ def test_direct_transfers_refuse_a_cache_that_keeps_the_heads_of_a_token_side_by
 
 @EVERY_WAY
 def test_a_block_of_which_one_piece_is_gone_is_not_loaded(make_engine, how):
-    whole = {f"layer{i}": torch.rand(BLOCKS, HEADS, TOKENS, CONTENT) for i in range(LAYERS)}
-    writers = make_engine(4, whole, **how)
+    writers = make_engine(4, WHOLE, **how)
     for rank in writers:
         rank.run(job(1, Kind.STORE, STORED, NAMES))
     writers[1].client.remove(writers[1].keys.object_keys(shard=1, names=[(2).to_bytes(4, "big")]))
@@ -112,23 +106,16 @@ def test_engines_of_different_sizes_hit_each_others_blocks(engines, writers, rea
     """And go on with what they add themselves: the first reads that again."""
     first, second = (engines(ranks=ranks, heads=4, transfer_mode=mode) for ranks in (writers, readers))
     assert first.connector.snapshot()["namespace"] == second.connector.snapshot()["namespace"]
-    first.add("a", PROMPT)
-    first.run_to_idle()
-    second.add("b", [*PROMPT, *range(200, 212)])
-    second.run_to_idle()
-    assert second.connector.snapshot()["hit_tokens"] == len(PROMPT)
-    first.add("c", [*PROMPT, *range(200, 212), 1])
-    first.run_to_idle()
-    assert first.connector.snapshot()["hit_tokens"] == 12
+    first.serve("a", PROMPT)
+    assert second.serve("b", [*PROMPT, *range(200, 212)]) == len(PROMPT)
+    assert first.serve("c", [*PROMPT, *range(200, 212), 1]) == 12
     for engine in (first, second):
         engine.assert_right()
 
 
 def test_what_engines_of_another_size_have_decoded_follows_their_prompts(engines):
     """One computes prompts, one answers and writes back, and the next turn of the talk hits what both have stored."""
-    prefill = engines(role="kv_producer", ranks=1, heads=4)
-    prefill.add("a", PROMPT)
-    prefill.run_to_idle()
+    engines(role="kv_producer", ranks=1, heads=4).serve("a", PROMPT)
     answering = engines(role="kv_consumer", save_decode_cache=True, ranks=2, heads=4)
     answer = answering.add("a", [*PROMPT, 1], max_tokens=12)
     answering.run_to_idle()
@@ -136,9 +123,7 @@ def test_what_engines_of_another_size_have_decoded_follows_their_prompts(engines
     said = list(answer.all_token_ids)
     for ranks in (1, 4):
         following = engines(role="kv_consumer", ranks=ranks, heads=4)
-        following.add("b", [*said, 2, 3])
-        following.run_to_idle()
-        assert following.connector.snapshot()["hit_tokens"] == len(said) // 4 * 4
+        assert following.serve("b", [*said, 2, 3]) == len(said) // 4 * 4
         following.assert_right()
 
 

@@ -8,9 +8,7 @@ from unittest import mock
 
 from demo.faults import Fault
 from kvledger.observe.trace import TraceRecorder, read
-from tests.support.live import live_engine
-
-PROMPT = list(range(100, 120))
+from tests.support.live import PROMPT, live_engine
 
 
 def test_recording_tells_every_job_from_its_emission_to_its_release(store, tmp_path):
@@ -18,8 +16,10 @@ def test_recording_tells_every_job_from_its_emission_to_its_release(store, tmp_p
         engine.clients["rank1"].add(Fault(operation="put", call=1, code=-600))
         for name in "abc":
             engine.add(name, PROMPT, max_tokens=30)
-        engine.run_to_idle()
         engine.assert_right()
+        (file,) = tmp_path.iterdir()
+        seen = {event["action"] for event in read(file)}  # while the engine runs: a kill would leave the same
+        assert {"BeginGeneration", "EmitStore", "ApplyReport", "EndGeneration"} <= seen
 
     events = recorded(tmp_path)
 
@@ -33,16 +33,6 @@ def test_recording_tells_every_job_from_its_emission_to_its_release(store, tmp_p
     assert any(e["action"] == "ApplyReport" and e["result"] == "FAILED" for e in events)
 
 
-def test_a_kill_at_any_time_leaves_all_that_the_engine_has_done(store, tmp_path):
-    """The file is read while the engine runs: a kill would leave the same."""
-    with live_engine(store, trace_dir=str(tmp_path)) as engine:
-        engine.add("a", PROMPT)
-        engine.run_to_idle()
-        (file,) = tmp_path.iterdir()
-        seen = {event["action"] for event in read(file)}
-    assert {"BeginGeneration", "EmitStore", "ApplyReport", "EndGeneration"} <= seen
-
-
 def recorded(folder: Path) -> list[dict[str, Any]]:
     """The events of an engine that has been closed."""
     (path,) = folder.iterdir()
@@ -51,12 +41,10 @@ def recorded(folder: Path) -> list[dict[str, Any]]:
 
 def test_a_failed_load_tells_what_was_lost(store, tmp_path):
     with live_engine(store, cache_prefix="lost") as cold:
-        cold.add("a", PROMPT)
-        cold.run_to_idle()
+        cold.serve("a", PROMPT)
     with live_engine(store, trace_dir=str(tmp_path), cache_prefix="lost") as engine:
         engine.clients["rank0"].add(Fault(operation="get", call=1, code=-704, positions=frozenset({2})))
-        engine.add("a", PROMPT)
-        engine.run_to_idle()
+        engine.serve("a", PROMPT)
         engine.assert_right()
 
     events = recorded(tmp_path)
@@ -82,8 +70,7 @@ def test_store_that_is_left_alone_fills_no_recording(store, tmp_path):
     """Under backoff each step tries again and changes nothing."""
     with live_engine(store, trace_dir=str(tmp_path), retry_backoff_s=60.0, max_store_attempts=9) as engine:
         engine.clients["rank0"].add(Fault(operation="put", call=1, code=-200))
-        engine.add("a", PROMPT, max_tokens=30)
-        engine.run_to_idle()
+        engine.serve("a", PROMPT, max_tokens=30)
 
     stores = [e for e in recorded(tmp_path) if e["action"] == "EmitStore"]
 
@@ -95,8 +82,7 @@ def test_store_that_is_left_alone_fills_no_recording(store, tmp_path):
 
 def test_nothing_is_written_by_default(store):
     with live_engine(store) as engine, mock.patch.object(TraceRecorder, "record") as record:
-        engine.add("a", PROMPT)
-        engine.run_to_idle()
+        engine.serve("a", PROMPT)
     assert not record.called
 
 

@@ -5,9 +5,8 @@ vLLM's own EngineCore resets and is told versions here, and calls the scheduler 
 
 import pytest
 
-from tests.support.live import LiveEngine
+from tests.support.live import PROMPT, LiveEngine
 
-PROMPT = list(range(100, 120))
 RUN = "run-7"
 
 
@@ -23,11 +22,9 @@ def update(engine: LiveEngine, weights: int, version: str | None, *, reset: bool
 
 def hit_tokens(engine: LiveEngine, request_id: str = "a") -> int:
     """What a new request with the prompt hits in the store; its output must be that of the engine's weights."""
-    before = engine.connector.snapshot()["hit_tokens"]
-    engine.add(request_id, PROMPT)
-    engine.run_to_idle()
+    hit = engine.serve(request_id, PROMPT)
     engine.assert_outputs()
-    return int(engine.connector.snapshot()["hit_tokens"] - before)
+    return hit
 
 
 @pytest.fixture

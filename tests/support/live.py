@@ -1,6 +1,7 @@
 """The suite's engine around kvledger on a real store, whose clients fail as told, and what must hold when it is idle."""
 
 import contextlib
+import dataclasses
 import itertools
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -25,6 +26,10 @@ from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.suite.kvledger import StreamFence
 from kvledger_conformance.suite.targets import Target, running
+
+PROMPT = list(range(100, 120))
+"""Five blocks. A hit has four of them at most: a token is always left to compute."""
+SHAPE = Shape(num_blocks=33, max_model_len=64, max_num_seqs=8, max_num_batched_tokens=64, load_failures="fail")
 
 
 def connect_faulty_store(settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
@@ -55,25 +60,24 @@ class LiveEngine(Engine):
     def add(self, request_id: str, prompt: Sequence[int], max_tokens: int = 4, stop: int = 0) -> Request:
         return super().add(request_id, list(prompt), max_tokens, stop)
 
-    def add_with_adapter(self, request_id: str, prompt: Sequence[int], adapter: Path) -> Request:
-        """A request that an adapter, called "style", is applied to."""
-        return self._add(request_id, prompt, {}, LoRARequest("style", 1, str(adapter)))
+    def serve(self, request_id: str, prompt: Sequence[int], max_tokens: int = 4) -> int:
+        """Add a request and step until the engine is idle. Returns how many tokens came from the store."""
+        self.add(request_id, prompt, max_tokens)
+        return self.run_to_idle()
 
-    def add_with_options(self, request_id: str, prompt: Sequence[int], options: Any) -> Request:
-        """A request that asks something of kvledger, beside another connector's parameters."""
-        return self._add(request_id, prompt, {"do_remote_decode": False, "kvledger": options}, None)
-
-    def _add(
-        self, request_id: str, prompt: Sequence[int], kv_transfer_params: dict[str, Any], lora: LoRARequest | None
-    ) -> Request:
-        extra = {"kv_transfer_params": kv_transfer_params}
+    def serve_with(
+        self, request_id: str, prompt: list[int], *, adapter: Path | None = None, options: Any = None
+    ) -> int:
+        """The same with an adapter called "style", or with options for kvledger beside another connector's."""
+        lora = adapter and LoRARequest("style", 1, str(adapter))
+        extra = {"kv_transfer_params": {} if options is None else {"do_remote_decode": False, "kvledger": options}}
         params: Any = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, extra_args=extra)
         request = Request(request_id, list(prompt), params, None, lora_request=lora, block_hasher=self.hasher)
         self.requests[request_id] = request
         self.weights_of[id(request)] = self.weights
         self.note_prefixes()
         self.scheduler.add_request(request)
-        return request
+        return self.run_to_idle()
 
     def abort(self, request_id: str) -> None:
         self.scheduler.finish_requests(request_id, RequestStatus.FINISHED_ABORTED)
@@ -90,9 +94,11 @@ class LiveEngine(Engine):
             if output is None or not output.num_scheduled_tokens:
                 time.sleep(0.001)  # what EngineCore does after a step that executed nothing
 
-    def run_to_idle(self, *, timeout_s: float = 30.0) -> None:
-        """Step until vLLM itself would stop stepping."""
+    def run_to_idle(self, *, timeout_s: float = 30.0) -> int:
+        """Step until vLLM itself would stop stepping. Returns how many tokens came from the store meanwhile."""
+        before = self.connector.snapshot()["hit_tokens"]
         self.run(lambda: not self.busy, timeout_s=timeout_s)
+        return int(self.connector.snapshot()["hit_tokens"] - before)
 
     # -- what must hold ----------------------------------------------------
 
@@ -165,43 +171,18 @@ class LiveEngine(Engine):
 def live_engine(
     store: EmbeddedStore,
     *,
-    ranks: int = 1,
-    num_blocks: int = 33,
-    max_num_seqs: int = 8,
-    role: str = "kv_both",
-    depth: int = 1,
     cache_prefix: str = "",
-    heads: int = 0,
-    stages: int = 1,
-    context_ranks: int = 1,
-    prefill_ranks: int = 1,
-    load_failures: str = "fail",
-    windows: tuple[int | None, ...] = (),
-    unit: int = 0,
     connector: type = FaultyConnector,
     around: Callable[[dict[str, Any]], dict[str, Any]] = lambda extra: extra,
     **settings: Any,
 ) -> Iterator[LiveEngine]:
     """An engine on the store, closed at the end. vLLM's own policy is to end requests whose load failed.
 
+    `settings` are fields of `Shape`, and settings of kvledger.
     `connector` may be one that has kvledger among others; `around` makes its settings of kvledger's.
     """
-    shape = Shape(
-        ranks=ranks,
-        num_blocks=num_blocks,
-        max_model_len=64,
-        max_num_seqs=max_num_seqs,
-        max_num_batched_tokens=64,
-        role=role,
-        depth=depth,
-        heads=heads,
-        stages=stages,
-        context_ranks=context_ranks,
-        prefill_ranks=prefill_ranks,
-        load_failures=load_failures,
-        windows=windows,
-        unit=unit,
-    )
+    of_shape = {field.name: settings.pop(field.name) for field in dataclasses.fields(Shape) if field.name in settings}
+    shape = dataclasses.replace(SHAPE, **of_shape)
 
     extra = {
         "master_server_address": store.master_address,
@@ -222,3 +203,9 @@ def live_engine(
         engine.store, engine.clients, engine.cache_prefix = store, clients, cache_prefix
         engine.direct = settings.get("transfer_mode") == "direct"
         yield engine
+
+
+def on_embedded(folder: Path, **more: Any) -> Callable[[dict[str, Any]], dict[str, Any]]:
+    """`around` for an engine without a master's address: kvledger finds the store by its folder."""
+    own = {"embedded_dir": str(folder), "global_segment_size": "32MiB", **more}
+    return lambda extra: {k: v for k, v in extra.items() if k not in ("master_server_address", "mode")} | own

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from demo.faults import FaultyStore
+from demo.faults import Fault, FaultyStore, Gate, Operation
 from kvledger.config import Settings, load_settings
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.embedded import EmbeddedStore
@@ -61,7 +61,12 @@ class Rank:
         self.side = RankSide(settings=self.settings, rank=rank, replicas=replicas, keys=keys, client=self.client)
         self.keys = keys
         self.caches = make_caches(device, seed, layers, shape) if caches is None else caches
-        self.side.register({0: self.caches}, shape[0])
+        self.side.register({0: self.caches} if self.caches else {}, shape[0])
+
+    @property
+    def threads(self) -> Any:
+        """The rank's lanes and what they run, for tests that break a part."""
+        return self.side._threads
 
     def submit(self, *jobs: Job, forward_failed: bool = False) -> None:
         self.side.bind(StepPlan(namespace=self.keys.namespace, jobs=jobs))
@@ -94,3 +99,10 @@ def job(job_id: int, kind: Kind, blocks: list[int], names: list[int], **extra) -
 
 def same_block(a: Rank, block_a: int, b: Rank, block_b: int) -> bool:
     return all(torch.equal(a.caches[n][block_a], b.caches[n][block_b]) for n in a.caches)
+
+
+def hold(client: FaultyStore, operation: Operation, **fault: Any) -> Gate:
+    """Hold the client's calls of an operation until the gate is opened."""
+    gate = Gate()
+    client.add(Fault(operation=operation, gate=gate, **fault))
+    return gate

@@ -19,10 +19,7 @@ def loaded(master: str, prompts: list[int]) -> Iterator[int]:
     store: Any = SimpleNamespace(master_address=master)
     with live_engine(store, cache_prefix="hosts") as engine:
         for first in prompts:
-            before = engine.connector.snapshot()["hit_tokens"]
-            engine.add(str(first), list(range(first, first + LENGTH)))
-            engine.run_to_idle()
-            yield int(engine.connector.snapshot()["hit_tokens"] - before)
+            yield engine.serve(str(first), range(first, first + LENGTH))
         engine.assert_outputs()
         engine.assert_idle()
 

@@ -3,7 +3,6 @@
 `python -m tests.support.starts FOLDER COUNT` prints what it had after each, one JSON object a line.
 """
 
-import functools
 import gc
 import json
 import os
@@ -11,12 +10,10 @@ import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from kvledger.mooncake.embedded import running_embedded
-from tests.support.live import live_engine
+from tests.support.live import PROMPT, live_engine, on_embedded
 
-PROMPT = list(range(100, 120))
 PER_STORE = 10
 """Engines that share a store before it ends, too."""
 
@@ -35,23 +32,14 @@ def possessions() -> dict[str, int]:
     }
 
 
-def on_embedded(folder: Path, cache_prefix: str, extra: dict[str, Any]) -> dict[str, Any]:
-    """Settings of an engine that leaves the store to kvledger, which finds it by the folder."""
-    own = {name: value for name, value in extra.items() if name not in ("master_server_address", "mode")}
-    found = {"embedded_dir": str(folder), "global_segment_size": "32MiB", "embedded_linger_s": 0.0}
-    return {**own, **found, "cache_prefix": cache_prefix}
-
-
 def starts(folder: Path, count: int) -> Iterator[dict[str, int]]:
     """What there is after each engine. Every other one loads what the one before it has saved."""
     for first in range(0, count, PER_STORE):
         with running_embedded(folder, 32 << 20) as store:
             for number in range(first, min(first + PER_STORE, count)):
-                around = functools.partial(on_embedded, folder, str(number // 2))
+                around = on_embedded(folder, embedded_linger_s=0.0, cache_prefix=str(number // 2))
                 with live_engine(store, around=around) as engine:
-                    engine.add("a", PROMPT)
-                    engine.run_to_idle()
-                    hit = engine.connector.snapshot()["hit_tokens"]
+                    hit = engine.serve("a", PROMPT)
                     if bool(hit) != bool(number % 2):
                         raise RuntimeError(f"engine {number} has found {hit} tokens")
                 del engine
