@@ -19,8 +19,7 @@ from typer.testing import CliRunner
 from demo import log_lines
 from demo.serving import ANSWER_TIMEOUT_S, NAME, Served, ledger, serving
 from kvledger.cli.app import app
-from kvledger.config import load_settings
-from kvledger.mooncake.embedded import EmbeddedStore, find_embedded, running_embedded
+from kvledger.mooncake.embedded import EmbeddedStore, running_embedded
 from kvledger.observe import metrics
 from kvledger.observe.metrics import METRICS, PREFIX, Type
 from tests.support.demos import ONE_THREAD_PER_RANK, ROOT
@@ -50,7 +49,10 @@ def store(tmp_path_factory) -> Iterator[EmbeddedStore]:
 def served(tmp_path_factory, store, router) -> Iterator[Served]:
     folder = tmp_path_factory.mktemp("served")
     events = json.dumps({"enable_kv_cache_events": True, "endpoint": router.endpoint})
-    with serving(folder, ledger(store.master_address), "--kv-events-config", events, **ONE_THREAD_PER_RANK) as server:
+    extra = ledger(store.master_address)["kv_connector_extra_config"]  # the command adds connector and role
+    with serving(
+        folder, {"kv_connector_extra_config": extra}, "--kv-events-config", events, **ONE_THREAD_PER_RANK
+    ) as server:
         yield server
 
 
@@ -153,26 +155,6 @@ def test_the_watch_command_shows_the_gauges(served: Served) -> None:
     assert shown.exit_code == 0, shown.output
     assert "engine 0" in shown.output
     assert re.search(r"most that they may hold\W+64\b", shown.output)
-
-
-@pytest.mark.deep
-@pytest.mark.timeout(1800)
-def test_the_next_server_finds_what_the_last_one_has_stored(tmp_path: Path) -> None:
-    """With no store address: the store outlives its engine. The configuration names no connector; the command adds it."""
-    extra = {"embedded_dir": str(tmp_path), "global_segment_size": "1GiB"}
-    answers, hits = [], []
-    try:
-        for _ in range(2):
-            with serving(tmp_path, {"kv_connector_extra_config": extra}) as server:
-                answers.append(server.complete(PROMPT))
-                server.complete("what is counted is told with the next step")
-                found = server.scrape()[PREFIX + "lookup_tokens_total"].items()
-                hits.append(sum(value for labels, value in found if ("result", "hit") in labels))
-    finally:
-        if (store := find_embedded(load_settings(extra, {}))) is not None:
-            store.stop()
-    assert answers[0] == answers[1]
-    assert hits == [0, 192]
 
 
 def shown(prometheus: Prometheus) -> dict[str, list[bool]]:

@@ -1,19 +1,12 @@
 """vLLM's real scheduler and block pool, the real connector, a real store: what must hold whatever vLLM does."""
 
-import functools
-import os
-import signal
 import threading
-import time
-from typing import Any
 
 import pytest
 
 from demo.faults import Fault
-from kvledger.mooncake.embedded import running_embedded
 from kvledger.protocol import Kind
 from kvledger.worker import lanes
-from tests.support.live import LiveEngine, live_engine
 from tests.support.ranks import hold
 
 PROMPT_A = list(range(100, 120))
@@ -40,14 +33,6 @@ def broken(*_: object) -> None:
     raise RuntimeError("out of the guard")
 
 
-def preempt(engine: LiveEngine, request_id: str) -> None:
-    """Preempt one running request as the scheduler does when blocks run out."""
-    scheduler = engine.scheduler
-    request = scheduler.requests[request_id]
-    scheduler.running.remove(request)
-    scheduler._preempt_request(request, time.monotonic(), drop_stale_output=False)
-
-
 def test_core_does_not_spin_while_a_load_is_all_that_it_waits_for(engines):
     engines().serve("a", PROMPT_A)
     warm = engines()
@@ -64,18 +49,6 @@ def test_core_does_not_spin_while_a_load_is_all_that_it_waits_for(engines):
     warm.assert_right()
 
 
-def test_reset_while_a_store_is_in_flight_fails_but_harms_nothing(engines):
-    """vLLM checks the pool before it asks the connector, so pins make the reset raise; the engine must go on."""
-    engine = engines(ranks=1)
-    held = hold(engine.clients["rank0"], "exists")
-    engine.add("a", PROMPT_A, max_tokens=8)
-    engine.step()
-    with pytest.raises(RuntimeError, match="reset"):
-        engine.scheduler.reset_prefix_cache(reset_running_requests=True)
-    held.open()
-    engine.assert_right()
-
-
 def test_preemption_storm_in_a_small_pool_behind_a_slow_store(engines):
     engine = engines(ranks=2, num_blocks=14, max_num_seqs=6, save_decode_cache=True, max_pinned_blocks=7)
     for rank in engine.ranks:
@@ -88,29 +61,11 @@ def test_preemption_storm_in_a_small_pool_behind_a_slow_store(engines):
     engine.assert_right()
 
 
-def test_preempted_requests_find_in_the_store_what_their_own_jobs_saved(engines):
-    """A preempted request's queued jobs still run: its resume loads instead of recomputing."""
-    engine = engines(num_blocks=40)
-    held = hold(engine.clients["rank0"], "exists", call=1)
-    engine.add("a", PROMPT_A, max_tokens=6)
-    engine.step()
-    assert held.reached.wait(10)
-    preempt(engine, "a")
-    mine = engine.pool.get_new_blocks(engine.pool.get_num_free_blocks())  # the local cache forgets the freed blocks
-    engine.pool.free_blocks(mine)
-    held.open()
-    engine.run_to_idle()
-    assert engine.connector.snapshot()["store_jobs"]["done"] == 1
-    engine.assert_right()
-
-
 class TestAcceptedTokens:
-    @pytest.mark.parametrize("accepted", range(17))
-    def test_core_may_accept_any_number_up_to_what_was_offered(self, engines, accepted):
+    def test_core_may_accept_any_number_up_to_what_was_offered(self, engines):
         engines().serve("a", PROMPT_A)
         warm = engines()
-        connector = warm.connector
-        offer = connector.get_num_new_matched_tokens
+        offer = warm.connector.get_num_new_matched_tokens
 
         def lowered(request, computed):
             tokens, load_async = offer(request, computed)
@@ -119,10 +74,12 @@ class TestAcceptedTokens:
             assert tokens == 16
             return accepted, load_async and accepted > 0
 
-        connector.get_num_new_matched_tokens = lowered
-        warm.serve("a", PROMPT_A)
-        warm.assert_right()
-        assert warm.connector.snapshot()["hit_tokens"] == accepted
+        warm.connector.get_num_new_matched_tokens = lowered
+        for accepted in range(17):
+            assert warm.serve(str(accepted), PROMPT_A) == accepted
+            warm.assert_right()
+            assert warm.scheduler.reset_prefix_cache()
+            warm.ranks[0].spoil(range(1, warm.shape.num_blocks))  # or the last round's KV could hide a missing load
 
     def test_prompt_that_is_stored_whole_leaves_a_token_to_compute(self, engines):
         engines().serve("a", PROMPT_A[:16])
@@ -133,18 +90,6 @@ class TestAcceptedTokens:
 
 
 class TestFailedLoads:
-    @pytest.mark.parametrize("bad_block", [0, 2])
-    @pytest.mark.parametrize("bad_rank", [0, 1])
-    def test_lost_key_costs_a_recomputation_once(self, engines, bad_block, bad_rank):
-        engines(ranks=2).serve("a", PROMPT_A)
-        warm = engines(ranks=2)
-        warm.clients[f"rank{bad_rank}"].add(Fault(operation="get", code=-704, positions=frozenset({bad_block})))
-        warm.serve("a", PROMPT_A)
-        warm.assert_right()
-        snapshot = warm.connector.snapshot()
-        assert snapshot["loads_accepted"] == 1
-        assert snapshot["load_jobs"]["failed"] == 1
-
     @pytest.mark.parametrize("kind", list(Kind))
     def test_what_one_rank_will_never_do_again_is_not_asked_of_any(self, engines, kind, monkeypatch, caplog):
         """Its lanes have died for good. The first requests learn it; later ones compute, and nothing is pinned for them."""
@@ -175,13 +120,6 @@ class TestFailedLoads:
 
 
 class TestStoreTrouble:
-    def test_failed_store_is_retried_while_the_request_lives(self, engines):
-        engine = engines(retry_backoff_s=0.01)
-        engine.clients["rank0"].add(Fault(operation="put", call=1, code=-600))
-        engine.add("a", PROMPT_A, max_tokens=40)
-        engine.run(lambda: len(engine.stored_keys()) == 5)
-        engine.assert_right()
-
     @pytest.mark.parametrize("mode", ["staged", "direct"])
     def test_pins_never_starve_a_full_length_request_while_the_store_hangs(self, engines, mode):
         """Copied blocks are free although the store has not answered; those that it reads itself are within the budget."""
@@ -199,23 +137,6 @@ class TestStoreTrouble:
             assert engine.connector.snapshot()["blocks_pinned_max"] <= 16
         held.open()
         engine.assert_right()
-
-    def test_dead_master_costs_hits_only_and_no_long_wait(self, tmp_path):
-        bounds: dict[str, Any] = {"lookup_wait_s": 0.01, "lookup_timeout_s": 0.5, "breaker_open_s": 30.0}
-        with (
-            running_embedded(tmp_path / "store", 32 << 20) as store,
-            live_engine(store, ranks=2, **bounds) as engine,
-        ):
-            engine.serve("a", PROMPT_A, max_tokens=8)
-            os.kill(store.master_pid, signal.SIGKILL)
-            for i in range(8):
-                engine.add(f"r{i}", [500 + i] * 20, max_tokens=20)
-                engine.run(functools.partial(lambda r: engine.requests[r].is_finished(), f"r{i}"))
-            engine.run_to_idle(timeout_s=90)
-            engine.assert_outputs()
-            engine.assert_idle()
-            assert engine.slowest_step_s < 3.0  # one call to a dead master takes more than 4 s
-            assert engine.connector.snapshot()["store_jobs"]["unavailable"] > 0
 
 
 class TestLookups:

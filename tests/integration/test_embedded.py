@@ -178,7 +178,10 @@ def test_another_folder_is_another_store(tmp_path: Path) -> None:
         assert list_keys(other.metrics_port) == []
 
 
-def test_sigterm_ends_it_at_once_and_the_next_engine_starts_a_new_one(tmp_path: Path) -> None:
+def test_sigterm_ends_it_at_once_and_the_next_engine_starts_a_new_one(tmp_path: Path, request) -> None:
+    """Also if its starter has blocked the signal, as `kvledger store` does."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    request.addfinalizer(lambda: signal.pthread_sigmask(signal.SIG_SETMASK, before))
     with ensured(settings_for(tmp_path, linger_s=60)) as old:
         exits = Exits(old.pid, old.master_pid)
         os.kill(old.pid, signal.SIGTERM)
@@ -189,18 +192,6 @@ def test_sigterm_ends_it_at_once_and_the_next_engine_starts_a_new_one(tmp_path: 
             assert new.alive()  # the old one has not taken the new one's socket along
             with ensured(settings_for(tmp_path)) as again:
                 assert again.pid == new.pid
-
-
-def test_sigterm_ends_it_also_where_its_starter_has_blocked_the_signal(tmp_path: Path) -> None:
-    """`kvledger store` does so, since it waits for the signal."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    try:
-        with ensured(settings_for(tmp_path, linger_s=60)) as store:
-            exits = Exits(store.pid, store.master_pid)
-            os.kill(store.pid, signal.SIGTERM)
-            assert exits.wait(10)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 @pytest.mark.parametrize("killed", ["master", "daemon"])

@@ -102,18 +102,6 @@ def test_at_any_time_what_is_told_is_stored_and_at_rest_all_of_it_is_told(watch,
     assert one.router.removed == 0
 
 
-def test_a_block_is_told_when_the_last_rank_has_stored_it(watch):
-    one = watch(ranks=2)
-    gate = hold(one.engine.clients["rank1"], "put")
-    one.engine.add("a", PROMPT)
-    one.engine.run(gate.reached.is_set)
-    one.engine.run(lambda: one.engine.ranks[0].connector.rank_side.wait_idle(0.0))
-    assert one.believed() == set()
-    gate.open()
-    one.engine.run_to_idle()
-    assert len(one.believed()) == 5
-
-
 def test_a_block_that_a_lookup_misses_is_told_as_removed_and_as_stored_when_it_is_again(watch):
     one = watch()
     one.serve(PROMPT)

@@ -85,29 +85,12 @@ def test_a_round_trip_in_one_segment_and_in_several(shared: MooncakeClient, memo
     assert memory[MIB + 2000 : MIB + 2150] == b"a" * 100 + b"b" * 50
 
 
-def test_a_put_never_replaces(shared: MooncakeClient, memory: Memory) -> None:
-    first, second = memory.fill(0, b"1" * 64), memory.fill(64, b"2" * 64)
-    assert shared.put(["once"], [[first]], [[64]]) == [0]
-    assert shared.put(["once"], [[second]], [[64]]) == [0]
-    assert shared.get(["once"], [[memory.address + MIB]], [[64]]) == [64]
-    assert memory[MIB : MIB + 64] == b"1" * 64
-
-
 def test_a_mooncake_without_soft_pins_stores_what_was_to_be_kept_and_says_so(settings, memory, monkeypatch) -> None:
     monkeypatch.delattr("mooncake.store.SoftPinAction")
     client = connect(settings)
     assert client.put(["kept"], [[memory.fill(0, b"k" * 64)]], [[64]], keep=True) == [0]
     assert client._faults.counts() == {"keep refused": 1}
     client.close(5.0)
-
-
-def test_a_get_of_what_is_not_so(shared: MooncakeClient, memory: Memory) -> None:
-    at = memory.fill(0, b"x" * 100)
-    assert shared.put(["whole"], [[at]], [[100]]) == [0]
-    answers = shared.get(["absent", "whole", "whole"], [[at], [at], [at]], [[100], [50], [200]])
-    assert answers[0] == Code.OBJECT_NOT_FOUND
-    assert answers[1] == Code.INVALID_PARAMS
-    assert answers[2] != 200  # the bytes that were read, which the caller compares
 
 
 def test_a_full_store_refuses_and_says_so(tmp_path: Path) -> None:

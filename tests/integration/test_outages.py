@@ -85,6 +85,10 @@ def test_the_master_or_the_memory_owner_is_killed_and_comes_back(cluster, proces
         assert customer.hits()
         getattr(cluster, f"kill_{process}")()
         assert not customer.hits()
+        engine.assert_idle()
+        if process == "master":
+            assert engine.slowest_step_s < 3.0  # one call to a dead master takes more than 4 s
+            assert engine.connector.snapshot()["store_jobs"]["unavailable"] > 0
         getattr(cluster, f"start_{process}")()
         customer.hits_soon()
         wait_until(lambda: not engine.poisoned(), RECOVERED_S, 0.5)  # a dead owner's objects stay listed for a while

@@ -19,10 +19,10 @@ MODES = ["staged", "direct"]
 
 
 @pytest.mark.parametrize("device", DEVICES)
-@pytest.mark.parametrize("mode", MODES)
-def test_every_block_comes_back_bit_exact_and_no_other_block_is_touched(make_rank, device, mode):
-    source = make_rank(device=device, seed=1, transfer_mode=mode)
-    target = make_rank(device=device, transfer_mode=mode)
+@pytest.mark.parametrize(("writes", "reads"), [("staged", "staged"), ("direct", "direct"), ("staged", "direct")])
+def test_every_block_comes_back_bit_exact_and_no_other_block_is_touched(make_rank, device, writes, reads):
+    source = make_rank(device=device, seed=1, transfer_mode=writes)
+    target = make_rank(device=device, transfer_mode=reads)
     names = list(range(BLOCKS - 2))
     blocks = names[::-1]
     assert [r.result for r in source.run(job(1, Kind.STORE, blocks, names))] == [Result.DONE]
@@ -35,14 +35,6 @@ def test_every_block_comes_back_bit_exact_and_no_other_block_is_touched(make_ran
     assert all(same_block(target, n, source, blocks[n]) for n in names[2:])
     untouched = set(range(BLOCKS)) - set(names[2:])
     assert all(not target.caches[n][b].any() for n in target.caches for b in untouched)
-
-
-def test_staged_and_direct_objects_are_interchangeable(make_rank):
-    staged, direct = make_rank(seed=1, transfer_mode="staged"), make_rank(seed=2, transfer_mode="direct")
-    staged.run(job(1, Kind.STORE, [0, 1], [0, 1]))
-    direct.run(job(1, Kind.LOAD, [5, 6], [0, 1]))
-    assert same_block(direct, 5, staged, 0)
-    assert same_block(direct, 6, staged, 1)
 
 
 @pytest.mark.parametrize("device", DEVICES)

@@ -65,7 +65,7 @@ def test_stop_ends_it_whoever_uses_it(store: Command, tmp_path: Path) -> None:
         assert shown(store) == {"running": False}
 
 
-def test_resize_asks_before_it_empties_the_store(store: Command, tmp_path: Path) -> None:
+def test_resize_asks_before_it_empties_the_store_and_refuses_what_cannot_be(store: Command, tmp_path: Path) -> None:
     with running_embedded(tmp_path, 16 * MIB):
         assert store("resize", "64MiB").exit_code == 0
         assert store("resize", "32MiB", input="n\n").exit_code == 1
@@ -73,15 +73,10 @@ def test_resize_asks_before_it_empties_the_store(store: Command, tmp_path: Path)
         assert store("resize", "32MiB", input="y\n").exit_code == 0
         assert store("resize", "16MiB", "--yes").exit_code == 0
         assert shown(store)["memory_bytes"] == 16 * MIB
-
-
-@pytest.mark.parametrize("size", ["0", "much", "1000TiB"])
-def test_resize_refuses_what_cannot_be(store: Command, tmp_path: Path, size: str) -> None:
-    with running_embedded(tmp_path, 16 * MIB):
-        refused = store("resize", size)
-        assert refused.exit_code == 1
-        assert "global_segment_size" in refused.output
-        assert shown(store)["memory_bytes"] == 16 * MIB
+        for size in ("0", "much", "1000TiB"):
+            refused = store("resize", size)
+            assert (refused.exit_code, shown(store)["memory_bytes"]) == (1, 16 * MIB)
+            assert "global_segment_size" in refused.output
 
 
 def test_the_store_of_a_master_that_others_run_is_not_touched(store: Command) -> None:

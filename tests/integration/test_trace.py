@@ -45,6 +45,7 @@ def test_a_failed_load_tells_what_was_lost(store, tmp_path):
     with live_engine(store, trace_dir=str(tmp_path), cache_prefix="lost") as engine:
         engine.clients["rank0"].add(Fault(operation="get", call=1, code=-704, positions=frozenset({2})))
         engine.serve("a", PROMPT)
+        assert engine.connector.snapshot()["load_jobs"]["failed"] == 1
         engine.assert_right()
 
     events = recorded(tmp_path)
