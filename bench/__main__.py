@@ -92,7 +92,7 @@ def logged(folder: Path | None) -> Iterator[Callable[[str], None]]:
             os.close(person)
 
 
-def measure(names: list[str], *, quick: bool, say: Callable[[str], None], file: Path | None = None) -> Findings:
+def measure(names: list[str], *, quick: bool, say: Callable[[str], None], file: Path | None) -> Findings:
     """All that the named benchmarks find, one after the other; which have failed stands in the notes.
 
     `file` gets what there is after each: a run takes half an hour.
@@ -124,7 +124,6 @@ def write_results(folder: Path, found: Findings) -> None:
     """result.json, result.md and one SVG per curve."""
     from bench import plots
 
-    folder.mkdir(parents=True, exist_ok=True)
     report.write_json(folder / "result.json", found)
     (folder / "result.md").write_text(report.table(found.measures) + "\n")
     for curve in found.curves:

@@ -2,11 +2,8 @@
 
 from bench.connectors import on_store
 from bench.harness import Findings, Options, Row, Samples, alternating
-from bench.prompts import prompt_of
-from bench.scheduler import BenchScheduler
-from kvledger_conformance.engine import compat
+from bench.scheduler import first_steps, room_for
 
-BLOCK = 16
 PROMPT_TOKENS = 512
 STEPS_AFTER = 8
 """Decode steps after the burst that are counted with it."""
@@ -30,23 +27,9 @@ def _measure(number: int, repetitions: int) -> list[Samples]:
     total_after = Samples(Row(f"{after}: scheduler CPU", "ms", wanted="ratio ≥ 3"))
     size = Samples(Row(f"{title}: metadata", "bytes", wanted="ratio ≥ 10"))
     size_after = Samples(Row(f"{after}: metadata", "bytes", wanted="ratio ≥ 10"))
-    shape = compat.Shape(
-        num_blocks=number * (PROMPT_TOKENS // BLOCK + 2) + 1,
-        block_size=BLOCK,
-        max_model_len=1024,
-        max_num_seqs=number,
-        max_num_batched_tokens=number * PROMPT_TOKENS,
-    )
     for order in alternating(repetitions):
         for side in order:
-            scheduler = BenchScheduler(side, shape)
-            try:
-                for i in range(number):
-                    scheduler.add(str(i), prompt_of(i, PROMPT_TOKENS), STEPS_AFTER + 2)
-                first = scheduler.step()
-                rest = [scheduler.step() for _ in range(STEPS_AFTER)]
-            finally:
-                scheduler.close()
+            first, *rest = first_steps(side, room_for(number, PROMPT_TOKENS), PROMPT_TOKENS, 1 + STEPS_AFTER)
             build.add(side, 1e3 * first.build_s)
             total.add(side, 1e3 * first.total_s)
             size.add(side, first.metadata_bytes)

@@ -6,34 +6,23 @@ import json
 import os
 import tempfile
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from bench.harness import IN_TREE, KVLEDGER
+from kvledger.mooncake.embedded import EmbeddedStore, running_embedded
 
 os.environ.setdefault("VLLM_ALLOW_LONG_MAX_MODEL_LEN", "1")  # the tiny model's own limit is not measured here
 
 NO_STORE = "127.0.0.1:1"
 """An address for engines that never ask the store."""
 _numbers = itertools.count(1)
-
-
-@dataclass(frozen=True, slots=True)
-class Connector:
-    """A connector class by name."""
-
-    module: str
-    class_name: str
-
-
 CONNECTORS = {
-    IN_TREE: Connector(
-        "vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.connector", "MooncakeStoreConnector"
-    ),
-    KVLEDGER: Connector("kvledger.connector", "MooncakeLedgerConnector"),
+    IN_TREE: ("vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.connector", "MooncakeStoreConnector"),
+    KVLEDGER: ("kvledger.connector", "MooncakeLedgerConnector"),
 }
+"""Module and class of each side."""
 
 
 def extra_config(side: str, **common: Any) -> dict[str, Any]:
@@ -42,48 +31,32 @@ def extra_config(side: str, **common: Any) -> dict[str, Any]:
     return {**own, **common}
 
 
-def store_environment(folder: str | os.PathLike[str], address: str) -> dict[str, str]:
-    """Environment in which both connectors use the store at `address`; its memory belongs to another process."""
-    path = Path(folder, "mooncake.json")
-    path.write_text(
-        json.dumps(
-            {
-                "metadata_server": "P2PHANDSHAKE",
-                "master_server_address": address,
-                "protocol": "tcp",
-                "device_name": "",
-                "mode": "standalone-store",
-                "global_segment_size": 0,
-                "local_buffer_size": "64MB",
-            }
-        )
-    )
-    return {
-        "MOONCAKE_CONFIG_PATH": str(path),
-        "VLLM_RPC_BASE_PATH": str(folder),
-        "VLLM_HOST_IP": "127.0.0.1",
-        "HF_HUB_OFFLINE": "1",
+@contextlib.contextmanager
+def on_store(address: str = NO_STORE) -> Iterator[None]:
+    """Connectors that are made inside the block, also in child processes, use the store at `address`."""
+    settings = {
+        "metadata_server": "P2PHANDSHAKE",
+        "master_server_address": address,
+        "protocol": "tcp",
+        "device_name": "",
+        "mode": "standalone-store",
+        "global_segment_size": 0,
+        "local_buffer_size": "64MB",
     }
+    with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as folder:
+        path = Path(folder, "mooncake.json")
+        path.write_text(json.dumps(settings))
+        paths = {"MOONCAKE_CONFIG_PATH": str(path), "VLLM_RPC_BASE_PATH": folder}
+        with mock.patch.dict(os.environ, paths, VLLM_HOST_IP="127.0.0.1", HF_HUB_OFFLINE="1"):
+            yield
 
 
 @contextlib.contextmanager
-def on_store(address: str = NO_STORE) -> Iterator[None]:
-    """Connectors made in this process inside the block use the store at `address`."""
+def on_new_store(size: int) -> Iterator[EmbeddedStore]:
+    """The same with an empty store of `size` bytes, whose memory belongs to another process."""
     with (
         tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as folder,
-        mock.patch.dict(os.environ, store_environment(folder, address)),
+        running_embedded(folder, size) as store,
+        on_store(store.master_address),
     ):
-        yield
-
-
-def close_scheduler_side(connector: Any) -> None:
-    """Close a scheduler-side connector of either kind, with what the in-tree one leaves open: its lookup socket.
-
-    A socket that is left open keeps the interpreter in ZeroMQ as soon as the collector finds its context.
-    """
-    connector.shutdown()
-    scheduler = getattr(connector, "connector_scheduler", None)
-    if scheduler is not None:
-        scheduler.client.executor.shutdown(wait=True, cancel_futures=True)
-        scheduler.client.socket.close(linger=0)
-        scheduler.client.ctx.term()
+        yield store

@@ -2,8 +2,8 @@
 
 import re
 import statistics
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 IN_TREE, KVLEDGER, RAW = "in_tree", "kvledger", "raw"
@@ -31,12 +31,9 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Measure:
+class Measure(Row):
     """One line of the result file. A figure is None where there is none: no such limit, or a connector that cannot do it."""
 
-    name: str
-    unit: str
-    better: str
     in_tree: float | None
     kvledger: float | None
     ratio: float | None
@@ -45,7 +42,6 @@ class Measure:
     """The lowest and the highest ratio of one repetition."""
     raw: float | None
     """What the machine does without a connector."""
-    wanted: str
     repetitions: int
 
     def holds(self) -> bool | None:
@@ -62,17 +58,23 @@ class Measure:
         return value >= float(number) if sign == "≥" else value <= float(number)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Curve:
     """Points for a plot: one y per x for each name."""
 
     name: str
     x_name: str
     y_name: str
-    x: list[float]
-    series: dict[str, list[float]]
+    x: list[float] = field(default_factory=list)
+    series: dict[str, list[float]] = field(default_factory=dict)
     log_x: bool = False
     log_y: bool = False
+
+    def add(self, x: float, values: Mapping[str, float]) -> None:
+        """The next point of each series."""
+        self.x.append(float(x))
+        for name, value in values.items():
+            self.series.setdefault(name, []).append(value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,26 +110,22 @@ class Samples:
         """The next repetition's figure of one side, or of the raw limit."""
         self._values[side].append(value)
 
-    def median(self, side: str) -> float | None:
-        """The median so far; None without a figure."""
-        values = self._values[side]
-        return statistics.median(values) if values else None
+    def medians(self) -> dict[str, float]:
+        """The median of each side that has a figure."""
+        return {side: statistics.median(values) for side, values in self._values.items() if values}
 
     def measure(self) -> Measure:
         """The line of the result."""
-        in_tree, kvledger = self.median(IN_TREE), self.median(KVLEDGER)
+        in_tree, kvledger, raw = map(self.medians().get, (IN_TREE, KVLEDGER, RAW))
         pairs = zip(self._values[IN_TREE], self._values[KVLEDGER], strict=False)
         ratios = [ratio for ratio in (self._ratio(a, b) for a, b in pairs) if ratio is not None]
         return Measure(
-            name=self.row.name,
-            unit=self.row.unit,
-            better=self.row.better,
+            **asdict(self.row),
             in_tree=in_tree,
             kvledger=kvledger,
             ratio=self._ratio(in_tree, kvledger),
             spread=(min(ratios), max(ratios)) if ratios else None,
-            raw=self.median(RAW),
-            wanted=self.row.wanted,
+            raw=raw,
             repetitions=max(len(values) for values in self._values.values()),
         )
 

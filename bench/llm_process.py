@@ -10,15 +10,17 @@ import multiprocessing
 import os
 import signal
 import tempfile
+import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor, wait
 from dataclasses import dataclass
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from bench.connectors import CONNECTORS, extra_config
+from bench.harness import RAW
 
 BOUND_S = 180.0
 END_S = 20.0
@@ -34,20 +36,8 @@ MODEL = {
     "vocab_size": 512,
     "max_position_embeddings": 16384,
 }
-
-
-class EngineGoneError(RuntimeError):
-    """The engine's process ended, or did not answer in time."""
-
-
-@dataclass(frozen=True, slots=True)
-class Order:
-    """What the engine is. `transfer`: vLLM's kv_transfer_config; None: no connector."""
-
-    ranks: int
-    max_model_len: int
-    num_blocks: int
-    transfer: dict[str, Any] | None
+_llm: Any = None
+"""The engine, in its own process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,15 +53,13 @@ class Served:
 class LlmProcess:
     """The handle on the engine's process, which is stopped but for the time of `awake`. Made by `started`."""
 
-    def __init__(self, process: Any, connection: Connection, name: str) -> None:
-        self._process = process
-        self._connection = connection
-        self._name = name
+    def __init__(self, pool: ProcessPoolExecutor) -> None:
+        self._pool = pool
+        self._pid: int = self.call(os.getpid)
 
-    def ready(self) -> None:
-        """Wait until it serves, and stop it."""
-        self._answer()
-        self._signal(signal.SIGSTOP)
+    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Run a function in the engine's process. Raises its exception, or TimeoutError."""
+        return self._pool.submit(function, *arguments).result(BOUND_S)
 
     @contextlib.contextmanager
     def awake(self) -> Iterator[None]:
@@ -83,67 +71,42 @@ class LlmProcess:
             self._signal(signal.SIGSTOP)
 
     def _signal(self, number: signal.Signals) -> None:
-        """To all that it has started: it has a session of its own, see `_main`."""
+        """To all that it has started: it has a session of its own."""
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, number)
+            os.killpg(self._pid, number)
 
-    def serve(self, prompts: Sequence[Sequence[int]], max_tokens: Sequence[int]) -> Served:
+    def serve(self, prompts: list[list[int]], max_tokens: list[int]) -> Served:
         """Serve the prompts at once, each with as many tokens as asked."""
-        self._connection.send(("serve", [list(prompt) for prompt in prompts], list(max_tokens)))
-        return Served(*self._answer())
+        return Served(*self.call(_serve, prompts, max_tokens))
 
     def forget(self) -> None:
         """Empty the local prefix cache, not the store's; waits until no block is in use any more."""
-        self._connection.send(("forget",))
-        self._answer()
+        self.call(_forget)
 
-    def _answer(self) -> Any:
-        if not self._connection.poll(BOUND_S):
-            raise EngineGoneError(f"the engine {self._name} did not answer within {BOUND_S:g} s")
-        try:
-            return self._connection.recv()
-        except EOFError as error:
-            raise EngineGoneError(f"the engine {self._name} ended by itself; its last words are in the log") from error
-
-    def end(self) -> None:
+    def close(self) -> None:
         """End it and all that it has started."""
         self._signal(signal.SIGCONT)
-        with contextlib.suppress(OSError):
-            self._connection.send(("end",))
-        self._process.join(END_S)
-        self._signal(signal.SIGKILL)
-        self._process.join(END_S)
-
-
-def transfer_config(side: str) -> dict[str, Any]:
-    """vLLM's kv_transfer_config with one side's connector; the store is that of the environment."""
-    connector = CONNECTORS[side]
-    return {
-        "kv_connector": connector.class_name,
-        "kv_connector_module_path": connector.module,
-        "kv_role": "kv_both",
-        "kv_connector_extra_config": extra_config(side),
-    }
+        try:
+            wait([self._pool.submit(_shutdown)], END_S)
+        finally:
+            self._signal(signal.SIGKILL)
 
 
 @contextlib.contextmanager
-def started(orders: Mapping[str, Order], environment: Mapping[str, str]) -> Iterator[dict[str, LlmProcess]]:
-    """Engines by name, started one after the other and ready; all are ended."""
-    context = multiprocessing.get_context("spawn")
-    engines: dict[str, LlmProcess] = {}
-    try:
-        with mock.patch.dict(os.environ, environment):
-            for name, order in orders.items():
-                ours, theirs = context.Pipe()
-                process = context.Process(target=_main, args=(theirs, order), name=f"bench-{name}")
-                process.start()
-                theirs.close()
-                engines[name] = LlmProcess(process, ours, name)
-                engines[name].ready()
-        yield engines
-    finally:
-        for engine in engines.values():
-            engine.end()
+def started(side: str, ranks: int, **options: Any) -> Iterator[LlmProcess]:
+    """An engine that is ready, with one side's connector or (`RAW`) none. `options` are further arguments of vLLM."""
+    if side != RAW:
+        module, name = CONNECTORS[side]
+        connector = {"kv_connector": name, "kv_connector_module_path": module, "kv_role": "kv_both"}
+        options["kv_transfer_config"] = {**connector, "kv_connector_extra_config": extra_config(side)}
+    with (
+        mock.patch.dict(os.environ, engine_environment(ranks)),
+        ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), initializer=os.setsid) as pool,
+        contextlib.closing(LlmProcess(pool)) as engine,
+    ):
+        with engine.awake():
+            engine.call(_build, options | {"tensor_parallel_size": ranks})
+        yield engine
 
 
 def engine_environment(ranks: int) -> dict[str, str]:
@@ -164,59 +127,52 @@ def engine_environment(ranks: int) -> dict[str, str]:
 # -- in the engine's process -----------------------------------------------
 
 
-def _main(connection: Connection, order: Order) -> None:
-    os.setsid()
+def _build(options: dict[str, Any]) -> None:
+    global _llm  # noqa: PLW0603 - it has to outlive the call
     os.dup2(2, 1)  # what vLLM says belongs into the log, not under the result
-    llm = _build(order)
-    connection.send("ready")
-    with contextlib.suppress(EOFError):
-        while (told := connection.recv())[0] != "end":
-            if told[0] == "forget":
-                _forget(llm)
-                connection.send("forgotten")
-            else:
-                connection.send(_serve(llm, *told[1:]))
-    llm.llm_engine.engine_core.shutdown()
-    os._exit(0)
-
-
-def _build(order: Order) -> Any:
+    threading.Thread(target=_end_with_parent, daemon=True).start()
     from vllm import LLM
 
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         Path(folder, "config.json").write_text(json.dumps(MODEL))
-        own = {} if order.transfer is None else {"kv_transfer_config": order.transfer}
-        return LLM(
+        _llm = LLM(
             model=folder,
             load_format="dummy",
             skip_tokenizer_init=True,
             dtype="float32",
             block_size=BLOCK,
-            max_model_len=order.max_model_len,
             max_num_batched_tokens=2048,
             max_num_seqs=16,
-            num_gpu_blocks_override=order.num_blocks,
-            tensor_parallel_size=order.ranks,
             enforce_eager=True,
             enable_prefix_caching=True,
             seed=0,
-            **own,
+            **options,
         )
 
 
-def _serve(llm: Any, prompts: list[list[int]], max_tokens: list[int]) -> tuple[float, int]:
+def _serve(prompts: list[list[int]], max_tokens: list[int]) -> tuple[float, int]:
     from vllm import SamplingParams
 
     params = [SamplingParams(temperature=0.0, max_tokens=n, ignore_eos=True, detokenize=False) for n in max_tokens]
     begin = time.perf_counter()
-    outputs = llm.generate([{"prompt_token_ids": p} for p in prompts], params, use_tqdm=False)
+    outputs = _llm.generate([{"prompt_token_ids": p} for p in prompts], params, use_tqdm=False)
     return time.perf_counter() - begin, sum(output.num_cached_tokens or 0 for output in outputs)
 
 
-def _forget(llm: Any) -> None:
+def _forget() -> None:
     """While a store job holds blocks vLLM refuses."""
     deadline = time.monotonic() + BOUND_S / 2
-    while not llm.reset_prefix_cache():
+    while not _llm.reset_prefix_cache():
         if time.monotonic() > deadline:
             raise TimeoutError("vLLM does not reset its prefix cache: blocks stay in use")
         time.sleep(0.01)
+
+
+def _shutdown() -> None:
+    _llm.llm_engine.engine_core.shutdown()
+
+
+def _end_with_parent() -> None:
+    if parent := multiprocessing.parent_process():
+        parent.join()
+        os.killpg(0, signal.SIGKILL)

@@ -24,16 +24,9 @@ def write(curve: Curve, path: Path) -> None:
         figure = Figure(figsize=(6.4, 3.6), layout="constrained")
         axes = figure.subplots()
         for name, values in curve.series.items():
-            points = min(len(curve.x), len(values))
-            marker = "o" if points <= 20 else ""
-            axes.plot(
-                curve.x[:points],
-                values[:points],
-                label=LABELS.get(name, name),
-                color=COLOURS.get(name),
-                marker=marker,
-                markersize=4,
-            )
+            marker = "o" if len(values) <= 20 else ""
+            label = LABELS.get(name, name)
+            axes.plot(curve.x, values, label=label, color=COLOURS.get(name), marker=marker, markersize=4)
         if curve.log_x:
             axes.set_xscale("log", base=2)
             axes.set_xticks(curve.x, [f"{x:,.0f}" for x in curve.x])

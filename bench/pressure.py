@@ -1,20 +1,21 @@
 """What becomes of blocks when the store is full and evicts: how many are stored, and whether the youngest are there."""
 
 import re
-import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 
 import torch
 from vllm.v1.request import Request
 
-from bench.connectors import on_store
-from bench.engine import BenchEngine, running
-from bench.harness import SIDES, Curve, Findings, Options, Row, Samples, alternating
+from bench.connectors import on_new_store
+from bench.engine import BenchEngine
+from bench.harness import Curve, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
-from bench.stores import SELF_TEST_MARK, counted, installed
-from kvledger.mooncake.embedded import EmbeddedStore, list_keys, running_embedded
+from bench.stores import counted, installed
+from kvledger.mooncake.embedded import EmbeddedStore, list_keys
+from kvledger.mooncake.selftest import MARK
 from kvledger_conformance.engine import compat
 
 BLOCK = 16
@@ -74,7 +75,9 @@ def run(options: Options) -> Findings:
         stored = Samples(Row(f"{title}: stored", "%", better="higher", wanted="kvledger ≥ 95"))
         hits = Samples(Row(f"{title}: youngest prompts hit", "%", better="higher", wanted="kvledger ≥ 90"))
         seconds = Samples(Row(f"{title}: time", "s", wanted="ratio ≥ 1" if together > 1 else "ratio ≥ 5"))
-        curves: dict[str, list[float]] = {}
+        name = f"hits-of-a-full-store-{'bursts' if together > 1 else 'one-at-a-time'}"
+        offered = [float(PROMPT_BLOCKS * n) for n in _groups(scale.prompts, together)]
+        curve = Curve(name, "blocks offered so far", "youngest prompts' blocks in the store, %", offered)
         for order in alternating(options.repetitions(3, 2)):
             for side in order:
                 outcome = fill(side, scale, together)
@@ -82,17 +85,9 @@ def run(options: Options) -> Findings:
                 stored.add(side, outcome.stored)
                 hits.add(side, outcome.hits[-1])
                 seconds.add(side, outcome.seconds)
-                curves[side] = outcome.hits
+                curve.series[side] = outcome.hits
         found.measures.extend([stored.measure(), hits.measure(), seconds.measure()])
-        found.curves.append(
-            Curve(
-                name=f"hits-of-a-full-store-{'bursts' if together > 1 else 'one-at-a-time'}",
-                x_name="blocks offered so far",
-                y_name="youngest prompts' blocks in the store, %",
-                x=[float(PROMPT_BLOCKS * n) for n in _groups(scale.prompts, together)],
-                series={side: curves[side] for side in SIDES},
-            )
-        )
+        found.curves.append(curve)
     return found
 
 
@@ -103,7 +98,7 @@ def _groups(prompts: int, together: int) -> list[int]:
 
 def fill(side: str, scale: Scale, together: int, forward_s: float = FORWARD_S) -> Outcome:
     """All prompts, `together` at a time, through an engine on a store of its own."""
-    from mooncake.store import MooncakeDistributedStore, ReplicateConfig
+    from mooncake.store import MooncakeDistributedStore
 
     shape = compat.Shape(
         num_blocks=2 * BURST * PROMPT_BLOCKS,
@@ -117,17 +112,15 @@ def fill(side: str, scale: Scale, together: int, forward_s: float = FORWARD_S) -
     stored: set[str] = set()
     outcome = Outcome()
     with (
-        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as folder,
-        running_embedded(folder, scale.store_bytes) as store,
-        on_store(store.master_address),
-        installed(counted(MooncakeDistributedStore, stored), ReplicateConfig),
-        running(side, shape, forward=lambda: time.sleep(forward_s)) as engine,
+        on_new_store(scale.store_bytes) as store,
+        installed(counted(MooncakeDistributedStore, stored)),
+        closing(BenchEngine(side, shape, forward=lambda: time.sleep(forward_s))) as engine,
     ):
         requests: list[Request] = []
         for end in _groups(scale.prompts, together):
             outcome.seconds += _serve(engine, requests, end)
             outcome.hits.append(_present(store, requests[-scale.youngest :]))
-    ours = [key for key in stored if SELF_TEST_MARK not in key]
+    ours = [key for key in stored if MARK not in key]
     outcome.stored = 100 * len(ours) / scale.blocks
     return outcome
 

@@ -9,7 +9,7 @@ import platform
 from pathlib import Path
 from typing import Any
 
-from bench.harness import Curve, Findings, Measure
+from bench.harness import Findings, Measure
 
 FORMAT = 1
 _MARK = {True: "yes", False: "no", None: ""}
@@ -45,19 +45,6 @@ def write_json(path: Path, found: Findings) -> None:
         "curves": [dataclasses.asdict(curve) for curve in found.curves],
     }
     path.write_text(json.dumps(values, indent=2, ensure_ascii=False) + "\n")
-
-
-def read_json(path: Path) -> Findings:
-    """What `write_json` has written.
-
-    Raises:
-        ValueError: another format.
-    """
-    values = json.loads(path.read_text())
-    if values.get("format") != FORMAT:
-        raise ValueError(f"{path}: format {values.get('format')!r}; this is for {FORMAT}, measure again")
-    measures = [Measure(**m | {"spread": tuple(m["spread"]) if m["spread"] else None}) for m in values["measures"]]
-    return Findings(measures, [Curve(**c) for c in values["curves"]], values["configuration"])
 
 
 def table(measures: list[Measure]) -> str:

@@ -3,13 +3,14 @@
 import gc
 import statistics
 import tracemalloc
+from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 
 import kvledger
 from bench.connectors import on_store
 from bench.harness import KVLEDGER, SIDES, Curve, Findings, Options, Row, Samples, alternating
-from bench.prompts import prompt_of
-from bench.scheduler import BenchScheduler, StepCost
+from bench.scheduler import BenchScheduler, first_steps, room_for
 from kvledger_conformance.engine import compat
 
 BLOCK = 16
@@ -20,7 +21,7 @@ SETTLE_STEPS = 24
 STEPS = 10
 TOKENS, CHUNK = 1_000_000, 8192
 RANKS = (1, 8, 64)
-ARRIVING, ARRIVING_BLOCKS = 100, 32
+ARRIVING, ARRIVING_TOKENS = 100, 512
 
 
 def run(options: Options) -> Findings:
@@ -37,29 +38,19 @@ def _live(found: Findings) -> None:
     """Steps in which all requests decode, and the memory that kvledger has then."""
     cost = Samples(Row(f"scheduler CPU per step, {REQUESTS:,} idle decodes", "ms"))
     memory = Samples(Row(f"memory of the scheduler side, {REQUESTS:,} requests of {PROMPT_BLOCKS} blocks", "MiB"))
-    shape = compat.Shape(
-        num_blocks=REQUESTS * (PROMPT_BLOCKS + 6) + 1,
-        block_size=BLOCK,
-        max_model_len=1024,
-        max_num_seqs=REQUESTS,
-        max_num_batched_tokens=REQUESTS * PROMPT_BLOCKS * BLOCK,
-    )
+    shape = room_for(REQUESTS, PROMPT_BLOCKS * BLOCK, spare_blocks=6)
     for side in SIDES:
-        scheduler = BenchScheduler(side, shape)
-        if side == KVLEDGER:
-            tracemalloc.start()
-        try:
-            for i in range(REQUESTS):
-                scheduler.add(str(i), prompt_of(i, PROMPT_BLOCKS * BLOCK), 80)
+        with closing(BenchScheduler(side, shape)) as scheduler, ExitStack() as stack:
+            if side == KVLEDGER:
+                tracemalloc.start()
+                stack.callback(tracemalloc.stop)
+            scheduler.arrive(PROMPT_BLOCKS * BLOCK, 80)
             for _ in range(SETTLE_STEPS):
                 scheduler.step()
             if side == KVLEDGER:
                 memory.add(side, _allocated_by_kvledger() / (1 << 20))
                 tracemalloc.stop()
             cost.add(side, 1e3 * statistics.median(scheduler.step().total_s for _ in range(STEPS)))
-        finally:
-            tracemalloc.stop()
-            scheduler.close()
     found.measures.extend([cost.measure(), memory.measure()])
 
 
@@ -77,68 +68,29 @@ def _context(found: Findings) -> None:
         num_blocks=2 * TOKENS // BLOCK,
         block_size=BLOCK,
         max_model_len=TOKENS + CHUNK,
-        max_num_seqs=4,
+        max_num_seqs=1,
         max_num_batched_tokens=CHUNK,
     )
-    series: dict[str, list[float]] = {}
+    y_name = f"scheduler CPU of a step of {CHUNK:,} tokens, ms"
+    x = [float(CHUNK * i) for i in range(0, TOKENS // CHUNK, STEPS)]
+    curve = Curve("cost-to-a-million-tokens", "tokens computed before the step", y_name, x)
     for side in SIDES:
-        scheduler = BenchScheduler(side, shape)
-        try:
-            scheduler.add("prompt", prompt_of(1, TOKENS), 2)
-            costs = [1e3 * scheduler.step().total_s for _ in range(TOKENS // CHUNK)]
-        finally:
-            scheduler.close()
+        costs = [1e3 * step.total_s for step in first_steps(side, shape, TOKENS, TOKENS // CHUNK)]
         last.add(side, statistics.median(costs[-STEPS:]))
-        series[side] = [statistics.median(costs[i : i + STEPS]) for i in range(0, len(costs), STEPS)]
+        curve.series[side] = [statistics.median(costs[i : i + STEPS]) for i in range(0, len(costs), STEPS)]
     found.measures.append(last.measure())
-    found.curves.append(
-        Curve(
-            name="cost-to-a-million-tokens",
-            x_name="tokens computed before the step",
-            y_name=f"scheduler CPU of a step of {CHUNK:,} tokens, ms",
-            x=[float(CHUNK * i) for i in range(0, TOKENS // CHUNK, STEPS)],
-            series=series,
-        )
-    )
+    found.curves.append(curve)
 
 
 def _ranks(found: Findings, repetitions: int) -> None:
     """Requests arrive in one step, and every rank reports each of their jobs."""
-    series: dict[str, list[float]] = {side: [] for side in SIDES}
+    curve = Curve("cost-by-ranks", "ranks", f"scheduler CPU until {ARRIVING} prompts are stored, ms", log_x=True)
     for ranks in RANKS:
         cost = Samples(Row(f"scheduler CPU for {ARRIVING} new requests, {ranks} ranks", "ms"))
-        shape = compat.Shape(
-            ranks=ranks,
-            heads=max(RANKS),
-            num_blocks=ARRIVING * (ARRIVING_BLOCKS + 2) + 1,
-            block_size=BLOCK,
-            max_model_len=1024,
-            max_num_seqs=ARRIVING,
-            max_num_batched_tokens=ARRIVING * ARRIVING_BLOCKS * BLOCK,
-        )
+        shape = replace(room_for(ARRIVING, ARRIVING_TOKENS), ranks=ranks, heads=max(RANKS))
         for order in alternating(repetitions):
             for side in order:
-                cost.add(side, 1e3 * sum(step.total_s for step in _arrivals(side, shape)))
+                cost.add(side, 1e3 * sum(step.total_s for step in first_steps(side, shape, ARRIVING_TOKENS, 6)))
         found.measures.append(cost.measure())
-        for side in SIDES:
-            series[side].append(cost.median(side) or 0.0)
-    found.curves.append(
-        Curve(
-            name="cost-by-ranks",
-            x_name="ranks",
-            y_name=f"scheduler CPU until {ARRIVING} prompts are stored, ms",
-            x=list(map(float, RANKS)),
-            series=series,
-            log_x=True,
-        )
-    )
-
-
-def _arrivals(side: str, shape: compat.Shape) -> list[StepCost]:
-    scheduler = BenchScheduler(side, shape)
-    try:
-        for i in range(ARRIVING):
-            scheduler.add(str(i), prompt_of(i, ARRIVING_BLOCKS * BLOCK), 8)
-        return [scheduler.step() for _ in range(6)]
-    finally:
-        scheduler.close()
+        curve.add(ranks, cost.medians())
+    found.curves.append(curve)

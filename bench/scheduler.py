@@ -4,6 +4,8 @@ Every hook that core calls is timed in CPU time of the scheduler's thread. A fas
 done when the next step ends. Lookups are off.
 """
 
+import contextlib
+import itertools
 import pickle
 import time
 from collections import Counter
@@ -20,7 +22,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.data import (
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
-from bench.connectors import CONNECTORS, close_scheduler_side, extra_config
+from bench.connectors import CONNECTORS, extra_config
+from bench.prompts import prompt_of
 from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata
 from kvledger.protocol import Kind, Report, Result
 from kvledger_conformance.engine import compat
@@ -52,22 +55,40 @@ class StepCost:
     """Pickled, as it goes to every rank."""
 
 
-class BenchScheduler:
-    """A scheduler with one side's connector and what its steps cost."""
+class WithoutModel:
+    """vLLM's scheduler with one side's connector. `extra` is the connector's configuration."""
+
+    def __init__(self, side: str, shape: compat.Shape, extra: dict[str, Any]) -> None:
+        module, name = CONNECTORS[side]
+        self.shape = shape
+        self.scheduler = compat.make_scheduler(shape, compat.make_config(shape, name, module, extra))
+        self.connector = self.scheduler.connector
+        self._hasher = compat.make_hasher(shape.block_size)
+        self._ids = map(str, itertools.count())
+
+    def add(self, prompt: Sequence[int], max_tokens: int = 1) -> Request:
+        """A request arrives."""
+        params = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True)
+        request = Request(next(self._ids), list(prompt), params, None, block_hasher=self._hasher)
+        self.scheduler.add_request(request)
+        return request
+
+    def answer(self, output: Any, told: KVConnectorOutput | None) -> None:
+        """End a step: each request that is due a token gets one."""
+        sampled = {r: [7] if compat.samples(self.scheduler.requests[r]) else [] for r in output.num_scheduled_tokens}
+        self.scheduler.update_from_output(output, compat.runner_output(sampled, told))
+
+
+class BenchScheduler(WithoutModel):
+    """A scheduler that measures what its steps cost."""
 
     def __init__(self, side: str, shape: compat.Shape) -> None:
-        connector = CONNECTORS[side]
-        extra = extra_config(side, enable_lookup=False)
-        self.scheduler = compat.make_scheduler(
-            shape, compat.make_config(shape, connector.class_name, connector.module, extra)
-        )
-        self._ranks = shape.ranks
-        self._hasher = compat.make_hasher(shape.block_size)
+        super().__init__(side, shape, extra_config(side, enable_lookup=False))
         self._reports: KVConnectorWorkerMetadata | None = None
         self._spent: Counter[str] = Counter()
         for hook in HOOKS:
-            if hasattr(self.scheduler.connector, hook):
-                setattr(self.scheduler.connector, hook, self._timed(hook, getattr(self.scheduler.connector, hook)))
+            if hasattr(self.connector, hook):
+                setattr(self.connector, hook, self._timed(hook, getattr(self.connector, hook)))
 
     def _timed(self, hook: str, call: Callable[..., Any]) -> Callable[..., Any]:
         def timed(*args: Any, **kwargs: Any) -> Any:
@@ -79,27 +100,48 @@ class BenchScheduler:
 
         return timed
 
-    def add(self, request_id: str, prompt: Sequence[int], max_tokens: int) -> None:
-        """A request arrives."""
-        params = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True)
-        self.scheduler.add_request(Request(request_id, list(prompt), params, None, block_hasher=self._hasher))
+    def arrive(self, tokens: int, max_tokens: int) -> None:
+        """As many requests arrive as may run together, each with a prompt of `tokens` tokens."""
+        for number in range(self.shape.max_num_seqs):
+            self.add(prompt_of(number, tokens), max_tokens)
 
     def step(self) -> StepCost:
         """One step. The jobs that it issues are reported in the next."""
         output = self.scheduler.schedule()
         metadata = output.kv_connector_metadata
         sent = len(pickle.dumps(metadata, pickle.HIGHEST_PROTOCOL))
-        sampled = {r: [7] if compat.samples(self.scheduler.requests[r]) else [] for r in output.num_scheduled_tokens}
         told = KVConnectorOutput(kv_connector_worker_meta=self._reports)
-        self._reports = reports_of(metadata, self._ranks)
-        self.scheduler.update_from_output(output, compat.runner_output(sampled, told))
+        self._reports = reports_of(metadata, self.shape.ranks)
+        self.answer(output, told)
         cost = StepCost(self._spent["build_connector_meta"], sum(self._spent.values()), sent)
         self._spent.clear()
         return cost
 
     def close(self) -> None:
-        """End it."""
-        close_scheduler_side(self.scheduler.connector)
+        """Also closes the in-tree connector's lookup socket, for which the garbage collector would wait for ever."""
+        self.connector.shutdown()
+        if in_tree := getattr(self.connector, "connector_scheduler", None):
+            in_tree.client.executor.shutdown(wait=True, cancel_futures=True)
+            in_tree.client.socket.close(linger=0)
+            in_tree.client.ctx.term()
+
+
+def room_for(requests: int, tokens: int, *, spare_blocks: int = 2, block: int = 16) -> compat.Shape:
+    """An engine that computes all prompts in one step, and has `spare_blocks` for the answer of each request."""
+    return compat.Shape(
+        num_blocks=requests * (tokens // block + spare_blocks) + 1,
+        block_size=block,
+        max_model_len=1024,
+        max_num_seqs=requests,
+        max_num_batched_tokens=requests * tokens,
+    )
+
+
+def first_steps(side: str, shape: compat.Shape, tokens: int, steps: int) -> list[StepCost]:
+    """The step in which prompts of `tokens` tokens arrive, and the steps after it. No request ends in them."""
+    with contextlib.closing(BenchScheduler(side, shape)) as scheduler:
+        scheduler.arrive(tokens, steps + 1)
+        return [scheduler.step() for _ in range(steps)]
 
 
 def reports_of(metadata: Any, ranks: int = 1) -> KVConnectorWorkerMetadata | None:

@@ -6,18 +6,17 @@ Three engines with the same tiny model stand side by side: without a connector, 
 import contextlib
 import itertools
 import os
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from bench.connectors import store_environment
-from bench.harness import IN_TREE, KVLEDGER, RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
-from bench.llm_process import BLOCK, LlmProcess, Order, engine_environment, started, transfer_config
+from bench.connectors import on_new_store
+from bench.harness import KVLEDGER, RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
+from bench.llm_process import BLOCK, LlmProcess, started
 from bench.prompts import prompt_of
 from kvledger.errors import StoreError
-from kvledger.mooncake.embedded import EmbeddedStore, list_keys, running_embedded
+from kvledger.mooncake.embedded import EmbeddedStore, list_keys
 
 LENGTHS = (1024, 2048, 8192)
 QUICK_LENGTHS = (1024, 2048)
@@ -85,27 +84,15 @@ def run(options: Options) -> Findings:
 
 @contextlib.contextmanager
 def _site(ranks: int) -> Iterator[Site]:
-    def order(side: str) -> Order:
-        return Order(
-            ranks=ranks,
-            max_model_len=max(LENGTHS) + 2 * BLOCK,
-            num_blocks=NUM_BLOCKS,
-            transfer=None if side == RAW else transfer_config(side),
-        )
-
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as folder,
-        running_embedded(folder, STORE_BYTES) as store,
-    ):
-        environment = {**engine_environment(ranks), **store_environment(folder, store.master_address)}
-        with started({side: order(side) for side in (RAW, *SIDES)}, environment) as engines:
-            site = Site(store, engines, ranks)
-            for side, engine in engines.items():  # the first prompts are slower than all later ones
-                with engine.awake():
-                    for _ in range(2):
-                        engine.serve([prompt_of(next(_numbers), STORING + 1)], [2])
-                        site.settle(side, STORING // BLOCK)
-            yield site
+    sizes = {"max_model_len": max(LENGTHS) + 2 * BLOCK, "num_gpu_blocks_override": NUM_BLOCKS}
+    with on_new_store(STORE_BYTES) as store, contextlib.ExitStack() as stack:
+        site = Site(store, {side: stack.enter_context(started(side, ranks, **sizes)) for side in (RAW, *SIDES)}, ranks)
+        for side, engine in site.engines.items():  # the first prompts are slower than all later ones
+            with engine.awake():
+                for _ in range(2):
+                    engine.serve([prompt_of(next(_numbers), STORING + 1)], [2])
+                    site.settle(side, STORING // BLOCK)
+        yield site
 
 
 # -- the first token -------------------------------------------------------
@@ -113,7 +100,8 @@ def _site(ranks: int) -> Iterator[Site]:
 
 def _first_tokens(site: Site, options: Options, found: Findings) -> None:
     lengths = QUICK_LENGTHS if options.quick else LENGTHS
-    series: dict[str, list[float]] = {name: [] for name in ("computed", IN_TREE, KVLEDGER, "in the local cache")}
+    y_name = "first token of a prompt in the store, ms"
+    curve = Curve(f"first-token-tp{site.ranks}", "prompt tokens", y_name, log_y=True)
     for length in lengths:
         title = f"{length:,} tokens, TP {site.ranks}"
         hit = Samples(Row(f"first token of a store hit, {title}", "ms", wanted="ratio ≥ 1.6, kvledger/raw ≤ 1"))
@@ -132,23 +120,9 @@ def _first_tokens(site: Site, options: Options, found: Findings) -> None:
                 hit.add(side, warm)
                 local.add(side, again)
         found.measures.extend([hit.measure(), local.measure(), storing.measure()])
-        for name, value in (
-            ("computed", hit.median(RAW)),
-            (IN_TREE, hit.median(IN_TREE)),
-            (KVLEDGER, hit.median(KVLEDGER)),
-            ("in the local cache", local.median(KVLEDGER)),
-        ):
-            series[name].append(value or 0.0)
-    found.curves.append(
-        Curve(
-            name=f"first-token-tp{site.ranks}",
-            x_name="prompt tokens",
-            y_name="first token of a prompt in the store, ms",
-            log_y=True,
-            x=list(map(float, lengths)),
-            series=series,
-        )
-    )
+        hits = hit.medians()
+        curve.add(length, {"computed": hits.pop(RAW), **hits, "in the local cache": local.medians()[KVLEDGER]})
+    found.curves.append(curve)
 
 
 def _three_times(site: Site, side: str, length: int) -> tuple[float, float, float]:
@@ -172,19 +146,17 @@ def _stored(site: Site, side: str, length: int) -> tuple[float, list[int]]:
     Raises:
         TimeoutError: of several prompts not one was stored as a whole (a connector may drop a store now and then).
     """
-    for left in reversed(range(STORE_TRIES)):
+    for _ in range(STORE_TRIES):
         prompt = prompt_of(next(_numbers), length + 1)
         cold = _first_token(site.engines[side], prompt)
         try:
             site.settle(side, length // BLOCK)
         except TimeoutError:
-            if not left:
-                raise
             site.engines[side].forget()
             site.keys = len(list_keys(site.store.metrics_port))
         else:
             return cold, prompt
-    raise AssertionError("unreachable")
+    raise TimeoutError(f"{side}: none of {STORE_TRIES} prompts was stored within {STORED_BOUND_S:g} s")
 
 
 def _first_token(engine: LlmProcess, prompt: list[int], hit: int = 0) -> float:

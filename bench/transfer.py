@@ -1,18 +1,18 @@
 """How many bytes a second reach a store in another process over TCP, and come back, by segments per object."""
 
 import contextlib
-import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import torch
 
-from bench.connectors import on_store
-from bench.engine import BenchEngine, running
-from bench.harness import IN_TREE, KVLEDGER, RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
+from bench.connectors import on_new_store
+from bench.engine import BenchEngine
+from bench.harness import RAW, SIDES, Curve, Findings, Measure, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
-from kvledger.mooncake.embedded import running_embedded
+from demo.audit import store_client
 from kvledger_conformance.engine import compat
 
 BLOCK = 16
@@ -32,39 +32,19 @@ STORE_BYTES = 2 << 30
 def run(options: Options) -> Findings:
     """Rows for 32 segments, put and get, and the curves by segments."""
     torch.set_num_threads(1)
-    found = Findings()
     numbers = QUICK_SEGMENTS if options.quick else SEGMENTS
-    series: dict[str, dict[str, list[float]]] = {
-        operation: {side: [] for side in (IN_TREE, KVLEDGER, RAW)} for operation in ("put", "get")
-    }
-    raw_of_one: dict[str, float] = {}
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as folder,
-        running_embedded(folder, STORE_BYTES) as store,
-        on_store(store.master_address),
-        _raw_client(store.master_address) as raw,
-    ):
+    x_name = "segments per object of 1 MiB"
+    curves = {op: Curve(f"goodput-{op}", x_name, f"{op}, GB/s over loopback TCP", log_x=True) for op in ("put", "get")}
+    found = Findings(curves=list(curves.values()))
+    with on_new_store(STORE_BYTES) as store, contextlib.closing(store_client(store.master_address, 64 << 20)) as raw:
         for segments in numbers:
             options.say(f"  {segments} segments per object")
             samples = _measure(raw, segments, options.repetitions(7))
             for operation, sample in samples.items():
-                for side in series[operation]:
-                    series[operation][side].append(sample.median(side) or 0.0)
-                raw_of_one.setdefault(operation, sample.median(RAW) or 0.0)
+                curves[operation].add(segments, sample.medians())
                 if segments == JUDGED:
                     found.measures.append(sample.measure())
-                    found.measures.append(_beside_one_segment(sample, raw_of_one[operation]))
-    for operation, of in series.items():
-        found.curves.append(
-            Curve(
-                name=f"goodput-{operation}",
-                x_name="segments per object of 1 MiB",
-                y_name=f"{operation}, GB/s over loopback TCP",
-                x=list(map(float, numbers)),
-                series=of,
-                log_x=True,
-            )
-        )
+                    found.measures.append(_beside_one_segment(sample, curves[operation].series[RAW][0]))
     return found
 
 
@@ -88,7 +68,7 @@ def _measure(raw: Any, segments: int, repetitions: int) -> dict[str, Samples]:
     with contextlib.ExitStack() as stack:
         raw.register_buffer(memory.data_ptr(), memory.nbytes)
         stack.callback(raw.unregister_buffer, memory.data_ptr())
-        engines = {side: stack.enter_context(running(side, shape)) for side in SIDES}
+        engines = {side: stack.enter_context(contextlib.closing(BenchEngine(side, shape))) for side in SIDES}
         for number, order in enumerate(alternating(repetitions + 1)):  # the first one only warms up
             rates = {side: _serve(engines[side], number, blocks) for side in order}
             rates[RAW] = _raw(raw, memory, number, blocks)
@@ -100,14 +80,10 @@ def _measure(raw: Any, segments: int, repetitions: int) -> dict[str, Samples]:
     return samples
 
 
-def _beside_one_segment(sample: Samples, raw: float) -> Any:
+def _beside_one_segment(sample: Samples, raw: float) -> Measure:
     """The same figures against a raw call for objects in one piece: what a connector that merges segments could reach."""
-    row = Row(f"{sample.row.name}; raw: in one segment", "GB/s", better="higher", wanted="kvledger/raw ≥ 0.9")
-    beside = Samples(row)
-    for side in SIDES:
-        beside.add(side, sample.median(side) or 0.0)
-    beside.add(RAW, raw)
-    return beside.measure()
+    name = f"{sample.row.name}; raw: in one segment"
+    return replace(sample.measure(), name=name, raw=raw, wanted="kvledger/raw ≥ 0.9")
 
 
 def _serve(engine: BenchEngine, number: int, blocks: int) -> tuple[float, float]:
@@ -134,20 +110,6 @@ def _rate(work: Callable[[], None]) -> float:
     begin = time.perf_counter()
     work()
     return BLOCKS * OBJECT_BYTES / (time.perf_counter() - begin) / 1e9
-
-
-@contextlib.contextmanager
-def _raw_client(address: str) -> Iterator[Any]:
-    """Mooncake's own client, without a connector, and memory registered with it."""
-    from mooncake.store import MooncakeDistributedStore
-
-    client = MooncakeDistributedStore()
-    if code := client.setup("127.0.0.1", "P2PHANDSHAKE", 0, 64 << 20, "tcp", "", address):
-        raise RuntimeError(f"Mooncake's setup at {address} answered {code}")
-    try:
-        yield client
-    finally:
-        client.close()
 
 
 def _raw(client: Any, memory: torch.Tensor, number: int, step: int) -> tuple[float, float]:

@@ -174,13 +174,14 @@ def audit(
     return findings
 
 
-def store_client(address: str) -> Any:
+def store_client(address: str, buffer_bytes: int = 256 << 20) -> Any:
+    """Mooncake's own client."""
     from mooncake.store import MooncakeDistributedStore
 
     store = MooncakeDistributedStore()
-    code = store.setup("127.0.0.1", "P2PHANDSHAKE", 0, 256 << 20, "tcp", "", address)
+    code = store.setup("127.0.0.1", "P2PHANDSHAKE", 0, buffer_bytes, "tcp", "", address)
     if code:
-        raise RuntimeError(f"the audit's store client cannot reach {address}: Mooncake error {code}")
+        raise RuntimeError(f"Mooncake's client cannot reach {address}: Mooncake error {code}")
     return store
 
 

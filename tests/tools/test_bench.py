@@ -87,14 +87,7 @@ def test_the_result_file_has_what_its_readers_look_for(tmp_path: Path) -> None:
     report.write_json(file, found)
     (line,) = json.loads(file.read_text())["measures"]
     assert {"name", "unit", "in_tree", "kvledger", "ratio", "spread"} <= set(line)
-    assert report.read_json(file) == found
-
-
-def test_a_result_file_of_another_format_is_refused(tmp_path: Path) -> None:
-    file = tmp_path / "result.json"
-    file.write_text('{"format": 0}')
-    with pytest.raises(ValueError, match="format 0"):
-        report.read_json(file)
+    assert [Curve(**c) for c in json.loads(file.read_text())["curves"]] == [curve]
 
 
 def test_the_table_shows_both_figures_the_ratio_and_what_was_wanted() -> None:

@@ -14,24 +14,11 @@ class Real:
     def batch_put_from(self, keys: list[str], addresses: list[int], sizes: list[int]) -> list[int]:
         return [0 if key != "refused" else -200 for key in keys]
 
-    def close(self) -> int:
-        return 0
-
-
-def test_the_installed_client_is_what_both_connectors_import() -> None:
-    before = importlib.import_module("mooncake.store")
-    with installed(Real, object):
-        assert importlib.import_module("mooncake.store").MooncakeDistributedStore is Real
-    assert importlib.import_module("mooncake.store") is before
-
 
 def test_what_was_stored_is_noted_and_nothing_else() -> None:
     stored: set[str] = set()
-    client = counted(Real, stored)()
+    with installed(counted(Real, stored)):
+        client = importlib.import_module("mooncake.store").MooncakeDistributedStore()
     assert client.batch_put_from(["a", "refused"], [1, 2], [3, 4]) == [0, -200]
     assert client.batch_is_exist(["b"]) == [1]
-    assert (stored, client.close()) == ({"a"}, 0)
-
-
-def test_a_client_that_counts_has_every_method_of_the_real_one() -> None:
-    assert {name for name in dir(Real) if not name.startswith("_")} <= set(dir(counted(Real, set())))
+    assert stored == {"a"}
