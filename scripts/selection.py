@@ -32,7 +32,12 @@ NEEDS = {
         "conformance/proof/",
         "tests/proof/",
     ),
-    "tests/tools/test_upstream.py": ("docs/upstream/", "tests/tools/test_upstream.py", "tests/support/"),
+    "tests/tools/test_upstream.py": (
+        "docs/upstream/",
+        "tests/tools/test_upstream.py",
+        "tests/support/",
+        "conformance/",
+    ),
     "tests/tools/": ("",),
 }
 """What the checks in a folder depend on, where that is not simply everything but the pages."""

@@ -2,7 +2,7 @@
 
 from stock import BLOCK, PROMPT, Engine, verdict
 
-vllm = Engine(load_async=False)
+vllm = Engine()
 vllm.add("loads", PROMPT, hit=2 * BLOCK)
 step, targets = vllm.scheduler.schedule(), vllm.blocks("loads")[:2]
 vllm.abort("loads")  # as EngineCore.step does between a step's end and its output

@@ -2,7 +2,7 @@
 
 from stock import BLOCK, PROMPT, Engine, verdict
 
-vllm = Engine(load_async=False)
+vllm = Engine()
 vllm.add("loads", PROMPT, hit=2 * BLOCK)
 vllm.answer(vllm.scheduler.schedule(), invalid_block_ids=set(vllm.blocks("loads")[:2]))  # nothing arrived
 vllm.abort("loads")  # before it has computed them again

@@ -2,7 +2,7 @@
 
 from stock import BLOCK, PROMPT, Engine, verdict
 
-vllm = Engine(load_async=False, two_steps=True)
+vllm = Engine(two_steps=True)
 request = vllm.add("loads", PROMPT, hit=2 * BLOCK)
 first, second = vllm.scheduler.schedule(), vllm.scheduler.schedule()
 vllm.answer(first, token=1, invalid_block_ids=set(vllm.blocks("loads")[:2]))  # nothing arrived

@@ -26,6 +26,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 
 BLOCK = 32
 """Tokens in a block: the smallest that vLLM takes on CPU."""
+NUM_BLOCKS = 32
 PROMPT = list(range(3 * BLOCK + 1))
 LAYER = "model.layers.0.self_attn.attn"
 MODEL = {
@@ -43,8 +44,7 @@ class Offers(KVConnectorBase_V1):
     """A connector that offers each request the external hit that `Engine.add` names, and moves no byte."""
 
     def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> tuple[int, bool]:
-        hit = max(0, request.kv_transfer_params["hit"] - num_computed_tokens)
-        return hit, hit > 0 and self._kv_transfer_config.kv_connector_extra_config["load_async"]
+        return max(0, request.kv_transfer_params["hit"] - num_computed_tokens), False  # loaded within the step
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> KVConnectorMetadata:
         return KVConnectorMetadata()
@@ -56,16 +56,9 @@ class Offers(KVConnectorBase_V1):
 
 
 class Engine:
-    """vLLM's scheduler; `connector` is a registered name, or a class of this file."""
+    """vLLM's scheduler with the connector `Offers`."""
 
-    def __init__(
-        self,
-        connector: str = "Offers",
-        role: str = "kv_both",
-        num_blocks: int = 32,
-        two_steps: bool = False,
-        **extra: Any,
-    ) -> None:
+    def __init__(self, two_steps: bool = False) -> None:
         with tempfile.TemporaryDirectory() as model:
             with open(os.path.join(model, "config.json"), "w") as file:
                 json.dump(MODEL, file)
@@ -75,25 +68,24 @@ class Engine:
                 block_size=BLOCK,
                 max_model_len=512,
                 kv_transfer_config=KVTransferConfig(
-                    kv_connector=connector,
-                    kv_connector_module_path=__name__ if connector in globals() else None,
-                    kv_role=role,
-                    kv_connector_extra_config=extra,
+                    kv_connector="Offers",
+                    kv_connector_module_path=__name__,
+                    kv_role="kv_both",
                     kv_load_failure_policy="recompute",
                 ),
             ).create_engine_config()
-        self.config.cache_config.num_gpu_blocks = num_blocks
+        self.config.cache_config.num_gpu_blocks = NUM_BLOCKS
         self.config.scheduler_config.async_scheduling = two_steps  # vLLM switches it off on CPU
         spec = FullAttentionSpec(block_size=BLOCK, num_kv_heads=1, head_size=1, dtype=torch.float32)
-        self.cache_config = KVCacheConfig(num_blocks, [], [KVCacheGroupSpec([LAYER], spec)])
+        self.cache_config = KVCacheConfig(NUM_BLOCKS, [], [KVCacheGroupSpec([LAYER], spec)])
         self.scheduler = self.config.scheduler_config.get_scheduler_cls()(
             self.config, self.cache_config, StructuredOutputManager(self.config), BLOCK
         )
         init_none_hash(sha256)
 
-    def add(self, name: str, prompt: list[int], hit: int = 0, **sampling: Any) -> Request:
+    def add(self, name: str, prompt: list[int], hit: int = 0) -> Request:
         """A request arrives; `hit` tokens of it the connector offers to load."""
-        sampling = SamplingParams(temperature=0, extra_args={"kv_transfer_params": {"hit": hit}}, **sampling)
+        sampling = SamplingParams(temperature=0, extra_args={"kv_transfer_params": {"hit": hit}})
         request = Request(name, prompt, sampling, None, block_hasher=get_request_block_hasher(BLOCK, sha256))
         self.scheduler.add_request(request)
         return request

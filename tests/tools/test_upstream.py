@@ -1,16 +1,22 @@
-"""Each script of docs/upstream/ sees its bug in the installed vLLM, and has its page."""
+"""The command on each page of docs/upstream/ shows its bug in the installed vLLM."""
 
+import multiprocessing
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from kvledger_conformance.suite import driver, loading
+from kvledger_conformance.suite.scenarios import SCENARIOS
+
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "docs" / "upstream"
-HELPERS = {"stock", "intree"}
-SCRIPTS = sorted(p.stem for p in FOLDER.glob("*.py") if p.stem not in HELPERS)
+SCRIPTS = sorted(p.stem for p in FOLDER.glob("[kt]*.py"))
+PAGES = {p.stem: p.read_text() for p in sorted(FOLDER.glob("[kt]*.md"))}
+COMMAND = re.compile(r"""--target (\S+)(?: --extra '(.+?)')? .* scenario "(.+)" breaks `(\S+)`""")
 ON_A_FIXED_VLLM = ["k2:fixed", "k11:fixed"]
 
 
@@ -22,18 +28,26 @@ def said() -> str:
     return subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
-@pytest.mark.parametrize("name", SCRIPTS)
-def test_the_bug_is_seen(said, name):
-    assert f"{name} ended with 0\n" in said, said
+@pytest.mark.parametrize("name", SCRIPTS + ON_A_FIXED_VLLM)
+def test_a_script_sees_its_bug_unless_it_is_fixed(said, name):
+    assert f"{name} ended with {int(name in ON_A_FIXED_VLLM)}\n" in said, said
 
 
-@pytest.mark.parametrize("name", ON_A_FIXED_VLLM)
-def test_it_is_not_seen_where_it_is_fixed(said, name):
-    assert f"{name} ended with 1\n" in said, said
+def broken_by(target: str, extra: str, title: str) -> str | None:
+    (scenario,) = (s for s in SCENARIOS if s.name == title)
+    violation = driver.replay(loading.target_for(target, extra or None), scenario.shape, scenario.script)
+    return None if violation is None else violation.name
 
 
-@pytest.mark.parametrize("name", SCRIPTS)
-def test_its_page_says_what_a_report_needs(name):
-    page = (FOLDER / f"{name}.md").read_text()
-    for part in ("**Symptom.**", f"`python {name}.py`", "**Cause.**", "**Suggested fix.**"):
-        assert part in page
+def test_the_scenario_of_a_page_shows_its_bug():
+    with multiprocessing.get_context("spawn").Pool(1) as process:  # these bugs leave threads that never end
+        for name in sorted(PAGES.keys() - SCRIPTS):
+            ((*scenario, breaks),) = COMMAND.findall(PAGES[name])
+            assert process.apply_async(broken_by, scenario).get(300) == breaks, name
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_a_page_says_what_a_report_needs(name):
+    command = f"`python {name}.py`" if name in SCRIPTS else "`kvledger-conformance "
+    for part in ("**Symptom.**", command, "**Cause.**", "**Suggested fix.**"):
+        assert part in PAGES[name]
