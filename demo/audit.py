@@ -13,9 +13,7 @@ its size is wrong, or when no request could have its key.
 """
 
 import dataclasses
-import json
 import re
-import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
@@ -23,7 +21,7 @@ from typing import Any
 import numpy as np
 
 from demo.plan import TOLERANCE
-from demo.progress import Progress
+from demo.progress import Progress, child_main
 
 KEY = re.compile(r"@r(?P<rank>\d+)(?:of(?P<of>\d+))?@g(?P<group>\d+)@(?P<hash>[0-9a-f]+)$")
 EXAMPLES = 5  # poisoned objects named in the report
@@ -185,9 +183,7 @@ def store_client(address: str, buffer_bytes: int = 256 << 20) -> Any:
     return store
 
 
-def main() -> None:
-    order = json.loads(Path(sys.argv[1]).read_text())
-    progress = Progress()
+def run(order: dict[str, Any], progress: Progress) -> dict[str, Any]:
     keys: list[str] = order["keys"]
     store = store_client(order["store_address"])
     step = max(1, len(keys) // 4)
@@ -198,9 +194,9 @@ def main() -> None:
 
     expected = Expected(Path(order["dump"]["folder"]), order["dump"], direct=order["direct"])
     findings = audit(keys, store.get, expected, order["tolerance"], seen)
-    Path(sys.argv[2]).write_text(json.dumps(findings.as_dict()))
     store.close()
+    return findings.as_dict()
 
 
 if __name__ == "__main__":
-    main()
+    child_main(run)

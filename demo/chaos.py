@@ -4,19 +4,19 @@ import argparse
 import dataclasses
 import datetime
 import random
-import shutil
-import signal
 import sys
-import tempfile
 import threading
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from demo import log_lines, model
-from demo.children import ChildError, Event
+from demo.children import Event
+from demo.command import add_engine_options, run_command, say
 from demo.driver import Driver, Say
+from demo.engine import Order
 from demo.plan import Plan
+from demo.report import aligned, counts_text
 
 if TYPE_CHECKING:
     from demo.cluster import Cluster
@@ -81,16 +81,13 @@ class Trouble(threading.Thread):
             raise self.error
 
 
-def run(
-    plan: Plan, seed: int, seconds: float, requests: int, folder: Path, references: Path, say: Say
-) -> dict[str, Any]:
+def run(driver: Driver, seed: int, seconds: float, requests: int) -> dict[str, Any]:
     """One run's figures, `faults` among them."""
     from demo.cluster import running_cluster  # not before: --help needs no environment
     from kvledger.mooncake.embedded import list_keys
 
-    driver = Driver(plan, folder, references, say)
     reference = driver.reference()
-    with running_cluster(folder, SEGMENT_BYTES) as cluster:
+    with running_cluster(driver.folder, SEGMENT_BYTES) as cluster:
         trouble = Trouble(cluster, seed, lambda text: driver.tell("store", text))
 
         def hear(event: Event) -> None:
@@ -101,21 +98,13 @@ def run(
                 trouble.end()
                 driver.tell("chaos", f"{event['requests']} requests; now it is calm")
 
-        order = {
-            "plan": dataclasses.asdict(plan),
-            "store_address": cluster.master_address,
-            "seed": seed,
-            "seconds": seconds,
-            "requests": requests,
-            "expected": {name: reference[name] for name in ("prompts", "tokens")},
-        }
-        values = driver.child("chaos", "demo.mayhem", order, hear)
+        order = dataclasses.asdict(Order("chaos", driver.plan, cluster.master_address))
+        traffic = {"seed": seed, "seconds": seconds, "requests": requests, "expected": reference}
+        values = driver.child("chaos", "demo.mayhem", {"order": order, **traffic}, hear)
         time.sleep(max(0.0, trouble.last + FORGOTTEN_S - time.monotonic()))
         findings = driver.audit(cluster.master_address, list_keys(cluster.metrics_port), reference["dump"])
     values |= {"seed": seed, "seconds": seconds, "most": requests, "kills": trouble.kills, "audit": findings}
-    values["log_lines"] = log_lines.unexpected(
-        [*folder.glob("chaos.log"), *folder.glob("master.log"), *folder.glob("owner.log")]
-    )
+    values["log_lines"] = log_lines.unexpected(driver.folder / f"{name}.log" for name in ("chaos", "master", "owner"))
     return values | {"faults": faults(values)}
 
 
@@ -145,18 +134,14 @@ def faults(values: dict[str, Any]) -> list[str]:
 def rows(values: dict[str, Any]) -> list[tuple[str, str]]:
     """What a person reads."""
     counts, snapshot = values["counts"], values["snapshot"]
-
-    def told(numbers: dict[str, int]) -> str:
-        return ", ".join(f"{number} {name}" for name, number in numbers.items() if number) or "none"
-
     return [
         ("requests", f"{counts['requests']}, of which {counts.get('vanished', 0)} clients vanished"),
         ("wrong answers", str(counts.get("wrong", 0))),
         ("preemptions", str(values["preemptions"])),
         ("cache resets", f"{counts.get('resets', 0)}, refused and repeated {counts.get('resets_refused', 0)} times"),
         ("master or owner killed", f"{values['kills']} times"),
-        ("store jobs", told(snapshot["store_jobs"])),
-        ("load jobs", told(snapshot["load_jobs"])),
+        ("store jobs", counts_text(snapshot["store_jobs"])),
+        ("load jobs", counts_text(snapshot["load_jobs"])),
         (
             "tokens hit in the store",
             f"{values['hit_tokens']}, {values['hit_tokens_in_calm']} of them when it was calm again",
@@ -199,7 +184,7 @@ def page(plan: Plan, values: dict[str, Any]) -> str:
     )
 
 
-def parse(arguments: list[str] | None) -> argparse.Namespace:
+def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="./dev chaos",
         description="A real engine whose store is too small, slow, lies, and is killed again and again, while clients "
@@ -208,63 +193,44 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
         epilog=EXAMPLE,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
+    add_engine_options(parser, ranks=2)
     add = parser.add_argument
     add("--minutes", type=float, default=10.0, metavar="N", help="how long (default 10), start and checks come on top")
     add("--requests", type=int, default=NO_LIMIT, metavar="N", help="end when so many have come (default: none)")
     add("--seed", type=int, metavar="S", help="the same traffic and faults again (default: another each time)")
-    add("--tp", type=int, default=2, metavar="N", help="tensor parallel ranks (default 2)")
-    add("--model", type=Path, metavar="DIR", help="a Hugging Face model folder (default: SmolLM2-135M-Instruct)")
     add("--prompts", type=int, default=12, metavar="N", help="different prompts (default 12)")
-    add("--load-sync", action="store_true", help="has no effect any more: loads are always asynchronous")
-    add("--transfer-mode", choices=("direct", "staged"), help="how bytes move (default: the connector's choice)")
-    add("--reference", type=Path, metavar="DIR", help="keep the reference run there, or use the one that is there")
-    add("--keep", type=Path, metavar="DIR", help="work in this empty folder and keep it: logs, orders, results")
     add("--page", type=Path, default=ROOT / "docs" / "results" / "chaos.md", metavar="FILE", help="the result's page")
-    return parser.parse_args(arguments)
+    return parser.parse_args()
 
 
-def main(arguments: list[str] | None = None) -> int:
-    options = parse(arguments)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that children and store are ended then, too
-    folder = options.keep or Path(tempfile.mkdtemp(prefix="kvledger-chaos-"))
-    folder.mkdir(parents=True, exist_ok=True)
+def main(options: argparse.Namespace, folder: Path) -> bool:
+    """One run, its page and its table; whether all holds."""
     seed = random.randrange(1 << 16) if options.seed is None else options.seed
-
-    def say(line: str) -> None:
-        print(line, file=sys.stderr, flush=True)
-
-    try:
-        plan = Plan(
-            model=str((options.model or model.default_model(options.tp, say)).resolve()),
-            tensor_parallel=options.tp,
-            num_prompts=options.prompts,
-            max_new_tokens=32,
-            pool_blocks=48,
-            connector="demo.troubled:ChaoticConnector",
-            store_delay_ms=10,
-            fault_seed=seed,
-            load_sync=options.load_sync,
-            transfer_mode=options.transfer_mode,
-            extra=SETTINGS,
-        )
-        references = (options.reference or folder).resolve()
-        values = run(plan, seed, options.minutes * 60, options.requests, folder.resolve(), references, say)
-    except ChildError as problem:
-        say(f"{problem.tail}\n\nerror: {problem}; --keep DIR keeps all logs")
-        return 3
-    finally:
-        if not options.keep:
-            shutil.rmtree(folder, ignore_errors=True)
+    plan = Plan(
+        model=str((options.model or model.default_model(options.tp, say)).resolve()),
+        tensor_parallel=options.tp,
+        num_prompts=options.prompts,
+        max_new_tokens=32,
+        pool_blocks=48,
+        connector="demo.troubled:ChaoticConnector",
+        store_delay_ms=10,
+        fault_seed=seed,
+        load_sync=options.load_sync,
+        transfer_mode=options.transfer_mode,
+        extra=SETTINGS,
+    )
+    driver = Driver(plan, folder, (options.reference or folder).resolve())
+    values = run(driver, seed, options.minutes * 60, options.requests)
     options.page.write_text(page(plan, values))
-    width = max(len(name) for name, _ in rows(values))
-    print("\n".join(f"  {name:<{width}}  {text}" for name, text in rows(values)))
+    print(aligned(rows(values), "  "))
     for line in values["log_lines"]:
         say(f"log: {line}")
     for fault in values["faults"]:
         say(f"wrong: {fault}")
     print("all of it holds" if not values["faults"] else f"something is wrong; again: {command(plan, values)}")
-    return 1 if values["faults"] else 0
+    return not values["faults"]
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    given = parse()
+    sys.exit(run_command("chaos", given.keep, lambda folder: main(given, folder)))

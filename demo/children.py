@@ -40,17 +40,10 @@ def run_child(
 
     Raises ChildError if it does not end with code 0 within ``bound_s`` seconds."""
     reading, writing = os.pipe()
-    with open(log, "wb") as output, os.fdopen(reading, encoding="utf-8") as events:
+    with os.fdopen(reading, encoding="utf-8") as events:
         try:
-            child = subprocess.Popen(
-                [sys.executable, *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                env={**environment, FD_VARIABLE: str(writing)},
-                pass_fds=[writing],
-                start_new_session=True,
-            )
+            variables = {**environment, FD_VARIABLE: str(writing)}
+            child = start_session([sys.executable, *arguments], log, env=variables, pass_fds=[writing])
         finally:
             os.close(writing)
         bound = threading.Timer(bound_s, end_session, [child])
@@ -64,6 +57,13 @@ def run_child(
             end_session(child)
     if code:
         raise ChildError(name, code, log, bound_s)
+
+
+def start_session(command: list[str], log: Path, mode: str = "wb", **options: Any) -> subprocess.Popen[bytes]:
+    """Starts a child for `end_session`. Its output goes to the log; ``options`` are those of Popen."""
+    with open(log, mode) as output:
+        options.setdefault("stdout", output)
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=output, start_new_session=True, **options)
 
 
 def end_session(child: subprocess.Popen[bytes]) -> None:

@@ -7,9 +7,8 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO
 
-from demo.children import end_session
+from demo.children import end_session, start_session
 from kvledger.mooncake.client import master_answers
 from kvledger.mooncake.daemon import free_ports, master_command
 
@@ -33,7 +32,8 @@ class Cluster:
         Raises:
             TimeoutError: it does not answer.
         """
-        self._master = self._start("master", master_command(self._rpc_port, self.metrics_port))
+        command = master_command(self._rpc_port, self.metrics_port)
+        self._master = start_session(command, self._folder / "master.log", "ab")
         deadline = time.monotonic() + START_TIMEOUT_S
         while not master_answers(self.master_address, 1.0):
             if time.monotonic() > deadline:
@@ -52,15 +52,11 @@ class Cluster:
             "global_segment_size": self._segment_bytes,
         }
         config = json.dumps({"kv_connector_extra_config": extra})
-        owner = self._start("owner", [sys.executable, "-m", "kvledger", "store", "--kv-transfer-config", config])
+        command = [sys.executable, "-m", "kvledger", "store", "--kv-transfer-config", config]
+        owner = start_session(command, self._folder / "owner.log", "ab", stdout=subprocess.PIPE)
         self._owners.append(owner)
         if owner.stdout is None or not owner.stdout.readline():
             raise RuntimeError(f"the memory owner has ended; see {self._folder / 'owner.log'}")
-
-    def _start(self, name: str, command: list[str]) -> "subprocess.Popen[bytes]":
-        with open(self._folder / f"{name}.log", "ab") as log:
-            out: IO[bytes] | int = subprocess.PIPE if name == "owner" else log
-            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=log, start_new_session=True)
 
     def kill_master(self) -> None:
         """End it without warning."""

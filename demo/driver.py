@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import math
 import os
 import signal
 import time
@@ -11,6 +12,7 @@ from typing import Any
 
 from demo import report
 from demo.children import Event, run_child
+from demo.command import say
 from demo.engine import Order
 from demo.lock import only_one
 from demo.plan import SEGMENT_BYTES, Plan
@@ -19,6 +21,7 @@ Say = Callable[[str], None]
 
 KILL_AFTER = 1 / 3  # share of the requests that has finished when --kill-master strikes
 
+GAUGES = ", {blocks_pinned} blocks pinned, {open_jobs} jobs open, {hit_tokens} tokens hit"
 ABOUT = {
     "reference": "reference engine: no connector, a pool with room for everything",
     "cold": "cold engine: kvledger, an empty store, a KV pool that is too small",
@@ -34,7 +37,6 @@ class Driver:
     plan: Plan
     folder: Path
     references: Path
-    say: Say
     started: float = dataclasses.field(default_factory=time.monotonic)
 
     def run(self) -> dict[str, Any]:
@@ -82,7 +84,7 @@ class Driver:
             self.tell("timeline", f"who held which block when, in the cold engine: {page}")
 
     def tell(self, phase: str, text: str) -> None:
-        self.say(f"{time.monotonic() - self.started:6.1f} s  {phase:<9}  {text}")
+        say(f"{time.monotonic() - self.started:6.1f} s  {phase:<9}  {text}")
 
     def engine(
         self,
@@ -93,19 +95,16 @@ class Driver:
     ) -> dict[str, Any]:
         """One engine process; ``on_share`` is called once, when ``KILL_AFTER`` of the requests have finished."""
         self.tell(role, ABOUT[role])
-        struck = False
 
         def hear(event: Event) -> None:
-            nonlocal struck
             if event["event"] == "serving":
                 self.tell(role, f"up after {event['startup_s']:.0f} s, serving")
             elif event["event"] == "finished":
                 count, total = event["count"], event["total"]
                 if count * 4 // total > (count - 1) * 4 // total:
-                    gauges = "".join(f", {value} {name}" for name, value in event.get("gauges", {}).items())
+                    gauges = GAUGES.format(**event["snapshot"]) if event["snapshot"] else ""
                     self.tell(role, f"{count} of {total} requests finished{gauges}")
-                if on_share and not struck and count >= total * KILL_AFTER:
-                    struck = True
+                if on_share and count == math.ceil(total * KILL_AFTER):
                     on_share()
                     self.tell("store", "the Mooncake master has been killed")
 

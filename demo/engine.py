@@ -5,17 +5,16 @@ connector's ``snapshot()`` can be read; with ``--tp N`` the ranks are processes 
 """
 
 import dataclasses
+import functools
 import gc
-import json
-import os
 import statistics
-import sys
 import time
-from pathlib import Path
-from typing import Any, Self
+from collections import Counter
+from typing import Any
 
 from demo.plan import BLOCK_SIZE, MAX_BATCHED_TOKENS, MAX_MODEL_LEN, MAX_NUM_SEQS, Plan
-from demo.progress import Progress
+from demo.progress import Progress, child_main
+from demo.prompts import token_prompts
 
 IDLE_BOUND_S = 120.0  # how long the engine may take to go idle after the last output
 
@@ -33,15 +32,10 @@ class Order:
     dump_dir: str | None = None
     prefill: list[list[int]] = dataclasses.field(default_factory=list)
 
-    @classmethod
-    def load(cls, path: Path) -> Self:
-        values = json.loads(path.read_text())
-        return cls(**values | {"plan": Plan(**values["plan"])})
 
-
-def build(order: Order) -> Any:
-    """The engine. Importing vLLM makes a million objects that stay; to go through them for garbage again and again would
-    take a quarter of the time."""
+def build(order: Order, **options: Any) -> Any:
+    """The engine. ``options`` are arguments of vLLM in place of the demo's."""
+    # Importing vLLM makes a million objects that stay. Searching them for garbage would take a quarter of the time.
     gc.disable()
     from vllm import LLM
 
@@ -49,12 +43,8 @@ def build(order: Order) -> Any:
     gc.enable()
 
     plan = order.plan
-    own: dict[str, Any] = {"worker_extension_cls": "demo.kv_reader.KVReader", "prefix_cache_retention_interval": None}
-    if plan.speculative:
-        own["speculative_config"] = plan.speculative
-    if order.store_address is not None:
-        own["kv_transfer_config"] = plan.kv_transfer_config(order.store_address)
-    return LLM(
+    usual = functools.partial(
+        LLM,
         model=plan.model,
         dtype=plan.dtype,
         max_model_len=MAX_MODEL_LEN,
@@ -68,49 +58,54 @@ def build(order: Order) -> Any:
         enable_prefix_caching=True,
         disable_log_stats=False,
         seed=0,
-        **own,
+        worker_extension_cls="demo.kv_reader.KVReader",
+        prefix_cache_retention_interval=None,
+        speculative_config=plan.speculative or None,
+        kv_transfer_config=plan.kv_transfer_config(order.store_address) if order.store_address else None,
     )
+    return usual(**options)
 
 
 class Run:
-    """One engine and what is measured on it."""
+    """One engine and what is measured on it. ``order`` has the fields of an `Order`; ``options``: see `build`."""
 
-    def __init__(self, order: Order, llm: Any, progress: Progress) -> None:
-        self.order = order
-        self.llm = llm
+    def __init__(self, order: dict[str, Any], progress: Progress, **options: Any) -> None:
+        started = time.monotonic()
+        self.order = Order(**order | {"plan": Plan(**order["plan"])})
+        self.llm = build(self.order, **options)
+        self.startup_s = time.monotonic() - started
+        progress.send("serving", startup_s=self.startup_s)
         self.progress = progress
-        self.engine = llm.llm_engine
+        self.counts: Counter[str] = Counter()
+        self.engine = self.llm.llm_engine
         self.core = self.engine.engine_core.engine_core
         self.longest_step_s = 0.0
         self.ahead: int = self.core.vllm_config.num_prefill_lookahead_tokens
         self.makers: dict[int, tuple[Any, int, int]] = {}  # block id -> who has made it, its group, and its index there
 
-    def serve(self, prompts: list[list[int]], max_tokens: int) -> list[Any]:
-        """All prompts at once, greedy, every output of full length; returns vLLM's outputs in order."""
+    def add(self, name: str, prompt: list[int], max_tokens: int) -> None:
+        """A request arrives. Its output is greedy and of full length."""
         from vllm import SamplingParams
 
         params = SamplingParams(temperature=0.0, max_tokens=max_tokens, ignore_eos=True)
+        self.engine.add_request(name, {"prompt_token_ids": prompt}, params)
+
+    def serve(self, prompts: list[list[int]], max_tokens: int) -> list[Any]:
+        """All prompts at once; returns vLLM's outputs in order."""
         for number, prompt in enumerate(prompts):
-            self.engine.add_request(str(number), {"prompt_token_ids": prompt}, params)
+            self.add(str(number), prompt, max_tokens)
         finished: dict[int, Any] = {}
         while self.engine.has_unfinished_requests():
             for output in self.step():
                 if output.finished:
                     finished[int(output.request_id)] = output
-                    self.progress.send("finished", count=len(finished), total=len(prompts), gauges=self.gauges())
+                    self.progress.send("finished", count=len(finished), total=len(prompts), snapshot=self.snapshot())
         return [finished[number] for number in range(len(prompts))]
 
-    def gauges(self) -> dict[str, int]:
-        """What the connector holds and has done; nothing without one."""
+    def snapshot(self) -> dict[str, Any]:
+        """What the connector holds and has done; nothing without a connector."""
         connector = self.core.scheduler.connector
-        if connector is None:
-            return {}
-        now = connector.snapshot()
-        return {
-            "blocks pinned": now["blocks_pinned"],
-            "jobs open": now["open_jobs"],
-            "tokens hit": now["hit_tokens"],
-        }
+        return {} if connector is None else dict(connector.snapshot())
 
     def step(self) -> list[Any]:
         started = time.monotonic()
@@ -118,6 +113,8 @@ class Run:
         self.longest_step_s = max(self.longest_step_s, time.monotonic() - started)
         if self.order.dump_dir and self.ahead:
             self.note_makers()
+        if not outputs:
+            time.sleep(0.001)  # the engine may wait for transfers: leave the core to them
         return outputs
 
     def note_makers(self) -> None:
@@ -150,7 +147,6 @@ class Run:
             if time.monotonic() - started > IDLE_BOUND_S:
                 return False, time.monotonic() - started
             self.step()
-            time.sleep(0.001)  # nothing is computed in these steps: leave the core to the transfers
         return True, time.monotonic() - started
 
     def counters(self) -> dict[str, int]:
@@ -167,6 +163,12 @@ class Run:
             if metric.name in wanted:
                 values[wanted[metric.name]] += int(metric.value)
         return values
+
+    def end(self) -> dict[str, Any]:
+        """Shut the engine down; returns its figures."""
+        figures = {"counts": self.counts, "snapshot": self.snapshot(), **self.counters()}
+        self.engine.engine_core.shutdown()
+        return figures | {"startup_s": self.startup_s, "longest_step_s": self.longest_step_s}
 
     def dump(self, folder: str) -> dict[str, Any]:
         """Writes the KV of every block that has a hash; returns the index of the records."""
@@ -185,14 +187,9 @@ class Run:
         return {"groups": groups}
 
 
-def run(order: Order, progress: Progress) -> dict[str, Any]:
-    from demo.prompts import token_prompts
-
-    started = time.monotonic()
-    llm = build(order)
-    progress.send("serving", startup_s=time.monotonic() - started)
-    job = Run(order, llm, progress)
-    scheduler = job.core.scheduler
+def run(told: dict[str, Any], progress: Progress) -> dict[str, Any]:
+    job = Run(told, progress)
+    order, scheduler = job.order, job.core.scheduler
     if scheduler.has_mamba_layers:
         # A state is kept where a step ends, and the audit wants each block's. Also, vLLM's Mamba-2 for CPU fails (0.32.0) in a
         # step that has to keep one on its way.
@@ -200,9 +197,8 @@ def run(order: Order, progress: Progress) -> dict[str, Any]:
     result: dict[str, Any] = {}
     if order.prefill:
         job.serve(order.prefill, 1)
-        job.go_idle()
     else:
-        prompts = token_prompts(llm.get_tokenizer(), order.plan.num_prompts)
+        prompts = token_prompts(job.llm.get_tokenizer(), order.plan.num_prompts)
         outputs = job.serve(prompts, order.plan.max_new_tokens)
         result = {
             "prompts": prompts,
@@ -210,26 +206,11 @@ def run(order: Order, progress: Progress) -> dict[str, Any]:
             "finish_reasons": [output.outputs[0].finish_reason for output in outputs],
             "ttft_s": statistics.median(output.metrics.first_token_latency for output in outputs),
         }
-        result["idle"], result["idle_after_s"] = job.go_idle()
-        result |= job.counters()
-        connector = job.core.scheduler.connector
-        result["snapshot"] = dict(connector.snapshot()) if connector is not None else {}
-        result["longest_step_s"] = job.longest_step_s
+    result["idle"], result["idle_after_s"] = job.go_idle()
     if order.dump_dir:
         result["dump"] = job.dump(order.dump_dir)
-    job.engine.engine_core.shutdown()
-    return result
-
-
-def main() -> None:
-    order = Order.load(Path(sys.argv[1]))
-    try:
-        Path(sys.argv[2]).write_text(json.dumps(run(order, Progress())))
-    finally:
-        gc.unfreeze()  # else Triton's objects count as leaked: a page of them at the end of the log, after any traceback
-    sys.stdout.flush()
-    os._exit(0)  # all is written and shut down, and nobody needs its garbage to be found, which takes seconds
+    return result | job.end()
 
 
 if __name__ == "__main__":
-    main()
+    child_main(run)

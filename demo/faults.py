@@ -6,14 +6,12 @@ at `close`.
 """
 
 import logging
-import os
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal, cast
 
-from demo.plan import DELAY_MS
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.selftest import MARK
@@ -170,9 +168,3 @@ def _answer(faults: list[Fault], call: Callable[[], list[int]], keys: int) -> li
             for i, entry in enumerate(answer)
         ]
     return answer[:-1] if any(f.short for f in faults) else answer
-
-
-def slow(client: StoreClient, name: str, faults: Iterable[Fault] = ()) -> StoreClient:
-    """The client of a rank behind its delay and faults; the lookup's client as it is."""
-    delay_s = float(os.environ.get(DELAY_MS, "0")) / 1000
-    return FaultyStore(client, delay_s=delay_s, faults=faults) if name.startswith("rank") else client

@@ -6,18 +6,12 @@ Then it is calm: the engine goes idle, nothing may be left in it, and the store 
 """
 
 import dataclasses
-import json
-import os
 import random
-import sys
 import time
-from collections import Counter
-from pathlib import Path
 from typing import Any
 
-from demo.engine import Order, Run, build
-from demo.plan import Plan
-from demo.progress import Progress
+from demo.engine import Run
+from demo.progress import Progress, child_main
 
 OUTSTANDING = 12
 IDS = 40
@@ -46,16 +40,14 @@ class Client:
 class Mayhem(Run):
     """Traffic on one engine, and what came of it."""
 
-    def __init__(self, order: Order, llm: Any, progress: Progress, *, seed: int, expected: dict[str, Any]) -> None:
-        super().__init__(order, llm, progress)
+    def __init__(self, order: dict[str, Any], progress: Progress, *, seed: int, expected: dict[str, Any]) -> None:
+        super().__init__(order, progress)
         self.draw = random.Random(seed)
         self.prompts: list[list[int]] = expected["prompts"]
         self.right: list[list[int]] = expected["tokens"]
         self.live: dict[str, Client] = {}
-        self.counts: Counter[str] = Counter()
         self.wrong: list[str] = []
         self.reset_at = FIRST_RESET_S
-        self.resetting = False
 
     def run(self, seconds: float, requests: int) -> None:
         """Everything at once, for so long or until so many have come; then the last clients are served."""
@@ -99,17 +91,12 @@ class Mayhem(Run):
             self._send(name, Client(prompt, new_tokens, leaves_at))
 
     def _send(self, name: str, client: Client) -> None:
-        from vllm import SamplingParams
-
-        params = SamplingParams(temperature=0.0, max_tokens=client.new_tokens, ignore_eos=True)
-        self.engine.add_request(name, {"prompt_token_ids": self.prompts[client.prompt]}, params)
+        self.add(name, self.prompts[client.prompt], client.new_tokens)
         self.live[name] = client
         self.counts["requests"] += 1
 
     def _answer(self, outputs: list[Any]) -> None:
         """What each client hears, word for word."""
-        if not outputs:
-            time.sleep(0.001)  # nothing was computed: leave the core to the transfers
         for output in outputs:
             client = self.live.get(output.request_id)
             if client is None:
@@ -139,16 +126,15 @@ class Mayhem(Run):
 
     def _reset(self, now: float) -> None:
         """All caches are reset under running requests; where vLLM refuses, again with the next step, as its API's user must."""
-        if not self.resetting and now < self.reset_at:
+        if now < self.reset_at:
             return
-        self.resetting = True
         try:
             done = self.engine.reset_prefix_cache(reset_running_requests=True, reset_connector=True)
         except RuntimeError:  # loads or pins hold blocks; everybody has been preempted by then
             done = False
         self.counts["resets" if done else "resets_refused"] += 1
         if done:
-            self.resetting, self.reset_at = False, now + self.draw.uniform(0.5, 1.5) * RESET_EVERY_S
+            self.reset_at = now + self.draw.uniform(0.5, 1.5) * RESET_EVERY_S
 
     def left_on_ranks(self) -> list[dict[str, int]]:
         """What the ranks still hold, once it is nothing, or after `FREE_BOUND_S`."""
@@ -162,37 +148,15 @@ class Mayhem(Run):
 
 def run(told: dict[str, Any], progress: Progress) -> dict[str, Any]:
     """The figures of one run."""
-    order = Order(role="chaos", plan=Plan(**told["plan"]), store_address=told["store_address"])
-    started = time.monotonic()
-    llm = build(order)
-    progress.send("serving", startup_s=time.monotonic() - started)
-    job = Mayhem(order, llm, progress, seed=told["seed"], expected=told["expected"])
+    job = Mayhem(told["order"], progress, seed=told["seed"], expected=told["expected"])
     job.run(told["seconds"], told["requests"])
     progress.send("calm", requests=job.counts["requests"])
     idle, _ = job.go_idle()
     hits = job.recover()
     idle = job.go_idle()[0] and idle
-    result = {
-        "counts": dict(job.counts),
-        "wrong": job.wrong,
-        "idle": idle,
-        "hit_tokens_in_calm": hits,
-        "snapshot": dict(job.core.scheduler.connector.snapshot()),
-        "left_on_ranks": job.left_on_ranks(),
-        "longest_step_s": job.longest_step_s,
-        **job.counters(),
-    }
-    job.engine.engine_core.shutdown()
-    return result
-
-
-def main() -> None:
-    progress = Progress()
-    result = run(json.loads(Path(sys.argv[1]).read_text()), progress)
-    Path(sys.argv[2]).write_text(json.dumps(result))
-    sys.stdout.flush()
-    os._exit(0)  # as demo.engine
+    result = {"wrong": job.wrong, "idle": idle, "hit_tokens_in_calm": hits, "left_on_ranks": job.left_on_ranks()}
+    return result | job.end()
 
 
 if __name__ == "__main__":
-    main()
+    child_main(run)

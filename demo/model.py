@@ -8,7 +8,6 @@ function stays the same. That variant is made once and kept under ``.cache/``.
 import argparse
 import copy
 import os
-import shutil
 import sys
 import tempfile
 import time
@@ -42,7 +41,12 @@ def default_model(tensor_parallel: int, say: Callable[[str], object] = print) ->
     if tensor_parallel == 1:
         return plain
     padded = CACHE / "SmolLM2-135M-Instruct-12x4heads"
-    once(padded, lambda: widen(plain, padded), say)
+    with only_one(padded.with_suffix(".lock")):  # two demos that start together make one folder
+        if not (padded / "config.json").exists():
+            started = time.monotonic()
+            say(f"making the model folder {padded.name} (once) …")
+            widen(plain, padded)
+            say(f"made the model folder in {time.monotonic() - started:.0f} s")
     return padded
 
 
@@ -66,19 +70,6 @@ def download(say: Callable[[str], object]) -> Path:
         ) from error
 
 
-def once(folder: Path, make: Callable[[], None], say: Callable[[str], object]) -> None:
-    """Two demos that start together make one folder."""
-    made = folder / "config.json"
-    if made.exists():
-        return
-    with only_one(folder.with_suffix(".lock")):
-        if not made.exists():
-            started = time.monotonic()
-            say(f"making the model folder {folder.name} (once) …")
-            make()
-            say(f"made the model folder in {time.monotonic() - started:.0f} s")
-
-
 def widen(plain: Path, target: Path) -> None:
     """The same model with heads that two ranks can share evenly. The folder appears complete or not at all."""
     from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaForCausalLM
@@ -87,15 +78,11 @@ def widen(plain: Path, target: Path) -> None:
     config, weights = pad_heads(model.config, model.state_dict())
     wider = LlamaForCausalLM(config)
     wider.load_state_dict(weights)
-    target.parent.mkdir(parents=True, exist_ok=True)
-    unfinished = Path(tempfile.mkdtemp(prefix=".making-", dir=target.parent))
-    try:
+    with tempfile.TemporaryDirectory(prefix=".making-", dir=target.parent) as folder:
+        unfinished = Path(folder, "model")
         wider.float().save_pretrained(unfinished)
         AutoTokenizer.from_pretrained(plain).save_pretrained(unfinished)
-        unfinished.chmod(0o755)
-        os.rename(unfinished, target)
-    finally:
-        shutil.rmtree(unfinished, ignore_errors=True)
+        unfinished.rename(target)
 
 
 def pad_heads(config: Any, weights: dict[str, Any]) -> tuple[Any, dict[str, Any]]:

@@ -5,7 +5,7 @@ import hashlib
 import json
 import os
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 BLOCK_SIZE = 32  # tokens; the CPU attention backend wants a multiple of 32
 MAX_MODEL_LEN = 1024
@@ -59,13 +59,6 @@ class Plan:
     def reference_blocks(self) -> int:
         """The reference engine's pool."""
         return int(self.pool_blocks * ROOM)
-
-    def to_json(self) -> str:
-        return json.dumps(dataclasses.asdict(self))
-
-    @classmethod
-    def from_json(cls, text: str) -> Self:
-        return cls(**json.loads(text))
 
     def kv_transfer_config(self, store_address: str) -> dict[str, Any]:
         """What a user writes after ``--kv-transfer-config``, with the demo's own store."""

@@ -7,10 +7,11 @@ that needs an accelerator, and of the connectors in vLLM 0.32 only ExampleConnec
 
 import contextlib
 import shutil
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from demo.command import say
 from demo.serving import Served, ledger, serving
 from kvledger.mooncake.embedded import running_embedded
 
@@ -64,7 +65,7 @@ class Pair:
 
 
 @contextlib.contextmanager
-def running(folder: Path, say: Callable[[str], None]) -> Iterator[Pair]:
+def running(folder: Path) -> Iterator[Pair]:
     """The two engines on a store of their own."""
     handed = folder / "handed"
     files = {
@@ -83,11 +84,11 @@ def running(folder: Path, say: Callable[[str], None]) -> Iterator[Pair]:
         yield Pair(prefill, decode, handed)
 
 
-def run(folder: Path, say: Callable[[str], None]) -> bool:
+def run(folder: Path) -> bool:
     """Ask all questions, tell what each engine was given, and whether all is as it should be."""
     prompts = [f"{DOCUMENT.read_text()[:2000]}\n\n{question}" for question in QUESTIONS]
     answers = []
-    with running(folder, say) as pair:
+    with running(folder) as pair:
         for prompt in prompts:
             answer, stored, handed = pair.answer(prompt)
             say(f"prefill: {stored:4} tokens from the store   decode: {handed:4} tokens handed over   {answer!r}")

@@ -1,11 +1,14 @@
-"""Lines from a child process to its parent: a pipe of its own, since vLLM logs to stdout and stderr."""
+"""How a child process answers its parent. Progress has a pipe of its own, since vLLM logs to stdout and stderr."""
 
+import gc
 import json
 import os
 import select
 import signal
+import sys
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 FD_VARIABLE = "KVLEDGER_DEMO_PROGRESS_FD"
@@ -38,3 +41,14 @@ class Progress:
     def send(self, event: str, **fields: Any) -> None:
         if self._pipe:
             self._pipe.write(json.dumps({"event": event, **fields}) + "\n")
+
+
+def child_main(work: Callable[[dict[str, Any], Progress], dict[str, Any]]) -> None:
+    """The main function of ``python -m <module> ORDER.json RESULT.json``; ``work`` makes the result from the order."""
+    order, result = map(Path, sys.argv[1:])
+    try:
+        result.write_text(json.dumps(work(json.loads(order.read_text()), Progress())))
+    finally:
+        gc.unfreeze()  # else Triton's objects count as leaked: a page of them at the end of the log, after any traceback
+    sys.stdout.flush()
+    os._exit(0)  # all is written and shut down, and nobody needs its garbage to be found, which takes seconds

@@ -1,7 +1,7 @@
 """From measurements to a verdict: the JSON fields, the faults, and the table that a person reads."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from demo.plan import BLOCK_SIZE, Plan
@@ -104,8 +104,13 @@ def table(values: Mapping[str, Any]) -> str:
         ("blocks still pinned", str(values["blocks_pinned_at_end"])),
         ("objects audited / poisoned", audited(values)),
     ]
-    width = max(len(name) for name, _ in rows)
-    return "\n".join(f"  {name:<{width}}  {text}" for name, text in rows)
+    return aligned(rows, "  ")
+
+
+def aligned(rows: Sequence[Sequence[str]], indent: str = "") -> str:
+    """Text in which the columns of all rows begin at the same places."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join(indent + "  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 
 
 def shares(accepted: Iterable[float]) -> str:

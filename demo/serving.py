@@ -3,20 +3,18 @@
 import contextlib
 import json
 import os
-import signal
-import socket
 import subprocess
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import requests
 from prometheus_client.parser import text_string_to_metric_families
 
-from demo.children import end_session
+from demo.children import end_session, start_session
+from kvledger.mooncake.daemon import free_ports
 
 ROOT = Path(__file__).resolve().parent.parent
 START_TIMEOUT_S = 400.0
@@ -26,9 +24,7 @@ NAME = "served"
 
 def free_port() -> int:
     """A port that was free a moment ago: vLLM takes no 0."""
-    with socket.socket() as one:
-        one.bind(("127.0.0.1", 0))
-        return int(one.getsockname()[1])
+    return free_ports(1)[0]
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,12 +36,10 @@ class Served:
 
     def call(self, path: str, body: Mapping[str, Any] | None = None, method: str | None = None) -> str:
         """The answer's text."""
-        data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(
-            self.url + path, data, {"Content-Type": "application/json"}, method=method or ("POST" if data else "GET")
-        )
-        with urllib.request.urlopen(request, timeout=ANSWER_TIMEOUT_S) as answer:
-            return str(answer.read().decode())
+        method = method or ("GET" if body is None else "POST")
+        answer = requests.request(method, self.url + path, json=body, timeout=ANSWER_TIMEOUT_S)
+        answer.raise_for_status()
+        return answer.text
 
     def complete(self, prompt: str | list[int], max_tokens: int = 4, **more: Any) -> str:
         """What the model says, always the same. `more`: further fields of the request."""
@@ -82,41 +76,22 @@ def ledger(master_address: str, role: str = "kv_both") -> dict[str, Any]:
 def serving(folder: Path, connector: Mapping[str, Any], *arguments: str, **environment: str) -> Iterator[Served]:
     """`./dev serve` with this `--kv-transfer-config`, its log in `folder`; everything it started ends with it."""
     port, log = free_port(), folder / "server.log"
-    command = [
-        *(
-            str(ROOT / "dev"),
-            "serve",
-            "--port",
-            str(port),
-            "--",
-            "--served-model-name",
-            NAME,
-            "--max-model-len",
-            "1024",
-        ),
-        *("--num-gpu-blocks-override", "128", "--kv-transfer-config", json.dumps(connector), *arguments),
-    ]
+    command = [str(ROOT / "dev"), "serve", "--port", str(port), "--", "--served-model-name", NAME]
+    command += ["--max-model-len", "1024", "--num-gpu-blocks-override", "128"]
+    command += ["--kv-transfer-config", json.dumps(connector), *arguments]
     values = {
         "VLLM_NO_USAGE_STATS": "1",
         "VLLM_SERVER_DEV_MODE": "1",  # for /reset_prefix_cache
     }
-    with open(log, "wb") as output:
-        server = subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-            env={**os.environ, **values, **environment},
-            start_new_session=True,
-        )
-        try:
-            served = Served(f"http://127.0.0.1:{port}", log)
-            _await_start(server, served)
-            yield served
-            server.send_signal(signal.SIGTERM)
-            server.wait(ANSWER_TIMEOUT_S)
-        finally:
-            end_session(server)
+    server = start_session(command, log, env={**os.environ, **values, **environment})
+    try:
+        served = Served(f"http://127.0.0.1:{port}", log)
+        _await_start(server, served)
+        yield served
+        server.terminate()
+        server.wait(ANSWER_TIMEOUT_S)
+    finally:
+        end_session(server)
 
 
 def _await_start(server: "subprocess.Popen[bytes]", served: Served) -> None:
@@ -124,7 +99,7 @@ def _await_start(server: "subprocess.Popen[bytes]", served: Served) -> None:
     while True:
         try:
             served.call("/health")
-        except (urllib.error.URLError, ConnectionError) as error:
+        except requests.RequestException as error:
             if server.poll() is not None or time.monotonic() > deadline:
                 tail = "\n".join(served.log.read_text(errors="replace").splitlines()[-40:])
                 raise RuntimeError(f"the server did not start ({error}):\n{tail}") from error

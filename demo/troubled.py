@@ -2,10 +2,12 @@
 
 import os
 import random
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from demo.faults import Fault, Operation, slow
-from demo.plan import FAULT_SEED
+from demo.faults import Fault, FaultyStore, Operation
+from demo.plan import DELAY_MS, FAULT_SEED
 from kvledger.assembly import Parts
 from kvledger.config import Settings
 from kvledger.connector import MooncakeLedgerConnector
@@ -15,10 +17,13 @@ from kvledger.mooncake.codes import Code
 DRAWN_CALLS = 10_000
 
 
-def connect_slow_store(settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
-    """`Parts.connect_store`: ranks wait before each store operation, as long as the environment says."""
-    client = MooncakeClient.connect(settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
-    return slow(client, name)
+def connect_slow_store(
+    settings: Settings, *, name: str, faults: Callable[[str], list[Fault]] = lambda _name: [], **sizes: Any
+) -> StoreClient:
+    """`Parts.connect_store`: a rank waits before each call, as long as the environment says, and has `faults(name)`."""
+    client = MooncakeClient.connect(settings, name=name, **sizes)
+    delay_s = float(os.environ.get(DELAY_MS, "0")) / 1000
+    return FaultyStore(client, delay_s=delay_s, faults=faults(name)) if name.startswith("rank") else client
 
 
 class SlowConnector(MooncakeLedgerConnector):
@@ -31,9 +36,9 @@ class LostReplyError(RuntimeError):
     """Nobody knows what the call has done."""
 
 
-def drawn(seed: str) -> list[Fault]:
+def drawn(rank: str) -> list[Fault]:
     """One call in fifty goes wrong: its reply is lost, with or without its bytes, or it raises, or answers too little."""
-    draw = random.Random(seed)
+    draw = random.Random(f"{os.environ[FAULT_SEED]} {rank}")
     kinds: dict[Operation, list[dict[str, Any]]] = {
         "exists": [{"code": int(Code.RPC_FAIL)}, {"error": LostReplyError("drawn")}, {"short": True}],
         "put": [
@@ -57,13 +62,7 @@ def drawn(seed: str) -> list[Fault]:
     ]
 
 
-def connect_chaotic_store(settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
-    """`Parts.connect_store`: ranks wait before each operation, and some of them go wrong, each rank's others."""
-    client = MooncakeClient.connect(settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
-    return slow(client, name, drawn(f"{os.environ[FAULT_SEED]} {name}"))
-
-
 class ChaoticConnector(MooncakeLedgerConnector):
     """kvledger on a store that is slow and lies (`./dev chaos`)."""
 
-    parts = Parts(connect_store=connect_chaotic_store)
+    parts = Parts(connect_store=partial(connect_slow_store, faults=drawn))

@@ -3,7 +3,6 @@
 Needs chromium, or Chrome. Run it again when the counterexample or the page that draws timelines has changed.
 """
 
-import io
 import os
 import shutil
 import subprocess
@@ -46,13 +45,9 @@ def main() -> None:
                 f"--window-size={WIDTH},{HEIGHT}", f"--screenshot={shot}", f"{page.as_uri()}#picture",
             ]  # fmt: skip
             subprocess.run(command, check=True, capture_output=True, timeout=60)
-            small = io.BytesIO()
-            Image.open(shot).convert("RGB").quantize(128, kmeans=1, dither=Image.Dither.NONE).save(
-                small, "PNG", optimize=True
-            )
             file = PICTURES / f"vllm-52360-{theme}.png"
-            file.write_bytes(small.getvalue())
-            print(f"{file.relative_to(ROOT)}: {len(small.getvalue()) >> 10} KiB")
+            Image.open(shot).convert("RGB").quantize(128, kmeans=1, dither=Image.Dither.NONE).save(file, optimize=True)
+            print(f"{file.relative_to(ROOT)}: {file.stat().st_size >> 10} KiB")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
 """Makes the recordings of `scenarios` with real engines and checks them: `./dev trace run --help`."""
 
-from __future__ import annotations
-
 import argparse
+import dataclasses
 import json
 import os
 import shutil
@@ -19,14 +18,16 @@ from conformance.recordings import recorded, workload
 from conformance.recordings.check import Verdict, check_all
 from conformance.recordings.recording import read
 from conformance.recordings.scenarios import FAULTS_OF, SCENARIOS, Scenario, by_name
-from demo.__main__ import Exit, fail, say
-from demo.children import ChildError, Event, run_child
+from demo.children import Event, run_child
+from demo.command import run_command, say
+from demo.engine import Order
 from demo.plan import Plan
+from demo.report import aligned
 
 EXAMPLE = """\
 example:
   ./dev trace run traces --all
-  ./dev trace run traces --only storm-tp2,sync-load-failures
+  ./dev trace run traces --only storm-tp2,failed-loads
   ./dev trace run traces --tp 2 --store-delay 50       the demo itself, recorded: ./dev demo --help has its options
 """
 
@@ -79,8 +80,7 @@ def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
         model.mkdir()
         (model / "config.json").write_text(json.dumps(workload.MODEL | {"num_hidden_layers": scenario.layers}))
         plan = plan_for(scenario, model, traces)
-        facts = {"plan": plan.to_json(), "scenario": scenario.name, "result": str(result)}
-        order.write_text(json.dumps(facts | {"store_address": store.master_address}))
+        order.write_text(json.dumps(dataclasses.asdict(Order(scenario.name, plan, store.master_address))))
 
         def hear(event: Event) -> None:
             if event["event"] == "finished" and event["count"] == scenario.kill_after:
@@ -93,7 +93,7 @@ def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
             "OMP_NUM_THREADS": "1",  # cores would take most of the time
             FAULTS_OF: scenario.name,
         }
-        run_child(scenario.name, ["-m", "conformance.recordings.workload", str(order)], environment, log, hear)
+        run_child(scenario.name, ["-m", workload.__name__, str(order), str(result)], environment, log, hear)
         (path,) = traces.iterdir()
         shutil.move(path, target)
         values: dict[str, Any] = json.loads(result.read_text())
@@ -125,49 +125,37 @@ def table(rows: Sequence[dict[str, Any]]) -> str:
         lines.append(
             (row["name"], str(row["ranks"]), str(row["events"]), row["verdict"], f"{row['seconds']:.0f}", what)
         )
-    widths = [max(len(line[i]) for line in lines) for i in range(len(lines[0]) - 1)]
-    return "\n".join(
-        "  ".join([*(f"{c:<{w}}" for c, w in zip(line, widths, strict=False)), line[-1]]) for line in lines
-    )
+    return aligned(lines)
 
 
-def main(arguments: Sequence[str] | None = None) -> Exit:
-    options = parse(arguments)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    folder: Path = options.folder
-    folder.mkdir(parents=True, exist_ok=True)
-    rows = []
-    try:
-        for scenario in (s for s in SCENARIOS if s.name in options.names):
-            started = time.monotonic()
-            target, log = folder / f"{scenario.name}.jsonl", folder / f"{scenario.name}.log"
-            say(f"recording {scenario.name}: {scenario.about}")
-            values = record(scenario, target, log)
-            log.unlink()
-            seen = happened(target, values)
-            rows.append(
-                {
-                    "name": scenario.name,
-                    "ranks": seen["ranks"],
-                    "events": seen["events"],
-                    "seconds": time.monotonic() - started,
-                    "startup_s": values["startup_s"],
-                    "served_s": values["served_s"],
-                    "happened": seen,
-                    "shown": [m for m in scenario.must if m != "two_ranks"],
-                    "missing": [m for m in scenario.must if not seen[m]] + ["released"] * bool(seen["left_pinned"]),
-                }
-            )
-        say("checking with TLC")
-        started = time.monotonic()
-        said = check_all([folder / f"{row['name']}.jsonl" for row in rows])
-        check_s = time.monotonic() - started
-    except KeyboardInterrupt:
-        say("\ninterrupted: all processes have been ended")
-        return Exit.INTERRUPTED
-    except ChildError as problem:
-        say(problem.tail)
-        return fail(str(problem), "the lines above are the end of its log", f"{folder} has the whole log")
+def row_of(scenario: Scenario, folder: Path) -> dict[str, Any]:
+    """Make one recording in the folder; returns its row of the table."""
+    started = time.monotonic()
+    target, log = folder / f"{scenario.name}.jsonl", folder / f"{scenario.name}.log"
+    say(f"recording {scenario.name}: {scenario.about}")
+    values = record(scenario, target, log)
+    log.unlink()
+    seen = happened(target, values)
+    return {
+        "name": scenario.name,
+        "ranks": seen["ranks"],
+        "events": seen["events"],
+        "seconds": time.monotonic() - started,
+        "startup_s": values["startup_s"],
+        "served_s": values["served_s"],
+        "happened": seen,
+        "shown": [m for m in scenario.must if m != "two_ranks"],
+        "missing": [m for m in scenario.must if not seen[m]] + ["released"] * bool(seen["left_pinned"]),
+    }
+
+
+def main(names: Sequence[str], folder: Path) -> bool:
+    """Record and check the scenarios; whether all is as it should be."""
+    rows = [row_of(scenario, folder) for scenario in SCENARIOS if scenario.name in names]
+    say("checking with TLC")
+    started = time.monotonic()
+    said = check_all([folder / f"{row['name']}.jsonl" for row in rows])
+    check_s = time.monotonic() - started
     for row, verdict in zip(rows, said, strict=True):
         row["verdict"], row["right"] = judged(by_name(row["name"]), verdict)
         if not verdict.accepted:
@@ -177,9 +165,9 @@ def main(arguments: Sequence[str] | None = None) -> Exit:
     for row in rows:
         if row["missing"]:
             say(f"wrong: {row['name']} shows too little: {', '.join(row['missing'])}")
-    good = all(row["right"] and not row["missing"] for row in rows)
-    return Exit.OK if good else Exit.WRONG_RESULT
+    return all(row["right"] and not row["missing"] for row in rows)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    given = parse(None)
+    sys.exit(run_command("trace run", given.folder, lambda folder: main(given.names, folder)))

@@ -1,8 +1,6 @@
 # ruff: noqa: N802 - methods have the names of the events
 """What happened in a recording, counted from its events: so that a scenario can say what must be in it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -5,8 +5,6 @@ Only the protocol's events matter here, so the model is tiny and its weights are
 are the real ones. Each scenario says what its recording must contain: one in which nothing happened proves nothing.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import tomllib
 from collections.abc import Iterable

@@ -1,23 +1,19 @@
-"""One engine process of a recording: ``python -m conformance.recordings.workload ORDER.json``.
+"""One engine process of a recording: ``python -m conformance.recordings.workload ORDER.json RESULT.json``.
 
 Traffic that is made to hurt: more requests than the KV pool has room for, aborts in every phase, cache resets, and the
 same prompts again out of the store. Everything is drawn from a generator seeded with the scenario's name.
 """
 
-from __future__ import annotations
-
 import dataclasses
-import json
 import random
-import sys
 import time
-from collections import Counter, deque
-from pathlib import Path
+from collections import deque
 from typing import Any
 
-from conformance.recordings.scenarios import Scenario, by_name
-from demo.plan import BLOCK_SIZE, Plan
-from demo.progress import Progress
+from conformance.recordings.scenarios import by_name
+from demo.engine import IDLE_BOUND_S, Run
+from demo.plan import BLOCK_SIZE
+from demo.progress import Progress, child_main
 
 VOCABULARY = 512
 MODEL = {
@@ -31,8 +27,7 @@ MODEL = {
     "vocab_size": VOCABULARY,
     "max_position_embeddings": 1024,
 }
-MAX_MODEL_LEN = 512
-IDLE_BOUND_S = 120.0
+SIZES = {"max_model_len": 512, "max_num_seqs": 6, "max_num_batched_tokens": 256}
 
 
 @dataclasses.dataclass(slots=True)
@@ -45,41 +40,15 @@ class Wanted:
     abort_while: str | None = None
 
 
-def build(plan: Plan, store_address: str) -> Any:
-    from vllm import LLM
-
-    return LLM(
-        model=plan.model,
-        load_format="dummy",
-        skip_tokenizer_init=True,
-        dtype=plan.dtype,
-        max_model_len=MAX_MODEL_LEN,
-        block_size=BLOCK_SIZE,
-        num_gpu_blocks_override=plan.pool_blocks,
-        max_num_seqs=6,
-        max_num_batched_tokens=256,
-        tensor_parallel_size=plan.tensor_parallel,
-        enforce_eager=True,
-        enable_prefix_caching=True,
-        disable_log_stats=False,
-        seed=0,
-        kv_transfer_config=plan.kv_transfer_config(store_address),
-    )
-
-
-class Traffic:
+class Traffic(Run):
     """One scenario on one engine; counts what happened."""
 
-    def __init__(self, scenario: Scenario, llm: Any, progress: Progress) -> None:
-        self.scenario = scenario
-        self.engine = llm.llm_engine
-        self.core = self.engine.engine_core.engine_core
-        self.progress = progress
+    def __init__(self, order: dict[str, Any], progress: Progress) -> None:
+        super().__init__(order, progress, load_format="dummy", skip_tokenizer_init=True, **SIZES)
+        self.scenario = scenario = by_name(self.order.role)
         self.draw = random.Random(scenario.name)
-        self.counts: Counter[str] = Counter()
         self.queue: deque[Wanted] = deque()
         self.live: dict[str, Wanted] = {}
-        self.outputs: Counter[str] = Counter()  # tokens per live request
         self.resets = deque(scenario.resets)
         self.documents = [self._tokens(BLOCK_SIZE * self.draw.randint(3, 8)) for _ in range(scenario.documents)]
 
@@ -93,7 +62,7 @@ class Traffic:
             name, prompt + self._tokens(self.draw.randint(5, 90)), self.draw.randint(*self.scenario.new_tokens)
         )
 
-    def run(self) -> dict[str, Any]:
+    def run(self) -> None:
         prompts = [self._wanted(f"r{i}") for i in range(self.scenario.requests)]
         for wave in range(self.scenario.waves):
             if wave:
@@ -104,8 +73,8 @@ class Traffic:
                     phases = self.scenario.aborted
                     wanted.abort_while = phases[(i // self.scenario.abort_every + wave) % len(phases)]
             self._serve()
-            self._go_idle()
-        return dict(self.counts)
+            if not self.go_idle()[0]:
+                raise TimeoutError(f"the engine is not idle after {IDLE_BOUND_S:g} s")
 
     def _serve(self) -> None:
         while self.queue or self.live:
@@ -116,35 +85,26 @@ class Traffic:
 
     def _send(self) -> None:
         """As many as may be outstanding; an id is used again only when vLLM has forgotten it."""
-        from vllm import SamplingParams
-
         while self.queue and len(self.live) < self.scenario.outstanding:
             wanted = self.queue[0]
             if wanted.name in self.core.scheduler.requests:
                 return
             self.queue.popleft()
-            params = SamplingParams(temperature=0.0, max_tokens=wanted.new_tokens, ignore_eos=True, detokenize=False)
-            self.engine.add_request(wanted.name, {"prompt_token_ids": wanted.prompt}, params)
+            self.add(wanted.name, wanted.prompt, wanted.new_tokens)
             self.live[wanted.name] = wanted
 
     def _step(self) -> None:
-        outputs = self.engine.step()
-        for output in outputs:
-            self.outputs[output.request_id] = len(output.outputs[0].token_ids)
+        for output in self.step():
             if output.finished:
                 self.live.pop(output.request_id, None)
-                self.outputs.pop(output.request_id, None)
                 self.counts["finished"] += 1
                 self.progress.send("finished", count=self.counts["finished"])
-        if not outputs:
-            time.sleep(0.001)  # nothing was computed: leave the core to the transfers
 
     def _abort(self) -> None:
         for wanted in list(self.live.values()):
             if wanted.abort_while is not None and wanted.abort_while == self._phase(wanted.name):
                 self.engine.abort_request([wanted.name])
                 del self.live[wanted.name]
-                self.outputs.pop(wanted.name, None)
                 self.counts[f"aborted_{wanted.abort_while}"] += 1
                 self.queue.appendleft(self._wanted(wanted.name))  # the same id, another prompt
 
@@ -152,7 +112,7 @@ class Traffic:
         from vllm.v1.request import RequestStatus
 
         request = self.core.scheduler.requests.get(name)
-        if request is None or (request.status is RequestStatus.RUNNING and self.outputs[name] < 5):
+        if request is None or (request.status is RequestStatus.RUNNING and request.num_output_tokens < 5):
             return None
         names = {
             RequestStatus.WAITING: "waiting",
@@ -180,31 +140,13 @@ class Traffic:
         pinned = self.core.scheduler.connector.snapshot()["blocks_pinned"]
         return "running" in phases and "loading" not in phases and not pinned
 
-    def _go_idle(self) -> None:
-        started = time.monotonic()
-        while self.core.scheduler.has_requests() or self.core.batch_queue:
-            if time.monotonic() - started > IDLE_BOUND_S:
-                raise TimeoutError(f"the engine is not idle after {IDLE_BOUND_S:g} s")
-            self._step()
 
-
-def main() -> None:
-    order = json.loads(Path(sys.argv[1]).read_text())
-    progress = Progress()
-    progress.send("starting")
+def run(order: dict[str, Any], progress: Progress) -> dict[str, Any]:
+    traffic = Traffic(order, progress)
     started = time.monotonic()
-    llm = build(Plan.from_json(order["plan"]), order["store_address"])
-    startup_s = time.monotonic() - started
-    progress.send("serving", startup_s=startup_s)
-    traffic = Traffic(by_name(order["scenario"]), llm, progress)
-    counts = traffic.run()
-    snapshot = traffic.core.scheduler.connector.snapshot()
-    depth = traffic.core.batch_queue_size
-    llm.llm_engine.engine_core.shutdown()
-    seconds = {"startup_s": startup_s, "served_s": time.monotonic() - started - startup_s}
-    Path(order["result"]).write_text(json.dumps({"counts": counts, "snapshot": snapshot, "depth": depth, **seconds}))
-    progress.send("done")
+    traffic.run()
+    return traffic.end() | {"served_s": time.monotonic() - started}
 
 
 if __name__ == "__main__":
-    main()
+    child_main(run)
