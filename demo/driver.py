@@ -80,6 +80,7 @@ class Driver:
 
         recordings = sorted(Path(self.plan.trace_dir or self.folder).glob("trace-*.jsonl"), key=os.path.getctime)
         if recordings:
+            page.parent.mkdir(parents=True, exist_ok=True)
             page.write_text(recorded.read(recordings[0]).page())
             self.tell("timeline", f"who held which block when, in the cold engine: {page}")
 

@@ -1,5 +1,6 @@
 """The demo's judges: each of them can say no."""
 
+import gzip
 from pathlib import Path
 from typing import Any
 
@@ -8,6 +9,7 @@ import pytest
 
 from demo import report
 from demo.audit import Expected, Findings, audit, relative_error
+from demo.driver import Driver
 from demo.plan import Plan
 from demo.prompts import conversations
 
@@ -155,3 +157,10 @@ def test_prompts_are_distinct_and_share_prefixes() -> None:
     assert len(set(documents)) < len(documents)
     with pytest.raises(ValueError, match="between 1 and 48"):
         conversations(49)
+
+
+def test_the_timeline_makes_its_folder(tmp_path: Path) -> None:
+    recording = Path(__file__).parents[2] / "conformance/recordings/accepted/resets.jsonl.gz"
+    (tmp_path / "trace-1.jsonl").write_bytes(gzip.decompress(recording.read_bytes()))
+    Driver(Plan(model="m"), tmp_path, tmp_path).timeline(tmp_path / "new" / "page.html")
+    assert (tmp_path / "new" / "page.html").exists()
