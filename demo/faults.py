@@ -12,9 +12,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal, cast
 
-from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.client import StoreClient, one_per_key
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.selftest import MARK
+from kvledger.observe.faults import Faults
 
 logger = logging.getLogger(__name__)
 
@@ -66,6 +67,7 @@ class FaultyStore(StoreClient):
 
     def __init__(self, inner: StoreClient, *, delay_s: float = 0.0, faults: Iterable[Fault] = ()) -> None:
         self._inner = inner
+        self._counted = Faults("faulty store")
         self._delay_s = delay_s
         self._faults = list(faults)
         self._calls: Counter[str] = Counter()
@@ -93,24 +95,23 @@ class FaultyStore(StoreClient):
         with self._lock:
             return self._calls[operation]
 
+    def count_faults_in(self, faults: Faults) -> None:
+        self._counted = faults
+        self._inner.count_faults_in(faults)
+
     def exists(self, keys: list[str]) -> list[int]:
-        """See StoreClient."""
         return self._run("exists", lambda: self._inner.exists(keys), keys)
 
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
-        """See StoreClient."""
         return self._run("put", lambda: self._inner.put(keys, ptrs, sizes, keep=keep), keys)
 
     def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
-        """See StoreClient."""
         return self._run("get", lambda: self._inner.get(keys, ptrs, sizes), keys)
 
     def get_parts(self, keys: list[str], ptrs: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
-        """See StoreClient."""
         return self._run("get", lambda: self._inner.get_parts(keys, ptrs, sizes, offsets), keys)
 
     def remove(self, keys: list[str]) -> list[int]:
-        """See StoreClient."""
         return self._inner.remove(keys)
 
     def register(self, ptr: int, size: int) -> None:
@@ -120,7 +121,6 @@ class FaultyStore(StoreClient):
         self._inner.unregister(ptr)
 
     def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
-        """See StoreClient."""
         return self._inner.remove_by_prefix(prefix, force=force)
 
     def health(self) -> int:
@@ -146,7 +146,7 @@ class FaultyStore(StoreClient):
         for fault in faults:
             if fault.error is not None:
                 raise fault.error
-        return _answer(faults, call, len(keys))
+        return one_per_key(self._counted, operation, _answer(faults, call, len(keys)), len(keys))
 
     def _due(self, operation: Operation) -> list[Fault]:
         with self._lock:

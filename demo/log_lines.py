@@ -26,7 +26,7 @@ EXPECTED = {
         r"^[WE]\d{4} .*(Local segment descriptor not found|segment_already_exists)",
     ),
     "kvledger, of the same, and of drawn faults": (
-        r"kvledger [\w ]+: (exists|put|get) (RPC_FAIL|TRANSFER_FAIL|LEASE_EXPIRED|NO_AVAILABLE_HANDLE|wrong length)",
+        r"kvledger [\w ]+: (exists|put|get) (RPC_FAIL|TRANSFER_FAIL|LEASE_EXPIRED|NO_AVAILABLE_HANDLE|malformed answer)",
         r"kvledger [\w ]+: (exists|put|get) LostReplyError",
         r"kvledger [\w ]+: (store|load|lookup) (breaker|not tried|timed out|NoSlotError)",
         r"kvledger [\w ]+: reset refused|STORE FAULTS ARE ON",

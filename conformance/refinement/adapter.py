@@ -75,8 +75,8 @@ class LedgerAdapter:
             clock=lambda: self.now,
             recheck_s=0.0,  # at each admission, as in the model
         )
-        self.side.bind_pool(self.pool)
-        self.side.bind_tables(lambda request_id: [self.tables.get(request_id, [])])
+        self.side.blocks.bind(self.pool)
+        self.side.blocks.tables = lambda request_id: [self.tables.get(request_id, [])]
         self.rank = [TourRank(rank=k, stuck_after_s=NEVER_S, quarantine_s=NEVER_S) for k in range(self.ranks)]
         self.requests: dict[str, CoreRequest] = {}
         self.tables: dict[str, list[int]] = {}

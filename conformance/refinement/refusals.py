@@ -58,7 +58,7 @@ def _on_rank(adapter: LedgerAdapter, life: str, job: Job, k: int, rank: RankLedg
     if life not in ("none", "queued"):
         forbidden.append(("drop", lambda: rank.drop(job)))
     if life != "queued":
-        forbidden += [("start_job", lambda: rank.start_job(j, now)), ("cancel", lambda: rank.cancel(j))]
+        forbidden += [("cancel", lambda: rank.cancel(j))]
     if life != "running":
         forbidden += [("copied", lambda: rank.copied(j)), ("quarantine", lambda: rank.quarantine(j, (), now))]
     if life not in ("running", "copied", "sending"):

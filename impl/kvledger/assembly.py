@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-BREAKER_OPEN_MAX_S = 60.0
-
 
 class ConnectStore(Protocol):
     """Joins the store that `settings` name. `name` is "lookup" or "rank" and its number."""
@@ -80,7 +78,7 @@ def pin_budget(settings: Settings, plan: GroupPlan) -> int:
     if settings.max_pinned_blocks is not None:
         return min(settings.max_pinned_blocks, plan.num_blocks)
     share, longest = int(plan.num_blocks * settings.max_pinned_fraction), plan.max_blocks_per_request
-    if settings.resolved_transfer_mode == "staged":
+    if not settings.is_direct:
         return min(max(share, longest), plan.num_blocks - 1)
     return max(1, min(share, plan.num_blocks - 1 - longest))
 
@@ -95,11 +93,6 @@ def make_ledger(settings: Settings, plan: GroupPlan, *, pins: PinTable | None = 
         retry_backoff_s=settings.retry_backoff_s,
         outage_pause_s=settings.breaker_open_s,
     )
-
-
-def make_breaker(settings: Settings) -> Breaker:
-    """A breaker for one user of the store."""
-    return Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s, max_s=BREAKER_OPEN_MAX_S)
 
 
 def may_load(*, consumer: bool, steps_in_flight: int) -> bool:
@@ -119,7 +112,7 @@ def check_sleep_mode(settings: Settings, vllm_config: "VllmConfig", *, tells: bo
     Raises:
         ConfigError: direct transfers with sleep mode, and a vLLM that says nothing.
     """
-    if vllm_config.model_config.enable_sleep_mode and settings.resolved_transfer_mode == "direct" and not tells:
+    if vllm_config.model_config.enable_sleep_mode and settings.is_direct and not tells:
         raise ConfigError(
             field="transfer_mode",
             value=settings.transfer_mode,
@@ -159,7 +152,7 @@ def make_lookups(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpa
         shards=plan.num_shards,
         chunk_blocks=settings.lookup_chunk_blocks,
         timeout_s=settings.lookup_timeout_s,
-        breaker=make_breaker(settings),
+        breaker=Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s),
         clock=parts.clock,
         meter=meter,
     )

@@ -95,7 +95,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             embedded = settings.embedded_store
             settings, parts = self._attach(settings)
             self._joined = Joined(settings.master_server_address, embedded, Place.here())
-            self._direct = settings.resolved_transfer_mode == "direct"
+            self._direct = settings.is_direct
             check_sleep_mode(settings, vllm_config, tells=hasattr(KVConnectorBase_V1, "unregister_kv_caches"))
             keys = KeySpace(namespace="none")
             if not idle:
@@ -195,7 +195,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def get_required_kvcache_layout(cls, vllm_config: "VllmConfig") -> str | None:
         """`share_tp: on` with direct transfers needs heads in one piece. vLLM heeds it if the attention backend can."""
         settings = settings_here(vllm_config.kv_transfer_config.kv_connector_extra_config, os.environ)
-        return HEAD_MAJOR[0] if settings.share_tp == "on" and settings.resolved_transfer_mode == "direct" else None
+        return HEAD_MAJOR[0] if settings.share_tp == "on" and settings.is_direct else None
 
     # -- scheduler side ----------------------------------------------------
 
@@ -203,11 +203,11 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         super().bind_kv_cache_manager(kv_cache_manager)
         self.scheduler_side.meter.on = kv_cache_manager.log_stats
         if kv_cache_manager.block_pool.enable_kv_cache_events:
-            self.scheduler_side.events = StoreEvents(kv_cache_manager, self._plan)
-        self.scheduler_side.bind_tables(lambda r: [*map(BlockIds, kv_cache_manager.get_blocks(r).blocks)])
+            self.scheduler_side.observer.events = StoreEvents(kv_cache_manager, self._plan)
+        self.scheduler_side.blocks.tables = lambda r: [*map(BlockIds, kv_cache_manager.get_blocks(r).blocks)]
 
     def bind_gpu_block_pool(self, gpu_block_pool: "BlockPool") -> None:
-        self.scheduler_side.bind_pool(gpu_block_pool)
+        self.scheduler_side.blocks.bind(gpu_block_pool)
 
     def on_new_request(self, request: "Request") -> None:
         self.scheduler_side.arrived(request)
@@ -257,7 +257,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     def reset_cache(self) -> bool | None:
         side = self.scheduler_side
-        return side.reset(refused=not side.core_has_forgotten())
+        return side.reset(refused=not side.blocks.is_empty())
 
     def snapshot(self) -> dict[str, Any]:
         """Figures of the scheduler side; plain values."""
@@ -345,7 +345,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         return LedgerPromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
     def take_events(self) -> Iterable["KVCacheEvent"]:
-        events = self.scheduler_side.events
+        events = self.scheduler_side.observer.events
         return events.take() if events is not None else ()
 
     # -- end ---------------------------------------------------------------

@@ -172,3 +172,11 @@ def test_as_a_child_of_multi_connector_the_same_arrives():
     log.observe(told)
     log.observe(told)
     assert log.transfer_stats_accumulator.reduce() == {NAME: {"hit_tokens": 128}}
+
+
+def test_faults_of_the_store_clients_themselves_are_exported(seen):
+    engine, front = seen()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(engine.clients["rank0"]._inner._native), "batch_is_exist", lambda *_: None)
+        engine.serve("a", PROMPT)
+    assert all(front.value("faults_total", rank=rank, fault="exists malformed answer") for rank in ("0", "scheduler"))

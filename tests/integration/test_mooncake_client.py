@@ -486,7 +486,7 @@ def test_faults_come_by_operation_and_call_number(shared: MooncakeClient, memory
     with pytest.raises(RuntimeError, match="scripted"):
         faulty.exists(["f1"])
     assert faulty.exists(["f1", "f2"]) == [1, 1]  # the bytes moved, the answer was lost
-    assert faulty.get(*two) == [16]
+    assert faulty.get(*two) == [-800, -800]
     assert faulty.get(*two) == [16, 16]
     assert faulty.calls("put") == 2
 

@@ -295,13 +295,9 @@ def lost_lane(name: str) -> Callable[[Rank], None]:
 OOM = torch.OutOfMemoryError("no memory")
 PATHS = {
     "probe raises": (Kind.STORE, store_fault(operation="exists", error=OSError("x")), Result.UNAVAILABLE, "exists OSError"),
-    "probe answers None": (Kind.STORE, store_fault(operation="exists", nothing=True), Result.UNAVAILABLE, "exists wrong length"),
-    "probe short": (Kind.STORE, store_fault(operation="exists", short=True), Result.UNAVAILABLE, "exists wrong length"),
     "probe fails": (Kind.STORE, store_fault(operation="exists", code=-900), Result.UNAVAILABLE, "exists RPC_FAIL"),
     "probe odd": (Kind.STORE, store_fault(operation="exists", code=7), Result.FAILED, "exists wrong size"),
     "put raises": (Kind.STORE, store_fault(operation="put", error=OSError("x")), Result.INDETERMINATE, "put OSError"),
-    "put answers None": (Kind.STORE, store_fault(operation="put", nothing=True), Result.INDETERMINATE, "put wrong length"),
-    "put short": (Kind.STORE, store_fault(operation="put", short=True), Result.INDETERMINATE, "put wrong length"),
     "put no space": (Kind.STORE, store_fault(operation="put", code=-200), Result.REFUSED, "put NO_AVAILABLE_HANDLE"),
     "put over quota": (Kind.STORE, store_fault(operation="put", code=-1700), Result.REFUSED, "put TENANT_QUOTA_EXCEEDED"),
     "put refused": (Kind.STORE, store_fault(operation="put", code=-600), Result.FAILED, "put INVALID_PARAMS"),
@@ -309,7 +305,6 @@ PATHS = {
     "put may move": (Kind.STORE, store_fault(operation="put", code=-800), Result.INDETERMINATE, "put TRANSFER_FAIL"),
     "put unknown": (Kind.STORE, store_fault(operation="put", code=-54_321), Result.INDETERMINATE, "put code -54321"),
     "get raises": (Kind.LOAD, store_fault(operation="get", error=OSError("x")), Result.INDETERMINATE, "get OSError"),
-    "get answers None": (Kind.LOAD, store_fault(operation="get", nothing=True), Result.INDETERMINATE, "get wrong length"),
     "get missing": (Kind.LOAD, store_fault(operation="get", code=-704), Result.FAILED, "get OBJECT_NOT_FOUND"),
     "get wrong size": (Kind.LOAD, store_fault(operation="get", code=17), Result.FAILED, "get wrong size"),
     "get lease over": (Kind.LOAD, store_fault(operation="get", code=-707), Result.FAILED, "get LEASE_EXPIRED"),

@@ -32,6 +32,9 @@ class Store:
             raise self.error
         return [self.answers.get((parsed.block_hash, parsed.shard), 1) for parsed in map(parse_key, keys)]
 
+    def count_faults_in(self, faults: object) -> None:
+        """This store has no faults of its own."""
+
     def close(self, timeout_s: float) -> None:
         self.closed_in = timeout_s
 

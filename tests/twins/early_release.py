@@ -3,25 +3,20 @@
 The audit and the equality check must see what comes of it. If they do not, they see nothing at all.
 """
 
-from collections.abc import Sequence
+from typing import Any
 
 from demo.troubled import connect_slow_store
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.protocol import Job
 from kvledger.scheduler.side import SchedulerSide
 
 
 class EarlyReleaseSide(SchedulerSide):
-    """Takes each job's block references and gives them back in the same breath; the ledger does not know."""
+    """Holds no reference on the blocks of a job; the ledger does not know."""
 
-    def _pin(self, jobs: Sequence[Job]) -> None:
-        super()._pin(jobs)
-        for job in jobs:
-            super()._release(tuple(reversed(job.block_ids)))
-
-    def _release(self, block_ids: Sequence[int]) -> None:
-        """Nothing is left to release."""
+    def __init__(self, **parts: Any) -> None:
+        super().__init__(**parts)
+        self.blocks.pin = self.blocks.release = lambda _: None  # type: ignore[method-assign,assignment]
 
     def has_pending_block_frees(self) -> bool:
         return False

@@ -74,7 +74,7 @@ def test_entry_point_registers_the_class_under_its_own_name():
 class Ranked(MooncakeLedgerConnector):
     """kvledger without a store."""
 
-    parts = Parts(connect_store=lambda *_, **__: SimpleNamespace(close=lambda *_: None))
+    parts = Parts(connect_store=lambda *_, **__: SimpleNamespace(close=lambda *_: None, count_faults_in=lambda _: None))
 
 
 def cache_of(kind: type = FullAttentionSpec, **fields: int) -> KVCacheConfig:

@@ -111,7 +111,7 @@ def short_list_believed() -> Iterator[Swap]:
         del faults, highest
         return [*(answer or ()), *[success[operation]] * keys][:keys]
 
-    yield mooncake_client, "_one_per_key", padded
+    yield mooncake_client, "one_per_key", padded
 
 
 # -- loads ------------------------------------------------------------------

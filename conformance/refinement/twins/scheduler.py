@@ -15,6 +15,8 @@ from kvledger.protocol.pins import PinTable
 from kvledger.protocol.selection import Selection
 from kvledger.protocol.tracker import Tracker
 from kvledger.scheduler.admissions import Admissions
+from kvledger.scheduler.blocks import Blocks
+from kvledger.scheduler.saves import Saves
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.worker.fence import Fence
 from kvledger.worker.rank_side import RankSide
@@ -33,11 +35,11 @@ def _pins_only(part: slice) -> Iterator[Swap]:
     def pin_part(self: PinTable, job_id: int, block_ids: tuple[int, ...]) -> None:
         pin(self, job_id, block_ids[part])
 
-    def touch(self: SchedulerSide, jobs: Sequence[Job]) -> None:
+    def touch(self: Blocks, jobs: Sequence[Job]) -> None:
         self.pool.touch([self.pool.blocks[b] for job in jobs for b in job.block_ids[part]])
 
     yield PinTable, "pin", pin_part
-    yield SchedulerSide, "_pin", touch
+    yield Blocks, "pin", touch
 
 
 @named_patch(SCHEDULER_PATCHES, "no-pins")
@@ -112,7 +114,7 @@ def count_per_request() -> Iterator[Swap]:
             if heard[entry.request_id] >= len(ledger._ranks):
                 ledger._read_no_more(entry, [*entry.reading])
                 self._settle(ledger._settle(entry, now))
-        self._release(self._take_released())
+        self.blocks.release(self._take_released())
 
     yield SchedulerSide, "apply_reports", apply_reports
 
@@ -253,7 +255,7 @@ def resume_deletes_tracker() -> Iterator[Swap]:
     emit = SchedulerSide._emit_loads
 
     def emit_loads(self: SchedulerSide, now: float) -> Any:
-        self._accepted = [a for a in self._accepted if self._ledger.generation(a[0]) is not None]
+        self._accepted = [a for a in self._accepted if self._ledger.generation(a.request.request_id) is not None]
         return emit(self, now)
 
     yield Admissions, "end_if_preempted", end
@@ -264,11 +266,11 @@ def resume_deletes_tracker() -> Iterator[Swap]:
 def store_partial_blocks() -> Iterator[Swap]:
     """A block counts as full though part of it is not computed yet."""
 
-    def storable(self: SchedulerSide, request: Any, num_scheduled: int) -> int:
+    def storable(self: Saves, request: Any, num_scheduled: int, _most: int) -> int:
         tokens: int = min(request.num_computed_tokens + num_scheduled, request.num_prompt_tokens)
-        return min(self._plan.begun(tokens), len(request.block_hashes))
+        return min(self.plan.begun(tokens), len(request.block_hashes))
 
-    yield SchedulerSide, "_storable", storable
+    yield Saves, "_storable", storable
 
 
 @named_patch(SCHEDULER_PATCHES, "sibling-noticed-late")
@@ -277,7 +279,7 @@ def sibling_noticed_late() -> Iterator[Swap]:
     build = SchedulerSide.build_step
 
     def build_step(self: SchedulerSide, output: Any) -> Any:
-        seen = self._siblings.load_in_step(output, self.block_table)
+        seen = self._siblings.load_in_step(output, self.blocks.table)
         step = build(self, output)
         if seen:
             self._ledger.sibling_loads()
@@ -332,10 +334,10 @@ def load_over_a_hit() -> Iterator[Swap]:
     def admitted_from_the_first(self: SchedulerSide, request: Any, external: int) -> None:
         admitted(self, request, external)
         if external:
-            accepted, indices, _, hashes, _ = self._accepted.pop()
-            end = indices[-1] + 1
-            names = [*list(self._block_names.of(request) or ())[: end - len(hashes)], *hashes]
-            self._accepted.append((accepted, range(end), self.block_table(request.request_id)[:end], names, ()))
+            load = self._accepted.pop()
+            end = load.indices[-1] + 1
+            names, blocks = (self._saves.names.of(request) or ())[:end], self.blocks.table(request.request_id)[:end]
+            self._accepted.append(load._replace(indices=range(end), blocks=blocks, names=names))
 
     yield SchedulerSide, "admitted", admitted_from_the_first
 

@@ -63,7 +63,7 @@ def _obstacle(
     if vllm_config.parallel_config.decode_context_parallel_size > 1:
         return "ranks with the same heads hold different tokens (decode_context_parallel_size)"
     layout = kv_cache_config.kv_cache_layout
-    if total > 1 and settings.resolved_transfer_mode == "direct" and layout not in HEAD_MAJOR:
+    if total > 1 and settings.is_direct and layout not in HEAD_MAJOR:
         return f"the KV cache has the layout {layout}, in which direct transfers would read heads token by token"
     if settings.integrity != "off":
         return "a checksum is one of a whole object, and others read parts of it"

@@ -292,7 +292,7 @@ def _refusals(*checks: Callable[[], object], well: str) -> Findings:
 
 
 def _check_device(settings: Settings) -> None:
-    if settings.resolved_transfer_mode == "direct" and importlib.util.find_spec("torch"):
+    if settings.is_direct and importlib.util.find_spec("torch"):
         import torch
 
         if torch.cuda.is_available():

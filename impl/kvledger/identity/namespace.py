@@ -79,7 +79,7 @@ def _tensor_parallel(vllm_config: "VllmConfig") -> Any:
 
 def _heads(heads: Heads, settings: Settings) -> str:
     """In which order an object has heads and layers: the order of both is the same with one head."""
-    by_layer = heads.total > 1 and settings.resolved_transfer_mode == "direct"
+    by_layer = heads.total > 1 and settings.is_direct
     return f"any, {heads.total} heads" + (" in each layer" if by_layer else "")
 
 

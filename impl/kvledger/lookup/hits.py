@@ -4,21 +4,35 @@ Spec: `ExternalHit` is what `match` answers; `Relearned` is what a missed hash c
 at any time is the model's `MayIdle`.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
+from kvledger.errors import ProtocolError
 from kvledger.lookup.loads_in_flight import LoadsInFlight
-from kvledger.lookup.pace import Pace, Way
+from kvledger.lookup.pace import Pace, Stopwatch, Way
 from kvledger.lookup.questions import TailLookup
 from kvledger.lookup.request_lookups import Asked, RequestLookups
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
-from kvledger.protocol import Ledger
+from kvledger.protocol import NO_BLOCK, Ledger, Settled
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
+
+
+class AcceptedLoad(NamedTuple):
+    """A hit of `tokens` tokens that vLLM has accepted, from the request's block `first` on."""
+
+    request: "Request"
+    tokens: int
+    first: int
+    indices: Sequence[int]
+    """Of the whole blocks, within the request."""
+    blocks: Sequence[int]
+    names: Sequence[bytes]
+    shards: tuple[int, ...]
 
 
 class Hits:
@@ -44,16 +58,30 @@ class Hits:
         self._forget = forget
         self._in_flight = LoadsInFlight(settings.shared_load_wait_s)
         self.pace = Pace()
+        self._stopwatch = Stopwatch(self.pace, plan)
+        self._computing: Request | None = None  # a request that this step admits to compute
         self.declined = 0
         """Requests for which the store had blocks that were not loaded."""
+
+    def arrived(self, request: "Request") -> None:
+        if self._asked is not None:
+            self._asked.arrived(request)
+
+    def new_step(self, now: float) -> None:
+        if self._asked is not None:
+            self._asked.new_step()
+        self._stopwatch.step(self._computing, now)
+        self._computing = None
+
+    def waiting(self) -> frozenset[str]:
+        """Requests with a lookup of their own."""
+        return self._asked.waiting() if self._asked is not None else frozenset()
 
     def match(self, request: "Request", num_computed_tokens: int, accepted: int) -> tuple[int | None, bool]:
         """`ExternalHit`: tokens that the store can add to `num_computed_tokens`, and whether the request has to wait for them.
 
-        None are added where a hit of core's own ends within a block, as vLLM allows with recurrent state.
-
-        (None, False) while that is unknown, or somebody else is loading them, for a bounded time. `accepted` loads have
-        been accepted in this step and are not emitted yet.
+        (None, False) means "ask again later": the lookup is not finished, or another request is loading these blocks.
+        Nothing is added if vLLM's own hit ends within a block. `accepted` counts this step's loads that are not emitted yet.
         """
         if self._asked is None:
             return 0, False
@@ -101,38 +129,46 @@ class Hits:
         blocks = self._plan.begun(tokens)
         return not self._settings.decline_slow_loads or not self.pace.is_load_slower(blocks, self._clock())
 
-    def accept(self, request_id: str, blocks: int) -> tuple[int, Sequence[bytes], Mapping[bytes, int]]:
-        """Core has admitted the request, with `blocks` of its last offer to load: the first one's index, their names, and
-        `Lookup.elsewhere`.
-
-        There are none if nothing was offered.
-        """
+    def accept(self, request: "Request", tokens: int, table: Callable[[str], Sequence[int]]) -> AcceptedLoad | None:
+        """vLLM has admitted the request, with so many tokens to load. Raises ProtocolError if no tokens were offered."""
+        request_id = request.request_id
         self._in_flight.forget(request_id)
         asked = self._asked.take(request_id) if self._asked is not None else None
-        if asked is None:
-            return 0, (), {}
-        if blocks == 0:
-            self.declined += asked.noted and len(asked.found()) > 0
-            return 0, (), {}
-        names = asked.found()[:blocks]
-        if names:
-            self._in_flight.begin(request_id, names, self._clock())
-        return asked.local, names, asked.lookup.elsewhere
+        if tokens <= 0:
+            self.declined += asked is not None and asked.noted and len(asked.found()) > 0
+            self._computing = request
+            return None
+        if asked is None or not (names := asked.found()[: self._plan.begun(tokens)]):
+            raise ProtocolError(
+                f"vLLM accepted {tokens} tokens for {request_id!r}, none were offered", action="EmitLoad"
+            )
+        self._in_flight.begin(request_id, names, self._clock())
+        first, elsewhere = asked.local, asked.lookup.elsewhere
+        # vLLM allocates no block that lies before a sliding window, and such blocks are not loaded.
+        places = enumerate(zip(table(request_id)[first : first + len(names)], names, strict=True), first)
+        indices, blocks, names = zip(*[(i, b, name) for i, (b, name) in places if b != NO_BLOCK], strict=True)
+        shards = tuple(elsewhere.get(name, 0) for name in names) if elsewhere else ()
+        whole = first + self._plan.count(tokens)
+        return AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, names, shards)
 
-    def loaded(self, request_id: str, *, ok: bool) -> None:
-        """The request's load is over."""
-        load, now = self._in_flight.end(request_id), self._clock()
-        if load is not None and ok:
+    def loaded(self, settled: Settled) -> None:
+        """A load is over."""
+        now, bad = self._clock(), [settled.job.hashes[p] for p in settled.bad]
+        load = self._in_flight.end(settled.request_id) if settled.current else None
+        if bad:
+            self._forget(bad, now, bad)
+            if settled.current and self._asked is not None:
+                self._asked.forget()  # earlier answers may promise the same missing blocks
+        elif load is not None:
             self.pace.took(Way.LOAD, len(load.names), now - load.begun, now)
-        if not ok and self._asked is not None:
-            self._asked.forget()  # what a load did not find, no earlier answer promises any more
 
-    def ended(self, request_id: str) -> None:
-        """The request is over: core shares nothing that its load still brings."""
-        self._in_flight.forget(request_id)
-        self._in_flight.end(request_id)
+    def ended(self, request: "Request") -> None:
+        """The request is over, so no other request can share what its load still brings."""
+        self._in_flight.forget(request.request_id)
+        self._in_flight.end(request.request_id)
+        self._stopwatch.ended(request, self._clock())
         if self._asked is not None:
-            self._asked.drop(request_id)
+            self._asked.drop(request.request_id)
 
     def reset(self) -> None:
         """Cache reset: no answer of before counts, and nobody waits for a load of before."""

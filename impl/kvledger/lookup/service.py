@@ -80,6 +80,7 @@ class LookupService:
         self._heard_at = -math.inf  # when the store last answered in time
         self.counters = LookupCounters()
         self._faults = Faults("lookups")
+        client.count_faults_in(self._faults)
         self._meter = meter or Meter(clock)
         self._dead = False
         self._thread = threading.Thread(target=self._loop, name="kvledger-lookup", daemon=True)
@@ -281,14 +282,9 @@ class LookupService:
             answers = self._client.exists(names)
         except Exception as e:  # noqa: BLE001 - a lookup must never end the thread: it is a miss
             self._faults.raised("exists", e)
-        else:
-            if isinstance(answers, list) and len(answers) == len(names):
-                self._faults.answers("exists", [a for a in answers if a not in (0, 1)])
-                return answers
-            self._faults.record(
-                "exists wrong length", f"not one answer for each of {len(names)} keys: {answers!r:.200}"
-            )
-        return [int(Code.TRANSFER_FAIL)] * len(names)
+            return [int(Code.TRANSFER_FAIL)] * len(names)
+        self._faults.answers("exists", [a for a in answers if a not in (0, 1)])
+        return answers
 
     def _failure(self) -> None:
         with self._lock:

@@ -20,6 +20,7 @@ import logging
 import re
 import threading
 import time
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from kvledger.config import Settings
@@ -45,6 +46,9 @@ HEALTHY, CLOSED, UNREACHABLE = 0, 1, 2  # what `health` answers, as Mooncake doe
 
 class StoreClient(Protocol):
     """What ranks and lookups need of a store. Every list has one entry per key; `codes.py` says what entries mean."""
+
+    def count_faults_in(self, faults: Faults) -> None:
+        """Count the client's own faults with those of its user, who exports them as metrics."""
 
     def exists(self, keys: list[str]) -> list[int]:
         """1 stored and complete, 0 not, negative: a code."""
@@ -170,74 +174,51 @@ class MooncakeClient:
 
     # -- operations --------------------------------------------------------
 
-    def exists(self, keys: list[str]) -> list[int]:
-        """See StoreClient."""
+    def count_faults_in(self, faults: Faults) -> None:
+        self._faults = faults
+
+    def _call(
+        self, operation: str, keys: list[str], call: Callable[[Any], Any], highest: int | None = None
+    ) -> list[int]:
+        """One number per key. An exception of Mooncake passes through: the caller must treat it as indeterminate."""
+        native = self._native  # `close` clears the attribute while calls are in flight
         if not keys or not self._enter():
             return [int(Code.CLIENT_CLOSED)] * len(keys)
         try:
-            return _one_per_key(self._faults, "exists", self._native.batch_is_exist(keys), len(keys))
+            return one_per_key(self._faults, operation, call(native), len(keys), highest=highest)
         finally:
             self._leave()
+
+    def exists(self, keys: list[str]) -> list[int]:
+        return self._call("exists", keys, lambda native: native.batch_is_exist(keys))
 
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
-        """See StoreClient. An exception of Mooncake's passes through: the caller must treat it as indeterminate."""
         _check_shape("put", keys, ptrs, sizes)
-        if not keys or not self._enter():
-            return [int(Code.CLIENT_CLOSED)] * len(keys)
-        replicate = self._kept() if keep else self._replicate
-        try:
-            if all(len(one) == 1 for one in ptrs):
-                answer = self._native.batch_put_from(keys, [p[0] for p in ptrs], [s[0] for s in sizes], replicate)
-            else:
-                answer = self._native.batch_put_from_multi_buffers(keys, ptrs, sizes, replicate)
-            return _one_per_key(self._faults, "put", answer, len(keys), highest=0)
-        finally:
-            self._leave()
-
-    def _kept(self) -> Any:
-        """How to place objects that are to be evicted after others."""
-        if self._replicate_kept is None:
+        if keep and self._replicate_kept is None:
             self._faults.record("keep refused", "this Mooncake has no soft pins: objects are stored like any other")
-            return self._replicate
-        return self._replicate_kept
+        config = (keep and self._replicate_kept) or self._replicate
+        if any(len(one) > 1 for one in ptrs):
+            return self._call(
+                "put", keys, lambda n: n.batch_put_from_multi_buffers(keys, ptrs, sizes, config), highest=0
+            )
+        starts, lengths = [p[0] for p in ptrs], [s[0] for s in sizes]
+        return self._call("put", keys, lambda native: native.batch_put_from(keys, starts, lengths, config), highest=0)
 
     def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
-        """See StoreClient. An exception of Mooncake's passes through: the caller must treat it as indeterminate."""
         _check_shape("get", keys, ptrs, sizes)
-        if not keys or not self._enter():
-            return [int(Code.CLIENT_CLOSED)] * len(keys)
-        try:
-            if all(len(one) == 1 for one in ptrs):
-                answer = self._native.batch_get_into(keys, [p[0] for p in ptrs], [s[0] for s in sizes])
-            else:
-                answer = self._native.batch_get_into_multi_buffers(keys, ptrs, sizes)
-            return _one_per_key(self._faults, "get", answer, len(keys))
-        finally:
-            self._leave()
+        if any(len(one) > 1 for one in ptrs):
+            return self._call("get", keys, lambda native: native.batch_get_into_multi_buffers(keys, ptrs, sizes))
+        starts, lengths = [p[0] for p in ptrs], [s[0] for s in sizes]
+        return self._call("get", keys, lambda native: native.batch_get_into(keys, starts, lengths))
 
     def get_parts(self, keys: list[str], ptrs: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
-        """See StoreClient. An exception of Mooncake's passes through: the caller must treat it as indeterminate."""
-        if not keys or not self._enter():
-            return [int(Code.CLIENT_CLOSED)] * len(keys)
-        try:
-            answer = self._native.get_into_ranges(
-                ptrs, [[key] for key in keys], [[[0]]] * len(keys), [[[o]] for o in offsets], [[[s]] for s in sizes]
-            )
-            return _one_per_key(self._faults, "get", _flat(answer), len(keys))
-        finally:
-            self._leave()
+        ranges = [[key] for key in keys], [[[0]]] * len(keys), [[[o]] for o in offsets], [[[s]] for s in sizes]
+        return self._call("get", keys, lambda native: _flat(native.get_into_ranges(ptrs, *ranges)))
 
     def remove(self, keys: list[str]) -> list[int]:
-        """See StoreClient."""
-        if not keys or not self._enter():
-            return [int(Code.CLIENT_CLOSED)] * len(keys)
-        try:
-            return _one_per_key(self._faults, "remove", self._native.batch_remove(keys, True), len(keys), highest=0)
-        finally:
-            self._leave()
+        return self._call("remove", keys, lambda native: native.batch_remove(keys, True), highest=0)
 
     def register(self, ptr: int, size: int) -> None:
-        """See StoreClient."""
         if not self._enter():
             raise StoreError("register_buffer", int(Code.CLIENT_CLOSED), "the client is closed; connect a new one")
         try:
@@ -253,7 +234,6 @@ class MooncakeClient:
             )
 
     def unregister(self, ptr: int) -> None:
-        """See StoreClient."""
         if not self._enter():
             return
         try:
@@ -264,7 +244,6 @@ class MooncakeClient:
             logger.warning("kvledger %s: unregister of %#x: %s", self.name, ptr, describe(code))
 
     def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
-        """See StoreClient."""
         if not prefix:
             raise StoreError("remove_by_regex", None, "an empty prefix would remove everybody's objects; name a prefix")
         if not self._enter():
@@ -275,7 +254,6 @@ class MooncakeClient:
             self._leave()
 
     def health(self) -> int:
-        """See StoreClient."""
         if not self._enter():
             return CLOSED
         try:
@@ -341,7 +319,7 @@ def _flat(answer: Any) -> Any:
         return answer
 
 
-def _one_per_key(faults: Faults, operation: str, answer: Any, keys: int, *, highest: int | None = None) -> list[int]:
+def one_per_key(faults: Faults, operation: str, answer: Any, keys: int, *, highest: int | None = None) -> list[int]:
     """The answer if it is one number per key, else "indeterminate" for every key."""
     whole = isinstance(answer, list) and len(answer) == keys and all(type(entry) is int for entry in answer)
     if whole and (highest is None or all(entry <= highest for entry in answer)):

@@ -79,6 +79,7 @@ class RejoiningClient(StoreClient):
     def _joined(self) -> StoreClient:
         """A new handle that knows the memory."""
         client = self._connect(self._lease.master_address)
+        client.count_faults_in(self._faults)
         try:
             for address, size in self._memory.items():
                 client.register(address, size)
@@ -89,32 +90,31 @@ class RejoiningClient(StoreClient):
 
     # -- operations ------------------------------------------------------------
 
+    def count_faults_in(self, faults: Faults) -> None:
+        self._faults = faults
+        if self._client is not None:
+            self._client.count_faults_in(faults)
+
     def _call(self, keys: list[str], call: Callable[[StoreClient], list[int]]) -> list[int]:
         client = self._reach()
         return [int(Code.RPC_FAIL)] * len(keys) if client is None else call(client)
 
     def exists(self, keys: list[str]) -> list[int]:
-        """See StoreClient."""
         return self._call(keys, lambda client: client.exists(keys))
 
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
-        """See StoreClient."""
         return self._call(keys, lambda client: client.put(keys, ptrs, sizes, keep=keep))
 
     def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
-        """See StoreClient."""
         return self._call(keys, lambda client: client.get(keys, ptrs, sizes))
 
     def get_parts(self, keys: list[str], ptrs: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
-        """See StoreClient."""
         return self._call(keys, lambda client: client.get_parts(keys, ptrs, sizes, offsets))
 
     def remove(self, keys: list[str]) -> list[int]:
-        """See StoreClient."""
         return self._call(keys, lambda client: client.remove(keys))
 
     def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
-        """See StoreClient."""
         client = self._reach()
         return int(Code.RPC_FAIL) if client is None else client.remove_by_prefix(prefix, force=force)
 
@@ -126,14 +126,12 @@ class RejoiningClient(StoreClient):
             self._memory[ptr] = size
 
     def unregister(self, ptr: int) -> None:
-        """See StoreClient."""
         with self._joining:
             self._memory.pop(ptr, None)
             if self._client is not None:
                 self._client.unregister(ptr)
 
     def health(self) -> int:
-        """See StoreClient."""
         client = self._client
         return UNREACHABLE if client is None or not self._lease.alive() else client.health()
 

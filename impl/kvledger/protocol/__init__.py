@@ -1,12 +1,11 @@
 """The ground floor: the part that `spec/MooncakeStore.tla` specifies. Pure Python, sans I/O, threads and clocks."""
 
 from kvledger.protocol.breaker import Breaker
-from kvledger.protocol.jobs import NO_BLOCK, RANK_LIFE, Copied, Job, Kind, Life, Report, Result
-from kvledger.protocol.ledger import Ledger, LedgerSnapshot, Released, Settled
+from kvledger.protocol.jobs import NO_BLOCK, RANK_LIFE, Copied, Job, Kind, Life, Report, Result, StepPlan
+from kvledger.protocol.ledger import Emission, Ledger, LedgerSnapshot, Released, Settled
 from kvledger.protocol.pins import PinSnapshot, PinTable
 from kvledger.protocol.rank import RankLedger, RankSnapshot
 from kvledger.protocol.selection import Decline
-from kvledger.protocol.step import StepPlan
 from kvledger.protocol.tracker import LOAD_LIFE, Load, Tracker
 from kvledger.protocol.views import LedgerView, OpenJobView, RankView, TrackerView
 
@@ -17,6 +16,7 @@ __all__ = [
     "Breaker",
     "Copied",
     "Decline",
+    "Emission",
     "Job",
     "Kind",
     "Ledger",

@@ -9,7 +9,7 @@ allowed until something succeeds.
 class Breaker:
     """Closed while things work; open for a growing delay after failures; probes by itself."""
 
-    def __init__(self, *, threshold: int, initial_s: float, max_s: float) -> None:
+    def __init__(self, *, threshold: int, initial_s: float, max_s: float = 60.0) -> None:
         self._threshold = threshold
         self._initial_s = initial_s
         self._max_s = max_s

@@ -115,3 +115,14 @@ class Report:
     ranks: tuple[int, ...]
     result: Result
     bad: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepPlan:
+    """The jobs emitted in one step, and ids of loads that nobody waits for any more (a rank may drop them, `RankDrop`)."""
+
+    namespace: str
+    jobs: tuple[Job, ...] = ()
+    cancelled: tuple[int, ...] = ()
+    forward: bool = True
+    """Whether anything is computed in the step; False in an `EmptyStep`, in which a rank may wait a moment for a report."""

@@ -11,6 +11,7 @@ rank reads its blocks any more, and only then; a result of an older generation c
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from kvledger.errors import ProtocolError
 from kvledger.protocol.jobs import Copied, Job, Kind, Report, Result
@@ -20,6 +21,9 @@ from kvledger.protocol.tracker import Load, Tracker
 from kvledger.protocol.views import LedgerView, OpenJobView, TrackerView
 
 RETIRED_REMEMBERED = 4096
+
+ReadBlocks = Callable[[int], tuple[Sequence[int], Sequence[bytes]] | None]
+"""Given a request's frontier: its block table and the names of its blocks. None if the blocks have no names."""
 
 
 @dataclass(slots=True)
@@ -34,6 +38,18 @@ class OpenJob:
     """Ranks that may still read the blocks of a store."""
     result: Result = Result.DONE
     bad: set[int] = field(default_factory=set)
+
+
+class Emission(NamedTuple):
+    """The ledger's answer to the blocks that one request offers in one step."""
+
+    through: bool
+    """Nothing is left to store, unless a job fails later."""
+    changed: bool = False
+    """A job was emitted, or the frontier or the retries have changed."""
+    job: Job | None = None
+    indices: Sequence[int] = ()
+    table: Sequence[int] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,14 +151,6 @@ class Ledger:
         tracker = self._trackers.get(request_id)
         return (0, ()) if tracker is None else (tracker.frontier, tuple(sorted(tracker.retry)))
 
-    def indices(self, job_id: int) -> Sequence[int]:
-        """Which of its request's blocks an open store job has at each position."""
-        return self._open[job_id].indices
-
-    def load_state(self, request_id: str) -> Load:
-        """How the load of the request's current generation stands."""
-        return self._tracker(request_id, "LoadState").load
-
     def _tracker(self, request_id: str, action: str) -> Tracker:
         tracker = self._trackers.get(request_id)
         if tracker is None:
@@ -151,18 +159,41 @@ class Ledger:
 
     # -- emitting jobs -----------------------------------------------------
 
-    def emit_load(self, request_id: str, block_ids: Sequence[int], hashes: Sequence[bytes], *, now: float) -> Job:
+    def emit_load(
+        self,
+        request_id: str,
+        block_ids: Sequence[int],
+        hashes: Sequence[bytes],
+        *,
+        now: float,
+        shards: tuple[int, ...] = (),
+    ) -> Job:
         """`EmitLoad`: a job on exactly the target blocks, which vLLM holds for the request meanwhile.
 
         Raises:
             ProtocolError: no current generation, or its load is already pending or loaded.
         """
         tracker = self._tracker(request_id, "EmitLoad")
-        job = self._make_job(Kind.LOAD, tracker, block_ids, hashes, reply_to=request_id)
+        job = self._make_job(Kind.LOAD, tracker, block_ids, hashes, reply_to=request_id, shards=shards)
         tracker.move_load("EmitLoad")
         tracker.load_job = job.job_id
         self._admit(job, request_id, (), now)
         return job
+
+    def offer(
+        self, request_id: str, storable: int, limit: int, read: ReadBlocks, *, now: float, keep: bool = False
+    ) -> Emission:
+        """`EmitStore` if there is work. `storable` blocks of the request are complete, and it may store `limit` in all."""
+        if not self.wants_store(request_id, storable, now):
+            return Emission(self.is_through(request_id, limit))
+        before = self.progress(request_id)
+        blocks = read(before[0])
+        if blocks is None:
+            return Emission(through=True)
+        job = self.emit_store(request_id, storable, *blocks, now=now, keep=keep)
+        changed = job is not None or self.progress(request_id) != before
+        indices = () if job is None else self._open[job.job_id].indices
+        return Emission(self.is_through(request_id, limit), changed, job, indices, blocks[0])
 
     def wants_store(self, request_id: str, storable: int, now: float) -> bool:
         """Whether `EmitStore` could have work: cheap, so that a decode step costs nothing.
@@ -249,6 +280,7 @@ class Ledger:
         hashes: Sequence[bytes],
         *,
         reply_to: str = "",
+        shards: tuple[int, ...] = (),
         keep: bool = False,
     ) -> Job:
         """The next job. Its id is spent only when it is admitted, so that a refusal changes nothing."""
@@ -260,6 +292,7 @@ class Ledger:
             hashes=tuple(hashes),
             epoch=self._epoch,
             reply_to=reply_to,
+            shards=shards,
             keep=keep,
         )
 
@@ -275,7 +308,7 @@ class Ledger:
     def apply_copied(self, copied: Copied, now: float) -> None:
         """`ApplyCopied` for each of the ranks: nothing reads the job's blocks there any more. Its result is still to come.
 
-        Said again, or of a job that is over, it says nothing new.
+        Repeated or late messages are ignored.
 
         Raises:
             ProtocolError: a job that was never emitted, or an unknown rank. Nothing has changed then.

@@ -67,18 +67,7 @@ class RankLedger:
         queued = [j for j, e in self._jobs.items() if e.life is Life.QUEUED and e.job.kind is kind]
         if not queued:
             return None
-        return self._start(min(queued), now)
-
-    def start_job(self, job_id: int, now: float) -> bool:
-        """`RankStart` of one given job; False if it is no longer queued (dropped or cancelled)."""
-        entry = self._jobs.get(job_id)
-        if entry is None or entry.life is not Life.QUEUED:
-            return False
-        self._start(job_id, now)
-        return True
-
-    def _start(self, job_id: int, now: float) -> Job:
-        entry = self._jobs[job_id]
+        entry = self._jobs[min(queued)]
         self._move(entry, "RankStart")
         entry.until = now + self._stuck_after_s
         return entry.job

@@ -1,7 +1,7 @@
 """The state in the model's words: frozen values that `Ledger.view()` and `RankLedger.view()` return.
 
-What may live here: values. They are the one abstraction function: tours, the walk at vLLM's interface, the model's
-predicates and its bad states read them, and nothing else of a ledger's inside. Field names are the model's variables.
+What may live here: values. They are the one abstraction function: tours, the machine and the model's
+predicates read them, and nothing else of a ledger's inside. Field names are the model's variables.
 """
 
 from collections.abc import Mapping
@@ -59,3 +59,16 @@ class RankView:
     over: frozenset[int]
     ready: tuple[Report, ...]
     copied: tuple[Copied, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class SideView:
+    """The scheduler side in the model's words: the ledger's state, and what is kept per request beside it."""
+
+    ledger: LedgerView
+    asked: frozenset[str]
+    """Requests with a lookup of their own."""
+    admitted: int
+    """Admissions that are known."""
+    saving: frozenset[str]
+    """Requests that may have blocks left to store."""

@@ -10,8 +10,11 @@ import secrets
 import sys
 import weakref
 from collections.abc import Callable
+from typing import NamedTuple
 
 from kvledger.keys import fingerprint
+from kvledger.observe.faults import Faults
+from kvledger.protocol import Ledger
 
 UNTOLD = "default"
 """vLLM's version of the weights that it was started with."""
@@ -45,35 +48,60 @@ def _on_the_stack() -> Callable[[], Callable[[], str] | None]:
     return lambda: None
 
 
-class Epochs:
-    """Which epoch comes next. `run` names who else may be given the same weights, and so share; empty: nobody."""
+class Epoch(NamedTuple):
+    """A new key epoch. `mute`: vLLM's cache may still hold old KV, so nothing is stored until a reset succeeds."""
 
-    def __init__(self, run: str, told_version: Callable[[], str]) -> None:
+    name: str
+    mute: bool
+
+
+def _private() -> str:
+    """The name of an epoch that no other engine has."""
+    return secrets.token_hex(4)
+
+
+class Epochs:
+    """Decides the next epoch. Engines of the same `run` share after a reset; if `run` is empty, no engine does."""
+
+    def __init__(self, run: str, told_version: Callable[[], str], faults: Faults) -> None:
         self._run = run
         self._told_version = told_version
+        self._faults = faults
         self._version = UNTOLD
-        self.fresh = True
-        """Whether no request has come since the start or the last reset."""
+        self._fresh = True  # no request has come since the start or the last reset
 
-    @staticmethod
-    def own() -> str:
-        """An epoch that no other engine has."""
-        return secrets.token_hex(4)
+    def reset(self, *, refused: bool) -> Epoch:
+        """vLLM has emptied its prefix cache, or has refused to."""
+        if refused:
+            self._faults.record(
+                "reset refused",
+                "vLLM keeps its prefix cache (blocks are in use); nothing is stored until a reset succeeds: "
+                "repeat it when no request, load or save is in flight",
+            )
+        elif not self._fresh:
+            self._fresh, self._version = True, self._told_version()
+        return Epoch(_private(), refused)
 
-    def reset(self) -> str:
-        """vLLM has emptied its prefix cache: the epoch for now."""
-        if not self.fresh:
-            self.fresh, self._version = True, self._told_version()
-        return self.own()
-
-    def first_request(self) -> str:
-        """The epoch for the new weights that vLLM has been told of since the start or reset; "" if there are none."""
-        self.fresh = False
-        if not self.outdated():
-            return ""
-        return fingerprint({"run": self._run, "weights": self._version}) if self._run else self.own()
-
-    def outdated(self) -> bool:
-        """Whether vLLM has been told of new weights since this was asked last; never true twice for the same ones."""
+    def follow(self, ledger: Ledger, *, admitting: bool) -> Epoch | None:
+        """The next epoch, if vLLM has new weights. After a reset, the first request decides."""
+        if self._fresh and not admitting:
+            return None
+        first, self._fresh = self._fresh, False
         before, self._version = self._version, self._told_version()
-        return self._version != before
+        if self._version == before:
+            if first and self._run and ledger.epoch:
+                self._faults.record(
+                    "alone after a reset",
+                    "vLLM was told of no new weights between the reset and the first request; this engine shares with nobody "
+                    "until the next reset",
+                )
+            return None
+        if first:
+            shared = fingerprint({"run": self._run, "weights": self._version})
+            return Epoch(shared if self._run else _private(), ledger.mute)
+        self._faults.record(
+            "weights changed",
+            "vLLM has new weights and still the KV of the old ones; nothing is stored until a reset succeeds: "
+            "pause vLLM for an update, or reset its prefix cache after it",
+        )
+        return Epoch(_private(), mute=True)

@@ -15,6 +15,11 @@ if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.request import Request
 
+SIBLING_LOADS = (
+    "a connector beside kvledger loads KV within a step, and vLLM may keep what did not arrive; nothing is stored "
+    "until vLLM's prefix cache has been reset. Give this engine a connector that loads while requests wait"
+)
+
 
 class Siblings:
     """The connectors beside ours."""
@@ -42,9 +47,10 @@ class Siblings:
     def load_in_step(self, output: "SchedulerOutput", table: Callable[[str], Sequence[int]]) -> bool:
         """`SiblingLoads`: whether a request computes in this step behind more than core had. Asked once per step.
 
-        `table` has the blocks of each. Core asks what we can add to whole blocks; what it has itself of the next one it has
-        copied for the request.
+        vLLM asks us about whole blocks only. If vLLM has a part of the next block, it has copied that part for the request.
         """
+        if not self._admitted:
+            return False
         admitted, self._admitted = self._admitted, []
         copied = {copy.dst_block_id for copy in getattr(output, "kv_cache_block_copies", None) or ()}
         for request, local in admitted:

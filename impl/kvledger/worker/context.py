@@ -132,15 +132,9 @@ class RankContext:
         return self.keys.object_keys(shard=self.shard, names=job.hashes, epoch=job.epoch)
 
     def call(
-        self,
-        operation: str,
-        keys: int,
-        good: tuple[int, ...],
-        call: Callable[[], list[int]],
-        sizes: Sequence[list[int]] = (),
+        self, operation: str, good: tuple[int, ...], call: Callable[[], list[int]], sizes: Sequence[list[int]] = ()
     ) -> list[int]:
-        """The store's answer, one entry per key; indeterminate ones if there are not exactly as many. Counts what is bad, and
-        the `sizes` of what was moved.
+        """The store's answer, one entry per key. Counts bad answers, and the `sizes` of what was moved.
 
         Raises:
             StoreCallError: the client raised.
@@ -153,9 +147,6 @@ class RankContext:
             raise StoreCallError from e
         finally:
             self.meter.observe(metrics.CALL_TIME, self.clock() - begin, str(self.rank), operation)
-        if not isinstance(answers, list) or len(answers) != keys:
-            self.faults.record(f"{operation} wrong length", f"not one answer for each of {keys} keys: {answers!r:.200}")
-            return [int(Code.TRANSFER_FAIL)] * keys
         self.faults.answers(operation, [a for a in answers if a not in good])
         if self.meter.on:
             self._measure(operation, good, answers, sizes)
@@ -171,17 +162,15 @@ class RankContext:
 
     def exists(self, names: list[str]) -> list[int]:
         """For each key 1, 0 or a code; a probe moves no bytes."""
-        return self.call("exists", len(names), (0, 1), lambda: self.client.exists(names))
+        return self.call("exists", (0, 1), lambda: self.client.exists(names))
 
     def put(self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], *, keep: bool) -> list[int]:
         """For each key 0 or a code."""
-        return self.call(
-            "put", len(names), (0,), lambda: self.client.put(names, pointers, list(sizes), keep=keep), sizes
-        )
+        return self.call("put", (0,), lambda: self.client.put(names, pointers, list(sizes), keep=keep), sizes)
 
     def get(self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], whole: int) -> list[int]:
         """For each key the bytes that were read, `whole` of them if all is well, or a code."""
-        return self.call("get", len(names), (whole,), lambda: self.client.get(names, pointers, list(sizes)), sizes)
+        return self.call("get", (whole,), lambda: self.client.get(names, pointers, list(sizes)), sizes)
 
     def get_parts(self, names: list[str], pointers: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
         """For each key 0 if its `size` bytes from `offset` on were read, or a code."""
@@ -196,11 +185,11 @@ class RankContext:
             read, wrong = self.client.get_parts(names, pointers, sizes, offsets), int(Code.INVALID_READ)
             return [0 if n == size else n if n < 0 else wrong for n, size in zip(read, sizes, strict=True)]
 
-        return self.call("get", len(names), (0,), call, [[size] for size in sizes])
+        return self.call("get", (0,), call, [[size] for size in sizes])
 
     def remove(self, names: list[str]) -> None:
         """Take objects that must not be read again out of the store; a store that does not do it has been counted."""
         try:
-            self.call("remove", len(names), (0, int(Code.OBJECT_NOT_FOUND)), lambda: self.client.remove(names))
+            self.call("remove", (0, int(Code.OBJECT_NOT_FOUND)), lambda: self.client.remove(names))
         except StoreCallError:  # counted there; the load has failed anyway
             return

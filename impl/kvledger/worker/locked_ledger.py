@@ -8,7 +8,7 @@ from kvledger.protocol import Copied, Job, Kind, Life, RankLedger, RankSnapshot,
 
 
 class LockedRankLedger:
-    """Thread-safe face of `RankLedger`; adds the clock (seconds, monotonic)."""
+    """Has the methods of `RankLedger`, which documents them, and adds a lock and the clock (seconds, monotonic)."""
 
     def __init__(self, ledger: RankLedger, clock: Callable[[], float] = time.monotonic) -> None:
         self._ledger = ledger
@@ -17,7 +17,6 @@ class LockedRankLedger:
         self._quarantined: set[int] = set()
 
     def accept(self, job: Job) -> None:
-        """See `RankLedger.accept`."""
         with self._changed:
             self._ledger.accept(job)
             self._changed.notify_all()
@@ -38,26 +37,22 @@ class LockedRankLedger:
             self._changed.notify_all()
 
     def proceed(self, job_id: int, *, guarded: bool = False) -> bool:
-        """See `RankLedger.proceed`."""
         with self._changed:
             return self._ledger.proceed(job_id, self._clock(), guarded=guarded)
 
     def copied(self, job_id: int) -> bool:
-        """See `RankLedger.copied`."""
         with self._changed:
             done = self._ledger.copied(job_id)
             self._changed.notify_all()
             return done
 
     def finish(self, job_id: int, result: Result, bad: tuple[int, ...]) -> bool:
-        """See `RankLedger.finish`."""
         with self._changed:
             done = self._ledger.finish(job_id, result, bad)
             self._changed.notify_all()
             return done
 
     def quarantine(self, job_id: int, bad: tuple[int, ...]) -> bool:
-        """See `RankLedger.quarantine`."""
         with self._changed:
             held = self._ledger.quarantine(job_id, bad, self._clock())
             if held:
@@ -65,22 +60,18 @@ class LockedRankLedger:
             return held
 
     def drop(self, job: Job) -> None:
-        """See `RankLedger.drop`."""
         with self._changed:
             self._ledger.drop(job)
 
     def cancel(self, job_id: int) -> bool:
-        """See `RankLedger.cancel`."""
         with self._changed:
             return self._ledger.cancel(job_id)
 
     def give_up(self, job_id: int) -> bool:
-        """See `RankLedger.give_up`."""
         with self._changed:
             return self._ledger.give_up(job_id)
 
     def drop_queued(self, kind: Kind) -> int:
-        """See `RankLedger.drop_queued`."""
         with self._changed:
             return self._ledger.drop_queued(kind)
 
@@ -98,17 +89,14 @@ class LockedRankLedger:
             self._changed.wait_for(lambda: self._ledger.has_news() or self._ledger.is_idle(), timeout_s)
 
     def take_reports(self) -> list[Report]:
-        """See `RankLedger.take_reports`."""
         with self._changed:
             return self._ledger.take_reports()
 
     def take_copied(self) -> list[Copied]:
-        """See `RankLedger.take_copied`."""
         with self._changed:
             return self._ledger.take_copied()
 
     def is_idle(self) -> bool:
-        """See `RankLedger.is_idle`."""
         with self._changed:
             return self._ledger.is_idle()
 
@@ -124,16 +112,13 @@ class LockedRankLedger:
             return True
 
     def census(self) -> list[tuple[Kind, Life, int]]:
-        """See `RankLedger.census`."""
         with self._changed:
             return self._ledger.census()
 
     def view(self) -> RankView:
-        """See `RankLedger.view`."""
         with self._changed:
             return self._ledger.view()
 
     def snapshot(self) -> RankSnapshot:
-        """See `RankLedger.snapshot`."""
         with self._changed:
             return self._ledger.snapshot()

@@ -86,12 +86,13 @@ class RankSide:
         self._client = client
         self._clock = clock
         self._record_fence = record_fence
-        self._direct = settings.resolved_transfer_mode == "direct"
+        self._direct = settings.is_direct
         stuck_after_s = settings.transfer_timeout_s + (settings.quarantine_s if self._direct else 0.0)
         self._ledger = LockedRankLedger(
             RankLedger(rank=rank, stuck_after_s=stuck_after_s, quarantine_s=settings.quarantine_s), clock
         )
         self._faults = Faults(f"rank {rank}")
+        client.count_faults_in(self._faults)
         self.meter = Meter(clock)
         self._threads: TransferThreads | None = None
         self._device = torch.device("cpu")

@@ -25,7 +25,6 @@ from kvledger.worker.transfer import Transfer
 
 logger = logging.getLogger(__name__)
 
-BREAKER_OPEN_MAX_S = 60.0
 STAGED_LOADS = 2
 """Loads that run at a time: one copies into blocks while the other waits for the store."""
 
@@ -40,7 +39,7 @@ class TransferThreads:
         self._settings = settings
         self._context = context
         self._fence_of = fence_of
-        self._direct = settings.resolved_transfer_mode == "direct"
+        self._direct = settings.is_direct
         self._areas: list[StagingArea] = []
         self._send_queue = SendQueue(context.clock)
         self._registered: set[int] = set()
@@ -115,9 +114,7 @@ class TransferThreads:
 
     def _breaker(self) -> Breaker:
         """One per lane that calls the store: each is used by its own thread only."""
-        return Breaker(
-            threshold=self._settings.breaker_failures, initial_s=self._settings.breaker_open_s, max_s=BREAKER_OPEN_MAX_S
-        )
+        return Breaker(threshold=self._settings.breaker_failures, initial_s=self._settings.breaker_open_s)
 
     def _staging(self) -> StagingArea:
         area = StagingArea(

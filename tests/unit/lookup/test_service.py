@@ -106,12 +106,6 @@ class TestFailures:
         assert (world.service.counters.failed, world.service.counters.answered) == (1, 0)
         assert len(world.store.asked) == 2
 
-    @pytest.mark.parametrize("answers", [[], None])
-    def test_an_answer_of_another_length_is_a_counted_miss(self, world, answers):
-        world.store.exists = lambda keys: answers
-        assert world.ask()[1] == 0
-        assert (world.service.counters.faults, world.service.counters.failed) == ({"exists wrong length": 1}, 1)
-
     @pytest.mark.parametrize("how", FAULTS)
     def test_in_a_row_open_the_breaker_and_lookups_are_misses_at_once_until_a_probe_works(self, world, how):
         counters = world.service.counters

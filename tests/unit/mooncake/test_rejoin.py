@@ -10,6 +10,7 @@ from kvledger.errors import StoreError
 from kvledger.mooncake.client import UNREACHABLE
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.rejoin import RejoiningClient
+from kvledger.observe.faults import Faults
 
 BOUND_S = 30.0
 
@@ -49,6 +50,9 @@ class Handle:
         self.number = int(address.split()[1])
         self.memory: dict[int, int] = {}
         self.closed = False
+
+    def count_faults_in(self, faults: Faults) -> None:
+        self.faults = faults
 
     def exists(self, keys: list[str]) -> list[int]:
         assert not self.closed
@@ -108,11 +112,13 @@ def test_while_one_caller_joins_the_others_hear_at_once_that_there_is_no_store(c
     assert answers == [[2]]
 
 
-def test_where_none_starts_every_call_tries_again(client, lease):
+def test_where_none_starts_every_call_tries_again(client, lease, made):
+    client.count_faults_in(faults := Faults("rank 0"))
     lease.ended = lease.none_starts = True
     assert client.exists(["a"]) == [Code.RPC_FAIL]
     lease.none_starts = False
     assert client.exists(["a"]) == [2]
+    assert (faults.counts(), [h.faults for h in made]) == ({"join StoreError": 1}, [faults, faults])
 
 
 def test_a_handle_that_does_not_take_the_memory_is_not_used(client, lease, made, monkeypatch):

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvledger.errors import ConfigError, NotATraceError
-from kvledger.observe.actions import Actions
+from kvledger.observe.meter import Meter
+from kvledger.observe.observer import Observer
 from kvledger.observe.trace import TraceRecorder, read
 from kvledger.protocol import Copied, Report, Result
 from tests.support.ledgers import make_ledger, store
@@ -34,14 +35,14 @@ def test_a_full_disk_ends_the_recording_and_nothing_else(tmp_path, caplog):
 def test_what_ranks_say_at_once_is_told_in_an_order_that_the_model_allows(tmp_path, early):
     """The last one that reads a job's blocks is followed by their release."""
     ledger = make_ledger("r", num_ranks=2)
-    actions = Actions(TraceRecorder(str(tmp_path)), ledger)
+    observer = Observer(ledger, Meter(), TraceRecorder(str(tmp_path)), lambda _: None)
     job = store(ledger, "r", 2)
     copied = Copied(job_id=job.job_id, ranks=(early,))
     ledger.apply_copied(copied, 0.0)
-    actions.apply_copied(copied)
+    observer.apply_copied(copied)
     report = Report(job_id=job.job_id, ranks=(0, 1), result=Result.DONE)
-    actions.apply_report(report, ledger.apply_report(report, 0.0))
-    actions.close()
+    observer.apply_report(report, ledger.apply_report(report, 0.0), 0.0)
+    observer.close()
     (recording,) = tmp_path.iterdir()
     _, *events = map(json.loads, recording.read_text().splitlines())
     assert [(e["action"], e["rank"]) for e in events] == [

@@ -41,7 +41,7 @@ def test_a_new_generation_has_no_open_load_although_the_old_one_runs():
     ledger.begin_generation("r")
 
     assert ledger.open_load("r") is None
-    assert ledger.load_state("r") is Load.NONE
+    assert ledger.view().trk["r"].load is Load.NONE
     assert ledger.loads_in_flight() == 1
 
 
@@ -62,7 +62,7 @@ def test_a_load_that_arrived_says_so_and_releases_nothing():
 
     settled = settle(ledger, done(job))
 
-    assert ledger.load_state("r") is Load.LOADED
+    assert ledger.view().trk["r"].load is Load.LOADED
     assert (settled.job, settled.request_id, settled.result, settled.bad) == (job, "r", Result.DONE, ())
     assert (released(ledger), settled.current) == ([], True)
 
@@ -73,7 +73,7 @@ def test_after_a_failed_load_what_is_recomputed_is_stored():
 
     settled = settle(ledger, bad(job, 0, Result.FAILED, 1))
 
-    assert ledger.load_state("r") is Load.FAILED
+    assert ledger.view().trk["r"].load is Load.FAILED
     assert (settled.bad, released(ledger), settled.current) == ((1,), [], True)
     assert store(ledger, "r", 2).block_ids == (11,)
 
@@ -82,7 +82,7 @@ def test_a_failed_load_may_be_followed_by_another():
     ledger = make_ledger("r")
     ledger.apply_report(bad(load(ledger, "r"), 0, Result.FAILED), 0.0)
     job = load(ledger, "r")
-    assert ledger.load_state("r") is Load.PENDING
+    assert ledger.view().trk["r"].load is Load.PENDING
     assert ledger.open_load("r") == job.job_id
 
 
@@ -94,7 +94,7 @@ def test_the_end_of_an_older_generations_load_changes_no_newer_tracker():
     settled = settle(ledger, bad(old, 0, Result.FAILED))
 
     assert not settled.current
-    assert ledger.load_state("r") is Load.NONE
+    assert ledger.view().trk["r"].load is Load.NONE
 
 
 def test_a_request_whose_load_failed_is_offered_no_hit_until_it_is_over():

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from kvledger.protocol import Decline, Result, selection
+from kvledger.protocol import Decline, Emission, Result, selection
 from tests.support.ledgers import (
     BLOCKS,
     HASHES,
@@ -52,6 +52,22 @@ class TestProgress:
         ledger.begin_generation("s")
         assert ledger.is_through("r", 2)
         assert not ledger.is_through("s", 2)
+
+
+def test_an_offer_reads_the_blocks_only_if_there_is_work_and_says_what_came_of_it():
+    ledger, frontiers = make_ledger("r", "same", "unnamed"), []
+
+    def read(frontier):
+        frontiers.append(frontier)
+        return BLOCKS, HASHES
+
+    first = ledger.offer("r", 2, 3, read, now=0.0)
+    assert first == (False, True, ledger.view().led[1].job, (0, 1), BLOCKS)
+    assert [ledger.offer("r", 2, limit, read, now=0.0) for limit in (2, 3)] == [Emission(True), Emission(False)]
+    assert ledger.offer("r", 3, 3, read, now=0.0, keep=True) == (True, True, ledger.view().led[2].job, (2,), BLOCKS)
+    assert (frontiers, [entry.job.keep for entry in ledger.view().led.values()]) == ([0, 2], [False, True])
+    assert [ledger.offer("same", 1, 1, read, now=t)[1:4] for t in (0.0, 2.0)] == [(True, None, ()), (False, None, ())]
+    assert ledger.offer("unnamed", 1, 3, lambda _: None, now=0.0) == Emission(through=True)
 
 
 class TestWantsStore:

@@ -27,18 +27,6 @@ class TestStart:
         started = [rank.start(kind, 0.0) for kind in (Kind.LOAD, Kind.STORE, Kind.STORE, Kind.STORE)]
         assert [job and job.job_id for job in started] == [2, 1, 3, None]
 
-    def test_of_a_given_job_overtakes_the_queue(self):
-        rank = make_rank(1, 2)
-        assert rank.start_job(2, 5.0)
-        assert rank.expire(14.9) == []
-        assert rank.start(Kind.STORE, 0.0) == make_job(1)
-        assert rank.expire(15.0) == [1, 2]
-
-    def test_of_a_given_job_only_if_it_is_queued(self):
-        rank = make_rank(1, running=True)
-        assert not rank.start_job(1, 0.0)
-        assert not rank.start_job(UNKNOWN, 0.0)
-
     def test_sets_the_bound_of_the_call(self):
         rank = make_rank(1)
         rank.start(Kind.STORE, 5.0)

@@ -50,7 +50,6 @@ def test_a_job_has_blocks_and_as_many_hashes(blocks, hashes):
 
 NO_GENERATION = "request 'x' has no current generation"
 EMISSION = {
-    "state of a load without a generation": Refusal(lambda it: it.load_state("x"), NO_GENERATION, "LoadState"),
     "load without a generation": Refusal(lambda it: load(it, "x"), NO_GENERATION, "EmitLoad"),
     "store without a generation": Refusal(lambda it: store(it, "x", 1), NO_GENERATION, "EmitStore"),
     "a second load": Refusal(lambda it: load(it, "loading"), "the load of generation 2 is pending", "EmitLoad"),

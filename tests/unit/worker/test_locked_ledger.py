@@ -1,4 +1,4 @@
-"""The ledger: what threads tell the rank's ledger, and waits that end."""
+"""What threads tell the rank's ledger, and waits that end."""
 
 import threading
 import time

@@ -1,0 +1,154 @@
+"""The one observer of the scheduler side: feeds the recording, KV events and metrics. It decides nothing."""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+from kvledger.observe import metrics, readings
+from kvledger.observe.faults import Faults
+from kvledger.observe.meter import Figures, Meter
+from kvledger.observe.trace import TraceRecorder, short
+from kvledger.protocol import Copied, Emission, Job, Kind, Ledger, Released, Report, Settled
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
+    from kvledger.lookup.service import LookupService
+    from kvledger.observe.events import StoreEvents
+
+
+class Observer:
+    """Has one method per action of the model. `names` gives the names of a request's blocks."""
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        meter: Meter,
+        recorder: TraceRecorder | None,
+        names: "Callable[[Request], Sequence[bytes] | None]",
+    ) -> None:
+        self.meter = meter
+        self.faults = Faults("scheduler")
+        self.events: StoreEvents | None = None
+        """None if vLLM publishes no KV events."""
+        self._ledger = ledger
+        self._recorder = recorder
+        self._names = names
+        self._job_times = readings.JobTimes(meter)
+        self._copied: dict[int, set[int]] = {}  # job -> ranks that have copied its blocks
+        self._hit_tokens = self._loads = 0
+
+    def _record(self, action: str, **fields: Any) -> None:
+        if self._recorder is not None:
+            self._recorder.record(action, **fields)
+
+    def _table(self, request: "Request", table: Sequence[int]) -> dict[str, Any]:
+        names = (self._names(request) or ())[: len(table)]
+        generation = self._ledger.generation(request.request_id)
+        return {"req": request.request_id, "gen": generation, "table": list(table), "hashes": list(map(short, names))}
+
+    def begin_generation(self, request: "Request", table: Callable[[str], Sequence[int]], tokens: int) -> None:
+        if self._recorder is not None:
+            self._record("BeginGeneration", external=tokens, **self._table(request, table(request.request_id)))
+
+    def end_generation(self, request_id: str, why: str) -> None:
+        """Call this while the ledger still has the generation."""
+        self._record("EndGeneration", req=request_id, gen=self._ledger.generation(request_id), why=why)
+
+    def end_request(self, request_id: str) -> None:
+        """The request ended without a generation."""
+        self._record("EndRequest", req=request_id)
+
+    def emit_load(self, request: "Request", job: Job, indices: Sequence[int], tokens: int) -> None:
+        self._hit_tokens += tokens
+        self._loads += 1
+        if self.events is not None:
+            self.events.begin(job, request, indices)
+        if self._recorder is not None:
+            self._record("EmitLoad", req=request.request_id, gen=job.generation, **_fields(job))
+
+    def emit_store(self, request: "Request", storable: int, emission: Emission) -> None:
+        if self.events is not None and emission.job is not None:
+            self.events.begin(emission.job, request, emission.indices)
+        if self._recorder is not None and emission.changed:
+            frontier, retry = self._ledger.progress(request.request_id)
+            fields = self._table(request, emission.table) | _fields(emission.job)
+            self._record("EmitStore", storable=storable, frontier=frontier, retry=retry, **fields)
+
+    def step(self, jobs: Iterable[Job], now: float) -> None:
+        """These jobs go to the ranks."""
+        self._job_times.begin(jobs, now)
+
+    def apply_copied(self, copied: Copied) -> None:
+        if self._recorder is not None:
+            self._copied.setdefault(copied.job_id, set()).update(copied.ranks)
+            for rank in copied.ranks:
+                self._record("ApplyCopied", job=copied.job_id, rank=rank)
+
+    def apply_report(self, report: Report, settled: Settled | None, now: float) -> None:
+        if settled is not None:
+            self._job_times.end(settled.job, now)
+            if self.events is not None:
+                self.events.end(settled, self._ledger.epoch, now)
+        if self._recorder is None:
+            return
+        copied = self._copied.get(report.job_id, set()) if settled is None else self._copied.pop(report.job_id, set())
+        # Ranks that still read the blocks come last, because the release must follow the last reader at once.
+        ranks = sorted(report.ranks, key=lambda rank: rank not in copied)
+        for rank in ranks:
+            fields: dict[str, Any] = {"rank": rank, "result": report.result.name, "bad": list(report.bad)}
+            if settled is not None and rank == ranks[-1]:
+                fields["retry"] = self._ledger.progress(settled.request_id)[1]
+            self._record("ApplyReport", job=report.job_id, **fields)
+
+    def release(self, released: Sequence[Released]) -> None:
+        for one in released:
+            self._record("Release", job=one.job_id, blocks=one.block_ids)
+
+    def forget(self, hashes: Sequence[bytes], asked_at: float, gone: Sequence[bytes]) -> None:
+        if self.events is not None:
+            self.events.gone(gone, asked_at)
+        if self._recorder is not None:
+            self._record("Forget", names=list(map(short, hashes)))
+
+    def reset(self, loading: set[str], now: float) -> None:
+        if self.events is not None:
+            self.events.reset(now)
+        self._record("Reset", epoch=self._ledger.epoch, loading=sorted(loading))
+
+    def snapshot(self, lookups: "LookupService | None") -> dict[str, Any]:
+        """Figures for the demo and tests; plain values."""
+        ledger = self._ledger.snapshot()
+        return {
+            "blocks_pinned": ledger.pins.blocks,
+            "blocks_pinned_max": ledger.pins.blocks_max,
+            "max_pinned": ledger.pins.max_blocks,
+            "open_jobs": ledger.open_jobs,
+            "generations": ledger.generations,
+            "mute": self._ledger.mute,
+            "store_jobs": ledger.settled[Kind.STORE.value],
+            "load_jobs": ledger.settled[Kind.LOAD.value],
+            "declined": ledger.declined,
+            "hit_tokens": self._hit_tokens,
+            "loads_accepted": self._loads,
+            "faults": self.faults.counts(),
+            "lookups": asdict(lookups.counters) if lookups is not None else {},
+        }
+
+    def telemetry(self, lookups: "LookupService | None", namespace: str, hits_declined: int, now: float) -> Figures:
+        """The figures that have changed since the last call."""
+        figures = readings.of_ledger(self._ledger.snapshot(), namespace, mute=self._ledger.mute)
+        figures[metrics.HITS_DECLINED.series()] = hits_declined
+        figures |= self._job_times.readings(now) | readings.of_threads(metrics.SCHEDULER, self.faults, {}, {})
+        return self.meter.take(figures | (lookups.readings() if lookups is not None else {}))
+
+    def close(self) -> None:
+        self.faults.flush()
+        if self._recorder is not None:
+            self._recorder.close()
+
+
+def _fields(job: Job | None) -> dict[str, Any]:
+    if job is None:
+        return {"job": None}
+    return {"job": job.job_id, "blocks": list(job.block_ids), "names": list(map(short, job.hashes))}

@@ -1,0 +1,58 @@
+"""vLLM's block pool and block tables, as the scheduler side uses them."""
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from kvledger.cache.groups import GroupPlan
+from kvledger.errors import ProtocolError
+from kvledger.protocol import Job, Released
+
+if TYPE_CHECKING:
+    from vllm.v1.core.block_pool import BlockPool
+
+
+class Blocks:
+    """vLLM hands over the pool and the tables after it has built the connector."""
+
+    def __init__(self, plan: GroupPlan) -> None:
+        self._plan = plan
+        self._pool: BlockPool | None = None
+        self.tables: Callable[[str], Sequence[Sequence[int]]] = lambda _: ()
+        """The block tables of a request id, one per cache group."""
+
+    def bind(self, pool: "BlockPool") -> None:
+        self._pool = pool
+
+    @property
+    def pool(self) -> "BlockPool":
+        if self._pool is None:
+            raise ProtocolError("vLLM has not bound its block pool (bind_gpu_block_pool)", action="EmitStore")
+        return self._pool
+
+    def table(self, request_id: str) -> Sequence[int]:
+        """The request's blocks as they are now, over all groups that are stored."""
+        return self._plan.table(self.tables(request_id))
+
+    def cached_as(self, block_id: int) -> object | None:
+        """The block's hash in vLLM's prefix cache; None if the block is not cached."""
+        block_hash: object | None = self.pool.blocks[block_id].block_hash
+        return block_hash
+
+    def is_cached(self, block_hash: bytes) -> bool:
+        return self.pool.get_cached_block(block_hash, [self._plan.steadiest.index]) is not None
+
+    def is_empty(self) -> bool:
+        """Whether a reset has succeeded. vLLM refuses while any block but the null block is in use (contract G12)."""
+        pool = self.pool
+        return len(pool.cached_block_hash_to_block) == 0 and pool.get_num_free_blocks() == pool.num_gpu_blocks - 1
+
+    def pin(self, jobs: Sequence[Job]) -> None:
+        """Take the references that the ledger has noted for these jobs, before vLLM can give the blocks away."""
+        if jobs:
+            blocks = self.pool.blocks
+            self.pool.touch([blocks[b] for job in jobs for b in job.block_ids])
+
+    def release(self, released: Sequence[Released]) -> None:
+        if released:
+            blocks = self.pool.blocks
+            self.pool.free_blocks([blocks[b] for one in released for b in one.block_ids])

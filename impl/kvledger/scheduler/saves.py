@@ -1,0 +1,145 @@
+"""What to store: offers the computed blocks of each request to the ledger, and pins the jobs that the ledger emits."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from kvledger.cache.groups import GroupPlan
+from kvledger.identity.names import BlockNames
+from kvledger.observe.observer import Observer
+from kvledger.protocol import NO_BLOCK, Job, Ledger
+from kvledger.request_options import Options
+from kvledger.scheduler.admissions import Admissions
+from kvledger.scheduler.blocks import Blocks
+from kvledger.scheduler.origins import Origins
+
+if TYPE_CHECKING:
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.request import Request
+
+Handed = Sequence[tuple[int, int, int]]
+"""Recurrent states that vLLM hands over: cache group, block id, and after how many tokens of the request."""
+
+
+@dataclass(kw_only=True)
+class Saves:
+    """The store jobs of one engine. `prompts` and `decoded` say which tokens the engine stores."""
+
+    plan: GroupPlan
+    ledger: Ledger
+    blocks: Blocks
+    names: BlockNames
+    options: Options
+    admissions: Admissions
+    observer: Observer
+    prompts: bool
+    decoded: bool
+
+    def __post_init__(self) -> None:
+        self.pending: dict[str, None] = {}
+        """Requests that may have blocks left to store, in the order of admission."""
+        self._origins = Origins(self.blocks.cached_as) if self.plan.ahead else None
+        self._tails: list[Job] = []
+
+    def begin(self, request_id: str) -> None:
+        """The request has a new generation."""
+        self.end(request_id)  # a reset ends generations without a call for each
+        self.pending[request_id] = None
+
+    def owns_from(self, request_id: str, first: int) -> None:
+        """The request computes or loads its blocks from `first` on."""
+        if self._origins is not None:
+            self._origins.begin(request_id, first)
+
+    def end(self, request_id: str) -> None:
+        """The request has lost its blocks."""
+        if self._origins is not None:
+            self._origins.end(request_id)
+
+    def finished(self, request: "Request") -> None:
+        """Other requests may hit the blocks that this request leaves in vLLM's cache, and store them."""
+        if self._origins is not None and (names := self.names.of(request)) is not None:
+            frontier, _ = self.ledger.progress(request.request_id)
+            table = self.blocks.table(request.request_id)
+            self._origins.note(request.request_id, table, names, frontier, min(len(names), len(table)))
+
+    def emit(self, output: "SchedulerOutput", now: float) -> list[Job]:
+        """The step's jobs for whole blocks. Only pending requests are looked at, so a decode step costs nothing."""
+        jobs: list[Job] = []
+        for request_id in list(self.pending):
+            request = self.admissions.request(request_id)
+            if request is None:
+                del self.pending[request_id]
+            elif request_id in output.num_scheduled_tokens and (job := self._offer(output, request, now)):
+                jobs.append(job)
+        self.blocks.pin(jobs)
+        if self.plan.tail_unit:
+            for request_id, states in output.kv_connector_block_state.boundary_state_offloads.items():
+                if (request := self.admissions.request(request_id)) is not None:
+                    self.emit_tail(request, states, now)
+        return jobs
+
+    def _offer(self, output: "SchedulerOutput", request: "Request", now: float) -> Job | None:
+        request_id, options = request.request_id, self.options.of(request)
+        if self._origins is not None:
+            self._origins.begin(request_id, self.plan.begun(request.num_computed_tokens))
+        most = min(request.num_prompt_tokens + (request.max_tokens if self.decoded else 0), options.most_stored)
+        storable = self._storable(request, output.num_scheduled_tokens[request_id], most)
+        read = partial(self._read, output, request, storable)
+        emission = self.ledger.offer(request_id, storable, self.plan.hit(most), read, now=now, keep=options.keep)
+        self.observer.emit_store(request, storable, emission)
+        if emission.through and not request.resumable:  # the prompt of a streaming-input session may grow
+            del self.pending[request_id]
+        return emission.job
+
+    def _storable(self, request: "Request", num_scheduled: int, most: int) -> int:
+        """`Storable`: leading blocks, within `most` tokens, whose KV is right once this step has run.
+
+        Draft tokens lie beyond `num_tokens` and never count. A block without a hash cannot be named. If a draft model reads
+        ahead, those tokens must be known, and a draft model with several modules may compute the last tokens again.
+        """
+        computed = request.num_computed_tokens + num_scheduled - max(0, self.plan.ahead - 1)
+        tokens: int = max(0, min(computed, request.num_tokens - self.plan.ahead, most))
+        # Not in vLLM 0.32.0; a vLLM that publishes hashes only after the draft model's KV is there says so by this field.
+        publishable: int = getattr(request, "num_publishable_block_hashes", len(request.block_hashes))
+        return self.plan.hit(min(tokens, publishable * self.plan.hash_block_size))
+
+    def _read(
+        self, output: "SchedulerOutput", request: "Request", storable: int, frontier: int
+    ) -> tuple[Sequence[int], Sequence[bytes]] | None:
+        """The request's blocks, with `NO_BLOCK` for those not to store, and their names. None if they have no names."""
+        request_id, names = request.request_id, self.names.of(request)
+        if names is None:
+            return None
+        tables = self.blocks.tables(request_id)
+        if self.plan.recurrent:
+            handed = output.kv_connector_block_state.boundary_state_offloads
+            tables = self.plan.with_states(tables, handed.get(request_id, ()))
+        # Of a sliding window vLLM caches only the blocks that a later hit can need. We store the same blocks.
+        table = self.plan.table(tables, lambda b: self.blocks.cached_as(b) is not None)
+        if not self.prompts:
+            prompt = self.plan.count(request.num_prompt_tokens)
+            table = [*[NO_BLOCK] * prompt, *table[prompt:]]
+        if self._origins is not None:
+            self._origins.note(request_id, table, names, frontier, storable)
+            table = self._origins.own_bytes(request_id, table, names, frontier, storable)
+        return table, names
+
+    def emit_tail(self, request: "Request", states: Handed, now: float) -> None:
+        """`Schedule` and `Finish` of the model `Tail`: a prompt has ended within a block (contract G23).
+
+        The states are safe to read after the next step. So the job is pinned at once, and goes to the ranks with that step.
+        """
+        tail = self.plan.tail(self.blocks.tables(request.request_id), states) if self.prompts else None
+        if tail is None or tail[0] > self.options.of(request).most_stored:
+            return
+        names = self.names.of_tail(request, tail[0])
+        if names and (job := self.ledger.emit_tail(request.request_id, tail[1], names, now=now)):
+            self.blocks.pin([job])
+            self._tails.append(job)
+
+    def take_tails(self) -> list[Job]:
+        """`Tell` of the model `Tail`."""
+        tails, self._tails = self._tails, []
+        return tails
