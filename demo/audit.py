@@ -60,6 +60,8 @@ class Record:
 
     data: np.ndarray[Any, Any]
     parts: list[tuple[str, int]]
+    checksums: int = 1
+    """In format 2 the object has 16 more bytes for each."""
 
 
 class Expected:
@@ -93,7 +95,8 @@ class Expected:
         ranks = [r for g, r in sorted(self.parts) if g == group]
         heads = [heads_first(self.records[group, r][slot], self.parts[group, r]) for r in ranks]
         shard = Record(np.split(np.concatenate(heads), of)[rank], [(dtype, size // n) for n, dtype, size in parts])
-        return layers_first(shard) if self.direct else shard
+        checksums = len(shard.data) // sum(size for _, size in shard.parts)
+        return dataclasses.replace(layers_first(shard) if self.direct else shard, checksums=checksums)
 
 
 def heads_first(record: np.ndarray[Any, Any], parts: list[Part]) -> np.ndarray[Any, Any]:
@@ -157,7 +160,7 @@ def audit(
         if match is None or record is None:
             findings.blame("unknown key", key, "no request of this run could have this key")
             continue
-        data = get(key)
+        data = get(key)[: -16 * record.checksums if key.startswith("kvl2@") else None]
         if not data:
             findings.blame("unreadable", key, "listed, but the store does not hand it out")
         elif len(data) != len(record.data):

@@ -15,6 +15,17 @@ groups:
           summary: "{{ $labels.instance }}: the store returned bytes that were not stored"
           runbook: docs/alerts.md#kvledgerwrongbytes
 
+      - alert: KvledgerRuleBroken
+        expr: >-
+          sum by (job, instance, engine) (
+          increase(vllm:kvledger_faults_total{fault=~"pinned block changed|copy after release"}[1h]) > 0
+          or (vllm:kvledger_faults_total{fault=~"pinned block changed|copy after release"}
+          unless vllm:kvledger_faults_total{fault=~"pinned block changed|copy after release"} offset 1h))
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }}: a KV block was released while it was being stored"
+          runbook: docs/alerts.md#kvledgerrulebroken
+
       - alert: KvledgerLaneDown
         expr: vllm:kvledger_lane_up == 0
         for: 1m

@@ -45,8 +45,9 @@ class ConnectStore(Protocol):
 class Parts:
     """What kvledger is made of besides its own code."""
 
-    clock: Callable[[], float] = time.monotonic
-    """Seconds, monotonic: every bound and backoff of the two sides is measured by it."""
+    clock: Callable[[], float] | None = None
+    """Seconds, monotonic: every bound and backoff of the two sides is measured by it. None: real time, and on ranks
+    only the time that the process was running."""
     connect_store: ConnectStore = MooncakeClient.connect
     record_fence: Callable[[torch.device], Fence] = record_fence
     scheduler_side: type[SchedulerSide] = SchedulerSide
@@ -153,7 +154,7 @@ def make_lookups(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpa
         chunk_blocks=settings.lookup_chunk_blocks,
         timeout_s=settings.lookup_timeout_s,
         breaker=Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s),
-        clock=parts.clock,
+        clock=parts.clock or time.monotonic,
         meter=meter,
     )
 
@@ -178,7 +179,7 @@ def make_scheduler_side(
     loads = settings.enable_lookup and may_load(consumer=config.is_kv_consumer, steps_in_flight=steps_in_flight)
     if settings.enable_lookup and not loads:
         logger.warning("kvledger: kv_role kv_producer does not load with asynchronous scheduling; use kv_both")
-    meter = Meter(parts.clock)
+    meter = Meter(parts.clock or time.monotonic)
     writes_back = config.kv_role == "kv_consumer" and settings.save_decode_cache
     return parts.scheduler_side(
         settings=settings,
@@ -189,7 +190,7 @@ def make_scheduler_side(
         may_save=config.kv_role in ("kv_producer", "kv_both") or writes_back,
         decoded_only=writes_back,
         recorder=make_recorder(settings, plan),
-        clock=parts.clock,
+        clock=parts.clock or time.monotonic,
         meter=meter,
     )
 

@@ -192,10 +192,16 @@ class Settings:
         config_values.choice("sampled", "full"),
         "sampled: samples of each tensor above 256 MiB in all; full: every byte, once per state of the files",
     )
-    integrity: Literal["off", "crc32c"] = _setting(
-        "off",
-        config_values.choice("off", "crc32c"),
-        "crc32c: every object carries a checksum that a load verifies (staged transfers; needs kvledger[integrity])",
+    integrity: Literal["on", "off", "crc32c"] = _setting(
+        "on",
+        config_values.choice("on", "off", "crc32c"),
+        "on: every object carries a checksum that starts with its key; off: objects have format 1, and nothing is checked; "
+        "crc32c: like on, in the namespace that earlier releases had with this value (needs kvledger[integrity])",
+    )
+    read_format_1: bool = _setting(
+        True,
+        config_values.flag,
+        "also load objects that earlier releases stored, and store them again with a checksum; such objects cannot be checked",
     )
     share_tp: Literal["auto", "on", "off"] = _setting(
         "auto",
@@ -531,12 +537,12 @@ def _check_transfers(settings: Settings) -> None:
         raise _refuse(
             settings, "staging_bytes", f"use at least max_batch_bytes ({settings.max_batch_bytes}), or lower that"
         )
-    if settings.integrity != "off" and settings.is_direct:
+    if settings.integrity == "crc32c" and settings.is_direct:
         raise _refuse(
             settings,
             "integrity",
             "direct transfers do not pass memory where a checksum could be made or compared; set transfer_mode to "
-            "'staged', or integrity to 'off'",
+            "'staged', or integrity to 'on'",
         )
     if settings.lookup_wait_s > settings.lookup_timeout_s:
         raise _refuse(

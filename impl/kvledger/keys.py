@@ -1,6 +1,6 @@
 """The key space: which object in the store holds which bytes.
 
-Key: `kvl1@[<cache_prefix>@]<fingerprint>[.<epoch>]@r<shard>[of<shards>]@g<group>@<block hash in hex>`. Two engines share
+Key: `kvl<format>@[<cache_prefix>@]<fingerprint>[.<epoch>]@r<shard>[of<shards>]@g<group>@<block hash in hex>`. Two engines share
 objects exactly when everything that decides the bytes is equal, because all of it is in the fingerprint. Tokens are
 never hashed here: block hashes come from vLLM, which covers tokens, parents, multimodal inputs, salt, and an adapter's
 name and path; what lies behind these `identity/names.py` has mixed in.
@@ -14,7 +14,13 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-FORMAT = "kvl1"
+FORMATS = {"kvl1": 1, "kvl2": 2}
+"""How a key begins. Objects of format 2 have a trailer that binds them to their key (`worker/checksum.py`)."""
+
+
+def old_key(key: str) -> str:
+    """The key of the same KV in format 1."""
+    return "kvl1" + key[key.index("@") :]
 
 
 def fingerprint(facts: Mapping[str, object]) -> str:
@@ -79,6 +85,9 @@ class KeySpace:
     """vLLM's number of the one group; None: there are several, and names are marked."""
     heads: Heads | None = None
     """How objects are shared with engines of other tensor parallel sizes; None: a shard is a rank's, and theirs differ."""
+    format: int = 2
+    reads_old: bool = False
+    """Whether lookups also find objects of format 1."""
 
     def group_of(self, name: bytes) -> int:
         """The cache group of a block."""
@@ -87,7 +96,7 @@ class KeySpace:
     def prefix(self, epoch: str = "") -> str:
         """What every key of this namespace and epoch begins with."""
         name = f"{self.namespace}.{epoch}" if epoch else self.namespace
-        return "@".join(part for part in (FORMAT, self.cache_prefix, name) if part) + "@"
+        return "@".join(part for part in (f"kvl{self.format}", self.cache_prefix, name) if part) + "@"
 
     def object_key(self, *, shard: int, name: bytes, epoch: str = "") -> str:
         """Key of one rank's shard of one block."""
@@ -123,7 +132,7 @@ def parse_key(key: str) -> ParsedKey:
         ValueError: `key` is not one of ours.
     """
     parts = key.split("@")
-    if len(parts) < 5 or parts[0] != FORMAT or parts[-3][:1] != "r" or parts[-2][:1] != "g":
+    if len(parts) < 5 or parts[0] not in FORMATS or parts[-3][:1] != "r" or parts[-2][:1] != "g":
         raise ValueError(f"not a kvledger object key: {key!r}")
     shard, _, shards = parts[-3][1:].partition("of")
     return ParsedKey(

@@ -181,7 +181,7 @@ def test_clear_takes_one_namespace_and_leaves_the_others(kvledger, filled, store
     gone = kvledger("clear", filled["name"], "--yes", *asked, config=filled["config"])
     assert gone.exit_code == 0, gone.output
     left = set(list_keys(store.metrics_port))
-    assert before - left == {key for key in before if key.startswith(f"kvl1@{filled['name']}@")}
+    assert before - left == {key for key in before if key.startswith(f"kvl2@{filled['name']}@")}
     assert any(key.startswith(others.prefix()) for key in left)
 
 

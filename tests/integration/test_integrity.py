@@ -1,56 +1,129 @@
-"""With `integrity: crc32c` an object that changed in the store or on the way is a failed load, and is not read again."""
+"""Right key, right bytes: whatever a real store returns, no request computes on a wrong object."""
 
 import pytest
 import torch
 
+from kvledger.keys import parse_key
 from kvledger.protocol import Kind, Result
-from tests.support.ranks import OBJECT_BYTES, Rank, job, same_block
+from tests.support.ranks import OBJECT_BYTES, hold, job, same_block
 
-TRAILER_BYTES = 16
+PROMPT = list(range(100, 117))
 
 
-def change(rank: Rank, name: int, at: int) -> None:
-    """One bit of the stored object is another."""
-    key = rank.keys.object_key(shard=0, name=name.to_bytes(4, "big"), epoch="")
-    client = rank.client._inner
-    buffer = torch.zeros(OBJECT_BYTES + TRAILER_BYTES, dtype=torch.uint8)
-    client.register(buffer.data_ptr(), buffer.nbytes)
-    place = ([[buffer.data_ptr()]], [[buffer.nbytes]])
-    assert client.get([key], *place) == [buffer.nbytes]
-    buffer[at] ^= 1
+def read(client, key: str) -> torch.Tensor:
+    buffer = torch.zeros(2 * OBJECT_BYTES, dtype=torch.uint8)
+    (size,) = client.get([key], [[buffer.data_ptr()]], [[buffer.nbytes]])
+    assert size > 0
+    return buffer[:size]
+
+
+def damage(client, key: str, how: str, other_key: str) -> None:
+    data = DAMAGES[how](read(client, key), read(client, other_key))
     assert client.remove([key]) == [0]
-    assert client.put([key], *place) == [0]
-    client.unregister(buffer.data_ptr())
+    assert client.put([key], [[data.data_ptr()]], [[data.nbytes]]) == [0]
 
 
-@pytest.fixture
-def checked(make_rank):
-    """Makes ranks with checksums."""
-    return lambda **facts: make_rank(integrity="crc32c", **facts)
+def flipped(data: torch.Tensor, at: int) -> torch.Tensor:
+    data[at] ^= 1
+    return data
 
 
-@pytest.mark.parametrize("at", [0, OBJECT_BYTES // 2, OBJECT_BYTES - 1, OBJECT_BYTES], ids=lambda at: f"byte {at}")
-def test_a_changed_object_is_a_failed_load_and_is_gone_afterwards(checked, at):
-    source, target = checked(seed=1), checked()
-    source.run(job(1, Kind.STORE, [0, 1, 2], [0, 1, 2]))
-    change(source, 1, at)
-
-    reports = target.run(job(1, Kind.LOAD, [5, 6, 7], [0, 1, 2]))
-
-    assert [(r.result, r.bad) for r in reports] == [(Result.FAILED, (1,))]
-    assert target.side.snapshot().faults == {"get wrong checksum": 1}
-    assert same_block(target, 5, source, 0)
-    assert same_block(target, 7, source, 2)
-    assert not any(cache[6].any() for cache in target.caches.values())
-    assert source.run(job(2, Kind.STORE, [1], [1]))[0].result is Result.DONE  # the store holds nothing under the name
-    assert target.run(job(2, Kind.LOAD, [6], [1]))[0].result is Result.DONE
-    assert same_block(target, 6, source, 1)
+DAMAGES = {
+    "swapped": lambda own, other: other,
+    "foreign end": lambda own, other: torch.cat([own[:40], other[40:]]),
+    "cut short": lambda own, other: own[:-16],
+    "zeros": lambda own, other: own.zero_(),
+    "foreign start": lambda own, other: torch.cat([other[:40], own[40:]]),
+    "flipped": lambda own, other: flipped(own, 9),
+    "flipped sum": lambda own, other: flipped(own, -1),
+}
+NOTICED = [*(("staged", how) for how in DAMAGES), *(("direct", how) for how in ("swapped", "foreign end", "zeros"))]
 
 
-def test_an_object_that_cannot_be_removed_is_counted_and_fails_all_the_same(checked):
-    source, target = checked(seed=1), checked()
-    source.run(job(1, Kind.STORE, [0], [0]))
-    change(source, 0, 3)
-    target.client.remove = lambda keys: [-900] * len(keys)
-    assert [r.result for r in target.run(job(1, Kind.LOAD, [5], [0]))] == [Result.FAILED]
-    assert target.side.snapshot().faults == {"get wrong checksum": 1, "remove RPC_FAIL": 1}
+def key_of(rank, name: int, epoch: str = "") -> str:
+    return str(rank.keys.object_key(shard=0, name=name.to_bytes(4, "big"), epoch=epoch))
+
+
+@pytest.mark.parametrize(("mode", "how"), NOTICED)
+def test_a_wrong_object_fails_its_load_and_is_removed(make_rank, mode, how):
+    rank = make_rank(seed=1, transfer_mode=mode)
+    rank.run(job(1, Kind.STORE, [0, 1, 2], [0, 1, 2]))
+    damage(rank.client, key_of(rank, 1), how, key_of(rank, 2))
+    rank.overwrite([6, 8])
+
+    (report,) = rank.run(job(2, Kind.LOAD, [5, 6, 7], [0, 1, 2]))
+
+    assert (report.result, report.bad) == (Result.FAILED, (1,))
+    assert rank.side.snapshot().faults["get wrong checksum"] == 1
+    assert [same_block(rank, 5 + n, rank, n) for n in (0, 2)] == [True, True]
+    assert mode == "direct" or same_block(rank, 6, rank, 8), "a staged load checks before it writes"
+    assert rank.client.exists([key_of(rank, n) for n in range(3)]) == [1, 0, 1]
+
+
+@pytest.mark.parametrize("mode", ["staged", "direct"])
+def test_the_same_block_of_other_weights_is_a_wrong_object(make_rank, mode):
+    rank = make_rank(seed=1, transfer_mode=mode)
+    rank.run(job(1, Kind.STORE, [0], [0]), job(2, Kind.STORE, [1], [0], epoch="new"))
+    damage(rank.client, key_of(rank, 0, "new"), "swapped", key_of(rank, 0))
+    assert rank.run(job(3, Kind.LOAD, [5], [0], epoch="new"))[0].bad == (0,)
+
+
+def test_an_object_that_cannot_be_removed_is_counted_and_fails_all_the_same(make_rank):
+    rank = make_rank(seed=1)
+    rank.run(job(1, Kind.STORE, [0], [0]))
+    damage(rank.client, key_of(rank, 0), "flipped", key_of(rank, 0))
+    rank.client.remove = lambda keys: [-900] * len(keys)
+    assert [r.result for r in rank.run(job(2, Kind.LOAD, [5], [0]))] == [Result.FAILED]
+    assert rank.side.snapshot().faults == {"get wrong checksum": 1, "remove RPC_FAIL": 1}
+
+
+@pytest.mark.parametrize("readers", [1, 2, 4])
+@pytest.mark.parametrize(("mode", "how"), [("staged", "flipped"), ("staged", "swapped"), ("direct", "swapped")])
+def test_an_engine_of_any_size_computes_the_prefix_again(engines, readers, mode, how):
+    first, second = (engines(ranks=ranks, heads=4, transfer_mode=mode) for ranks in (2, readers))
+    third_block = first.add("a", PROMPT).block_hashes[2]
+    first.run_to_idle()
+    rank0, rank1 = sorted(key for key in first.stored_keys() if parse_key(key).block_hash == third_block)
+    damage(first.clients["rank0"], rank1, how, rank0)
+
+    second.add("b", PROMPT)
+
+    second.assert_right()
+    assert any("get wrong checksum" in rank.connector.rank_side.snapshot().faults for rank in second.ranks)
+    assert sum(parse_key(key).block_hash == third_block for key in second.stored_keys()) == readers + (readers == 4)
+
+
+def test_without_checksums_the_answer_is_wrong(engines):
+    """The negative control."""
+    first, second = engines(integrity="off"), engines(integrity="off")
+    hashes = first.add("a", PROMPT).block_hashes
+    first.run_to_idle()
+    keys = {parse_key(key).block_hash: key for key in first.stored_keys()}
+    damage(first.clients["rank0"], keys[hashes[3]], "swapped", keys[hashes[0]])
+    second.add("b", PROMPT)
+    with pytest.raises(AssertionError):
+        second.assert_right()
+
+
+def test_objects_are_removed_if_a_pinned_block_was_given_away(engines):
+    engine = engines(transfer_mode="direct")
+    gate = hold(engine.clients["rank0"], "put")
+    request = engine.add("a", PROMPT)
+    engine.run(lambda: request.is_finished() and gate.reached.is_set())
+    engine.pool.evict_blocks({min(engine.connector.scheduler_side.view().ledger.pins)})  # as when vLLM reuses a block
+    gate.open()
+    engine.run_to_idle()
+    assert engine.connector.snapshot()["faults"] == {"pinned block changed": 1}
+    assert engine.connector.snapshot()["store_jobs"]["done"] == 1
+    assert not engine.connector.scheduler_side.view().ledger.known
+    engine.run(lambda: not engine.stored_keys())
+
+
+def test_blocks_that_are_read_after_their_release_are_not_stored(make_rank):
+    rank = make_rank(seed=1, max_batch_bytes=OBJECT_BYTES)
+    store = rank.threads.store
+    add = store.send_queue.add
+    store.send_queue.add = lambda batch: (store.context.ledger.copied(1), add(batch))  # the bug: copied after one slot
+    (report,) = rank.run(job(1, Kind.STORE, [0, 1, 2], [0, 1, 2]))
+    assert (report.result, rank.side.snapshot().faults) == (Result.FAILED, {"copy after release": 1})
+    assert rank.client.exists([key_of(rank, 1), key_of(rank, 2)]) == [0, 0]

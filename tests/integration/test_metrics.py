@@ -21,7 +21,7 @@ from kvledger_conformance.engine.compat import Shape, make_config
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
 
-OBJECT_BYTES = 64
+OBJECT_BYTES = 64 + 16
 
 
 class FrontEnd:

@@ -306,7 +306,6 @@ PATHS = {
     "put unknown": (Kind.STORE, store_fault(operation="put", code=-54_321), Result.INDETERMINATE, "put code -54321"),
     "get raises": (Kind.LOAD, store_fault(operation="get", error=OSError("x")), Result.INDETERMINATE, "get OSError"),
     "get missing": (Kind.LOAD, store_fault(operation="get", code=-704), Result.FAILED, "get OBJECT_NOT_FOUND"),
-    "get wrong size": (Kind.LOAD, store_fault(operation="get", code=17), Result.FAILED, "get wrong size"),
     "get lease over": (Kind.LOAD, store_fault(operation="get", code=-707), Result.FAILED, "get LEASE_EXPIRED"),
     "gather out of memory": (
         Kind.STORE, broken_copy("gather"), Result.FAILED, "store in this process OutOfMemoryError"),

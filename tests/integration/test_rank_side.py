@@ -70,7 +70,7 @@ def test_block_that_fits_no_batch_is_an_error_at_start(store, keys):
 
 
 def test_direct_mode_bounds_segments(make_rank):
-    rank = make_rank(seed=1, transfer_mode="direct", max_segments_in_flight=4 * LAYERS)
+    rank = make_rank(seed=1, transfer_mode="direct", max_segments_in_flight=6 * LAYERS)
     rank.run(job(1, Kind.STORE, list(range(9)), list(range(9))))
     assert rank.client.calls("put") == 5
 

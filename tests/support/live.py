@@ -53,6 +53,7 @@ class LiveEngine(Engine):
     store: EmbeddedStore
     clients: dict[str, FaultyStore]
     cache_prefix: str
+    format: int
     direct: bool
     """Whether the store reads KV blocks itself: one layer of a block after the other."""
     slowest_step_s = 0.0
@@ -127,14 +128,16 @@ class LiveEngine(Engine):
 
     def stored_keys(self) -> list[str]:
         """Keys of this engine's key space in the store, of every epoch of it."""
-        space = KeySpace(namespace=self.connector.snapshot()["namespace"], cache_prefix=self.cache_prefix)
+        space = KeySpace(
+            namespace=self.connector.snapshot()["namespace"], cache_prefix=self.cache_prefix, format=self.format
+        )
         start = space.prefix().removesuffix("@")
         return [k for k in list_keys(self.store.metrics_port) if k.startswith(start)]
 
     def poisoned(self) -> list[str]:
         """Keys whose stored bytes are not what their block hash stands for."""
         reader = self.clients["rank0"]._inner  # faults are for the engine
-        most = max(1, self.shape.heads) * len(oracle.LAYERS) * self.shape.block_size
+        most = max(1, self.shape.heads) * (len(oracle.LAYERS) * self.shape.block_size + 2)
         buffer = torch.zeros(most, dtype=torch.int64)
         reader.register(buffer.data_ptr(), buffer.nbytes)
         wrong, divided = [], self.shape.context_ranks
@@ -146,6 +149,7 @@ class LiveEngine(Engine):
             group = list(self.shape.groups.values())[parsed.group]
             layers = [layer for layer in self.shape.layers_of(stage) if layer in group]
             size = width * (len(layers) * self.shape.slots * 8 or PLACE_BYTES)
+            size += 0 if key.startswith("kvl1") else 16 * (width if parsed.shards else 1)
             place = shard // divided
             read = reader.get([key], [[buffer.data_ptr()]], [[size]])
             mine = range(place * width, (place + 1) * width)
@@ -201,6 +205,7 @@ def live_engine(
     with running(target, shape, store.master_address, kind=LiveEngine) as engine:
         assert isinstance(engine, LiveEngine)
         engine.store, engine.clients, engine.cache_prefix = store, clients, cache_prefix
+        engine.format = 1 if settings.get("integrity") == "off" else 2
         engine.direct = settings.get("transfer_mode") == "direct"
         yield engine
 

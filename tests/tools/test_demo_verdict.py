@@ -40,6 +40,7 @@ def test_an_object_that_is_shared_by_heads_has_one_head_after_the_other(expected
     key, right = KEY.replace("@r0@", "@r0of1@"), by_layer.transpose(1, 0, 2).tobytes()
     assert look(expected, right, key).bit_identical == 1
     assert look(expected, VALUES.tobytes(), key).poisoned == look(expected, right).poisoned == 1
+    assert [look(expected, right + bytes(n), key.replace("kvl1", "kvl2")).poisoned for n in (0, 16, 32)] == [1, 1, 0]
     half = KEY.replace("@r0@", "@r1of2@")
     assert look(expected, right[len(right) // 2 :], half).bit_identical == 1
     assert look(expected, right[: len(right) // 2], half).poisoned == 1

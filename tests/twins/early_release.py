@@ -16,7 +16,7 @@ class EarlyReleaseSide(SchedulerSide):
 
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
-        self.blocks.pin = self.blocks.release = lambda _: None  # type: ignore[method-assign,assignment]
+        self.blocks.pin = self.blocks.release = lambda *_, **__: None  # type: ignore[method-assign,assignment]
 
     def has_pending_block_frees(self) -> bool:
         return False

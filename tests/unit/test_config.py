@@ -118,7 +118,7 @@ REFUSED: dict[str, list[object]] = {
     "tenant_id": [[]],
     "save_decode_cache": ["2", 2, "None", "maybe", []],
     "cache_prefix": [True, ["a"]],
-    "integrity": [True],
+    "integrity": ["md5"],
     "master_server_address": [*NO_ADDRESSES, *NO_LOCATORS, "http://h:1"],
     "staging_bytes": ["1MB"],  # less than a batch
 }

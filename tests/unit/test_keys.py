@@ -20,9 +20,9 @@ def test_names_stay_what_they_are():
     """Engines of different releases share a store: another spelling of the same facts would be another namespace."""
     assert fingerprint({"b": PurePosixPath("x"), "a": [1, None]}) == "3dece6dc8d22d616"
     keys = KeySpace(namespace="n", group=2)
-    assert keys.prefix() == "kvl1@n@"
-    assert keys.object_key(shard=1, name=b"\x07") == "kvl1@n@r1@g2@07"
-    assert keys.object_keys(shard=1, names=[b"\x07"]) == ["kvl1@n@r1@g2@07"]
+    assert keys.prefix() == "kvl2@n@"
+    assert keys.object_key(shard=1, name=b"\x07") == "kvl2@n@r1@g2@07"
+    assert keys.object_keys(shard=1, names=[b"\x07"]) == ["kvl2@n@r1@g2@07"]
     assert keys.group_of(b"\x07") == 2
 
 
@@ -58,7 +58,7 @@ def test_with_several_groups_a_name_says_which():
     assert parse_key(several.object_key(shard=1, name=name)).group == 3
 
 
-@pytest.mark.parametrize("key", ["", "kvl1@ns", "kvl2@ns@r0@g0@00", "kvl1@ns@x0@g0@00", "model@tp_rank:0@00"])
+@pytest.mark.parametrize("key", ["", "kvl2@ns", "kvl3@ns@r0@g0@00", "kvl2@ns@x0@g0@00", "model@tp_rank:0@00"])
 def test_foreign_key_is_refused(key):
     with pytest.raises(ValueError, match="not a kvledger object key"):
         parse_key(key)
@@ -68,7 +68,7 @@ def test_foreign_key_is_refused(key):
 def test_where_heads_are_shared_a_key_says_in_how_many_shards_they_are_divided(another, shards):
     """Of this engine's own objects, or of another's."""
     (key,) = KeySpace(namespace="n", heads=Heads(8, 2)).object_keys(shard=1, names=[b"h"], **another)
-    assert key == f"kvl1@n@r1of{shards}@g0@68"
+    assert key == f"kvl2@n@r1of{shards}@g0@68"
     assert (parse_key(key).shard, parse_key(key).shards) == (1, shards)
     assert parse_key(KeySpace(namespace="n").object_key(shard=1, name=b"h")).shards == 0
 

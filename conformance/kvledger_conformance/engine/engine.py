@@ -508,6 +508,6 @@ class Engine:
 
 
 def _images(data: bytes, block_size: int) -> list[tuple[int, ...]]:
-    """Stored bytes as one tuple of cells per layer."""
+    """Stored bytes as one tuple of cells per layer. A rest that is shorter than a layer is the connector's own, a checksum."""
     values = [int.from_bytes(data[i : i + 8], "little", signed=True) for i in range(0, len(data), 8)]
-    return [tuple(values[i : i + block_size]) for i in range(0, len(values), block_size)]
+    return [tuple(values[i : i + block_size]) for i in range(0, len(values) - block_size + 1, block_size)]

@@ -6,7 +6,6 @@ from typing import Any
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger.mooncake import client as mooncake_client
 from kvledger.protocol import Job, Kind, Ledger, RankLedger, Report, Result
-from kvledger.worker import loads
 from kvledger.worker.loads import StagedLoad
 from kvledger.worker.locked_ledger import LockedRankLedger
 from kvledger.worker.rank_side import RankSide
@@ -129,9 +128,7 @@ def unloaded_reported_good() -> Iterator[Swap]:
         for position in positions[turn:] + positions[:turn]:
             if not failed:
                 with self._slot(run, 1) as slot:
-                    size = part.object_bytes
-                    arrived = loads.get_batch(self.context, run, [position], [slot.pointer(0)], [[size]], size)
-                    self._fill(run, part, [position], arrived, slot)
+                    self._move_batch(run, part, [position], slot)
                 failed = run.outcome.unproven & {position}
         run.outcome.unproven = failed
 

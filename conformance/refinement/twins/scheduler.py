@@ -35,7 +35,7 @@ def _pins_only(part: slice) -> Iterator[Swap]:
     def pin_part(self: PinTable, job_id: int, block_ids: tuple[int, ...]) -> None:
         pin(self, job_id, block_ids[part])
 
-    def touch(self: Blocks, jobs: Sequence[Job]) -> None:
+    def touch(self: Blocks, jobs: Sequence[Job], **_whole: bool) -> None:
         self.pool.touch([self.pool.blocks[b] for job in jobs for b in job.block_ids[part]])
 
     yield PinTable, "pin", pin_part

@@ -44,6 +44,7 @@ def copied_told_before_copy() -> Iterator[Swap]:
         copy(self, progress)
 
     yield StagedStore, "_copy", tell_and_copy
+    yield RankLedger, "check_pinned", lambda _self, _job_id: None
 
 
 @named_patch(STAGING_PATCHES, "given-up-copy-is-sent")

@@ -65,8 +65,8 @@ def _obstacle(
     layout = kv_cache_config.kv_cache_layout
     if total > 1 and settings.is_direct and layout not in HEAD_MAJOR:
         return f"the KV cache has the layout {layout}, in which direct transfers would read heads token by token"
-    if settings.integrity != "off":
-        return "a checksum is one of a whole object, and others read parts of it"
+    if settings.integrity == "crc32c":
+        return "integrity crc32c keeps the namespace of earlier releases, in which a checksum covers a whole object"
     if getattr(vllm_config.cache_config, "calculate_kv_scales", False):  # not in every release
         return "each rank works out scales of its own (calculate_kv_scales)"
     if max(tp, total) % min(tp, total) or any(n != max(1, total // tp) for n in heads):

@@ -300,10 +300,10 @@ def _check_device(settings: Settings) -> None:
 
 
 def _check_integrity(settings: Settings) -> None:
-    if settings.integrity != "off" and importlib.util.find_spec("torch"):
-        from kvledger.worker.checksum import make_checksum
+    if settings.integrity == "crc32c" and importlib.util.find_spec("torch"):
+        from kvledger.worker.checksum import Crc32c
 
-        make_checksum(settings.integrity)
+        Crc32c()
 
 
 def host(settings: Settings) -> Findings:

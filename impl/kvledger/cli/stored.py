@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from kvledger.errors import StoreError
-from kvledger.keys import FORMAT, parse_key
+from kvledger.keys import FORMATS, parse_key
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.embedded import HTTP_TIMEOUT_S
 from kvledger.mooncake.selftest import MARK
@@ -23,18 +23,19 @@ CLEAR_PAUSE_S = 1.0
 class Namespace:
     """Objects of one namespace and key epoch, as engines share them."""
 
-    prefix: str
-    """What their keys begin with."""
+    name: str
     keys: list[str] = field(default_factory=list)
-    shards: dict[tuple[int, bytes], Counter[int]] = field(default_factory=lambda: defaultdict(Counter))
-    """By cache group and block hash: how many shards there are, by the number of them in which an engine divides the heads."""
+    shards: dict[tuple[int, bytes], Counter[tuple[str, int]]] = field(default_factory=lambda: defaultdict(Counter))
+    """By cache group and block hash: how many shards there are, by format and by the number of shards of the writer."""
     ranks: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
     """Shards that are seen at all, by that number."""
 
     @property
     def whole(self) -> int:
         """Blocks of which every rank's shard is there, of one engine or another: what can be hit."""
-        return sum(any(count == len(self.ranks[of]) for of, count in counts.items()) for counts in self.shards.values())
+        return sum(
+            any(count == len(self.ranks[of]) for (_, of), count in counts.items()) for counts in self.shards.values()
+        )
 
 
 def by_namespace(keys: Iterable[str]) -> tuple[dict[str, Namespace], int]:
@@ -42,14 +43,14 @@ def by_namespace(keys: Iterable[str]) -> tuple[dict[str, Namespace], int]:
     found: dict[str, Namespace] = {}
     others = 0
     for key in keys:
-        if not key.startswith(f"{FORMAT}@") or MARK in key:
+        if not key.startswith(tuple(f"{start}@" for start in FORMATS)) or MARK in key:
             others += 1
             continue
         parsed = parse_key(key)
         name = "@".join(part for part in (parsed.cache_prefix, parsed.namespace) if part)
-        space = found.setdefault(name, Namespace(f"{FORMAT}@{name}@"))
+        space = found.setdefault(name, Namespace(name))
         space.keys.append(key)
-        space.shards[parsed.group, parsed.block_hash][parsed.shards] += 1
+        space.shards[parsed.group, parsed.block_hash][key.partition("@")[0], parsed.shards] += 1
         space.ranks[parsed.shards].add(parsed.shard)
     return found, others
 
@@ -96,10 +97,10 @@ def clear(client: StoreClient, space: Namespace, timeout_s: float) -> int:
     """
     deadline, removed = time.monotonic() + timeout_s, 0
     while True:
-        count = client.remove_by_prefix(space.prefix)
-        if count < 0:
-            raise StoreError("remove_by_regex", count, "see the master's log")
-        removed += count
+        counts = [client.remove_by_prefix(f"{start}@{space.name}@") for start in FORMATS]
+        if min(counts) < 0:
+            raise StoreError("remove_by_regex", min(counts), "see the master's log")
+        removed += sum(counts)
         if removed >= len(space.keys) or time.monotonic() >= deadline:
             return removed
         time.sleep(min(CLEAR_PAUSE_S, max(0.0, deadline - time.monotonic())))

@@ -167,7 +167,7 @@ def namespace_facts(
             "adapters": _adapters(vllm_config),
             "others": _others(vllm_config),
         }
-        | ({} if settings.integrity == "off" else {"integrity": settings.integrity})
+        | ({"integrity": "crc32c"} if settings.integrity == "crc32c" else {})
     )
 
 
@@ -185,4 +185,12 @@ def build_keys(
     logger.info("kvledger: namespace %s of %s", namespace, digests)
     logger.debug("kvledger: facts of namespace %s: %s", namespace, json.dumps(facts, default=str))
     group = plan.groups[0].index if len(plan.groups) == 1 else None
-    return KeySpace(namespace=namespace, cache_prefix=settings.cache_prefix, group=group, heads=heads)
+    checked = settings.integrity != "off"
+    return KeySpace(
+        namespace=namespace,
+        cache_prefix=settings.cache_prefix,
+        group=group,
+        heads=heads,
+        format=2 if checked else 1,
+        reads_old=checked and settings.read_format_1,
+    )

@@ -33,6 +33,7 @@ class AcceptedLoad(NamedTuple):
     blocks: Sequence[int]
     names: Sequence[bytes]
     shards: tuple[int, ...]
+    old: frozenset[int]
 
 
 class Hits:
@@ -147,9 +148,11 @@ class Hits:
         # vLLM allocates no block that lies before a sliding window, and such blocks are not loaded.
         places = enumerate(zip(table(request_id)[first : first + len(names)], names, strict=True), first)
         indices, blocks, names = zip(*[(i, b, name) for i, (b, name) in places if b != NO_BLOCK], strict=True)
-        shards = tuple(elsewhere.get(name, 0) for name in names) if elsewhere else ()
+        forms = [elsewhere.get(name, (0, False)) for name in names] if elsewhere else []
+        shards = tuple(of for of, _ in forms) if any(of for of, _ in forms) else ()
+        old = frozenset(position for position, (_, is_old) in enumerate(forms) if is_old)
         whole = first + self._plan.count(tokens)
-        return AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, names, shards)
+        return AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, names, shards, old)
 
     def loaded(self, settled: Settled) -> None:
         """A load is over."""
@@ -161,6 +164,8 @@ class Hits:
                 self._asked.forget()  # earlier answers may promise the same missing blocks
         elif load is not None:
             self.pace.took(Way.LOAD, len(load.names), now - load.begun, now)
+        if settled.job.old:  # so the request stores these blocks again, in today's format
+            self._forget([settled.job.hashes[p] for p in settled.job.old], now, ())
 
     def ended(self, request: "Request") -> None:
         """The request is over, so no other request can share what its load still brings."""

@@ -28,8 +28,8 @@ class Lookup:
     missed: bytes | None = None
     """The first hash that was not there, if the store said so (not after a failure)."""
     failed: bool = False
-    elsewhere: dict[bytes, int] = field(default_factory=dict)
-    """Names that engines of another tensor parallel size have stored, and in how many shards."""
+    elsewhere: dict[bytes, tuple[int, bool]] = field(default_factory=dict)
+    """Names that the store has under other keys: in how many shards (0: as this engine has), and whether in format 1."""
     done: bool = False
     deadline: float = math.inf
     """Counted from when the store is first asked about it, or the scheduler waits for it: not while nobody does either."""

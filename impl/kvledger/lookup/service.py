@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from kvledger.keys import KeySpace
-from kvledger.lookup.other_tp_sizes import Stretch, find_elsewhere
+from kvledger.lookup.other_writers import Stretch, find_elsewhere, other_writers
 from kvledger.lookup.questions import Lookup, MakeLookup
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
@@ -68,6 +68,7 @@ class LookupService:
         self._client = client
         self._keys = keys
         self._shards = shards
+        self._others = other_writers(keys, shards)
         self._chunk_blocks = chunk_blocks
         self._timeout_s = timeout_s
         self._breaker = breaker
@@ -260,11 +261,9 @@ class LookupService:
 
     def _probe(self, parts: Sequence[tuple[Lookup, Sequence[bytes]]]) -> list[Stretch]:
         """What the store has of each part, for every shard."""
-        heads, shards = self._keys.heads, range(self._shards)
-        asked = [Stretch(lookup, hashes, shards) for lookup, hashes in parts]
+        asked = [Stretch(lookup, hashes, range(self._shards)) for lookup, hashes in parts]
         self._ask(asked)
-        if heads is not None:
-            find_elsewhere(asked, heads, self._shards // heads.shards, self._ask)
+        find_elsewhere(asked, self._others, self._ask)
         return asked
 
     def _ask(self, stretches: Sequence[Stretch]) -> None:

@@ -76,7 +76,7 @@ MEANING: dict[Code, str] = {
 }
 
 # Decided before any transfer starts, or after it has ended for good: the master's own answers, argument checks, the
-# lease check that follows a read. RPC_TIMEOUT is not here: an SSD read between two stores can answer it half way.
+# checks that follow a read. RPC_TIMEOUT is not here: an SSD read between two stores can answer it half way.
 _FINAL = frozenset(
     {
         Code.SEGMENT_NOT_FOUND,
@@ -86,6 +86,7 @@ _FINAL = frozenset(
         Code.OBJECT_NOT_FOUND,
         Code.OBJECT_ALREADY_EXISTS,
         Code.LEASE_EXPIRED,
+        Code.CHECKSUM_MISMATCH,
         Code.RPC_FAIL,
         Code.TENANT_QUOTA_EXCEEDED,
         Code.TENANT_NOT_REGISTERED,

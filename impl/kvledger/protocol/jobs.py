@@ -78,6 +78,8 @@ class Job:
     """Loads: the request id that vLLM wants to hear back (`get_finished`). Used for the answer only."""
     shards: tuple[int, ...] = ()
     """Loads: in how many shards the store has each block's heads; 0, or none at all: as this engine divides them."""
+    old: frozenset[int] = frozenset()
+    """Loads: the positions that the store has only in format 1."""
     keep: bool = False
     """Stores: the store is asked to evict other objects first. Nothing else depends on it."""
 
@@ -124,5 +126,7 @@ class StepPlan:
     namespace: str
     jobs: tuple[Job, ...] = ()
     cancelled: tuple[int, ...] = ()
+    discard: tuple[Job, ...] = ()
+    """Finished store jobs whose blocks changed while they were pinned. The ranks remove their objects."""
     forward: bool = True
     """Whether anything is computed in the step; False in an `EmptyStep`, in which a rank may wait a moment for a report."""

@@ -167,6 +167,7 @@ class Ledger:
         *,
         now: float,
         shards: tuple[int, ...] = (),
+        old: frozenset[int] = frozenset(),
     ) -> Job:
         """`EmitLoad`: a job on exactly the target blocks, which vLLM holds for the request meanwhile.
 
@@ -174,7 +175,7 @@ class Ledger:
             ProtocolError: no current generation, or its load is already pending or loaded.
         """
         tracker = self._tracker(request_id, "EmitLoad")
-        job = self._make_job(Kind.LOAD, tracker, block_ids, hashes, reply_to=request_id, shards=shards)
+        job = self._make_job(Kind.LOAD, tracker, block_ids, hashes, reply_to=request_id, shards=shards, old=old)
         tracker.move_load("EmitLoad")
         tracker.load_job = job.job_id
         self._admit(job, request_id, (), now)
@@ -281,6 +282,7 @@ class Ledger:
         *,
         reply_to: str = "",
         shards: tuple[int, ...] = (),
+        old: frozenset[int] = frozenset(),
         keep: bool = False,
     ) -> Job:
         """The next job. Its id is spent only when it is admitted, so that a refusal changes nothing."""
@@ -293,6 +295,7 @@ class Ledger:
             epoch=self._epoch,
             reply_to=reply_to,
             shards=shards,
+            old=old,
             keep=keep,
         )
 

@@ -84,6 +84,14 @@ class RankLedger:
         entry.guarded = guarded
         return True
 
+    def check_pinned(self, job_id: int) -> None:
+        """Raise ProtocolError if the job was reported as copied: its blocks may belong to another request by now."""
+        entry = self._jobs.get(job_id)
+        if entry is not None and entry.life is Life.COPIED:
+            raise ProtocolError(
+                "job reads its blocks after it was copied", job_id=job_id, rank=self._rank, action="RankCopied"
+            )
+
     def copied(self, job_id: int) -> bool:
         """`RankCopied`: the blocks of a staged store are in slots, or will never be read. False if it was given up before."""
         entry = self._jobs.get(job_id)

@@ -1,7 +1,7 @@
 """vLLM's block pool and block tables, as the scheduler side uses them."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.errors import ProtocolError
@@ -17,6 +17,7 @@ class Blocks:
     def __init__(self, plan: GroupPlan) -> None:
         self._plan = plan
         self._pool: BlockPool | None = None
+        self._hashes: dict[int, tuple[list[Any], list[object]]] = {}  # job -> its blocks and their hashes
         self.tables: Callable[[str], Sequence[Sequence[int]]] = lambda _: ()
         """The block tables of a request id, one per cache group."""
 
@@ -46,11 +47,22 @@ class Blocks:
         pool = self.pool
         return len(pool.cached_block_hash_to_block) == 0 and pool.get_num_free_blocks() == pool.num_gpu_blocks - 1
 
-    def pin(self, jobs: Sequence[Job]) -> None:
-        """Take the references that the ledger has noted for these jobs, before vLLM can give the blocks away."""
-        if jobs:
-            blocks = self.pool.blocks
-            self.pool.touch([blocks[b] for job in jobs for b in job.block_ids])
+    def pin(self, jobs: Sequence[Job], *, whole: bool = True) -> None:
+        """Take the references that the ledger has noted for these jobs, before vLLM can give the blocks away.
+
+        Only `whole` blocks must keep their hashes. A partly filled block gets a new hash when it is full.
+        """
+        for job in jobs:
+            blocks = list(map(self.pool.blocks.__getitem__, job.block_ids))
+            self.pool.touch(blocks)
+            if whole:
+                self._hashes[job.job_id] = blocks, [block.block_hash for block in blocks]
+
+    def changed(self, job_id: int) -> bool:
+        """Whether a block of the job has lost the hash that it had when it was pinned. Ask once, before the release."""
+        blocks, before = self._hashes.pop(job_id, ([], []))
+        now = [block.block_hash for block in blocks]
+        return now != before and any(old not in (None, new) for old, new in zip(before, now, strict=True))
 
     def release(self, released: Sequence[Released]) -> None:
         if released:

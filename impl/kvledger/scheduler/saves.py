@@ -1,5 +1,6 @@
 """What to store: offers the computed blocks of each request to the ledger, and pins the jobs that the ledger emits."""
 
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -8,7 +9,7 @@ from typing import TYPE_CHECKING
 from kvledger.cache.groups import GroupPlan
 from kvledger.identity.names import BlockNames
 from kvledger.observe.observer import Observer
-from kvledger.protocol import NO_BLOCK, Job, Ledger
+from kvledger.protocol import NO_BLOCK, Job, Ledger, Released, Settled
 from kvledger.request_options import Options
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
@@ -41,6 +42,9 @@ class Saves:
         """Requests that may have blocks left to store, in the order of admission."""
         self._origins = Origins(self.blocks.cached_as) if self.plan.ahead else None
         self._tails: list[Job] = []
+        self._suspect: set[int] = set()
+        self.discard: list[Job] = []
+        """Jobs for the next `StepPlan.discard`."""
 
     def begin(self, request_id: str) -> None:
         """The request has a new generation."""
@@ -136,10 +140,30 @@ class Saves:
             return
         names = self.names.of_tail(request, tail[0])
         if names and (job := self.ledger.emit_tail(request.request_id, tail[1], names, now=now)):
-            self.blocks.pin([job])
+            self.blocks.pin([job], whole=False)
             self._tails.append(job)
 
     def take_tails(self) -> list[Job]:
         """`Tell` of the model `Tail`."""
         tails, self._tails = self._tails, []
         return tails
+
+    def check_release(self, released: Sequence[Released]) -> None:
+        """Checks `PinnedNotFreed` in production: a block that vLLM has given away has lost its hash."""
+        for one in released:
+            if self.blocks.changed(one.job_id):
+                self._suspect.add(one.job_id)
+                meaning = (
+                    f"a block of store job {one.job_id} lost its hash; the job's objects are removed; report this bug"
+                )
+                self.observer.faults.record("pinned block changed", meaning, level=logging.ERROR)
+
+    def settle(self, settled: Settled) -> bool:
+        """A store job is over. False if its objects must be removed."""
+        if settled.bad and settled.current:
+            self.pending[settled.request_id] = None
+        if settled.job.job_id not in self._suspect:
+            return True
+        self._suspect.remove(settled.job.job_id)
+        self.discard.append(settled.job)
+        return False

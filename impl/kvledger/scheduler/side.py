@@ -156,13 +156,18 @@ class SchedulerSide:
         if jobs:
             self.observer.step(jobs, now)
         cancelled, self._cancelled = tuple(self._cancelled), []
+        discard, self._saves.discard = tuple(self._saves.discard), []
         forward = bool(output.num_scheduled_tokens)
-        return StepPlan(namespace=self._namespace, jobs=tuple(jobs), cancelled=cancelled, forward=forward)
+        return StepPlan(
+            namespace=self._namespace, jobs=tuple(jobs), cancelled=cancelled, discard=discard, forward=forward
+        )
 
     def _emit_loads(self, now: float) -> list[Job]:
         accepted, self._accepted, jobs = self._accepted, [], []
         for load in accepted:
-            job = self._ledger.emit_load(load.request.request_id, load.blocks, load.names, now=now, shards=load.shards)
+            job = self._ledger.emit_load(
+                load.request.request_id, load.blocks, load.names, now=now, shards=load.shards, old=load.old
+            )
             self.observer.emit_load(load.request, job, load.indices, load.tokens)
             jobs.append(job)
         return jobs
@@ -185,14 +190,15 @@ class SchedulerSide:
 
     def _take_released(self) -> list[Released]:
         released = self._ledger.take_released()
+        self._saves.check_release(released)
         self.observer.release(released)
         return released
 
     def _settle(self, settled: Settled) -> None:
         if settled.job.kind is Kind.LOAD:
             self._hits.loaded(settled)
-        elif settled.bad and settled.current:
-            self._saves.pending[settled.request_id] = None
+        elif not self._saves.settle(settled):
+            self._forget(settled.job.hashes, self._clock(), settled.job.hashes)
 
     def _forget(self, hashes: Sequence[bytes], asked_at: float, gone: Sequence[bytes]) -> None:
         """`Relearned`: the store lacks `gone`. The other hashes go too: a second check is cheap, a gap in a prefix is not."""
@@ -236,7 +242,7 @@ class SchedulerSide:
 
     def has_open_jobs(self) -> bool:
         """`HasPendingPushWork`: while this holds vLLM makes an `EmptyStep` even without requests."""
-        return self._ledger.has_open_jobs()
+        return self._ledger.has_open_jobs() or bool(self._saves.discard)
 
     def reset(self, *, refused: bool) -> bool:
         """`Reset`, or `ResetRefused` if vLLM kept its prefix cache. False if any request may go on with the old KV."""

@@ -1,78 +1,96 @@
-"""A checksum in every object, so that bytes that changed on their way or in the store are not taken for KV.
+"""The trailer behind an object's KV. The trailer proves that the store returned the right object, unchanged.
 
-With `integrity: crc32c` an object has a trailer behind the bytes of its block. It is made right after the copy out of the
-block, and compared right before the copy into one, so it covers slot, network and store. Staged transfers only: direct
-ones never pass this process's memory.
+Format 2 has 16 bytes for each part of the object that an engine of another tensor parallel size may read alone (a head):
+- the *tag*: XXH3-64 of the block's key, seeded with the number of the part within the whole block;
+- the *sum*: XXH3-64 of the part's bytes, seeded with the tag. A direct transfer never has the bytes in host memory, so it writes
+  the inverted tag in place of the sum, and compares only the tag.
+Format 1 has no trailer, or with `integrity: crc32c` a CRC of the bytes alone. Model: `DmaMove` of a load.
 """
 
 import importlib
-from collections.abc import Callable
-from typing import Any, Protocol
+from collections.abc import Sequence
+from typing import Any
 
+import numpy as np
 import torch
+from xxhash import xxh3_64_intdigest as xxh3
 
 from kvledger.errors import ConfigError
+from kvledger.keys import KeySpace
+
+ENTRY_BYTES = 16
+"""Of a trailer, for one part. This size also keeps staging rows aligned for copies in wide words."""
 
 
-class Checksum(Protocol):
-    """What is done to rows of a slot, uint8 of shape (objects, object bytes and trailer)."""
-
-    trailer_bytes: int
-
-    def close(self, rows: torch.Tensor) -> None:
-        """Write the trailer of each row."""
-
-    def broken(self, rows: torch.Tensor) -> list[int]:
-        """Rows whose trailer is not that of their bytes."""
-
-
-class NoChecksum:
-    """`integrity: off`: objects have no trailer."""
+class Checksum:
+    """Format 1 without a trailer. `rows` are uint8, one row per key: KV and trailer, or in direct mode the trailer alone."""
 
     trailer_bytes = 0
 
-    def close(self, rows: torch.Tensor) -> None:
-        """Nothing to write."""
+    def write(self, rows: torch.Tensor, keys: Sequence[str]) -> None:
+        """Fill in the trailer of each row."""
 
-    def broken(self, rows: torch.Tensor) -> list[int]:
-        """Nothing to compare."""
-        del rows
+    def wrong(self, rows: torch.Tensor, keys: Sequence[str]) -> list[int]:
+        """The rows that do not hold what was stored under their key."""
+        del rows, keys
         return []
 
 
-class Crc32c:
-    """`integrity: crc32c`: four bytes of checksum, and as many zeros as keep rows aligned for copies in wide words."""
+class KeyedChecksum(Checksum):
+    """Format 2, for objects that hold these `parts` of a block."""
 
-    trailer_bytes = 16
+    def __init__(self, parts: range) -> None:
+        self._parts = parts
+        self.trailer_bytes = ENTRY_BYTES * len(parts)
 
-    def __init__(self, crc32c: Callable[[Any], int]) -> None:
-        self._crc32c = crc32c
+    def write(self, rows: torch.Tensor, keys: Sequence[str]) -> None:
+        kv, trailers = self._split(rows)
+        tags = trailers[:, 0::2] = self._tags(keys)
+        trailers[:, 1::2] = self._sums(kv, tags) if kv.size else ~tags
 
-    def close(self, rows: torch.Tensor) -> None:
-        """Write the trailer of each row."""
-        for row in rows.numpy():
-            row[-self.trailer_bytes :].view("<u4")[:] = (self._of(row), 0, 0, 0)
+    def wrong(self, rows: torch.Tensor, keys: Sequence[str]) -> list[int]:
+        if not keys:
+            return []
+        kv, trailers = self._split(rows)
+        tags, sums = self._tags(keys), trailers[:, 1::2]
+        right = trailers[:, 0::2] == tags
+        if kv.size:
+            right &= (sums == self._sums(kv, tags)) | (sums == ~tags)
+        return [int(row) for row in np.flatnonzero(~right.all(axis=1))]
 
-    def broken(self, rows: torch.Tensor) -> list[int]:
-        """Rows whose trailer is not that of their bytes."""
-        return [i for i, row in enumerate(rows.numpy()) if row[-self.trailer_bytes :].view("<u4")[0] != self._of(row)]
+    def _split(self, rows: torch.Tensor) -> tuple[Any, Any]:
+        array = rows.numpy()
+        return array[:, : -self.trailer_bytes], array[:, -self.trailer_bytes :].view("<u8")
 
-    def _of(self, row: Any) -> int:
-        return self._crc32c(row[: -self.trailer_bytes].data)
+    def _tags(self, keys: Sequence[str]) -> Any:
+        return np.array([[xxh3(key, part) for part in self._parts] for key in map(str.encode, keys)], dtype=np.uint64)
+
+    def _sums(self, kv: Any, tags: Any) -> Any:
+        rows = zip(kv.reshape(*tags.shape, -1), tags.tolist(), strict=True)
+        return np.array([list(map(xxh3, parts, seeds)) for parts, seeds in rows], dtype=np.uint64)
 
 
-def make_checksum(integrity: str) -> Checksum:
-    """What the setting `integrity` asks for.
+class Crc32c(Checksum):
+    """Format 1 with `integrity: crc32c`. Such objects are only read."""
 
-    Raises:
-        ConfigError: the library for it is not installed.
-    """
-    if integrity == "off":
-        return NoChecksum()
-    try:
-        library = importlib.import_module("crc32c")
-    except ImportError as e:
-        raise ConfigError(
-            field="integrity", value=integrity, remedy="pip install 'kvledger[integrity]', or set integrity to 'off'"
-        ) from e
-    return Crc32c(library.crc32c)
+    trailer_bytes = ENTRY_BYTES
+
+    def __init__(self) -> None:
+        try:
+            self._crc32c = importlib.import_module("crc32c").crc32c
+        except ImportError as e:
+            remedy = "pip install 'kvledger[integrity]', or remove this setting: checksums are on by default"
+            raise ConfigError(field="integrity", value="crc32c", remedy=remedy) from e
+
+    def wrong(self, rows: torch.Tensor, keys: Sequence[str]) -> list[int]:
+        del keys
+        pairs = ((row[:-ENTRY_BYTES], row[-ENTRY_BYTES:].view("<u4")[0]) for row in rows.numpy())
+        return [i for i, (kv, crc) in enumerate(pairs) if self._crc32c(kv.data) != crc]
+
+
+def make_checksum(keys: KeySpace, shard: int, integrity: str) -> Checksum:
+    """The checksum of one shard's objects in this key space. Raises ConfigError if its library is missing."""
+    if keys.format == 1:
+        return Crc32c() if integrity == "crc32c" else Checksum()
+    parts = keys.heads.per_shard if keys.heads is not None else 1
+    return KeyedChecksum(range(shard * parts, (shard + 1) * parts))

@@ -1,12 +1,12 @@
 """What every transfer of a rank works with: the store's client, the rank's memory, its ledger, and how calls are made."""
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
 
-from kvledger.keys import Heads, KeySpace
+from kvledger.keys import Heads, KeySpace, Piece, old_key
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
@@ -16,6 +16,7 @@ from kvledger.protocol import Job, Kind
 from kvledger.worker.checksum import Checksum
 from kvledger.worker.layout import CacheLayout
 from kvledger.worker.locked_ledger import LockedRankLedger
+from kvledger.worker.staging import Slot
 
 PARTS_PER_CALL = 512
 """Over TCP a client that queues some 2,048 ranges for one peer is stuck (contract S-11)."""
@@ -41,12 +42,25 @@ class StoreCallError(RuntimeError):
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """The objects of a job that are of one cache group: their positions in it, where they lie, and their size in the store,
-    with the trailer of `integrity`."""
+    """The objects of a job that have the same cache group and format."""
 
     positions: Sequence[int]
     layout: CacheLayout
-    object_bytes: int
+    checksum: Checksum
+
+    @property
+    def object_bytes(self) -> int:
+        """The size of one object in the store."""
+        return self.layout.object_bytes + self.checksum.trailer_bytes
+
+    def segments(self, block_ids: Sequence[int], trailers: Slot) -> tuple[list[list[int]], list[list[int]]]:
+        """Direct transfers: the addresses and sizes of each block's object."""
+        pointers, sizes = self.layout.segments(block_ids)
+        if not self.checksum.trailer_bytes:
+            return pointers, sizes
+        for row, starts in enumerate(pointers):
+            starts.extend(trailers.pointer(row))
+        return pointers, [[*sizes[0], self.checksum.trailer_bytes]] * len(sizes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +72,8 @@ class RankContext:
     layouts: Mapping[int, CacheLayout]
     """By cache group. One that has no layers on this rank is not there."""
     checksum: Checksum
+    old_checksum: Checksum
+    """Of the objects that `Job.old` names."""
     keys: KeySpace
     rank: int
     replicas: int
@@ -91,10 +107,6 @@ class RankContext:
         """The layout of the largest objects."""
         return max(self.layouts.values(), key=lambda layout: layout.object_bytes)
 
-    def object_bytes(self, layout: CacheLayout) -> int:
-        """Bytes of one object in the store: those of a block on this rank, and the trailer of `integrity`."""
-        return layout.object_bytes + self.checksum.trailer_bytes
-
     def share(self, job: Job) -> Sequence[int]:
         """Positions that this rank moves: all of a load; of a store every so many-th, beginning with another one in each job,
         for most jobs have one block."""
@@ -104,14 +116,15 @@ class RankContext:
     def parts(self, job: Job) -> list[Part]:
         """This rank's share of the job by cache groups."""
         share = self.share(job)
-        if len(self.layouts) == 1:
-            (layout,) = self.layouts.values()
-            return [Part(share, layout, self.object_bytes(layout))]
-        by_group: defaultdict[int, list[int]] = defaultdict(list)
+        if len(self.layouts) == 1 and not job.old:
+            return [Part(share, self.largest, self.checksum)]
+        alike: defaultdict[tuple[int, bool], list[int]] = defaultdict(list)
         for position in share:
-            by_group[self.keys.group_of(job.hashes[position])].append(position)
-        parts = [(positions, self.layouts[group]) for group, positions in sorted(by_group.items())]
-        return [Part(positions, layout, self.object_bytes(layout)) for positions, layout in parts]
+            alike[self.keys.group_of(job.hashes[position]), position in job.old].append(position)
+        return [
+            Part(positions, self.layouts[group], self.old_checksum if old else self.checksum)
+            for (group, old), positions in alike.items()
+        ]
 
     def go_on(self, job: Job, *, guarded: bool = False) -> None:
         """Ask before each stage of a job; see `RankLedger.proceed`.
@@ -129,7 +142,21 @@ class RankContext:
 
     def names(self, job: Job) -> list[str]:
         """The job's object keys on this rank, one per position."""
-        return self.keys.object_keys(shard=self.shard, names=job.hashes, epoch=job.epoch)
+        keys = self.keys.object_keys(shard=self.shard, names=job.hashes, epoch=job.epoch)
+        for position in job.old:
+            keys[position] = old_key(keys[position])
+        return keys
+
+    def block_keys(self, job: Job, positions: Sequence[int]) -> list[str]:
+        """The keys that checksums start with. They are the same on every rank of every tensor parallel size."""
+        return self.keys.object_keys(shard=0, names=[job.hashes[p] for p in positions], epoch=job.epoch, of=1)
+
+    def sources(self, job: Job, position: int) -> Iterator[tuple[str, Piece, int]]:
+        """The objects that hold this rank's heads of a block: key, which heads, and how many heads the object has."""
+        of = job.shards[position] or self.heads.shards
+        for piece in self.heads.pieces(self.shard, of):
+            (key,) = self.keys.object_keys(shard=piece.shard, names=[job.hashes[position]], epoch=job.epoch, of=of)
+            yield old_key(key) if position in job.old else key, piece, self.heads.total // of
 
     def call(
         self, operation: str, good: tuple[int, ...], call: Callable[[], list[int]], sizes: Sequence[list[int]] = ()

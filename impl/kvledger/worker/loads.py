@@ -1,175 +1,139 @@
-"""Loads: the store's bytes go into KV blocks directly, or into a staging slot and from there into blocks."""
+"""Loads: the store's bytes go into KV blocks directly, or into a staging slot and from there into blocks.
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+A block counts as loaded only after its trailer was checked. A wrong object is counted and removed, and vLLM computes the block.
+"""
+
+from collections.abc import Callable, Sequence
 
 from kvledger.keys import Piece
-from kvledger.mooncake.codes import is_indeterminate
-from kvledger.protocol import Breaker, Result
-from kvledger.worker.context import NoSlotError, Part, RankContext
+from kvledger.mooncake.codes import Code, is_indeterminate
+from kvledger.protocol import Result
+from kvledger.worker.checksum import ENTRY_BYTES
+from kvledger.worker.context import Part
 from kvledger.worker.head_layouts import HeadsByLayer
 from kvledger.worker.outcome import classify_get
-from kvledger.worker.staging import Slot, StagingArea
+from kvledger.worker.staging import Slot
 from kvledger.worker.transfer import Run, Transfer
 
 Place = Callable[[int, Piece, int], Sequence[tuple[int, int, int]]]
-"""Where heads go: for a position of the job, some heads, and how many there are in the object that they come from, address,
-size and offset in the object of each run of their bytes."""
+"""Where heads go. Takes a row of the batch, some heads, and the number of heads in their object. Returns address, size and offset
+in the object for each range of their bytes."""
 
 
-class DirectLoad(Transfer):
-    """Gets of `batch_objects` blocks at most, into the blocks themselves."""
+class Load(Transfer):
+    """The calls and checks of both modes. Row i of a slot belongs to position `batch[i]` of the job."""
+
+    def _get(
+        self, run: Run, part: Part, batch: Sequence[int], pointers: list[list[int]], sizes: Sequence[list[int]]
+    ) -> Sequence[int]:
+        """Read whole objects. Returns the positions that arrived."""
+        whole = part.object_bytes
+        run.moving = True
+        codes = self.context.get([run.names[p] for p in batch], pointers, sizes, whole)
+        run.moving = any(is_indeterminate(c) for c in codes)
+        failed = {position: code for position, code in zip(batch, codes, strict=True) if code != whole}
+        self._reject(run, [p for p, code in failed.items() if code > 0 or code == Code.CHECKSUM_MISMATCH])
+        return _arrived(run, batch, failed, whole)
+
+    def _get_heads(self, run: Run, part: Part, batch: Sequence[int], slot: Slot, place: Place) -> Sequence[int]:
+        """Read this rank's heads from objects of other tensor parallel sizes. Returns the positions that arrived."""
+        head_bytes = part.layout.object_bytes // self.context.heads.per_shard
+        trailer_at = 0 if self.touches_blocks else part.layout.object_bytes
+        reads: list[tuple[int, str, int, int, int]] = []
+        for row, position in enumerate(batch):
+            for key, piece, width in self.context.sources(run.job, position):
+                reads += [(position, key, *where) for where in place(row, piece, width)]
+                if part.checksum.trailer_bytes:
+                    address = slot.pointer(row)[0] + trailer_at + piece.at * ENTRY_BYTES
+                    offset = width * head_bytes + piece.skip * ENTRY_BYTES
+                    reads.append((position, key, address, piece.heads * ENTRY_BYTES, offset))
+        positions, *columns = map(list, zip(*reads, strict=True))
+        run.moving = True
+        codes = self.context.get_parts(*columns)
+        run.moving = any(is_indeterminate(c) for c in codes)
+        failed = {position: code for position, code in zip(positions, codes, strict=True) if code != 0}
+        return _arrived(run, batch, failed, part.object_bytes)
+
+    def _verified(
+        self, run: Run, part: Part, batch: Sequence[int], arrived: Sequence[int], slot: Slot
+    ) -> Sequence[int]:
+        """The positions that arrived and have the right trailer."""
+        rows = slot.some(_rows(batch, arrived))[:, : part.object_bytes]
+        wrong = {arrived[i] for i in part.checksum.wrong(rows, self.context.block_keys(run.job, arrived))}
+        self._reject(run, sorted(wrong))
+        return [p for p in arrived if p not in wrong]
+
+    def _reject(self, run: Run, positions: Sequence[int]) -> None:
+        """The store returned other bytes than were stored. Nobody shall read these objects again."""
+        if not positions:
+            return
+        meaning = "the store returned a changed object, or the object of another key; it is removed and computed again"
+        self.context.faults.record("get wrong checksum", meaning, count=len(positions))
+        run.outcome.worsen(Result.FAILED)
+        if run.job.shards:
+            self.context.remove([key for p in positions for key, _, _ in self.context.sources(run.job, p)])
+        else:
+            self.context.remove([run.names[p] for p in positions])
+
+
+class DirectLoad(Load):
+    """Gets KV into the blocks themselves, and trailers into a slot."""
 
     touches_blocks = True
 
-    def __init__(self, context: RankContext, breaker: Breaker, batch_objects: int) -> None:
-        super().__init__(context, breaker)
-        self._batch_objects = batch_objects
-
     def _move(self, run: Run) -> None:
-        """The fence comes first: an earlier step may still write the target blocks."""
-        run.fence.wait(self.context.fence_timeout_s)
-        for part, batch in self._batches(run, self._batch_objects):
-            if run.job.shards:
-                arrived = get_elsewhere(self.context, run, batch, part.object_bytes, self._into_blocks(run, part))
-            else:
-                pointers, sizes = part.layout.segments([run.job.block_ids[p] for p in batch])
-                arrived = get_batch(self.context, run, batch, pointers, sizes, part.object_bytes)
-            run.outcome.prove(arrived)
+        run.fence.wait(self.context.fence_timeout_s)  # an earlier step may still write the target blocks
+        super()._move(run)
 
-    def _into_blocks(self, run: Run, part: Part) -> Place:
-        layout = part.layout
-        if not isinstance(layout, HeadsByLayer):
-            raise TypeError(
-                f"job {run.job.job_id} names shards, and nobody knows where heads lie in {layout.describe()}"
+    def _move_batch(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> None:
+        blocks, layout = [run.job.block_ids[p] for p in batch], part.layout
+        slot.rows.zero_()  # the trailer of an earlier load must not pass for this load
+        if not run.job.shards:
+            arrived = self._get(run, part, batch, *part.segments(blocks, slot))
+        elif isinstance(layout, HeadsByLayer):
+            arrived = self._get_heads(
+                run, part, batch, slot, lambda row, piece, n: layout.ranges(blocks[row], piece, n)
             )
-        return lambda position, piece, width: layout.ranges(run.job.block_ids[position], piece, width)
+        else:
+            raise TypeError(f"job {run.job.job_id} names shards, and {layout.describe()} has no known place for heads")
+        run.outcome.prove(self._verified(run, part, batch, arrived, slot))
 
 
-class StagedLoad(Transfer):
-    """Gets into a slot, then copies into the blocks."""
+class StagedLoad(Load):
+    """Gets into a slot, checks the slot, then copies into the blocks."""
 
     touches_blocks = False
 
-    def __init__(self, context: RankContext, breaker: Breaker, staging: StagingArea) -> None:
-        super().__init__(context, breaker)
-        self.staging = staging
+    def _move_batch(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> None:
+        def place(row: int, piece: Piece, _width: int) -> list[tuple[int, int, int]]:
+            size = part.layout.object_bytes // self.context.heads.per_shard
+            return [(slot.pointer(row)[0] + piece.at * size, piece.heads * size, piece.skip * size)]
 
-    def _move(self, run: Run) -> None:
-        """A failed batch ends the job: vLLM recomputes from the first bad block on."""
-        for part in self.context.parts(run.job):
-            left = part.positions
-            while left and run.outcome.result is Result.DONE:
-                self.context.go_on(run.job)
-                with self._slot(run, min(len(left), self.staging.batch_objects)) as slot:
-                    batch, left = left[: len(slot.rows)], left[len(slot.rows) :]
-                    pointers, sizes = (
-                        [slot.pointer(row) for row in range(len(batch))],
-                        [[part.object_bytes]] * len(batch),
-                    )
-                    if run.job.shards:
-                        place = self._into_slot(batch, slot, part.object_bytes)
-                        arrived = get_elsewhere(self.context, run, batch, part.object_bytes, place)
-                    else:
-                        arrived = get_batch(self.context, run, batch, pointers, sizes, part.object_bytes)
-                    self._fill(run, part, batch, arrived, slot)
+        if run.job.shards:
+            arrived = self._get_heads(run, part, batch, slot, place)
+        else:
+            pointers = [slot.pointer(row) for row in range(len(batch))]
+            arrived = self._get(run, part, batch, pointers, [[part.object_bytes]] * len(batch))
+        if verified := self._verified(run, part, batch, arrived, slot):
+            self._fill(run, part, batch, verified, slot)
 
-    def _into_slot(self, batch: Sequence[int], slot: Slot, whole: int) -> Place:
-        """One head after the other; row i of the slot is for position `batch[i]`."""
-        size = whole // self.context.heads.per_shard
-        start = {position: slot.pointer(row)[0] for row, position in enumerate(batch)}
-        return lambda position, piece, _: [(start[position] + piece.at * size, piece.heads * size, piece.skip * size)]
-
-    def _fill(self, run: Run, part: Part, batch: Sequence[int], arrived: Sequence[int], slot: Slot) -> None:
-        """Copy what arrived from the slot into the blocks, in a stage that is not given up halfway.
-
-        The slot's rows are the positions `batch` of the job. Only what is in its block by then has been loaded.
-        """
-        row_of = {position: row for row, position in enumerate(batch)}
-        rows = slot.some([row_of[p] for p in arrived])[:, : part.object_bytes]
-        broken = {arrived[i] for i in self.context.checksum.broken(rows)}
-        if broken:
-            self._reject(run, sorted(broken))
-            arrived = [p for p in arrived if p not in broken]
-            rows = slot.some([row_of[p] for p in arrived])
-        if not arrived:
-            return
+    def _fill(self, run: Run, part: Part, batch: Sequence[int], verified: Sequence[int], slot: Slot) -> None:
+        """Copy from the slot into the blocks. The job is not given up during this copy."""
+        rows = slot.some(_rows(batch, verified))[:, : part.layout.object_bytes]
         run.fence.wait(self.context.fence_timeout_s)  # an earlier step may still write the target blocks
         self.context.go_on(run.job, guarded=True)
-        part.layout.scatter([run.job.block_ids[p] for p in arrived], rows[:, : part.layout.object_bytes])
+        part.layout.scatter([run.job.block_ids[p] for p in verified], rows)
         self.context.go_on(run.job)
-        run.outcome.prove(arrived)
-
-    def _reject(self, run: Run, positions: Sequence[int]) -> None:
-        """These arrived, and are not what was stored: nobody shall read them again."""
-        self.context.faults.record(
-            "get wrong checksum", "objects that changed in the store or on the way; removed", count=len(positions)
-        )
-        for position in positions:
-            run.note(position, Result.FAILED, 0)
-        self.context.remove([run.names[p] for p in positions])
-
-    @contextmanager
-    def _slot(self, run: Run, count: int) -> Iterator[Slot]:
-        """A slot for the next objects. One whose bytes may still move goes to quarantine instead of back."""
-        slot = self.staging.take(count, self.context.slot_timeout_s)
-        if slot is None:
-            raise NoSlotError(self.context.slot_timeout_s)
-        try:
-            self.context.go_on(run.job)
-            yield slot
-        finally:
-            if run.moving:
-                self.staging.quarantine(slot)
-            else:
-                self.staging.give_back(slot)
+        run.outcome.prove(verified)
 
 
-def get_batch(
-    context: RankContext,
-    run: Run,
-    batch: Sequence[int],
-    pointers: list[list[int]],
-    sizes: Sequence[list[int]],
-    whole: int,
-) -> Sequence[int]:
-    """One call of the store; the positions that arrived whole, with so many bytes. Notes what failed."""
-    run.moving = True
-    codes = context.get([run.names[p] for p in batch], pointers, sizes, whole)
-    run.moving = any(c < 0 and is_indeterminate(c) for c in codes)
-    if codes.count(whole) == len(codes):
-        return batch
-    for position, code in zip(batch, codes, strict=True):
-        if code != whole:
-            run.note(position, classify_get(code, whole), code)
-    return [position for position, code in zip(batch, codes, strict=True) if code == whole]
+def _rows(batch: Sequence[int], positions: Sequence[int]) -> list[int]:
+    wanted = set(positions)
+    return [row for row, position in enumerate(batch) if position in wanted]
 
 
-def get_elsewhere(context: RankContext, run: Run, batch: Sequence[int], whole: int, place: Place) -> Sequence[int]:
-    """As `get_batch`, of objects that engines of other tensor parallel sizes may have stored: of each block the heads of this
-    rank, out of as many objects as they lie in.
-    """
-    heads = context.heads
-    names: list[str] = []
-    pointers: list[int] = []
-    sizes: list[int] = []
-    offsets: list[int] = []
-    positions: list[int] = []
-    for position in batch:
-        of = run.job.shards[position] or heads.shards
-        for piece in heads.pieces(context.shard, of):
-            name = run.job.hashes[position]
-            keys = context.keys.object_keys(shard=piece.shard, names=[name], epoch=run.job.epoch, of=of)
-            for pointer, size, offset in place(position, piece, heads.total // of):
-                names += keys
-                pointers.append(pointer)
-                sizes.append(size)
-                offsets.append(offset)
-                positions.append(position)
-    run.moving = True
-    codes = context.get_parts(names, pointers, sizes, offsets)
-    run.moving = any(is_indeterminate(c) for c in codes)
-    failed = {position: code for position, code in zip(positions, codes, strict=True) if code != 0}
+def _arrived(run: Run, batch: Sequence[int], failed: dict[int, int], whole: int) -> list[int]:
+    """Note the codes of the positions that failed. Returns the other positions."""
     for position, code in failed.items():
         run.note(position, classify_get(code, whole), code)
     return [position for position in batch if position not in failed]

@@ -40,6 +40,10 @@ class LockedRankLedger:
         with self._changed:
             return self._ledger.proceed(job_id, self._clock(), guarded=guarded)
 
+    def check_pinned(self, job_id: int) -> None:
+        with self._changed:
+            self._ledger.check_pinned(job_id)
+
     def copied(self, job_id: int) -> bool:
         with self._changed:
             done = self._ledger.copied(job_id)

@@ -7,7 +7,7 @@ Hook → action: `bind` (jobs told; leftovers of a step whose saves were never s
 import logging
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import torch
@@ -22,6 +22,7 @@ from kvledger.observe.meter import Figures, Meter
 from kvledger.protocol import Copied, Job, Kind, RankLedger, RankSnapshot, RankView, Report, StepPlan
 from kvledger.shutdown import shutdown_budget_s
 from kvledger.worker.checksum import make_checksum
+from kvledger.worker.clock import RunningClock
 from kvledger.worker.context import RankContext
 from kvledger.worker.fence import Fence, record_fence
 from kvledger.worker.head_layouts import HeadsByLayer, HeadsFirst
@@ -75,7 +76,7 @@ class RankSide:
         client: StoreClient,
         replicas: int = 1,
         whole_loads: bool = False,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] | None = None,
         record_fence: Callable[[torch.device], Fence] = record_fence,
     ) -> None:
         self._settings = settings
@@ -84,7 +85,7 @@ class RankSide:
         self._whole_loads = whole_loads
         self._keys = keys
         self._client = client
-        self._clock = clock
+        self._clock = clock = clock or RunningClock()
         self._record_fence = record_fence
         self._direct = settings.is_direct
         stuck_after_s = settings.transfer_timeout_s + (settings.quarantine_s if self._direct else 0.0)
@@ -127,11 +128,13 @@ class RankSide:
             layouts = {group: HeadsByLayer(layout.layers, heads.per_shard) for group, layout in layouts.items()}
         elif heads is not None and heads.per_shard > 1:
             layouts = {group: HeadsFirst(layout.layers, heads.per_shard) for group, layout in layouts.items()}
+        shard = self._rank // self._replicas
         context = RankContext(
             ledger=self._ledger,
             client=self._client,
             layouts=layouts,
-            checksum=make_checksum(self._settings.integrity),
+            checksum=make_checksum(self._keys, shard, self._settings.integrity),
+            old_checksum=make_checksum(replace(self._keys, format=1), shard, self._settings.integrity),
             keys=self._keys,
             rank=self._rank,
             replicas=self._replicas,
@@ -196,6 +199,8 @@ class RankSide:
         self._loads.update((job.job_id, (job, late)) for job in plan.jobs if job.kind is Kind.LOAD)
         for job_id in plan.cancelled:
             self._ledger.cancel(job_id)  # no fault: a client has hung up
+        if plan.discard and self._threads is not None:
+            self._threads.discard(plan.discard)
 
     def start_loads(self) -> None:
         """`RankAccept` for the step's loads (vLLM hook `start_load_kv`)."""
@@ -386,6 +391,8 @@ class RankSide:
             self._threads.end_waiting()
         self._client.close(max(0.1, deadline - time.monotonic()))
         self._faults.flush()
+        if isinstance(self._clock, RunningClock):
+            self._clock.close()
 
     def _leave(self, lane: WorkerThread[Any]) -> None:
         """The lane is still inside a call at shutdown: what it does to a slot is nobody's concern any more."""

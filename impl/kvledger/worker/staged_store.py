@@ -4,8 +4,10 @@ So the next blocks are copied while the store is busy with the last ones, a call
 the store has no room for waits in its slot, not in a KV block.
 """
 
+import logging
 from collections.abc import Sequence
 
+from kvledger.errors import ProtocolError
 from kvledger.mooncake.codes import is_indeterminate
 from kvledger.protocol import Breaker, Job, Kind, Result
 from kvledger.worker.context import GivenUpError, NoSlotError, Part, RankContext, StoreCallError
@@ -59,6 +61,9 @@ class StagedStore:
         except NoSlotError as e:  # the store takes nothing, and has not seen these blocks
             faults.raised(NAME, e)
             progress.worsen(Result.UNAVAILABLE)
+        except ProtocolError as e:
+            faults.record("copy after release", f"{e}; the copy is not stored; report this bug", level=logging.ERROR)
+            progress.worsen(Result.FAILED)
         except FenceTimeoutError as e:
             faults.raised(NAME, e)
             progress.worsen(Result.FAILED)
@@ -89,8 +94,10 @@ class StagedStore:
         positions = left[: len(slot.rows)]
         try:
             self.context.go_on(job)
+            self.context.ledger.check_pinned(job.job_id)
             part.layout.gather([job.block_ids[p] for p in positions], slot.rows[:, : part.layout.object_bytes])
-            self.context.checksum.close(slot.rows[:, : part.object_bytes])
+            self.context.ledger.check_pinned(job.job_id)
+            part.checksum.write(slot.rows[:, : part.object_bytes], self.context.block_keys(job, positions))
             self.context.go_on(job)  # given up meanwhile: the copied bytes may be another request's
         except BaseException:
             self.staging.give_back(slot)

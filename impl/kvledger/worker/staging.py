@@ -44,21 +44,23 @@ class StagingArea:
         total_bytes: int,
         batch_bytes: int,
         object_bytes: int,
+        trailer_bytes: int = 0,
         pin_memory: bool,
         quarantine_s: float,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.batch_objects = batch_bytes // object_bytes
-        self._count = total_bytes // object_bytes
-        if min(self.batch_objects, self._count) < 1:
+        if min(batch_bytes, total_bytes) < object_bytes:
             raise ConfigError(
                 field="max_batch_bytes",
                 value=batch_bytes,
                 remedy=f"one KV block of this rank takes {object_bytes} bytes; raise max_batch_bytes "
                 f"(and staging_bytes, of which a lane has {total_bytes}) so that at least one fits",
             )
-        self.buffer = torch.empty(self._count * object_bytes, dtype=torch.uint8, pin_memory=pin_memory)
-        self._rows = self.buffer.view(self._count, object_bytes)
+        pitch = object_bytes + trailer_bytes  # settings that just fit the KV of one block are enough
+        self._count = max(1, total_bytes // pitch)
+        self.buffer = torch.empty(self._count * pitch, dtype=torch.uint8, pin_memory=pin_memory)
+        self._rows = self.buffer.view(self._count, pitch)
         self._held: dict[int, tuple[int, float]] = {}  # first row -> row after the last, and when they are free again
         self._quarantine_s = quarantine_s
         self._clock = clock

@@ -5,7 +5,8 @@ other waits for the store. Direct: one lane for stores, one for loads. Loads nev
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterator
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -25,6 +26,8 @@ from kvledger.worker.transfer import Transfer
 
 logger = logging.getLogger(__name__)
 
+TRAILER_AREA_BYTES = 4 << 20
+"""Direct transfers: host memory of each lane for trailers. It is enough for hundreds of calls in quarantine."""
 STAGED_LOADS = 2
 """Loads that run at a time: one copies into blocks while the other waits for the store."""
 
@@ -52,9 +55,8 @@ class TransferThreads:
 
     def _direct_stages(self) -> dict[Kind, list[Stage]]:
         self.register_blocks()
-        batch = self._direct_batch()
-        store = self.store = DirectStore(self._context, self._breaker(), batch)
-        self.loads = [DirectLoad(self._context, self._breaker(), batch)]
+        store = self.store = DirectStore(self._context, self._breaker(), self._trailers())
+        self.loads = [DirectLoad(self._context, self._breaker(), self._trailers())]
         return {
             Kind.STORE: [[self._job_lane("store", Kind.STORE, store.run)]],
             Kind.LOAD: [self._load_lanes()],
@@ -120,7 +122,8 @@ class TransferThreads:
         area = StagingArea(
             total_bytes=self._settings.staging_bytes // len(Kind),
             batch_bytes=self._settings.max_batch_bytes,
-            object_bytes=self._context.object_bytes(self._context.largest),
+            object_bytes=self._context.largest.object_bytes,
+            trailer_bytes=self._context.checksum.trailer_bytes,
             pin_memory=self._context.device.type == "cuda",
             quarantine_s=self._settings.quarantine_s,
             clock=self._context.clock,
@@ -129,9 +132,20 @@ class TransferThreads:
         self._areas.append(area)
         return area
 
-    def _direct_batch(self) -> int:
+    def _trailers(self) -> StagingArea:
+        size = self._context.checksum.trailer_bytes
         segments = max(layout.segments_per_object for layout in self._context.layouts.values())
-        return objects_per_call(self._settings, segments, self._context.largest.object_bytes)
+        area = StagingArea(
+            total_bytes=TRAILER_AREA_BYTES,
+            batch_bytes=objects_per_call(self._settings, segments, self._context.largest.object_bytes, bool(size))
+            * (size or 1),
+            object_bytes=size or 1,
+            pin_memory=False,
+            quarantine_s=self._settings.quarantine_s,
+            clock=self._context.clock,
+        )
+        area.register(self._context.client.register)
+        return area
 
     # -- memory --------------------------------------------------------------
 
@@ -182,6 +196,11 @@ class TransferThreads:
                     lane.name,
                     START_TIMEOUT_S,
                 )
+
+    def discard(self, jobs: Iterable[Job]) -> None:
+        """Remove the objects of these store jobs, without holding up the step. This happens only after a bug."""
+        keys = [key for job in jobs for key in self._context.names(job)]
+        threading.Thread(target=self._context.remove, args=(keys,), name="kvledger-discard", daemon=True).start()
 
     def obstacle(self, kind: Kind, given_up: Collection[int]) -> str:
         """Why no job of this kind can be run now; empty if it can."""
@@ -260,7 +279,7 @@ def running_jobs(lane: WorkerThread[Any]) -> set[int]:
     return {work.job_id} if isinstance(work, Job) else {batch.job.job_id for batch in work}
 
 
-def objects_per_call(settings: Settings, segments: int, size: int) -> int:
+def objects_per_call(settings: Settings, segments: int, size: int, trailer: bool = False) -> int:
     """Direct transfers: objects of so many segments and bytes in one call, such that the calls of both lanes together stay
     below the limits.
 
@@ -271,7 +290,8 @@ def objects_per_call(settings: Settings, segments: int, size: int) -> int:
     """
     most = settings.max_batch_bytes // size
     if settings.protocol == "tcp":
-        most = min(most, settings.max_segments_in_flight // len(Kind) // segments)
+        room = settings.max_segments_in_flight // len(Kind)
+        most = min(most, room // segments, max(1, room // (segments + trailer)))
     if most < 1:
         raise ConfigError(
             field="transfer_mode",

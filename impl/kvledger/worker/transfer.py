@@ -6,7 +6,8 @@ more, because its blocks may belong to someone else by then.
 """
 
 import abc
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import InitVar, dataclass, field
 from typing import ClassVar
 
@@ -14,6 +15,7 @@ from kvledger.protocol import Breaker, Job, Result
 from kvledger.worker.context import GivenUpError, NoSlotError, Part, RankContext, StoreCallError
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.outcome import Outcome, says_store_down
+from kvledger.worker.staging import Slot, StagingArea
 
 
 @dataclass(slots=True)
@@ -46,13 +48,15 @@ class Transfer(abc.ABC):
     touches_blocks: ClassVar[bool]
     """Whether the store reads or writes KV blocks themselves, and not a slot."""
 
-    def __init__(self, context: RankContext, breaker: Breaker) -> None:
+    def __init__(self, context: RankContext, breaker: Breaker, staging: StagingArea) -> None:
         self.context = context
         self.breaker = breaker
+        self.staging = staging
+        """Rows for whole objects, or in direct mode for their trailers."""
 
     @abc.abstractmethod
-    def _move(self, run: Run) -> None:
-        """Move the job's objects."""
+    def _move_batch(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> None:
+        """Move the objects at these positions of the job. The slot has one row for each."""
 
     def run(self, job: Job, fence: Fence) -> None:
         """From `RankStart` to `RankFinish` or `RankQuarantine`: run the job to its one exit."""
@@ -93,15 +97,27 @@ class Transfer(abc.ABC):
         else:
             self.context.ledger.finish(job.job_id, result, bad)
 
-    def _batches(
-        self, run: Run, size: int, *, only: Collection[int] | None = None
-    ) -> Iterator[tuple[Part, Sequence[int]]]:
-        """Batches of positions (`only` these), each of one cache group, as long as everything goes well and the job is still
-        ours."""
+    def _move(self, run: Run) -> None:
+        """Move the objects that are not proven yet, batch by batch. A failed batch ends the job."""
         for part in self.context.parts(run.job):
-            positions = part.positions if only is None else [p for p in part.positions if p in only]
-            for start in range(0, len(positions), size):
-                if run.outcome.result is not Result.DONE:
-                    return
+            left = [p for p in part.positions if p in run.outcome.unproven]
+            while left and run.outcome.result is Result.DONE:
                 self.context.go_on(run.job)
-                yield part, positions[start : start + size]
+                with self._slot(run, min(len(left), self.staging.batch_objects)) as slot:
+                    batch, left = left[: len(slot.rows)], left[len(slot.rows) :]
+                    self._move_batch(run, part, batch, slot)
+
+    @contextmanager
+    def _slot(self, run: Run, count: int) -> Iterator[Slot]:
+        """A slot for the next objects. The slot goes to quarantine if its bytes may still move."""
+        slot = self.staging.take(count, self.context.slot_timeout_s)
+        if slot is None:
+            raise NoSlotError(self.context.slot_timeout_s)
+        try:
+            self.context.go_on(run.job)
+            yield slot
+        finally:
+            if run.moving:
+                self.staging.quarantine(slot)
+            else:
+                self.staging.give_back(slot)

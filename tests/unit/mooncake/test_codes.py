@@ -5,7 +5,7 @@ import pytest
 from kvledger.mooncake import codes
 from kvledger.mooncake.codes import Code
 
-FINAL = (-200, -600, -704, -705, -707, -900)
+FINAL = (-200, -600, -704, -705, -707, -801, -900)
 
 
 def test_every_code_has_a_meaning() -> None:
@@ -20,7 +20,7 @@ def test_codes_that_prove_that_nothing_moves(code: int) -> None:
     assert not codes.is_indeterminate(code)
 
 
-@pytest.mark.parametrize("code", [-800, -801, -1, -2, -500, -901, -999, -123456])
+@pytest.mark.parametrize("code", [-800, -1, -2, -500, -901, -999, -123456])
 def test_everything_else_is_indeterminate(code: int) -> None:
     assert codes.is_indeterminate(code)
     assert not codes.is_final(code)

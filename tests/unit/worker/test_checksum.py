@@ -1,53 +1,62 @@
-"""Checksums of objects: made, compared, and refused where their library is missing."""
+"""Trailers of objects: their format, and what they notice."""
 
+import struct
 import sys
 
 import pytest
 import torch
+from xxhash import xxh3_64_intdigest as xxh3
 
 from kvledger.errors import ConfigError
-from kvledger.worker.checksum import Crc32c, NoChecksum, make_checksum
+from kvledger.keys import Heads, KeySpace
+from kvledger.worker.checksum import make_checksum
+
+KEYS = ["a", "b", "c"]
+SHARED, OLD = KeySpace(namespace="n", heads=Heads(4, 2)), KeySpace(namespace="n", format=1)
+SECOND_SHARD = make_checksum(SHARED, 1, "on")
 
 
-def sealed_rows() -> tuple[torch.Tensor, Crc32c]:
-    checksum = make_checksum("crc32c")
-    assert isinstance(checksum, Crc32c)
-    rows = torch.randint(0, 255, (4, 64 + checksum.trailer_bytes), dtype=torch.uint8)
-    checksum.close(rows)
-    return rows, checksum
+def written() -> torch.Tensor:
+    """Three objects of two heads with 8 bytes each."""
+    rows = torch.arange(3 * 48, dtype=torch.uint8).view(3, 48)
+    SECOND_SHARD.write(rows, KEYS)
+    return rows
 
 
-def test_rows_are_whole_as_long_as_no_byte_of_them_changes():
-    rows, checksum = sealed_rows()
-    assert checksum.broken(rows) == []
-    for at in (0, 63, 64, 67):
-        changed = rows.clone()
-        changed[2, at] ^= 1
-        assert checksum.broken(changed) == [2]
+def test_the_trailer_has_a_tag_and_a_sum_for_each_head():
+    row, third, fourth = bytes(written()[1].tolist()), xxh3(b"b", 2), xxh3(b"b", 3)
+    assert struct.unpack("<4Q", row[16:]) == (third, xxh3(row[:8], third), fourth, xxh3(row[8:16], fourth))
+    assert make_checksum(KeySpace(namespace="n"), 3, "on").trailer_bytes == 16
 
 
-def test_it_is_the_checksum_of_the_standard():
-    """CRC-32C of 32 zeros and of 32 ones (RFC 3720, appendix B.4)."""
-    checksum = make_checksum("crc32c")
-    rows = torch.zeros((2, 32 + checksum.trailer_bytes), dtype=torch.uint8)
-    rows[1, :32] = 0xFF
-    checksum.close(rows)
-    assert [bytes(row[32:36].tolist()).hex() for row in rows] == ["aa36918a", "43aba862"]
-    assert not rows[:, 36:].any()
+def test_every_flipped_bit_is_noticed():
+    for bit in range(48 * 8):
+        rows = written()
+        rows[2, bit // 8] ^= 1 << bit % 8
+        assert SECOND_SHARD.wrong(rows, KEYS) == [2]
+    assert SECOND_SHARD.wrong(written()[:0], []) == []
 
 
-def test_off_leaves_rows_as_they_are():
-    checksum = make_checksum("off")
-    assert isinstance(checksum, NoChecksum)
-    rows = torch.zeros((2, 64), dtype=torch.uint8)
-    checksum.close(rows)
-    assert not rows.any()
-    assert checksum.broken(rows) == []
+@pytest.mark.parametrize("writer", [0, 16], ids=["staged", "direct"])
+@pytest.mark.parametrize("reader", [0, 16], ids=["staged", "direct"])
+def test_an_object_belongs_to_one_key_and_shard_in_every_mode(writer, reader):
+    rows = torch.zeros((3, 48), dtype=torch.uint8)
+    SECOND_SHARD.write(rows[:, writer:], KEYS)
+    assert SECOND_SHARD.wrong(rows[:, reader:], ["b", "a", "c"]) == [0, 1]
+    assert make_checksum(SHARED, 0, "on").wrong(rows[:, reader:], KEYS) == [0, 1, 2]
 
 
-def test_without_the_library_the_remedy_is_named(monkeypatch):
+def test_format_1_has_the_crc_of_the_standard_or_no_trailer():
+    """The CRC-32C of 32 zeros is in RFC 3720, appendix B.4."""
+    rows = torch.tensor([list(bytes(32) + bytes.fromhex("aa36918a") + bytes(12))] * 3, dtype=torch.uint8)
+    rows[1, 31] = 1
+    assert make_checksum(OLD, 0, "crc32c").wrong(rows, KEYS) == [1]
+    assert make_checksum(OLD, 0, "on").wrong(rows, KEYS) == []
+
+
+def test_crc32c_needs_its_library(monkeypatch):
     monkeypatch.setitem(sys.modules, "crc32c", None)
     with pytest.raises(ConfigError) as refusal:
-        make_checksum("crc32c")
+        make_checksum(OLD, 0, "crc32c")
     assert (refusal.value.field, refusal.value.value) == ("integrity", "crc32c")
-    assert refusal.value.remedy == "pip install 'kvledger[integrity]', or set integrity to 'off'"
+    assert "kvledger[integrity]" in refusal.value.remedy

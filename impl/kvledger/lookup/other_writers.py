@@ -1,12 +1,12 @@
-"""Blocks that the store has from engines of another tensor parallel size, whose objects hold more heads, or fewer.
+"""Blocks that the store has under other keys: from engines of another tensor parallel size, or in format 1.
 
 Spec: `InStore` (whoever stored it). A block counts as found if one engine's shards of it are all there.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
-from kvledger.keys import Heads, KeySpace
+from kvledger.keys import KeySpace, old_key
 from kvledger.lookup.questions import Lookup, leading
 
 
@@ -19,15 +19,18 @@ class Stretch:
     names: Sequence[bytes]
     shards: Sequence[int]
     of: int = 0
+    old: bool = False
+    """Whether the keys are those of format 1."""
     found: list[int] = field(default_factory=list)
     """For each name 1 if every shard is there, 0 if one is not, or a code."""
 
     def keys(self, space: KeySpace) -> list[str]:
         """What to ask the store, shard by shard."""
         epoch = self.lookup.epoch
-        return [
+        keys = [
             key for s in self.shards for key in space.object_keys(shard=s, names=self.names, epoch=epoch, of=self.of)
         ]
+        return list(map(old_key, keys)) if self.old else keys
 
     def hear(self, answers: Sequence[Sequence[int]]) -> None:
         """The store's answer for each shard and name."""
@@ -44,32 +47,36 @@ class Stretch:
         return self.leading < len(self.found) and self.found[self.leading] < 0
 
 
-def find_elsewhere(
-    stretches: Sequence[Stretch], heads: Heads, stages: int, ask: Callable[[Sequence[Stretch]], None]
-) -> None:
-    """Add what others have stored. Where a lookup ends, one object of each size says whether there is more to ask.
+def other_writers(keys: KeySpace, shards: int) -> list[tuple[range, int, bool]]:
+    """The other forms in which a block may be stored, the best first: `Stretch.shards`, `of` and `old`."""
+    sizes = [(range(shards), 0)]
+    if keys.heads is not None:
+        stages = shards // keys.heads.shards
+        sizes += [(range(of * stages), of) for of in keys.heads.others()]
+    return [(*size, False) for size in sizes[1:]] + [(*size, True) for size in sizes if keys.reads_old]
 
-    `stages` of pipeline parallelism have the same shards each. A miss costs one more call, for all lookups together.
+
+def find_elsewhere(
+    stretches: Sequence[Stretch], others: Sequence[tuple[range, int, bool]], ask: Callable[[Sequence[Stretch]], None]
+) -> None:
+    """Add what `other_writers` have stored. Where a lookup ends, one object of each writer says whether there is more.
+
+    A miss costs one more call, for all lookups together.
     """
-    others = heads.others()
-    ends = [one for one in stretches if others and one.leading < len(one.names) and not one.failed]
-    while ends:
+    ends = list(stretches) if others else []
+    while ends := [one for one in ends if one.leading < len(one.names) and not one.failed]:
         signs = [
-            replace(one, names=one.names[one.leading : one.leading + 1], shards=[of * stages - 1], of=of, found=[])
+            [Stretch(one.lookup, [one.names[one.leading]], shards[-1:], of, old) for shards, of, old in others]
             for one in ends
-            for of in others
         ]
-        ask(signs)
+        ask([sign for mine in signs for sign in mine])
         more = []
-        for one in ends:
-            mine, signs = signs[: len(others)], signs[len(others) :]
-            of = next((sign.of for sign in mine if sign.found == [1]), 0)
-            if of:
-                more.append(
-                    (one, replace(one, names=one.names[one.leading :], shards=range(of * stages), of=of, found=[]))
-                )
+        for one, mine in zip(ends, signs, strict=True):
+            there = [writer for writer, sign in zip(others, mine, strict=True) if sign.found == [1]]
+            if there:
+                more.append((one, Stretch(one.lookup, one.names[one.leading :], *there[0])))
         ask([there for _, there in more])
-        ends = [one for one, there in more if _add(one, there) and one.leading < len(one.names) and not one.failed]
+        ends = [one for one, there in more if _add(one, there)]
 
 
 def _add(one: Stretch, there: Stretch) -> bool:
@@ -78,5 +85,5 @@ def _add(one: Stretch, there: Stretch) -> bool:
     for i, found in enumerate(there.found, first):
         if found == 1 and one.found[i] != 1:
             one.found[i] = 1
-            one.lookup.elsewhere[one.names[i]] = there.of
+            one.lookup.elsewhere[one.names[i]] = there.of, there.old
     return one.leading > first
