@@ -1,6 +1,7 @@
 """`kvledger-conformance`: run the suite on a connector, replay a finding, compare results."""
 
 import argparse
+import dataclasses
 import itertools
 import json
 import logging
@@ -70,6 +71,11 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument("--profile", default="dev", choices=PROFILES)
     run.add_argument("--seconds", type=float, help="bound for all machines together")
     run.add_argument("--machines", help="comma-separated, or none; default: all")
+    run.add_argument(
+        "--damage", metavar="KINDS",
+        help="what the store does to objects, comma-separated: swap, stale, foreign-end, foreign-start, flip; "
+        "none for a connector that trusts its store; default: all, and for kvledger-direct the first three",
+    )  # fmt: skip
     run.add_argument("--reuse-ids", default="at once", choices=["at once", "later", "never"])
     run.add_argument(
         "--depth", type=int, default=1, choices=[1, 2], help="steps in flight (2: asynchronous scheduling)"
@@ -144,10 +150,12 @@ def _run(arguments: argparse.Namespace) -> int:
     from kvledger_conformance.suite import loading
 
     target = loading.target_for(arguments.target, arguments.extra)
-    from kvledger_conformance.suite import machines, report, runner
+    from kvledger_conformance.suite import damage, machines, report, runner
     from kvledger_conformance.suite.properties import PROPERTIES
 
-    chosen = _machines(arguments.machines, tuple(machines.MACHINES))
+    chosen = _chosen("machine", arguments.machines, tuple(machines.MACHINES))
+    if arguments.damage is not None:
+        target = dataclasses.replace(target, damages=_chosen("damage", arguments.damage, tuple(damage.DAMAGES)))
     result = runner.run(
         target,
         arguments.profile,
@@ -177,17 +185,21 @@ def _run(arguments: argparse.Namespace) -> int:
     best = report.shortest(result.findings)
     for name, finding in best.items():
         print(f"\n--- {name}: {finding.found_by} {finding.source}\n{finding.story}")
+    if "wrong-objects-refused" in best:
+        print(
+            "\nwrong-objects-refused needs a checksum. If the connector is meant to trust its store, use --damage none."
+        )
     print(
         f"\n{target.version()}: {len(best)} of {len(PROPERTIES)} properties broken: {', '.join(sorted(best)) or 'none'}"
     )
     return status(not best)
 
 
-def _machines(text: str | None, known: tuple[str, ...]) -> tuple[str, ...]:
-    chosen = known if text is None else () if text == "none" else tuple(text.split(","))
+def _chosen(what: str, text: str | None, known: tuple[str, ...]) -> tuple[str, ...]:
+    chosen = known if text is None or text == "all" else () if text == "none" else tuple(text.split(","))
     unknown = sorted(set(chosen) - set(known))
     if unknown:
-        raise UsageError(f"there is no machine {', '.join(unknown)}", f"machines: {', '.join(known)}; or none")
+        raise UsageError(f"there is no {what} {', '.join(unknown)}", f"{what}s: {', '.join(known)}; or none")
     return chosen
 
 
@@ -197,9 +209,10 @@ def _replay(arguments: argparse.Namespace) -> int:
     stored = _read(arguments.files[0], ("target", "shape", "script"))
     target = loading.target_for(stored["target"], arguments.extra or stored.get("extra"))
     from kvledger_conformance.engine import compat
-    from kvledger_conformance.suite import driver
+    from kvledger_conformance.suite import damage, driver
     from kvledger_conformance.suite.properties import Impossible
 
+    target = dataclasses.replace(target, damages=tuple(damage.DAMAGES))  # the script says which damage happens
     try:
         shape, past = compat.Shape(**stored["shape"]), frozenset(stored.get("past", ()))
         violation = driver.replay(target, shape, stored["script"], past=past)

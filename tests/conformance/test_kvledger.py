@@ -6,7 +6,9 @@ import pytest
 
 from conformance.refinement.targets import find
 from kvledger.cache.groups import GroupPlan
-from kvledger_conformance.suite import machines
+from kvledger.protocol import RankLedger
+from kvledger.worker.staged_store import StagedStore
+from kvledger_conformance.suite import machines, targets
 from kvledger_conformance.suite.driver import replay
 from kvledger_conformance.suite.properties import CONTRACT, PROPERTIES, Impossible
 from kvledger_conformance.suite.scenarios import SCENARIOS
@@ -48,6 +50,7 @@ def test_machine_finds_nothing(mode, name, depth):
     assert violation is None, violation.story
     assert machine.tally.runs >= 8
     assert sum(machine.tally.actions.values()) >= 60
+    assert name != "damage" or machine.tally.seen["damaged object read"] >= 1
 
 
 @pytest.mark.parametrize(
@@ -73,6 +76,22 @@ def test_a_load_that_fails_in_part_is_taken_back_whole(monkeypatch):
     violation = machines.run_machine(machine, "ci", max_examples=40)
     assert violation is not None
     assert "block-level load failures" in violation.what
+
+
+def test_blocks_that_are_released_with_the_first_slot_are_found(monkeypatch):
+    copy_some = StagedStore._copy_some
+
+    def release_early(store, progress, *rest):
+        count = copy_some(store, progress, *rest)
+        store.context.ledger.copied(progress.job.job_id)
+        return count
+
+    monkeypatch.setattr(StagedStore, "_copy_some", release_early)
+    monkeypatch.setattr(RankLedger, "check_pinned", lambda _self, _job_id: None)  # kvledger's own check comes first
+    (scenario,) = (s for s in SCENARIOS if s.name == "a store job of several staging slots")
+    violation = replay(targets.KVLEDGER, scenario.shape, scenario.script)
+    assert violation is not None
+    assert violation.name == scenario.breaks
 
 
 def test_machines_reach_what_they_are_for():

@@ -63,6 +63,8 @@ SCRIPT: list[tuple[str, Call]] = [
     ("remove while it is read", lambda s, r, p, q: s.remove("a")),
     ("remove what is not there", lambda s, r, p, q: s.remove("nowhere")),
     ("remove by force", lambda s, r, p, q: s.remove("a", True)),
+    ("remove several, what is read stays", lambda s, r, p, q: s.batch_remove(["b", "nowhere"])),
+    ("remove several by force", lambda s, r, p, q: s.batch_remove(["b", "nowhere"], True)),
     ("after it", lambda s, r, p, q: s.batch_is_exist(["a", "b", "c", "m", "u"])),
     ("remove all by force", lambda s, r, p, q: s.remove_all(True)),
     ("after that", lambda s, r, p, q: s.batch_is_exist(["a", "b", "c", "m", "u"])),

@@ -22,7 +22,7 @@ from kvledger_conformance.engine.memory import Rank
 from kvledger_conformance.engine.watch import settle
 from kvledger_conformance.store.transfer import Transfer, read_segments
 from kvledger_conformance.store.world import World
-from kvledger_conformance.suite.properties import Violation, require
+from kvledger_conformance.suite.properties import WRONG_KV, Violation, require
 
 
 class ForwardFailedError(RuntimeError):
@@ -47,6 +47,16 @@ class LoadWatch:
     request: Request
 
 
+@dataclass(frozen=True, slots=True)
+class Put:
+    """An object as a rank stored it."""
+
+    key: str
+    data: bytes
+    rank: int
+    weights: int
+
+
 @dataclass
 class Engine:
     """See the module's docstring. Built by `build_engine`."""
@@ -67,6 +77,9 @@ class Engine:
     attempts: dict[int, int] = field(default_factory=dict)
     loaded: dict[str, int] = field(default_factory=dict)
     """Tokens of the last hit in the store, by request id."""
+    computed: Counter[str] = field(default_factory=Counter)
+    """Tokens that were scheduled, by request id."""
+    puts: list[Put] = field(default_factory=list)
     incarnation: dict[int, int] = field(default_factory=dict)
     found: list[Violation] = field(default_factory=list)
     accepted: list[Request] = field(default_factory=list)
@@ -174,15 +187,20 @@ class Engine:
 
     def breach(self, name: str, what: str) -> None:
         """A property is broken: raise, unless this run looks past that property for what lies behind it."""
-        if name not in self.past:
-            raise Violation(name, what)
+        if violation := self._violation(name, what):
+            raise violation
+
+    def _violation(self, name: str, what: str) -> Violation | None:
+        if self.world.damage_was_read and name in WRONG_KV - self.past:
+            name, what = "wrong-objects-refused", f"the store returned a damaged object, and {what}"
+        return None if name in self.past else Violation(name, what)
 
     # -- watching transfers (called from the connector's threads) ----------
 
     def _report(self, name: str, what: str) -> None:
         """As `breach`, but raised by the next `check`: not in the connector's thread."""
-        if name not in self.past:
-            self.found.append(Violation(name, what))
+        if violation := self._violation(name, what):
+            self.found.append(violation)
 
     def _transfer_begins(self, transfer: Transfer) -> None:
         index = self.rank_of(transfer.client)
@@ -237,12 +255,13 @@ class Engine:
         rank = self.rank_of(transfer.client)
         if rank is None:
             return
-        name = self.name_in(key)
+        name, weights = self.name_in(key), transfer.notes.get("weights", self.weights)
+        self.puts.append(Put(key, data, rank, weights))
         got = _images(data, self.shape.slots)
         if name is None:
             wrong = any(c in (-7, 0) for image in got for c in image)
         else:
-            weights, head = transfer.notes.get("weights", self.weights), self.shape.heads_of(rank).start
+            head = self.shape.heads_of(rank).start
             wrong = True
             for layers in self.shape.groups.values():
                 right = sorted(self.shape.held(rank, self.image(name, layer, head, weights)) for layer in layers)
@@ -356,6 +375,7 @@ class Engine:
             rank.stream.run_to(flight.marks[rank.index])
 
     def _after_schedule(self, output: Any) -> None:
+        self.computed.update(output.num_scheduled_tokens)
         preempted = output.preempted_req_ids or ()
         parts = [f"{r} +{n}" for r, n in output.num_scheduled_tokens.items()]
         parts += [f"{r} preempted" for r in preempted]

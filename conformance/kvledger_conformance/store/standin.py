@@ -3,7 +3,7 @@
 It takes the place of the module `mooncake.store` in one process. It really copies bytes from and to the addresses it is
 given, so a connector under test moves real KV bytes. What a real store does at bad moments happens here on demand, as
 the `World` behind it says: a call is held before, in the middle of or after its copy; it refuses, fails, raises, answers
-short or odd; it times out (-800) while its copy goes on until `World.land` lets it end; objects are evicted.
+short or odd; it times out (-800) while its copy goes on until `World.land` lets it end; objects are evicted or damaged.
 
 The answers, odd ones included, are those of Mooncake 0.3.13; a differential test compares the two call by call.
 """
@@ -173,7 +173,7 @@ class MooncakeDistributedStore:
         stored.leased = True
         if skip + size > len(stored.data):
             return BAD_PARAMS
-        write_segments(segments, stored.data[skip : skip + size])
+        write_segments(segments, self._world.read(key)[skip : skip + size])
         return size
 
     def batch_get_replica_desc(self, keys: list[str]) -> dict[str, list[Any]]:
@@ -188,6 +188,10 @@ class MooncakeDistributedStore:
             if stored is not None and stored.leased and not force:
                 return HAS_LEASE
             return 0 if self._world.evict([key]) else NOT_FOUND
+
+    def batch_remove(self, keys: list[str], force: bool = False) -> list[int]:
+        """`remove` for each key."""
+        return [self.remove(key, force) for key in keys]
 
     def remove_by_regex(self, regex_pattern: str, force: bool = False) -> int:
         """Remove what matches and nobody reads; the number removed."""
@@ -232,7 +236,7 @@ class MooncakeDistributedStore:
             if transfer.operation == "get":
                 objects = self._world.objects
                 plan = [
-                    (segments, objects[key].data)
+                    (segments, self._world.read(key))
                     for key, segments in zip(transfer.keys, transfer.segments, strict=True)
                     if key in objects
                 ]
@@ -288,7 +292,7 @@ class MooncakeDistributedStore:
             return BAD_PARAMS
         if exact and room > size:
             return TRANSFER_FAIL
-        write_segments(segments, stored.data)
+        write_segments(segments, self._world.read(key))
         return size
 
 

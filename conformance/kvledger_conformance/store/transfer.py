@@ -92,6 +92,8 @@ class Transfer:
     fault: Fault | None = None
     in_call: bool = True
     at: str | None = None
+    may_pass: str | None = None
+    """A gate that is open for this call alone."""
     late: bool = False
     late_s: int = 0
     notes: dict[str, Any] = field(default_factory=dict)

@@ -16,6 +16,7 @@ class StoredObject:
 
     data: bytes
     leased: bool = False
+    damaged: bool = False
 
 
 @dataclass
@@ -35,6 +36,7 @@ class World:
     closed_calls: list[str] = field(default_factory=list)
     memory: list[tuple[int, int, str]] = field(default_factory=list)
     """KV memory: where it begins, its bytes, and the client whose rank it is."""
+    damage_was_read: bool = False
     building: str = "client"
     on_commit: Callable[[Transfer, str, bytes], None] = lambda _transfer, _key, _data: None
     on_begin: Callable[[Transfer], None] = lambda _transfer: None
@@ -62,6 +64,13 @@ class World:
             self.gates = {g for g in self.gates if client not in (None, g[0]) or operation not in (None, g[1])}
             self.changed.notify_all()
 
+    def let_pass(self) -> None:
+        """The calls that wait now go on. The gates stay closed for later calls."""
+        with self.changed:
+            for transfer in self.held():
+                transfer.may_pass = transfer.at
+            self.changed.notify_all()
+
     def pause(self, paused: bool) -> None:
         """Hold every transfer call at its door, or let go: nothing moves while a step's hooks run."""
         with self.changed:
@@ -82,6 +91,16 @@ class World:
         """Drop objects, as a store under pressure does."""
         with self.changed:
             return sum(self.objects.pop(k, None) is not None for k in keys)
+
+    def damage(self, key: str, data: bytes) -> None:
+        """An object holds other bytes from now on. No answer of the store shows this."""
+        with self.changed:
+            self.objects[key].data, self.objects[key].damaged = data, True
+
+    def read(self, key: str) -> bytes:
+        """The bytes that a get receives."""
+        self.damage_was_read |= self.objects[key].damaged
+        return self.objects[key].data
 
     def late(self) -> list[Transfer]:
         """Transfers whose call has given up and whose bytes still move."""
@@ -140,7 +159,7 @@ class World:
 
         def free() -> bool:
             paused = self._paused and phase == "before" and transfer.operation not in COPIES
-            return self._over or (gate not in self.gates and not paused)
+            return self._over or transfer.may_pass == phase or (gate not in self.gates and not paused)
 
         with self.changed:
             if free():

@@ -23,6 +23,7 @@ from kvledger_conformance.engine.watch import settle
 from kvledger_conformance.store.transfer import COPIES, Fault
 from kvledger_conformance.store.world import World
 from kvledger_conformance.suite import targets
+from kvledger_conformance.suite.damage import DAMAGES, damage
 from kvledger_conformance.suite.properties import Impossible, Violation, require
 from kvledger_conformance.suite.timeline import Watch
 
@@ -54,9 +55,10 @@ Script = list[dict[str, Any]]
 class Driver:
     """One engine under one script. Use through `driving` or `replay`."""
 
-    def __init__(self, engine: Engine, holds: tuple[str, ...]) -> None:
+    def __init__(self, engine: Engine, holds: tuple[str, ...], damages: tuple[str, ...] = tuple(DAMAGES)) -> None:
         self.engine = engine
         self._holds = holds
+        self._damages = damages
         self.world = engine.world
         self.script: Script = []
         self._story: list[str] = []
@@ -267,6 +269,11 @@ class Driver:
         require(any(client in (None, g[0]) and operation in (None, g[1]) for g in self.world.gates), "nothing is held")
         self.world.release(client, operation)
 
+    def do_let_pass(self) -> None:
+        """The calls that wait now go on, and the next calls wait again."""
+        require(self.world.gates, "nothing is held")
+        self.world.let_pass()
+
     def do_fault(
         self,
         operation: str,
@@ -298,6 +305,11 @@ class Driver:
         name = next((h.hex() for h in self.engine.names if h.hex() in key), key)
         gone = [k for k in keys if name in k] if all_ranks else [key]
         self.note(f"evicted {self.world.evict(gone)} object(s)")
+
+    def do_damage(self, kind: str, index: int = 0, other: int = 0) -> None:
+        """The store changes an object; see `damage.damage`."""
+        require(kind in self._damages, f"the target does not promise to notice {kind}; see --damage")
+        self.note(damage(self.engine, kind, index, other))
 
     def do_land(self) -> None:
         """Copies that outlived their calls end now."""
@@ -353,7 +365,9 @@ class Driver:
         name = f"recall {len(self.script)}"
         self.do_add(name, blocks, tail=1, tokens=1)
         self.do_steps(MOST_STEPS)
-        loaded, full = self.engine.loaded.get(name, 0), len(blocks) * self.engine.shape.block_size
+        full = len(blocks) * self.engine.shape.block_size
+        saved = max(0, full + 1 - self.engine.computed[name])  # a hit whose load fails saves nothing
+        loaded = min(self.engine.loaded.get(name, 0), saved)
         if loaded < full:
             what = f"of {full} tokens that an earlier request computed, the next one loads {loaded}"
             self.engine.breach("store-is-used", what)
@@ -477,7 +491,7 @@ def driving(target: targets.Target, shape: compat.Shape, past: frozenset[str] = 
     """A driver on a fresh engine and an empty store. `past`: properties whose breach is noted and passed by."""
     with targets.running(target, shape, World()) as engine:
         engine.past = past
-        yield Driver(engine, target.holds)
+        yield Driver(engine, target.holds, target.damages)
 
 
 def replay(

@@ -21,6 +21,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.suite import driver, targets
+from kvledger_conformance.suite.damage import DAMAGES
 from kvledger_conformance.suite.properties import Impossible, Violation
 
 PROFILES: dict[str, dict[str, Any]] = {
@@ -45,6 +46,9 @@ CODES = st.sampled_from([-200, -600, -704, -707, -900, -1])
 CALLS = st.sampled_from(["put", "get", "exists"])
 ODD = st.sampled_from(["raise", "raise_after", "short", "long", "none"])
 POSITIONS = st.none() | st.integers(0, 2)
+KINDS = st.sampled_from(list(DAMAGES))
+OBJECTS = st.integers(0, 7)
+BITS = st.integers(0, 1023)
 FIRST = st.lists(st.tuples(NAMES, PROMPTS, TOKENS, st.integers(0, 3), st.booleans()), min_size=1, max_size=3)
 
 FACTS: dict[str, Callable[[Engine], Any]] = {
@@ -60,7 +64,7 @@ FACTS: dict[str, Callable[[Engine], Any]] = {
     "stored": lambda engine: engine.world.objects,
 }
 """What rules depend on, so that Hypothesis does not spend its choices on actions that do not exist."""
-SHAKES = ("fault", "reset", "new_weights")
+SHAKES = ("fault", "reset", "new_weights", "damage")
 """Actions after which a connector may leave the store alone for a while, and must come back to it."""
 
 
@@ -98,14 +102,18 @@ class Machine(RuleBasedStateMachine):
         self._context = driver.driving(self.target, chosen, self.past)
         self._driver = self._context.__enter__()
         if self.warm:
-            self.act("add", name="w", blocks="abcd", tail=1, tokens=2)
-            self.act("steps", count=8)
-            self.act("forget")
+            self.warm_up()
         for name, (blocks, tail), tokens, steps, forget in first:
             self.act("add", name=name, blocks=blocks, tail=tail, tokens=tokens)
             self.act("steps", count=steps)
             if forget:
                 self.act("forget")
+
+    def warm_up(self) -> None:
+        """A prompt is in the store and not in the local cache."""
+        self.act("add", name="w", blocks="abcd", tail=1, tokens=2)
+        self.act("steps", count=8)
+        self.act("forget")
 
     def knows(self, fact: str) -> bool:
         """Whether one of `FACTS` holds now."""
@@ -149,6 +157,7 @@ class Machine(RuleBasedStateMachine):
             "call held": bool(engine.world.held()),
             "late copy": bool(engine.world.late()),
             "store": any(t.operation == "put" for t in engine.world.transfers),
+            "damaged object read": engine.world.damage_was_read,
             "weights changed": bool(engine.weights),
             "written after it was freed": engine.writes_to_free,
         }
@@ -236,8 +245,37 @@ class Resets(Requests):
     open_put = Act("open", "gates", rank=RANKS, operation="put")
 
 
+class Damage(Requests):
+    """Objects that the store swaps, tears or changes in one bit: before a lookup, or under a held load."""
+
+    warm = True
+    damage = Act("damage", "stored", kind=KINDS, index=OBJECTS, other=BITS)
+    hold_get = Act("hold", rank=RANKS, operation="get", phase=PHASES)
+    open_get = Act("open", "gates", rank=RANKS, operation="get")
+    abort = Act("abort", "work", name=NAMES, during=st.booleans())
+
+    @initialize(shape=st.integers(0, 3), first=st.lists(st.tuples(NAMES, KINDS, OBJECTS, BITS), min_size=1, max_size=2))
+    def start(self, shape: int, first: list[Any]) -> None:
+        """The first requests ask for damaged objects: swarm testing may switch off the rules that damage."""
+        super().start(shape, [])
+        for arguments in first:
+            self.ask_for_damaged(*arguments)
+
+    @rule(name=NAMES, kind=KINDS, index=OBJECTS, other=BITS)
+    def ask_for_damaged(self, name: str, kind: str, index: int, other: int) -> None:
+        """Single rules seldom lead a request to a damaged object."""
+        self.act("steps", count=16)
+        if kind == "stale":
+            self.act("new_weights")
+            self.warm_up()
+        self.act("damage", kind=kind, index=index, other=other)
+        self.act("forget")
+        self.act("add", name=name, blocks="abcd", tail=1, tokens=2)
+        self.act("step")
+
+
 class Everything(Stores, Loads, Faults, Late, Resets):
-    """All rules."""
+    """All rules for a store that keeps its objects as they are."""
 
     warm = False
 
@@ -248,6 +286,7 @@ MACHINES: dict[str, type[Machine]] = {
     "faults": Faults,
     "late": Late,
     "resets": Resets,
+    "damage": Damage,
     "everything": Everything,
 }
 

@@ -25,10 +25,22 @@ PROPERTIES: dict[str, str] = {
     "store-is-used": "What was computed while the store worked is loaded by the next request that needs it, not computed "
     "again; also some time after the store has failed.",
     "no-call-after-close": "The store's handle is not used after it was closed.",
+    "wrong-objects-refused": "If the store swaps or tears an object, or flips a bit in it, no request computes on that "
+    "object. This needs a checksum; `--damage none` is for connectors that trust their store.",
     "refines-the-model": "kvledger only: its own state satisfies what the model proves (see `refinement`).",
 }
 CONTRACT = tuple(name for name in PROPERTIES if name != "refines-the-model")
 """The properties of the contract level, which every connector is held to."""
+WRONG_KV = frozenset(
+    {
+        "stored-bytes-right",
+        "load-errors-complete",
+        "computes-on-right-bytes",
+        "outputs-right",
+        "nothing-stale-after-reset",
+    }
+)
+"""The properties that a damaged object would break. Such a breach counts as `wrong-objects-refused` alone."""
 
 
 class Violation(AssertionError):

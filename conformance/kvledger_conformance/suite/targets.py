@@ -22,6 +22,7 @@ from kvledger_conformance.engine.engine import Engine, VirtualClock
 from kvledger_conformance.store import master, standin
 from kvledger_conformance.store.transfer import COPIES
 from kvledger_conformance.store.world import World
+from kvledger_conformance.suite.damage import DAMAGES
 from kvledger_conformance.suite.properties import Impossible
 
 _numbers = itertools.count(1)
@@ -50,6 +51,8 @@ class Target:
     longest_call_s: float | None = None
     """Seconds after which the connector's own settings let it give up KV blocks that a call to the store still moves. The
     harness's clock does not get there while it holds one. None: the connector does not go by the harness's clock."""
+    damages: tuple[str, ...] = tuple(DAMAGES)
+    """What the store may do to objects: the kinds of damage that the connector has to notice."""
 
     def version(self) -> str:
         """What the report calls this target."""
@@ -116,6 +119,8 @@ def _serving(store: World | str) -> Iterator[tuple[World, str]]:
 
 TRANSFER_TIMEOUT_S, QUARANTINE_S = 40.0, 20.0
 """A call that reads or writes KV blocks ends within both together, whatever Mooncake does."""
+DIRECT_NOTICES = ("swap", "stale", "foreign-end")
+"""A direct transfer checks only the key's tag at the end of an object."""
 
 
 def _kvledger_extra(address: str) -> dict[str, Any]:
@@ -239,7 +244,9 @@ BUILT_IN = {
     t.name: t
     for t in (
         KVLEDGER,
-        dataclasses.replace(KVLEDGER, name="kvledger-direct", options={"transfer_mode": "direct"}),
+        dataclasses.replace(
+            KVLEDGER, name="kvledger-direct", options={"transfer_mode": "direct"}, damages=DIRECT_NOTICES
+        ),
         dataclasses.replace(KVLEDGER, name="kvledger-sync"),  # of earlier versions, which could load within a step
         dataclasses.replace(KVLEDGER, name="kvledger-decode", options={"save_decode_cache": True}),
         VLLM,
