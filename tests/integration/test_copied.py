@@ -12,23 +12,25 @@ from tests.support.ranks import Rank, job, same_block
 BLOCKS = [0, 1, 2, 3]
 
 
-def hold_copies(rank: Rank) -> Gate:
-    """Hold the rank's copies of blocks before they begin."""
+def hold_copies(rank: Rank, block: int) -> Gate:
+    """Hold the rank's copy of this block before the copy begins."""
     gate, layout = Gate(), rank.threads.store.context.layouts[0]
     gather = layout.gather
 
-    def held(*args: Any) -> None:
-        gate.pass_through()
-        gather(*args)
+    def held(blocks: list[int], rows: Any) -> None:
+        if block in blocks:
+            gate.pass_through()
+        gather(blocks, rows)
 
     layout.gather = held
     return gate
 
 
-def test_a_copy_that_ends_after_its_job_was_given_up_is_thrown_away(make_rank):
+@pytest.mark.parametrize(("slot", "lost"), [("256KiB", BLOCKS), ("64KiB", [3])], ids=["one slot", "four slots"])
+def test_a_copy_that_ends_after_its_job_was_given_up_is_thrown_away(make_rank, slot, lost):
     """Model: mutants copied-told-before-copy and given-up-copy-is-sent."""
-    rank, reader = make_rank(seed=3, transfer_timeout_s=0.2), make_rank(seed=4)
-    held = hold_copies(rank)
+    rank, reader = make_rank(seed=3, transfer_timeout_s=0.2, max_batch_bytes=slot), make_rank(seed=4)
+    held = hold_copies(rank, BLOCKS[-1])
     rank.submit(job(1, Kind.STORE, BLOCKS, BLOCKS))
     assert held.reached.wait(10)
     rank.side.collect()
@@ -42,7 +44,7 @@ def test_a_copy_that_ends_after_its_job_was_given_up_is_thrown_away(make_rank):
     wait_until(lambda: not rank.threads.running())
 
     assert [r.result for r in rank.run(job(2, Kind.STORE, [5], [5]))] == [Result.DONE]
-    assert [r.result for r in reader.run(job(1, Kind.LOAD, BLOCKS, BLOCKS))] == [Result.FAILED]
+    assert [r.result for r in reader.run(job(1, Kind.LOAD, lost, lost))] == [Result.FAILED]
     reader.run(job(2, Kind.LOAD, [5], [5]))
     assert same_block(reader, 5, rank, 5)
 

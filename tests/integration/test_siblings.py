@@ -113,27 +113,31 @@ def beside_sibling(ours: dict[str, Any]) -> dict[str, Any]:
 def engine_with(engines) -> Callable[..., LiveEngine]:
     """Makes an engine whose sibling fails, or does not."""
 
-    def made(*, fails: bool | frozenset[int]) -> LiveEngine:
+    def made(*, fails: bool | frozenset[int], depth: int = 1) -> LiveEngine:
         Sibling.fails = fails if isinstance(fails, frozenset) else frozenset(range(LOADED if fails else 0))
-        engine: LiveEngine = engines(connector=Both, around=beside_sibling, load_failures="recompute")
+        engine: LiveEngine = engines(connector=Both, around=beside_sibling, load_failures="recompute", depth=depth)
         return engine
 
     return made
 
 
-@pytest.mark.parametrize("others", [[], ["sharer"]])
-def test_what_rests_on_a_lost_load_is_not_stored(engine_with, others):
-    engine = engine_with(fails=True)
+@pytest.mark.parametrize(("others", "depth"), [([], 1), (["sharer"], 1), ([], 2)])
+def test_what_rests_on_a_lost_load_is_not_stored(engine_with, others, depth):
+    engine = engine_with(fails=True, depth=depth)
+    if depth > 1:  # vLLM itself delivers what the second step computed on the lost blocks (docs/found.md, K3)
+        engine.past = frozenset({"computes-on-right-bytes", "outputs-right", "load-errors-complete"})
     engine.add("loads", PROMPT)
     for name in others:
         engine.add(name, PROMPT)
-    engine.step()
+    for _ in range(2 * depth - 1):
+        engine.step()
     assert engine.ranks[0].connector.rank_side.wait_idle(30.0)  # before anything is computed again in place
     engine.run_to_idle()
     assert engine.stored_keys() == []
     engine.assert_idle()
-    engine.add("next", PROMPT)
-    engine.assert_right()
+    if depth == 1:
+        engine.add("next", PROMPT)
+        engine.assert_right()
 
 
 @pytest.mark.parametrize("fails", [False, True])

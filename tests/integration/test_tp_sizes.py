@@ -69,13 +69,14 @@ def test_every_size_reads_what_every_other_has_stored(make_engine, writers, read
 
 
 @EVERY_WAY
-def test_one_job_may_read_blocks_of_several_sizes(make_engine, how):
+def test_one_job_may_read_blocks_of_several_sizes_in_its_own_epoch(make_engine, how):
     for writers, blocks, names in ((1, [1], [0]), (2, [5, 2], [1, 2]), (4, [7], [3])):
         for rank in make_engine(writers, WHOLE, **how):
-            rank.run(job(1, Kind.STORE, blocks, names))
+            rank.run(job(1, Kind.STORE, [block + 1 for block in blocks], names))  # KV of the old weights
+            rank.run(job(2, Kind.STORE, blocks, names, epoch="new"))
     loaders = make_engine(2, **how)
     for rank in loaders:
-        assert rank.run(job(2, Kind.LOAD, TARGETS, NAMES, reply_to="r", shards=(1, 0, 2, 4)))[0].bad == ()
+        assert rank.run(job(2, Kind.LOAD, TARGETS, NAMES, reply_to="r", shards=(1, 0, 2, 4), epoch="new"))[0].bad == ()
     for stored, target in zip(STORED, TARGETS, strict=True):
         assert all(torch.equal(assembled(loaders, name, target), WHOLE[name][stored]) for name in WHOLE)
 
