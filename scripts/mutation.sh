@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Mutation testing of what decides (impl/kvledger/protocol and more, tests/mutation/workspace.toml): every small change of the
 # code is noticed by a unit test, or explained in tests/mutation/survivors.toml. See tests/mutation/README.md.
-# Usage: scripts/mutation.sh [--only GLOB…] [--jobs N] [--json FILE]
+# Usage: scripts/mutation.sh [--only GLOB…] [--again] [--jobs N] [--json FILE]
 # Needs: `./dev setup` and a package index. mutmut has an environment of its own (.cache/mutation/venv), which finds torch in .venv.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

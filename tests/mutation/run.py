@@ -1,6 +1,6 @@
 """Mutation testing of what decides in impl/kvledger with mutmut: every mutant is killed by a unit test or explained.
 
-Usage: scripts/mutation.sh [--only GLOB…] [--json FILE] [--jobs N]
+Usage: scripts/mutation.sh [--only GLOB…] [--again] [--json FILE] [--jobs N]
 
 mutmut changes files, so it works on a copy (.cache/mutation/work). mutmut leaves decorated functions alone, so the copy
 spells `@property` as a plain method and `name = property(method)`: nothing else differs from the code that is tested.
@@ -11,6 +11,7 @@ import ast
 import fnmatch
 import json
 import os
+import re
 import resource
 import shutil
 import subprocess
@@ -25,8 +26,8 @@ ROOT = Path(__file__).resolve().parents[2]
 HERE = Path(__file__).resolve().parent
 WORK = ROOT / ".cache" / "mutation" / "work"
 PACKAGE = ROOT / "impl" / "kvledger"
-SUPPORT = ("__init__", "ledgers", "plans")
-"""Of tests/support, what these tests build with."""
+ALIVE = WORK.parent / "alive.txt"
+"""mutmut's names of the mutants that survived their last run."""
 SURVIVORS = HERE / "survivors.toml"
 GETTER = "_property_"
 
@@ -37,19 +38,21 @@ def plain_properties(source: str) -> str:
     tree = ast.parse(source)
     methods = [m for c in tree.body if isinstance(c, ast.ClassDef) for m in c.body if isinstance(m, ast.FunctionDef)]
     for method in sorted(methods, key=lambda m: -m.lineno):
-        if [ast.unparse(d) for d in method.decorator_list] == ["property"]:
-            lines.insert(method.end_lineno or 0, f"\n    {method.name} = property({GETTER}{method.name})")
+        kind = " ".join(map(ast.unparse, method.decorator_list))
+        if kind in ("property", "cached_property"):
+            lines.insert(method.end_lineno or 0, f"\n    {method.name} = {kind}({GETTER}{method.name})")
             lines[method.lineno - 1] = lines[method.lineno - 1].replace(method.name, GETTER + method.name, 1)
             del lines[method.decorator_list[0].lineno - 1]
     return "\n".join(lines) + "\n"
 
 
-def modules() -> list[Path]:
-    """Files that are mutated, relative to the package: what decides, and neither loads vLLM nor talks to a store."""
+def modules(only: list[str]) -> list[Path]:
+    """The files of workspace.toml that the globs name, relative to the package."""
     with (HERE / "workspace.toml").open("rb") as file:
         patterns = tomllib.load(file)["tool"]["mutmut"]["only_mutate"]
     found = [path for pattern in patterns for path in sorted(PACKAGE.glob(pattern.removeprefix("src/kvledger/")))]
-    return [path.relative_to(PACKAGE) for path in found if path.name != "__init__.py"]
+    stems = [one.partition(".")[0] for one in only]
+    return [path.relative_to(PACKAGE) for path in found if path.name != "__init__.py" and is_chosen(path.stem, stems)]
 
 
 def tests_of(module: Path) -> list[Path]:
@@ -58,10 +61,9 @@ def tests_of(module: Path) -> list[Path]:
     return sorted(folder.glob("test_*.py" if module.parent.name == "protocol" else f"test_{module.stem}.py"))
 
 
-def make_copy() -> None:
+def make_copy(mutated: list[Path]) -> None:
     """The package, and the unit tests of what is mutated, in a fresh folder."""
     shutil.rmtree(WORK, ignore_errors=True)
-    mutated = modules()
     for source in PACKAGE.rglob("*.py"):
         text = source.read_text(encoding="utf-8")
         target = WORK / "src" / source.relative_to(ROOT / "impl")
@@ -69,11 +71,14 @@ def make_copy() -> None:
         target.write_text(plain_properties(text) if source.relative_to(PACKAGE) in mutated else text, encoding="utf-8")
     tests = ROOT / "tests"
     unit = {file for module in mutated for file in tests_of(module)}
-    for file in [tests / "__init__.py", *(tests / "support" / f"{name}.py" for name in SUPPORT), *sorted(unit)]:
+    shared = [file for file in tests.glob("unit/**/*.py") if not file.name.startswith("test_")]
+    for file in [tests / "__init__.py", *tests.glob("support/*.py"), *shared, *unit]:
         target = WORK / file.relative_to(ROOT)
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, target)
-    shutil.copy(HERE / "workspace.toml", WORK / "pyproject.toml")
+    chosen = "only_mutate = " + json.dumps([f"src/kvledger/{module}" for module in mutated])
+    settings = re.sub(r"only_mutate = \[[^]]*]", chosen, (HERE / "workspace.toml").read_text(encoding="utf-8"))
+    (WORK / "pyproject.toml").write_text(settings, encoding="utf-8")
 
 
 def function_of(name: str) -> str:
@@ -103,8 +108,8 @@ def is_chosen(function: str, only: list[str]) -> bool:
     return any(fnmatch.fnmatchcase(function, one) for one in only)
 
 
-def how_they_ended(only: list[str]) -> list[tuple[Mutant, str]]:
-    """Every mutant of the chosen functions with mutmut's word for its end. Of killed ones only the function is told: making
+def how_they_ended(only: list[str], names: list[str]) -> dict[str, tuple[Mutant, str]]:
+    """The chosen mutants by name, each with mutmut's word for its end. A killed mutant names only its function, because
     a diff takes longer than most tests."""
     from mutmut.mutation.diff_apply import get_diff_for_mutant  # in this tool's own environment only
     from mutmut.stats import status_by_exit_code
@@ -115,12 +120,12 @@ def how_they_ended(only: list[str]) -> list[tuple[Mutant, str]]:
             Mutant(function, "", "") if status in KILLED else mutant_of(function, get_diff_for_mutant(name, path=path))
         )
 
-    return [
-        (mutant(name, path, status_by_exit_code[code]), status_by_exit_code[code])
+    return {
+        name: (mutant(name, path, status_by_exit_code[code]), status_by_exit_code[code])
         for path, codes in _results()
         for name, code in codes.items()
-        if is_chosen(function_of(name), only)
-    ]
+        if is_chosen(function_of(name), only) and is_chosen(name, names)
+    }
 
 
 def run_mutmut(names: list[str], jobs: int) -> None:
@@ -129,6 +134,7 @@ def run_mutmut(names: list[str], jobs: int) -> None:
     with (WORK / "mutmut.log").open("w") as log:
         command = [str(mutmut), "run", "--max-children", str(jobs), *names]
         plain = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "OMP_NUM_THREADS": "1"}  # .venv has other plugins
+        plain["PYTHONPATH"] = str(ROOT / "conformance")
         code = subprocess.run(
             command, cwd=WORK, env=plain, stdout=log, stderr=subprocess.STDOUT, check=False
         ).returncode
@@ -163,6 +169,7 @@ def main() -> int:
     parser.add_argument(
         "--only", nargs="+", default=["*"], metavar="GLOB", help="functions, as in 'ledger.Ledger.emit_*' 'staging.*'"
     )
+    parser.add_argument("--again", action="store_true", help="only the mutants that survived their last run")
     parser.add_argument("--jobs", type=int, default=2, metavar="N", help="mutants at a time (default 2)")
     parser.add_argument(
         "--json", type=lambda name: Path(name).absolute(), metavar="FILE", help="write the figures there"
@@ -170,12 +177,23 @@ def main() -> int:
     chosen = parser.parse_args()
     explained = read_survivors(SURVIVORS)
     started = time.monotonic()
-    make_copy()
-    run_mutmut([] if chosen.only == ["*"] else [pattern_of(one) for one in chosen.only], chosen.jobs)
+    alive = set(ALIVE.read_text(encoding="utf-8").split()) if ALIVE.exists() else set()
+    complete = chosen.only == ["*"] and not chosen.again
+    names = ["*"] if complete else [pattern_of(one) for one in chosen.only]
+    if chosen.again:
+        names = [name for name in sorted(alive) if is_chosen(function_of(name), chosen.only)]
+    mutated = modules([function_of(name) for name in names] if chosen.again else chosen.only)
+    if not mutated:
+        parser.error(f"no mutant matches {chosen.only}: name a module of workspace.toml, or run without --again")
+    make_copy(mutated)
+    run_mutmut([] if complete else names, chosen.jobs)
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     cpu_s, wall_s = usage.ru_utime + usage.ru_stime, time.monotonic() - started
     os.chdir(WORK)  # where mutmut looks for its settings
-    verdict = judge(how_they_ended(chosen.only), explained, complete=chosen.only == ["*"])
+    ended = how_they_ended(chosen.only, names if chosen.again else ["*"])
+    alive = (alive - ended.keys()) | {name for name, (_, status) in ended.items() if status not in KILLED}
+    ALIVE.write_text("\n".join(sorted(alive)), encoding="utf-8")
+    verdict = judge(list(ended.values()), explained, complete=complete)
     show(verdict, cpu_s, wall_s)
     if chosen.json:
         figures = {

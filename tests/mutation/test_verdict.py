@@ -1,11 +1,12 @@
 """The verdict on a mutation run can fail: an unexplained survivor, a stale entry, an entry without a reason."""
 
 from collections import Counter
+from functools import cached_property
 from typing import Any
 
 import pytest
 
-from tests.mutation.run import SURVIVORS, function_of, pattern_of, plain_properties
+from tests.mutation.run import SURVIVORS, function_of, modules, pattern_of, plain_properties
 from tests.mutation.verdict import BadEntry, Mutant, judge, mutant_of, read_survivors
 
 ONE = Mutant("pins.PinTable.pin", "a = 1", "a = 2")
@@ -89,12 +90,23 @@ def test_properties_become_methods_that_do_the_same():
     source = (
         "class A:\n    @property\n    def one(self):\n        return 1\n\n"
         "    @staticmethod\n    def two():\n        return 2\n\n"
-        "    @property\n    def three(self):\n        return 3\n"
+        "    @cached_property\n    def three(self):\n        return 3\n"
     )
     changed = plain_properties(source)
-    found: dict[str, Any] = {}
+    found: dict[str, Any] = {"cached_property": cached_property}
     exec(changed, found)
     it = found["A"]()
     assert (it.one, it.two(), it.three) == (1, 2, 3)
-    assert "@property" not in changed
+    assert changed.count("@") == 1
     assert "@staticmethod" in changed
+
+
+@pytest.mark.parametrize(
+    ("now", "holds"), [("zip(a, b, )", True), ("zip(a, b, strict=None)", True), ("zip(a, strict=True)", False)]
+)
+def test_a_zip_that_is_only_less_strict_needs_no_entry(now, holds):
+    assert judge([(Mutant("f", "zip(a, b, strict=True)", now), "survived")], Counter()).holds == holds
+
+
+def test_only_the_chosen_modules_are_mutated():
+    assert [str(path) for path in modules(["rank.RankLedger.start", "keys.*"])] == ["protocol/rank.py", "keys.py"]

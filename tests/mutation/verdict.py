@@ -4,6 +4,7 @@ A mutant is known by its function and by the lines it changes, not by a line num
 outlive edits elsewhere, and no longer fit when the line itself changes.
 """
 
+import re
 import tomllib
 from collections import Counter
 from dataclasses import dataclass
@@ -19,6 +20,12 @@ class Mutant:
     function: str
     was: str
     now: str
+
+    @property
+    def only_relaxes_zip(self) -> bool:
+        """Whether the mutant only drops `strict=True`. The linter asks for it also where lengths cannot differ."""
+        was, now = (re.sub(r"strict=\w+", "", text) for text in (self.was, self.now))
+        return "strict=True" in self.was and was == now
 
 
 @dataclass(frozen=True)
@@ -69,6 +76,7 @@ def judge(ended: list[tuple[Mutant, str]], explained: Counter[Mutant], *, comple
     for others are not stale.
     """
     lived = Counter(mutant for mutant, status in ended if status not in KILLED)
+    explained = explained | Counter(mutant for mutant in lived.elements() if mutant.only_relaxes_zip)
     functions = {mutant.function for mutant, _ in ended}
     stale = [m for m in (explained - lived).elements() if complete or m.function in functions]
     return Verdict(

@@ -5,7 +5,7 @@ from pathlib import PurePosixPath
 
 import pytest
 
-from kvledger.keys import Heads, KeySpace, Piece, fingerprint, mark, parse_key
+from kvledger.keys import Heads, KeySpace, Piece, fingerprint, mark, old_key, parse_key
 
 
 def test_fingerprint_depends_on_every_fact_and_not_on_their_order():
@@ -24,6 +24,7 @@ def test_names_stay_what_they_are():
     assert keys.object_key(shard=1, name=b"\x07") == "kvl2@n@r1@g2@07"
     assert keys.object_keys(shard=1, names=[b"\x07"]) == ["kvl2@n@r1@g2@07"]
     assert keys.group_of(b"\x07") == 2
+    assert old_key("kvl2@kvl2@n@r1@g2@07") == "kvl1@kvl2@n@r1@g2@07"
 
 
 @pytest.mark.parametrize("prefix", ["", "team", "team@prod"])

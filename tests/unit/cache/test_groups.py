@@ -29,6 +29,7 @@ from kvledger.cache.layers import PLACE_BYTES, stored_layers
 from kvledger.cache.plan import plan_groups
 from kvledger.identity.names import group_names, tail_names
 from kvledger.worker.layout import CacheLayout
+from tests.support import plans
 from tests.unit.refusals import refuses
 
 SHAPE: dict[str, Any] = {"block_size": 16, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
@@ -146,6 +147,9 @@ def test_a_prompt_that_ends_within_a_block_leaves_its_begin():
     assert plan.tail(tables, [(1, 9, 24), (2, 10, 24)]) == (24, [2, 9, 10])
     assert plan.tail(tables, [(1, 5, 32), (2, 7, 32)]) is None
     assert plan.tail(tables, [(1, 9, 24)]) is None
+    assert plan.tail(tables, [(1, 9, 24), (2, 10, 40)]) is None
+    assert plan.tail(tables, [(1, 9, 24), (2, 10, 24), (1, 5, 16)]) == (24, [2, 9, 10])
+    assert replace(plan, tail_unit=0).tail(tables, [(1, 9, 24), (2, 10, 24)]) is None
     assert tail_names(plan, HASHES, 24) == [HASHES[2] + bytes([group]) for group in range(3)]
 
 
@@ -237,3 +241,46 @@ def test_a_layer_with_a_cache_of_its_own_outside_the_group_is_refused(foreign):
     storage = torch.zeros(50, 50)
     with refuses("kv_caches", ["draft.0"]):
         stored_layers(make_plan(), {"layer0": storage, "other0": torch.zeros(50, 50), "draft.0": foreign(storage)})
+
+
+@pytest.mark.parametrize(
+    "groups",
+    [
+        [plans.full()],
+        [plans.sliding()],
+        [plans.full(), plans.sliding(block_size=1)],
+        [plans.full(0, 2), plans.full(1, 4)],
+        [plans.sliding(0, 2, window=3), plans.full(1, 4), plans.sliding(3, 4, window=9)],
+        [plans.full(0, 4), replace(plans.full(1, 2), chunk=7)],
+    ],
+)
+def test_a_hit_needs_the_blocks_of_the_tokens_that_the_next_token_sees(groups):
+    plan = plans.make_plan(*groups)
+    ends = [(end, group) for end in range(1, 25) for group in groups if end % group.block_size == 0]
+    for tokens in range(0, 25, 4):
+        hit = [(end, group) for end, group in ends if end <= tokens]
+        back = {g: tokens % g.chunk if g.chunk else g.window or tokens for g in groups}
+        assert [g.first_seen(tokens) for g in groups] == [max(0, tokens - back[g]) // g.block_size for g in groups]
+        needed = [i for i, (end, group) in enumerate(hit) if end > tokens - back[group]]
+        always = [i for i, (_, group) in enumerate(hit) if not (group.window or group.chunk)]
+        assert list(plan.always_seen(len(hit))) == always
+        assert plan.seen_back(len(hit)) == [i for i in reversed(needed) if i not in always]
+        assert plan.not_seen(1, len(hit)) == [i for i in range(1, len(hit)) if i not in needed]
+        assert plan.hit(tokens + 3) == plan.begun(tokens - 3) == plan.begun(tokens) == len(hit)
+    assert [plan.hit_before(i) for i in range(len(ends))] == [plan.hit(end - 1) for end, _ in ends]
+
+
+def test_what_follows_from_the_kinds_of_the_groups():
+    made = [make_plan(specs=specs) for specs in ([FULL], [SLIDING], [FULL, FULL], [STATE, FULL])]
+    assert [plan.whole_loads for plan in made] == [False, True, True, True]
+    assert [plan.recurrent for plan in made] == [False, False, False, True]
+    assert [plan.steadiest.index for plan in made] == [0, 0, 0, 1]
+    assert isinstance(made[0].num_shards, int)
+
+
+def test_a_table_leaves_out_unwanted_blocks_only_in_groups_that_slide():
+    tables, is_kept = [[1, 2, 3], [4, 5]], lambda block: block == 5
+    assert plans.make_plan().table(tables, is_kept) is tables[0]
+    assert plans.make_plan(plans.sliding()).table(tables) is tables[1]
+    assert list(plans.make_plan(plans.sliding()).table(tables, is_kept)) == [0, 5]
+    assert list(plans.make_plan(plans.full(), plans.sliding()).table(tables, is_kept)) == [1, 0, 2, 5]

@@ -1,33 +1,169 @@
-"""The namespace is told at start, so that two engines that do not share can be compared."""
+"""The facts of the namespace, letter by letter: if a name or a value changes, an upgrade loses every stored object.
 
+`test_pairs.py` shows with vLLM's whole configuration that these facts tell engines apart.
+"""
+
+import functools
 import logging
+import platform
 import re
+import tempfile
+from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace as Fields
+from typing import Any
 
 import pytest
+import torch
+from vllm.config import LoadConfig, ModelConfig
 
-from kvledger.cache.plan import plan_groups
-from kvledger.config import load_settings
-from kvledger.identity.namespace import build_keys
-from tests.unit.identity.engines import engine_facts, make_model
+from kvledger.config import Settings
+from kvledger.identity.model import model_facts
+from kvledger.identity.namespace import build_keys, namespace_facts
+from kvledger.keys import Heads, KeySpace, fingerprint
+from tests.support.plans import full, make_plan
+from tests.unit.identity.engines import make_model
 
 
-def test_one_line_at_start_says_what_made_the_namespace(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    def lines(version: str | None) -> tuple[str, dict[str, str]]:
-        caplog.clear()
-        settings = load_settings({"weights_version": version}, {})
-        with caplog.at_level(logging.DEBUG, logger="kvledger.identity.namespace"):
-            engine_facts(
-                make_model(tmp_path / "m"),
-                change=lambda config, cache: build_keys(config, cache, plan_groups(config, cache), settings),
-            )
-        info, debug = (r for r in caplog.records if r.name == "kvledger.identity.namespace")
-        assert (info.levelno, debug.levelno) == (logging.INFO, logging.DEBUG)
-        assert '"dtype": "torch.float32"' in debug.getMessage()
-        return info.getMessage(), dict(re.findall(r"(\w+)=([0-9a-f]{8})\b", info.getMessage()))
+@dataclass
+class Spec:
+    num_kv_heads: int = 2
+    head_size: int = 8
 
-    (one, facts), (other, others) = lines(None), lines("1")
-    assert one.split()[:2] == ["kvledger:", "namespace"]
-    assert one.split()[2] != other.split()[2]
-    assert {"weights", "config", "dtype", "cache", "machine"} <= set(facts)
-    assert [name for name in facts if facts[name] != others[name]] == ["weights"]
+
+CACHE = {
+    "specs": [{"kind": "Spec", "num_kv_heads": "2", "head_size": "8"}],
+    "layout": "LBNHC",
+    "dtype": "",
+    "fp8": "",
+    "skipped_layers": [],
+    "runtime_scales": False,
+    "indexer": "auto",
+}
+USUAL = {
+    "cache": CACHE,
+    "layers": [("full.1",)],
+    "blocks": [4, "sha256"],
+    "tp": 8,
+    "machine": {"platform": "cuda"},
+    "draft": {},
+    "adapters": {},
+    "others": {},
+}
+SHARED = {"cache": CACHE | {"specs": [{"kind": "Spec", "head_size": "8"}]}}
+DIRECT = {"transfer_mode": "direct"}
+LORA = {"lora_dtype": "half", "target_modules": "q", "enable_mixed_moe_lora_format": "True"}
+OTHERS = {"engram_config": "a", "diffusion_config": "b", "additional_config": "c"}
+
+
+@functools.cache
+def model() -> tuple[ModelConfig, object]:
+    """A model and its folder. Not a fixture, because mutation testing would build a fixture again for each mutant."""
+    folder = tempfile.TemporaryDirectory()
+    return ModelConfig(str(make_model(Path(folder.name))), skip_tokenizer_init=True, dtype="float32"), folder
+
+
+@pytest.fixture(autouse=True)
+def device(monkeypatch) -> Fields:
+    model()  # on the real platform
+    device = Fields(device_name="cuda", is_rocm=lambda: False, fp8_dtype=lambda: "e4m3fn")
+    monkeypatch.setattr("vllm.platforms.current_platform", device)
+    return device
+
+
+def engine(*, groups=(1,), heads=None, settings=None, **changed: Any) -> tuple[Any, ...]:
+    """The arguments of `build_keys`. Fields that only some releases of vLLM have are absent unless a test sets them."""
+    parts: dict[str, dict[str, Any]] = {
+        "cache": {"cache_dtype": "auto", "prefix_caching_hash_algo": "sha256"},
+        "attention": {"backend": None},
+        "device": {"device_type": "cuda"},
+        "parallel": {
+            "tensor_parallel_size": 8,
+            "pipeline_parallel_size": 1,
+            "decode_context_parallel_size": 1,
+            "prefill_context_parallel_size": 3,
+            "cp_kv_cache_interleave_size": 5,
+        },
+    }
+    config = {f"{name}_config": Fields(**fields | changed.pop(name, {})) for name, fields in parts.items()}
+    rest = {"model_config": model()[0], "load_config": LoadConfig(), "speculative_config": None, "lora_config": None}
+    cache = Fields(kv_cache_groups=dict.fromkeys(groups, Fields(kv_cache_spec=Spec())), kv_cache_layout="LBNHC")
+    return Fields(**config | rest | changed), cache, make_plan(*map(full, groups)), Settings(**settings or {}), heads
+
+
+def facts(**changed: Any) -> dict[str, Any]:
+    return namespace_facts(*engine(**changed))
+
+
+@functools.cache
+def of_model(load_format: str = "auto") -> dict[str, Any]:
+    return model_facts(model()[0], LoadConfig(load_format=load_format), Settings())
+
+
+@pytest.mark.parametrize(
+    ("changed", "expected"),
+    [
+        ({}, {}),
+        ({"cache": {"cache_dtype": "fp8"}}, {"cache": CACHE | {"dtype": "fp8_e4m3", "fp8": "e4m3fn"}}),
+        ({"cache": {"cache_dtype": "fp8_e5m2"}}, {"cache": CACHE | {"dtype": "fp8_e5m2", "fp8": "e4m3fn"}}),
+        ({"cache": {"kv_cache_dtype_skip_layers": [2, 1]}}, {"cache": CACHE | {"skipped_layers": ["1", "2"]}}),
+        ({"cache": {"calculate_kv_scales": True}}, {"cache": CACHE | {"runtime_scales": True}}),
+        ({"attention": {"indexer_kv_dtype": "fp8"}}, {"cache": CACHE | {"indexer": "fp8"}}),
+        ({"parallel": {"decode_context_parallel_size": 2}}, {"tp": [8, 3, 2, 5]}),
+        (
+            {"parallel": {"pipeline_parallel_size": 2}},
+            {"layers": [1, 2, ""], "cache": CACHE | {"specs": [{"kind": "Spec"}]}},
+        ),
+        ({"heads": Heads(2, 1)}, SHARED | {"tp": "any, 2 heads"}),
+        ({"heads": Heads(1, 1), "settings": DIRECT}, SHARED | {"tp": "any, 1 heads"}),
+        ({"heads": Heads(2, 1), "settings": DIRECT}, SHARED | {"tp": "any, 2 heads in each layer"}),
+        ({"lora_config": Fields(lora_dtype="auto", enable_mixed_moe_lora_format=False)}, {}),
+        ({"lora_config": Fields()}, {}),
+        ({"lora_config": Fields(**LORA)}, {"adapters": LORA}),
+        (OTHERS, {"others": OTHERS}),
+        ({"settings": {"integrity": "crc32c"}}, {"integrity": "crc32c"}),
+    ],
+)
+def test_facts_keep_their_spelling(changed, expected):
+    assert facts(**changed) == of_model() | USUAL | expected
+
+
+def test_facts_of_the_machine_and_its_environment(device, monkeypatch):
+    monkeypatch.setattr("os.environ", {"VLLM_ROCM_X": "1", "VLLM_PP_LAYER_PARTITION": "3,1"})
+    assert facts(parallel={"pipeline_parallel_size": 2})["layers"] == [1, 2, "3,1"]
+    plugin = {"backend": Fields(name="CUSTOM", get_path=lambda: "a.B")}
+    cpu = {"platform": "cuda", "machine": platform.machine(), "amx": torch.cpu._is_amx_tile_supported()}
+    assert facts(device={"device_type": "cpu"}, attention=plugin)["machine"] == cpu | {"backend": "a.B"}
+    device.is_rocm = lambda: True
+    assert facts()["machine"] == {"platform": "cuda", "backend": "", "environment": {"VLLM_ROCM_X": "1"}}
+
+
+@pytest.mark.parametrize("own", [{}, {"parallel_drafting": True, "draft_load_config": LoadConfig("sharded_state")}])
+def test_facts_of_a_draft_model(own):
+    usual = {"method": "eagle", "draft_model_config": model()[0], "draft_load_config": None}
+    draft = facts(speculative_config=Fields(uses_draft_kv_cache=lambda: True, **usual | own))["draft"]
+    assert draft == {"method": "eagle", "parallel": bool(own), "model": of_model("sharded_state" if own else "auto")}
+
+
+@pytest.mark.parametrize(
+    ("groups", "settings", "expected"),
+    [
+        ((1,), {"cache_prefix": "p", "read_format_1": True}, {"group": 1, "cache_prefix": "p", "reads_old": True}),
+        ((0, 1), {"read_format_1": False}, {"group": None}),
+        ((0,), {"integrity": "off"}, {"format": 1}),
+    ],
+)
+def test_the_key_space_follows_groups_and_settings(groups, settings, expected):
+    given = engine(groups=groups, settings=settings, heads=Heads(2, 1))
+    assert build_keys(*given) == KeySpace(namespace=fingerprint(namespace_facts(*given)), heads=Heads(2, 1), **expected)
+
+
+def test_the_log_has_a_digest_of_each_fact_so_that_engines_can_be_compared(caplog):
+    with caplog.at_level(logging.DEBUG, logger="kvledger.identity.namespace"):
+        keys = build_keys(*engine())
+    info, debug = (r for r in caplog.records if r.name == "kvledger.identity.namespace")
+    assert (info.levelno, debug.levelno) == (logging.INFO, logging.DEBUG)
+    assert '"dtype": "torch.float32"' in debug.getMessage()
+    assert keys.namespace in info.getMessage()
+    digests = dict(re.findall(r"(\w+)=(\w+)", info.getMessage()))
+    assert digests == {name: fingerprint({name: value})[:8] for name, value in facts().items() if value}

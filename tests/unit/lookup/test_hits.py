@@ -1,8 +1,7 @@
 """Hits: what the store adds to what core has itself."""
 
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -11,50 +10,223 @@ from vllm.v1.request import Request
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
+from kvledger.errors import ProtocolError
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.names import BlockNames, group_names
 from kvledger.lookup.hits import Hits
+from kvledger.lookup.pace import ENOUGH
 from kvledger.lookup.request_lookups import RequestLookups
+from kvledger.observe import metrics
 from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Meter
+from kvledger.protocol import Kind, Result, Settled
 from kvledger.request_options import Options
-from tests.support.ledgers import make_ledger
+from tests.support.ledgers import done, load, make_job, make_ledger, settle, store
 from tests.support.lookups import BOUND_S, HASHES, Store
 from tests.support.plans import full, make_plan, sliding
 from tests.unit.lookup.services import make_service
 
 BLOCK = 4
+TABLE = (11, 12, 13, 14, 15, 16)
+HIT, NO_HIT, LATER = (20, True), (0, False), (None, False)
+WITH_TAILS = replace(make_plan(full(0, 8), sliding(1, 8, window=1), hash_block_size=4), tail_unit=4)
 
 
-@contextmanager
-def make_hits(plan: GroupPlan, store: Store, forget: Callable[..., None] = lambda *_: None) -> Iterator[Hits]:
-    settings, ledger = Settings(lookup_wait_s=BOUND_S), make_ledger()
-    service = make_service(store, time.monotonic)
-    shared: dict[str, Any] = {"settings": settings, "plan": plan, "ledger": ledger, "clock": time.monotonic}
-    names, options = BlockNames(plan, Adapters()), Options(Faults("test"))
-    lookups = RequestLookups(**shared, names=names, options=options, lookups=service, is_cached=lambda _: False)
-    yield Hits(**shared, lookups=lookups, meter=Meter(time.monotonic), forget=forget)
-    service.close(BOUND_S)
+class Engine:
+    """Two requests `a` and `b` with the same six hashes. `forgotten` has the names, the time and the missing names."""
+
+    def __init__(self, plan: GroupPlan | None = None, *, asks: bool = True, **settings: Any) -> None:
+        self.now, self.store, self.ledger, self.meter = 100.0, Store(), make_ledger("other"), Meter()
+        self.meter.on = True
+        self.forgotten: list[tuple[Any, ...]] = []
+        self.a, self.b = make_request("a"), make_request("b")
+        self.service = make_service(self.store, lambda: self.now)
+        plan, settings = plan or make_plan(), {"lookup_wait_s": BOUND_S, **settings}
+        shared: Any = {"settings": Settings(**settings), "plan": plan, "ledger": self.ledger, "clock": lambda: self.now}
+        names, options = BlockNames(plan, Adapters()), Options(Faults("test"))
+        lookups = RequestLookups(
+            **shared, names=names, options=options, lookups=self.service, is_cached=lambda _: False
+        )
+        self.lookups = lookups
+        self.hits = Hits(
+            **shared,
+            lookups=lookups if asks else None,
+            meter=self.meter,
+            forget=lambda *told: self.forgotten.append(told),
+        )
+
+    def match(self, request: Request, local: int = 0) -> tuple[int | None, bool]:
+        return self.hits.match(request, local, 0)
+
+    def accept(self, request: Request, tokens: int, table: tuple[int, ...] = TABLE) -> Any:
+        return self.hits.accept(request, tokens, {request.request_id: table}.__getitem__)
+
+    def begin_load(self) -> None:
+        assert self.match(self.a) == HIT
+        self.accept(self.a, 20)
+
+    def end_load(self, *bad: int, current: bool = True, **fields: Any) -> None:
+        job, result = make_job(1, Kind.LOAD, **fields), Result.FAILED if bad else Result.DONE
+        self.hits.loaded(Settled(job=job, request_id="a", result=result, bad=bad, current=current))
 
 
-def make_request() -> Request:
+@pytest.fixture
+def make() -> Iterator[Callable[..., Engine]]:
+    made: list[Engine] = []
+
+    def make_engine(*plan: GroupPlan, **settings: Any) -> Engine:
+        made.append(Engine(*plan, **settings))
+        return made[-1]
+
+    yield make_engine
+    for engine in made:
+        engine.store.works.set()
+        engine.service.close(BOUND_S)
+
+
+def make_request(name: str) -> Request:
     tokens = list(range(len(HASHES) * BLOCK))
-    return Request("r", tokens, SamplingParams(max_tokens=1), None, block_hasher=lambda _: HASHES)
+    return Request(
+        name, tokens, SamplingParams(max_tokens=1), None, block_hasher=lambda r: HASHES[len(r.block_hashes) :]
+    )
 
 
 @pytest.mark.parametrize(("local", "added"), [(0, 20), (8, 12), (20, 0), (7, 0), (9, 0)])
-def test_a_hit_follows_upon_whole_blocks_of_core(local, added):
-    """Core's own ends within a block where it caches recurrent state there; to count on from the block's begin would be a
-    token too many."""
-    with make_hits(make_plan(), Store()) as hits:
-        assert hits.match(make_request(), local, 0) == (added, added > 0)
+def test_a_hit_follows_upon_whole_blocks_of_core(make, local, added):
+    """vLLM's own hit ends within a block if vLLM has a recurrent state there. The store adds nothing to such a hit."""
+    e = make()
+    assert e.match(e.a, local) == (added, added > 0)
+    assert bool(e.hits.waiting()) == (added > 0)
 
 
-def test_only_the_block_that_the_store_lacks_is_told_to_be_gone():
+def test_only_the_block_that_the_store_lacks_is_told_to_be_gone(make):
     """The hit ends before it, at a block of the other group that the store may have."""
-    plan, store, told = make_plan(full(), sliding()), Store(), []
-    names = group_names(plan, HASHES)
-    store.answers[names[9], 0] = 0
-    with make_hits(plan, store, lambda hashes, _, gone: told.append((hashes[0], gone))) as hits:
-        assert hits.match(make_request(), 0, 0) == (16, True)
-    assert told == [(names[8], [names[9]])]
+    plan = make_plan(full(), sliding())
+    e, names = make(plan), group_names(plan, HASHES)
+    e.store.answers[names[9], 0] = 0
+    assert e.match(e.a, 4) == (12, True)
+    assert e.forgotten == [([*names[8:], names[3]], 100.0, [names[9]])]
+
+
+@pytest.mark.parametrize(("answer", "rest"), [(0, "miss"), (-900, "no_answer")])
+def test_an_answer_is_counted_once(make, answer, rest):
+    e = make()
+    e.store.answers[HASHES[2], 0] = answer
+    assert e.match(e.a) == e.match(e.a) == (8, True)
+    assert e.meter.take({}) == {metrics.LOOKUP_TOKENS.series("hit"): 8, metrics.LOOKUP_TOKENS.series(rest): 12}
+
+
+def test_a_stored_block_that_the_store_lost_is_forgotten_although_vllm_has_the_block(make):
+    e = make()
+    settle(e.ledger, done(store(e.ledger, "other", 5, hashes=HASHES)))
+    e.store.answers[HASHES[2], 0] = 0
+    assert e.match(e.a, 20) == NO_HIT
+    assert e.forgotten == [(HASHES[2:], 100.0, [HASHES[2]])]
+
+
+def test_a_lookup_begins_with_the_next_step_and_the_request_waits_for_the_answer(make):
+    e = make(lookup_wait_s=0.0)
+    e.store.works.clear()
+    e.hits.arrived(e.a)
+    e.hits.new_step(e.now)
+    assert e.hits.waiting() == {"a"}
+    assert e.match(e.a) == LATER
+    e.hits.ended(e.a)
+    assert not e.hits.waiting()
+
+
+def test_an_engine_without_lookups_offers_nothing(make):
+    e = make(asks=False)
+    assert (e.match(e.a), e.accept(e.a, 0), e.hits.waiting(), e.hits.declined) == (NO_HIT, None, frozenset(), 0)
+    with pytest.raises(ProtocolError, match="'a'") as refusal:
+        e.accept(e.a, 1)
+    assert refusal.value.action == "EmitLoad"
+
+
+@pytest.mark.parametrize(("found", "least", "answer"), [(0, 0, NO_HIT), (1, 5, NO_HIT), (1, 4, (4, True))])
+def test_short_hits_are_not_offered_and_unused_hits_are_counted(make, found, least, answer):
+    e = make(min_load_tokens=least)
+    e.store.answers[HASHES[found], 0] = 0
+    for request in (e.a, e.b):
+        assert (e.match(request), e.accept(request, 0)) == (answer, None)
+    assert e.hits.declined == 2 * found
+
+
+def test_the_limit_counts_open_loads_and_the_loads_of_this_step(make):
+    e = make(max_loads_in_flight=2)
+    load(e.ledger, "other")
+    assert [e.hits.match(e.a, 0, accepted) for accepted in (0, 1)] == [HIT, NO_HIT]
+
+
+@pytest.mark.parametrize(("load_s", "declines", "answer"), [(1, True, HIT), (3, True, NO_HIT), (3, False, HIT)])
+def test_a_hit_is_declined_if_computing_was_faster(make, load_s, declines, answer):
+    e = make(decline_slow_loads=declines)
+    for _ in range(ENOUGH):
+        e.begin_load()
+        e.now += load_s
+        e.end_load()
+        e.accept(computed := make_request("c"), 0)
+        e.hits.new_step(e.now)
+        e.now += 2
+        computed.append_output_token_ids(1)
+        e.hits.ended(computed)
+        e.now += 5  # an idle engine makes no step
+        e.hits.new_step(e.now)
+    assert e.match(e.b) == answer
+
+
+@pytest.mark.parametrize(
+    ("forms", "shards", "old"),
+    [({}, (), set()), ({3: (0, True)}, (), {1}), ({1: (2, True), 3: (4, False)}, (0, 4), set())],
+)
+def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, forms, shards, old):
+    e = make()
+    e.lookups.result(e.a, HASHES, 1, 20).lookup.elsewhere = {HASHES[i]: form for i, form in forms.items()}
+    accepted = e.accept(e.a, 12, (11, 0, 13, 14, 15))
+    assert accepted == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), shards, old)
+
+
+def test_a_tail_is_loaded_and_is_no_whole_block(make):
+    e = make(WITH_TAILS)
+    assert e.match(e.a) == HIT
+    accepted = e.accept(e.a, 20)
+    assert (accepted.indices, accepted.blocks, e.forgotten) == ([0, 1, 2, 3], TABLE, [])
+
+
+def test_a_missing_tail_is_forgotten(make):
+    e, tail = make(WITH_TAILS), [HASHES[4] + bytes([group]) for group in (0, 1)]
+    e.store.answers[tail[1], 0] = 0
+    del e.a.block_hashes[5:]  # the prompt ends within its third block
+    assert (e.match(e.a, 16), e.forgotten) == (NO_HIT, [(tail, 100.0, ())])
+
+
+@pytest.mark.parametrize("end", [Engine.end_load, lambda e: e.hits.ended(e.a), lambda e: e.hits.reset()])
+def test_a_request_waits_until_the_load_of_the_same_blocks_is_over(make, end):
+    e = make()
+    e.begin_load()
+    e.end_load(current=False)
+    assert e.match(e.b) == LATER
+    end(e)
+    assert e.match(e.b) == HIT
+
+
+@pytest.mark.parametrize("leave", [lambda e: e.accept(e.b, 0), lambda e: e.hits.ended(e.b)])
+def test_each_wait_for_another_load_has_its_own_limit(make, leave):
+    e = make(shared_load_wait_s=1.0)
+    e.begin_load()
+    for _ in range(2):
+        assert e.match(e.b) == LATER
+        e.now += 1
+        assert e.match(e.b) == HIT
+        leave(e)
+
+
+@pytest.mark.parametrize(("current", "waiting"), [(True, set()), (False, {"b"})])
+def test_failed_blocks_and_blocks_of_format_1_are_stored_again(make, current, waiting):
+    e = make()
+    e.match(e.b)
+    e.end_load(1, current=current, old=frozenset({0}))
+    assert e.forgotten == [([b"b"], 100.0, [b"b"]), ([b"a"], 100.0, ())]
+    assert e.hits.waiting() == waiting
+    e.hits.reset()
+    assert not e.hits.waiting()

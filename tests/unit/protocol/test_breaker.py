@@ -86,3 +86,8 @@ def test_says_what_has_become_of_it():
     assert told == [(False, 1.0), (True, 2.0)]
     assert breaker.success()
     assert not breaker.is_open
+
+
+def test_the_longest_delay_is_a_minute_by_default():
+    breaker = Breaker(threshold=1, initial_s=40.0)
+    assert [breaker.failure(0.0) for _ in range(2)] == [40.0, 60.0]

@@ -149,3 +149,8 @@ class TestALoadOfAnotherConnectorWithinAStep:
         ledger.reset("e2")
         ledger.begin_generation("r")
         assert store(ledger, "r", 2).block_ids == tuple(BLOCKS[:2])
+
+
+def test_a_load_says_in_which_form_the_store_has_its_blocks():
+    job = make_ledger("r").emit_load("r", BLOCKS[:2], HASHES[:2], now=0.0, shards=(0, 4), old=frozenset({1}))
+    assert (job.shards, job.old) == ((0, 4), frozenset({1}))

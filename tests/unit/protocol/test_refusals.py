@@ -178,3 +178,13 @@ def test_a_rank_refuses(case):
     rank.drop(make_job(2))
     rank.accept(make_job(4))
     RANK[case].check(rank)
+
+
+def test_a_copied_job_may_not_read_its_blocks():
+    rank = make_rank(1, 2, running=True)
+    rank.copied(1)
+    for running_or_unknown in (2, 9):
+        rank.check_pinned(running_or_unknown)
+    with pytest.raises(ProtocolError) as caught:
+        rank.check_pinned(1)
+    assert (caught.value.action, caught.value.job_id, caught.value.rank) == ("RankCopied", 1, 3)

@@ -27,6 +27,7 @@ def test_the_trailer_has_a_tag_and_a_sum_for_each_head():
     row, third, fourth = bytes(written()[1].tolist()), xxh3(b"b", 2), xxh3(b"b", 3)
     assert struct.unpack("<4Q", row[16:]) == (third, xxh3(row[:8], third), fourth, xxh3(row[8:16], fourth))
     assert make_checksum(KeySpace(namespace="n"), 3, "on").trailer_bytes == 16
+    assert make_checksum(SHARED, 1, "on").trailer_bytes == 32
 
 
 def test_every_flipped_bit_is_noticed():

@@ -5,8 +5,10 @@ import time
 
 import pytest
 
+from kvledger.errors import ProtocolError
 from kvledger.protocol import Job, Kind, RankLedger, Result
 from kvledger.worker.locked_ledger import LockedRankLedger
+from tests.support.ledgers import make_rank
 
 
 @pytest.fixture
@@ -80,3 +82,11 @@ def test_a_wait_for_a_report_is_bounded_and_none_without_a_job(running_load):
     begun = time.monotonic()
     running_load.wait_report(30)
     assert time.monotonic() - begun < 10
+
+
+def test_only_a_copied_job_is_refused_its_blocks():
+    ledger = LockedRankLedger(make_rank(1, 2, running=True))
+    ledger.copied(1)
+    ledger.check_pinned(2)
+    with pytest.raises(ProtocolError):
+        ledger.check_pinned(1)

@@ -217,3 +217,9 @@ def test_one_object_must_fit(rows, batch):
             Area(total_bytes=total, batch_bytes=most, object_bytes=64, quarantine_s=1.0)
         assert (error.value.field, error.value.value) == ("max_batch_bytes", most)
         assert "one KV block of this rank takes 64 bytes; raise max_batch_bytes" in error.value.remedy
+
+
+@pytest.mark.parametrize(("total_bytes", "rows"), [(64, 1), (320, 4)])
+def test_a_row_has_room_for_the_trailer_even_if_the_settings_fit_only_the_kv(total_bytes, rows):
+    area = Area(total_bytes=total_bytes, batch_bytes=64, object_bytes=64, trailer_bytes=16, quarantine_s=1.0)
+    assert (area.get(1).pitch, area.buffer.nbytes) == (80, rows * 80)
