@@ -216,7 +216,7 @@ def make_rank_side(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeyS
         StoreError: its client cannot join the store, or the store does not keep what it is given (`self_test`).
     """
     client = parts.connect_store(
-        settings, segment_bytes=settings.rank_segment_bytes, buffer_bytes=0, name=f"rank{rank}"
+        settings, segment_bytes=settings.rank_segment_bytes, buffer_bytes=settings.rank_buffer_bytes, name=f"rank{rank}"
     )
     try:
         if rank == 0:

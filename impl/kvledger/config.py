@@ -144,12 +144,12 @@ class Settings:
     local_buffer_size: int = _setting(
         512 * _MIB,
         config_values.size(),
-        "bytes of Mooncake's own client buffer; kvledger copies nothing through it (in-tree default: 4 GiB)",
+        "bytes of the buffer through which a rank reads objects on disk; allocated only if this or enable_offload is set",
     )
     enable_offload: bool = _setting(
         False,
         config_values.flag,
-        "ask Mooncake for its SSD tier on segments this process gives; needs the master's --enable_offload",
+        "use Mooncake's SSD tier; set it for engines and memory owners; needs the master's --enable_offload",
     )
     tenant_id: str = _setting(
         "default",
@@ -191,6 +191,11 @@ class Settings:
         "sampled",
         config_values.choice("sampled", "full"),
         "sampled: samples of each tensor above 256 MiB in all; full: every byte, once per state of the files",
+    )
+    trust_media_names: bool = _setting(
+        False,
+        config_values.flag,
+        "also share requests whose images, audio or video the caller has named (uuid); a name must never stand for two items",
     )
     integrity: Literal["on", "off", "crc32c"] = _setting(
         "on",
@@ -336,6 +341,12 @@ class Settings:
         if self.embedded_store or self.mode == "standalone-store":
             return 0
         return self.global_segment_size
+
+    @property
+    def rank_buffer_bytes(self) -> int:
+        """Mooncake's client buffer in one rank. Only reads from disk need it, and RDMA locks its memory."""
+        wanted = self.enable_offload or "local_buffer_size" in self.sources
+        return self.local_buffer_size if wanted else 0
 
     def attached_to(self, master_address: str) -> "Settings":
         """The settings of a process that uses the embedded store whose master is at `master_address`."""

@@ -36,8 +36,10 @@ from kvledger.cache.plan import plan_groups, plan_nothing
 from kvledger.cache.ranks import rank_number
 from kvledger.cache.shared_heads import HEAD_MAJOR, share_heads
 from kvledger.cache.tables import BlockIds
+from kvledger.cache.token_data import without_unsafe_loads
 from kvledger.config import Settings
 from kvledger.errors import ProtocolError
+from kvledger.identity.front_end import watch_front_end
 from kvledger.identity.namespace import build_keys
 from kvledger.keys import KeySpace
 from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata, RankStore
@@ -68,6 +70,8 @@ logger = logging.getLogger(__name__)
 # vLLM imports this module within seconds of its start, on every platform. A release that does not work is refused here, and
 # not by an AttributeError at the first request.
 check_vllm(vllm.__version__)
+# The front end never builds a connector. It imports this module while it checks its configuration.
+watch_front_end()
 
 
 class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
@@ -89,6 +93,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         self._lease: EmbeddedStore | None = None
         settings = settings_here(self._kv_transfer_config.kv_connector_extra_config, os.environ)
         idle = moves_nothing(settings, self._kv_transfer_config)
+        settings = without_unsafe_loads(settings, vllm_config)
         self._plan = (plan_nothing if idle else plan_groups)(vllm_config, kv_cache_config)
         try:
             self._check_failure_policy(settings)

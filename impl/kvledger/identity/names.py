@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, overload
 from kvledger.cache.block_order import Woven
 from kvledger.cache.groups import GroupPlan
 from kvledger.identity.adapters import Adapters
+from kvledger.identity.media import Media
 from kvledger.keys import mark
 
 if TYPE_CHECKING:
@@ -106,13 +107,21 @@ def tail_names(plan: GroupPlan, hashes: Sequence[bytes], tokens: int) -> list[by
 
 
 class BlockNames:
-    """What the blocks of requests are called in the store."""
+    """What the blocks of requests are called in the store. Without `media`, the names that callers give to media are trusted."""
 
-    def __init__(self, plan: GroupPlan, adapters: Adapters) -> None:
+    def __init__(self, plan: GroupPlan, adapters: Adapters, media: Media | None = None) -> None:
         self._plan = plan
         self._adapters = adapters
+        self._media = media
+
+    def note(self, request: "Request") -> None:
+        """vLLM may cache the request's media from now on, even if the request neither stores nor loads."""
+        if self._media is not None:
+            self._media.note(request)
 
     def _hashes(self, request: "Request") -> Sequence[bytes] | None:
+        if self._media is not None and not self._media.named_by_content(request):
+            return None
         salt = self._adapters.salt(getattr(request, "lora_request", None))
         if salt is None:
             return None
@@ -124,7 +133,7 @@ class BlockNames:
         return () if hashes is None else tail_names(self._plan, hashes, tokens)
 
     def of(self, request: "Request") -> Sequence[bytes] | None:
-        """One name per complete block that has a hash; None if its blocks must not be shared (`Adapters.salt`)."""
+        """One name per complete block that has a hash; None if its blocks must not be shared (`Adapters`, `Media`)."""
         hashes = self._hashes(request)
         if hashes is None:
             return None

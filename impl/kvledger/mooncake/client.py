@@ -17,9 +17,11 @@ TCP. Of Mooncake's environment variables kvledger sets MC_USE_IPV6 alone, and on
 import atexit
 import ctypes
 import logging
+import os
 import re
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -35,6 +37,7 @@ from kvledger.mooncake.addresses import split_address as split_address
 from kvledger.mooncake.codes import Code, describe
 from kvledger.mooncake.installed import check_protocol, import_store, installed_distribution
 from kvledger.mooncake.native_log import LEVEL, quiet_start
+from kvledger.mooncake.ssd_folder import claim_ssd_folder
 from kvledger.observe.faults import Faults
 
 logger = logging.getLogger(__name__)
@@ -97,6 +100,7 @@ class MooncakeClient:
         self._replicate_kept: Any = None
         self._master = ""
         self._segment_bytes = 0
+        self._cuts_parts = False
         self._in_flight = 0
         self._closing = True
         self._changed = threading.Condition()
@@ -135,11 +139,14 @@ class MooncakeClient:
         extra: dict[str, object] = {}
         if settings.tenant_id != "default":
             extra["tenant_id"] = settings.tenant_id
-        if settings.enable_offload and segment_bytes:
-            extra["enable_ssd_offload"] = True
+        folder = claim_ssd_folder(os.environ) if settings.enable_offload and segment_bytes else None
         try:
             with quiet_start(module.MooncakeDistributedStore):
                 native = module.MooncakeDistributedStore()
+                if folder is not None:
+                    extra |= {"enable_ssd_offload": True, "ssd_offload_path": str(folder.path)}
+                    # Mooncake may write to the folder as long as the handle exists, also if `close` leaves it open.
+                    weakref.finalize(native, folder.release).atexit = False
                 code = int(
                     native.setup(
                         local_hostname=hostname,
@@ -165,6 +172,7 @@ class MooncakeClient:
             self._replicate_kept = _replicate_config(module, settings)
             self._replicate_kept.soft_pin_action = module.SoftPinAction.ENABLE
         self._native, self._master, self._segment_bytes = native, master, segment_bytes
+        self._cuts_parts = buffer_bytes > 0 and not settings.is_direct  # a direct target may be device memory
         self.address = str(native.get_hostname())
         self._closing = False
         logger.info(
@@ -213,7 +221,13 @@ class MooncakeClient:
 
     def get_parts(self, keys: list[str], ptrs: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
         ranges = [[key] for key in keys], [[[0]]] * len(keys), [[[o]] for o in offsets], [[[s]] for s in sizes]
-        return self._call("get", keys, lambda native: _flat(native.get_into_ranges(ptrs, *ranges)))
+        read = self._call("get", keys, lambda native: _flat(native.get_into_ranges(ptrs, *ranges)))
+        if self._cuts_parts and (refused := [i for i, code in enumerate(read) if code == Code.INVALID_PARAMS]):
+            parts = [(keys[i], ptrs[i], sizes[i], offsets[i]) for i in refused]
+            again = self._call("get", [keys[i] for i in refused], lambda native: _cut_parts(native, parts))
+            for i, code in zip(refused, again, strict=True):
+                read[i] = code
+        return read
 
     def remove(self, keys: list[str]) -> list[int]:
         return self._call("remove", keys, lambda native: native.batch_remove(keys, True), highest=0)
@@ -345,6 +359,20 @@ def prefix_pattern(prefix: str) -> str:
 # -- the native library ----------------------------------------------------
 
 
+def _cut_parts(native: Any, parts: list[tuple[str, int, int, int]]) -> list[int]:
+    """`get_parts` into host memory through the client's buffer: the SSD tier returns only whole objects (contract S-20)."""
+    read, held, whole = [], None, None
+    for key, ptr, size, offset in parts:
+        if key != held:
+            held, whole = key, native.get_buffer(key)
+        if whole is None or offset + size > whole.size():
+            read.append(int(Code.INVALID_PARAMS))
+        else:
+            ctypes.memmove(ptr, whole.ptr() + offset, size)
+            read.append(size)
+    return read
+
+
 def _replicate_config(module: Any, settings: Settings) -> Any:
     config = module.ReplicateConfig()
     if settings.preferred_segment:
@@ -367,7 +395,7 @@ def _setup_remedy(settings: Settings, segment_bytes: int, code: int | None = Non
         if settings.protocol != "tcp":
             cause += f", or let {settings.protocol} lock that much (ulimit -l)"
     elif code is None and settings.enable_offload:
-        cause = "MOONCAKE_OFFLOAD_FILE_STORAGE_PATH must name a folder that exists and can be written"
+        cause = "enable_offload: Mooncake could not start its SSD tier; check the variables MOONCAKE_OFFLOAD_*"
     elif unusual:
         cause = f"the installed {build} may be built without {' or '.join(unusual)}: use another build or value"
     elif code == Code.RPC_FAIL:  # it did answer `check_master`

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.identity.adapters import Adapters
+from kvledger.identity.media import Media
 from kvledger.identity.names import BlockNames
 from kvledger.keys import KeySpace
 from kvledger.lookup.hits import AcceptedLoad, Hits
@@ -60,9 +61,10 @@ class SchedulerSide:
         self._clock = clock
         self._never = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
         """Kinds of jobs that are not made: by role, or because a rank cannot run them any more."""
-        names = BlockNames(plan, Adapters())
         self.meter = meter or Meter(clock)
-        self.observer = Observer(ledger, self.meter, recorder, names.of)
+        self.observer = Observer(ledger, self.meter, recorder, lambda request: names.of(request))  # noqa: PLW0108
+        media = None if settings.trust_media_names else Media(self.observer.faults)
+        self._names = names = BlockNames(plan, Adapters(), media)
         self.blocks = Blocks(plan)
         options = Options(self.observer.faults)
         self._epochs = Epochs(settings.training_run, ToldVersion(), self.observer.faults)
@@ -106,6 +108,7 @@ class SchedulerSide:
 
     def arrived(self, request: "Request") -> None:
         """vLLM has a new request. vLLM does not call this when a streaming-input session grows."""
+        self._names.note(request)
         if Kind.LOAD not in self._never:
             self._hits.arrived(request)
 
@@ -119,6 +122,7 @@ class SchedulerSide:
 
     def admitted(self, request: "Request", num_external_tokens: int) -> None:
         """`AdmitCompute`, or `AdmitLoad` of so many tokens: any number up to the answer of `match`."""
+        self._names.note(request)  # a streaming-input session may have new media
         load = self._hits.accept(request, num_external_tokens, self.blocks.table)
         # Nothing computed: a first admission, or one after a load of which nothing arrived (vLLM has freed its blocks).
         if not self._admissions.is_current(request) or request.num_computed_tokens == 0:

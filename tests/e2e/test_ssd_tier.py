@@ -1,0 +1,56 @@
+"""The SSD tier with real engines: two ranks evict to disk, two new ranks load from there, and the demo audits each object."""
+
+import contextlib
+
+import pytest
+
+from demo.driver import Driver
+from demo.model import default_model
+from demo.plan import Plan
+from kvledger.config import load_settings
+from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.embedded import list_keys
+from tests.support.demos import ONE_THREAD_PER_RANK
+from tests.support.disks import QUICK_TIER, disk_store
+from tests.support.families import make_family
+
+SETTINGS = {"mode": "embedded", "global_segment_size": "64MiB", "enable_offload": True, "decline_slow_loads": False}
+
+
+@pytest.mark.deep
+def test_objects_of_two_ranks_are_right_after_eviction_to_disk(tmp_path, monkeypatch):
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    for name, value in (QUICK_TIER | ONE_THREAD_PER_RANK | {"MOONCAKE_OFFLOAD_FILE_STORAGE_PATH": str(disk)}).items():
+        monkeypatch.setenv(name, value)
+    model = make_family("llama", tmp_path / "model", default_model(1))
+    plan = Plan(
+        model=str(model),
+        tensor_parallel=2,
+        num_prompts=12,
+        max_new_tokens=32,
+        pool_blocks=48,
+        extra=SETTINGS,
+        connector="tests.support.disk_connector:WaitsForDisk",
+    )
+    driver = Driver(plan, tmp_path, tmp_path)
+    runs = {"reference": driver.reference()}
+    for role in ("cold", "warm"):  # each has a new master, so only the files outlive an engine
+        with disk_store(tmp_path, "--enable_offload=true") as store:
+            monkeypatch.setenv("TEST_MASTER_HTTP_PORT", str(store.metrics_port))
+            runs[role] = driver.engine(role, store_address=store.master_address)
+        assert runs[role]["tokens"] == runs["reference"]["tokens"]
+
+    with disk_store(tmp_path, "--enable_offload=true") as store, contextlib.ExitStack() as owners:
+        settings = load_settings(SETTINGS | {"master_server_address": store.master_address}, {})
+        for name in ("first", "second"):
+            owners.callback(MooncakeClient.connect(settings, segment_bytes=16 << 20, name=name).close, 5.0)
+        keys = list_keys(store.metrics_port)
+        store.await_eviction(keys)
+        findings = driver.audit(store.master_address, keys, driver.complete(runs))
+
+    assert findings["poisoned"] == 0, findings
+    assert findings["audited"] > 0
+    assert runs["warm"]["hit_tokens"] > runs["cold"]["hit_tokens"]
+    assert {result for result, jobs in runs["warm"]["snapshot"]["load_jobs"].items() if jobs} == {"done"}
+    assert {file.parent.name for file in disk.rglob("*.bucket")} == {"kvledger-0", "kvledger-1"}

@@ -1,0 +1,74 @@
+"""Objects that real Mooncake has evicted to disk are hits, with the right bytes."""
+
+import os
+from typing import Any
+
+import pytest
+
+from kvledger.mooncake.ssd_folder import SsdFolder
+from tests.support.disks import QUICK_TIER, disk_store
+from tests.support.live import PROMPT, live_engine
+
+OWNER: dict[str, Any] = {"mode": "embedded", "global_segment_size": "16MiB"}
+
+
+@pytest.fixture
+def disk(tmp_path, monkeypatch):
+    folder = tmp_path / "disk"
+    folder.mkdir()
+    for name, value in (QUICK_TIER | {"MOONCAKE_OFFLOAD_FILE_STORAGE_PATH": str(folder)}).items():
+        monkeypatch.setenv(name, value)
+    return folder
+
+
+def assert_loads_everything(engine):
+    assert engine.serve("warm", PROMPT) == 16
+    assert [rank.connector.rank_side.snapshot().faults for rank in engine.ranks] == [{}] * len(engine.ranks)
+    assert engine.connector.snapshot()["load_jobs"]["done"] == 1
+    engine.assert_outputs()
+
+
+def test_each_rank_has_its_own_files_and_serves_them_after_a_restart(tmp_path, disk):
+    two_ranks = OWNER | {"ranks": 2, "heads": 2, "enable_offload": True}
+    with disk_store(tmp_path, "--enable_offload=true") as store, live_engine(store, **two_ranks) as cold:
+        cold.serve("cold", PROMPT)
+        store.await_eviction(cold.stored_keys())
+        assert cold.poisoned() == []
+        assert len(list(disk.rglob("*.bucket"))) == 10
+    with disk_store(tmp_path, "--enable_offload=true") as store, live_engine(store, **two_ranks) as warm:
+        assert_loads_everything(warm)
+    assert sorted(path.name for path in disk.iterdir() if path.is_dir()) == ["kvledger-0", "kvledger-1"]
+
+
+@pytest.mark.deep
+def test_files_that_were_moved_from_the_top_folder_are_served(tmp_path, disk, monkeypatch):
+    settings = OWNER | {"enable_offload": True}
+    with monkeypatch.context() as earlier_release:
+        top = SsdFolder(disk, os.open(disk, os.O_RDONLY))
+        earlier_release.setattr("kvledger.mooncake.client.claim_ssd_folder", lambda _: top)
+        with disk_store(tmp_path, "--enable_offload=true") as store, live_engine(store, **settings) as cold:
+            cold.serve("cold", PROMPT)
+            store.await_eviction(cold.stored_keys())
+    (disk / "kvledger-0").mkdir()
+    for file in [*disk.glob("*.bucket"), *disk.glob("*.meta")]:
+        file.rename(disk / "kvledger-0" / file.name)
+    with disk_store(tmp_path, "--enable_offload=true") as store, live_engine(store, **settings) as warm:
+        assert_loads_everything(warm)
+
+
+@pytest.mark.parametrize(
+    ("flag", "settings", "ranks"),
+    [
+        pytest.param("--enable_offload=true", {"enable_offload": True}, 2, id="parts from the SSD tier"),
+        pytest.param("--root_fs_dir={}", {"local_buffer_size": "16MiB"}, 1, id="files of the master"),
+    ],
+)
+def test_a_rank_has_the_buffer_that_reads_from_disk_need(tmp_path, disk, flag, settings, ranks):
+    with (
+        disk_store(tmp_path, flag.format(disk)) as store,
+        live_engine(store, heads=2, **OWNER, **settings) as cold,
+        live_engine(store, heads=2, ranks=ranks, **settings) as warm,
+    ):
+        cold.serve("cold", PROMPT)
+        store.await_eviction(cold.stored_keys())
+        assert_loads_everything(warm)

@@ -1,0 +1,21 @@
+"""kvledger for an engine of the demo that must not end before Mooncake has written its objects to the SSD tier."""
+
+import os
+from pathlib import Path
+from typing import Any
+
+from kvledger.connector import MooncakeLedgerConnector
+from kvledger.mooncake.embedded import list_keys
+from kvledger.mooncake.ssd_folder import VARIABLE
+from tests.support.disks import wait_until
+
+
+class WaitsForDisk(MooncakeLedgerConnector):
+    """The demo takes a last snapshot when the engine is idle. With `QUICK_TIER` each object has its own files."""
+
+    def snapshot(self) -> dict[str, Any]:
+        figures = super().snapshot()
+        if not figures["open_jobs"] and not figures["generations"]:
+            disk, port = Path(os.environ[VARIABLE]), int(os.environ["TEST_MASTER_HTTP_PORT"])
+            wait_until(lambda: len(list(disk.rglob("*.meta"))) >= len(list_keys(port)))
+        return figures
