@@ -22,6 +22,7 @@ BENCHMARKS = {
     "transfer": "goodput to and from a store in another process, by segments, beside raw Mooncake calls",
     "pressure": "a full store that evicts: blocks stored, youngest prompts hit, time",
     "serving": "real engines: first token of a hit, computing while storing, decoding beside stores; TP 1 and 2",
+    "checksum": "kvledger with and (column raw) without checksums: puts, gets, first token of a hit, CPU in the checksum",
 }
 REMOVED = ("objects", "observing", "prefill", "rank", "slow_stores")
 """Benchmarks of earlier releases. Their names are accepted, and nothing is measured."""

@@ -27,16 +27,19 @@ BOUND_S = 120.0
 class BenchEngine(WithoutModel):
     """Uses the store of `connectors.on_store`. `forward`: what a step that computes something does."""
 
-    def __init__(self, side: str, shape: compat.Shape, forward: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, side: str, shape: compat.Shape, forward: Callable[[], None] = lambda: None, **settings: Any
+    ) -> None:
         self.side = side
         self._forward = forward
         self.external_tokens = 0
         """Tokens whose load vLLM has accepted."""
         # Nothing is computed here, which is faster than any load.
-        own = extra_config(side, **({"decline_slow_loads": False} if side == KVLEDGER else {}))
+        own = extra_config(side, **({"decline_slow_loads": False} if side == KVLEDGER else {}), **settings)
         module, name = CONNECTORS[side]
         connector_class = getattr(importlib.import_module(module), name)
-        size = (shape.num_blocks, shape.block_size, 2 * shape.cell_floats)
+        heads = (shape.heads,) if shape.heads else ()
+        size = (shape.num_blocks, *heads, shape.block_size, 2 * shape.cell_floats)
         self.caches = {layer: torch.rand(size) for layer in shape.layers}
         with compat.as_rank(0, shape), compat.cpu_worker():
             config = compat.make_config(shape, name, module, own)

@@ -25,7 +25,7 @@ from bench.harness import RAW
 BOUND_S = 180.0
 END_S = 20.0
 BLOCK = 32
-MODEL = {
+MODEL: dict[str, Any] = {
     "architectures": ["LlamaForCausalLM"],
     "model_type": "llama",
     "hidden_size": 256,
@@ -93,12 +93,15 @@ class LlmProcess:
 
 
 @contextlib.contextmanager
-def started(side: str, ranks: int, **options: Any) -> Iterator[LlmProcess]:
-    """An engine that is ready, with one side's connector or (`RAW`) none. `options` are further arguments of vLLM."""
+def started(side: str, ranks: int, settings: dict[str, Any] | None = None, /, **options: Any) -> Iterator[LlmProcess]:
+    """An engine that is ready, with one side's connector or (`RAW`) none. `settings` go to the connector, `options` to vLLM."""
     if side != RAW:
         module, name = CONNECTORS[side]
         connector = {"kv_connector": name, "kv_connector_module_path": module, "kv_role": "kv_both"}
-        options["kv_transfer_config"] = {**connector, "kv_connector_extra_config": extra_config(side)}
+        options["kv_transfer_config"] = {
+            **connector,
+            "kv_connector_extra_config": extra_config(side, **(settings or {})),
+        }
     with (
         mock.patch.dict(os.environ, engine_environment(ranks)),
         ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), initializer=os.setsid) as pool,

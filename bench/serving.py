@@ -110,7 +110,7 @@ def _first_tokens(site: Site, options: Options, found: Findings) -> None:
         storing = Samples(Row(f"computing and storing {title}, against no connector", "×", wanted=goal))
         for order in alternating(options.repetitions(9, 3)):
             with site.engines[RAW].awake():
-                computed = _first_token(site.engines[RAW], prompt_of(next(_numbers), length + 1))
+                computed = first_token(site.engines[RAW], prompt_of(next(_numbers), length + 1))
                 site.settle(RAW, 0)
             hit.add(RAW, computed)
             for side in order:
@@ -135,7 +135,7 @@ def _three_times(site: Site, side: str, length: int) -> tuple[float, float, floa
     cold, prompt = _stored(site, side, length)
     warm = engine.serve([prompt], [1])
     site.computed[side] += warm.cached_tokens < length
-    again = _first_token(engine, prompt, hit=length)
+    again = first_token(engine, prompt, hit=length)
     engine.forget()
     return cold, 1e3 * warm.seconds, again
 
@@ -148,7 +148,7 @@ def _stored(site: Site, side: str, length: int) -> tuple[float, list[int]]:
     """
     for _ in range(STORE_TRIES):
         prompt = prompt_of(next(_numbers), length + 1)
-        cold = _first_token(site.engines[side], prompt)
+        cold = first_token(site.engines[side], prompt)
         try:
             site.settle(side, length // BLOCK)
         except TimeoutError:
@@ -159,7 +159,8 @@ def _stored(site: Site, side: str, length: int) -> tuple[float, list[int]]:
     raise TimeoutError(f"{side}: none of {STORE_TRIES} prompts was stored within {STORED_BOUND_S:g} s")
 
 
-def _first_token(engine: LlmProcess, prompt: list[int], hit: int = 0) -> float:
+def first_token(engine: LlmProcess, prompt: list[int], hit: int = 0) -> float:
+    """Milliseconds until the first token. Raises RuntimeError unless exactly `hit` tokens were hit."""
     served = engine.serve([prompt], [1])
     if served.cached_tokens != hit:
         raise RuntimeError(f"{served.cached_tokens} of {hit} tokens were hit")

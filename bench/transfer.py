@@ -55,22 +55,14 @@ def _measure(raw: Any, segments: int, repetitions: int) -> dict[str, Samples]:
         operation: Samples(Row(f"{operation}, {title}", "GB/s", better="higher", wanted="ratio ≥ 1.6"))
         for operation in ("put", "get")
     }
-    shape = compat.Shape(
-        num_blocks=3 * BLOCKS,
-        block_size=BLOCK,
-        max_model_len=(BLOCKS + 1) * BLOCK,
-        max_num_seqs=BLOCKS // blocks,
-        max_num_batched_tokens=2 * BLOCKS * BLOCK,
-        layers=tuple(f"layer{i}" for i in range(segments)),
-        cell_floats=OBJECT_BYTES // segments // BLOCK // FLOAT_PAIR_BYTES,
-    )
+    shape = shape_of(segments, blocks)
     memory = torch.rand(segments, BLOCKS, OBJECT_BYTES // segments // 4)
     with contextlib.ExitStack() as stack:
         raw.register_buffer(memory.data_ptr(), memory.nbytes)
         stack.callback(raw.unregister_buffer, memory.data_ptr())
         engines = {side: stack.enter_context(contextlib.closing(BenchEngine(side, shape))) for side in SIDES}
         for number, order in enumerate(alternating(repetitions + 1)):  # the first one only warms up
-            rates = {side: _serve(engines[side], number, blocks) for side in order}
+            rates = {side: put_and_get(engines[side], number, blocks) for side in order}
             rates[RAW] = _raw(raw, memory, number, blocks)
             for side, (put, get) in rates.items():
                 if number:
@@ -80,13 +72,26 @@ def _measure(raw: Any, segments: int, repetitions: int) -> dict[str, Samples]:
     return samples
 
 
+def shape_of(segments: int, blocks: int) -> compat.Shape:
+    """An engine whose objects have so many segments, for prompts of so many blocks."""
+    return compat.Shape(
+        num_blocks=3 * BLOCKS,
+        block_size=BLOCK,
+        max_model_len=(BLOCKS + 1) * BLOCK,
+        max_num_seqs=BLOCKS // blocks,
+        max_num_batched_tokens=2 * BLOCKS * BLOCK,
+        layers=tuple(f"layer{i}" for i in range(segments)),
+        cell_floats=OBJECT_BYTES // segments // BLOCK // FLOAT_PAIR_BYTES,
+    )
+
+
 def _beside_one_segment(sample: Samples, raw: float) -> Measure:
     """The same figures against a raw call for objects in one piece: what a connector that merges segments could reach."""
     name = f"{sample.row.name}; raw: in one segment"
     return replace(sample.measure(), name=name, raw=raw, wanted="kvledger/raw ≥ 0.9")
 
 
-def _serve(engine: BenchEngine, number: int, blocks: int) -> tuple[float, float]:
+def put_and_get(engine: BenchEngine, number: int, blocks: int) -> tuple[float, float]:
     """GB/s of storing prompts of so many blocks, and of loading them again into an engine that has forgotten them."""
     count = BLOCKS // blocks
     prompts = [prompt_of(number * count + i, blocks * BLOCK + 1) for i in range(count)]
