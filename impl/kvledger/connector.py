@@ -1,5 +1,11 @@
 """vLLM's face: the class that vLLM loads. Delegates to the scheduler side or the rank side; decides nothing."""
 
+from kvledger.vllm_interface import check_hooks, check_names
+
+# vLLM imports this module within seconds of its start. A release that lacks a name is refused here, and not by an ImportError
+# below or an AttributeError at the first request.
+check_names()
+
 import logging
 import os
 import sys
@@ -7,7 +13,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
-import vllm
 from vllm.config import get_current_vllm_config_or_none
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
@@ -21,6 +26,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tensor_model_parallel_rank
 
+from kvledger import vllm_compat
 from kvledger.assembly import (
     Parts,
     check_sleep_mode,
@@ -49,7 +55,6 @@ from kvledger.observe.events import StoreEvents
 from kvledger.observe.stats import LedgerPromMetrics, LedgerStats, Summary
 from kvledger.place import Joined, Place, check_one_store, decided, settings_here
 from kvledger.plugin import share_vllm_logging
-from kvledger.releases import check_vllm
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.worker.rank_side import RankSide
 
@@ -67,9 +72,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# vLLM imports this module within seconds of its start, on every platform. A release that does not work is refused here, and
-# not by an AttributeError at the first request.
-check_vllm(vllm.__version__)
 # The front end never builds a connector. It imports this module while it checks its configuration.
 watch_front_end()
 
@@ -101,7 +103,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             settings, parts = self._attach(settings)
             self._joined = Joined(settings.master_server_address, embedded, Place.here())
             self._direct = settings.is_direct
-            check_sleep_mode(settings, vllm_config, tells=hasattr(KVConnectorBase_V1, "unregister_kv_caches"))
+            check_sleep_mode(settings, vllm_config, tells=vllm_compat.tells_of_sleep())
             keys = KeySpace(namespace="none")
             if not idle:
                 self._plan, heads = share_heads(self._plan, vllm_config, kv_cache_config, settings)
@@ -180,6 +182,21 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         """A cache: a lost save is a later miss, so preempted requests keep their tokens in flight."""
         return False
 
+    @property
+    def supports_transfer_polling(self) -> bool:
+        """vLLM may ask for finished loads between steps, so a hit does not wait for one more step."""
+        return True
+
+    @classmethod
+    def supports_lookahead_block_hashes(cls, kv_transfer_config: "KVTransferConfig") -> bool:
+        return True
+
+    @classmethod
+    def kv_cache_access(cls, kv_transfer_config: "KVTransferConfig") -> Any:
+        """Direct transfers register the KV cache, so vLLM must allocate each of its segments in one piece."""
+        settings = settings_here(kv_transfer_config.kv_connector_extra_config, os.environ)
+        return vllm_compat.cache_access(registers=settings.is_direct)
+
     @classmethod
     def supports_sleep_mode(cls, kv_transfer_config: "KVTransferConfig") -> bool:
         """Asked by vLLM 0.33 on, which calls `unregister_kv_caches` and `restore_kv_caches`; see `check_sleep_mode`."""
@@ -206,7 +223,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_kv_cache_manager(self, kv_cache_manager: "KVCacheManager") -> None:
         super().bind_kv_cache_manager(kv_cache_manager)
-        self.scheduler_side.meter.on = kv_cache_manager.log_stats
+        self.scheduler_side.meter.on = vllm_compat.collects_stats(kv_cache_manager)
         if kv_cache_manager.block_pool.enable_kv_cache_events:
             self.scheduler_side.observer.events = StoreEvents(kv_cache_manager, self._plan)
         self.scheduler_side.blocks.tables = lambda r: [*map(BlockIds, kv_cache_manager.get_blocks(r).blocks)]
@@ -216,6 +233,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     def on_new_request(self, request: "Request") -> None:
         self.scheduler_side.arrived(request)
+
+    def may_load_async(self, request: "Request") -> bool:
+        return self.scheduler_side.may_load(request)
 
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         return self.scheduler_side.match(request, num_computed_tokens)
@@ -286,6 +306,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def get_handshake_metadata(self) -> KVConnectorHandshakeMetadata | None:
         """The store of this rank. MultiConnector passes on what its first child says, so a child says nothing."""
         return None if self._is_child else RankStore(self._joined)
+
+    def on_kv_cache_ready(self) -> None:
+        self.rank_side.check_memory()
 
     def unregister_kv_caches(self) -> None:
         self.rank_side.unregister()
@@ -364,3 +387,6 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         if self._lease is not None:
             self._lease.release()
             self._lease = None
+
+
+check_hooks(MooncakeLedgerConnector)

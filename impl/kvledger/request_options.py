@@ -6,7 +6,7 @@ Spec: fewer blocks are `Storable`, and core admits a request beside a hit (`Admi
 """
 
 import sys
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 NAME = "kvledger"
+COMMON_LIMIT = "max_offload_tokens"
+"""vLLM's own name for `max_store_tokens`, which all its connectors understand."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,10 +68,15 @@ class Options:
     def of(self, request: "Request") -> RequestOptions:
         """What the request asks; the usual for one that asks nothing of kvledger."""
         params: dict[str, Any] | None = request.kv_transfer_params
-        if not params or NAME not in params:
+        if not params or (NAME not in params and COMMON_LIMIT not in params):
             return USUAL
         if request not in self._read:
-            self._read[request] = self._understand(params[NAME])
+            options, limit = self._understand(params.get(NAME, {})), params.get(COMMON_LIMIT)
+            if type(limit) is int and limit >= 0:
+                options = replace(options, max_store_tokens=min(limit, options.max_store_tokens))
+            elif limit is not None:  # vLLM's connectors ignore such a value, too
+                self._faults.record("request option ignored", f"{COMMON_LIMIT} = {limit!r:.80}; use a number from 0 on")
+            self._read[request] = options
         return self._read[request]
 
     def _understand(self, given: Any) -> RequestOptions:

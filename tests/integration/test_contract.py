@@ -162,9 +162,7 @@ class TestLookups:
         engine.assert_idle()
 
     def test_blocks_of_the_local_hit_are_probed_once_a_minute_only(self, engines):
-        engine = engines(
-            read_format_1=False,
-        )
+        engine = engines(read_format_1=False)
         engine.serve("a", PROMPT_A)
         for name, keys in (("b", 5 + 4), ("c", 4)):
             probed = engine.connector.snapshot()["lookups"]["keys"]

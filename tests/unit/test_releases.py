@@ -47,8 +47,8 @@ PROJECT = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["pro
 @pytest.mark.parametrize(
     ("check", "version", "warnings"),
     [
-        *((check_vllm, tried, 0) for tried in ("0.32.0", "0.32.1+cpu", "0.33.0", "0.33.1.dev7+g0a1b2c3")),
-        *((check_vllm, no_release, 1) for no_release in ("dev", "0.1.dev1+g0a1b2c3")),
+        *((check_vllm, tried, 0) for tried in ("0.32.0", "0.32.1+cpu", "0.35.0", "0.33.1.dev7+g0a1b2c3")),
+        *((check_vllm, untried, 1) for untried in ("0.36.0rc1", "1.0.0", "dev", "0.1.dev1+g0a1b2c3")),
         *((check_mooncake, tried, 0) for tried in ("0.3.13", "0.3.13.post1", "0.3.14", "0.3.14.post2", None, "weird")),
         *((check_mooncake, newer, 1) for newer in ("0.3.15", "0.4.0", "1.0.0rc1")),
     ],
@@ -60,8 +60,8 @@ def test_an_accepted_release_costs_one_line_if_it_was_never_tried(check, version
     assert [record.levelno for record in caplog.records] == [logging.WARNING] * warnings
 
 
-@pytest.mark.parametrize("version", ["0.9.2", "0.31.4", "0.34.0rc1", "0.34.0", "0.35.0", "1.0.0"])
-def test_any_other_release_of_vllm_is_refused_with_one_to_install(version: str) -> None:
+@pytest.mark.parametrize("version", ["0.9.2", "0.31.4", "0.31.99rc1"])
+def test_an_older_release_of_vllm_is_refused_with_one_to_install(version: str) -> None:
     with refuses("vllm", version, naming=f"vllm>={text(VLLM[0])},<{text(VLLM[1])}"):
         check_vllm(version)
 

@@ -1,10 +1,11 @@
-"""Differences between vLLM releases 0.27.1, 0.28 and 0.32, in one place: configuration, hook order, small APIs.
+"""Differences between vLLM releases from 0.27.1 to 0.35, in one place: configuration, hook order, small APIs.
 
 Nothing here knows a connector. Each function says what differs and since when.
 """
 
 import contextlib
 import copy
+import dataclasses
 import functools
 import json
 import os
@@ -16,6 +17,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
 from unittest import mock
+
+from vllm.v1 import kv_cache_interface as specs
+from vllm.v1.core import single_type_kv_cache_manager as managers
 
 os.environ.setdefault("VLLM_HOST_IP", "127.0.0.1")
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
@@ -31,7 +35,7 @@ from vllm.utils.hashing import sha256
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.core.sched.scheduler import Scheduler
-from vllm.v1.kv_cache_interface import FullAttentionSpec, KVCacheConfig, KVCacheGroupSpec, MambaSpec, SlidingWindowSpec
+from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.structured_output import StructuredOutputManager
 
@@ -43,8 +47,10 @@ STATE = 0
 """As a window: the layer has a recurrent state in place of KV."""
 Cell = TypeVar("Cell", int, int | None)
 VLLM_VERSION = str(vllm.__version__).partition("+")[0]
+RELEASE = tuple(map(int, VLLM_VERSION.split(".")[:2]))
+STATS = "collect_stats" if RELEASE >= (0, 35) else "log_stats"
 DEPTH_FROM = (0, 32)
-HAS_STATES = tuple(map(int, VLLM_VERSION.split(".")[:2])) >= (0, 32)
+HAS_STATES = RELEASE >= (0, 32)
 """Whether layers with recurrent state are driven: the first release in which connectors are handed states."""
 TINY_MODEL = {
     "architectures": ["LlamaForCausalLM"],
@@ -235,6 +241,33 @@ def make_config(shape: Shape, connector: str, module: str | None, extra: dict[st
     return config
 
 
+def make_group(names: list[str], window: int | None, **cell: Any) -> Any:
+    """A cache group. Up to 0.34 the class of its spec says what it is; from 0.35 on its manager does."""
+    floats = 2 * cell["block_size"] * cell["num_kv_heads"] * cell["head_size"]
+    state = {"shapes": ((floats,),), "dtypes": (torch.float32,), "block_size": cell["block_size"]}
+    if RELEASE < (0, 35):
+        if window == STATE:
+            return specs.KVCacheGroupSpec(names, specs.MambaSpec(**state, mamba_cache_mode="align"))
+        spec = specs.SlidingWindowSpec(**cell, sliding_window=window) if window else specs.FullAttentionSpec(**cell)
+        return specs.KVCacheGroupSpec(names, spec)
+    if window == STATE:
+        layer = managers.MambaManager.layer_config(specs.MambaSpec(**state), enable_prefix_caching=True)
+    elif window:
+        layer = managers.SlidingWindowManager.layer_config(specs.AttentionSpec(**cell), sliding_window=window)
+    else:
+        layer = managers.FullAttentionManager.layer_config(specs.AttentionSpec(**cell))
+    group = specs.KVCacheGroup.from_layers(dict.fromkeys(names or ["on another stage"], layer))
+    return group if names else dataclasses.replace(group, kv_cache_specs={}, unprojected_specs=group.distinct_specs)
+
+
+def idle_core() -> dict[str, Any]:
+    """The fields of an `EngineCore` at its start that releases after 0.32 have added."""
+    fields = {"collect_stats": False, "deferred_step": None, "_pp_admission": False, "_kv_cache_reclaimable": False}
+    fields_of_steps = {"num_executed_steps": 0, "prefill_schedule_interval": 1}
+    states = getattr(vllm.v1.engine, "CheckpointState", None)
+    return {**fields, **fields_of_steps, "_checkpoint_state": states and states.RUNNING}
+
+
 def make_cache_config(shape: Shape, rank: int = 0) -> KVCacheConfig:
     """A block of a layer has one cell per token, of 8 bytes unless the shape asks for more. Core has that of rank 0."""
     here = shape.layers_of(shape.place_of(rank)[0])
@@ -244,18 +277,11 @@ def make_cache_config(shape: Shape, rank: int = 0) -> KVCacheConfig:
         "head_size": shape.cell_floats,
         "dtype": torch.float32,
     }
-
-    def spec(window: int | None) -> Any:
-        if window != STATE:
-            return FullAttentionSpec(**cell) if window is None else SlidingWindowSpec(**cell, sliding_window=window)
-        size = FullAttentionSpec(**cell).page_size_bytes // torch.float32.itemsize
-        return MambaSpec(shapes=((size,),), dtypes=(torch.float32,), block_size=shape.slots, mamba_cache_mode="align")
-
     made = KVCacheConfig(
         num_blocks=shape.num_blocks,
         kv_cache_tensors=[],
         kv_cache_groups=[
-            KVCacheGroupSpec([shape.layers[i] for i in layers if i in here], spec(window))
+            make_group([shape.layers[i] for i in layers if i in here], window, **cell)
             for window, layers in shape.groups.items()
         ],
     )
@@ -277,7 +303,7 @@ def make_scheduler(shape: Shape, config: VllmConfig) -> Scheduler:
         structured_output_manager=_structured(shape),
         block_size=shape.block_size,
         **({"hash_block_size": shape.unit} if shape.unit else {}),
-        log_stats=True,
+        **{STATS: True},
     )
     return made
 
@@ -379,7 +405,7 @@ def runner_output(sampled: dict[str, list[int]], transfers: KVConnectorOutput) -
     ids = list(sampled)
     return ModelRunnerOutput(
         req_ids=ids,
-        req_id_to_index={r: i for i, r in enumerate(ids)},
+        **({"req_id_to_index": {r: i for i, r in enumerate(ids)}} if RELEASE < (0, 34) else {}),
         sampled_token_ids=list(sampled.values()),
         kv_connector_output=transfers,
     )

@@ -14,6 +14,8 @@ from typing import Any
 
 from vllm.v1.engine.core import EngineCore
 
+from kvledger_conformance.engine import compat
+
 
 class Workers:
     """The executor's face: steps are handed out at once, their results are waited for."""
@@ -54,6 +56,8 @@ class AsyncCore(EngineCore):
         self.async_scheduling = config.scheduler_config.async_scheduling
         self.log_stats = False
         self._weight_version = "default"
+        self.__dict__.update(compat.idle_core())
+        vars(workers).update(vllm_config=config, get_kv_connector_handshake_metadata=list)
 
     def log_error_detail(self, scheduler_output: Any) -> Any:
         """vLLM dumps its configuration to the log here."""

@@ -2,27 +2,24 @@
 
 So what a block holds of them depends on tokens behind it, of which its hash says nothing. vLLM's own cache drops the last
 block of each hit for that. kvledger makes these tokens part of the block's name, and nothing has to be dropped.
+From vLLM 0.34 on, vLLM's own hash covers these tokens, and kvledger adds nothing.
 """
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
+
+from kvledger.vllm_compat import CacheGroup, draft_has_kv
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
-    from vllm.v1.kv_cache_interface import KVCacheConfig
 
 
-def tokens_ahead(vllm_config: "VllmConfig") -> int:
-    """How many tokens behind the last computed one the draft model reads; 0 without one that does."""
-    return int(getattr(vllm_config, "num_prefill_lookahead_tokens", 0))
-
-
-def drafting_groups(kv_cache_config: "KVCacheConfig") -> frozenset[int]:
+def drafting_groups(groups: Sequence[CacheGroup]) -> frozenset[int]:
     """Cache groups with layers of the draft model, as vLLM marks them; where it cannot tell, all, which is what it does.
 
     It marks no group without layers on this rank. With pipeline parallelism the draft's may be on another one.
     """
-    groups = kv_cache_config.kv_cache_groups
-    marked = frozenset(i for i, group in enumerate(groups) if getattr(group, "is_eagle_group", False))
+    marked = frozenset(i for i, group in enumerate(groups) if group.has_draft)
     elsewhere = frozenset(i for i, group in enumerate(groups) if not group.layer_names)
     return marked | elsewhere if marked else frozenset(range(len(groups)))
 
@@ -30,7 +27,7 @@ def drafting_groups(kv_cache_config: "KVCacheConfig") -> frozenset[int]:
 def heads_differ(vllm_config: "VllmConfig") -> bool:
     """Whether a draft model caches other KV heads than the served model: ranks do not divide them alike."""
     speculative = vllm_config.speculative_config
-    if speculative is None or not speculative.uses_draft_kv_cache():
+    if speculative is None or not draft_has_kv(speculative):
         return False
     target, draft = vllm_config.model_config, speculative.draft_model_config
     if target.use_mla or draft.use_mla:

@@ -27,7 +27,7 @@ class Group:
     recurrent: bool = False
     """A block is the layers' state at its end, in place of KV: the next token needs the last one (`window` is 1)."""
     reads_ahead: bool = False
-    """Whether a draft model has layers in it that read tokens behind the block (`GroupPlan.ahead`)."""
+    """Whether a draft model has layers in it that read tokens behind the block, which vLLM's hash does not cover."""
 
     def first_seen(self, tokens: int) -> int:
         """Index of the first block that is looked at once so many tokens are computed; core has freed those before it."""

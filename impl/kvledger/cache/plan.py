@@ -3,91 +3,37 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from kvledger.cache.drafts import drafting_groups, tokens_ahead
+from kvledger.cache.drafts import drafting_groups
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.ranks import check_launcher, num_ranks, replicas
 from kvledger.errors import ConfigError
+from kvledger.vllm_compat import CacheGroup, cache_groups, hashed_ahead
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
-    from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheGroupSpec, KVCacheSpec
+    from vllm.v1.kv_cache_interface import KVCacheConfig
 
 
-def _kinds() -> "list[type[KVCacheSpec]]":
-    """Types of groups whose content is a function of the tokens alone, so that vLLM reuses it by their hashes.
-
-    The exact types, not what is derived from them: R-SWA caches and hidden states are full attention to vLLM's memory
-    planning, and depend on more.
-    """
-    from vllm.v1 import kv_cache_interface
-
-    names = (
-        "FullAttentionSpec",
-        "MLAAttentionSpec",
-        "SinkFullAttentionSpec",
-        "SlidingWindowSpec",
-        "SlidingWindowMLASpec",
-        "ChunkedLocalAttentionSpec",
-        "MambaSpec",
-    )
-    # getattr: not every supported release has each of them, nor (below) each of the marks
-    return [getattr(kv_cache_interface, name) for name in names if hasattr(kv_cache_interface, name)]
-
-
-def layer_specs(spec: "KVCacheSpec") -> "list[KVCacheSpec]":
-    """The spec of each layer, where vLLM keeps layers with rows of different sizes in one group."""
-    return list(getattr(spec, "kv_cache_specs", {"": spec}).values())
-
-
-def _is_known(spec: "KVCacheSpec") -> bool:
-    return all(type(one) in _kinds() and not getattr(one, "non_causal", False) for one in layer_specs(spec))
-
-
-def _is_left_out(group: "KVCacheGroupSpec") -> bool:
-    """Whether vLLM rebuilds what the group holds, so that nobody stores it: scratch memory, replicas of other groups."""
-    return not (getattr(group.kv_cache_spec, "prefix_cacheable", True) and getattr(group, "enable_kv_transfer", True))
-
-
-def _kind(group: "KVCacheGroupSpec") -> str:
-    kinds = dict.fromkeys(
-        type(spec).__name__ + (" (non-causal)" if getattr(spec, "non_causal", False) else "")
-        for spec in layer_specs(group.kv_cache_spec)
-    )
-    return "+".join(kinds)
-
-
-def _group(index: int, group: "KVCacheGroupSpec", *, reads_ahead: bool, context_ranks: int) -> Group:
-    """`context_ranks` divide the tokens of a block among them (decode-context parallelism), if it is one of attention.
-
-    Raises:
-        ConfigError: recurrent state that vLLM keeps for running requests only.
-    """
-    spec = layer_specs(group.kv_cache_spec)[0]
-    mode = getattr(spec, "mamba_cache_mode", None)
-    if mode not in (None, "align"):
-        raise ConfigError(
-            field="mamba_cache_mode",
-            value=mode,
-            remedy='must be "align": vLLM chooses it where enable_prefix_caching is on',
-        )
-    window = getattr(spec, "sliding_window", None) if "Sliding" in type(spec).__name__ else None
-    if window is not None:
-        window += getattr(spec, "extra_retained_tokens", 0) - 1
+def _group(index: int, group: CacheGroup, *, reads_ahead: bool, context_ranks: int) -> Group:
+    """`context_ranks` divide the tokens of an attention block among them (decode-context parallelism)."""
+    if group.state_mode not in (None, "align"):
+        remedy = 'must be "align": vLLM chooses it where enable_prefix_caching is on'
+        raise ConfigError(field="mamba_cache_mode", value=group.state_mode, remedy=remedy)
     return Group(
         index=index,
-        block_size=group.kv_cache_spec.block_size * (context_ranks if getattr(spec, "dcp_sharded", False) else 1),
-        layer_names=tuple(group.layer_names),
-        window=1 if mode else window,
-        recurrent=mode is not None,
+        block_size=group.block_size * (context_ranks if group.dcp_sharded else 1),
+        layer_names=group.layer_names,
+        window=1 if group.state_mode else group.window,
+        recurrent=group.state_mode is not None,
         reads_ahead=reads_ahead,
-        chunk=getattr(spec, "attention_chunk_size", None) if "Chunked" in type(spec).__name__ else None,
+        chunk=group.chunk,
     )
 
 
-def _most_blocks(group: Group, spec: "KVCacheSpec", max_tokens: int, in_flight: int) -> int:
+def _most_blocks(group: Group, extra_states: int, max_tokens: int, in_flight: int) -> int:
     """Most blocks of the group that a request has at a time: those that are looked at, and those that a step computes."""
     if group.recurrent:  # whatever the step's tokens: its begin and its end, and states within it
-        return 2 + getattr(spec, "num_speculative_blocks", 0) + getattr(spec, "num_prefill_checkpoint_blocks", 0)
+        return 2 + extra_states
     back = group.chunk if group.chunk is not None else group.window
     if back is None:
         return -(-max_tokens // group.block_size)
@@ -108,18 +54,19 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
             remedy="a hit is a prefix that vLLM computes behind; switch it on. Where vLLM itself has switched it off, as for "
             "MLA on CPUs, it cannot do that, and its answers would be wrong: serve this model without kvledger",
         )
-    numbered = [(i, g) for i, g in enumerate(kv_cache_config.kv_cache_groups) if not _is_left_out(g)]
-    if not numbered or not all(_is_known(group.kv_cache_spec) for _, group in numbered):
+    theirs = cache_groups(kv_cache_config)
+    numbered = [(i, g) for i, g in enumerate(theirs) if g.stored]
+    if not numbered or not all(group.known for _, group in numbered):
         raise ConfigError(
             field="model",
-            value=[_kind(group) for group in kv_cache_config.kv_cache_groups],
+            value=[group.kind for group in theirs],
             remedy="kvledger stores KV cache groups that vLLM itself reuses by prefix "
-            f"({', '.join(kind.__name__ for kind in _kinds())}); serve this model without it",
+            "(full attention, MLA, sliding windows, chunks, recurrent state); serve this model without it",
         )
     parallel = vllm_config.parallel_config
     check_launcher(parallel)
-    ahead = tokens_ahead(vllm_config)
-    drafting = drafting_groups(kv_cache_config) if ahead else frozenset()
+    ahead = vllm_config.num_prefill_lookahead_tokens
+    drafting = drafting_groups(theirs) if ahead > hashed_ahead(vllm_config) else frozenset()
     context_ranks = parallel.decode_context_parallel_size
     groups = tuple(
         _group(index, group, reads_ahead=index in drafting, context_ranks=context_ranks) for index, group in numbered
@@ -127,7 +74,7 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
     if all(group.chunk is not None for group in groups):
         raise ConfigError(
             field="model",
-            value=[_kind(group) for _, group in numbered],
+            value=[group.kind for _, group in numbered],
             remedy="a hit that ends with a chunk would need no block at all; serve this model without kvledger",
         )
     hash_block_size = kv_cache_config.hash_block_size or groups[0].block_size
@@ -138,18 +85,17 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
                 value=hash_block_size,
                 remedy=f"must divide the block size ({group.block_size})",
             )
-    hit_unit = getattr(kv_cache_config, "cache_hit_alignment_tokens", None) or 0
+    hit_unit = kv_cache_config.cache_hit_alignment_tokens or 0
     core_unit = hit_unit if hit_unit < max(group.block_size for group in groups) else 0
     longest, in_flight = vllm_config.model_config.max_model_len, vllm_config.max_in_flight_tokens
-    specs = [layer_specs(group.kv_cache_spec)[0] for _, group in numbered]
     layers = {name for group in kv_cache_config.kv_cache_groups for name in group.layer_names}
     return GroupPlan(
         groups=groups,
         hash_block_size=hash_block_size,
         num_blocks=kv_cache_config.num_blocks,
         num_ranks=num_ranks(parallel),
-        replicas=replicas(parallel, getattr(kv_cache_config, "kv_tp_replicas", 1)),
-        max_blocks_per_request=sum(_most_blocks(g, s, longest, in_flight) for g, s in zip(groups, specs, strict=True)),
+        replicas=replicas(parallel, kv_cache_config.kv_tp_replicas),
+        max_blocks_per_request=sum(_most_blocks(g, theirs[g.index].extra_states, longest, in_flight) for g in groups),
         other_layers=frozenset(layers.difference(*(group.layer_names for group in groups))),
         ahead=ahead,
         core_unit=core_unit,

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from kvledger.cache.drafts import heads_differ
 from kvledger.cache.groups import GroupPlan
-from kvledger.cache.plan import layer_specs
 from kvledger.cache.ranks import stage_ranks
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.keys import Heads
+from kvledger.vllm_compat import cache_groups
 
 HEAD_MAJOR = ("LBHNC", "BLHNC")
 """Layouts of vLLM's in which a block keeps each head in one piece, and a layer's heads side by side."""
@@ -35,15 +35,15 @@ def share_heads(
         ConfigError: `share_tp` asks for what is not possible.
     """
     tp = vllm_config.parallel_config.tensor_parallel_size
-    specs = [layer_specs(kv_cache_config.kv_cache_groups[group.index].kv_cache_spec)[0] for group in plan.groups]
+    groups = [group for group in cache_groups(kv_cache_config) if group.stored]
     if settings.share_tp == "off":
         return plan, None
-    latent = all(getattr(spec, "max_tp_shards", None) == 1 for spec in specs)
+    latent = all(group.latent for group in groups)
     ranks = stage_ranks(vllm_config.parallel_config)
     if latent and plan.replicas == ranks and not heads_differ(vllm_config):
         return plan, Heads(1, 1)  # MLA: every rank holds all of it
     total = vllm_config.model_config.get_total_num_kv_heads()
-    heads = [getattr(spec, "num_heads", 0) if getattr(spec, "has_layer_views", True) else 0 for spec in specs]
+    heads = [group.heads for group in groups]
     obstacle = _obstacle(vllm_config, kv_cache_config, settings, heads, total)
     if not obstacle:
         shards = min(tp, total)
@@ -67,8 +67,6 @@ def _obstacle(
         return f"the KV cache has the layout {layout}, in which direct transfers would read heads token by token"
     if settings.integrity == "crc32c":
         return "integrity crc32c keeps the namespace of earlier releases, in which a checksum covers a whole object"
-    if getattr(vllm_config.cache_config, "calculate_kv_scales", False):  # not in every release
-        return "each rank works out scales of its own (calculate_kv_scales)"
     if max(tp, total) % min(tp, total) or any(n != max(1, total // tp) for n in heads):
         return f"not every cache group has the model's {total} KV heads, divided among ranks"
     if len({tensor.layer_stride for tensor in kv_cache_config.kv_cache_tensors}) > 1:

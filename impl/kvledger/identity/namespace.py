@@ -4,7 +4,6 @@ Both sides compute it alone, from the same configuration and the same files, so 
 engines with any difference in it never see each other's objects. `docs/identity.md` says which fact stands for what.
 """
 
-import dataclasses
 import json
 import logging
 import os
@@ -14,14 +13,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.cache.plan import layer_specs
 from kvledger.config import Settings
 from kvledger.identity.model import model_facts
 from kvledger.keys import Heads, KeySpace, fingerprint
+from kvledger.vllm_compat import cache_groups, draft_has_kv, newer_facts
 
 if TYPE_CHECKING:
     from vllm.config import SpeculativeConfig, VllmConfig
-    from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
+    from vllm.v1.kv_cache_interface import KVCacheConfig
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +44,7 @@ def _cache(
     cache, attention = vllm_config.cache_config, vllm_config.attention_config
     chosen = str(cache.cache_dtype)
     dtype = "" if chosen in _PLAIN_CACHE else "fp8_e4m3" if chosen in _FP8_E4M3 else chosen
-    specs = [_spec(kv_cache_config.kv_cache_groups[group.index].kv_cache_spec) for group in plan.groups]
+    specs = [cache_groups(kv_cache_config)[group.index].facts for group in plan.groups]
     stages = vllm_config.parallel_config.pipeline_parallel_size
     left_out = _OF_ONE_STAGE if stages > 1 else _OF_ONE_RANK if heads is not None else ()
     specs = [{name: value for name, value in spec.items() if name not in left_out} for spec in specs]
@@ -54,9 +53,9 @@ def _cache(
         "layout": str(kv_cache_config.kv_cache_layout),
         "dtype": dtype,
         "fp8": str(current_platform.fp8_dtype()) if dtype else "",
-        "skipped_layers": sorted(map(str, getattr(cache, "kv_cache_dtype_skip_layers", ()))),
-        "runtime_scales": bool(getattr(cache, "calculate_kv_scales", False)),
-        "indexer": str(getattr(attention, "indexer_kv_dtype", "auto")),
+        "skipped_layers": sorted(map(str, cache.kv_cache_dtype_skip_layers)),
+        "runtime_scales": False,  # no supported vLLM has them; without this fact every namespace would change
+        "indexer": str(attention.indexer_kv_dtype),
     }
 
 
@@ -83,15 +82,6 @@ def _heads(heads: Heads, settings: Settings) -> str:
     return f"any, {heads.total} heads" + (" in each layer" if by_layer else "")
 
 
-def _spec(spec: "KVCacheSpec") -> dict[str, str]:
-    """Every field of the spec that vLLM made for the layers, whichever setting led to it.
-
-    Of layers with rows of different sizes the first one's: vLLM tells its scheduler of no other.
-    """
-    spec = layer_specs(spec)[0]
-    return {"kind": type(spec).__name__} | {f.name: str(getattr(spec, f.name)) for f in dataclasses.fields(spec)}
-
-
 def _machine(vllm_config: "VllmConfig") -> dict[str, Any]:
     """What platform and kernels make of the cache's bytes beyond spec and layout.
 
@@ -113,12 +103,12 @@ def _machine(vllm_config: "VllmConfig") -> dict[str, Any]:
 
 def _draft(speculative: "SpeculativeConfig | None", vllm_config: "VllmConfig", settings: Settings) -> dict[str, Any]:
     """The draft model, where it has KV of its own beside the served model's; nothing for n-grams and the like."""
-    if speculative is None or not speculative.uses_draft_kv_cache():
+    if speculative is None or not draft_has_kv(speculative):
         return {}
     load = speculative.draft_load_config or vllm_config.load_config
     return {
         "method": str(speculative.method),
-        "parallel": bool(getattr(speculative, "parallel_drafting", False)),
+        "parallel": bool(speculative.parallel_drafting),
         "model": model_facts(speculative.draft_model_config, load, settings),
     }
 
@@ -133,14 +123,14 @@ def _adapters(vllm_config: "VllmConfig") -> dict[str, Any]:
         "target_modules": None,
         "enable_mixed_moe_lora_format": False,
     }
-    values = {name: getattr(lora, name, default) for name, default in defaults.items()}
+    values = {name: getattr(lora, name) for name in defaults}
     return {name: str(value) for name, value in values.items() if value not in (defaults[name], "auto")}
 
 
 def _others(vllm_config: "VllmConfig") -> dict[str, str]:
     """Parts of vLLM that change a forward pass where they are on, and what platform plugins are told."""
     names = ("engram_config", "diffusion_config", "additional_config")
-    return {name: str(value) for name in names if (value := getattr(vllm_config, name, None))}
+    return {name: str(value) for name in names if (value := getattr(vllm_config, name))} | newer_facts(vllm_config)
 
 
 def namespace_facts(

@@ -68,6 +68,9 @@ class Hits:
         if self._asked is not None:
             self._asked.arrived(request)
 
+    def may_hit(self, request: "Request") -> bool:
+        return self._asked is not None and self._asked.may_hit(request)
+
     def new_step(self, now: float) -> None:
         if self._asked is not None:
             self._asked.new_step()

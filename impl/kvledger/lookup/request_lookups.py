@@ -19,6 +19,7 @@ from kvledger.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.lookup.service import LookupService
 from kvledger.protocol import Ledger
 from kvledger.request_options import Options
+from kvledger.vllm_compat import skips_hits
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -104,14 +105,16 @@ class RequestLookups:
         """The request waits from now on."""
         self._arrived[request.request_id] = request
 
+    def may_hit(self, request: "Request") -> bool:
+        return self._options.of(request).load and not skips_hits(request) and self._ledger.may_hit(request.request_id)
+
     def candidates(self, request: "Request") -> tuple[Sequence[bytes], int]:
         """Names of the request's blocks, and how many tokens a hit may bring: one is always left to compute.
 
         A draft model that reads ahead needs as many as it reads.
         """
         names = self._names.of(request)
-        wanted = self._options.of(request).load and not request.skip_reading_prefix_cache
-        if names is None or not wanted or not self._ledger.may_hit(request.request_id):
+        if names is None or not self.may_hit(request):
             return (), 0
         left = max(1, self._plan.ahead)
         known = len(request.block_hashes) * self._plan.hash_block_size

@@ -15,10 +15,11 @@ from itertools import groupby, islice
 from typing import TYPE_CHECKING, Any
 
 from vllm.distributed.kv_events import MEDIUM_CPU, BlockRemoved, BlockStored
-from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys, maybe_convert_block_hash, to_event_extra_keys
+from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.protocol import Job, Settled
+from kvledger.vllm_compat import event_fields, on_reset
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
@@ -66,7 +67,7 @@ class StoreEvents:
         self._pool = manager.block_pool
         self._plan = plan
         self._specs: Sequence[tuple[str, int | None]] = manager.kv_cache_event_metadata
-        self._cached = self._pool.cached_block_hash_to_block
+        on_reset(self._pool, self._notice_reset)
         self._named = naming()
         self._open: dict[int, tuple[Request, Sequence[int]]] = {}
         self._told: dict[bytes, Told] = {}  # oldest first
@@ -98,7 +99,6 @@ class StoreEvents:
         request, indices = self._open.pop(job.job_id, (None, ()))
         if request is None or job.epoch != epoch:
             return
-        self._notice_reset()
         for group, first, positions in self._runs(indices):
             names = job.hashes if len(positions) == len(job.hashes) else [job.hashes[p] for p in positions]
             if not bad and self._told.keys().isdisjoint(names):
@@ -118,11 +118,6 @@ class StoreEvents:
         hashes = self._named(made[(first + 1) * per_block - 1 : end * per_block : per_block])
         if len(hashes) < len(names):  # a streaming session has dropped these tokens: nobody can say what they were
             return
-        extra_keys: list[tuple[Any, ...] | None] = [None] * len(names)
-        if generate_block_hash_extra_keys(request, first * size, end * size, 0)[0] is not None:  # some block has some
-            extra_keys = [
-                generate_block_hash_extra_keys(request, i * size, (i + 1) * size, 0)[0] for i in range(first, end)
-            ]
         lora = request.lora_request
         kind, window = self._specs[group.index]
         self._told.update(dict.fromkeys(names, Told(group.index, names, hashes, now)))
@@ -135,16 +130,15 @@ class StoreEvents:
                 group_idx=group.index,
                 lora_id=lora.adapter_id if lora else None,
                 lora_name=lora.name if lora else None,
-                extra_keys=to_event_extra_keys(extra_keys),
                 kv_cache_spec_kind=kind,
                 kv_cache_spec_sliding_window=window,
+                **event_fields(self._pool, request, range(first * size, end * size, size)),
                 **WHERE,
             )
         )
 
     def gone(self, names: Iterable[bytes], asked_at: float) -> None:
         """The store did not have these when it was asked; one that was stored since then is there."""
-        self._notice_reset()
         gone: defaultdict[int, list[Any]] = defaultdict(list)
         for name in names:
             told = self._told.get(name)
@@ -161,13 +155,10 @@ class StoreEvents:
     def _notice_reset(self) -> None:
         """Core has emptied its cache, and tells subscribers to forget everything (contract O-03): also what is still to be told,
         since that comes after it (O-04)."""
-        if self._pool.cached_block_hash_to_block is not self._cached:
-            self._cached = self._pool.cached_block_hash_to_block
-            self._told.clear()
-            self._events.clear()
+        self._told.clear()
+        self._events.clear()
 
     def take(self) -> list[BlockStored | BlockRemoved]:
         """What happened since the last time (vLLM hook `take_events`, after that of its own cache)."""
-        self._notice_reset()
         events, self._events = self._events, []
         return events

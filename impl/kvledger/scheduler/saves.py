@@ -40,7 +40,7 @@ class Saves:
     def __post_init__(self) -> None:
         self.pending: dict[str, None] = {}
         """Requests that may have blocks left to store, in the order of admission."""
-        self._origins = Origins(self.blocks.cached_as) if self.plan.ahead else None
+        self._origins = Origins(self.blocks.cached_as) if any(g.reads_ahead for g in self.plan.groups) else None
         self._tails: list[Job] = []
         self._suspect: set[int] = set()
         self.discard: list[Job] = []
@@ -105,9 +105,7 @@ class Saves:
         """
         computed = request.num_computed_tokens + num_scheduled - max(0, self.plan.ahead - 1)
         tokens: int = max(0, min(computed, request.num_tokens - self.plan.ahead, most))
-        # Not in vLLM 0.32.0; a vLLM that publishes hashes only after the draft model's KV is there says so by this field.
-        publishable: int = getattr(request, "num_publishable_block_hashes", len(request.block_hashes))
-        return self.plan.hit(min(tokens, publishable * self.plan.hash_block_size))
+        return self.plan.hit(min(tokens, len(request.block_hashes) * self.plan.hash_block_size))
 
     def _read(
         self, output: "SchedulerOutput", request: "Request", storable: int, frontier: int

@@ -112,6 +112,10 @@ class SchedulerSide:
         if Kind.LOAD not in self._never:
             self._hits.arrived(request)
 
+    def may_load(self, request: "Request") -> bool:
+        """Whether `match` may offer a hit."""
+        return Kind.LOAD not in self._never and self._hits.may_hit(request)
+
     def match(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         """`ExternalHit`; see `Hits.match`."""
         self._follow_weights(admitting=True)

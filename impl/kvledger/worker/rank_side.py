@@ -97,6 +97,7 @@ class RankSide:
         self.meter = Meter(clock)
         self._threads: TransferThreads | None = None
         self._device = torch.device("cpu")
+        self._layouts: list[CacheLayout] = []
         self._fences: dict[int, Fence] = {}
         self._before_forward = Fence(None)
         self._told: dict[int, Job] = {}
@@ -144,7 +145,7 @@ class RankSide:
             fence_timeout_s=0.9 * self._settings.transfer_timeout_s,
             slot_timeout_s=min(self._settings.transfer_timeout_s / 2, self._settings.stall_timeout_s),
         )
-        self._device = context.device
+        self._device, self._layouts = context.device, list(layouts.values())
         self._threads = TransferThreads(self._settings, context, lambda job_id: self._fences.pop(job_id, Fence(None)))
         for group, layout in layouts.items():
             logger.info(
@@ -158,6 +159,13 @@ class RankSide:
                 self._settings.resolved_transfer_mode,
             )
         self._threads.start(self._rank)
+
+    def check_memory(self) -> None:
+        """Raise ConfigError if vLLM has moved the KV cache since `register` (vLLM hook `on_kv_cache_ready`)."""
+        for layer in (layer for layout in self._layouts for layer in layout.layers):
+            if layer.tensor.data_ptr() != layer.base:
+                remedy = "vLLM moved this cache after it was registered; start with --no-enable-extensible-kv-cache"
+                raise ConfigError(field="kv_caches", value=layer.name, remedy=remedy)
 
     def unregister(self) -> None:
         """The KV cache's memory goes away (vLLM hook `unregister_kv_caches`). No job is open: vLLM waits for them before."""
@@ -270,11 +278,12 @@ class RankSide:
         self._told = {}
 
     def collect(self) -> None:
-        """`TakeReports`: take the reports that are ready, once per step (vLLM hook `get_finished` or `get_transfer_results`).
+        """`TakeReports`: take the reports that are ready, in each step and poll (vLLM hook `get_transfer_results`).
 
         In a step without a forward it waits up to `IDLE_WAIT_S` for one.
         """
         if not self._forward:
+            self._forward = True  # once per step: a poll between steps must not wait
             self._ledger.wait_report(IDLE_WAIT_S)
         stuck = self._ledger.expire()
         self._stuck(len(stuck))

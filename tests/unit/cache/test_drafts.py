@@ -67,6 +67,5 @@ def test_what_an_image_shows_counts_not_only_its_placeholder():
 )
 def test_vllm_says_which_groups_the_draft_has_layers_in_or_all_may_have(marks, layers, drafting):
     """A group without layers here may have the draft's on another stage of a pipeline."""
-    groups = [SimpleNamespace(is_eagle_group=m, layer_names=[*names]) for m, names in zip(marks, layers, strict=True)]
-    config: Any = SimpleNamespace(kv_cache_groups=groups)
-    assert drafting_groups(config) == drafting
+    groups: Any = [SimpleNamespace(has_draft=m, layer_names=[*names]) for m, names in zip(marks, layers, strict=True)]
+    assert drafting_groups(groups) == drafting

@@ -64,6 +64,7 @@ def make_plan(
         model_config=SimpleNamespace(max_model_len=max_model_len),
         cache_config=SimpleNamespace(enable_prefix_caching=caching),
         max_in_flight_tokens=32,
+        num_prefill_lookahead_tokens=0,
     )
     config.parallel_config.distributed_executor_backend = backend  # given to it, it would change the environment
     return plan_groups(config, cache)

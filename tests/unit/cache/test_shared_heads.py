@@ -5,10 +5,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
 
 from kvledger.cache.shared_heads import share_heads
 from kvledger.config import load_settings
 from kvledger.keys import Heads
+from kvledger_conformance.engine.compat import make_group
 from tests.support.plans import make_plan
 from tests.unit.refusals import refuses
 
@@ -38,10 +40,9 @@ def shared(
         cache_config=SimpleNamespace(),
         speculative_config=speculative if draft else None,
     )
-    spec = SimpleNamespace(num_heads=max(1, total // tp), max_tp_shards=1 if mla else None)
-    cache: Any = SimpleNamespace(
-        kv_cache_groups=[SimpleNamespace(kv_cache_spec=spec)], kv_cache_tensors=[], kv_cache_layout=layout
-    )
+    heads = {"num_kv_heads": max(1, total // tp), "max_tp_shards": 1 if mla else None}
+    group = make_group(["layer"], None, block_size=4, head_size=8, dtype=torch.float32, **heads)
+    cache: Any = SimpleNamespace(kv_cache_groups=[group], kv_cache_tensors=[], kv_cache_layout=layout)
     plan = replace(make_plan(), num_ranks=tp)
     settings = load_settings({"master_server_address": "h:1", "protocol": "tcp", **extra}, {})
     return share_heads(plan, config, cache, settings)[1]

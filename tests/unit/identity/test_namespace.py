@@ -8,7 +8,6 @@ import logging
 import platform
 import re
 import tempfile
-from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace as Fields
 from typing import Any
@@ -24,15 +23,9 @@ from kvledger.keys import Heads, KeySpace, fingerprint
 from tests.support.plans import full, make_plan
 from tests.unit.identity.engines import make_model
 
-
-@dataclass
-class Spec:
-    num_kv_heads: int = 2
-    head_size: int = 8
-
-
+SPEC = {"kind": "Spec", "num_kv_heads": "2", "head_size": "8"}
 CACHE = {
-    "specs": [{"kind": "Spec", "num_kv_heads": "2", "head_size": "8"}],
+    "specs": [SPEC],
     "layout": "LBNHC",
     "dtype": "",
     "fp8": "",
@@ -68,14 +61,15 @@ def device(monkeypatch) -> Fields:
     model()  # on the real platform
     device = Fields(device_name="cuda", is_rocm=lambda: False, fp8_dtype=lambda: "e4m3fn")
     monkeypatch.setattr("vllm.platforms.current_platform", device)
+    monkeypatch.setattr("kvledger.identity.namespace.cache_groups", lambda cache: cache.kv_cache_groups)
     return device
 
 
 def engine(*, groups=(1,), heads=None, settings=None, **changed: Any) -> tuple[Any, ...]:
-    """The arguments of `build_keys`. Fields that only some releases of vLLM have are absent unless a test sets them."""
+    """The arguments of `build_keys`."""
     parts: dict[str, dict[str, Any]] = {
-        "cache": {"cache_dtype": "auto", "prefix_caching_hash_algo": "sha256"},
-        "attention": {"backend": None},
+        "cache": {"cache_dtype": "auto", "prefix_caching_hash_algo": "sha256", "kv_cache_dtype_skip_layers": []},
+        "attention": {"backend": None, "indexer_kv_dtype": "auto"},
         "device": {"device_type": "cuda"},
         "parallel": {
             "tensor_parallel_size": 8,
@@ -87,8 +81,14 @@ def engine(*, groups=(1,), heads=None, settings=None, **changed: Any) -> tuple[A
     }
     config = {f"{name}_config": Fields(**fields | changed.pop(name, {})) for name, fields in parts.items()}
     rest = {"model_config": model()[0], "load_config": LoadConfig(), "speculative_config": None, "lora_config": None}
-    cache = Fields(kv_cache_groups=dict.fromkeys(groups, Fields(kv_cache_spec=Spec())), kv_cache_layout="LBNHC")
-    return Fields(**config | rest | changed), cache, make_plan(*map(full, groups)), Settings(**settings or {}), heads
+    cache = Fields(kv_cache_groups=dict.fromkeys(groups, Fields(facts=SPEC)), kv_cache_layout="LBNHC")
+    return (
+        Fields(**config | rest | dict.fromkeys(OTHERS) | changed),
+        cache,
+        make_plan(*map(full, groups)),
+        Settings(**settings or {}),
+        heads,
+    )
 
 
 def facts(**changed: Any) -> dict[str, Any]:
@@ -107,7 +107,6 @@ def of_model(load_format: str = "auto") -> dict[str, Any]:
         ({"cache": {"cache_dtype": "fp8"}}, {"cache": CACHE | {"dtype": "fp8_e4m3", "fp8": "e4m3fn"}}),
         ({"cache": {"cache_dtype": "fp8_e5m2"}}, {"cache": CACHE | {"dtype": "fp8_e5m2", "fp8": "e4m3fn"}}),
         ({"cache": {"kv_cache_dtype_skip_layers": [2, 1]}}, {"cache": CACHE | {"skipped_layers": ["1", "2"]}}),
-        ({"cache": {"calculate_kv_scales": True}}, {"cache": CACHE | {"runtime_scales": True}}),
         ({"attention": {"indexer_kv_dtype": "fp8"}}, {"cache": CACHE | {"indexer": "fp8"}}),
         ({"parallel": {"decode_context_parallel_size": 2}}, {"tp": [8, 3, 2, 5]}),
         (
@@ -117,8 +116,7 @@ def of_model(load_format: str = "auto") -> dict[str, Any]:
         ({"heads": Heads(2, 1)}, SHARED | {"tp": "any, 2 heads"}),
         ({"heads": Heads(1, 1), "settings": DIRECT}, SHARED | {"tp": "any, 1 heads"}),
         ({"heads": Heads(2, 1), "settings": DIRECT}, SHARED | {"tp": "any, 2 heads in each layer"}),
-        ({"lora_config": Fields(lora_dtype="auto", enable_mixed_moe_lora_format=False)}, {}),
-        ({"lora_config": Fields()}, {}),
+        ({"lora_config": Fields(lora_dtype="auto", target_modules=None, enable_mixed_moe_lora_format=False)}, {}),
         ({"lora_config": Fields(**LORA)}, {"adapters": LORA}),
         (OTHERS, {"others": OTHERS}),
         ({"settings": {"integrity": "crc32c"}}, {"integrity": "crc32c"}),
@@ -140,7 +138,7 @@ def test_facts_of_the_machine_and_its_environment(device, monkeypatch):
 
 @pytest.mark.parametrize("own", [{}, {"parallel_drafting": True, "draft_load_config": LoadConfig("sharded_state")}])
 def test_facts_of_a_draft_model(own):
-    usual = {"method": "eagle", "draft_model_config": model()[0], "draft_load_config": None}
+    usual = {"method": "eagle", "draft_model_config": model()[0], "draft_load_config": None, "parallel_drafting": False}
     draft = facts(speculative_config=Fields(uses_draft_kv_cache=lambda: True, **usual | own))["draft"]
     assert draft == {"method": "eagle", "parallel": bool(own), "model": of_model("sharded_state" if own else "auto")}
 

@@ -316,7 +316,6 @@ DIFFERENT: dict[str, Pair] = {
     "cache: fp8 of ROCm": patched(type(current_platform), "fp8_dtype", lambda _: torch.float8_e4m3fnuz, **FP8),
     "cache: layers that are not quantised": decided(FP8, cache__kv_cache_dtype_skip_layers=["1"]),
     "cache: layout": started(change=layout("BLHNC")),
-    "cache: scales found while serving": decided(cache__calculate_kv_scales=True),
     "cache: the indexer's type": decided(attention__indexer_kv_dtype="fp8"),
     "cache: what a row holds": started(change=one_wide_head),
     "layers: order": started(change=lambda _, cache: cache.kv_cache_groups[0].layer_names.reverse()),

@@ -1,0 +1,23 @@
+"""From 0.34 on, vLLM needs triton-cpu on x86, which PyPI lacks. This platform takes the path of other CPUs instead."""
+
+import importlib
+from typing import Any
+from unittest import mock
+
+from vllm.platforms.cpu import CpuPlatform
+
+
+class NoTritonCpuPlatform(CpuPlatform):  # type: ignore[misc]  # mypy does not follow vLLM
+    @classmethod
+    def check_and_update_config(cls, vllm_config: Any) -> None:
+        with mock.patch("vllm.triton_utils.HAS_TRITON", True):
+            super().check_and_update_config(vllm_config)
+
+    @classmethod
+    def uses_standalone_cpu_model_runner(cls) -> bool:
+        return True
+
+    @classmethod
+    def import_kernels(cls) -> None:
+        super().import_kernels()
+        importlib.import_module(f"{__package__}.operators")
