@@ -14,6 +14,7 @@ OnePrompt == {<<"a", "b">>}
 TwoPrompts == {<<"a", "b">>, <<"c", "d">>}       \* two blocks each, nothing shared
 LongPrompt == {<<"a", "b", "c">>}                \* two blocks may be loaded
 LongestPrompt == {<<"a", "b", "c", "d">>}
+MixedPrompts == {<<"a", "b", "c">>, <<"a", "d">>, <<"e", "f">>}
 Groups == {<<"s", "t", "a", "b">>}               \* full attention has a and b, a group that slides s and t
 Slides == {"s", "t"}
 WindowPrompt == {<<"s", "t", "u">>}              \* all layers look at the last block only
@@ -21,6 +22,8 @@ Windows == {"s", "t", "u"}
 OneShard(k) == 1                                 \* ranks that hold the same heads
 Halves == {2, 3}                                 \* another engine has two ranks where this one has rank 1
 WholeOrHalves(k) == {{k}, Halves}
+Whole == {3}                                     \* another engine has one rank where this one has ranks 1 and 2
+OwnOrWhole(k) == {{ShardOf(k)}, Whole}
 EveryOther(k, I) == {i \in I : i % Cardinality(Ranks) = k - 1}
 
 (* Draft models that read ahead (EAGLE, MTP).  What one caches of a token depends on the next token too, so the last slot of a
@@ -45,6 +48,7 @@ No == FALSE
 Copied == TRUE                                   \* staged stores
 Away == TRUE                                     \* outages
 Beside == TRUE                                   \* loads of another connector
+Anything == TRUE                                 \* what a get may return
 FullSteps == {FALSE}
 AnySteps == {TRUE, FALSE}
 
@@ -59,6 +63,8 @@ ForeignPutHit(k, x) ==                             \* other engines put only wha
   /\ x[1] \in Hittable /\ store[k][x] = NoObj /\ ~calm /\ x[2] = epoch
   /\ store' = [store EXCEPT ![k][x] = x]
   /\ UNCHANGED <<coreVars, schedVars, rankVars>>
+WholePrompt(t, n, beside) ==                       \* one job stores all blocks of a prompt, as after one long chunk
+  IF t.gen = 0 \/ n < Max(Idx) THEN 0 ELSE n
 NothingToDo ==                                     \* an empty step only if nobody can be given work
   \A r \in Reqs : /\ rst[r] = "waiting" => FreeBlocks \ Hits(rp[r], LocalHit(rp[r]), LocalHit(rp[r])) = {}
                   /\ rst[r] = "running" /\ full[r] < Len(rp[r]) => tbl[r][full[r] + 1] = 0 /\ FreeBlocks = {}
@@ -82,6 +88,28 @@ CopyFair ==                                              \* blocks are copied, o
   \A k \in Ranks : WF_vars(\E j \in JobIds : \/ RankCopied(k, j) \/ (rk[k][j].st = "running" /\ RankExpire(k, j))
                                            \/ \E R \in SUBSET Idx : RankStart(k, j, R))
 StagedStallSpec == Spec /\ CoreFair /\ CopyFair
+
+-----------------------------------------------------------------------------
+(* Simulation.  TLC gives each enabled action the same chance, so a fault or an abort would end nearly every job.
+   WeightedSpec has the behaviours of Spec, but lists the steps of a healthy engine many times.                  *)
+Weight == 1..8
+EmptyStepForReports == (\E k \in Ranks, j \in JobIds : rk[k][j].st \in {"ready", "copied"}) /\ EmptyStep
+RankFinishInTime(k, j) == Moving(k, j) = {} /\ RankFinish(k, j)
+Healthy ==
+  \/ UpdateFromOutput
+  \/ \E r \in Reqs : \/ Finish(r) \/ SlideOut(r) \/ (\E p \in Prompts : Arrive(r, p)) \/ (\E v \in Reqs : PreemptForSpace(v, r))
+                     \/ \E b \in Blocks : Compute(r, b, FALSE)
+                     \/ \E n \in Idx : AdmitLoad(r, n)
+  \/ EmptyStepForReports
+  \/ \E k \in Ranks : \/ RankAccept(k) \/ RankForward(k) \/ TakeReports(k)
+                      \/ \E j \in JobIds : \/ RankStart(k, j, {}) \/ RankCopied(k, j) \/ RankFinishInTime(k, j)
+                                           \/ \E i \in Idx : RankCopySlot(k, j, i) \/ DmaMove(k, j, i)
+WeightedNext == Next \/ \E w \in Weight : Healthy
+WeightedSpec == Init /\ [][WeightedNext]_vars
+
+(* TLC 2.15 leaves the functions of a simulated state unevaluated, and then applies EXCEPT to them wrongly.  This constraint
+   is always true.  It makes TLC evaluate each state, as an exhaustive run does.                                        *)
+Evaluated == vars = vars
 
 -----------------------------------------------------------------------------
 (* Reachability: each is *expected to be violated*, so that no model passes because nothing happens. *)
@@ -134,6 +162,10 @@ Never_SentFromReusedBlock ==    \* what is still sent out of a slot lay in a blo
   \A t \in dma \ TouchesBlock : \A x \in job[t[2]].items : x[1] = t[3] =>
     \A r \in Reqs : rst[r] = "running" /\ x[2] \in Range(tbl[r]) => \E i \in Idx : tbl[r][i] = x[2] /\ rp[r][i] = x[3]
 Never_CopiedOnOneRank == ~\E j \in Live, k1, k2 \in Ranks : rk[k1][j].st = "sending" /\ rk[k2][j].st = "queued"
+Never_StoredBeforeCopied ==     \* a job's first block is in the store, and its second block is not copied yet
+  \A t \in TouchesBlock : \A x \in job[t[2]].items : store[t[1]][Key(t[2], x)] = NoObj
+Never_OtherObjectArrived ==     \* a get has brought the bytes of another key; no forward has written them
+  \A k \in Ranks, b \in Blocks : mem[k][b][2] <= epoch
 Never_OldPutAfterReset == mute \/ \A t \in dma : job[t[2]].epoch = epoch
 Never_CalmUnderStore == calm => dma = {}
 Never_ResetRefused == ~mute

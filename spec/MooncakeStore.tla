@@ -374,14 +374,20 @@ RankStart(k, j, R) ==
   /\ dma' = dma \cup ({k} \X {j} \X (Mine(k, j) \ R))
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, store>>
 
+(* ACTION  RankCopySlot(k, j, i)          WHO transfer thread CODE rank.check_pinned, then the copy; staged stores only
+   A job of several blocks may need several slots.  One block is copied, and may be sent at once.  The job keeps its pins. *)
+RankCopySlot(k, j, i) ==
+  /\ Copies(j) /\ rk[k][j].st = "running" /\ Cardinality(job[j].items) > 1 /\ <<k, j, i>> \in TouchesBlock
+  /\ rk' = [rk EXCEPT ![k][j].slot[i] = mem[k][BlockAt(j, i)]]
+  /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
+
 (* ACTION  RankCopied(k, j)               WHO transfer thread CODE rank.copied; staged stores only
-   The job's blocks are in staging slots: nothing reads them any more, and the scheduler side is told.  What is sent from
-   now on is what the slots hold.
-   SIMPLIFIED all blocks in one instant; a slot is the job's alone until its transfer is over (MooncakeStoreInd).         *)
+   The last slot takes the blocks that are left.  Nothing reads the job's blocks any more, and the scheduler side is told.
+   SIMPLIFIED a slot is the job's alone until its transfer is over (MooncakeStoreInd has the reuse).                      *)
 RankCopied(k, j) ==
   /\ Copies(j) /\ rk[k][j].st = "running"
   /\ rk' = [rk EXCEPT ![k][j] = [st |-> "copied", bad |-> @.bad,
-                                slot |-> [i \in Idx |-> IF i \in Moving(k, j) THEN mem[k][BlockAt(j, i)] ELSE NoObj]]]
+                                slot |-> [i \in Idx |-> IF <<k, j, i>> \in TouchesBlock THEN mem[k][BlockAt(j, i)] ELSE @.slot[i]]]]
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 
 (* ACTION  RankDrop(k, j)                 WHO rank k          CODE rank.drop (forward raised, no KV layers, shutdown; a
@@ -463,7 +469,24 @@ DmaFail(k, j, i) ==
        x[1] = i /\ mem' = IF job[j].kind = "load" THEN [mem EXCEPT ![k][x[2]] = Junk] ELSE mem
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, store>>
 
-(* ACTION  Evict(k, x)                    WHO store: an object goes (eviction, lost segment). *)
+(* A put writes a checksum of three things: which heads the object holds, its key x, and its bytes b.  Checksums is every
+   checksum that some engine may have written (NoPoison).  The bytes of other heads are Junk to the rank that reads.
+   ASSUMPTION different inputs have different checksums, and the store computes no checksum itself.                     *)
+Checksum(heads, x, b) == <<heads, x, b>>
+Checksums == {Checksum("own", x, x) : x \in Keys} \cup {Checksum("other", x, Junk) : x \in Keys}
+
+(* ACTION  DmaAnything(k, j, i)           WHO store, then transfer thread     CODE checksum.wrong
+   A get reports success and returns any bytes with any checksum, whatever was put: a swapped, torn or changed object.  The
+   rank compares the checksum before the block counts as loaded.
+   SIMPLIFIED wrong bytes reach the target block; a staged load leaves them in its slot.                                *)
+DmaAnything(k, j, i) ==
+  /\ Damages /\ <<k, j, i>> \in dma /\ job[j].kind = "load"
+  /\ \E x \in {x \in job[j].items : x[1] = i}, b \in Bytes :
+       /\ mem' = [mem EXCEPT ![k][x[2]] = b]
+       /\ \E passes \in {sum = Checksum("own", Key(j, x), b) : sum \in Checksums} : Moved(k, j, i, IF passes THEN {} ELSE {i})
+  /\ UNCHANGED <<rankRest, hooked, polled, fwd, store>>
+
+(* ACTION  Evict(k, x)                    WHO store: an object goes (eviction, lost segment, removed by a rank). *)
 Evict(k, x) ==
   /\ store[k][x] # NoObj /\ ~calm
   /\ store' = [store EXCEPT ![k][x] = NoObj]
@@ -509,7 +532,8 @@ RankNext(k) ==
   \/ RankAccept(k) \/ RankForward(k) \/ TakeReports(k)
   \/ \E j \in JobIds : \/ RankDrop(k, j) \/ RankFinish(k, j) \/ RankQuarantine(k, j) \/ RankExpire(k, j) \/ RankCopied(k, j)
                        \/ \E R \in SUBSET Idx : RankStart(k, j, R)
-DmaNext(k) == \E j \in JobIds, i \in Idx : DmaMove(k, j, i) \/ DmaFail(k, j, i)
+                       \/ \E i \in Idx : RankCopySlot(k, j, i)
+DmaNext(k) == \E j \in JobIds, i \in Idx : DmaMove(k, j, i) \/ DmaFail(k, j, i) \/ DmaAnything(k, j, i)
 
 Next == SchedulerNext \/ EnvironmentNext \/ \E k \in Ranks : RankNext(k) \/ DmaNext(k)
 Spec == Init /\ [][Next]_vars

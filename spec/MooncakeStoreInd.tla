@@ -31,7 +31,7 @@ VARIABLES
   fetch,               \* <<k, s, x>>: the bytes of the object under x are moving into rank k's slot s
   due, busy,           \* per rank: blocks whose bytes forwards sent to it are still to change; that they read or write
   mem, slot,           \* per rank: bytes of a block, once all forwards sent so far have run; of a slot
-  poison               \* <<k, x>>: rank k's object under x holds other bytes
+  poison               \* <<k, x>>: rank k has put other bytes under x, with a valid checksum
 ivars == <<own, ref, full, reads, fills, bad, life, put, get, send, fetch, due, busy, mem, slot, poison>>
 
 Pairs == Blocks \X Bytes
@@ -137,19 +137,24 @@ End(k, j) ==
      \/ Become(k, j, "queued", "ready") /\ \A p \in fills[j] : p[1] \in bad'[j]
      \/ UNCHANGED life
 
-(* RankCopied: blocks of a running store are in staging slots that nothing else is sent from. *)
+(* RankCopySlot, RankCopied: some blocks of a running store are copied into staging slots that nothing else is sent from. *)
 Sent(k, s) == \E t \in send : t[1] = k /\ t[2] = s
 Fetched(k, s) == \E t \in fetch : t[1] = k /\ t[2] = s
 Copy(k, j) ==
   /\ UNCHANGED <<own, ref, full, reads, fills, bad, put, get, fetch, due, busy, mem, poison>>
-  /\ Become(k, j, "running", "ready") /\ NothingMoves(k, j)
+  /\ Become(k, j, "running", "running") \/ (Become(k, j, "running", "ready") /\ NothingMoves(k, j))
   /\ slot' \in [Ranks -> [Slots -> Bytes]] /\ \A q \in Ranks, s \in Slots : Sent(q, s) => slot'[q][s] = slot[q][s]
   /\ send' \in SUBSET (Ranks \X Slots \X Bytes)
   /\ \A t \in send' : t \in send \/ \E p \in reads[j] : /\ t[1] = k /\ t[3] = p[2] /\ ~Fetched(k, t[2])
                                                       /\ slot'[k][t[2]] = mem[k][p[1]]
 
+(* The store may return anything: any bytes `got`, with any checksum that an engine may have written, of key y and bytes z.
+   A rank that has asked for key x accepts the answer only if the checksum is that of x and `got`.                          *)
+Written(k, y, z) == z = y \/ <<k, y>> \in poison
+Passes(k, x, got) == \E y, z \in Bytes : Written(k, y, z) /\ y = x /\ z = got
+
 (* Staged loads: gets into slots that nothing is kept in begin and end, perhaps long after their job was given up; a slot that
-   got the whole object is kept until it is copied.                                                                         *)
+   passes the check is kept until it is copied.                                                                             *)
 Fetch ==
   /\ UNCHANGED <<own, ref, full, reads, fills, bad, life, put, get, due, busy, mem, poison>>
   /\ fetch' \in SUBSET (Ranks \X Slots \X Bytes) /\ \A t \in fetch' : t \in fetch \/ ~Sent(t[1], t[2])
@@ -157,10 +162,10 @@ Fetch ==
   /\ send' \in SUBSET (Ranks \X Slots \X Bytes)
   /\ \A t \in send' : \/ t \in send
                       \/ /\ t \in fetch /\ \A u \in fetch' : ~(u[1] = t[1] /\ u[2] = t[2])
-                         /\ <<t[1], t[3]>> \in poison \/ slot'[t[1]][t[2]] = t[3]
+                         /\ Passes(t[1], t[3], slot'[t[1]][t[2]])
 
 -----------------------------------------------------------------------------
-(* Transfers of single blocks (DmaMove, DmaFail), and reports. *)
+(* Transfers of single blocks (DmaMove, DmaFail, DmaAnything), and reports. *)
 
 Stored(k, x, right) == poison' \in SUBSET (Ranks \X Bytes) /\ \A o \in poison' : o \in poison \/ (o = <<k, x>> /\ ~right)
 Put(t) ==
@@ -171,13 +176,13 @@ Send(t) ==
   /\ send' = send \ {t} /\ Worse /\ Stored(t[1], t[3], slot[t[1]][t[2]] = t[3])
   /\ slot' \in [Ranks -> [Slots -> Bytes]] /\ \A u \in send' : slot'[u[1]][u[2]] = slot[u[1]][u[2]]
 
-(* A get changes its target, and whatever a forward makes of it that uses it. *)
+(* A get writes any bytes into its target, and changes whatever a forward makes of it that uses it. *)
 Get(t) ==
   /\ UNCHANGED <<own, ref, full, reads, fills, life, put, send, fetch, due, busy, slot, poison>>
   /\ get' = get \ {t} /\ Worse
   /\ mem' \in [Ranks -> [Blocks -> Bytes]]
   /\ \A k \in Ranks, b \in Blocks : mem'[k][b] = mem[k][b] \/ (k = t[1] /\ (b = t[3] \/ t[3] \in busy[t[1]]))
-  /\ <<t[1], t[4]>> \in poison \/ t[3] \in bad'[t[2]] \/ mem'[t[1]][t[3]] = t[4]
+  /\ t[3] \in bad'[t[2]] \/ Passes(t[1], t[4], mem'[t[1]][t[3]])
 
 (* The same out of a slot: a copy is not given up halfway. *)
 Scatter(t, s) ==

@@ -23,8 +23,8 @@ NotOverwritten ==
   \A t \in TouchesBlock : \A x \in job[t[2]].items : x[1] = t[3] =>
     \A s \in InFlight : s > fwd[t[1]] => \A w \in pipe[s].wr : w[1] # x[2]
 
-(* The store never holds wrong bytes: whatever lies under a key is what a correct computation gives for that hash with
-   the weights of the key's epoch.                                                                                 *)
+(* No rank puts wrong bytes: whatever is put under a key is what a correct computation gives for that hash with the
+   weights of the key's epoch.  So wrong bytes never get a valid checksum.                                         *)
 NoPoison == \A s \in Shards, x \in Keys : store[s][x] \in {NoObj, x}
 
 (* No request goes on with bytes that did not arrive: every block that counts as computed holds its right bytes on
@@ -76,6 +76,15 @@ OldGenerationHarmless ==
 
 (* After a successful reset nothing older is served: a hit is offered only on objects made with the weights in use. *)
 ResetForgets == \A s \in Shards, h \in Hashes : store[s][KeyOf(h, epoch)] \in {NoObj, Right(h)}
+
+(* A reset that finds no block in use succeeds, and the engine stores again. *)
+ResetEndsMute == [][epoch' # epoch /\ FreeBlocks = Blocks => ~mute']_vars
+
+(* A hit is offered only if the store has every block that the hit needs, for every rank. *)
+HitIsStored ==
+  \A r \in Reqs : rst[r] = "waiting" =>
+    LET l == LocalHit(rp[r]) IN
+    \A i \in Targets(rp[r], l, l + ExternalHit(r, rp[r], l)), k \in Ranks : There(k, KeyOf(rp[r][i], epoch)) # {}
 
 (* A request whose load failed is not offered a hit again. *)
 FailedHitNotOffered ==

@@ -37,7 +37,7 @@ VARIABLES
   rk,                          \* per rank and job: life of the job
   mem, dma,                    \* per rank and block: content; transfers of single blocks in flight
   \* ---- Mooncake
-  store                        \* per rank shard and key: content of the object, or NoObj
+  store                        \* per rank shard and key: the bytes that were put, or NoObj
 
 coreVars == <<rst, rp, rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch>>
 schedVars == <<trk, nextJob, job, led, known, nohit, stalled, mute>>
@@ -77,6 +77,7 @@ NoStep == [on |-> FALSE, req |-> 0, wr |-> {}, rd |-> {}, jobs |-> {}, rep |-> {
 Staged == FALSE      \* TRUE: stores are copied into staging slots first, and sent from there
 Outages == FALSE     \* TRUE: the store may be away for a while, and ranks say so instead of trying
 Siblings == FALSE    \* TRUE: a connector beside this one loads blocks within the step that computes on them
+Damages == FALSE     \* TRUE: a get may return anything and report success
 
 (* Cache groups.  Each layer group of a model has blocks of its own; a prompt lists them all in the order in which they
    become full.  Sliding: hashes of blocks whose layers look back only so far, over the last Window of them (a recurrent

@@ -86,12 +86,14 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
 
 def runs(check: Check, after: Landing, states: int) -> bool:
     """Whether CI runs a check after a landing: one model always, large models and mutants in turn, the rest if touched, too."""
-    only_in_turn = check.deep or states > SHORT_STATES or check.kind == "mutant"
+    only_in_turn = check.deep or check.traces > 0 or states > SHORT_STATES or check.kind == "mutant"
     return check.name == SMALL or after.has_turn(check.name) or (after.touches("spec/") and not only_in_turn)
 
 
 def figures(check: Check, run: tlc.Run) -> dict[str, int]:
     """The figures of a run that are kept: none if they may differ from run to run."""
+    if check.traces:
+        return {}
     if check.expected == "pass":
         return {"distinct": run.distinct, "depth": run.depth}
     return {"trace": len(run.trace)} if check.expected == "violated" and check.shortest else {}
@@ -104,6 +106,8 @@ def verdict(check: Check, run: tlc.Run, expected: dict[str, int]) -> str:
         return f"expected {what.format(check.property)}, found {run.result} {run.property}".strip()
     if check.expected == "violated" and run.property not in ("", check.property):
         return f"expected {check.property} to fail, but {run.property} did"
+    if run.result == "pass" and run.generated < check.traces * tlc.TRACE_STEPS // 2:
+        return f"the simulation made only {run.generated} states: its behaviours end early"
     found = figures(check, run)
     if expected and found != expected:
         return f"figures differ: expected {expected}, found {found}. If that is meant: ./dev spec --record {check.name}"
@@ -116,6 +120,7 @@ def one(check: Check, expected: dict[str, int]) -> tlc.Run:
         check.module,
         check.cfg_text(),
         timeout_s=DEEP_TIMEOUT_S if check.deep else TIMEOUT_S,
+        traces=check.traces,
         short=check.expected != "pass"
         or (check.kind in ("model", "refinement") and expected.get("distinct", SHORT_STATES) < SHORT_STATES),
     )
@@ -135,7 +140,8 @@ def show(check: Check, run: tlc.Run, wrong: str, *, told: bool) -> None:
     result = run.result if run.result in {"pass", "timeout"} else f"violates {run.property or check.property}"
     print(
         f"{'WRONG' if wrong else 'ok':5} {check.name:30} {check.bounds:50} {expected:31} "
-        f"{result if wrong else 'as expected':12} {run.distinct:>8} {run.depth or len(run.trace):>5} {run.seconds:7.1f}s",
+        f"{result if wrong else 'as expected':12} {run.distinct or run.generated:>8} "
+        f"{run.depth or len(run.trace):>5} {run.seconds:7.1f}s",
         flush=True,
     )
     if wrong:

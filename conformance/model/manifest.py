@@ -31,6 +31,8 @@ class Check:
     temporal: bool = False
     shortest: bool = True
     """Whether TLC's counterexample is the shortest one, and so the same each time; not for what happens in the end."""
+    traces: int = 0
+    """How many behaviours TLC simulates; 0: TLC visits every state."""
 
     def counted(self) -> str:
         """The name under which its figures are kept: a refinement goes through the states of its base, if it changes nothing."""
@@ -80,10 +82,11 @@ def load() -> list[Check]:
     """Every check, in the order of the files."""
     manifest, registry = _toml(SPEC / "manifest.toml"), _toml(SPEC / "mutants" / "registry.toml")
     temporal, liveness = temporal_names(), liveness_names()
+    traces = {m["name"]: m.get("traces", 0) for m in manifest["model"]}
     checks = [
         Check(
-            name=m["name"], kind="model", base=m["name"],
-            bounds=m["bounds"], deep=m.get("deep", False),
+            name=m["name"], kind="model", base=m.get("base", m["name"]), constants=m.get("set", {}),
+            bounds=m["bounds"], deep=m.get("deep", False), traces=m.get("traces", 0),
             **(REFINES if m.get("refines") else {"module": m.get("module", "MC")}),
         )
         for m in manifest["model"]
@@ -91,7 +94,8 @@ def load() -> list[Check]:
     checks += [
         Check(
             name=f"MCRefineInd_{r.get('name', r['base'])}", kind="refinement", base=r["base"], constants=r.get("set", {}),
-            temporal=True, bounds=f"as {r['base']}", deep=r.get("deep", False), **REFINES,
+            temporal=True, bounds=f"as {r['base']}", deep=r.get("deep", False), traces=r.get("traces", 0),
+            **(REFINES | {"specification": "WeightedMappedSpec"} if "traces" in r else REFINES),
         )
         for r in manifest["refinement"]
     ]  # fmt: skip
@@ -120,7 +124,7 @@ def load() -> list[Check]:
             property=m["property"], constants=m["set"], bounds=f"as {m['base']}",
             temporal=m["property"] in temporal, shortest=m["property"] not in liveness,
             source=m["source"], mechanism=m["mechanism"],
-            specification=m.get("specification", ""), deep=m.get("deep", False),
+            specification=m.get("specification", ""), deep=m.get("deep", False), traces=traces.get(m["base"], 0),
         )
         for m in registry["mutant"]
     ]  # fmt: skip

@@ -4,7 +4,7 @@ import re
 import tomllib
 
 from conformance.model import manifest
-from conformance.tla.tlc import SPEC
+from conformance.tla.tlc import SPEC, TRACE_STEPS
 
 README = SPEC / "README.md"
 BETWEEN = re.compile(r"(<!-- models[^\n]*-->\n).*?(<!-- end -->)", re.S)
@@ -20,9 +20,11 @@ def table() -> str:
     ]
     for m in models:
         f = figures.get(m["name"], {})
-        states, depth = f.get("distinct", 0), f.get("depth", 0)
+        states, depth = f"{f.get('distinct', 0):,}", f.get("depth", 0)
+        if "traces" in m:
+            states, depth = f"simulated: {m['traces']:,} behaviours", TRACE_STEPS
         rows.append(
-            f"| `{m['name']}` | {m['bounds']} | {m['leaves_out']} | {states:,} | {depth} | {'no' if m.get('deep') else 'yes'} |"
+            f"| `{m['name']}` | {m['bounds']} | {m['leaves_out']} | {states} | {depth} | {'no' if m.get('deep') else 'yes'} |"
         )
     return "\n".join(rows) + "\n"
 

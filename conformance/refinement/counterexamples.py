@@ -67,7 +67,7 @@ def make(check: manifest.Check) -> dict[str, Any]:
     Raises:
         GraphError: TLC finds no counterexample of this property.
     """
-    run = tlc.check(check.module, check.cfg_text(), timeout_s=TIMEOUT_S)
+    run = tlc.check(check.module, check.cfg_text(), timeout_s=TIMEOUT_S, short=True)
     if run.result not in ("invariant", "property") or not run.trace:
         raise GraphError(f"mutant {check.name}: TLC says {run.result}\n{run.output[-1500:]}")
     steps: list[dict[str, Any]] = []

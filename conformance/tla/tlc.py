@@ -28,6 +28,8 @@ RESULTS = {
 }
 OUT_OF_TIME = {-signal.SIGKILL, -signal.SIGXCPU}
 WALL_PER_CPU = 8
+TRACE_STEPS = 150
+"""The length of a simulated behaviour."""
 
 
 @dataclass(slots=True)
@@ -70,7 +72,7 @@ def read(output: str, code: int) -> Run:
     run = Run(RESULTS.get(code, f"exit {code}"), output=output)
     named = re.search(r"(?:Invariant|Action property|Temporal property|property) (\w+) (?:is|was) violated", output)
     run.property = named[1] if named else ""
-    run.generated = _number(r"([\d,]+) states generated", output)
+    run.generated = _number(r"([\d,]+) states (?:generated|checked)", output)
     run.distinct = _number(r"([\d,]+) distinct states found", output)
     run.depth = _number(r"depth of the complete state graph search is (\d+)", output)
     if code not in (0, 1):
@@ -138,11 +140,14 @@ def _run(command: list[str], folder: Path, timeout_s: float) -> tuple[str, int]:
         return output, process.returncode
 
 
-def check(module: str, cfg_text: str, *, timeout_s: float, short: bool = False) -> Run:
-    """Run TLC on a module of the specification, see `launch`."""
+def check(module: str, cfg_text: str, *, timeout_s: float, short: bool = False, traces: int = 0) -> Run:
+    """Run TLC on a module of the specification, see `launch`. With `traces`, TLC simulates that many behaviours."""
+    options = ["-simulate", f"num={traces}", "-depth", str(TRACE_STEPS)] if traces else []
     with tempfile.TemporaryDirectory(prefix="kvledger-tlc-") as scratch:
         started = time.monotonic()
-        output, code = launch(find(f"{module}.tla"), cfg_text, Path(scratch), timeout_s=timeout_s, short=short)
+        output, code = launch(
+            find(f"{module}.tla"), cfg_text, Path(scratch), timeout_s=timeout_s, short=short, options=options
+        )
     run = read(output, code)
     if code in OUT_OF_TIME:
         run = Run("timeout", output=output, distinct=run.distinct)

@@ -52,6 +52,8 @@ Mapped == [
 (* It is kept beside the state, so that TLC makes it once for each step, and not wherever MooncakeStoreInd mentions it. *)
 VARIABLE ind
 MappedSpec == Init /\ ind = Mapped /\ [][Next /\ ind' = Mapped']_<<vars, ind>>
+WeightedMappedNext == (Next /\ ind' = Mapped') \/ \E w \in Weight : Healthy /\ ind' = Mapped'
+WeightedMappedSpec == Init /\ ind = Mapped /\ [][WeightedMappedNext]_<<vars, ind>>
 
 I == INSTANCE MooncakeStoreInd WITH
   own <- ind.own, ref <- ind.ref, full <- ind.full, reads <- ind.reads, fills <- ind.fills, bad <- ind.bad, life <- ind.life,

@@ -16,6 +16,27 @@ ReleaseIfStored(j) == Complete(j) /\ BadOf(j) = {}
 (* ranks that hold the same KV *)
 PartlyThere(k, x) == {S \in Sources(k) : \E s \in S : store[s][x] # NoObj}
 NobodysShare(k, I) == {i \in I : i % (Cardinality(Ranks) + 1) = k + 1}
+ShareOfAnyJob(k, j) == Share(k, IdxOf(job[j].items))
+JoinedInFirstEpoch(S, x) ==
+  LET B == {store[s][IF s \in Foreign /\ store[s][<<x[1], 0>>] # NoObj THEN <<x[1], 0>> ELSE x] : s \in S}
+  IN IF Cardinality(B) = 1 THEN CHOOSE b \in B : TRUE ELSE Junk
+
+(* checksums *)
+SumWithoutKey(heads, x, b) == <<heads, b>>
+SumWithoutEpoch(heads, x, b) == <<heads, x[1], b>>
+SumWithoutHeads(heads, x, b) == <<x, b>>
+SumWithoutBytes(heads, x, b) == <<heads, x>>
+CheckedLater(k, j, i) ==            \* the get and the check are two steps, and the report does not wait for the check
+  /\ job[j].kind = "load"
+  /\ \E x \in {x \in job[j].items : x[1] = i} :
+       IF <<k, j, i>> \in dma THEN Moved(k, j, i, {}) /\ \E b \in Bytes : mem' = [mem EXCEPT ![k][x[2]] = b]
+       ELSE rk[k][j].st = "ready" /\ mem[k][x[2]] # Key(j, x) /\ Moved(k, j, i, {i}) /\ UNCHANGED mem
+  /\ UNCHANGED <<rankRest, hooked, polled, fwd, store>>
+
+(* lookups *)
+InSomeShard(h) == \E k \in Ranks : There(k, KeyOf(h, epoch)) # {}
+HitByFirstOfWindow(p, l) ==
+  MaxOr({n \in 1..(Len(p) - 1 - l) : \A i \in (l + 1)..(l + n) : p[i] \notin Sliding \/ i = l + 1 => InStore(p[i])}, 0)
 
 (* several cache groups *)
 PinAllButSliding(J) == IF J.kind = "store" THEN {x[2] : x \in {x \in J.items : x[3] \notin Sliding}} ELSE {}
@@ -71,6 +92,10 @@ TakeAndKeep(k) ==
 (* staged stores *)
 ToldBeforeCopied(k, j) ==           \* the word is given when the job starts; blocks are read while they are sent
   /\ Copies(j) /\ rk[k][j].st = "running" /\ Set(k, j, "copied", rk[k][j].bad)
+  /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
+CopiedWithFirstSlot(k, j, i) ==
+  /\ Copies(j) /\ <<k, j, i>> \in TouchesBlock
+  /\ rk' = [rk EXCEPT ![k][j].slot[i] = mem[k][BlockAt(j, i)], ![k][j].st = IF @ = "running" THEN "copied" ELSE @]
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 AnyTransfer(t) == t \in dma
 CopiedOnSome(j) == Staged /\ j \in Live /\ ApplyCopied(j) \cup Heard(j) # {}
@@ -134,5 +159,9 @@ MakesRoomForThePreempted(v, r) ==
 (* reset, quiescence, budget *)
 KeyWithoutEpoch(h, e) == <<h, 0>>
 WipeAll(s) == [k \in Ranks |-> [x \in Keys |-> NoObj]]
+ResetKeepsMute ==
+  /\ epoch < MaxEpoch /\ ~calm /\ owed = 0 /\ InFlight = {} /\ \A r \in Reqs : rst[r] \in {"none", "waiting"}
+  /\ epoch' = epoch + 1 /\ cached' = [b \in Blocks |-> NoHash] /\ known' = {} /\ trk' = [r \in Reqs |-> NoTrk]
+  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, preempted, owed, pipe, calm, nextJob, job, led, nohit, stalled, mute, rankVars, store>>
 FreesWhenever == Pinned # {}
 =============================================================================

@@ -127,6 +127,7 @@ def test_a_broken_configuration_names_the_line(tmp_path: Path) -> None:
 
 CHECK = manifest.Check(name="m", kind="mutant", module="MC", base="MC", expected="violated", property="NoPoison")
 MODEL = manifest.Check(name="m", kind="model", module="MC", base="MC")
+SIMULATED = manifest.Check(name="m", kind="model", module="MC", base="MC", traces=10)
 
 
 @pytest.mark.parametrize(
@@ -136,6 +137,8 @@ MODEL = manifest.Check(name="m", kind="model", module="MC", base="MC")
         (MODEL, tlc.Run("pass", distinct=4, depth=2), {"distinct": 3, "depth": 2}, "figures differ"),
         (MODEL, tlc.Run("pass", distinct=4, depth=2), {}, "no recorded figures"),
         (MODEL, tlc.Run("invariant", property="TypeOK"), {}, "expected no error"),
+        (SIMULATED, tlc.read("Progress: 1,600 states checked.", 0), {}, ""),
+        (SIMULATED, tlc.read("Progress: 30 states checked.", 0), {}, "end early"),
         (MODEL, tlc.Run("timeout"), {}, "expected no error"),
         (CHECK, tlc.Run("invariant", property="NoPoison", trace=[("Initial", "")]), {"trace": 1}, ""),
         (CHECK, tlc.Run("invariant", property="TypeOK"), {"trace": 0}, "but TypeOK did"),
@@ -154,7 +157,8 @@ def test_every_check_has_figures_and_an_own_name() -> None:
     names = [c.name for c in checks]
     assert len(names) == len(set(names))
     assert set(manifest.counts()) <= set(names)
-    with_figures = {c.counted() for c in checks if c.expected in {"pass", "violated"} and c.shortest and not c.deep}
+    exhaustive = [c for c in checks if not c.traces]
+    with_figures = {c.counted() for c in exhaustive if c.expected in {"pass", "violated"} and c.shortest and not c.deep}
     assert with_figures <= set(manifest.counts())
     assert {c.name for c in checks if not c.shortest}.isdisjoint(manifest.counts())
 
@@ -163,11 +167,11 @@ def test_every_safety_model_is_tied_to_the_proof() -> None:
     """But for a draft model's: `NoWrongBytesUsed`, which is proved, does not hold there (`ReadAsHeld`)."""
     checks = manifest.load()
     own = [c for c in checks if c.kind == "model" and c.module in {"MC", "MCRefineInd"}]
-    configs = {c.name: cfg.read(tlc.find(f"{c.base}.cfg")) for c in own}
+    configs = {c.base: cfg.read(tlc.find(f"{c.base}.cfg")) for c in own}
     safety = {
         name
         for name, of in configs.items()
-        if of.single["SPECIFICATION"] == "Spec" and of.constants.get("Rd") != "<- ReadAsHeld"
+        if of.single["SPECIFICATION"] in {"Spec", "WeightedSpec"} and of.constants.get("Rd") != "<- ReadAsHeld"
     }
     tied = {
         c.base for c in checks if c.kind in {"model", "refinement"} and c.property == "RefinesInd" and not c.constants

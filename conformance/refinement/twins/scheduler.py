@@ -355,6 +355,13 @@ def reset_keeps_keys() -> Iterator[Swap]:
     yield Ledger, "reset", lambda self, _epoch, **how: reset(self, self._epoch, **how)
 
 
+@named_patch(SCHEDULER_PATCHES, "mute-for-ever")
+def mute_for_ever() -> Iterator[Swap]:
+    """After one refused reset the engine never stores again."""
+    reset = Ledger.reset
+    yield Ledger, "reset", lambda self, epoch, *, refused=False: reset(self, epoch, refused=refused or self._mute)
+
+
 @named_patch(SCHEDULER_PATCHES, "stores-after-refused-reset")
 def stores_after_refused_reset() -> Iterator[Swap]:
     """After a reset that core refuses a new epoch is drawn, and what core has kept is stored under it."""

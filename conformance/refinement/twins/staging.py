@@ -47,6 +47,22 @@ def copied_told_before_copy() -> Iterator[Swap]:
     yield RankLedger, "check_pinned", lambda _self, _job_id: None
 
 
+@named_patch(STAGING_PATCHES, "copied-with-first-slot")
+def copied_with_first_slot() -> Iterator[Swap]:
+    """A rank says that a store's blocks are copied when the first slot is full. The production check is off."""
+    copy_some = StagedStore._copy_some
+
+    def copy_and_tell(
+        self: StagedStore, progress: StoreProgress, part: Part, left: Sequence[int], names: Sequence[str]
+    ) -> int:
+        count = copy_some(self, progress, part, left, names)
+        self.context.ledger.copied(progress.job.job_id)
+        return count
+
+    yield StagedStore, "_copy_some", copy_and_tell
+    yield RankLedger, "check_pinned", lambda _self, _job_id: None
+
+
 @named_patch(STAGING_PATCHES, "given-up-copy-is-sent")
 def given_up_copy_is_sent() -> Iterator[Swap]:
     """Nobody looks, after a copy out of blocks, whether the job still had them. (Before it is sent, or either alone is enough.)"""

@@ -1,0 +1,58 @@
+# ruff: noqa: SLF001 - reaches into kvledger's private names on purpose
+"""Bugs in the check of a loaded object: what the checksum covers, and when it is compared."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from conformance.refinement.twins.patching import Patch, Swap, named_patch
+from kvledger.worker.checksum import KeyedChecksum
+from kvledger.worker.context import Part, RankContext
+from kvledger.worker.loads import StagedLoad
+from kvledger.worker.staging import Slot
+from kvledger.worker.transfer import Run
+
+CHECKSUM_PATCHES: dict[str, Patch] = {}
+
+
+@named_patch(CHECKSUM_PATCHES, "checksum-without-key")
+def checksum_without_key() -> Iterator[Swap]:
+    """The checksum does not cover the key."""
+    yield RankContext, "block_keys", lambda _self, _job, positions: [""] * len(positions)
+
+
+@named_patch(CHECKSUM_PATCHES, "checksum-without-epoch")
+def checksum_without_epoch() -> Iterator[Swap]:
+    """The checksum covers the block hash, but not the epoch."""
+    block_keys = RankContext.block_keys
+    yield RankContext, "block_keys", lambda self, job, positions: block_keys(self, replace(job, epoch=""), positions)
+
+
+@named_patch(CHECKSUM_PATCHES, "checksum-without-heads")
+def checksum_without_heads() -> Iterator[Swap]:
+    """Every rank numbers its heads from zero."""
+    init = KeyedChecksum.__init__
+    yield KeyedChecksum, "__init__", lambda self, parts: init(self, range(len(parts)))
+
+
+@named_patch(CHECKSUM_PATCHES, "checksum-without-bytes")
+def checksum_without_bytes() -> Iterator[Swap]:
+    """A staged transfer checks only the key, as a direct transfer does."""
+    yield KeyedChecksum, "_sums", lambda _self, _kv, tags: ~tags
+
+
+@named_patch(CHECKSUM_PATCHES, "checked-after-use")
+def checked_after_use() -> Iterator[Swap]:
+    """A load fills its blocks and counts them as loaded. The check comes later, and can only remove the object."""
+    verified = StagedLoad._verified
+
+    def late(
+        self: StagedLoad, run: Run, part: Part, batch: Sequence[int], arrived: Sequence[int], slot: Slot
+    ) -> Sequence[int]:
+        if arrived:
+            self._fill(run, part, batch, arrived, slot)
+        result = run.outcome.result
+        verified(self, run, part, batch, arrived, slot)
+        run.outcome.result = result
+        return []
+
+    yield StagedLoad, "_verified", late
