@@ -26,7 +26,7 @@ WORKDIR /kvledger
 COPY . .
 RUN ./dev test
 
-FROM vllm/vllm-openai:v0.32.0 AS serve
+FROM vllm/vllm-openai:v0.35.0 AS serve
 # What Mooncake links and does not bring (docs/install.md).
 # hadolint ignore=DL3008
 RUN apt-get update && apt-get install -y --no-install-recommends libibverbs1 ibverbs-providers libnuma1 libcurl4 \

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
 # The checks of the project: a quick choice, what CI runs, or everything.
-# Usage: scripts/check.sh [--all [--deep] | pytest arguments]     (`./dev test`, whose help says what each runs)
+# Usage: scripts/check.sh [--vllm RELEASE] [--mooncake RELEASE] [--all [--deep] | pytest arguments]     (`./dev test`, whose help says what each runs)
 # Needs: the environment of scripts/setup.sh.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 cd "$ROOT"
 
-python="$VENV/bin/python"
+take_releases "--vllm --mooncake" "$@"
+set -- "${rest[@]}"
+use_releases
 started=$SECONDS
 stage() { say "== $(((SECONDS - started) / 60)) min: $*"; }
 
@@ -22,6 +24,20 @@ quick() {
     "$python" -m pytest -q -n 2 --dist loadscope --durations 12 -m quick tests # they compute, and two cores do
 }
 
+interfaces() {
+    if [ -n "$vllm" ]; then parallel -m vllm_interface tests; fi
+    if [ -n "$mooncake" ]; then parallel -m mooncake_interface tests; fi
+}
+
+other_releases() {
+    local runs option release markers
+    runs=$("$python" -m scripts.selection "$1")
+    while read -r -u 3 option release markers; do
+        stage "$option $release: $markers"
+        "$ROOT/scripts/check.sh" "$option" "$release" -q -n 2 --dist loadscope --no-loadscope-reorder --durations 5 -m "$markers"
+    done 3<<<"$runs"
+}
+
 # all --landing: what the last landing touches, and a part of the rest (scripts/selection.py); all --deep: everything.
 all() {
     stage "lint, format, types"
@@ -30,13 +46,14 @@ all() {
     "$python" -m conformance.model "$1"
     stage "unit, integration and conformance tests"
     parallel "$1" -m "not e2e and not gpu" tests
-    stage "the main job, end to end"
+    other_releases "$1"
+    stage "real engines"
     # Two at a time, each with a thread per rank: an engine computes on one core, and starts on one.
-    "$python" -m pytest -q -n 2 --dist worksteal --durations 12 "$1" -m e2e tests/e2e
+    "$python" -m pytest -q -n 2 --dist worksteal --durations 12 "$1" -m e2e tests/e2e || (($? == 5)) # 5: none has its turn
 }
 
 case "$*" in
-    "") run=(quick) ;;
+    "") if [ -n "$vllm$mooncake" ]; then run=(interfaces); else run=(quick); fi ;;
     --all) run=(all --landing) ;;
     "--all --deep") run=(all --deep) ;;
     *) exec "$python" -m pytest "$@" ;;

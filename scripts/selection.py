@@ -6,6 +6,7 @@ Without a history, everything counts as changed.
 
 import itertools
 import subprocess
+import sys
 import time
 import zlib
 from dataclasses import dataclass
@@ -19,6 +20,10 @@ PAUSE_S = 3 * 3600
 RECENT_S = 2 * 24 * 3600
 """Longer than anybody works on one landing. All that has changed in this time counts as touched."""
 DAY_S = 24 * 3600
+
+VLLM = ("0.33.0", "0.34.0", "0.35.0")
+"""The tested releases beside the release in .venv, oldest first."""
+MOONCAKE = "0.3.14"
 
 ABOUT_ALL = ("pyproject.toml", "scripts/", "tests/conftest.py")
 """A change here can change the result of every check."""
@@ -83,3 +88,20 @@ def landing(root: Path = ROOT) -> Landing:
         return Landing(number, frozenset(changed + git("ls-files", "--others", "--exclude-standard")))
     except (OSError, subprocess.SubprocessError):  # no git, or a copy of the files without their history
         return Landing(int(time.time()) // DAY_S, None)
+
+
+def other_releases(after: Landing | None) -> list[tuple[str, str, str]]:
+    """Option of `./dev test`, release and markers: the newest releases, and one older vLLM in turn. None: all releases."""
+    *older, newest = VLLM
+    if after is not None:
+        older = [older[after.number % len(older)]]
+    return [
+        ("--vllm", newest, "vllm_interface or main_job"),
+        *(("--vllm", release, "vllm_interface" if after is None else "vllm_contract") for release in older),
+        ("--mooncake", MOONCAKE, "mooncake_interface"),
+    ]
+
+
+if __name__ == "__main__":
+    for run in other_releases(None if "--deep" in sys.argv else landing()):
+        print(*run)

@@ -16,7 +16,7 @@ from scripts.selection import Landing, landing
 
 ROOT = Path(__file__).resolve().parent.parent
 MARKED_FOLDERS = ("e2e", "integration", "gpu")
-LONGEST = ("tours", "outages", "upstream", "prove", "wrong", "check", "bench", "package", "pairs")
+LONGEST = ("demo", "tours", "outages", "upstream", "prove", "wrong", "check", "bench", "package", "pairs")
 """Modules that take long begin first: else the last of them runs alone."""
 QUICK = {
     "tests/unit/": "",
@@ -24,7 +24,19 @@ QUICK = {
     "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger(-direct)?-1\]",
 }
 """Where the tests are that `./dev test` runs, and how their names go on."""
-ALWAYS = ("tests/integration/test_contract.py", "tests/e2e/test_demo.py::test_main_job[")
+CONTRACT = dict.fromkeys(("tests/integration/test_contract.py", "tests/integration/test_events.py"), "")
+CHOICES = {
+    "quick": QUICK,
+    "vllm_contract": CONTRACT,
+    "vllm_interface": {
+        **CONTRACT,
+        "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger-[12]\]",
+    },
+    "mooncake_interface": {"tests/integration/test_mooncake_client.py": "", "tests/integration/test_selftest.py": ""},
+    "main_job": {"tests/e2e/test_demo.py": r"::test_main_job\["},
+}
+"""Markers that follow from names, in the form of QUICK. `scripts/selection.py` says which release runs which marker."""
+ALWAYS = ("tests/integration/test_contract.py",)
 """Tests that CI runs after every landing, beside the quick ones."""
 IN_TURN = ("tests/e2e/", "tests/proof/test_wrong.py")
 """Tests that take minutes. CI runs them when they have their turn, like those with the marker `deep`, whatever has changed."""
@@ -49,13 +61,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """To import all test files takes longer than the quick tests do."""
-    only_quick = config.option.markexpr == "quick" and collection_path.suffix == ".py"
-    return True if only_quick and not collection_path.relative_to(ROOT).as_posix().startswith(tuple(QUICK)) else None
+    markers = set(config.option.markexpr.split(" or "))
+    if collection_path.suffix != ".py" or not markers <= CHOICES.keys():
+        return None
+    starts = tuple(start for marker in markers for start in CHOICES[marker])
+    return None if collection_path.relative_to(ROOT).as_posix().startswith(starts) else True
 
 
-def is_quick(name: str) -> bool:
-    """Whether `./dev test` runs a test."""
-    return any(name.startswith(start) and re.match(rest, name.removeprefix(start)) for start, rest in QUICK.items())
+def is_in(choice: dict[str, str], name: str) -> bool:
+    return any(name.startswith(start) and re.match(rest, name.removeprefix(start)) for start, rest in choice.items())
 
 
 def runs(name: str, *, deep: bool, after: Landing) -> bool:
@@ -63,7 +77,7 @@ def runs(name: str, *, deep: bool, after: Landing) -> bool:
     file = name.partition("::")[0]
     if deep:
         return after.has_turn(name)
-    if is_quick(name) or name.startswith(ALWAYS):
+    if is_in(QUICK, name) or name.startswith(ALWAYS):
         return True
     return after.has_turn(file) or (after.touches(file) and not name.startswith(IN_TURN))
 
@@ -75,8 +89,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for folder in MARKED_FOLDERS:
             if folder in item.path.relative_to(ROOT).parts[:-1]:
                 item.add_marker(folder)
-        if is_quick(item.nodeid):
-            item.add_marker("quick")
+        for marker, choice in CHOICES.items():
+            if is_in(choice, item.nodeid):
+                item.add_marker(marker)
     yield
     if config.option.landing:
         after = landing()

@@ -36,11 +36,26 @@ def test_help_has_an_example_and_needs_no_environment(verb: str, tmp_path: Path)
     assert dev("help", verb, PYTHON=str(bare)).stdout == run.stdout
 
 
-@pytest.mark.parametrize(("line", "unknown"), [("dance", "dance"), ("serve --modle x", "--modle")])
+@pytest.mark.parametrize(
+    ("line", "unknown"),
+    [("dance", "dance"), ("serve --modle x", "--modle"), ("demo --vllm", "--vllm"), ("bench --mooncake=new", "new")],
+)
 def test_an_unknown_word_is_named_with_cause_and_hint(line: str, unknown: str) -> None:
     run = dev(*line.split())
     assert (run.returncode, run.stdout) == (2, "")
     assert re.fullmatch(rf"error: .*{unknown}.*\n  cause: .+\n\nhint: .+\n", run.stderr)
+
+
+@pytest.mark.parametrize(
+    ("given", "taken"),
+    [
+        (["-k", "a or b", "--vllm", "0.35.0", ""], "0.35.0||-k|a or b||"),
+        (["--mooncake=0.3.13.post1", "--", "--vllm", "x"], "|0.3.13.post1|--|--vllm|x|"),
+    ],
+)
+def test_releases_are_taken_out_and_other_arguments_stay(given: list[str], taken: str) -> None:
+    script = '. scripts/lib.sh; take_releases "--vllm --mooncake" "$@"; printf "%s|" "$vllm" "$mooncake" "${rest[@]}"'
+    assert subprocess.check_output(["bash", "-euc", script, "bash", *given], cwd=ROOT, text=True) == taken
 
 
 def test_no_python(tmp_path: Path) -> None:

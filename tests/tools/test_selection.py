@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from conformance.model import main, manifest
+from kvledger import releases
 from scripts import selection
 from scripts.selection import DAY_S, PARTS, Landing
 from tests import conftest
@@ -97,15 +98,30 @@ def test_some_tests_run_after_every_landing() -> None:
     names = (
         "tests/unit/protocol/test_ledger.py::test_x",
         "tests/integration/test_contract.py::test_x",
-        "tests/e2e/test_demo.py::test_main_job[x]",
     )
     for number in range(PARTS):
         assert all(conftest.runs(name, deep=False, after=Landing(number, NOTHING)) for name in names)
         assert any(main.runs(c, Landing(number, NOTHING), states=10**6) for c in manifest.load() if c.name == "MC")
 
 
+def test_the_newest_releases_run_always_and_every_supported_vllm_in_turn() -> None:
+    landings = [{run[1]: run[2] for run in selection.other_releases(Landing(n, NOTHING))} for n in range(PARTS)]
+    (_, installed), (_, beyond) = releases.VLLM
+    supported = [f"0.{minor}.0" for minor in range(installed + 1, beyond)]
+    assert (
+        set().union(*landings) == {run[1] for run in selection.other_releases(None)} == {*supported, selection.MOONCAKE}
+    )
+    for runs in landings:
+        assert len(runs) == 3
+        assert "main_job" in runs[supported[-1]]
+        assert set(" or ".join(runs.values()).split(" or ")) <= conftest.CHOICES.keys()
+
+
 def test_what_always_runs_exists() -> None:
-    for start in (*conftest.ALWAYS, *map("".join, conftest.QUICK.items())):
+    for start in (
+        *conftest.ALWAYS,
+        *("".join(pair) for choice in conftest.CHOICES.values() for pair in choice.items()),
+    ):
         file, _, name = start.partition("::")
         assert (ROOT / file).exists()
         assert not name or f"def {re.split(r'[^a-z_]', name)[0]}" in (ROOT / file).read_text(encoding="utf-8")
