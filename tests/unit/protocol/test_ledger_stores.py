@@ -280,3 +280,9 @@ class TestEndOfAPrompt:
         assert ledger.emit_tail("r", BLOCKS[2:4], HASHES[2:4], now=0.0) is None
         assert ledger.view().pins == {}
         assert ledger.emit_tail("r", BLOCKS[2:3], HASHES[2:3], now=0.0) is not None
+
+
+def test_only_stored_hashes_are_known():
+    ledger = make_ledger("r")
+    ledger.apply_report(done(store(ledger, "r", 2)), 0.0)
+    assert ledger.known_among(HASHES[1:]) == [HASHES[1]]

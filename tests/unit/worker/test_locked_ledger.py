@@ -90,3 +90,22 @@ def test_only_a_copied_job_is_refused_its_blocks():
     ledger.check_pinned(2)
     with pytest.raises(ProtocolError):
         ledger.check_pinned(1)
+
+
+def test_only_a_guarded_stage_keeps_a_job_from_being_given_up(running_load):
+    assert running_load.proceed(1, guarded=True)
+    assert not running_load.give_up(1)
+    assert running_load.proceed(1)
+    assert running_load.give_up(1)
+
+
+def test_a_short_wait_for_idleness_also_sees_the_end_of_the_job():
+    rank = make_rank(1, 2, running=True)
+    jobs = iter((1, 2))
+
+    def clock() -> float:
+        """One job ends before the wait, and the other job during the wait."""
+        rank.finish(next(jobs), Result.DONE)
+        return 0.0
+
+    assert LockedRankLedger(rank, clock).wait_idle(0.001)
