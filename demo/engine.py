@@ -15,6 +15,7 @@ from typing import Any
 from demo.plan import BLOCK_SIZE, MAX_BATCHED_TOKENS, MAX_MODEL_LEN, MAX_NUM_SEQS, Plan
 from demo.progress import Progress, child_main
 from demo.prompts import token_prompts
+from kvledger.vllm_compat import cache_groups, hashed_ahead
 
 IDLE_BOUND_S = 120.0  # how long the engine may take to go idle after the last output
 
@@ -80,7 +81,9 @@ class Run:
         self.engine = self.llm.llm_engine
         self.core = self.engine.engine_core.engine_core
         self.longest_step_s = 0.0
-        self.ahead: int = self.core.vllm_config.num_prefill_lookahead_tokens
+        config = self.core.vllm_config
+        ahead: int = config.num_prefill_lookahead_tokens
+        self.ahead = ahead if ahead > hashed_ahead(config) else 0  # a key does not repeat what vLLM's hash covers
         self.makers: dict[int, tuple[Any, int, int]] = {}  # block id -> who has made it, its group, and its index there
 
     def add(self, name: str, prompt: list[int], max_tokens: int) -> None:
@@ -132,12 +135,13 @@ class Run:
 
     def behind(self, block_id: int) -> str:
         """The tokens behind the block that a draft model has read, as they stand in the object's key."""
-        request, group, index = self.makers.get(block_id, (None, 0, 0))
-        groups = self.core.scheduler.kv_cache_config.kv_cache_groups
-        marked = any(one.is_eagle_group for one in groups)
-        if request is None or (marked and not groups[group].is_eagle_group):
+        if block_id not in self.makers:
             return ""
-        end = (index + 1) * groups[group].kv_cache_spec.block_size
+        request, group, index = self.makers[block_id]
+        groups = cache_groups(self.core.scheduler.kv_cache_config)
+        if any(one.has_draft for one in groups) and not groups[group].has_draft:
+            return ""
+        end = (index + 1) * groups[group].block_size
         return "".join(token.to_bytes(4, "little").hex() for token in request.all_token_ids[end : end + self.ahead])
 
     def go_idle(self) -> tuple[bool, float]:
