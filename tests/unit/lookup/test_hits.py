@@ -137,6 +137,7 @@ def test_a_lookup_begins_with_the_next_step_and_the_request_waits_for_the_answer
 
 def test_an_engine_without_lookups_offers_nothing(make):
     e = make(asks=False)
+    assert (e.hits.may_hit(e.a), make().hits.may_hit(e.a)) == (False, True)
     assert (e.match(e.a), e.accept(e.a, 0), e.hits.waiting(), e.hits.declined) == (NO_HIT, None, frozenset(), 0)
     with pytest.raises(ProtocolError, match="'a'") as refusal:
         e.accept(e.a, 1)
