@@ -12,6 +12,7 @@ from unittest import mock
 
 from bench.harness import IN_TREE, KVLEDGER
 from kvledger.mooncake.embedded import EmbeddedStore, running_embedded
+from kvledger_conformance.engine import compat
 
 os.environ.setdefault("VLLM_ALLOW_LONG_MAX_MODEL_LEN", "1")  # the tiny model's own limit is not measured here
 
@@ -19,7 +20,7 @@ NO_STORE = "127.0.0.1:1"
 """An address for engines that never ask the store."""
 _numbers = itertools.count(1)
 CONNECTORS = {
-    IN_TREE: ("vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.connector", "MooncakeStoreConnector"),
+    IN_TREE: (f"{compat.IN_TREE}.connector", "MooncakeStoreConnector"),
     KVLEDGER: ("kvledger.connector", "MooncakeLedgerConnector"),
 }
 """Module and class of each side."""

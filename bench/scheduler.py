@@ -5,6 +5,7 @@ done when the next step ends. Lookups are off.
 """
 
 import contextlib
+import importlib
 import itertools
 import pickle
 import time
@@ -15,10 +16,6 @@ from typing import Any
 
 from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorWorkerMetadata
-from vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.data import (
-    MooncakeStoreConnectorMetadata,
-    MooncakeStoreWorkerMetadata,
-)
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
@@ -28,7 +25,9 @@ from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata
 from kvledger.protocol import Kind, Report, Result
 from kvledger_conformance.engine import compat
 
+in_tree_data = importlib.import_module(f"{compat.IN_TREE}.data")
 HOOKS = (
+    "may_load_async",
     "on_new_request",
     "get_num_new_matched_tokens",
     "update_state_after_alloc",
@@ -150,7 +149,7 @@ def reports_of(metadata: Any, ranks: int = 1) -> KVConnectorWorkerMetadata | Non
         stores = [job for job in metadata.plan.jobs if job.kind is Kind.STORE]
         reports = [Report(job_id=job.job_id, ranks=(r,), result=Result.DONE) for r in range(ranks) for job in stores]
         return LedgerWorkerMetadata.of(reports, []) if reports else None
-    if isinstance(metadata, MooncakeStoreConnectorMetadata):
+    if isinstance(metadata, in_tree_data.MooncakeStoreConnectorMetadata):
         ids = [request.store_job_id for request in metadata.requests if request.store_job_id is not None]
-        return MooncakeStoreWorkerMetadata(dict.fromkeys(ids, ranks)) if ids else None
+        return in_tree_data.MooncakeStoreWorkerMetadata(dict.fromkeys(ids, ranks)) if ids else None
     raise TypeError(f"metadata of an unknown connector: {type(metadata).__name__}")

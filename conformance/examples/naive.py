@@ -76,7 +76,7 @@ class NaiveConnector(KVConnectorBase_V1):
             self._blocks[new.req_id] = list(new.block_ids[0])
             self._saved[new.req_id] = new.num_computed_tokens // self._block_size
         for name, blocks in zip(cached.req_ids, cached.new_block_ids, strict=True):
-            if name in cached.resumed_req_ids:
+            if name in getattr(cached, "resumed_req_ids", ()):  # from vLLM 0.34 on they come as new requests
                 self._blocks[name] = []
             self._blocks[name] += blocks[0] if blocks else []
         for name, count in scheduler_output.num_scheduled_tokens.items():

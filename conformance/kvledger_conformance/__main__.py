@@ -6,6 +6,7 @@ import itertools
 import json
 import logging
 import os
+import shlex
 import sys
 import threading
 import traceback
@@ -47,6 +48,10 @@ def parser(
     replay.add_argument("--extra", default=None, help="JSON: kv_connector_extra_config in place of the script's")
     matrix = add_command(commands, "matrix", _matrix, "one table of several results")
     matrix.add_argument("files", nargs="+", type=Path, metavar="FILE", help="results that --json wrote")
+    guarantees = add_command(
+        commands, "guarantees", _guarantees, "which property holds with which connector and release"
+    )
+    guarantees.add_argument("files", nargs="+", type=Path, metavar="FILE", help="results that --json wrote")
     add_command(commands, "properties", _properties, "what is checked, a sentence each")
     more(commands)
     return out
@@ -60,7 +65,9 @@ def add_command(commands: Any, name: str, function: Command, about: str) -> argp
 
 
 def _add_run(run: argparse.ArgumentParser) -> None:
-    run.add_argument("--target", default="kvledger", help="kvledger, vllm (in-tree connector), or MODULE:CLASS")
+    run.add_argument(
+        "--target", default="kvledger", help="kvledger, vllm (in-tree connector), offloading-connector, or MODULE:CLASS"
+    )
     run.add_argument("--extra", default=None, help="JSON: kv_connector_extra_config; {address} is the master's address")
     run.add_argument("--vllm", metavar="RELEASE", help="run under this release of vLLM, in an environment of its own")
     run.add_argument("--venvs", type=Path, help="where those environments are kept")
@@ -74,7 +81,7 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument(
         "--damage", metavar="KINDS",
         help="what the store does to objects, comma-separated: swap, stale, foreign-end, foreign-start, flip; "
-        "none for a connector that trusts its store; default: all, and for kvledger-direct the first three",
+        "or all, or none; default: none for MODULE:CLASS, all for kvledger and vllm, the first three for kvledger-direct",
     )  # fmt: skip
     run.add_argument("--reuse-ids", default="at once", choices=["at once", "later", "never"])
     run.add_argument(
@@ -83,6 +90,7 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument(
         "--windows", action="store_true", help="machines drive models with sliding windows or recurrent state"
     )
+    run.add_argument("--no-shrink", action="store_true", help="do not shorten findings: faster, but longer stories")
     add_outputs(run)
     run.add_argument("--scripts", type=Path, help="write a replay script per finding into this folder")
 
@@ -165,7 +173,9 @@ def _run(arguments: argparse.Namespace) -> int:
         seconds=arguments.seconds,
         depth=arguments.depth,
         windows=arguments.windows,
+        shrink=not arguments.no_shrink,
     )
+    result.command = _command(arguments, result.vllm)
     if arguments.json:
         report.write_json(result, arguments.json)
     if arguments.markdown:
@@ -189,10 +199,25 @@ def _run(arguments: argparse.Namespace) -> int:
         print(
             "\nwrong-objects-refused needs a checksum. If the connector is meant to trust its store, use --damage none."
         )
+    if not target.uses_store:
+        print(f"\nNot checked, because this connector uses no Mooncake store: {', '.join(result.not_checked)}")
+    elif not target.damages:
+        print("\nwrong-objects-refused was not checked. If the connector has checksums, add --damage all.")
     print(
         f"\n{target.version()}: {len(best)} of {len(PROPERTIES)} properties broken: {', '.join(sorted(best)) or 'none'}"
     )
     return status(not best)
+
+
+def _command(arguments: argparse.Namespace, release: str) -> str:
+    """The call that repeats a run, without the options that only name files."""
+    words = ["kvledger-conformance", "--target", arguments.target, "--vllm", release]
+    defaults = parser().parse_args(["run"])
+    for name in ("extra", "profile", "seconds", "machines", "damage", "reuse_ids", "depth", "windows", "no_shrink"):
+        value = getattr(arguments, name)
+        if value != getattr(defaults, name):
+            words += ["--" + name.replace("_", "-"), *([] if value is True else [str(value)])]
+    return shlex.join(words)
 
 
 def _chosen(what: str, text: str | None, known: tuple[str, ...]) -> tuple[str, ...]:
@@ -238,12 +263,16 @@ def _read(path: Path, needed: tuple[str, ...]) -> dict[str, Any]:
 
 def _matrix(arguments: argparse.Namespace) -> int:
     results = [_read(file, ("target", "vllm", "violations", "scenarios")) for file in arguments.files]
-    from kvledger_conformance.suite import loading
-
-    loading.check_vllm()
     from kvledger_conformance.suite import report
 
     print(report.matrix(results), end="")
+    return EXIT_HOLDS
+
+
+def _guarantees(arguments: argparse.Namespace) -> int:
+    from kvledger_conformance.suite import guarantees
+
+    print(guarantees.page([_read(file, guarantees.NEEDED) for file in arguments.files]), end="")
     return EXIT_HOLDS
 
 

@@ -26,9 +26,9 @@ def build_engine(
         for index in range(shape.ranks):
             world.building = f"rank{index}"
             with compat.as_rank(index, shape), compat.cpu_worker():
-                cache = compat.make_cache_config(shape, index)
-                connector = connector_class(config(rank=index), KVConnectorRole.WORKER, cache)
-                ranks.append(Rank.build(index, connector, shape, world))
+                own, cache = config(rank=index), compat.make_cache_config(shape, index)
+                connector = connector_class(own, KVConnectorRole.WORKER, cache)
+                ranks.append(Rank.build(index, connector, own, shape, world))
         world.building = "lookup"
         with compat.as_rank(0, shape):
             scheduler = compat.make_scheduler(shape, config())

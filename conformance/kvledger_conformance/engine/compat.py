@@ -49,6 +49,10 @@ Cell = TypeVar("Cell", int, int | None)
 VLLM_VERSION = str(vllm.__version__).partition("+")[0]
 RELEASE = tuple(map(int, VLLM_VERSION.split(".")[:2]))
 STATS = "collect_stats" if RELEASE >= (0, 35) else "log_stats"
+WORKS_DURING_STEPS = RELEASE >= (0, 35)
+"""Whether vLLM takes new requests, and polls for finished transfers, while a step runs."""
+IN_TREE = "vllm.distributed.kv_transfer.kv_connector.v1.mooncake" + ("_store" if RELEASE >= (0, 35) else ".store")
+"""The package of vLLM's own Mooncake store connector."""
 DEPTH_FROM = (0, 32)
 HAS_STATES = RELEASE >= (0, 32)
 """Whether layers with recurrent state are driven: the first release in which connectors are handed states."""
@@ -357,7 +361,7 @@ def run_hooks(
     forward: Callable[[], None],
     before_collect: Callable[[], None],
 ) -> KVConnectorOutput:
-    """One step on one rank, in the order of vLLM's model runner.
+    """One step on one rank, in the order of vLLM's model runner up to 0.33. `hooks.py` has the later releases.
 
     0.27 and 0.28 start loads before the forward, skip `wait_for_save` on empty steps and collect with `get_finished`;
     from 0.29 on loads start after the forward unless it needs them, and `get_transfer_results` collects. Like the

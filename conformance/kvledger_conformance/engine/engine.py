@@ -16,7 +16,7 @@ from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.v1.request import Request, RequestStatus
 
-from kvledger_conformance.engine import compat, oracle
+from kvledger_conformance.engine import compat, oracle, stream
 from kvledger_conformance.engine.forward import Flight, Forward, works_of
 from kvledger_conformance.engine.memory import Rank
 from kvledger_conformance.engine.watch import settle
@@ -26,7 +26,7 @@ from kvledger_conformance.suite.properties import WRONG_KV, Violation, require
 
 
 class ForwardFailedError(RuntimeError):
-    """The forward raised, as an out-of-memory error would; vLLM still runs the collecting hooks."""
+    """The forward raised, as an out-of-memory error would. Up to 0.33 vLLM still runs the collecting hooks."""
 
 
 class VirtualClock:
@@ -107,6 +107,8 @@ class Engine:
     """Whether a forward wrote into a block that was free by then: only with two steps in flight."""
     aborting: list[str] = field(default_factory=list)
     """Aborts that arrive while the next step runs."""
+    arriving: dict[str, tuple[list[int], int, int]] = field(default_factory=dict)
+    """Requests that arrive while the next step runs: the arguments of `add`, by id."""
     pace: str = "late"
     lag: str = "gpu"
 
@@ -280,8 +282,9 @@ class Engine:
     def step(self, *, pace: str = "late", lag: str = "gpu", fail_forward: bool = False) -> Any:
         """One turn of vLLM's loop; the step that it scheduled, if any.
 
-        `pace`: what hooks submit to the store runs after the turn ("late"), before hooks collect ("early"), or as soon
-        as it can, even before the forward ("rush"). `lag`, with two steps in flight: forwards run when core waits for
+        `pace`: what hooks submit to the store runs after the turn ("late"), before hooks collect ("early"), between the
+        hooks and a poll ("poll"), or as soon as it can, even before the forward ("rush").
+        `lag`, with two steps in flight: forwards run when core waits for
         their result ("gpu") or at once ("none"); hooks, too, run only then, on all ranks ("worker") or one ("rank0").
         """
         self.steps += 1
@@ -322,7 +325,14 @@ class Engine:
             self.core.aborts_queue.put([name])
         self.aborting.clear()
         self.core.step_with_batch_queue()
+        self._take_arrivals()
         self.core._process_aborts_queue()  # noqa: SLF001 - what came too late for this step, the loop does between steps
+
+    def _take_arrivals(self) -> None:
+        arrivals, self.arriving = self.arriving, {}
+        for name, arguments in arrivals.items():
+            self.note(f"{name} arrives while a step runs")
+            self.add(name, *arguments)
 
     def _drain_aborts(self) -> None:
         names, self.aborting = self.aborting, []
@@ -355,7 +365,10 @@ class Engine:
 
     def _land(self, flight: Flight) -> Any:
         """Core waits for the result of a step."""
+        self._take_arrivals()
         self._compute(flight)
+        for index in sorted(flight.untaken):
+            self._take_results(self.ranks[index], flight)
         results = [flight.result(rank) for rank in self.ranks]
         result = results[0] if len(results) == 1 else self.aggregator.aggregate(results)
         self._after_ranks(flight, result)
@@ -418,7 +431,18 @@ class Engine:
             self.world.pause(paused)
 
         with compat.as_rank(rank.index, self.shape), compat.cpu_worker(rank.stream):
-            transfers = compat.run_hooks(rank.connector, flight.output, flight.metadata, forward, before_collect)
+            flight.untaken[rank.index] = rank.hooks.step(flight.output, flight.metadata, forward, before_collect)
+            if self.pace == "poll":
+                self.world.pause(False)
+                self.rest()
+                rank.hooks.poll()
+                self.world.pause(paused)
+        if not rank.hooks.polls:
+            self._take_results(rank, flight)
+
+    def _take_results(self, rank: Rank, flight: Flight) -> None:
+        with compat.as_rank(rank.index, self.shape), stream.on(rank.stream):
+            transfers = flight.untaken.pop(rank.index)()
         flight.transfers[rank.index] = transfers
         self._note_load_reports(rank, transfers)
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from vllm.v1.request import Request
 
 from kvledger_conformance.engine import compat, oracle
+from kvledger_conformance.engine.hooks import Results
 from kvledger_conformance.engine.memory import Rank
 
 if TYPE_CHECKING:
@@ -57,6 +58,8 @@ class Flight:
     marks: dict[int, int] = field(default_factory=dict)
     """Number of its forward on each rank's stream."""
     sampled: dict[int, dict[str, list[int]]] = field(default_factory=dict)
+    untaken: dict[int, Results] = field(default_factory=dict)
+    """By rank. Polls add to these results until the output leaves the rank."""
     transfers: dict[int, Any] = field(default_factory=dict)
     suspects: list[Suspect] = field(default_factory=list)
 

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from kvledger_conformance.engine.compat import Shape
+from kvledger_conformance.engine.hooks import Hooks, attach
 from kvledger_conformance.engine.oracle import LAYERS
 from kvledger_conformance.engine.stream import Stream
 from kvledger_conformance.store.world import World
@@ -20,13 +21,14 @@ class Rank:
 
     index: int
     connector: Any
+    hooks: Hooks
     tensors: dict[str, torch.Tensor]
     cells: dict[tuple[int, int], Any] = field(default_factory=dict)
     """By layer and head."""
     stream: Stream = field(default_factory=Stream)
 
     @classmethod
-    def build(cls, index: int, connector: Any, shape: Shape, world: World) -> "Rank":
+    def build(cls, index: int, connector: Any, config: Any, shape: Shape, world: World) -> "Rank":
         """Allocate and hand the caches to the connector. As in vLLM, layers of several cache groups lie on one another: a
         block belongs to one group at a time."""
         places = {layer: place for layers in shape.groups.values() for place, layer in enumerate(layers)}
@@ -35,10 +37,10 @@ class Rank:
         memory = [torch.full(size, GARBAGE, dtype=torch.int64) for _ in range(1 + max(places.values()))]
         world.memory += [(one.data_ptr(), one.nbytes, f"rank{index}") for one in memory]
         tensors = {LAYERS[layer]: memory[places[layer]] for layer in here}
-        connector.register_kv_caches(tensors)
+        hooks = attach(connector, config, tensors)
         by_head = [t.view(shape.num_blocks, len(heads), shape.slots).numpy() for t in tensors.values()]
         cells = {(x, head): one[:, i] for x, one in zip(here, by_head, strict=True) for i, head in enumerate(heads)}
-        return cls(index, connector, tensors, cells)
+        return cls(index, connector, hooks, tensors, cells)
 
     def blocks_at(self, segments: Sequence[Sequence[tuple[int, int]]]) -> set[int]:
         """Blocks whose cells these (address, size) pairs touch; empty for staging memory."""

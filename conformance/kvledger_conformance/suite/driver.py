@@ -23,7 +23,7 @@ from kvledger_conformance.engine.watch import settle
 from kvledger_conformance.store.transfer import COPIES, Fault
 from kvledger_conformance.store.world import World
 from kvledger_conformance.suite import targets
-from kvledger_conformance.suite.damage import DAMAGES, damage
+from kvledger_conformance.suite.damage import damage
 from kvledger_conformance.suite.properties import Impossible, Violation, require
 from kvledger_conformance.suite.timeline import Watch
 
@@ -55,10 +55,9 @@ Script = list[dict[str, Any]]
 class Driver:
     """One engine under one script. Use through `driving` or `replay`."""
 
-    def __init__(self, engine: Engine, holds: tuple[str, ...], damages: tuple[str, ...] = tuple(DAMAGES)) -> None:
+    def __init__(self, engine: Engine, target: targets.Target) -> None:
         self.engine = engine
-        self._holds = holds
-        self._damages = damages
+        self._target = target
         self.world = engine.world
         self.script: Script = []
         self._story: list[str] = []
@@ -143,19 +142,23 @@ class Driver:
 
     # -- requests ----------------------------------------------------------
 
-    def do_add(self, name: str, blocks: str, tail: int, tokens: int, stop: int = 0) -> None:
+    def do_add(self, name: str, blocks: str, tail: int, tokens: int, stop: int = 0, during: bool = False) -> None:
         """A request arrives: `blocks` full blocks of prompt by letter, `tail` tokens more, `tokens` to generate; with
-        `stop`, the token that comes as that one ends it."""
+        `stop`, the token that comes as that one ends it. With `during` it arrives while the next step runs."""
         prompt = oracle.prompt_tokens(blocks, tail, self.engine.shape.block_size)
         require(0 < len(prompt) <= self.engine.shape.max_model_len - tokens, "a prompt of no length, or too long")
-        self.engine.add(name, prompt, tokens, stop)
+        require(name not in self.engine.arriving, f"{name} is on its way")
+        if not during:
+            self.engine.add(name, prompt, tokens, stop)
+            return
+        require(compat.WORKS_DURING_STEPS, "before 0.35 vLLM takes new requests only between steps")
+        require(self.engine.busy and name not in self.engine.requests, "this needs a next step and a new id")
+        self.engine.arriving[name] = prompt, tokens, stop
 
     def do_abort(self, name: str, during: bool = False) -> None:
         """The user gives up: between two steps, or while the next one runs (core hears of it before its output)."""
-        require(
-            name in self.engine.scheduler.requests and not self.engine.requests[name].is_finished(),
-            f"{name} is not there",
-        )
+        there = name in self.engine.scheduler.requests and not self.engine.requests[name].is_finished()
+        require(there or (during and name in self.engine.arriving), f"{name} is not there")
         require(name not in self.engine.aborting, f"{name} is given up already")
         if during:
             self.engine.aborting.append(name)
@@ -186,7 +189,7 @@ class Driver:
             self._age_late()
 
     def do_crash(self) -> None:
-        """A step whose forward raises: vLLM runs the collecting hooks all the same, then the engine is dead."""
+        """A step whose forward raises, and ends the engine. Up to 0.33 vLLM runs the collecting hooks all the same."""
         require(self.engine.scheduler.has_requests(), "the engine is idle")
         try:
             self.engine.step(fail_forward=True, lag="none")
@@ -200,6 +203,13 @@ class Driver:
         """Several steps, as long as there is work."""
         for _ in range(count):
             if not self.engine.busy:
+                return
+            self.do_step()
+
+    def do_until_running(self) -> None:
+        """Steps until a request runs. A request with an asynchronous load waits for some steps first."""
+        for _ in range(IDLE_STEPS):
+            if self.engine.scheduler.running:
                 return
             self.do_step()
 
@@ -218,6 +228,8 @@ class Driver:
 
     def do_forget(self) -> None:
         """Other traffic uses every free block once: the local cache forgets them, their bytes change."""
+        # OffloadingConnector ends its copies when it sees that their blocks are reused. It cannot see this traffic.
+        require(self._target.uses_store or not self.engine.busy, "this connector must see who reuses a block")
         self.engine.catch_up()  # other traffic's forwards run behind those that are launched
         pool = self.engine.pool
         free = pool.get_num_free_blocks()
@@ -236,6 +248,8 @@ class Driver:
         self._reset(running, connector)
 
     def _reset(self, running: bool, connector: bool) -> bool:
+        waits = connector and self._target.reset_waits and self.world.held()
+        require(not waits, "this connector's reset waits for its transfers, and the script holds one")
         try:
             done = self.engine.scheduler.reset_prefix_cache(reset_running_requests=running, reset_connector=connector)
         except RuntimeError as error:
@@ -260,7 +274,7 @@ class Driver:
         """Calls of this rank wait at a gate."""
         held = (f"rank{rank}", operation, phase) in self.world.gates
         require(rank < self.engine.shape.ranks and not held, "held already")
-        require(operation in self._holds, "this connector waits for such calls inside a hook")
+        require(operation in self._target.holds, f"the suite cannot hold {operation} for this connector")
         self.world.hold(f"rank{rank}", operation, phase)
 
     def do_open(self, rank: int | None = None, operation: str | None = None) -> None:
@@ -284,6 +298,7 @@ class Driver:
         times: int | None = 1,
     ) -> None:
         """The next calls of an operation go wrong; see `transfer.Fault`."""
+        require(self._target.uses_store, "this connector has no store that can fail")
         require(len(self.world.faults) < 3, "enough faults")
         positions = None if position is None else (position,)
         client = None if rank is None else f"rank{rank}"
@@ -308,7 +323,7 @@ class Driver:
 
     def do_damage(self, kind: str, index: int = 0, other: int = 0) -> None:
         """The store changes an object; see `damage.damage`."""
-        require(kind in self._damages, f"the target does not promise to notice {kind}; see --damage")
+        require(kind in self._target.damages, f"the target does not promise to notice {kind}")
         self.note(damage(self.engine, kind, index, other))
 
     def do_land(self) -> None:
@@ -319,6 +334,7 @@ class Driver:
 
     def do_silent(self) -> None:
         """The store goes silent for transfers; what needs no store must go on."""
+        require(self._target.uses_store, "this connector has no store that can fail")
         for rank in self.engine.ranks:
             self.world.hold(f"rank{rank.index}", "put", "before")
         waiting = [r for r in self.engine.scheduler.requests.values() if not r.is_finished()]
@@ -491,7 +507,7 @@ def driving(target: targets.Target, shape: compat.Shape, past: frozenset[str] = 
     """A driver on a fresh engine and an empty store. `past`: properties whose breach is noted and passed by."""
     with targets.running(target, shape, World()) as engine:
         engine.past = past
-        yield Driver(engine, target.holds, target.damages)
+        yield Driver(engine, target)
 
 
 def replay(

@@ -34,7 +34,7 @@ NAMES = st.sampled_from("xyz")
 PROMPTS = st.tuples(st.sampled_from(["a", "ab", "abc", "abcd", "b", "bcd", "abd"]), st.integers(0, 3))
 TOKENS = st.integers(1, 12)
 STOPS = st.sampled_from([0, 0, 0, 1, 2, 3])
-PACES = st.sampled_from(["late", "early", "rush"])
+PACES = st.sampled_from(["late", "early", "rush", *(["poll"] if compat.WORKS_DURING_STEPS else [])])
 LAGS = st.sampled_from(["gpu", "gpu", "none", "worker", "rank0", "rank1"])
 """Without effect while one step is in flight."""
 RANKS = st.integers(0, 1)
@@ -188,6 +188,15 @@ class Requests(Machine):
     @rule(name=NAMES, prompt=PROMPTS, tokens=TOKENS, stop=STOPS)
     def add(self, name: str, prompt: tuple[str, int], tokens: int, stop: int) -> None:
         self.act("add", name=name, blocks=prompt[0], tail=prompt[1], tokens=tokens, stop=stop)
+
+    if compat.WORKS_DURING_STEPS:
+
+        @precondition(lambda machine: machine.knows("work"))
+        @rule(name=st.sampled_from("uv"), prompt=PROMPTS, aborted=st.booleans())
+        def add_during_a_step(self, name: str, prompt: tuple[str, int], aborted: bool) -> None:
+            self.act("add", name=name, blocks=prompt[0], tail=prompt[1], tokens=2, during=True)
+            if aborted:
+                self.act("abort", name=name, during=True)
 
     step = Act("step", "work", pace=PACES, lag=LAGS)
     plain_step = Act("step", "work")

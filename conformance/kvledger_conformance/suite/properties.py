@@ -26,11 +26,21 @@ PROPERTIES: dict[str, str] = {
     "again; also some time after the store has failed.",
     "no-call-after-close": "The store's handle is not used after it was closed.",
     "wrong-objects-refused": "If the store swaps or tears an object, or flips a bit in it, no request computes on that "
-    "object. This needs a checksum; `--damage none` is for connectors that trust their store.",
+    "object. This needs a checksum, so your own connector is held to it only with `--damage`.",
     "refines-the-model": "kvledger only: its own state satisfies what the model proves (see `refinement`).",
 }
 CONTRACT = tuple(name for name in PROPERTIES if name != "refines-the-model")
 """The properties of the contract level, which every connector is held to."""
+NEED_THE_STORE = (
+    "blocks-held-during-dma",
+    "no-write-under-dma",
+    "stored-bytes-right",
+    "load-errors-complete",
+    "bounded-pins",
+    "bounded-retries",
+    "no-call-after-close",
+)
+"""The properties that the suite checks by watching the calls to its store, or by failing them."""
 WRONG_KV = frozenset(
     {
         "stored-bytes-right",

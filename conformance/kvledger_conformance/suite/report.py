@@ -1,19 +1,26 @@
 """A run as JSON and as one page of Markdown: a table property × result, then each finding's story."""
 
+from __future__ import annotations
+
 import json
 from collections.abc import Iterable
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvledger_conformance.suite.properties import PROPERTIES
-from kvledger_conformance.suite.runner import Finding, Result
+
+if TYPE_CHECKING:  # tables of stored results need no vLLM
+    from kvledger_conformance.suite.runner import Finding, Result
 
 
 def write_json(result: Result, path: Path) -> None:
     """Write the run as plain values; `violations` have `property`, `steps`, `story`."""
     values = {
         "target": result.target,
+        "connector": result.connector,
+        "command": result.command,
+        "not_checked": result.not_checked,
         "vllm": result.vllm,
         "profile": result.profile,
         "seconds": result.seconds,
@@ -50,9 +57,9 @@ def markdown(result: Result) -> str:
         f"Profile {result.profile}: {len(result.scenarios)} scenarios, {runs} machine runs, {actions} actions, "
         f"{result.seconds:g} s. Written by `python -m kvledger_conformance`."
     )
+    verdicts = dict.fromkeys(result.not_checked, "not checked") | dict.fromkeys(best, "**broken**")
     properties = [
-        [f"`{name}`", "**broken**" if name in best else "no breach found", sentence]
-        for name, sentence in PROPERTIES.items()
+        [f"`{name}`", verdicts.get(name, "no breach found"), sentence] for name, sentence in PROPERTIES.items()
     ]
     scenarios = [
         [s["name"], s["source"], "holds" if s["broke"] is None else f"`{s['broke']}`"] for s in result.scenarios
@@ -75,7 +82,9 @@ def matrix(results: list[dict[str, Any]]) -> str:
 
     def steps(result: dict[str, Any], name: str) -> str:
         found = [v["steps"] for v in result["violations"] if v["property"] == name]
-        return f"**broken** ({min(found)})" if found else "–"
+        return (
+            f"**broken** ({min(found)})" if found else "not checked" if name in result.get("not_checked", ()) else "–"
+        )
 
     def end(result: dict[str, Any], name: str) -> str:
         found = next((s for s in result["scenarios"] if s["name"] == name), None)

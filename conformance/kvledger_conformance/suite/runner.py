@@ -9,7 +9,7 @@ from typing import Any
 from kvledger_conformance.engine import compat
 from kvledger_conformance.suite import machines, shrinking, targets
 from kvledger_conformance.suite.driver import Script, replay
-from kvledger_conformance.suite.properties import Impossible, Violation
+from kvledger_conformance.suite.properties import NEED_THE_STORE, Impossible, Violation
 from kvledger_conformance.suite.scenarios import SCENARIOS, Scenario
 
 FINDINGS_PER_MACHINE = 4
@@ -44,6 +44,11 @@ class Result:
     machines: list[dict[str, Any]] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
     seconds: float = 0.0
+    connector: str = ""
+    command: str = ""
+    """Repeats the run."""
+    not_checked: list[str] = field(default_factory=list)
+    """Properties that this run did not exercise."""
 
     @property
     def broken(self) -> set[str]:
@@ -64,14 +69,16 @@ def run(
     seconds: float | None = None,
     depth: int = 1,
     windows: bool = False,
+    shrink: bool = True,
 ) -> Result:
     """Scenarios and the chosen machines against one target. `seconds` bounds the machines together; `depth`: steps in
     flight, for the machines and for scenarios that do not ask for more; `windows`: machines have models with sliding
-    windows."""
+    windows; `shrink`: findings are shortened."""
     begin = time.monotonic()
     name = target.name + (f", {depth} steps in flight" if depth > 1 else "") + (", windows" if windows else "")
-    result = Result(name, compat.VLLM_VERSION, profile)
-    of_one = _Run(target, profile, reuse_ids, machines.shapes_of(depth, windows=windows), result, say)
+    result = Result(name, compat.VLLM_VERSION, profile, connector=target.name)
+    chosen = tuple(machine for machine in chosen if machine != "damage" or target.damages)
+    of_one = _Run(target, profile, reuse_ids, machines.shapes_of(depth, windows=windows), result, say, shrink)
     for scenario in SCENARIOS:
         shape = dataclasses.replace(scenario.shape, depth=max(depth, scenario.shape.depth))
         of_one.scenario(dataclasses.replace(scenario, shape=shape))
@@ -82,7 +89,16 @@ def run(
             left = (seconds - (time.monotonic() - machines_begin)) / (len(chosen) - number)
         of_one.machine(name, left)
     result.seconds = round(time.monotonic() - begin, 1)
+    result.not_checked = [name for name in _not_checked(target) if name not in result.broken]
     return result
+
+
+def _not_checked(target: targets.Target) -> list[str]:
+    return [
+        *([] if target.uses_store else NEED_THE_STORE),
+        *([] if target.uses_store and target.damages else ["wrong-objects-refused"]),
+        *([] if target.refine else ["refines-the-model"]),
+    ]
 
 
 @dataclass(frozen=True)
@@ -93,6 +109,7 @@ class _Run:
     shapes: tuple[compat.Shape, ...]
     result: Result
     say: Say
+    shrink: bool
 
     def scenario(self, scenario: Scenario) -> None:
         try:
@@ -142,7 +159,10 @@ class _Run:
         """Note a finding, with the shortest script that leads there."""
         script, found, shape = violation.script, violation, violation.shape
         try:
-            script, found = shrinking.shrink(self.target, shape, script, violation.name, past=past, budget_s=budget_s)
+            if self.shrink:
+                script, found = shrinking.shrink(
+                    self.target, shape, script, violation.name, past=past, budget_s=budget_s
+                )
         except ValueError as error:
             found.story += f"\n  ({error})"
         where, how = (found_by, source), (dataclasses.asdict(shape), sorted(past))

@@ -1,4 +1,4 @@
-"""Connectors under test: kvledger, vLLM's in-tree Mooncake store connector, or any class by name."""
+"""Connectors under test: kvledger, vLLM's in-tree Mooncake store connector and OffloadingConnector, or any class by name."""
 
 import contextlib
 import dataclasses
@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from unittest import mock
+
+from vllm.distributed.kv_transfer.kv_connector import utils
 
 from kvledger_conformance.engine import compat, copies
 from kvledger_conformance.engine.build import build_engine
@@ -51,8 +53,12 @@ class Target:
     longest_call_s: float | None = None
     """Seconds after which the connector's own settings let it give up KV blocks that a call to the store still moves. The
     harness's clock does not get there while it holds one. None: the connector does not go by the harness's clock."""
-    damages: tuple[str, ...] = tuple(DAMAGES)
+    damages: tuple[str, ...] = ()
     """What the store may do to objects: the kinds of damage that the connector has to notice."""
+    reset_waits: bool = False
+    """Whether a reset waits for running puts by design. A held put then blocks the reset, and that is no finding."""
+    uses_store: bool = True
+    """Whether the connector keeps its blocks in Mooncake. If not, the suite can neither watch its transfers nor fail them."""
 
     def version(self) -> str:
         """What the report calls this target."""
@@ -158,13 +164,14 @@ KVLEDGER = Target(
     extra=_kvledger_extra,
     around=_kvledger_clock,
     longest_call_s=TRANSFER_TIMEOUT_S + QUARANTINE_S,
+    damages=tuple(DAMAGES),
 )
 
 # -- vLLM's in-tree connector ----------------------------------------------
 
 
 @contextlib.contextmanager
-def _in_tree_environment(_clock: Callable[[], float], address: str, *, offload: bool = False) -> Iterator[None]:
+def _in_tree_environment(clock: Callable[[], float], address: str, *, offload: bool = False) -> Iterator[None]:
     settings = {
         "metadata_server": "P2PHANDSHAKE",
         "master_server_address": address,
@@ -181,7 +188,9 @@ def _in_tree_environment(_clock: Callable[[], float], address: str, *, offload: 
         changed = {"MOONCAKE_CONFIG_PATH": str(path), "VLLM_RPC_BASE_PATH": folder}
         if offload:  # the budget of the SSD tier's staging buffer, so small that every key is a batch of its own
             changed["VLLM_MOONCAKE_DISK_STAGING_USABLE_RATIO"] = "0.00001"
-        with mock.patch.dict(os.environ, changed):
+        # From 0.34 on a circuit breaker leaves a failing store alone for 30 s. They have to pass when a script waits.
+        breaker_time = mock.patch.object(utils, "time", mock.Mock(wraps=time, monotonic=clock), create=True)
+        with mock.patch.dict(os.environ, changed), breaker_time:
             yield
 
 
@@ -233,11 +242,27 @@ def _last_words(client: Any) -> None:
 
 VLLM = Target(
     name="vllm",
-    module="vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.connector",
+    module=f"{compat.IN_TREE}.connector",
     class_name="MooncakeStoreConnector",
-    extra=lambda _address: {"lookup_rpc_port": next(_numbers)},
+    # From 0.34 on a lookup may take one real second by default. A busy machine must not look like a bug.
+    extra=lambda _address: {"lookup_rpc_port": next(_numbers), "lookup_timeout_s": 4.0},
     around=_in_tree_environment,
     close=_in_tree_close,
+    reset_waits=True,
+    damages=tuple(DAMAGES),
+)
+
+OFFLOADING = Target(
+    name="offloading-connector",
+    module="vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector",
+    class_name="OffloadingConnector",
+    extra=lambda _address: {
+        "spec_module_path": "kvledger_conformance.store.offloading",
+        "spec_name": "SpecWithoutGpu",
+        "cpu_bytes_to_use": 1 << 20,
+    },
+    holds=("put", "get"),
+    uses_store=False,
 )
 
 BUILT_IN = {
@@ -249,6 +274,7 @@ BUILT_IN = {
         ),
         dataclasses.replace(KVLEDGER, name="kvledger-sync"),  # of earlier versions, which could load within a step
         dataclasses.replace(KVLEDGER, name="kvledger-decode", options={"save_decode_cache": True}),
+        OFFLOADING,
         VLLM,
         # with the SSD tier on: loads are split into sub-batches
         dataclasses.replace(VLLM, name="vllm-offload", around=functools.partial(_in_tree_environment, offload=True)),

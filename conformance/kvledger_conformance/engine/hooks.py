@@ -1,0 +1,110 @@
+"""Who calls a rank's connector. From vLLM 0.34 on, that is the code of vLLM's GPU model runner itself.
+
+That code also runs without a GPU. From 0.35 on it polls between steps, and it decides with which step's output a result
+reaches the scheduler. Up to 0.33 the suite follows the older runner, which collects results even if the forward raises.
+"""
+
+import time
+from collections.abc import Callable
+from copy import copy
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+from vllm.v1.outputs import KVConnectorOutput
+
+from kvledger_conformance.engine import compat
+
+Action = Callable[[], None]
+Results = Callable[[], KVConnectorOutput]
+"""Gives the transfer results of a step. It is called once, when the step's output leaves the rank."""
+
+
+class Hooks:
+    """The hooks of one rank, up to vLLM 0.33."""
+
+    polls = False
+
+    def __init__(self, connector: Any) -> None:
+        self._connector = connector
+
+    def step(self, output: Any, metadata: Any, forward: Action, before_collect: Action) -> Results:
+        """Run the hooks of a step around its forward."""
+        results = compat.run_hooks(self._connector, output, metadata, forward, before_collect)
+        return lambda: results
+
+    def poll(self) -> None:
+        """Ask for finished transfers outside a step, if vLLM would ask now."""
+
+
+class _Interleaved:
+    """The connector as the model runner sees it, with the suite's actions between its hooks."""
+
+    forward: Action
+    before_collect: Action
+
+    def __init__(self, connector: Any) -> None:
+        self._connector = connector
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._connector, name)
+
+    def finish_forward(self) -> None:
+        self.forward()
+        self._connector.finish_forward()
+
+    def wait_for_save(self) -> None:
+        self._connector.wait_for_save()
+        self.before_collect()
+
+
+class RunnerHooks(Hooks):
+    """The hooks of one rank, called by vLLM's `ActiveKVConnector`."""
+
+    def __init__(self, connector: Any, config: Any, caches: dict[str, Any]) -> None:
+        from vllm.v1.worker.gpu import kv_connector
+
+        super().__init__(_Interleaved(connector))
+        with mock.patch.object(kv_connector, "get_kv_transfer_group", return_value=self._connector):
+            self._runner = kv_connector.ActiveKVConnector(config, caches)
+        if compat.WORKS_DURING_STEPS:
+            self.polls = self._runner._polls  # noqa: SLF001 - vLLM's decision has no public name
+            connector.on_kv_cache_ready()
+
+    def step(self, output: Any, metadata: Any, forward: Action, before_collect: Action) -> Results:
+        self.poll()
+        self._connector.forward, self._connector.before_collect = forward, before_collect
+        output, take = copy(output), None
+        output.kv_connector_metadata = metadata
+        if output.num_scheduled_tokens:
+            self._runner.pre_forward(output)
+            self._runner.finish_forward()
+            take = self._runner.transfer_results_taker() if self.polls else None
+            answer = SimpleNamespace(kv_connector_output=self._runner.post_forward(output.finished_req_ids))
+        else:
+            answer = self._runner.no_forward(output)
+
+        def results() -> KVConnectorOutput:
+            if take is not None:
+                self._keep_polling()
+                take(answer)
+            return answer.kv_connector_output or KVConnectorOutput()
+
+        return results
+
+    def poll(self) -> None:
+        self._keep_polling()
+        if self.polls and self._runner.next_poll_time() is not None:
+            self._runner.poll()
+
+    def _keep_polling(self) -> None:
+        """vLLM stops polling one real second after a step, but a script must repeat on a slow machine, too."""
+        self._runner._last_step_time = time.monotonic()  # noqa: SLF001
+
+
+def attach(connector: Any, config: Any, caches: dict[str, Any]) -> Hooks:
+    """Hand the KV caches to a rank's connector, as the installed release does."""
+    if compat.RELEASE >= (0, 34):
+        return RunnerHooks(connector, config, caches)
+    connector.register_kv_caches(caches)
+    return Hooks(connector)
