@@ -70,7 +70,6 @@ _WITHOUT_EFFECT: Mapping[str, str] = {
     "enable_group_semantics": "objects are evicted one by one",
     "enable_cross_layers_blocks": "blocks lie as vLLM's kv_cache_layout says",
     "reuse_pd_transfer_engine": "kvledger's store clients have transfer engines of their own",
-    "device_name_per_gpu": "Mooncake finds the devices near each GPU; device_name limits the choice",
     # Mooncake's own configuration file, and SGLang's
     "enable_ssd_offload": "this setting is called enable_offload here, as in the in-tree connector",
     "ssd_offload_path": "Mooncake reads MOONCAKE_OFFLOAD_FILE_STORAGE_PATH",
@@ -90,8 +89,8 @@ _NOT_SET_ELSEWHERE: Mapping[str, tuple[object, ...]] = {
     "preferred_segment": (False, True),  # vllm-ascend: whether to prefer the own segment
 }
 
-# A misspelt setting in the shared file is at least this near to the right name (difflib's ratio); names of other programs,
-# device_name_per_gpu among them, are farther away.
+# A misspelt setting in the shared file is at least this near to the right name (difflib's ratio); names of other programs
+# are farther away.
 _MISSPELT = 0.75
 
 _FILE_LIMIT = 64 * 1024  # bytes
@@ -131,6 +130,11 @@ class Settings:
         "connector's default is rdma)",
     )
     device_name: str = _setting("", config_values.text, "RDMA devices, comma-separated; empty: found automatically")
+    device_name_per_gpu: tuple[str, ...] | None = _setting(
+        None,
+        config_values.optional(config_values.device_names),
+        "instead of device_name: a list with the RDMA devices of each physical GPU of the host",
+    )
     mode: Literal["embedded", "standalone-store"] = _setting(
         "embedded",
         config_values.choice("embedded", "standalone-store"),
@@ -544,6 +548,9 @@ def _check_embedded(settings: Settings) -> None:
 
 
 def _check_transfers(settings: Settings) -> None:
+    if settings.device_name and settings.device_name_per_gpu:
+        other = f"device_name = {settings.device_name!r} ({settings.sources['device_name']})"
+        raise _refuse(settings, "device_name_per_gpu", f"{other} is set, too; remove one of the two settings")
     if settings.staging_bytes < settings.max_batch_bytes:
         raise _refuse(
             settings, "staging_bytes", f"use at least max_batch_bytes ({settings.max_batch_bytes}), or lower that"

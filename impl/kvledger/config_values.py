@@ -5,7 +5,9 @@ Files, charts, shells and vLLM's flags write one value in many ways (64, 64.0, "
 every way that has one meaning only.
 """
 
+import contextlib
 import difflib
+import json
 import math
 import re
 from collections.abc import Callable
@@ -188,6 +190,16 @@ def hostname(raw: object) -> object:
     if not isinstance(raw, str) or _HOST.fullmatch(raw.strip()) is None:
         raise UnusableError("use this host's name or address as its peers reach it, optionally with :port")
     return raw.strip()
+
+
+def device_names(raw: object) -> object:
+    """A variable holds the list as JSON, because one entry may contain commas."""
+    if isinstance(raw, str):
+        with contextlib.suppress(ValueError, RecursionError):
+            raw = json.loads(raw)
+    if isinstance(raw, list | tuple) and raw and all(isinstance(name, str) and name.strip() for name in raw):
+        return tuple(name.strip() for name in raw)
+    raise UnusableError('use a JSON list with the devices of GPU 0, GPU 1 and so on: ["mlx5_0", "mlx5_1,mlx5_2"]')
 
 
 def tenant(raw: object) -> object:

@@ -49,6 +49,7 @@ from kvledger.identity.front_end import watch_front_end
 from kvledger.identity.namespace import build_keys
 from kvledger.keys import KeySpace
 from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata, RankStore
+from kvledger.mooncake.devices import for_current_gpu
 from kvledger.mooncake.embedded import EmbeddedStore, ensure_embedded, keep_alive
 from kvledger.mooncake.installed import check_direct, installed_distribution
 from kvledger.observe.events import StoreEvents
@@ -108,6 +109,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             if not idle:
                 self._plan, heads = share_heads(self._plan, vllm_config, kv_cache_config, settings)
                 keys = build_keys(vllm_config, kv_cache_config, self._plan, settings, heads)
+            self._namespace = keys.namespace
             self._heads = keys.heads.per_shard if keys.heads is not None else 1
             if role is KVConnectorRole.SCHEDULER:
                 self._scheduler = make_scheduler_side(
@@ -125,7 +127,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
                     tensor_rank=get_tensor_model_parallel_rank(),
                     prefill_rank=get_pcp_group().rank_in_group,
                 )
-                self._rank = make_rank_side(parts, settings, self._plan, keys, rank)
+                self._rank = make_rank_side(parts, for_current_gpu(settings), self._plan, keys, rank)
         except BaseException:
             self.shutdown()
             raise
@@ -272,7 +274,10 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def set_xfer_handshake_metadata_pp_aware(
         self, metadata: dict[tuple[int, int], KVConnectorHandshakeMetadata]
     ) -> None:
-        check_one_store(self._joined, [said.joined for said in metadata.values() if isinstance(said, RankStore)])
+        ranks = [rank for rank in metadata.values() if isinstance(rank, RankStore)]
+        check_one_store(self._joined, [rank.joined for rank in ranks])
+        for rank in ranks:
+            rank.check_namespace(self._namespace)
 
     def has_pending_block_frees(self) -> bool:
         return self.scheduler_side.has_pending_block_frees()
@@ -304,8 +309,8 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             raise
 
     def get_handshake_metadata(self) -> KVConnectorHandshakeMetadata | None:
-        """The store of this rank. MultiConnector passes on what its first child says, so a child says nothing."""
-        return None if self._is_child else RankStore(self._joined)
+        """This rank's store and namespace. MultiConnector passes on what its first child says, so a child says nothing."""
+        return None if self._is_child else RankStore(self._joined, self._namespace)
 
     def on_kv_cache_ready(self) -> None:
         self.rank_side.check_memory()

@@ -10,16 +10,28 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorWorkerMetadata,
 )
 
-from kvledger.errors import ProtocolError
+from kvledger.errors import ConfigError, ProtocolError
 from kvledger.place import Joined
 from kvledger.protocol import Copied, Kind, Report, Result, StepPlan
 
 
 @dataclass
 class RankStore(KVConnectorHandshakeMetadata):
-    """Rank → scheduler side, once at start: the store that the rank has joined."""
+    """Rank → scheduler side, once at start: the store that the rank has joined, and the namespace of its keys."""
 
     joined: Joined
+    namespace: str
+
+    def check_namespace(self, of_scheduler: str) -> None:
+        """Raise ConfigError if the scheduler would never find what this rank stores."""
+        if self.namespace != of_scheduler:
+            raise ConfigError(
+                "namespace",
+                self.namespace,
+                f"the scheduler works in namespace {of_scheduler}; give scheduler and ranks the same model files, "
+                "settings, releases and kind of hardware",
+                f"a rank on {self.joined.place.host}",
+            )
 
 
 @dataclass

@@ -264,7 +264,6 @@ WITHOUT_MEANING: dict[str, list[object]] = {
     "lookup_prefetch_limit": [64],
     "lookup_prefetch_ttl_s": [30.0],
     "reuse_pd_transfer_engine": [True],
-    "device_name_per_gpu": [["mlx5_0", "mlx5_1"]],
     "fault_delay_ms": [0, 20.0],
     "enable_ssd_offload": [True],
     "ssd_offload_path": ["/nvme"],
@@ -287,13 +286,28 @@ def test_an_in_tree_option_without_meaning_costs_one_line(name: str, value: obje
         assert line in settings.ignored
 
 
+@pytest.mark.parametrize("given", [["a", " b,c "], ("a", "b,c"), '["a", "b,c"]'])
+def test_devices_per_gpu_are_a_list(given: object) -> None:
+    assert load_settings({"device_name_per_gpu": given}, {}).device_name_per_gpu == ("a", "b,c")
+
+
+@pytest.mark.parametrize("given", [[], ["a", " "], ["a", 1], [["a"]], {"0": "a"}, "a,b", '"a"', 3])
+def test_other_devices_per_gpu_are_refused(given: object) -> None:
+    error = refused({"device_name_per_gpu": given})
+    assert (error.field, error.value) == ("device_name_per_gpu", given)
+
+
+def test_devices_per_gpu_exclude_a_device_name() -> None:
+    assert refused({"device_name_per_gpu": ["a"]}, {"MOONCAKE_DEVICE": "b"}).field == "device_name_per_gpu"
+
+
 # Files as the guides of other programs show them (own examples with the same keys), and what they mean here.
 SHARED_FILES: dict[str, tuple[Mapping[str, object], Mapping[str, object], set[str]]] = {
     "vLLM 0.35, a device per GPU": (
         {"mode": "embedded", "metadata_server": "", "protocol": "rdma", "global_segment_size": "16GB"}
         | {"device_name": "", "device_name_per_gpu": ["mlx5_3", "mlx5_1"], "enable_offload": False},
-        {"protocol": "rdma", "metadata_server": "P2PHANDSHAKE", "device_name": "", "mode": "embedded"},
-        {"device_name_per_gpu", "metadata_server"},
+        {"protocol": "rdma", "metadata_server": "P2PHANDSHAKE", "device_name_per_gpu": ("mlx5_3", "mlx5_1")},
+        {"metadata_server"},
     ),
     "vLLM 0.32, others own the memory": (
         {**IN_TREE_FILE, "mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": "4GB"},
@@ -340,7 +354,7 @@ def test_every_option_that_the_installed_in_tree_connector_reads_is_known_here()
         for file in (VLLM / "kv_transfer/kv_connector/v1" / folder).glob("*.py"):
             found |= set(IN_TREE_OPTION.findall(file.read_text(encoding="utf-8")))
     assert {"lookup_rpc_port", "load_async", "store_tp_size", "protocol"} <= found
-    assert found <= {*IN_TREE_FILE, *IN_TREE_EXTRA, *WITHOUT_MEANING}
+    assert found <= {*IN_TREE_FILE, *IN_TREE_EXTRA, *WITHOUT_MEANING, "device_name_per_gpu"}
 
 
 @pytest.mark.parametrize(
