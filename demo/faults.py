@@ -102,6 +102,12 @@ class FaultyStore(StoreClient):
     def exists(self, keys: list[str]) -> list[int]:
         return self._run("exists", lambda: self._inner.exists(keys), keys)
 
+    def probe(self, keys: list[str]) -> list[int]:
+        return self._run("exists", lambda: self._inner.probe(keys), keys)
+
+    def can_probe(self) -> bool:
+        return self._inner.can_probe()
+
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
         return self._run("put", lambda: self._inner.put(keys, ptrs, sizes, keep=keep), keys)
 

@@ -23,6 +23,7 @@ from kvledger.mooncake.client import (
 )
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.embedded import EmbeddedStore, list_keys, running_embedded
+from kvledger.mooncake.installed import import_store
 from tests.support.processes import python
 
 MIB = 1 << 20
@@ -86,7 +87,11 @@ def test_a_round_trip_in_one_segment_and_in_several(shared: MooncakeClient, memo
 
 
 def test_a_mooncake_without_soft_pins_stores_what_was_to_be_kept_and_says_so(settings, memory, monkeypatch) -> None:
-    monkeypatch.delattr("mooncake.store.SoftPinAction")
+    real = import_store()
+    older = SimpleNamespace(
+        MooncakeDistributedStore=real.MooncakeDistributedStore, ReplicateConfig=real.ReplicateConfig
+    )
+    monkeypatch.setattr(client_module, "import_store", lambda: older)
     client = connect(settings)
     assert client.put(["kept"], [[memory.fill(0, b"k" * 64)]], [[64]], keep=True) == [0]
     assert client._faults.counts() == {"keep refused": 1}
@@ -369,7 +374,7 @@ def test_the_local_address_is_found_out(store: EmbeddedStore) -> None:
 
 
 def test_the_installed_wheel_is_asked_for_the_protocol(store: EmbeddedStore) -> None:
-    with pytest.raises(ConfigError, match=r"mooncake-transfer-engine-non-cuda .* is built without it"):
+    with pytest.raises(ConfigError, match=r"mooncake-transfer-engine-(non-cuda|cuda13) .* is built without it"):
         connect(load_settings({"master_server_address": store.master_address, "protocol": "efa"}, {}))
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from kvledger.mooncake.installed import import_store
 from scripts.mooncake_release import TIMEOUT_S, WHEEL
 
 NEWEST = "0.3.14"
@@ -30,6 +31,16 @@ finally:
 print(*installed_distribution(), kept)
 """
 
+PROBE = """
+import sys
+from kvledger.config import load_settings
+from kvledger.mooncake.client import MooncakeClient
+
+client = MooncakeClient.connect(load_settings({}, {}).attached_to(sys.argv[1]), segment_bytes=0, buffer_bytes=0, name="test")
+print(client.can_probe(), *client.probe(["missing"]), client.can_probe())
+client.close(5.0)
+"""
+
 
 def python_with(release: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     shell = 'exports=$("$0" -m scripts.mooncake_release "$1") && eval "$exports" && shift && exec "$0" "$@"'
@@ -47,3 +58,10 @@ def test_the_embedded_store_keeps_an_object(tmp_path: Path) -> None:
     log = tmp_path / "store" / "daemon.log"
     assert ended.returncode == 0, ended.stderr + (log.read_text(encoding="utf-8") if log.exists() else "")
     assert ended.stdout.split() == [WHEEL, NEWEST, "True"]
+
+
+@pytest.mark.deep
+@pytest.mark.skipif(hasattr(import_store().MooncakeDistributedStore, "batch_probe_key"), reason="needs Mooncake 0.3.13")
+def test_a_new_client_gets_answers_from_a_master_without_probes(bare_master: str) -> None:
+    ended = python_with(NEWEST, "-c", PROBE, bare_master)
+    assert ended.stdout.split() == ["True", "0", "False"], ended.stderr

@@ -32,6 +32,12 @@ class Store:
             raise self.error
         return [self.answers.get((parsed.block_hash, parsed.shard), 1) for parsed in map(parse_key, keys)]
 
+    def probe(self, keys: list[str]) -> list[int]:
+        return self.exists(keys)
+
+    def can_probe(self) -> bool:
+        return False
+
     def count_faults_in(self, faults: object) -> None:
         """This store has no faults of its own."""
 

@@ -56,6 +56,16 @@ def other_writers(keys: KeySpace, shards: int) -> list[tuple[range, int, bool]]:
     return [(*size, False) for size in sizes[1:]] + [(*size, True) for size in sizes if keys.reads_old]
 
 
+def needed_by_writer(lookup: Lookup, shards: int, others: Sequence[tuple[range, int, bool]]) -> list[Stretch]:
+    """The blocks that a load of the hit reads, each in the form in which it was found."""
+    needed = lookup.needed()
+    return [
+        Stretch(lookup, names, its_shards, of, old)
+        for its_shards, of, old in [(range(shards), 0, False), *(others if lookup.elsewhere else ())]
+        if (names := [name for name in needed if lookup.elsewhere.get(name, (0, False)) == (of, old)])
+    ]
+
+
 def find_elsewhere(
     stretches: Sequence[Stretch], others: Sequence[tuple[range, int, bool]], ask: Callable[[Sequence[Stretch]], None]
 ) -> None:

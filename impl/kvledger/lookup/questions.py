@@ -33,6 +33,12 @@ class Lookup:
     done: bool = False
     deadline: float = math.inf
     """Counted from when the store is first asked about it, or the scheduler waits for it: not while nobody does either."""
+    keeps: bool = False
+    """Whether each question leases all that it finds. Otherwise only `needed` must get a lease."""
+
+    def needed(self) -> Sequence[bytes]:
+        """The names that a load of the hit reads."""
+        return self.hashes[: self.found]
 
     def next(self, most: int) -> Sequence[bytes]:
         """What to ask now, `most` names at most."""
@@ -75,6 +81,11 @@ class WholeLookup(Lookup):
         self._left = self.plan.always_seen(self._end)
         if not self._left:
             self._look_back()
+
+    def needed(self) -> Sequence[bytes]:
+        """See `Lookup.needed`."""
+        skipped = set(self.plan.not_seen(self.first, self.first + self.found))
+        return [name for i, name in enumerate(self.hashes[: self.found], self.first) if i not in skipped]
 
     def _look_back(self) -> None:
         self._back = True
@@ -128,6 +139,12 @@ class TailLookup(WholeLookup):
     _candidates: Sequence[Tail] | None = None
     _signs: bool = True
     """Whether one name of each candidate is asked for, to see which there are."""
+
+    def needed(self) -> Sequence[bytes]:
+        """See `Lookup.needed`."""
+        if self.tail is None:
+            return super(TailLookup, self).needed()
+        return [*(self.hashes[i] for i in self.plan.always_seen(self.found)), *self.tail.names]
 
     def _look_back(self) -> None:
         if self._candidates is None:

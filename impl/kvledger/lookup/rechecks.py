@@ -6,6 +6,7 @@ for last.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from kvledger.lookup.questions import Lookup
 from kvledger.lookup.service import LookupService
@@ -44,7 +45,7 @@ class Rechecks:
         believed = self._ledger.known_among(names)
         if not believed:
             return None
-        lookup = self._lookups.ask(believed, self._ledger.epoch)
+        lookup = self._lookups.ask(believed, self._ledger.epoch, partial(Lookup, keeps=True))
         if self._wait(lookup) is None:
             self._lookups.drop(lookup)  # the next request with this prompt asks again
             return None

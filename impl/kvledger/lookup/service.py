@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from kvledger.keys import KeySpace
-from kvledger.lookup.other_writers import Stretch, find_elsewhere, other_writers
+from kvledger.lookup.other_writers import Stretch, find_elsewhere, needed_by_writer, other_writers
 from kvledger.lookup.questions import Lookup, MakeLookup
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
@@ -42,6 +42,8 @@ class LookupCounters:
     refused: int = 0
     keys: int = 0
     calls: int = 0
+    lease_calls: int = 0
+    """Further calls, which leased hits after their lookups had ended."""
     dead: int = 0
     """Misses because the thread had died."""
     faults: dict[str, int] = field(default_factory=dict)
@@ -231,6 +233,20 @@ class LookupService:
             for (lookup, _), answer in zip(parts, answers, strict=True):
                 self._note(lookup, answer)
             self._answered.notify_all()
+        if self._client.can_probe():
+            self._lease([lookup for lookup, _ in parts if lookup.done and not lookup.keeps])
+
+    def _lease(self, lookups: Sequence[Lookup]) -> None:
+        """Protect the hits from eviction until they are loaded.
+
+        No request waits for these calls. If an object has gone since the probe, its load fails and vLLM computes the block.
+        """
+        hits = [one for lookup in lookups for one in needed_by_writer(lookup, self._shards, self._others)]
+        names = (name for one in hits for name in one.keys(self._keys))
+        while chunk := list(islice(names, self._chunk_blocks * self._shards)):
+            self.counters.lease_calls += 1
+            if min(self._exists(chunk, lease=True)) < 0:
+                return  # a dead master would hold each further call for seconds
 
     def _parts(self) -> list[tuple[Lookup, Sequence[bytes]]]:
         """The next hashes of each lookup, `chunk_blocks` in all."""
@@ -269,16 +285,17 @@ class LookupService:
     def _ask(self, stretches: Sequence[Stretch]) -> None:
         """Ask which blocks of these are there, in one call."""
         names = [name for one in stretches for name in one.keys(self._keys)]
-        answers = iter(self._exists(names) if names else ())
+        self.counters.keys += len(names)
+        self.counters.calls += bool(names)
+        lease = any(one.lookup.keeps for one in stretches)
+        answers = iter(self._exists(names, lease=lease) if names else ())
         for one in stretches:
             one.hear([list(islice(answers, len(one.names))) for _ in one.shards])
 
-    def _exists(self, names: list[str]) -> list[int]:
+    def _exists(self, names: list[str], *, lease: bool) -> list[int]:
         """For each name 1, 0 or a code; whatever goes wrong is a code."""
-        self.counters.keys += len(names)
-        self.counters.calls += 1
         try:
-            answers = self._client.exists(names)
+            answers = self._client.exists(names) if lease else self._client.probe(names)
         except Exception as e:  # noqa: BLE001 - a lookup must never end the thread: it is a miss
             self._faults.raised("exists", e)
             return [int(Code.TRANSFER_FAIL)] * len(names)

@@ -54,7 +54,13 @@ class StoreClient(Protocol):
         """Count the client's own faults with those of its user, who exports them as metrics."""
 
     def exists(self, keys: list[str]) -> list[int]:
-        """1 stored and complete, 0 not, negative: a code."""
+        """1 stored and complete, 0 not, negative: a code. Each object that is found gets a lease, and is evicted later."""
+
+    def probe(self, keys: list[str]) -> list[int]:
+        """Like `exists`, but without leases if `can_probe`."""
+
+    def can_probe(self) -> bool:
+        """Whether client and master are Mooncake 0.3.14 or later, as far as the last `probe` showed. Does not wait."""
 
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
         """Store each object as the concatenation of its segments. 0, or a code; never replaces an object.
@@ -101,6 +107,7 @@ class MooncakeClient:
         self._master = ""
         self._segment_bytes = 0
         self._cuts_parts = False
+        self._can_probe = False
         self._in_flight = 0
         self._closing = True
         self._changed = threading.Condition()
@@ -173,6 +180,7 @@ class MooncakeClient:
             self._replicate_kept.soft_pin_action = module.SoftPinAction.ENABLE
         self._native, self._master, self._segment_bytes = native, master, segment_bytes
         self._cuts_parts = buffer_bytes > 0 and not settings.is_direct  # a direct target may be device memory
+        self._can_probe = hasattr(native, "batch_probe_key")
         self.address = str(native.get_hostname())
         self._closing = False
         logger.info(
@@ -199,6 +207,27 @@ class MooncakeClient:
 
     def exists(self, keys: list[str]) -> list[int]:
         return self._call("exists", keys, lambda native: native.batch_is_exist(keys))
+
+    def probe(self, keys: list[str]) -> list[int]:
+        if not self._can_probe:
+            return self.exists(keys)
+        answers = self._probe(keys)
+        if Code.RPC_FAIL not in answers:
+            return answers
+        # A master of 0.3.13 fails a probe with the same code as a dead master. The second probe rules out a short outage.
+        answers = self.exists(keys)
+        if min(answers) >= 0 and Code.RPC_FAIL in self._probe(keys[:1]):
+            self._can_probe = False
+            logger.info(
+                "kvledger %s: the master has no batch_probe_key, so lookups lease all that they find", self.name
+            )
+        return answers
+
+    def _probe(self, keys: list[str]) -> list[int]:
+        return self._call("exists", keys, lambda native: native.batch_probe_key(keys))
+
+    def can_probe(self) -> bool:
+        return self._can_probe
 
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
         _check_shape("put", keys, ptrs, sizes)
@@ -403,7 +432,10 @@ def _setup_remedy(settings: Settings, segment_bytes: int, code: int | None = Non
     elif settings.metadata_server != P2P_HANDSHAKE:
         cause = f"metadata_server: is there a server at {settings.metadata_server}? start it, or leave the setting out"
     elif settings.protocol == "rdma":
-        cause = f"device_name: does this host have the RDMA device {settings.device_name or '(any)'}? correct it, or use tcp"
+        field = "device_name_per_gpu" if settings.device_name_per_gpu else "device_name"
+        cause = (
+            f"{field}: does this host have the RDMA device {settings.device_name or '(any)'}? correct it, or use tcp"
+        )
     else:
         cause = "Mooncake could not start its transport"
     return f"{cause} ({LEVEL}=INFO shows what Mooncake itself says)"

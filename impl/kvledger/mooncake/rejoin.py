@@ -102,6 +102,13 @@ class RejoiningClient(StoreClient):
     def exists(self, keys: list[str]) -> list[int]:
         return self._call(keys, lambda client: client.exists(keys))
 
+    def probe(self, keys: list[str]) -> list[int]:
+        return self._call(keys, lambda client: client.probe(keys))
+
+    def can_probe(self) -> bool:
+        client = self._client
+        return client is not None and client.can_probe()
+
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
         return self._call(keys, lambda client: client.put(keys, ptrs, sizes, keep=keep))
 

@@ -61,6 +61,8 @@ def test_the_longest_hit_that_is_usable_as_a_whole(groups, most, rounds_here):
             if rounds == rounds_here or usable(plan, rounds * size, rounds_here * size, stored, names)
         )
         assert first + lookup.found == plan.count(longest * size)
+        hit = plan, longest * size, rounds_here * size
+        assert lookup.needed() == [name for name in names if not usable(*hit, set(names) - {name}, names)]
         assert (lookup.missed is None) or lookup.missed in gone
         assert (lookup.missed is not None) >= (longest < ROUNDS)
 
@@ -92,6 +94,8 @@ def test_the_longest_tail_behind_the_blocks_that_are_there(rounds_here):
         run = names.index(gone) if gone in names[first:] else len(names)
         assert first + lookup.found == run
         assert lookup.tail == (stored_tail if stored_tail in ends[run] else None)
+        state = lookup.tail.names if lookup.tail else names[first:run][-1:]
+        assert lookup.needed() == [*names[first:run:2], *state]
         longer = ends[run][: ends[run].index(lookup.tail)] if lookup.tail else ends[run]
         assert lookup.gone == [name for tail in longer for name in tail.names]
 

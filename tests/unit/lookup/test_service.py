@@ -234,3 +234,21 @@ class TestAThreadThatDies:
         assert (service.counters.dead, service.counters.timed_out) == (2 + 3, 0)
         assert service.counters.faults["lookup thread ended"] == 1
         assert sum("lookup thread ended" in line for line in caplog.messages) == 1
+
+
+def test_a_hit_does_not_wait_for_its_lease_and_a_failed_lease_ends_the_calls() -> None:
+    class Probing(Store):
+        def probe(self, keys: list[str]) -> list[int]:
+            return [1] * len(keys)
+
+        def can_probe(self) -> bool:
+            return True
+
+    store = Probing()
+    store.works.clear()
+    store.error = OSError("the master has gone")
+    service = make_service(store, time.monotonic, chunk_blocks=2)
+    assert service.result(service.ask(HASHES, ""), BOUND_S / 2) == len(HASHES)
+    store.works.set()
+    service.close(BOUND_S)
+    assert store.chunks() == [HASHES[:2]]
