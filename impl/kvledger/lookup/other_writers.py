@@ -80,20 +80,24 @@ def find_elsewhere(
             for one in ends
         ]
         ask([sign for mine in signs for sign in mine])
-        more = []
-        for one, mine in zip(ends, signs, strict=True):
-            there = [writer for writer, sign in zip(others, mine, strict=True) if sign.found == [1]]
-            if there:
-                more.append((one, Stretch(one.lookup, one.names[one.leading :], *there[0])))
-        ask([there for _, there in more])
-        ends = [one for one, there in more if _add(one, there)]
+        more = [
+            [
+                Stretch(one.lookup, one.names[one.leading :], *w)
+                for w, sign in zip(others, mine, strict=True)
+                if sign.leading
+            ]
+            for one, mine in zip(ends, signs, strict=True)
+        ]
+        ask([there for writers in more for there in writers])
+        ends = [one for one, writers in zip(ends, more, strict=True) if _add(one, writers)]
 
 
-def _add(one: Stretch, there: Stretch) -> bool:
-    """Note what was found `there`, from the first block on that is missing; whether that was among it."""
+def _add(one: Stretch, writers: Sequence[Stretch]) -> bool:
+    """Note what the writers have, from the first missing block on. True if they have that block."""
     first = one.leading
-    for i, found in enumerate(there.found, first):
-        if found == 1 and one.found[i] != 1:
-            one.found[i] = 1
-            one.lookup.elsewhere[one.names[i]] = there.of, there.old
+    for there in writers:
+        for i, found in enumerate(there.found, first):
+            if found == 1 and one.found[i] != 1:
+                one.found[i] = 1
+                one.lookup.elsewhere[one.names[i]] = there.of, there.old
     return one.leading > first

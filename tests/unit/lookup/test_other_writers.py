@@ -46,10 +46,18 @@ def test_format_2_comes_first_and_each_size_has_shards_of_all_stages():
         (stored(0, 2) | stored(0, 1, 2, 3, of=4), [1, 1, 1, 1], {1: (4, False), 3: (4, False)}),
         (stored(0, of=1) | stored(0, 1, old=True), [1, 1, 0, 0], {0: (1, False), 1: (0, True)}),
         (stored(0, of=4) | {"kvl2@n.e@r1of4@g0@00": 0}, [0, 0, 0, 0], {}),
+        ({"kvl2@n.e@r3of4@g0@00": 1} | stored(0, old=True), [1, 0, 0, 0], {0: (0, True)}),
         (stored(0) | stored(1, answer=-900) | stored(1, of=1), [1, -900, 0, 0], {}),
         (stored(0, answer=7), [0, 0, 0, 0], {}),
     ],
-    ids=["own blocks first", "two writers", "a shard is missing", "the store fails", "an odd answer"],
+    ids=[
+        "own blocks first",
+        "two writers",
+        "a shard is missing",
+        "only the second writer is complete",
+        "the store fails",
+        "an odd answer",
+    ],
 )
 def test_a_block_is_found_if_one_writer_has_all_its_shards(store, found, elsewhere):
     own, _ = find(store)
