@@ -24,15 +24,25 @@ QUICK = {
     "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger(-direct)?-1\]",
 }
 """Where the tests are that `./dev test` runs, and how their names go on."""
-CONTRACT = dict.fromkeys(("tests/integration/test_contract.py", "tests/integration/test_events.py"), "")
+CONTRACT = dict.fromkeys(
+    (
+        "tests/integration/test_contract.py",
+        "tests/integration/test_newer_hooks.py",
+        "tests/unit/test_vllm_compat.py",
+        "tests/unit/test_vllm_interface.py",
+    ),
+    "",
+)
 CHOICES = {
     "quick": QUICK,
     "vllm_contract": CONTRACT,
     "vllm_interface": {
         **CONTRACT,
+        **{f"tests/integration/test_{name}.py": "" for name in ("events", "media", "token_data", "weight_versions")},
+        "tests/unit/cache/": "",
         "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger-[12]\]",
     },
-    "mooncake_interface": {"tests/integration/test_mooncake_client.py": "", "tests/integration/test_selftest.py": ""},
+    "mooncake_interface": {f"tests/integration/test_{name}": "" for name in ("mooncake_", "cleared_store.py")},
     "main_job": {"tests/e2e/test_demo.py": r"::test_main_job\["},
 }
 """Markers that follow from names, in the form of QUICK. `scripts/selection.py` says which release runs which marker."""

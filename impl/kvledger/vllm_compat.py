@@ -1,12 +1,16 @@
 """What differs between releases of vLLM, translated into kvledger's own types.
 
 No other module asks for a version or tries several names. Each function says which release changed what. `vllm_interface.py`
-lists the names that are used here, so that a release without them is refused at start.
+checks at start that the names exist.
 """
 
 import dataclasses
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
+
+from packaging.version import InvalidVersion, Version
+
+from kvledger.releases import unusable_vllm
 
 if TYPE_CHECKING:
     from vllm.config import SpeculativeConfig, VllmConfig
@@ -14,6 +18,28 @@ if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
     from vllm.v1.kv_cache_interface import KVCacheConfig
     from vllm.v1.request import Request
+
+_CONNECTOR = "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1"
+_NEEDED_FROM = {
+    "0.33": {_CONNECTOR: "unregister_kv_caches restore_kv_caches"},
+    "0.34": {
+        _CONNECTOR: "kv_cache_access",
+        "vllm.config.kv_transfer:KVCacheAccess": "REGISTERS IN_PROCESS",
+        "vllm.config:VllmConfig": "num_hash_lookahead_tokens",
+        "vllm.distributed.kv_events:BlockStored": "lookahead_token_ids",
+        "vllm.v1.core.block_pool:BlockPool": "num_hash_lookahead_tokens generate_event_extra_keys/5 get_lookahead_token_ids/3",
+    },
+}
+
+
+def newer_names(version: str) -> list[tuple[str, str]]:
+    """What this release must have beside `vllm_interface.NEEDED`. Else a renamed hook would look like an older release."""
+    try:
+        release = Version(version)
+    except InvalidVersion:  # a build from source
+        return []
+    return [pair for first, names in _NEEDED_FROM.items() if release >= Version(first) for pair in names.items()]
+
 
 # -- cache groups ----------------------------------------------------------
 
@@ -62,8 +88,14 @@ class CacheGroup:
 
 
 def cache_groups(kv_cache_config: "KVCacheConfig") -> list[CacheGroup]:
-    """All groups, in vLLM's order."""
-    return [_managed(g) if hasattr(g, "manager_config") else _specified(g) for g in kv_cache_config.kv_cache_groups]
+    """All groups, in vLLM's order. Raises ConfigError if this release describes them in a new way."""
+    import vllm
+
+    groups = kv_cache_config.kv_cache_groups
+    try:
+        return [_managed(group) if hasattr(group, "manager_config") else _specified(group) for group in groups]
+    except (AttributeError, KeyError) as error:
+        raise unusable_vllm(vllm.__version__, f"a cache group lacks a field ({error})") from error
 
 
 def _specified(group: Any) -> CacheGroup:
@@ -134,26 +166,24 @@ def hashed_ahead(vllm_config: "VllmConfig") -> int:
     return int(getattr(vllm_config, "num_hash_lookahead_tokens", 0))
 
 
-_NEWER_FACTS = {
-    "attention_config": ("indexer_logits_dtype",),  # 0.34
-    "speculative_config": (
-        *("custom_method", "speculator_options", "draft_decode_context_parallel_size"),  # 0.34
-        "prefill_context_kv_only",  # 0.35
-    ),
-    "lora_config": ("enable_embedding_modules",),  # 0.35
-}
+_NEWER_FACTS = (
+    ("attention_config", "indexer_logits_dtype", "auto"),  # 0.34
+    ("speculative_config", "custom_method", None),
+    ("speculative_config", "speculator_options", None),
+    ("speculative_config", "draft_decode_context_parallel_size", 1),
+    ("speculative_config", "prefill_context_kv_only", False),  # 0.35
+    ("lora_config", "enable_embedding_modules", False),
+)
+"""Settings that change the KV and that 0.32 does not have: section, name and usual value."""
 
 
 def newer_facts(vllm_config: "VllmConfig") -> dict[str, str]:
-    """Settings that change the KV and that 0.32 does not have. A setting counts only if it differs from its default."""
-    facts = {}
-    for part, names in _NEWER_FACTS.items():
-        config = getattr(vllm_config, part)
-        for name in names:
-            value, default = getattr(config, name, None), getattr(type(config), name, None)
-            if value != default and (value or default):
-                facts[name] = str(value)
-    return facts
+    """Those of the newer settings that have an unusual value."""
+    return {
+        name: str(value)
+        for section, name, usual in _NEWER_FACTS
+        if (value := getattr(getattr(vllm_config, section), name, None)) not in (None, usual)
+    }
 
 
 # -- the scheduler ---------------------------------------------------------

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from kvledger.releases import check_vllm, unusable_vllm
+from kvledger.vllm_compat import newer_names
 
 _CONNECTORS = "vllm.distributed.kv_transfer.kv_connector.v1"
 
@@ -32,6 +33,7 @@ NEEDED: Mapping[str, str] = {
         block_hashes parent_block_hash token_ids block_size group_idx lora_id lora_name extra_keys kv_cache_spec_kind
         kv_cache_spec_sliding_window medium locality ownership""",
     "vllm.lora.request:LoRARequest": "adapter_id name lora_path is_3d_lora_weight",
+    "vllm.multimodal.inputs:MultiModalFeatureSpec": "identifier mm_hash modality",
     "vllm.v1.core.block_pool:BlockPool": """
         blocks num_gpu_blocks cached_block_hash_to_block enable_kv_cache_events touch/2 free_blocks/2 get_cached_block/3
         get_num_free_blocks/1 reset_prefix_cache""",
@@ -59,7 +61,8 @@ def check_names(needed: Mapping[str, str] = NEEDED) -> None:
     import vllm
 
     check_vllm(vllm.__version__)
-    if missing := [name for owner, names in needed.items() for name in _missing(owner, names.split())]:
+    wanted = [*needed.items(), *newer_names(vllm.__version__)]
+    if missing := [name for owner, names in wanted for name in _missing(owner, names.split())]:
         raise unusable_vllm(vllm.__version__, f"it lacks {', '.join(missing)}")
 
 
@@ -69,7 +72,7 @@ def _missing(path: str, names: list[str]) -> Iterator[str]:
     except (ImportError, AttributeError):
         yield path
         return
-    known = {*dir(owner), *getattr(owner, "__dataclass_fields__", ())}
+    known = {*dir(owner), *getattr(owner, "__dataclass_fields__", ()), *getattr(owner, "__members__", ())}
     if inspect.isfunction(owner.__init__):  # attributes of instances: a class has only the code that sets them
         known.update(inspect.unwrap(owner.__init__).__code__.co_names)
     for wanted in names:

@@ -42,7 +42,9 @@ class TestOnArrival:
         assert engine.serve("waiting", PROMPT + TAIL) == HIT
         engine.assert_right()
 
-    def test_requests_that_arrive_together_cost_one_call(self, warm):
+    def test_requests_that_arrive_together_cost_one_call(self, engines):
+        engines().serve("a", PROMPT)
+        warm = engines(lookup_wait_s=0.0, read_format_1=False)  # else the misses cost one more call, for old objects
         gate = hold(warm.clients["lookup"], "exists", call=1)
         warm.add("first", PROMPT)
         warm.step()

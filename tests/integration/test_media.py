@@ -15,12 +15,13 @@ from vllm import EngineArgs, SamplingParams
 from vllm.multimodal.hasher import MultiModalHasher
 from vllm.multimodal.media import MediaWithBytes
 from vllm.v1.core import kv_cache_utils
-from vllm.v1.engine import EngineCoreRequest
+from vllm.v1.engine import EngineCoreRequest, core_client
 from vllm.v1.engine.input_processor import InputProcessor
 from vllm.v1.request import Request
 from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
 from kvledger.keys import parse_key
+from kvledger_conformance.engine.compat import RELEASE
 from tests.support.pictures import make_idefics, prompt
 
 
@@ -41,6 +42,8 @@ def sent(front, given, **more) -> EngineCoreRequest:
     """The request as it arrives in the scheduler's process."""
     params = SamplingParams(temperature=0, max_tokens=1, ignore_eos=True)
     request = front.process_inputs("request", given, params, ("generate",), **more)
+    if RELEASE >= (0, 35):
+        request = core_client._with_packed_prompt(request)
     return MsgpackDecoder(EngineCoreRequest).decode(MsgpackEncoder().encode(request))
 
 
@@ -50,10 +53,7 @@ def serve(engine, arrived: EngineCoreRequest) -> int:
     request = Request.from_engine_core_request(arrived, engine.hasher)
     # The test engine has no encoder, so vLLM's scheduler must find the encoder's output in its cache.
     engine.scheduler.encoder_cache_manager.check_and_update_cache = lambda *_: True
-    engine.requests[request.request_id] = request
-    engine.weights_of[id(request)] = engine.weights
-    engine.note_prefixes()
-    engine.scheduler.add_request(request)
+    engine.submit(request)
     return int(engine.run_to_idle())
 
 

@@ -17,7 +17,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.observe.metrics import PREFIX
 from kvledger.plugin import NAME, register
-from kvledger_conformance.engine.compat import Shape, make_config
+from kvledger_conformance.engine.compat import STATS, Shape, make_config
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
 
@@ -140,7 +140,8 @@ def test_vllms_log_has_one_line_for_an_interval_in_which_something_happened(seen
 @pytest.mark.parametrize("wanted", [True, False])
 def test_only_with_vllms_stats_anything_is_collected(seen, wanted):
     engine, _ = seen()
-    engine.scheduler.log_stats = engine.scheduler.kv_cache_manager.log_stats = wanted
+    for part in (engine.scheduler, engine.scheduler.kv_cache_manager):
+        setattr(part, STATS, wanted)
     engine.connector.bind_kv_cache_manager(engine.scheduler.kv_cache_manager)
     connectors = [engine.connector, *(rank.connector for rank in engine.ranks)]
     told: list[Any] = []

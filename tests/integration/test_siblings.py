@@ -132,6 +132,9 @@ def test_what_rests_on_a_lost_load_is_not_stored(engine_with, others, depth):
     for _ in range(2 * depth - 1):
         engine.step()
     assert engine.ranks[0].connector.rank_side.wait_idle(30.0)  # before anything is computed again in place
+    if depth > 1:  # vLLM 0.35 never samples the last token of this request, with or without kvledger (contract R-24)
+        engine.run(lambda: engine.requests["loads"].num_output_tokens >= 3)
+        engine.abort("loads")
     engine.run_to_idle()
     assert engine.stored_keys() == []
     engine.assert_idle()

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.live import live_engine
+from tests.support.releases import until
 
 FORMAT_1 = "b7d0c5a"
 PROMPT = list(range(100, 117))
@@ -47,6 +48,7 @@ def old_store(store, tmp_path_factory):
     return store
 
 
+@until(33)  # that commit runs on no later release
 @pytest.mark.parametrize("name", ENGINES)
 def test_old_objects_are_hit_and_stored_again_with_a_checksum(old_store, name):
     def hit_tokens(**settings: Any) -> int:

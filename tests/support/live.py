@@ -74,11 +74,15 @@ class LiveEngine(Engine):
         extra = {"kv_transfer_params": {} if options is None else {"do_remote_decode": False, "kvledger": options}}
         params: Any = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, extra_args=extra)
         request = Request(request_id, list(prompt), params, None, lora_request=lora, block_hasher=self.hasher)
-        self.requests[request_id] = request
+        self.submit(request)
+        return self.run_to_idle()
+
+    def submit(self, request: Request) -> None:
+        """Add a request that the test has made itself."""
+        self.requests[request.request_id] = request
         self.weights_of[id(request)] = self.weights
         self.note_prefixes()
         self.scheduler.add_request(request)
-        return self.run_to_idle()
 
     def abort(self, request_id: str) -> None:
         self.scheduler.finish_requests(request_id, RequestStatus.FINISHED_ABORTED)

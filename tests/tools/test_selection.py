@@ -123,7 +123,7 @@ def test_what_always_runs_exists() -> None:
         *("".join(pair) for choice in conftest.CHOICES.values() for pair in choice.items()),
     ):
         file, _, name = start.partition("::")
-        assert (ROOT / file).exists()
+        assert list(ROOT.glob(f"{file}*"))
         assert not name or f"def {re.split(r'[^a-z_]', name)[0]}" in (ROOT / file).read_text(encoding="utf-8")
 
 

@@ -11,7 +11,6 @@ from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.utils import get_kv_connector_cache_layout
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
-from vllm.v1.kv_cache_interface import FullAttentionSpec, KVCacheConfig, KVCacheGroupSpec, RSWASpec
 
 import kvledger.connector
 from kvledger import plugin
@@ -19,6 +18,7 @@ from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.plugin import share_vllm_logging
 from kvledger_conformance.engine.compat import Shape, as_rank, make_config
+from tests.support.releases import Layer, cache_of
 from tests.unit.refusals import refuses
 
 
@@ -77,11 +77,6 @@ class Ranked(MooncakeLedgerConnector):
     parts = Parts(connect_store=lambda *_, **__: SimpleNamespace(close=lambda *_: None, count_faults_in=lambda _: None))
 
 
-def cache_of(kind: type = FullAttentionSpec, **fields: int) -> KVCacheConfig:
-    spec = kind(block_size=4, num_kv_heads=1, head_size=8, dtype=torch.float32, **fields)
-    return KVCacheConfig(num_blocks=15, kv_cache_tensors=[], kv_cache_groups=[KVCacheGroupSpec(["layer0"], spec)])
-
-
 def multi_connector(monkeypatch, **fields) -> MultiConnector:
     """vLLM's real MultiConnector with kvledger as its child, built as a worker builds it; `fields` of the outer
     KVTransferConfig."""
@@ -103,7 +98,7 @@ def multi_connector(monkeypatch, **fields) -> MultiConnector:
         **fields,
     )
     with set_current_vllm_config(config):
-        return MultiConnector(config, KVConnectorRole.WORKER, cache_of())
+        return MultiConnector(config, KVConnectorRole.WORKER, cache_of(Layer(block_size=4).group()))
 
 
 def test_a_child_of_multi_connector_is_refused_where_a_lost_key_would_end_its_request(monkeypatch):
@@ -129,15 +124,16 @@ def test_direct_transfers_of_device_memory_are_refused_when_the_caches_are_regis
 
 def test_an_engine_that_only_gives_memory_starts_whatever_its_model_caches():
     """Of these layers vLLM reuses nothing by prefix."""
+    layer = Layer("RSWA", {"rswa_window": 8}, block_size=4)
 
     def build(role: str) -> MooncakeLedgerConnector:
         extra = {"master_server_address": "127.0.0.1:1", "enable_lookup": False}
         config = make_config(Shape(role=role), "Ranked", __name__, extra)
         with as_rank(1, Shape(ranks=2)):  # rank 0 tests its store
-            return Ranked(config, KVConnectorRole.WORKER, cache_of(RSWASpec, rswa_window=8))
+            return Ranked(config, KVConnectorRole.WORKER, cache_of(layer.group()))
 
     build("kv_consumer").register_kv_caches({"layer0": torch.zeros(15, 4, 8)})
-    with refuses("model", ["RSWASpec"]):
+    with refuses("model", [layer.name]):
         build("kv_producer")
 
 

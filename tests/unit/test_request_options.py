@@ -60,3 +60,25 @@ def test_options_go_with_their_request():
     options = Options(Faults("test"))
     first, second = request({"kvledger": {"store": False}}), request({"kvledger": {"load": False}})
     assert (options.of(first), options.of(second)) == (RequestOptions(store=False), RequestOptions(load=False))
+
+
+@pytest.mark.parametrize(
+    ("limit", "own", "most_stored"),
+    [
+        (8, None, 8),
+        (0, None, 0),
+        (8, {"max_store_tokens": 4}, 4),
+        (8, {"max_store_tokens": 12}, 8),
+        (8, {"store": False}, 0),
+    ],
+)
+def test_the_lower_of_vllms_limit_and_kvledgers_limit_holds(limit, own, most_stored):
+    options = Options(Faults("test")).of(request({"max_offload_tokens": limit} | ({"kvledger": own} if own else {})))
+    assert (options.load, options.most_stored) == (True, most_stored)
+
+
+@pytest.mark.parametrize("limit", [-1, "8", True, 8.0, None])
+def test_a_wrong_limit_of_vllm_is_ignored_and_counted(limit):
+    faults = Faults("test")
+    assert Options(faults).of(request({"max_offload_tokens": limit})) == USUAL
+    assert faults.counts() == ({} if limit is None else {"request option ignored": 1})

@@ -38,6 +38,6 @@ def check_copies(kv_caches: Mapping[str, torch.Tensor], num_blocks: int) -> None
             field="prefix_match_unit",
             value="shorter than a block",
             remedy=f"this vLLM goes on from an incomplete copy where a hit ends within a block (vLLM #55112; {incomplete[0]!r}), "
-            "and its answers are wrong; start without --prefix-match-unit and without decode-context parallelism, or install a "
-            "vLLM with the fix",
+            "and its answers are wrong; start without --prefix-match-unit and without decode-context parallelism, or install "
+            "vLLM 0.34 or later",
         )

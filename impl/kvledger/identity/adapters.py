@@ -96,6 +96,6 @@ def _content(path: Path, lora: "LoRARequest") -> bytes:
     facts = {
         "config": {name: value for name, value in config.items() if name not in _VOLATILE},
         "weights": weights_digest([p for p in files if p.name != CONFIG]),
-        "3d": bool(getattr(lora, "is_3d_lora_weight", False)),
+        "3d": bool(lora.is_3d_lora_weight),
     }
     return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).digest()

@@ -46,10 +46,10 @@ def model_facts(model: "ModelConfig", load: "LoadConfig", settings: Settings) ->
         "weights": _weights(model, load, settings),
         "config": _config(model, load),
         "overrides": _overrides(model, settings),
-        "architecture": getattr(model, "architecture", ""),
-        "classes": getattr(model, "model_class_overrides", None) or {},
+        "architecture": model.architecture,
+        "classes": model.model_class_overrides or {},
         "releases": {name: _release(name) for name in ("vllm", "transformers")},
-        "quantization": [str(model.quantization), _plain(getattr(model, "quantization_config", None))],
+        "quantization": [str(model.quantization), _plain(model.quantization_config)],
         "dtype": str(model.dtype),
         "by_length": _by_length(model),
         "multimodal": _multimodal(model),
@@ -99,7 +99,7 @@ def _weights(model: "ModelConfig", load: "LoadConfig", settings: Settings) -> di
         return {**facts, "dummy": True}
     full = settings.weights_digest == "full"
     path = Path(model.model)
-    remote = getattr(model, "model_weights", "")  # an object store's address; `model` is then a copy without weights
+    remote = model.model_weights  # an object store's address; `model` is then a copy without weights
     if load_format not in FILE_FORMATS:
         facts["loader"] = [load_format, _loader_facts(load, full=full)]
     if remote:
@@ -165,7 +165,7 @@ def _config(model: "ModelConfig", load: "LoadConfig") -> dict[str, Any]:
     elif path.is_file():
         facts["file"] = ""  # a single file holds its configuration, and counts as weights
     elif model.hf_config_path:
-        revision = getattr(model, "_hf_config_revision", None)
+        revision = model._hf_config_revision  # noqa: SLF001 - vLLM keeps it nowhere else
         commit = snapshot_commit(path) or getattr(revision, "resolved", None)
         commit = commit or getattr(model.hf_config, "_commit_hash", None)
         facts["file"] = str(commit or _digest_json(_stable(model.hf_config.to_dict())))
@@ -173,7 +173,7 @@ def _config(model: "ModelConfig", load: "LoadConfig") -> dict[str, Any]:
         facts["file"] = hub_commit(model, load.download_dir) or _digest_json(_stable(model.hf_config.to_dict()))
     home = Path(model.model)
     if home.is_dir() and not snapshot_commit(home):
-        names = [*_BESIDE, *(_PROCESSORS if getattr(model, "multimodal_config", None) else ())]
+        names = [*_BESIDE, *(_PROCESSORS if model.multimodal_config else ())]
         code = sorted(p.name for p in home.glob("*.py")) if model.trust_remote_code else []
         for name in [n for n in names if (home / n).is_file()] + code:
             facts[name] = hashlib.sha256((home / name).read_bytes()).hexdigest()[:16]
@@ -192,7 +192,7 @@ def _overrides(model: "ModelConfig", settings: Settings) -> dict[str, Any]:
     """
     overrides = model.hf_overrides
     if callable(overrides):
-        if getattr(model, "runner", "") == "draft" or settings.weights_version:
+        if model.runner == "draft" or settings.weights_version:
             return {"function": getattr(overrides, "__qualname__", "")}
         raise ConfigError(
             field="hf_overrides",
@@ -213,7 +213,7 @@ def _by_length(model: "ModelConfig") -> dict[str, bool]:
     original = rope.get("original_max_position_embeddings") or getattr(text, "original_max_position_embeddings", None)
     if original and "longrope" in str(rope):
         facts["long_rope"] = model.max_model_len > original
-    if "Llama4" in str(getattr(model, "architecture", "")):
+    if "Llama4" in str(model.architecture):
         chosen = (model.override_generation_config or {}).get("attn_temperature_tuning")
         facts["temperature"] = bool(model.max_model_len > _LLAMA4_TEMPERATURE if chosen is None else chosen)
     return facts
@@ -221,9 +221,9 @@ def _by_length(model: "ModelConfig") -> dict[str, bool]:
 
 def _multimodal(model: "ModelConfig") -> dict[str, Any]:
     """What the engine does to images and the like before the model sees them; the items are in the block hash."""
-    chosen = getattr(model, "multimodal_config", None)
+    chosen = model.multimodal_config
     names = ("mm_processor_kwargs", "video_pruning_rate", "video_pruning_method", "mm_encoder_attn_dtype")
-    values = {name: getattr(chosen, name, None) for name in names} if chosen is not None else {}
+    values = {name: getattr(chosen, name) for name in names} if chosen is not None else {}
     return {name: _plain(value) for name, value in values.items() if value}
 
 

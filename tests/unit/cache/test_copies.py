@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from kvledger.cache.copies import check_copies
+from tests.support.releases import since, until
 from tests.unit.refusals import refuses
 
 BLOCKS, LAYERS, PAGE = 5, 2, 64
@@ -19,12 +20,13 @@ def overlaid(*pages: int) -> dict[str, torch.Tensor]:
     }
 
 
+@until(33)
 def test_a_vllm_that_copies_a_part_of_a_block_is_refused():
     with refuses("prefix_match_unit", naming="layers.1.attn"):
         check_copies(overlaid(16, PAGE), BLOCKS)
 
 
-@pytest.mark.parametrize("pages", [(PAGE, 16), (PAGE, PAGE)])
+@pytest.mark.parametrize("pages", [(PAGE, 16), (PAGE, PAGE), pytest.param((16, PAGE), marks=since(34))])
 def test_one_that_copies_all_of_it_is_not(pages):
     caches = overlaid(*pages)
     others = {name: cache[3:].clone() for name, cache in caches.items()}

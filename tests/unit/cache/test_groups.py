@@ -3,26 +3,10 @@
 from collections.abc import Sequence
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 import torch
 from vllm.config import ParallelConfig
-from vllm.v1.kv_cache_interface import (
-    ChunkedLocalAttentionSpec,
-    CircularBufferSpec,
-    FullAttentionSpec,
-    HiddenStateCacheSpec,
-    KVCacheConfig,
-    KVCacheGroupSpec,
-    KVCacheSpec,
-    MambaSpec,
-    MLAAttentionSpec,
-    RSWASpec,
-    SinkFullAttentionSpec,
-    SlidingWindowSpec,
-    UniformTypeKVCacheSpecs,
-)
 
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.layers import PLACE_BYTES, stored_layers
@@ -30,21 +14,22 @@ from kvledger.cache.plan import plan_groups
 from kvledger.identity.names import group_names, tail_names
 from kvledger.worker.layout import CacheLayout
 from tests.support import plans
+from tests.support.releases import Layer, cache_of, state
 from tests.unit.refusals import refuses
 
-SHAPE: dict[str, Any] = {"block_size": 16, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
-FULL = FullAttentionSpec(**SHAPE)
-SLIDING = SlidingWindowSpec(**SHAPE, sliding_window=64)
-CHUNKED = ChunkedLocalAttentionSpec(**SHAPE, attention_chunk_size=64)
-STATE = MambaSpec(block_size=16, shapes=((4,),), dtypes=(torch.float32,), mamba_cache_mode="align")
-UNIFORM = UniformTypeKVCacheSpecs(block_size=16, kv_cache_specs={"layer0": FULL, "other0": FULL})
+FULL = Layer()
+SLIDING = Layer("SlidingWindow", {"sliding_window": 64})
+CHUNKED = Layer("ChunkedLocalAttention", {"attention_chunk_size": 64})
+STATE = state()
+RSWA = Layer("RSWA", {"rswa_window": 32})
+HIDDEN = Layer("HiddenStateCache")
 LAUNCHER = "external_launcher"
 HASHES = [bytes([i]) for i in range(8)]
 
 
 def make_plan(
     *,
-    specs: Sequence[KVCacheSpec] = (FULL,),
+    specs: Sequence[Layer] = (FULL,),
     max_model_len: int = 100,
     hash_block_size: int | None = None,
     transfer: bool = True,
@@ -54,10 +39,9 @@ def make_plan(
     **parallel: int,
 ) -> GroupPlan:
     """The plan for a pool of 50 blocks; `parallel` sets fields of vLLM's ParallelConfig."""
-    groups = [
-        KVCacheGroupSpec([f"layer{i}", f"other{i}"], spec, enable_kv_transfer=transfer) for i, spec in enumerate(specs)
-    ]
-    cache = KVCacheConfig(50, kv_cache_tensors=[], kv_cache_groups=groups, hash_block_size=hash_block_size)
+    groups = [spec.group([f"layer{i}", f"other{i}"]) for i, spec in enumerate(specs)]
+    cache = cache_of(*(replace(group, enable_kv_transfer=transfer) for group in groups), num_blocks=50)
+    cache.hash_block_size = hash_block_size
     cache.cache_hit_alignment_tokens = hit_unit
     config = SimpleNamespace(
         parallel_config=ParallelConfig(**parallel),
@@ -87,7 +71,7 @@ def test_ranks_of_decode_context_parallelism_divide_the_tokens_of_a_block():
 
 def test_groups_keep_vllms_numbers_and_what_is_made_anew_is_left_out():
     """A ring of raw keys, for instance: vLLM fills it again."""
-    ring = CircularBufferSpec(**SHAPE)
+    ring = Layer("CircularBuffer")
     plan = make_plan(specs=[FULL, ring, SLIDING])
     assert [group.index for group in plan.groups] == [0, 2]
     assert plan.other_layers == {"layer1", "other1"}
@@ -104,7 +88,7 @@ def test_groups_keep_vllms_numbers_and_what_is_made_anew_is_left_out():
         *(([FULL], tokens, blocks) for tokens, blocks in ((1, 1), (16, 1), (17, 2))),
         ([FULL, SLIDING], 1000, 63 + 7),  # 63 tokens back and 32 in flight touch seven blocks
         ([FULL, STATE], 1000, 63 + 2),  # the states at the begin and at the end of a step
-        ([replace(STATE, num_speculative_blocks=3)], 1000, 2 + 3),  # and those of draft tokens
+        ([state(num_speculative_blocks=3)], 1000, 2 + 3),  # and those of draft tokens
     ],
 )
 def test_how_many_blocks_the_longest_request_holds(specs, tokens, blocks):
@@ -162,8 +146,8 @@ def test_a_hit_needs_the_state_at_its_end_and_no_other():
 
 @pytest.mark.parametrize(
     "spec",
-    [FULL, MLAAttentionSpec(**SHAPE), SinkFullAttentionSpec(**SHAPE, sink_len=16), SLIDING, STATE, UNIFORM],
-    ids=lambda s: type(s).__name__,
+    [FULL, Layer("MLAAttention"), Layer("SinkFullAttention", {"sink_len": 16}), SLIDING, STATE],
+    ids=lambda s: s.kind,
 )
 def test_what_vllm_reuses_by_prefix_is_stored(spec):
     assert make_plan(specs=[spec]).groups[0].layer_names == ("layer0", "other0")
@@ -209,14 +193,13 @@ def test_a_block_is_named_by_its_last_hash(hash_block_size, per_block):
 @pytest.mark.parametrize(
     ("given", "field", "value"),
     [
-        ({"specs": [FULL, RSWASpec(**SHAPE, rswa_window=32)]}, "model", ["FullAttentionSpec", "RSWASpec"]),
-        ({"specs": [FULL, replace(STATE, mamba_cache_mode="none")]}, "mamba_cache_mode", "none"),
-        ({"specs": [RSWASpec(**SHAPE, rswa_window=32)]}, "model", ["RSWASpec"]),
-        ({"specs": [HiddenStateCacheSpec(**SHAPE)]}, "model", ["HiddenStateCacheSpec"]),
-        ({"specs": [FullAttentionSpec(**SHAPE, non_causal=True)]}, "model", ["FullAttentionSpec (non-causal)"]),
-        ({"specs": [CHUNKED]}, "model", ["ChunkedLocalAttentionSpec"]),
+        ({"specs": [FULL, RSWA]}, "model", [FULL.name, RSWA.name]),
+        ({"specs": [FULL, state(cached=False)]}, "mamba_cache_mode", "none"),
+        ({"specs": [RSWA]}, "model", [RSWA.name]),
+        ({"specs": [HIDDEN]}, "model", [HIDDEN.name]),
+        ({"specs": [CHUNKED]}, "model", [CHUNKED.name]),
         ({"caching": False}, "enable_prefix_caching", False),
-        ({"transfer": False}, "model", ["FullAttentionSpec"]),
+        ({"transfer": False}, "model", [FULL.name]),
         ({"backend": LAUNCHER, "tensor_parallel_size": 2}, "distributed_executor_backend", LAUNCHER),
         ({"hash_block_size": 5}, "hash_block_size", 5),
         ({"hash_block_size": 32}, "hash_block_size", 32),

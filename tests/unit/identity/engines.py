@@ -4,13 +4,14 @@ import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 from safetensors.torch import save_file
 from vllm.config import VllmConfig
 from vllm.engine.arg_utils import EngineArgs
 from vllm.utils.torch_utils import kv_cache_dtype_str_to_dtype
-from vllm.v1.kv_cache_interface import FullAttentionSpec, KVCacheConfig, KVCacheGroupSpec
+from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from kvledger.cache.plan import plan_groups
 from kvledger.config import load_settings
@@ -18,6 +19,7 @@ from kvledger.identity.namespace import namespace_facts
 from kvledger.keys import Heads
 from kvledger_conformance.engine.compat import TINY_MODEL
 from kvledger_conformance.engine.oracle import LAYERS
+from tests.support.releases import Layer, cache_of
 
 COMMIT_A, COMMIT_B = "a" * 40, "b" * 40
 Change = Callable[[VllmConfig, KVCacheConfig], object]
@@ -94,14 +96,17 @@ def engine_facts(
 ) -> dict[str, Any]:
     """The facts of an engine that serves `model`; `change` is what vLLM would have decided elsewhere than here."""
     usual = {"dtype": "float32", "block_size": 32, "max_model_len": 64, "enforce_eager": True}
-    config = EngineArgs(model=str(model), skip_tokenizer_init=True, **usual | engine).create_engine_config()
-    spec = FullAttentionSpec(
+    # No model runs here. From 0.34 on, the runner for CPUs would refuse draft models.
+    with mock.patch.object(VllmConfig, "_validate_model_runner", create=True):
+        config = EngineArgs(model=str(model), skip_tokenizer_init=True, **usual | engine).create_engine_config()
+    group = Layer().group(
+        LAYERS,
         block_size=config.cache_config.block_size,
         num_kv_heads=2,
         head_size=32,
         dtype=kv_cache_dtype_str_to_dtype(config.cache_config.cache_dtype, config.model_config),
     )
-    cache = KVCacheConfig(num_blocks=9, kv_cache_tensors=[], kv_cache_groups=[KVCacheGroupSpec(list(LAYERS), spec)])
+    cache = cache_of(group, num_blocks=9)
     cache.kv_cache_layout = "LBNHC"
     if change is not None:
         change(config, cache)

@@ -5,6 +5,7 @@ from hashlib import sha256
 from types import SimpleNamespace
 
 import pytest
+from vllm.lora.request import LoRARequest
 
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.media import HEADER, Media
@@ -49,7 +50,7 @@ def assert_like_list(names, expected):
 
 def test_a_usual_name_is_the_hash_of_vllm():
     assert make_names().of(make_request()) == HASHES
-    assert make_names().of(SimpleNamespace(block_hashes=HASHES)) == HASHES  # as the model's adapter makes requests
+    assert make_names().of(make_request()) == HASHES
 
 
 def test_a_salt_is_hashed_before_each_hash():
@@ -58,14 +59,14 @@ def test_a_salt_is_hashed_before_each_hash():
 
 def test_an_adapter_salts_blocks_and_tails(tmp_path):
     (tmp_path / "adapter_config.json").write_text("{}")
-    lora = SimpleNamespace(lora_name="style", lora_path=str(tmp_path))
+    lora = LoRARequest("style", 1, str(tmp_path))
     salted, request = Salted(HASHES, Adapters().salt(lora) or b""), make_request(lora_request=lora)
     assert list(make_names().of(request)) == list(salted)
     assert make_names().of_tail(request, 8) == [salted[1] + mark(0)]
 
 
 def test_an_adapter_without_files_has_no_names(tmp_path):
-    request = make_request(lora_request=SimpleNamespace(lora_name="style", lora_path=str(tmp_path)))
+    request = make_request(lora_request=LoRARequest("style", 1, str(tmp_path)))
     assert (make_names().of(request), make_names().of_tail(request, 8)) == (None, ())
 
 

@@ -3,7 +3,6 @@
 Each pair says which fact tells it apart; without that fact the two would collide, which is the pair's own control.
 """
 
-import dataclasses
 import functools
 import json
 import pickle
@@ -18,10 +17,12 @@ import pytest
 import torch
 from huggingface_hub import constants
 from safetensors.torch import save_file
+from vllm.config import MultiModalConfig
 from vllm.platforms import current_platform
 
 import kvledger.identity.model
 from kvledger.keys import Heads, fingerprint
+from tests.support.releases import Layer
 from tests.unit.identity.engines import (
     COMMIT_A,
     COMMIT_B,
@@ -65,7 +66,7 @@ MTP = {
 FP8 = {"kv_cache_dtype": "fp8"}
 VERSION_1 = {"settings": {"weights_version": "1"}}
 PLUGIN = SimpleNamespace(name="CUSTOM", get_path=lambda: "elsewhere.Backend")
-SMALL_IMAGES = SimpleNamespace(mm_processor_kwargs={"max_pixels": 4096})
+SMALL_IMAGES = MultiModalConfig(mm_processor_kwargs={"max_pixels": 4096})
 
 
 @pytest.fixture
@@ -235,9 +236,8 @@ def layout(name: str) -> Change:
     return lambda _, cache: setattr(cache, "kv_cache_layout", name)
 
 
-def one_wide_head(_, cache):
-    for group in cache.kv_cache_groups:
-        group.kv_cache_spec = dataclasses.replace(group.kv_cache_spec, num_kv_heads=1, head_size=64)
+def layers(names: str, **cell: int) -> Change:
+    return lambda _, cache: setattr(cache, "kv_cache_groups", [Layer(block_size=32).group(names, **cell)])
 
 
 def interleaved(tokens: int) -> Change:
@@ -317,8 +317,8 @@ DIFFERENT: dict[str, Pair] = {
     "cache: layers that are not quantised": decided(FP8, cache__kv_cache_dtype_skip_layers=["1"]),
     "cache: layout": started(change=layout("BLHNC")),
     "cache: the indexer's type": decided(attention__indexer_kv_dtype="fp8"),
-    "cache: what a row holds": started(change=one_wide_head),
-    "layers: order": started(change=lambda _, cache: cache.kv_cache_groups[0].layer_names.reverse()),
+    "cache: what a row holds": started({"change": layers("ab", num_kv_heads=2)}, change=layers("ab", head_size=16)),
+    "layers: order": started({"change": layers("ab")}, change=layers("ba")),
     "blocks: hash algorithm": started(prefix_caching_hash_algo="sha256_cbor"),
     "classes: overridden": decided(model__model_class_overrides={"LlamaForCausalLM": "elsewhere:Llama"}),
     "multimodal: size of images": decided(model__multimodal_config=SMALL_IMAGES),

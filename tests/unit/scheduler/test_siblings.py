@@ -11,7 +11,7 @@ from tests.support.plans import make_plan
 def is_noticed(*, ours=False, ended=False, computed=8, scheduled=("r",), copied=None, table=(1, 0, 3, 4)) -> bool:
     """vLLM's own cache has the request's first block, of 4 tokens."""
     siblings, tables = Siblings(make_plan()), {"r": table}
-    output = SimpleNamespace(num_scheduled_tokens=scheduled)
+    output = SimpleNamespace(num_scheduled_tokens=scheduled, kv_cache_block_copies=None)
     if copied is not None:
         output.kv_cache_block_copies = [SimpleNamespace(dst_block_id=copied)]
     siblings.asked("r", 4)
