@@ -156,8 +156,8 @@ def _install() -> str:
 
 
 def _version(distribution: str) -> str:
-    found = {d.metadata["Name"]: d.version for d in importlib.metadata.distributions(name=distribution)}
-    return next(iter(found.values()), "")
+    """Of several installations, Python imports the first."""
+    return next((found.version for found in importlib.metadata.distributions(name=distribution)), "")
 
 
 def _why_not_loaded(error: BaseException) -> str:
@@ -325,11 +325,13 @@ def _rdma(settings: Settings) -> Findings:
     if settings.protocol != "rdma":
         return
     devices = sorted(path.name for path in RDMA_DEVICES.glob("*"))
-    missing = [name for name in settings.device_name.split(",") if name and name not in devices]
+    field = "device_name_per_gpu" if settings.device_name_per_gpu else "device_name"
+    named = ",".join(settings.device_name_per_gpu or [settings.device_name]).split(",")
+    missing = sorted(set(named) - {"", *devices})
     if not devices or missing:
         yield _wrong(
             f"protocol = 'rdma': this host has the devices {devices or 'none'}, not {missing or 'one'}; correct "
-            "device_name, load the driver (for a container: --device /dev/infiniband), or use 'tcp'"
+            f"{field}, load the driver (for a container: --device /dev/infiniband), or use 'tcp'"
         )
         return
     locked, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
