@@ -165,3 +165,12 @@ def test_the_timeline_makes_its_folder(tmp_path: Path) -> None:
     (tmp_path / "trace-1.jsonl").write_bytes(gzip.decompress(recording.read_bytes()))
     Driver(Plan(model="m"), tmp_path, tmp_path).timeline(tmp_path / "new" / "page.html")
     assert (tmp_path / "new" / "page.html").exists()
+
+
+def test_a_reference_of_another_vllm_release_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    key = Plan(model="m").reference_key()
+    assert Plan(model="m").reference_key() == key
+    (tmp_path / "vllm-9.0.dist-info").mkdir()
+    (tmp_path / "vllm-9.0.dist-info/METADATA").write_text("Name: vllm\nVersion: 9.0\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert Plan(model="m").reference_key() != key
