@@ -49,6 +49,7 @@ Copied == TRUE                                   \* staged stores
 Away == TRUE                                     \* outages
 Beside == TRUE                                   \* loads of another connector
 Anything == TRUE                                 \* what a get may return
+AnyTime == TRUE                                  \* arrivals, aborts and polls
 FullSteps == {FALSE}
 AnySteps == {TRUE, FALSE}
 
@@ -177,4 +178,13 @@ Never_SlidOutUnderStore ==      \* a store reads a block that its running reques
 Never_LoadSkips ==              \* a load leaves out blocks that no layer will look at
   \A j \in Live : ~StoreOf(j) => Min(IdxOf(job[j].items)) = full[job[j].req] + 1
 Never_Stalled == ~stalled
+ForwardDue == \E k \in Ranks : pipe[1].wr # {} /\ fwd[k] = 0
+Never_AbortedInStep == ~(ForwardDue /\ pipe[1].jobs # {} /\ rst[pipe[1].req] = "none")
+Never_ArrivedInStep == ~(ForwardDue /\ rst[pipe[1].req] = "waiting")
+Never_AbortedBeforeLoadTold == \A k \in Ranks, j \in Live : ~StoreOf(j) /\ rk[k][j].st = "none" => rst[job[j].req] # "zombie"
+OverEarly == {j \in JobIds : Complete(j) /\ \E s \in InFlight \ {1} : j \in pipe[s].jobs}
+Never_StoreReportedEarly == ~\E j \in OverEarly : StoreOf(j) /\ BadOf(j) = {}
+Never_LoadReportedEarly == ~\E j \in OverEarly : ~StoreOf(j) /\ BadOf(j) = {}
+Never_FailureReportedEarly == ~\E j \in OverEarly : ~StoreOf(j) /\ BadOf(j) # {}
+Never_CopiedWithReport == \A s \in InFlight : pipe[s].rep \cap pipe[s].cop = {}
 =============================================================================

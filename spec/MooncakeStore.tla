@@ -172,13 +172,14 @@ EmptyStep ==
 NoPrompt == CHOOSE p \in Prompts : TRUE       \* prompt of an id that is not in use
 FreeableNow(r) == DeferFree => StepsOf(r) = {}            \* core's _request_blocks_can_be_freed / defer_block_free
 CoreIdle == Depth = 1 => InFlight = {}                    \* without a pipeline, core waits for the step it has sent
+TakesInput == MidStep \/ CoreIdle                         \* arrivals and aborts; resets always wait
 StepOver == pipe[1].on /\ \A k \in Ranks : hooked[k] > 0 /\ polled[k] > 0 /\ fwd[k] > 0
 Drop(R) == [b \in Blocks |-> ref[b] - Cardinality({r \in R : b \in Range(tbl[r])})]
 
 (* ACTION  Arrive(r, p)                   WHO environment     CODE add_request -> on_new_request
    A new request under an id that is not in use: perhaps the id of an earlier one, with another prompt. *)
 Arrive(r, p) ==
-  /\ rst[r] = "none" /\ ~calm /\ CoreIdle
+  /\ rst[r] = "none" /\ ~calm /\ TakesInput
   /\ rst' = [rst EXCEPT ![r] = "waiting"] /\ rp' = [rp EXCEPT ![r] = p]
   /\ UNCHANGED <<rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch, schedVars, rankVars, store>>
 
@@ -215,7 +216,7 @@ PreemptForSpace(v, r) ==
 (* ACTION  Finish(r) / Abort(r)           WHO core            CODE _free_request -> request_finished[_all_groups]
    The request ends, with its generation (EndGeneration); its blocks are free at once, whatever is still queued for
    them.  An aborted request whose load is pending keeps its targets until every rank has reported (G3).  Core looks for
-   aborts once more between the end of a step and its output.
+   aborts once more between the end of a step and its output.  With MidStep it looks at any time, and the step runs on.
    SIMPLIFIED under DeferFree the hook is called earlier than the blocks are freed; here both happen when they are. *)
 Gone(r, s) ==
   /\ rst' = [rst EXCEPT ![r] = s] /\ trk' = [trk EXCEPT ![r] = NoTrk] /\ nohit' = [nohit EXCEPT ![r] = FALSE]
@@ -226,7 +227,7 @@ Finish(r) ==
   /\ Gone(r, "none") /\ Unadmit(r)
 Abort(r) ==
   /\ ~calm /\ owed = 0
-  /\ CoreIdle \/ StepOver
+  /\ TakesInput \/ StepOver
   /\ \/ rst[r] \in {"waiting", "running"} /\ FreeableNow(r) /\ Gone(r, "none") /\ Unadmit(r)
      \/ rst[r] = "loading" /\ Gone(r, "zombie") /\ UNCHANGED <<rgen, full, tbl, ref>>
 
@@ -347,21 +348,32 @@ RankForward(k) ==
                  THEN Right((CHOOSE x \in pipe[s].wr : x[1] = b)[2]) ELSE Junk]]
   /\ UNCHANGED <<rankRest, hooked, polled, rk, dma, store>>
 
+JobsIn(k, st) == {j \in JobIds : rk[k][j].st = st}
+Handed(x) == IF x.st = "ready" THEN [x EXCEPT !.st = "sent"] ELSE IF x.st = "copied" THEN [x EXCEPT !.st = "sending"] ELSE x
+WithNews(k, s) == [pipe EXCEPT ![s].rep = @ \cup ({k} \X JobsIn(k, "ready")), ![s].cop = @ \cup ({k} \X JobsIn(k, "copied"))]
+HandIn(k, s) == pipe' = WithNews(k, s) /\ rk' = [rk EXCEPT ![k] = [j \in JobIds |-> Handed(rk[k][j])]]
+
 (* ACTION  TakeReports(k)                 WHO rank k          CODE get_transfer_results, build_connector_worker_meta
                                                                    -> rank.take_reports
    Every report that is ready leaves with the output of the step, once, and word of each job that is copied.  It may happen
    before or after the saves of the same step are accepted.                                                           *)
 TakeReports(k) ==
-  LET s == polled[k] + 1
-      Ready == {j \in JobIds : rk[k][j].st = "ready"}
-      Copied == {j \in JobIds : rk[k][j].st = "copied"}
-  IN
+  LET s == polled[k] + 1 IN
   /\ s <= Depth /\ pipe[s].on /\ s <= hooked[k] + 1 /\ PollOrder(k, s)
   /\ polled' = [polled EXCEPT ![k] = s]
-  /\ pipe' = [pipe EXCEPT ![s].rep = @ \cup ({k} \X Ready), ![s].cop = @ \cup ({k} \X Copied)]
-  /\ rk' = [rk EXCEPT ![k] = [j \in JobIds |-> IF j \in Ready THEN [rk[k][j] EXCEPT !.st = "sent"]
-                                               ELSE IF j \in Copied THEN [rk[k][j] EXCEPT !.st = "sending"] ELSE rk[k][j]]]
+  /\ HandIn(k, s)
   /\ UNCHANGED <<pipeRest, hooked, fwd, mem, dma, store>>
+
+(* ACTION  Poll(k, s)                     WHO rank k          CODE the hooks of TakeReports, between steps
+   vLLM holds a rank's reports until the next output leaves that rank.  So a report may leave with any step in flight, also
+   with an earlier step than the one that emitted the job.  One output may tell both that a job is copied and its result.
+   SIMPLIFIED the model allows more than vLLM does: vLLM keeps the order of what a rank says, and asks for reports of
+   stores only if the poll finds a finished load.                                                                     *)
+MayPoll(k, s) == Polls /\ s <= polled[k] /\ JobsIn(k, "ready") \cup JobsIn(k, "copied") # {}
+Poll(k, s) ==
+  /\ MayPoll(k, s)
+  /\ HandIn(k, s)
+  /\ UNCHANGED <<pipeRest, hooked, polled, fwd, mem, dma, store>>
 
 (* ACTION  RankStart(k, j, R)             WHO transfer thread CODE rank.start; batch_put/get is called
    The least queued job of its kind starts, however many of them run: a store behind its compute fence.  R is what the
@@ -530,6 +542,7 @@ EnvironmentNext ==
   \/ Reset \/ ResetRefused \/ StallTimeout \/ BecomeCalm
 RankNext(k) ==
   \/ RankAccept(k) \/ RankForward(k) \/ TakeReports(k)
+  \/ \E s \in Slots : Poll(k, s)
   \/ \E j \in JobIds : \/ RankDrop(k, j) \/ RankFinish(k, j) \/ RankQuarantine(k, j) \/ RankExpire(k, j) \/ RankCopied(k, j)
                        \/ \E R \in SUBSET Idx : RankStart(k, j, R)
                        \/ \E i \in Idx : RankCopySlot(k, j, i)

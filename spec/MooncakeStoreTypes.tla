@@ -78,6 +78,8 @@ Staged == FALSE      \* TRUE: stores are copied into staging slots first, and se
 Outages == FALSE     \* TRUE: the store may be away for a while, and ranks say so instead of trying
 Siblings == FALSE    \* TRUE: a connector beside this one loads blocks within the step that computes on them
 Damages == FALSE     \* TRUE: a get may return anything and report success
+MidStep == FALSE     \* TRUE: requests arrive and are aborted while a step runs, also at Depth = 1 (vLLM 0.35)
+Polls == FALSE       \* TRUE: ranks are asked for reports between steps, too (vLLM 0.35)
 
 (* Cache groups.  Each layer group of a model has blocks of its own; a prompt lists them all in the order in which they
    become full.  Sliding: hashes of blocks whose layers look back only so far, over the last Window of them (a recurrent

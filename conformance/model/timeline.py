@@ -14,7 +14,7 @@ State = dict[str, Any]
 Held = tuple[str, str, str, str, int]
 """What is so, of which row, for whom, by what, on which rank: as `Held` there."""
 
-QUIET = {"Arrive", "RankAccept", "RankForward", "TakeReports", "UpdateFromOutput", "EmptyStep", "BecomeCalm"}
+QUIET = {"Arrive", "RankAccept", "RankForward", "TakeReports", "Poll", "UpdateFromOutput", "EmptyStep", "BecomeCalm"}
 """Actions that are no step of the timeline unless something is held, lost or written by them."""
 ENDS = {
     "Preempt": "is preempted and loses", "PreemptForSpace": "is preempted and loses",

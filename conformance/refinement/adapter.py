@@ -238,10 +238,19 @@ class LedgerAdapter:
 
     def do_TakeReports(self, before: State, after: State) -> None:  # noqa: N802
         k = _changed(before["polled"], after["polled"])
+        self._hand_in(k, before["polled"][k])
+
+    def do_Poll(self, before: State, after: State) -> None:  # noqa: N802
+        slot = _changed(before["pipe"], after["pipe"])
+        old, new = before["pipe"][slot], after["pipe"][slot]
+        (k,) = {k for k, _ in (new["rep"] - old["rep"]) | (new["cop"] - old["cop"])}
+        self._hand_in(k - 1, slot)
+
+    def _hand_in(self, k: int, slot: int) -> None:
         reports = self.rank[k].take_reports()
         self.said.update({(k, r.job_id): r for r in reports})
-        self.pipe[before["polled"][k]][1].extend(reports)
-        self.pipe[before["polled"][k]][2].extend(self.rank[k].take_copied())
+        self.pipe[slot][1].extend(reports)
+        self.pipe[slot][2].extend(self.rank[k].take_copied())
 
     def do_ReplayReport(self, before: State, after: State) -> None:  # noqa: N802
         ((k, j),) = after["pipe"][0]["rep"] - before["pipe"][0]["rep"]

@@ -111,6 +111,8 @@ SLICES = (
     "reset",
     "twojobs",
     "order",
+    "midstep",
+    "polls",
     "budget",
     "staged",
     "window",

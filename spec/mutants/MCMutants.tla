@@ -134,7 +134,7 @@ HitDespiteFailure(r, p, l) ==
   ELSE MaxOr({n \in 1..(Len(p) - 1 - l) : \A i \in (l + 1)..(l + n) : InStore(p[i])}, 0)
 ReleasedOnRestart(r) == Restart(r)
 AbortFreesTargets(r) ==
-  /\ ~calm /\ owed = 0 /\ (CoreIdle \/ StepOver) /\ rst[r] # "none" /\ rst[r] # "zombie" /\ FreeableNow(r)
+  /\ ~calm /\ owed = 0 /\ (TakesInput \/ StepOver) /\ rst[r] # "none" /\ rst[r] # "zombie" /\ FreeableNow(r)
   /\ Gone(r, "none") /\ Unadmit(r)
 
 LoadsOverHits(r, n) ==      \* the load begins with the first block of the prompt, also if that was hit
@@ -149,6 +149,43 @@ LoadsOverHits(r, n) ==      \* the load begins with the first block of the promp
              /\ cached' = [b \in Blocks |-> IF b \in Vals(f) THEN NoHash ELSE cached[b]]
   /\ Admit(r, "loading")
   /\ UNCHANGED nohit
+
+(* input while a step runs *)
+OfRunningStep(r, kind) == IF StepOver THEN {} ELSE {j \in pipe[1].jobs : job[j].req = r /\ job[j].kind = kind}
+AbortsWith(r, s) ==                 \* as Gone, but the caller says what becomes of the ledger
+  /\ ~calm /\ owed = 0 /\ (TakesInput \/ StepOver)
+  /\ rst' = [rst EXCEPT ![r] = s] /\ trk' = [trk EXCEPT ![r] = NoTrk] /\ nohit' = [nohit EXCEPT ![r] = FALSE]
+  /\ rp' = IF s = "none" THEN [rp EXCEPT ![r] = NoPrompt] ELSE rp
+  /\ UNCHANGED <<cached, preempted, owed, pipe, calm, epoch, nextJob, job, known, stalled, mute, rankVars, store>>
+AbortUnpins(r) ==
+  /\ rst[r] \in {"waiting", "running"} /\ AbortsWith(r, "none")
+  /\ led' = [j \in JobIds |-> IF j \in OfRunningStep(r, "store") THEN [led[j] EXCEPT !.held = {}] ELSE led[j]]
+  /\ ref' = [b \in Blocks |-> Drop({r})[b] - Cardinality({j \in OfRunningStep(r, "store") : b \in led[j].held})]
+  /\ rgen' = [rgen EXCEPT ![r] = 0] /\ full' = [full EXCEPT ![r] = 0] /\ tbl' = [tbl EXCEPT ![r] = NoTable]
+AbortForgetsLoad(r) ==
+  /\ rst[r] = "loading" /\ AbortsWith(r, "zombie")
+  /\ led' = [j \in JobIds |-> IF j \in OfRunningStep(r, "load") THEN [NoLed EXCEPT !.st = "done"] ELSE led[j]]
+  /\ UNCHANGED <<rgen, full, tbl, ref>>
+ResetInStep ==
+  /\ epoch < MaxEpoch /\ TakesInput /\ \A r \in Reqs : rst[r] \in {"none", "waiting"}
+  /\ epoch' = epoch + 1 /\ cached' = [b \in Blocks |-> NoHash] /\ known' = {} /\ trk' = [r \in Reqs |-> NoTrk] /\ mute' = FALSE
+  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, preempted, owed, pipe, calm, nextJob, job, led, nohit, stalled, rankVars, store>>
+
+(* polls *)
+Polled(k, s, outputs, lives) ==
+  /\ MayPoll(k, s) /\ pipe' = outputs /\ rk' = [rk EXCEPT ![k] = lives]
+  /\ UNCHANGED <<pipeRest, hooked, polled, fwd, mem, dma, store>>
+AllHanded(k) == [j \in JobIds |-> Handed(rk[k][j])]
+PollWithoutFailure(k, s) ==
+  /\ Polls
+  /\ Polled(k, s, WithNews(k, s), [j \in JobIds |-> IF j \in JobsIn(k, "ready") /\ job[j].kind = "load"
+                                                     THEN [rk[k][j] EXCEPT !.st = "sent", !.bad = {}] ELSE Handed(rk[k][j])])
+PollAndKeep(k, s) == Polls /\ Polled(k, s, WithNews(k, s), rk[k])
+PollLosesStores(k, s) ==
+  Polls /\ Polled(k, s, IF \E j \in JobsIn(k, "ready") : job[j].kind = "load" THEN WithNews(k, s) ELSE pipe, AllHanded(k))
+PollReplaces(k, s) ==
+  Polls /\ Polled(k, s, [WithNews(k, s) EXCEPT ![s].rep = @ \ {x \in pipe[s].rep : x[1] = k}], AllHanded(k))
+HeardAfterItsStep(j) == IF j \in Live /\ \A s \in InFlight \ {1} : j \notin pipe[s].jobs THEN Reporters(j) \ led[j].rep ELSE {}
 
 (* core *)
 MakesRoomForThePreempted(v, r) ==

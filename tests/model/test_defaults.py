@@ -10,7 +10,7 @@ from kvledger.config import Settings
 
 MODELS = [check for check in manifest.load() if check.kind == "model" and check.base.startswith("MC")]
 ACTIONS = ("Abort", "Preempt", "Evict", "DmaFail", "RankDrop", "RankExpire")
-ALWAYS = {"two requests", "two ranks", "two steps", "two jobs", "partial steps", "resets", "outages", *ACTIONS}
+ALWAYS = {"two requests", "two ranks", "two steps", "two jobs", "partial steps", "resets", "outages", "polls", *ACTIONS}
 """No setting of kvledger turns these off."""
 FAMILIES = {"windows", "replicas"}
 """The served model decides these."""
@@ -45,6 +45,7 @@ def modelled(check: manifest.Check) -> set[str]:
         "partial steps": constants["PartSteps"] == "<- AnySteps",
         "resets": constants["MaxEpoch"] != "= 0",
         "outages": "Outages" in constants,
+        "polls": "Polls" in constants,
         "windows": "Sliding" in constants,
         "replicas": "ShardOf" in constants,
     } | {action: constants.get(action) != "<- FALSE" for action in ACTIONS}
@@ -67,5 +68,5 @@ def test_one_model_has_all_default_features() -> None:
 
 def test_a_missing_pair_is_noticed() -> None:
     missing = never_combined(in_use(Settings()), [model for model in MODELS if not model.traces])
-    assert ("staged", "two steps") in missing
+    assert ("checksums", "two steps") in missing
     assert ("loads", "staged") not in missing

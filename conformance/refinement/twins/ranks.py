@@ -3,7 +3,9 @@
 from collections.abc import Iterator
 from typing import Any
 
+from conformance.refinement.adapter import LedgerAdapter
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
+from conformance.refinement.world import State
 from kvledger.mooncake import client as mooncake_client
 from kvledger.protocol import Job, Kind, Ledger, RankLedger, Report, Result
 from kvledger.worker.loads import StagedLoad
@@ -22,6 +24,18 @@ RANK_PATCHES: dict[str, Patch] = {}
 def rank_reports_twice() -> Iterator[Swap]:
     """Reports stay with the rank when they are handed out."""
     yield RankLedger, "take_reports", lambda self: list(self._reports)
+
+
+@named_patch(RANK_PATCHES, "poll-reports-twice")
+def poll_reports_twice() -> Iterator[Swap]:
+    """Reports stay with the rank in a poll only. The rank cannot tell a poll from a step, so the adapter does."""
+    poll = LedgerAdapter.do_Poll
+
+    def poll_and_keep(self: LedgerAdapter, before: State, after: State) -> None:
+        with rank_reports_twice():
+            poll(self, before, after)
+
+    yield LedgerAdapter, "do_Poll", poll_and_keep
 
 
 @named_patch(RANK_PATCHES, "raise-before-try")

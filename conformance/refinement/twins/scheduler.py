@@ -70,6 +70,42 @@ def release_on_success_only() -> Iterator[Swap]:
     yield Ledger, "_read_no_more", read_no_more
 
 
+def _at_abort(kind: Kind, mistake: Callable[[SchedulerSide, OpenJob], None]) -> Iterator[Swap]:
+    """The end of a request does something to the request's open jobs of one kind."""
+    finished = SchedulerSide.finished
+
+    def finish(self: SchedulerSide, request: Any) -> None:
+        finished(self, request)
+        for entry in list(self._ledger._open.values()):
+            if entry.request_id == request.request_id and entry.job.kind is kind:
+                mistake(self, entry)
+
+    yield SchedulerSide, "finished", finish
+
+
+@named_patch(SCHEDULER_PATCHES, "abort-in-step-unpins")
+def abort_in_step_unpins() -> Iterator[Swap]:
+    """An abort gives the pins of the request's stores back."""
+
+    def unpin(side: SchedulerSide, entry: OpenJob) -> None:
+        job_id, pins = entry.job.job_id, side._ledger._pins
+        if entry.reading:
+            side.blocks.release([Released(job_id=job_id, block_ids=pins.unpin(job_id))])
+            pins.pin(job_id, ())
+
+    yield from _at_abort(Kind.STORE, unpin)
+
+
+@named_patch(SCHEDULER_PATCHES, "abort-in-step-forgets-load")
+def abort_in_step_forgets_load() -> Iterator[Swap]:
+    """An abort closes the request's load, which the ranks will still report."""
+
+    def forget(side: SchedulerSide, entry: OpenJob) -> None:
+        del side._ledger._open[entry.job.job_id]
+
+    yield from _at_abort(Kind.LOAD, forget)
+
+
 @named_patch(SCHEDULER_PATCHES, "unbounded-pins")
 def unbounded_pins() -> Iterator[Swap]:
     """No budget: when the store stops answering, pins keep the pool from every request."""

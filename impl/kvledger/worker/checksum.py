@@ -4,7 +4,7 @@ Format 2 has 16 bytes for each part of the object that an engine of another tens
 - the *tag*: XXH3-64 of the block's key, seeded with the number of the part within the whole block;
 - the *sum*: XXH3-64 of the part's bytes, seeded with the tag. A direct transfer never has the bytes in host memory, so it writes
   the inverted tag in place of the sum, and compares only the tag.
-Format 1 has no trailer, or with `integrity: crc32c` a CRC of the bytes alone. Model: `DmaMove` of a load.
+Format 1 has no trailer, or with `integrity: crc32c` a CRC of the bytes alone. Model: `DmaAnything`.
 """
 
 import importlib
@@ -31,7 +31,7 @@ class Checksum:
         """Fill in the trailer of each row."""
 
     def wrong(self, rows: torch.Tensor, keys: Sequence[str]) -> list[int]:
-        """The rows that do not hold what was stored under their key."""
+        """`DmaAnything`: the rows that do not hold what was stored under their key."""
         del rows, keys
         return []
 

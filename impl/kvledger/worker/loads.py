@@ -57,7 +57,7 @@ class Load(Transfer):
     def _verified(
         self, run: Run, part: Part, batch: Sequence[int], arrived: Sequence[int], slot: Slot
     ) -> Sequence[int]:
-        """The positions that arrived and have the right trailer."""
+        """`DmaAnything`: the positions that arrived and have the right trailer."""
         rows = slot.some(_rows(batch, arrived))[:, : part.object_bytes]
         wrong = {arrived[i] for i in part.checksum.wrong(rows, self.context.block_keys(run.job, arrived))}
         self._reject(run, sorted(wrong))

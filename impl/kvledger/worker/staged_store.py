@@ -85,7 +85,7 @@ class StagedStore:
                 left = left[self._copy_some(progress, part, left, names) :]
 
     def _copy_some(self, progress: StoreProgress, part: Part, left: Sequence[int], names: Sequence[str]) -> int:
-        """Copy as many of these positions as there is room for now; how many that were."""
+        """`RankCopySlot`: copy as many of these positions as there is room for now; how many that were."""
         job = progress.job
         self.context.go_on(job)
         slot = self.staging.take(min(len(left), self.staging.batch_objects), self.context.slot_timeout_s)
