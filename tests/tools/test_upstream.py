@@ -16,8 +16,8 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "docs" / "upstream"
 SCRIPTS = sorted(p.stem for p in FOLDER.glob("[kt]*.py"))
 PAGES = {p.stem: p.read_text() for p in sorted(FOLDER.glob("[kt]*.md"))}
-COMMAND = re.compile(r"""--target (\S+)(?: --extra '(.+?)')? .* scenario "(.+)" breaks `(\S+)`""")
-ON_A_FIXED_VLLM = ["k2:fixed", "k11:fixed"]
+COMMAND = re.compile(r"""--target (\S+) .* scenario "(.+)" breaks `(\S+)`""")
+ON_A_FIXED_VLLM = ["k2:fixed", "k11:fixed", "k18:fixed"]
 
 
 @pytest.fixture(scope="module")
@@ -33,9 +33,9 @@ def test_a_script_sees_its_bug_unless_it_is_fixed(said, name):
     assert f"{name} ended with {int(name in ON_A_FIXED_VLLM)}\n" in said, said
 
 
-def broken_by(target: str, extra: str, title: str) -> str | None:
+def broken_by(target: str, title: str) -> str | None:
     (scenario,) = (s for s in SCENARIOS if s.name == title)
-    violation = driver.replay(loading.target_for(target, extra or None), scenario.shape, scenario.script)
+    violation = driver.replay(loading.target_for(target, None), scenario.shape, scenario.script)
     return None if violation is None else violation.name
 
 
