@@ -42,7 +42,7 @@ def sent(front, given, **more) -> EngineCoreRequest:
     """The request as it arrives in the scheduler's process."""
     params = SamplingParams(temperature=0, max_tokens=1, ignore_eos=True)
     request = front.process_inputs("request", given, params, ("generate",), **more)
-    if RELEASE >= (0, 35):
+    if RELEASE >= (0, 34):
         request = core_client._with_packed_prompt(request)
     return MsgpackDecoder(EngineCoreRequest).decode(MsgpackEncoder().encode(request))
 
