@@ -9,12 +9,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.version import Version
 
 from demo.model import default_model
+from kvledger.cli.doctor import vllm_version
 from kvledger.mooncake.embedded import running_embedded
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, assert_all_holds, run_demo
 from tests.support.families import FAMILIES, make_draft, make_family
 
+RELEASE = Version(vllm_version()).release[:2]
 ORDINARY = {"gemma3": {"PYTHONOPTIMIZE": "1"}, "granite4": {}}
 """Whose groups differ most, each with its environment: nothing may rest on an `assert`. The others cost minutes each, and run
 with `-m deep`."""
@@ -33,6 +36,7 @@ def test_family(family: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
+@pytest.mark.skipif(RELEASE >= (0, 34), reason="vLLM's CPU runner without Triton refuses speculative decoding")
 @pytest.mark.parametrize("method", ["eagle", "ngram"])
 def test_speculative_decoding(method: str, tmp_path: Path) -> None:
     """What a draft model caches is stored with the rest: from the store, as many of its tokens are accepted."""

@@ -1,6 +1,6 @@
 """One real engine that answers prompts one after the other: `python -m tests.support.talk ORDER.json RESULT.json`.
 
-Its hits may end within a block. For that vLLM is mended where 0.32 copies a part of such a block only (vLLM #55112).
+Its hits may end within a block. Before 0.34 vLLM copies only a part of such a block (vLLM #55112), so it is patched here.
 """
 
 import json
@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import vllm
 from vllm.v1.worker import utils
 
 PART = utils.copy_kv_cache_blocks_inplace
@@ -22,7 +23,8 @@ def copy_all(caches: Iterable[torch.Tensor], *rest: Any) -> None:
     PART(sorted(caches, key=lambda cache: -cache[0].nbytes), *rest)
 
 
-utils.copy_kv_cache_blocks_inplace = copy_all
+if vllm.__version_tuple__[:2] < (0, 34):
+    utils.copy_kv_cache_blocks_inplace = copy_all
 
 from vllm import LLM, SamplingParams  # noqa: E402 - what they import takes the mended function along
 
