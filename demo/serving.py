@@ -75,10 +75,17 @@ def ledger(master_address: str, role: str = "kv_both") -> dict[str, Any]:
 @contextlib.contextmanager
 def serving(folder: Path, connector: Mapping[str, Any], *arguments: str, **environment: str) -> Iterator[Served]:
     """`./dev serve` with this `--kv-transfer-config`, its log in `folder`; everything it started ends with it."""
-    port, log = free_port(), folder / "server.log"
+    port = free_port()
     command = [str(ROOT / "dev"), "serve", "--port", str(port), "--", "--served-model-name", NAME]
     command += ["--max-model-len", "1024", "--num-gpu-blocks-override", "128"]
     command += ["--kv-transfer-config", json.dumps(connector), *arguments]
+    with running(command, port, folder / "server.log", **environment) as served:
+        yield served
+
+
+@contextlib.contextmanager
+def running(command: list[str], port: int, log: Path, **environment: str) -> Iterator[Served]:
+    """The server that this command starts on this port, as soon as it answers."""
     values = {
         "VLLM_NO_USAGE_STATS": "1",
         "VLLM_SERVER_DEV_MODE": "1",  # for /reset_prefix_cache
