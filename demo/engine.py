@@ -15,7 +15,6 @@ from typing import Any
 from demo.plan import BLOCK_SIZE, MAX_BATCHED_TOKENS, MAX_MODEL_LEN, MAX_NUM_SEQS, Plan
 from demo.progress import Progress, child_main
 from demo.prompts import token_prompts
-from kvledger.vllm_compat import cache_groups, hashed_ahead
 
 IDLE_BOUND_S = 120.0  # how long the engine may take to go idle after the last output
 
@@ -71,6 +70,8 @@ class Run:
     """One engine and what is measured on it. ``order`` has the fields of an `Order`; ``options``: see `build`."""
 
     def __init__(self, order: dict[str, Any], progress: Progress, **options: Any) -> None:
+        from kvledger.vllm_compat import hashed_ahead  # --help works before kvledger is installed
+
         started = time.monotonic()
         self.order = Order(**order | {"plan": Plan(**order["plan"])})
         self.llm = build(self.order, **options)
@@ -135,6 +136,8 @@ class Run:
 
     def behind(self, block_id: int) -> str:
         """The tokens behind the block that a draft model has read, as they stand in the object's key."""
+        from kvledger.vllm_compat import cache_groups
+
         if block_id not in self.makers:
             return ""
         request, group, index = self.makers[block_id]

@@ -7,8 +7,6 @@ import os
 from pathlib import Path
 from typing import Any
 
-from kvledger.cli.doctor import vllm_version
-
 BLOCK_SIZE = 32  # tokens; the CPU attention backend wants a multiple of 32
 MAX_MODEL_LEN = 1024
 MAX_NUM_SEQS = 8
@@ -47,6 +45,8 @@ class Plan:
 
     def reference_key(self) -> str:
         """What the reference engine's results depend on; nothing of the connector, the store or the tiny pool."""
+        from kvledger.cli.doctor import vllm_version  # --help works before kvledger is installed
+
         facts = [self.model, self.tensor_parallel, self.num_prompts, self.max_new_tokens, self.dtype, DUMP]
         facts.append(vllm_version())  # releases differ in hashes and cache groups
         if self.speculative:
