@@ -137,7 +137,7 @@ def _translated(group: Any, kinds: list[str], spec: Any, values: dict[str, Any],
         extra_states=values["num_speculative_blocks"] + values["num_prefill_checkpoint_blocks"] if state else 0,
         heads=spec.num_heads,
         latent=not state and values["max_tp_shards"] == 1,
-        facts={"kind": kinds[0]} | {name: str(value) for name, value in values.items() if name != "is_draft"},
+        facts={"kind": kinds[0]} | {name: str(value) for name, value in values.items()},
     )
 
 

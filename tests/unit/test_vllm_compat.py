@@ -43,6 +43,12 @@ def test_a_group_says_what_it_looks_back_at(layer, looks_back):
     assert (group.window, group.chunk, group.state_mode) == looks_back
 
 
+@until(34)
+def test_every_field_of_the_spec_is_a_fact_as_in_earlier_releases_of_kvledger():
+    fields = {field.name for field in dataclasses.fields(Layer().make())}
+    assert translated(Layer().group()).facts.keys() == {"kind", *fields}
+
+
 def test_the_window_is_a_fact_of_the_namespace():
     assert translated(window(64).group()).facts != translated(window(32).group()).facts
 
