@@ -116,6 +116,8 @@ class CoreRequest:
     skip_reading_prefix_cache: bool = False
     resumable: bool = False
     kv_transfer_params: None = None
+    lora_request: None = None
+    mm_features: tuple[()] = ()
 
     @property
     def num_tokens(self) -> int:
@@ -134,6 +136,7 @@ class StepOutput:
 
     preempted_req_ids: set[str] = field(default_factory=set)
     num_scheduled_tokens: dict[str, int] = field(default_factory=dict)
+    kv_cache_block_copies: None = None
 
 
 class Objects:

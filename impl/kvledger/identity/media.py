@@ -52,7 +52,7 @@ class Media:
 
     def note(self, request: "Request") -> None:
         """Remember the names that the request's caller chose. Call this before vLLM computes anything of the request."""
-        for index, item in enumerate(getattr(request, "mm_features", ())):
+        for index, item in enumerate(request.mm_features):
             hashed = (request.trace_headers or {}).get(HEADER, "")[index : index + 1] == "1"
             name = item.mm_hash or item.identifier
             if not hashed and name not in self._chosen:
@@ -66,7 +66,7 @@ class Media:
 
     def named_by_content(self, request: "Request") -> bool:
         """Whether every identifier of the request means the same item to all engines."""
-        if not getattr(request, "mm_features", None):
+        if not request.mm_features:
             return True
         self.note(request)
         return not any(

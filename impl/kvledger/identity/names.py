@@ -122,7 +122,7 @@ class BlockNames:
     def _hashes(self, request: "Request") -> Sequence[bytes] | None:
         if self._media is not None and not self._media.named_by_content(request):
             return None
-        salt = self._adapters.salt(getattr(request, "lora_request", None))
+        salt = self._adapters.salt(request.lora_request)
         if salt is None:
             return None
         return Salted(request.block_hashes, salt) if salt else request.block_hashes

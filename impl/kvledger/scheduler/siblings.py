@@ -52,7 +52,7 @@ class Siblings:
         if not self._admitted:
             return False
         admitted, self._admitted = self._admitted, []
-        copied = {copy.dst_block_id for copy in getattr(output, "kv_cache_block_copies", None) or ()}
+        copied = {copy.dst_block_id for copy in output.kv_cache_block_copies or ()}
         for request, local in admitted:
             if request.request_id in output.num_scheduled_tokens and request.num_computed_tokens > local:
                 behind = table(request.request_id)[self._plan.count(local) :]

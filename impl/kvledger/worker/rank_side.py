@@ -278,7 +278,7 @@ class RankSide:
         self._told = {}
 
     def collect(self) -> None:
-        """`TakeReports`: take the reports that are ready, in each step and poll (vLLM hook `get_transfer_results`).
+        """`TakeReports` and `Poll`: take the reports that are ready (vLLM hook `get_transfer_results`).
 
         In a step without a forward it waits up to `IDLE_WAIT_S` for one.
         """
