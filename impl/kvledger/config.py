@@ -236,7 +236,7 @@ class Settings:
     refused_retry_s: float = _setting(
         1.0,
         config_values.number(),
-        "how long to retry an object that the store had no space for; 0: do not retry",
+        "how long to retry an object while the store makes no space for it; 0: do not retry",
     )
     lookup_timeout_s: float = _setting(2.0, config_values.number(above=0), "a lookup that takes longer is a miss")
     lookup_wait_s: float = _setting(0.01, config_values.number(), "longest time a lookup holds up the scheduler thread")

@@ -123,6 +123,7 @@ class StagedStore:
                 self._leave_alone(batch.progress)
                 self._end(batch, Result.UNAVAILABLE)
             return
+        offered = [len(batch.rows) for batch in mine]
         try:
             codes = self._probe([p for p in mine if not p.probed])
             codes += self._put([(p, row) for p in mine for row in p.rows])
@@ -135,7 +136,12 @@ class StagedStore:
             faults.failed(NAME, self.breaker, self.context.clock())
         elif all(p.progress.goes_well for p in mine):
             faults.worked(NAME, self.breaker)
-        for batch in mine:
+        makes_room = False
+        for batch, before in zip(mine, offered, strict=True):
+            # A full store makes room a little at a time. The wait starts anew while this batch or an older batch shrinks.
+            makes_room = makes_room or len(batch.rows) < before
+            if makes_room:
+                batch.until, batch.pause_s = None, 0.0
             self._settle(batch)
 
     def _still_wanted(self, batch: SlotBatch) -> bool:

@@ -124,6 +124,17 @@ def test_a_refused_object_is_sent_again_after_growing_pauses(retry_s, times_ms):
     assert rank.store.calls[2:] == [("put", [2])] * len(times_ms)
 
 
+def test_refused_objects_wait_as_long_as_the_store_makes_room():
+    rank = Storer(retry_s=0.005)
+    rank.store.answers = {("put", block): FULL for block in BLOCKS}
+    rank.gather()
+    for block in BLOCKS:
+        assert rank.send() == []
+        rank.now += 1.0
+        del rank.store.answers["put", block]
+    assert rank.send() == [(Result.DONE, ())]
+
+
 def test_a_job_that_waits_behind_a_call_is_not_stuck():
     rank = Storer()
     rank.gather()
