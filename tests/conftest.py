@@ -85,7 +85,7 @@ def is_in(choice: dict[str, str], name: str) -> bool:
 def runs(name: str, *, deep: bool, after: Landing) -> bool:
     """Whether CI runs a test after a landing."""
     file = name.partition("::")[0]
-    if deep:
+    if deep or file == "tests/e2e/test_demo.py":  # together these tests take too long for one landing
         return after.has_turn(name)
     if is_in(QUICK, name) or name.startswith(ALWAYS):
         return True
