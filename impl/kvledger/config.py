@@ -308,6 +308,12 @@ class Settings:
         "how long the embedded store outlives its last engine, so that a restarted engine finds it; the store keeps "
         "global_segment_size of memory meanwhile, and `kvledger store stop` ends it at once",
     )
+    store_owners: int | None = _setting(
+        None,
+        config_values.optional(config_values.count(at_least=1)),
+        "processes that share global_segment_size in a store that kvledger starts (over TCP each has one thread for "
+        "transfers); not set: decided from the GPUs and cores of the host",
+    )
     embedded_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),
