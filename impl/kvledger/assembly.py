@@ -17,6 +17,7 @@ from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
 from kvledger.lookup.service import LookupService
 from kvledger.mooncake.client import MooncakeClient, StoreClient
+from kvledger.mooncake.devices import without_transfers
 from kvledger.mooncake.embedded import EmbeddedStore
 from kvledger.mooncake.rejoin import RejoiningClient
 from kvledger.mooncake.selftest import self_test
@@ -148,7 +149,7 @@ def recompute_failed_loads(config: "KVTransferConfig", core: "KVTransferConfig |
 def make_lookups(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpace, meter: Meter) -> LookupService:
     """The lookup thread with a store client of its own."""
     return LookupService(
-        client=parts.connect_store(settings, segment_bytes=0, buffer_bytes=0, name="lookup"),
+        client=parts.connect_store(without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup"),
         keys=keys,
         shards=plan.num_shards,
         chunk_blocks=settings.lookup_chunk_blocks,

@@ -400,6 +400,12 @@ def test_a_protocol_that_mooncake_refuses_is_named_with_the_build() -> None:
         set_up(native_handle(-1, 0), "10.0.0.7:50051", protocol="barex")
 
 
+def test_a_protocol_that_needs_discovery_is_not_mistaken_for_a_lack_of_memory() -> None:
+    with pytest.raises(StoreError) as caught:
+        set_up(native_handle(-600, 0), "127.0.0.1:1", 1 << 20, protocol="nvlink")
+    assert "MC_MS_AUTO_DISC=1" in caught.value.remedy
+
+
 @pytest.mark.parametrize(
     ("extra", "named"),
     [({"metadata_server": "http://10.0.0.7:8080/metadata"}, "metadata_server"), ({"protocol": "rdma"}, "device_name")],

@@ -19,7 +19,6 @@ import json
 import logging
 import os
 import re
-import resource
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -36,6 +35,7 @@ from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.embedded import ensure_embedded
 from kvledger.mooncake.installed import check_direct, check_protocol, import_store, installed_distribution
 from kvledger.mooncake.selftest import self_test
+from kvledger.mooncake.transport import PEERMEM_REMEDY, check_transport, lacks_peermem
 from kvledger.plugin import NAME
 from kvledger.releases import check_vllm
 
@@ -43,8 +43,6 @@ SERVER = "vllm.entrypoints.cli.serve"
 """The module of `vllm serve`."""
 TEST_SEGMENT_BYTES = 64 << 20
 """What the doctor gives to a store whose memory comes from the engines themselves."""
-RDMA_DEVICES = Path("/sys/class/infiniband")
-ENOUGH_LOCKED_BYTES = 64 << 20
 INSTALL = "pip install 'kvledger[cuda13]'"
 INSTALL_FOR_CPU = (  # PyPI has no torch for CPU alone, and vLLM does not start beside what it has in place of the last three
     "pip install --no-deps torch==2.13.0 --index-url https://download.pytorch.org/whl/cpu && "
@@ -106,7 +104,7 @@ def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str 
         yield _wrong(str(error))
         return
     yield Finding(True, "every setting can be used")
-    yield from host(settings)  # before Mooncake is loaded: it reads then whether the master needs IPv6
+    yield from host(settings, environ)  # before Mooncake is loaded: it reads then whether the master needs IPv6
     yield from mooncake(settings)
 
 
@@ -306,10 +304,12 @@ def _check_integrity(settings: Settings) -> None:
         Crc32c()
 
 
-def host(settings: Settings) -> Findings:
+def host(settings: Settings, environ: Mapping[str, str]) -> Findings:
     """Memory, devices, addresses and folders."""
-    problems = [*_memory(settings), *_rdma(settings), *_address(settings), *_folders(settings)]
+    problems = [*_memory(settings), *_transport(settings, environ), *_address(settings), *_folders(settings)]
     yield from problems or [Finding(True, "this host has the memory, devices and folders that are asked for")]
+    if lacks_peermem(settings, environ):  # no refusal: another build of Mooncake may use dma-buf by default
+        yield Finding(True, f"but direct transfers will probably not start: {PEERMEM_REMEDY}")
 
 
 def _memory(settings: Settings) -> Findings:
@@ -321,24 +321,12 @@ def _memory(settings: Settings) -> Findings:
             yield _wrong(str(error))
 
 
-def _rdma(settings: Settings) -> Findings:
-    if settings.protocol != "rdma":
-        return
-    devices = sorted(path.name for path in RDMA_DEVICES.glob("*"))
-    field = "device_name_per_gpu" if settings.device_name_per_gpu else "device_name"
-    named = ",".join(settings.device_name_per_gpu or [settings.device_name]).split(",")
-    missing = sorted(set(named) - {"", *devices})
-    if not devices or missing:
-        yield _wrong(
-            f"protocol = 'rdma': this host has the devices {devices or 'none'}, not {missing or 'one'}; correct "
-            f"{field}, load the driver (for a container: --device /dev/infiniband), or use 'tcp'"
-        )
-        return
-    locked, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-    if locked not in (resource.RLIM_INFINITY, -1) and locked < ENOUGH_LOCKED_BYTES:
-        yield _wrong(
-            f"protocol = 'rdma': only {locked} bytes may be locked; raise ulimit -l (for a container: --ulimit memlock=-1)"
-        )
+def _transport(settings: Settings, environ: Mapping[str, str]) -> Findings:
+    of_all_ranks = ",".join(settings.device_name_per_gpu or [settings.device_name])
+    try:
+        check_transport(dataclasses.replace(settings, device_name=of_all_ranks), environ)
+    except ConfigError as error:
+        yield _wrong(str(error))
 
 
 def _address(settings: Settings) -> Findings:

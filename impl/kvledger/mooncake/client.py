@@ -38,6 +38,7 @@ from kvledger.mooncake.codes import Code, describe
 from kvledger.mooncake.installed import check_protocol, import_store, installed_distribution
 from kvledger.mooncake.native_log import LEVEL, quiet_start
 from kvledger.mooncake.ssd_folder import claim_ssd_folder
+from kvledger.mooncake.transport import DISCOVERY, ONLY_BY_DISCOVERY, PEERMEM_REMEDY, check_transport
 from kvledger.observe.faults import Faults
 
 logger = logging.getLogger(__name__)
@@ -127,6 +128,7 @@ class MooncakeClient:
 
         `name` is for logs. `buffer_bytes` overrides `local_buffer_size`; 0 suits a client that only looks up.
         Raises StoreError, within about `connect_timeout_s` if the master cannot be reached.
+        Raises ConfigError if this host cannot use the protocol.
         """
         master = settings.master_server_address
         if master is None:
@@ -134,6 +136,7 @@ class MooncakeClient:
         settle_family(master)
         module = import_store()
         check_protocol(settings.protocol, installed_distribution())
+        check_transport(settings, os.environ)
         check_master(master, connect_timeout_s)
         hostname = own_address(settings, master, gives_memory=segment_bytes > 0)
         client = cls(name=name)
@@ -273,7 +276,7 @@ class MooncakeClient:
                 "register_buffer",
                 code,
                 f"{describe(code)}; {size} bytes at {ptr:#x}: the memory must be allocated, not registered already "
-                "and, for rdma, lockable (ulimit -l) and reachable by the device",
+                f"and, for rdma, lockable (ulimit -l) and reachable by the device; {PEERMEM_REMEDY}",
             )
 
     def unregister(self, ptr: int) -> None:
@@ -416,7 +419,12 @@ def _setup_remedy(settings: Settings, segment_bytes: int, code: int | None = Non
     unusual = [settings.protocol] if settings.protocol not in ("tcp", "rdma") else []
     if is_locator(master):
         unusual.append(f"{master} in master_server_address")
-    if code == Code.INVALID_PARAMS and segment_bytes:
+    if settings.protocol in ONLY_BY_DISCOVERY and os.environ.get(DISCOVERY) != "1" and code != Code.RPC_FAIL:
+        cause = (
+            f"protocol: Mooncake's store takes {settings.protocol} only with {DISCOVERY}=1, and the installed {build} "
+            f"may be built without {settings.protocol}: set the variable, or use tcp or rdma"
+        )
+    elif code == Code.INVALID_PARAMS and segment_bytes:
         cause = (
             f"global_segment_size: Mooncake got no memory for a segment of {segment_bytes} bytes, and {memory_available()} "
             "bytes are free here; use less"

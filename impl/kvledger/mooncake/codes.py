@@ -82,6 +82,7 @@ _FINAL = frozenset(
         Code.SEGMENT_NOT_FOUND,
         Code.NO_AVAILABLE_HANDLE,
         Code.INVALID_PARAMS,
+        Code.INVALID_REPLICA,
         Code.REPLICA_IS_NOT_READY,
         Code.OBJECT_NOT_FOUND,
         Code.OBJECT_ALREADY_EXISTS,

@@ -1,4 +1,4 @@
-"""Chooses the RDMA devices of a rank by its GPU."""
+"""Chooses the RDMA devices of a store client."""
 
 from dataclasses import replace
 
@@ -6,6 +6,11 @@ from kvledger.config import Settings
 from kvledger.errors import ConfigError
 
 FIELD = "device_name_per_gpu"
+
+
+def without_transfers(settings: Settings) -> Settings:
+    """The settings of a client that only talks to the master. Such a client needs no RDMA device."""
+    return replace(settings, protocol="tcp", device_name="", device_name_per_gpu=None)
 
 
 def for_current_gpu(settings: Settings) -> Settings:

@@ -5,7 +5,7 @@ import pytest
 from kvledger.mooncake import codes
 from kvledger.mooncake.codes import Code
 
-FINAL = (-200, -600, -704, -705, -707, -801, -900)
+FINAL = (-200, -600, -702, -704, -705, -707, -801, -900)
 
 
 def test_every_code_has_a_meaning() -> None:

@@ -1,0 +1,49 @@
+"""Nobody joins a real store over TCP after asking for another protocol."""
+
+import dataclasses
+
+import pytest
+import torch
+
+from kvledger.errors import StoreError
+from kvledger.mooncake.client import MooncakeClient
+from tests.support.live import PROMPT, FaultyConnector, connect_faulty_store
+from tests.support.ranks import make_settings
+from tests.unit.refusals import refuses
+
+
+@pytest.fixture(autouse=True)
+def no_rdma_device(monkeypatch):
+    """Also on a host that has devices."""
+    monkeypatch.setenv("MC_TE_FILTERS", "none")
+
+
+def test_an_engine_without_an_rdma_device_does_not_start(engines):
+    with refuses("protocol", "rdma"):
+        engines(protocol="rdma", enable_lookup=False)
+
+
+def test_a_memory_owner_without_an_rdma_device_does_not_start(store):
+    settings = dataclasses.replace(make_settings(store), protocol="rdma")
+    with refuses("protocol", "rdma"):
+        MooncakeClient.connect(settings, segment_bytes=16 << 20, buffer_bytes=0, name="owner").close(5.0)
+
+
+def test_the_lookup_client_opens_no_rdma_device(engines, monkeypatch):
+    asked = {}
+
+    def over_tcp(settings, *, name, **sizes):
+        asked[name] = (settings.protocol, settings.device_name)
+        return connect_faulty_store(dataclasses.replace(settings, protocol="tcp", device_name=""), name=name, **sizes)
+
+    monkeypatch.setattr(FaultyConnector, "parts", dataclasses.replace(FaultyConnector.parts, connect_store=over_tcp))
+    engines(protocol="rdma", device_name="mlx5_0").serve("a", PROMPT)
+    assert asked == {"lookup": ("tcp", ""), "rank0": ("rdma", "mlx5_0")}
+
+
+def test_a_refused_registration_names_the_switch_for_gpu_memory(make_rank):
+    client, memory = make_rank().client, torch.zeros(1024)
+    client.register(memory.data_ptr(), memory.nbytes)
+    with pytest.raises(StoreError) as caught:
+        client.register(memory.data_ptr(), memory.nbytes)
+    assert "WITH_NVIDIA_PEERMEM=0" in caught.value.remedy
