@@ -160,6 +160,11 @@ class RankSide:
             )
         self._threads.start(self._rank)
 
+    @property
+    def threads(self) -> TransferThreads | None:
+        """The lanes and their memory. None before `register`, and on a rank without KV layers."""
+        return self._threads
+
     def check_memory(self) -> None:
         """Raise ConfigError if vLLM has moved the KV cache since `register` (vLLM hook `on_kv_cache_ready`)."""
         for layer in (layer for layout in self._layouts for layer in layout.layers):
