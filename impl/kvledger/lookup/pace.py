@@ -5,6 +5,8 @@ that a store which was slow for a while is tried again; without figures a hit is
 """
 
 import enum
+import logging
+import math
 import statistics
 from collections import defaultdict, deque
 from typing import TYPE_CHECKING
@@ -14,10 +16,19 @@ from kvledger.cache.groups import GroupPlan
 if TYPE_CHECKING:
     from vllm.v1.request import Request
 
+logger = logging.getLogger(__name__)
+
 KEPT = 5
 """Figures per size, of which the median counts."""
 ENOUGH = 3
 FRESH_S = 60.0
+WARN_AFTER_S = 180.0
+"""Several times FRESH_S, so loads have been tried again and were slow again."""
+_SLOW_LOADS = (
+    "kvledger: hits have been declined for %.0f s, because loading is slower than computing (about %d blocks: %.3f s with a "
+    "load, %.3f s without). Start the store with more memory owners (store_owners), or use a faster network or rdma. "
+    "To load every hit anyway, set decline_slow_loads to false"
+)
 
 
 class Way(enum.Enum):
@@ -32,6 +43,8 @@ class Pace:
 
     def __init__(self) -> None:
         self._took: defaultdict[tuple[Way, int], deque[tuple[float, float]]] = defaultdict(lambda: deque(maxlen=KEPT))
+        self._last_slower = -math.inf
+        self._warn_at = math.inf
 
     def took(self, way: Way, blocks: int, seconds: float, now: float) -> None:
         """So many blocks have come this way."""
@@ -42,11 +55,24 @@ class Pace:
         return statistics.median(fresh) if len(fresh) >= ENOUGH else None
 
     def is_load_slower(self, blocks: int, now: float) -> bool:
-        """Whether computing so many blocks has been faster than loading them, and computing the rest of a last block."""
+        """Whether computing so many blocks has been faster than loading them, and computing the rest of a last block.
+
+        Logs one warning for each long period in which no load was the faster way.
+        """
         load, compute = self._usual(Way.LOAD, blocks, now), self._usual(Way.COMPUTE, blocks, now)
         if load is None or compute is None:
             return False
-        return load + (self._usual(Way.COMPUTE, 0, now) or 0.0) > compute
+        load += self._usual(Way.COMPUTE, 0, now) or 0.0
+        if load <= compute:
+            self._last_slower = -math.inf
+            return False
+        if now - self._last_slower > FRESH_S:
+            self._warn_at = now + WARN_AFTER_S
+        self._last_slower = now
+        if now >= self._warn_at:
+            self._warn_at = math.inf
+            logger.warning(_SLOW_LOADS, WARN_AFTER_S, blocks, load, compute)
+        return True
 
 
 class Stopwatch:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from kvledger.lookup.pace import ENOUGH, FRESH_S, KEPT, Pace, Stopwatch, Way
+from kvledger.lookup.pace import ENOUGH, FRESH_S, KEPT, WARN_AFTER_S, Pace, Stopwatch, Way
 from tests.support.plans import full, make_plan
 
 BLOCKS = 100
@@ -57,6 +57,47 @@ class TestPace:
         for _ in range(KEPT):
             pace.took(Way.LOAD, BLOCKS, 0.5, 1.0)
         assert not pace.is_load_slower(BLOCKS, 1.0)
+
+
+class TestWarning:
+    @staticmethod
+    def serve(pace: Pace, begin: float, end: float, load_s: float = 2.0) -> None:
+        """One hit and one miss each second. A declined hit gives no new figure for loads."""
+        for now in range(int(begin), int(end)):
+            if not pace.is_load_slower(BLOCKS, now):
+                pace.took(Way.LOAD, BLOCKS, load_s, now)
+            pace.took(Way.COMPUTE, BLOCKS, 1.0, now)
+
+    def test_each_long_period_of_declined_hits_is_logged_once_with_the_remedy(self, caplog):
+        pace, due = Pace(), ENOUGH + WARN_AFTER_S
+        self.serve(pace, 0, due)
+        assert not caplog.records
+        self.serve(pace, due, due + 1)
+        assert [record.args for record in caplog.records] == [(WARN_AFTER_S, BLOCKS, 2.0, 1.0)]
+        assert "store_owners" in caplog.text
+        self.serve(pace, due + 1, 1000)
+        self.serve(pace, 1000, 2000, load_s=0.5)
+        assert len(caplog.records) == 1
+        self.serve(pace, 2000, 3000)
+        assert len(caplog.records) == 2
+
+    @pytest.mark.parametrize(("pause_s", "warnings"), [(FRESH_S, 1), (FRESH_S + 1, 0)])
+    def test_a_long_pause_ends_the_period(self, caplog, pause_s, warnings):
+        pace = Pace()
+        for now in range(0, 1000, int(pause_s)):
+            for way, seconds in [(Way.LOAD, 2.0), (Way.COMPUTE, 1.0)] * ENOUGH:
+                pace.took(way, BLOCKS, seconds, now)
+            assert pace.is_load_slower(BLOCKS, now)
+        assert len(caplog.records) == warnings
+
+    def test_nothing_is_logged_while_hits_of_another_size_are_worth_loading(self, caplog):
+        pace = Pace()
+        for now in range(1000):
+            self.serve(pace, now, now + 1)
+            pace.took(Way.LOAD, 8 * BLOCKS, 3.0, now)
+            pace.took(Way.COMPUTE, 8 * BLOCKS, 8.0, now)
+            assert not pace.is_load_slower(8 * BLOCKS, now)
+        assert not caplog.records
 
 
 @dataclass(eq=False)
