@@ -42,6 +42,22 @@ client.close(5.0)
 """
 
 
+# An audit library for the loader (rtld-audit). A search for HIDDEN finds nothing, and a full path still loads.
+HIDE = """
+#include <string.h>
+unsigned la_version(unsigned version) { return version; }
+char *la_objsearch(char *name, void *cookie, unsigned flag) { return flag != 1 && strstr(name, HIDDEN) ? "/missing" : name; }
+"""
+
+
+def hide(library: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """New processes run as on a host whose loader does not know the library."""
+    audit = folder / "hide.so"
+    command = ["gcc", "-shared", "-fPIC", f'-DHIDDEN="{library}"', "-o", str(audit), "-xc", "-"]
+    subprocess.run(command, input=HIDE, text=True, check=True, timeout=60)
+    monkeypatch.setenv("LD_AUDIT", str(audit))
+
+
 def python_with(release: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     shell = 'exports=$("$0" -m scripts.mooncake_release "$1") && eval "$exports" && shift && exec "$0" "$@"'
     command, root = ["sh", "-uc", shell, sys.executable, release, *arguments], Path(__file__).parents[2]
@@ -53,7 +69,19 @@ def test_a_release_must_be_a_version() -> None:
 
 
 @pytest.mark.deep
-def test_the_embedded_store_keeps_an_object(tmp_path: Path) -> None:
+def test_a_missing_system_library_names_its_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hide("libmlx5.so", tmp_path, monkeypatch)
+    ended = python_with(NEWEST, "-c", KEPT, str(tmp_path / "store"))
+    assert "StoreError" in ended.stderr
+    assert "ibverbs-providers" in ended.stderr
+
+
+@pytest.mark.deep
+def test_the_embedded_store_keeps_an_object_where_only_pip_has_installed_cuda(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hide("libcudart.so", tmp_path, monkeypatch)
+    assert "libcudart.so.13" in python_with(NEWEST, "-c", "import ctypes; ctypes.CDLL('libcudart.so.13')").stderr
     ended = python_with(NEWEST, "-c", KEPT, str(tmp_path / "store"))
     log = tmp_path / "store" / "daemon.log"
     assert ended.returncode == 0, ended.stderr + (log.read_text(encoding="utf-8") if log.exists() else "")
