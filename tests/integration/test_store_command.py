@@ -50,6 +50,7 @@ def test_show_says_what_there_is_to_people_and_programs(store: Command, tmp_path
             "metrics_port": running.metrics_port,
             "memory_bytes": 16 * MIB,
             "used_bytes": 0,
+            "owners": 1,
             "processes": [os.getpid()],
             "log": str(tmp_path / "daemon.log"),
         }

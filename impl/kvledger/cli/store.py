@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import signal
 from collections.abc import Callable, Iterator
 from typing import Annotated
@@ -11,11 +12,12 @@ import typer
 from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
 from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError, StoreError
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.embedded import ensure_embedded, find_embedded, resize_embedded, show_embedded, used_bytes
+from kvledger.mooncake.owners import NO_GPUS, Host, Owners, standalone_owners
 
 LOOK_S = 1.0
 """Between two looks whether the store is still there."""
+_UNKNOWN = "unknown: an earlier release started this store"
 
 store = typer.Typer(add_completion=False)
 
@@ -43,9 +45,10 @@ def run(context: typer.Context, kv_transfer_config: TransferConfig = DEFAULT) ->
         with told():
             settings = settings_of(kv_transfer_config)
             lasts = f"lets it go: it ends {settings.embedded_linger_s:g} s after the last engine that uses it"
-            with _owner(settings) as (address, alive):
+            with _owner(settings) as (address, owners, alive):
                 ending = "ends it" if settings.master_server_address else lasts
                 console.print(f"the store is up; its master is at {address}. Ctrl-C {ending}", markup=False)
+                console.print(f"memory owners: {owners or _UNKNOWN}", markup=False)
                 while signal.sigtimedwait(ends, LOOK_S) is None:
                     if not alive():
                         raise StoreError(
@@ -56,25 +59,25 @@ def run(context: typer.Context, kv_transfer_config: TransferConfig = DEFAULT) ->
 
 
 @contextlib.contextmanager
-def _owner(settings: Settings) -> Iterator[tuple[str, Callable[[], bool]]]:
-    """Memory for the store, as long as the block lasts; the master's address, and whether the store is still there.
+def _owner(settings: Settings) -> Iterator[tuple[str, int | None, Callable[[], bool]]]:
+    """Gives the store memory as long as the block lasts.
 
+    Yields the master's address, the number of owners, and a function that says whether the store is still there.
     Mooncake's client joins a master again that comes back, so that one always is.
     """
     if settings.master_server_address is None:
         lease = ensure_embedded(settings)
         try:
-            yield lease.master_address, lease.alive
+            yield lease.master_address, lease.info.owners, lease.alive
         finally:
             lease.release()
         return
-    client = MooncakeClient.connect(
-        settings, segment_bytes=settings.global_segment_size, buffer_bytes=0, name="memory owner"
-    )
-    try:
-        yield settings.master_server_address, lambda: True
-    finally:
-        client.close(10.0)
+    count = standalone_owners(settings, Host.here(), os.environ)
+    if settings.protocol in ("tcp", "rdma"):  # other transports may need a GPU to start
+        os.environ.update(NO_GPUS)
+    with contextlib.closing(Owners(settings)) as owners:
+        owners.add(settings.global_segment_size, count)
+        yield settings.master_server_address, count, lambda: True
 
 
 # -- the embedded store of this host -------------------------------------------
@@ -118,6 +121,7 @@ def show(
             "metrics_port": found.metrics_port,
             "memory_bytes": found.segment_bytes,
             "used_bytes": used,
+            "owners": found.owners,
             "processes": found.users,
             "stays_s": found.stays_s,
             "log": found.log or None,
@@ -129,6 +133,7 @@ def show(
     for name, value in {
         "address": found.master_address,
         "memory": f"{_readable(found.segment_bytes)}, {_readable(used)} used",
+        "owners": found.owners or _UNKNOWN,
         "used by": f"processes {users}" if users else "nobody",
         "stays": f"{found.stays_s / 60:.0f} min {after}",
         "log": found.log or "none: its folder cannot be written",

@@ -26,7 +26,6 @@ from kvledger.config import load_settings
 from kvledger.errors import ConfigError, StoreError
 from kvledger.memory import SMALLEST_SEGMENT, check_segment
 from kvledger.mooncake.addresses import master_answers
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.installed import master_binary
 from kvledger.mooncake.lease_socket import (
     LONGEST_LINE,
@@ -39,6 +38,7 @@ from kvledger.mooncake.lease_socket import (
     to_line,
     why_not_private,
 )
+from kvledger.mooncake.owners import CLOSE_S, Host, Owners, embedded_owners
 from kvledger.observe.faults import Faults
 
 logger = logging.getLogger(__name__)
@@ -62,11 +62,11 @@ _WAITING = 128  # guests that have not been accepted yet
 class _Store:
     """A master on loopback, and the memory of this process that it hands out."""
 
-    def __init__(self, segment_bytes: int) -> None:
+    def __init__(self, segment_bytes: int, wanted_owners: int | None) -> None:
         self.master, rpc_port, self.metrics_port = _start_master()
         self.address = f"127.0.0.1:{rpc_port}"
-        self.segment_bytes = 0
-        self._owners: list[MooncakeClient] = []
+        self.owners = Owners(load_settings({}, {}).attached_to(self.address))
+        self._wanted_owners = wanted_owners
         try:
             self._mount(segment_bytes)
         except BaseException:
@@ -81,38 +81,27 @@ class _Store:
                 smaller than a segment.
             StoreError: Mooncake refuses the memory.
         """
-        more = segment_bytes - self.segment_bytes
+        more = segment_bytes - self.owners.segment_bytes
         if more < 0 and not may_empty:
             raise ConfigError(
                 "global_segment_size",
                 segment_bytes,
-                f"the store has {self.segment_bytes} bytes, and a smaller one begins empty; say that it may",
+                f"the store has {self.owners.segment_bytes} bytes, and a smaller one begins empty; say that it may",
             )
         check_segment(segment_bytes, has=_resident_bytes())
         if 0 < more < SMALLEST_SEGMENT:
-            least = self.segment_bytes + SMALLEST_SEGMENT
+            least = self.owners.segment_bytes + SMALLEST_SEGMENT
             raise ConfigError(
                 "global_segment_size", segment_bytes, f"the store grows by a segment; use {least} or more"
             )
         if more < 0:
-            while self._owners:
-                self._owners.pop().close(MASTER_END_TIMEOUT_S)
-            self.segment_bytes, more = 0, segment_bytes
+            self.owners.close()
+            more = segment_bytes
         if more:
             self._mount(more)
 
     def _mount(self, segment_bytes: int) -> None:
-        """One more segment."""
-        values = {
-            "master_server_address": self.address,
-            "local_hostname": "127.0.0.1",
-            "global_segment_size": segment_bytes,
-        }
-        name = f"embedded store {len(self._owners) + 1}"
-        self._owners.append(
-            MooncakeClient.connect(load_settings(values, {}), segment_bytes=segment_bytes, buffer_bytes=0, name=name)
-        )
-        self.segment_bytes += segment_bytes
+        self.owners.add(segment_bytes, embedded_owners(self._wanted_owners, segment_bytes, Host.here()))
 
     def end(self) -> None:
         """End the master. The memory goes with this process."""
@@ -313,9 +302,9 @@ class _Daemon:
         elif request.ask == "stop":
             self._told_to_end = f"process {guest.pid} asked for it"
         elif request.ask == "resize":
-            with _bounded(RESIZE_TIMEOUT_S):
+            with _bounded(RESIZE_TIMEOUT_S + CLOSE_S * len(self._store.owners)):
                 self._store.resize(request.segment_bytes, may_empty=request.may_empty)
-            logger.info("the store has %d bytes now", self._store.segment_bytes)
+            logger.info("the store has %d bytes now", self._store.owners.segment_bytes)
         elif request.ask != "show":
             raise ValueError(f"unknown: {request.ask!r}")
 
@@ -332,7 +321,8 @@ class _Daemon:
             master_pid=self._store.master.pid,
             master_address=self._store.address,
             metrics_port=self._store.metrics_port,
-            segment_bytes=self._store.segment_bytes,
+            segment_bytes=self._store.owners.segment_bytes,
+            owners=len(self._store.owners),
             log=self._log,
             users=sorted({guest.pid for guest in self._leases()}),
             stays_s=self._stays_s(),
@@ -365,13 +355,13 @@ def _bounded(seconds: float) -> Iterator[None]:
         faulthandler.cancel_dump_traceback_later()
 
 
-def _serve(listener: socket.socket, log: str, segment_bytes: int, start_timeout_s: float) -> None:
+def _serve(listener: socket.socket, log: str, segment_bytes: int, owners: int | None, start_timeout_s: float) -> None:
     """The daemon's life, from its own process on. Does not return."""
     store: _Store | None = None
     status = 1
     try:
         with _bounded(start_timeout_s):
-            store = _Store(segment_bytes)
+            store = _Store(segment_bytes, owners)
         logger.info("embedded store is up: %s", store.address)
         logger.info("embedded store ends: %s", _Daemon(listener=listener, store=store, log=log).run())
         status = 0
@@ -436,6 +426,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m kvledger.mooncake.daemon", description=main.__doc__)
     parser.add_argument("--directory", type=Path, required=True)
     parser.add_argument("--segment-bytes", type=int, required=True)
+    parser.add_argument("--owners", type=int)
     parser.add_argument("--start-timeout-s", type=float, required=True)
     options = parser.parse_args(arguments)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
@@ -456,7 +447,7 @@ def main(arguments: list[str] | None = None) -> None:
     os.close(told)
     os.close(listening)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # whoever started it may have blocked some, `kvledger store` for one
-    _serve(listener, path, options.segment_bytes, options.start_timeout_s)
+    _serve(listener, path, options.segment_bytes, options.owners, options.start_timeout_s)
 
 
 if __name__ == "__main__":

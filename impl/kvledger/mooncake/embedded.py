@@ -42,6 +42,7 @@ from kvledger.mooncake.lease_socket import (
     to_line,
     why_not_private,
 )
+from kvledger.mooncake.owners import CLOSE_S, NO_GPUS, check_owners
 
 logger = logging.getLogger(__name__)
 
@@ -214,8 +215,10 @@ def resize_embedded(settings: Settings, segment_bytes: int, *, may_empty: bool =
 
     Raises ConfigError for a size that this host cannot hold, and as `find_embedded`.
     """
+    if (found := show_embedded(settings)) is None:
+        return None
     request = Request(ask="resize", segment_bytes=segment_bytes, may_empty=may_empty)
-    return _answer_of(settings, request, RESIZE_TIMEOUT_S)
+    return _answer_of(settings, request, RESIZE_TIMEOUT_S + CLOSE_S * (found.owners or 0))
 
 
 def _answer_of(settings: Settings, request: Request, timeout_s: float) -> DaemonInfo | None:
@@ -371,6 +374,12 @@ def _note_differences(store: EmbeddedStore, settings: Settings) -> None:
             settings.global_segment_size,
             settings.global_segment_size,
         )
+    if (store.info.owners or 1) < (settings.store_owners or 1):
+        logger.warning(
+            "kvledger: store_owners = %d has no effect, because the embedded store already runs with fewer memory owners; "
+            "`kvledger store stop` ends that store and its objects, and the next store uses the settings of whoever starts it",
+            settings.store_owners,
+        )
     logger.info(
         "kvledger: embedded store at %s, %d bytes, daemon pid %d, log %s",
         store.master_address,
@@ -402,11 +411,13 @@ def _segment_bytes(settings: Settings) -> int:
 def _start_daemon(directory: Path, settings: Settings) -> bool:
     """Start a daemon, which answers when it is ready. False if another one was faster."""
     segment_bytes = _segment_bytes(settings)
+    check_owners(settings, segment_bytes)
     launcher = subprocess.Popen(
         [
             sys.executable, "-m", "kvledger.mooncake.daemon",
             "--directory", str(directory),
             "--segment-bytes", str(segment_bytes),
+            *(["--owners", str(settings.store_owners)] if settings.store_owners else []),
             "--start-timeout-s", repr(START_TIMEOUT_S),
         ],
         stdin=subprocess.DEVNULL,
@@ -430,11 +441,11 @@ def _start_daemon(directory: Path, settings: Settings) -> bool:
 
 
 def _daemon_environment() -> dict[str, str]:
-    """The same environment, with this very package first on the path."""
+    """The same environment without GPUs, and with this very package first on the path."""
     package_root = str(Path(__file__).resolve().parents[2])
     inherited = [part for part in os.environ.get("PYTHONPATH", "").split(os.pathsep) if part]
     absolute = [os.path.abspath(part) for part in inherited]
-    return {**os.environ, "PYTHONPATH": os.pathsep.join([package_root, *absolute])}
+    return {**os.environ, **NO_GPUS, "PYTHONPATH": os.pathsep.join([package_root, *absolute])}
 
 
 def _start_error(directory: Path, reason: str) -> StoreError:

@@ -76,6 +76,8 @@ class DaemonInfo:
     """The processes that hold a lease; 0 for one of another PID namespace."""
     stays_s: float
     """How long the store stays if nobody uses it from now on."""
+    owners: int | None = None
+    """The number of memory owners. The daemon of an earlier release does not send it."""
 
 
 def to_line(message: Request | DaemonInfo) -> bytes:
