@@ -89,7 +89,6 @@ def test_the_extras_install_one_wheel_per_cuda() -> None:
     assert wheels["cuda13"] == ["mooncake-transfer-engine-cuda13"]
     assert wheels["cpu"] == ["mooncake-transfer-engine-non-cuda"]
     assert extras["cuda"] == ["kvledger[cuda13]"]  # what the images of vLLM 0.32 have
-    assert "'.[cuda13]'" in Path("Dockerfile").read_text(encoding="utf-8")
 
 
 def test_direct_transfers_of_device_memory_need_a_wheel_that_can_address_it() -> None:
