@@ -24,6 +24,7 @@ from kvledger.cli.doctor import examine
 from kvledger.config import Settings
 from kvledger.errors import KvledgerError
 from kvledger.mooncake.client import MooncakeClient, split_address
+from kvledger.mooncake.devices import without_transfers
 from kvledger.mooncake.embedded import find_embedded, list_keys
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
@@ -203,7 +204,7 @@ def clear(
             raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(sorted(spaces)) or 'none'}")
         if not yes:
             typer.confirm(f"remove {len(space.keys)} objects of {namespace}?", abort=True)
-        with _client(settings) as client:
+        with _client(without_transfers(settings)) as client:
             removed = stored.clear(client, space, timeout_s)
     console.print(f"{removed} of {len(space.keys)} objects removed")
     if removed < len(space.keys):
