@@ -40,6 +40,7 @@ CHOICES = {
         **CONTRACT,
         **{f"tests/integration/test_{name}.py": "" for name in ("events", "media", "token_data", "weight_versions")},
         "tests/unit/cache/": "",
+        "tests/unit/worker/test_kernel_launches.py": "",
         "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger-[12]\]",
     },
     "mooncake_interface": {f"tests/integration/test_{name}": "" for name in ("mooncake_", "cleared_store.py")},

@@ -221,8 +221,8 @@ class Settings:
     transfer_mode: Literal["auto", "staged", "direct"] = _setting(
         "auto",
         config_values.choice("auto", "staged", "direct"),
-        "staged: copy KV through staging memory; direct: the store reads and writes KV blocks itself; auto: staged on tcp, "
-        "else direct",
+        "staged: copy KV through staging memory; direct: the store reads and writes KV blocks itself; auto: staged; "
+        "with another protocol than tcp, auto shares its objects with direct engines",
     )
     staging_bytes: int = _setting(
         256 * _MIB, config_values.size(), "registered staging memory of each rank: half for stores, half for loads"
@@ -231,7 +231,8 @@ class Settings:
     max_segments_in_flight: int = _setting(
         1536,
         config_values.count(at_least=1),
-        "direct transfers over tcp: most address ranges in one call to the store (Mooncake's queue holds about 2048)",
+        "limits the address ranges in a rank's calls to the store: a direct call has half of them, a staged call a third (over "
+        "tcp, Mooncake's queue holds about 2048)",
     )
     refused_retry_s: float = _setting(
         1.0,
@@ -335,10 +336,16 @@ class Settings:
 
     @property
     def resolved_transfer_mode(self) -> Literal["staged", "direct"]:
-        """`transfer_mode` with `auto` decided (`load_settings` has decided it in the field, too)."""
-        if self.transfer_mode == "auto":
-            return "staged" if self.protocol == "tcp" else "direct"
-        return self.transfer_mode
+        """`transfer_mode` with `auto` decided. Direct transfers have not run on a GPU, so they are never the default."""
+        return "staged" if self.transfer_mode == "auto" else self.transfer_mode
+
+    @property
+    def objects_by_layer(self) -> bool:
+        """Whether objects have the byte order of direct transfers, layer after layer.
+
+        `auto` meant direct for every protocol but tcp in earlier releases. Those engines keep their objects.
+        """
+        return self.is_direct or (self.transfer_mode == "auto" and self.protocol != "tcp")
 
     @property
     def is_direct(self) -> bool:
@@ -508,9 +515,6 @@ def _parsed(name: str, raw: object, source: str) -> object:
 def _checked(settings: Settings) -> Settings:
     settings = _check_store(settings)
     _check_transfers(settings)
-    if settings.transfer_mode == "auto":
-        sources = {**settings.sources, "transfer_mode": f"auto, protocol {settings.protocol}"}
-        settings = dataclasses.replace(settings, transfer_mode=settings.resolved_transfer_mode, sources=sources)
     return settings
 
 

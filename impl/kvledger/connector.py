@@ -38,9 +38,10 @@ from kvledger.assembly import (
 )
 from kvledger.cache.copies import check_copies
 from kvledger.cache.layers import stored_layers
+from kvledger.cache.layout_choice import wanted_layout
 from kvledger.cache.plan import plan_groups, plan_nothing
 from kvledger.cache.ranks import rank_number
-from kvledger.cache.shared_heads import HEAD_MAJOR, share_heads
+from kvledger.cache.shared_heads import share_heads
 from kvledger.cache.tables import BlockIds
 from kvledger.cache.token_data import without_unsafe_loads
 from kvledger.config import Settings
@@ -217,9 +218,8 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     @classmethod
     def get_required_kvcache_layout(cls, vllm_config: "VllmConfig") -> str | None:
-        """`share_tp: on` with direct transfers needs heads in one piece. vLLM heeds it if the attention backend can."""
         settings = settings_here(vllm_config.kv_transfer_config.kv_connector_extra_config, os.environ)
-        return HEAD_MAJOR[0] if settings.share_tp == "on" and settings.is_direct else None
+        return wanted_layout(vllm_config, settings)
 
     # -- scheduler side ----------------------------------------------------
 

@@ -5,6 +5,8 @@ checks at start that the names exist.
 """
 
 import dataclasses
+import inspect
+import traceback
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -244,3 +246,11 @@ def cache_access(*, registers: bool) -> Any:
     from vllm.config.kv_transfer import KVCacheAccess
 
     return KVCacheAccess.REGISTERS if registers else KVCacheAccess.IN_PROCESS
+
+
+def called_by_multi_connector() -> bool:
+    """Whether MultiConnector has called this class hook. A child gets a copy of the configuration that does not tell."""
+    return any(
+        frame.f_globals.get("__name__", "").endswith(".multi_connector")
+        for frame, _ in traceback.walk_stack(inspect.currentframe())
+    )

@@ -22,8 +22,11 @@ NEEDED: Mapping[str, str] = {
     f"{_CONNECTORS}.metrics": "KVConnectorPromMetrics KVConnectorStats",
     "vllm.config": "get_current_vllm_config_or_none/0",
     "vllm.config:VllmConfig": "max_concurrent_batches max_in_flight_tokens num_prefill_lookahead_tokens",
-    "vllm.config:CacheConfig": "cache_dtype kv_cache_dtype_skip_layers prefix_caching_hash_algo enable_prefix_caching",
-    "vllm.config:ModelConfig": "architecture model_class_overrides quantization_config model_weights multimodal_config",
+    "vllm.config:CacheConfig": """
+        cache_dtype kv_cache_dtype_skip_layers prefix_caching_hash_algo enable_prefix_caching user_specified_block_size""",
+    "vllm.config:ModelConfig": """
+        architecture model_class_overrides quantization_config model_weights multimodal_config is_hybrid is_attention_free use_mla
+        get_sliding_window/1""",
     "vllm.config:MultiModalConfig": "mm_processor_kwargs video_pruning_rate video_pruning_method mm_encoder_attn_dtype",
     "vllm.config:LoRAConfig": "lora_dtype target_modules enable_mixed_moe_lora_format",
     "vllm.distributed.parallel_state": "get_pcp_group/0 get_pp_group/0 get_tensor_model_parallel_rank/0",

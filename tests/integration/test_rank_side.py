@@ -3,6 +3,8 @@
 The device is a parameter: CPU memory always, CUDA where there is one; needs no vLLM.
 """
 
+import threading
+
 import pytest
 import torch
 
@@ -75,10 +77,34 @@ def test_direct_mode_bounds_segments(make_rank):
     assert rank.client.calls("put") == 5
 
 
-def test_only_tcp_bounds_segments():
+def test_every_protocol_bounds_segments():
     limits = {"max_batch_bytes": "64MiB", "max_segments_in_flight": 1536, "master_server_address": "127.0.0.1:1"}
     assert objects_per_call(load_settings({**limits, "protocol": "tcp"}, {}), 160, 1 << 20) == 4
-    assert objects_per_call(load_settings({**limits, "protocol": "rdma"}, {}), 160, 1 << 20) == 64
+    assert objects_per_call(load_settings({**limits, "protocol": "rdma"}, {}), 160, 1 << 20) == 4
+    assert objects_per_call(load_settings({**limits, "protocol": "rdma"}, {}), 1600, 1 << 20) == 1
+
+
+def test_staged_mode_bounds_segments(make_rank):
+    rank = make_rank(seed=1, max_segments_in_flight=6)
+    rank.run(job(1, Kind.STORE, list(range(9)), list(range(9))))
+    assert rank.run(job(2, Kind.LOAD, list(range(9)), list(range(9))))[0].bad == ()
+    assert (rank.client.calls("put"), rank.client.calls("get")) == (5, 5)
+
+
+def test_two_direct_loads_run_at_a_time_with_rdma(make_rank):
+    rank = make_rank(seed=1, transfer_mode="direct", protocol="rdma")
+    rank.run(job(1, Kind.STORE, [0, 1], [0, 1]))
+    get, both = rank.client.get, threading.Barrier(2, timeout=10)
+
+    def get_together(*arguments):
+        both.wait()
+        return get(*arguments)
+
+    rank.client.get = get_together
+    reports = rank.run(job(2, Kind.LOAD, [2], [0]), job(3, Kind.LOAD, [3], [1]))
+    assert [report.result for report in reports] == [Result.DONE] * 2
+    assert same_block(rank, 0, rank, 2)
+    assert same_block(rank, 1, rank, 3)
 
 
 def test_a_load_does_not_wait_for_the_forward_of_its_step(make_rank, monkeypatch):

@@ -131,3 +131,16 @@ def test_what_engines_of_another_size_have_decoded_follows_their_prompts(engines
 def test_where_it_is_switched_off_nothing_is_shared(engines):
     first, second = engines(ranks=1, heads=4, share_tp="off"), engines(ranks=2, heads=4, share_tp="off")
     assert first.connector.snapshot()["namespace"] != second.connector.snapshot()["namespace"]
+
+
+RDMA, DIRECT = {"protocol": "rdma"}, {"transfer_mode": "direct"}
+
+
+@pytest.mark.parametrize(("writer", "reader"), [(DIRECT, RDMA), (RDMA, DIRECT), (RDMA, RDMA)], ids=str)
+@pytest.mark.parametrize(("writers", "readers"), [(1, 1), (1, 2), (4, 2)])
+def test_the_staged_default_of_rdma_shares_with_direct_engines(engines, writer, reader, writers, readers):
+    first, second = engines(ranks=writers, heads=4, **writer), engines(ranks=readers, heads=4, **reader)
+    first.serve("a", PROMPT)
+    assert second.serve("b", [*PROMPT, 1]) == len(PROMPT)
+    assert second.connector.snapshot()["load_jobs"]["done"] == 1
+    second.assert_right()

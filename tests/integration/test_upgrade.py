@@ -21,6 +21,8 @@ ENGINES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {  # the old engine,
     "window": ({"windows": (None, 6)}, {}),
     "other size": ({"ranks": 2, "heads": 4}, {"ranks": 1}),
     "other size, direct": ({"ranks": 1, "heads": 4, "transfer_mode": "direct"}, {"ranks": 2}),
+    # With rdma, auto meant direct.
+    "rdma": ({"heads": 4, "transfer_mode": "direct"}, {"transfer_mode": "auto", "protocol": "rdma"}),
 }
 OLD_ENGINES = """
 import ast, sys, types

@@ -57,7 +57,7 @@ def never_combined(features: set[str], models: Iterable[manifest.Check]) -> set[
     return set(combinations(sorted(features), 2)) - combined
 
 
-@pytest.mark.parametrize("settings", [Settings(), Settings(protocol="rdma")], ids=["tcp", "rdma"])
+@pytest.mark.parametrize("settings", [Settings(), Settings(transfer_mode="direct")], ids=["staged", "direct"])
 def test_some_model_has_each_pair_of_default_features(settings: Settings) -> None:
     assert never_combined(in_use(settings) | FAMILIES, MODELS) == set()
 

@@ -33,7 +33,8 @@ SHAPE = Shape(num_blocks=33, max_model_len=64, max_num_seqs=8, max_num_batched_t
 
 
 def connect_faulty_store(settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
-    """`Parts.connect_store`: a client that fails as told."""
+    """`Parts.connect_store`: a client that fails as told. It uses TCP whatever the engine's protocol is."""
+    settings = dataclasses.replace(settings, protocol="tcp")
     inner = MooncakeClient.connect(settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
     FaultyConnector.clients[name] = client = FaultyStore(inner)
     return client
@@ -55,7 +56,7 @@ class LiveEngine(Engine):
     cache_prefix: str
     format: int
     direct: bool
-    """Whether the store reads KV blocks itself: one layer of a block after the other."""
+    """Whether objects have the order of direct transfers: one layer of a block after the other."""
     slowest_step_s = 0.0
 
     def add(self, request_id: str, prompt: Sequence[int], max_tokens: int = 4, stop: int = 0) -> Request:
@@ -210,7 +211,7 @@ def live_engine(
         assert isinstance(engine, LiveEngine)
         engine.store, engine.clients, engine.cache_prefix = store, clients, cache_prefix
         engine.format = 1 if settings.get("integrity") == "off" else 2
-        engine.direct = settings.get("transfer_mode") == "direct"
+        engine.direct = settings.get("transfer_mode") == "direct" or "protocol" in settings
         yield engine
 
 

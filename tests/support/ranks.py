@@ -2,6 +2,7 @@
 
 import functools
 import time
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -19,7 +20,7 @@ LAYERS = 5
 OBJECT_BYTES = LAYERS * 2 * 16 * 64 * 4
 
 
-def make_settings(store: EmbeddedStore, **extra) -> Settings:
+def make_settings(store: EmbeddedStore, protocol: str = "tcp", **extra) -> Settings:
     base = {
         "staging_bytes": "1MiB",
         "max_batch_bytes": "256KiB",
@@ -27,7 +28,7 @@ def make_settings(store: EmbeddedStore, **extra) -> Settings:
         "quarantine_s": 0.2,
         "refused_retry_s": 0.0,
     }
-    return load_settings({**base, **extra}, {}).attached_to(store.master_address)
+    return replace(load_settings({**base, **extra}, {}).attached_to(store.master_address), protocol=protocol)
 
 
 def make_caches(device: str, seed: int | None, layers: int, shape: tuple[int, ...]) -> dict[str, torch.Tensor]:
@@ -56,7 +57,8 @@ class Rank:
         **extra: Any,
     ) -> None:
         self.settings = make_settings(store, **extra)
-        inner = MooncakeClient.connect(self.settings, segment_bytes=0, buffer_bytes=0, name=f"test{rank}")
+        over_tcp = replace(self.settings, protocol="tcp")  # no test host has RDMA
+        inner = MooncakeClient.connect(over_tcp, segment_bytes=0, buffer_bytes=0, name=f"test{rank}")
         self.client = FaultyStore(inner, delay_s=delay_s)
         self.side = RankSide(settings=self.settings, rank=rank, replicas=replicas, keys=keys, client=self.client)
         self.keys = keys

@@ -38,7 +38,7 @@ def refused(extra: Mapping[str, Any], environ: Mapping[str, str] | None = None) 
 def test_no_configuration_is_the_embedded_store() -> None:
     settings = load_settings({}, {})
     assert settings.embedded_store
-    assert (settings.protocol, settings.transfer_mode) == ("tcp", "staged")
+    assert (settings.protocol, settings.resolved_transfer_mode) == ("tcp", "staged")
     assert (settings.global_segment_size, settings.rank_segment_bytes) == (4 * GIB, 0)
     assert (settings.lookup_async, settings.enable_lookup) == (True, True)
     assert not settings.save_decode_cache
@@ -66,12 +66,11 @@ def test_later_sources_win_and_are_remembered(tmp_path: Path) -> None:
         "device_name": ("c", "environment variable KVLEDGER_DEVICE_NAME"),
         "master_server_address": ("h:1", "environment variable MOONCAKE_MASTER"),
         "tenant_id": ("x", "kv_connector_extra_config"),
-        "transfer_mode": ("direct", "auto, protocol rdma"),
     }
     lines = settings.describe()
     assert "tenant_id = 'x' (kv_connector_extra_config)" in lines
     assert "lookup_async = True (default)" in lines
-    assert "transfer_mode = 'direct' (auto, protocol rdma)" in lines
+    assert "transfer_mode = 'auto' (default)" in lines
 
 
 def test_every_setting_can_come_from_the_environment() -> None:
@@ -318,7 +317,7 @@ SHARED_FILES: dict[str, tuple[Mapping[str, object], Mapping[str, object], set[st
         {"metadata_server": "P2PHANDSHAKE", "protocol": "ascend", "device_name": "", "use_ascend_direct": True}
         | {"alloc_in_same_node": True, "global_segment_size": 107374182400, "preferred_segment": False}
         | {"prefer_alloc_in_same_node": True},
-        {"protocol": "ascend", "global_segment_size": 100 * GIB, "preferred_segment": None, "is_direct": True},
+        {"protocol": "ascend", "global_segment_size": 100 * GIB, "preferred_segment": None, "objects_by_layer": True},
         {"use_ascend_direct", "alloc_in_same_node", "preferred_segment", "prefer_alloc_in_same_node"},
     ),
     "SGLang, others own the memory": (
@@ -365,7 +364,6 @@ def test_every_option_that_the_installed_in_tree_connector_reads_is_known_here()
         ("protocol", "rpc_only", MASTER, ""),  # Mooncake knows it, and it moves no bytes
         ("transfer_mode", "stagd", {}, "mean 'staged'"),
         ("integrity", "crc32c", {"transfer_mode": "direct"}, ""),
-        ("integrity", "crc32c", {**MASTER, "protocol": "rdma"}, ""),
         ("lookup_wait_s", 3, {"lookup_timeout_s": 2}, ""),
         *(("metadata_server", value, MASTER, "") for value in ("p2p", "http://host/metadata", "http://")),
     ],
@@ -420,13 +418,13 @@ def test_what_needs_a_cluster(field: str, value: object) -> None:
     assert getattr(load_settings({**MASTER, field: value}, {}), field) == value
 
 
-def test_every_protocol_of_mooncake_is_accepted_and_only_tcp_is_staged_by_itself() -> None:
+def test_every_protocol_of_mooncake_is_accepted_and_staged_by_default() -> None:
     known = mooncake_config._KNOWN_PROTOCOLS - {"rpc_only"}
     assert {"tcp", "rdma", "efa", "ascend", "nvlink", "barex"} <= known
     for protocol in known:
         settings = load_settings({**MASTER, "protocol": protocol}, {})
-        assert (settings.protocol, settings.transfer_mode) == (protocol, "staged" if protocol == "tcp" else "direct")
-        assert settings.is_direct is (protocol != "tcp")
+        assert (settings.protocol, settings.resolved_transfer_mode) == (protocol, "staged")
+        assert settings.objects_by_layer is (protocol != "tcp")
 
 
 def test_attached_to_an_embedded_store_a_rank_gives_no_memory() -> None:

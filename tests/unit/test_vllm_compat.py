@@ -128,7 +128,7 @@ def test_a_newer_setting_is_a_fact_unless_it_has_its_default(part, name, value):
 @since(34)
 @pytest.mark.parametrize(
     ("extra", "access"),
-    [({}, "IN_PROCESS"), ({"transfer_mode": "direct"}, "REGISTERS"), ({"protocol": "rdma"}, "REGISTERS")],
+    [({}, "IN_PROCESS"), ({"transfer_mode": "direct"}, "REGISTERS"), ({"protocol": "rdma"}, "IN_PROCESS")],
 )
 def test_vllm_learns_whether_the_cache_is_registered(extra, access):
     extra = {"master_server_address": "127.0.0.1:1", **extra}

@@ -63,8 +63,8 @@ def _obstacle(
     if vllm_config.parallel_config.decode_context_parallel_size > 1:
         return "ranks with the same heads hold different tokens (decode_context_parallel_size)"
     layout = kv_cache_config.kv_cache_layout
-    if total > 1 and settings.is_direct and layout not in HEAD_MAJOR:
-        return f"the KV cache has the layout {layout}, in which direct transfers would read heads token by token"
+    if total > 1 and settings.objects_by_layer and layout not in HEAD_MAJOR:
+        return f"the KV cache has the layout {layout}, in which only transfer_mode staged can separate the heads"
     if settings.integrity == "crc32c":
         return "integrity crc32c keeps the namespace of earlier releases, in which a checksum covers a whole object"
     if max(tp, total) % min(tp, total) or any(n != max(1, total // tp) for n in heads):

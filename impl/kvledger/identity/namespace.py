@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from kvledger.cache.groups import GroupPlan
+from kvledger.cache.layout_choice import layout_in_namespace
 from kvledger.config import Settings
 from kvledger.identity.model import model_facts
 from kvledger.keys import Heads, KeySpace, fingerprint
@@ -50,7 +51,7 @@ def _cache(
     specs = [{name: value for name, value in spec.items() if name not in left_out} for spec in specs]
     return {
         "specs": specs,
-        "layout": str(kv_cache_config.kv_cache_layout),
+        "layout": layout_in_namespace(vllm_config, str(kv_cache_config.kv_cache_layout)),
         "dtype": dtype,
         "fp8": str(current_platform.fp8_dtype()) if dtype else "",
         "skipped_layers": sorted(map(str, cache.kv_cache_dtype_skip_layers)),
@@ -78,7 +79,7 @@ def _tensor_parallel(vllm_config: "VllmConfig") -> Any:
 
 def _heads(heads: Heads, settings: Settings) -> str:
     """In which order an object has heads and layers: the order of both is the same with one head."""
-    by_layer = heads.total > 1 and settings.is_direct
+    by_layer = heads.total > 1 and settings.objects_by_layer
     return f"any, {heads.total} heads" + (" in each layer" if by_layer else "")
 
 

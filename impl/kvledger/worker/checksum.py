@@ -7,8 +7,9 @@ Format 2 has 16 bytes for each part of the object that an engine of another tens
 Format 1 has no trailer, or with `integrity: crc32c` a CRC of the bytes alone. Model: `DmaAnything`.
 """
 
+import copy
 import importlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -26,6 +27,13 @@ class Checksum:
     """Format 1 without a trailer. `rows` are uint8, one row per key: KV and trailer, or in direct mode the trailer alone."""
 
     trailer_bytes = 0
+    heads_of: Callable[[Any], Any] | None = None
+
+    def of_scattered_heads(self, heads_of: Callable[[Any], Any]) -> "Checksum":
+        """The same checksum for objects in which a head is not one piece. `heads_of` collects the heads of one object."""
+        other = copy.copy(self)
+        other.heads_of = heads_of
+        return other
 
     def write(self, rows: torch.Tensor, keys: Sequence[str]) -> None:
         """Fill in the trailer of each row."""
@@ -66,7 +74,8 @@ class KeyedChecksum(Checksum):
         return np.array([[xxh3(key, part) for part in self._parts] for key in map(str.encode, keys)], dtype=np.uint64)
 
     def _sums(self, kv: Any, tags: Any) -> Any:
-        rows = zip(kv.reshape(*tags.shape, -1), tags.tolist(), strict=True)
+        heads = map(self.heads_of, kv) if self.heads_of else kv.reshape(*tags.shape, -1)
+        rows = zip(heads, tags.tolist(), strict=True)
         return np.array([list(map(xxh3, parts, seeds)) for parts, seeds in rows], dtype=np.uint64)
 
 

@@ -14,6 +14,7 @@ from kvledger.observe.faults import Faults, answer_name
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Job, Kind
 from kvledger.worker.checksum import Checksum
+from kvledger.worker.head_layouts import HeadsByLayer
 from kvledger.worker.layout import CacheLayout
 from kvledger.worker.locked_ledger import LockedRankLedger
 from kvledger.worker.staging import Slot
@@ -40,13 +41,17 @@ class StoreCallError(RuntimeError):
     """A call of the store's client raised. It is counted already."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Part:
     """The objects of a job that have the same cache group and format."""
 
     positions: Sequence[int]
     layout: CacheLayout
     checksum: Checksum
+
+    def __post_init__(self) -> None:
+        if isinstance(self.layout, HeadsByLayer):
+            self.checksum = self.checksum.of_scattered_heads(self.layout.heads_of)
 
     @property
     def object_bytes(self) -> int:

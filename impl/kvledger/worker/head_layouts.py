@@ -3,18 +3,19 @@
 Staged, object bytes = for each head (or equal part of them), for each layer in order, the head's bytes in the cache's
 logical order [tokens, content]. So any run of heads is one run of bytes, whatever the cache's own order is.
 
-Direct, the store reads the cache as it lies: a run of heads is one run of bytes in each layer.
+Direct (and `Settings.objects_by_layer`), an object is the cache as it lies: a run of heads is one run of bytes in each layer.
 """
 
 import itertools
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import torch
 
 from kvledger.errors import ConfigError
 from kvledger.keys import Piece
-from kvledger.worker.layout import WORDS, CacheLayout, LayerLayout
+from kvledger.worker.layout import WORDS, CacheLayout, LayerLayout, stacked
 
 
 class HeadsFirst(CacheLayout):
@@ -35,7 +36,7 @@ class HeadsFirst(CacheLayout):
                 )
         self._parts = parts
         self._word = next(word for word in WORDS if all(_fits(layer.tensor, word) for layer in layers))
-        self._views = [self._by_head(layer.tensor) for layer in layers]
+        self._views = stacked([self._by_head(layer.tensor) for layer in layers], dim=2)
 
     def _by_head(self, tensor: torch.Tensor) -> torch.Tensor:
         """`tensor` as words of shape (blocks, parts, heads of a part, kernel blocks, tokens, content)."""
@@ -49,10 +50,6 @@ class HeadsFirst(CacheLayout):
         columns = by_head.split([shape.numel() for shape in shapes], dim=2)
         return [column.unflatten(2, shape) for column, shape in zip(columns, shapes, strict=True)]
 
-    def _rows(self, ids: torch.Tensor) -> torch.Tensor:
-        parts = [view.index_select(0, ids).flatten(2) for view in self._views]
-        return torch.cat(parts, dim=2).flatten(1)
-
 
 def _fits(tensor: torch.Tensor, word: torch.dtype) -> bool:
     """Whether the tensor can be seen as words of this type."""
@@ -62,7 +59,7 @@ def _fits(tensor: torch.Tensor, word: torch.dtype) -> bool:
 
 
 class HeadsByLayer(CacheLayout):
-    """All layers of one cache group on one rank, which has `parts` heads, each of them dense. For direct transfers only: the
+    """All layers of one cache group on one rank, which has `parts` heads, each of them dense. The
     objects are those of `CacheLayout`, so that engines of one size move as few segments as if they shared with no other.
 
     Raises:
@@ -74,6 +71,17 @@ class HeadsByLayer(CacheLayout):
         planes = [plane for layer in layers for plane in _planes(layer, parts)]
         self._starts, self._steps, self._head_bytes = np.array(planes, dtype=np.int64).T
         self._before = np.cumsum(self._head_bytes) - self._head_bytes
+        self._parts = parts
+
+    def heads_of(self, row: Any) -> Any:
+        """A copy of one object (a NumPy array of bytes), with one row for each head."""
+        if (self._head_bytes == self._head_bytes[0]).all():
+            return row.reshape(len(self._before), self._parts, -1).swapaxes(0, 1).reshape(self._parts, -1)
+        return np.hstack([plane.reshape(self._parts, -1) for plane in np.split(row, self._parts * self._before[1:])])
+
+    def staged_ranges(self, address: int, piece: Piece, width: int) -> list[tuple[int, int, int]]:
+        """Like `ranges`, for the copy of a block that lies at `address`."""
+        return self._ranges(address + self._parts * self._before, piece, width)
 
     def ranges(self, block_id: int, piece: Piece, width: int) -> list[tuple[int, int, int]]:
         """Where the heads of `piece` lie in a block, and in an object that holds `width` heads: layer by layer address, size
@@ -83,7 +91,10 @@ class HeadsByLayer(CacheLayout):
             IndexError: no such block.
         """
         self._check([block_id])
-        addresses = self._starts + block_id * self._steps + piece.at * self._head_bytes
+        return self._ranges(self._starts + block_id * self._steps, piece, width)
+
+    def _ranges(self, planes: Any, piece: Piece, width: int) -> list[tuple[int, int, int]]:
+        addresses = planes + piece.at * self._head_bytes
         offsets = width * self._before + piece.skip * self._head_bytes
         return list(zip(addresses.tolist(), (piece.heads * self._head_bytes).tolist(), offsets.tolist(), strict=True))
 

@@ -5,7 +5,7 @@ several layers in one storage, kernel blocks smaller than the logical block. One
 list of dense byte runs at a fixed distance from the block's start, so a block is `base + block_id * stride + offset`.
 
 Object bytes = for each layer in order, its runs in ascending address order. Direct and staged transfers give the same
-bytes.
+bytes. vLLM puts all layers into one allocation, at equal distances, so one kernel copies a batch of blocks in all layers.
 """
 
 import dataclasses
@@ -79,6 +79,39 @@ def _word(runs: Sequence[_Run]) -> torch.dtype:
     return next(w for w in WORDS if all(n % w.itemsize == 0 for n in places))
 
 
+def stacked(views: Sequence[torch.Tensor], dim: int) -> list[torch.Tensor]:
+    """Like `torch.stack`, but without a copy: one view for each series of equal views at equal distances in one storage."""
+    series: list[list[torch.Tensor]] = []
+    for view in views:
+        if series and _follows(series[-1], view):
+            series[-1].append(view)
+        else:
+            series.append([view])
+    stacks = []
+    for first, *others in series:
+        shape, strides = list(first.shape), list(first.stride())
+        shape.insert(dim, 1 + len(others))
+        strides.insert(dim, int(others[0].storage_offset() - first.storage_offset()) if others else 1)
+        stacks.append(first.as_strided(shape, strides))
+    return stacks
+
+
+def _follows(series: Sequence[torch.Tensor], view: torch.Tensor) -> bool:
+    last = series[-1]
+    distance = view.data_ptr() - last.data_ptr()
+    return (
+        view.untyped_storage().data_ptr() == last.untyped_storage().data_ptr()
+        and (view.shape, view.stride()) == (last.shape, last.stride())
+        and distance > 0
+        and (len(series) == 1 or distance == last.data_ptr() - series[-2].data_ptr())
+    )
+
+
+def _span(rows: torch.Tensor) -> torch.Tensor:
+    """The rows and the gaps between them. PyTorch would send rows with gaps through a second, pageable host buffer."""
+    return rows.as_strided(((len(rows) - 1) * rows.stride(0) + rows.shape[1],), (1,))
+
+
 def _block_dim(name: str, shape: tuple[int, ...], num_blocks: int) -> int:
     for dim in (0, 1):
         if dim < len(shape) and shape[dim] >= num_blocks and shape[dim] % num_blocks == 0:
@@ -137,7 +170,9 @@ class CacheLayout:
         self._strides = np.array([run.stride for run in runs], dtype=np.int64)
         self._sizes = [run.size for run in runs]
         self._word = _word(runs)
-        self._views = [run.view(self.num_blocks, self._word) for run in runs]
+        self._views = stacked([run.view(self.num_blocks, self._word) for run in runs], dim=1)
+        self.via_buffer = self.device.type != "cpu"
+        """Whether objects are put together in a buffer on the device, and cross to the host in one copy."""
 
     @classmethod
     def from_tensors(cls, kv_caches: Mapping[str, torch.Tensor], num_blocks: int) -> "CacheLayout":
@@ -175,49 +210,48 @@ class CacheLayout:
         return sorted(storages.items())
 
     def gather(self, block_ids: Sequence[int], out: torch.Tensor) -> None:
-        """Copy the blocks' object bytes into `out`, uint8 host tensor of shape (blocks, object_bytes); returns when
-        done."""
-        ids = self._ids(block_ids)
-        if self.device.type != "cpu":
-            self._gather_from_device(ids, out)
-            torch.cuda.current_stream(self.device).synchronize()
-            return
-        for view, column in zip(self._views, self._columns(out), strict=True):
-            torch.index_select(view, 0, ids, out=column)
+        """Copy the blocks into `out`, a uint8 host tensor of shape (blocks, object_bytes). Returns when the copy is done.
 
-    def _gather_from_device(self, ids: torch.Tensor, out: torch.Tensor) -> None:
-        """Make objects there, a few at a time, and send them over."""
-        for some, objects in self._pieces(ids, out):
-            objects.copy_(self._rows(some).view(torch.uint8), non_blocking=True)
-
-    def _pieces(self, ids: torch.Tensor, objects: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Blocks and their objects, as many at a time as `DEVICE_BYTES` allow."""
-        most = max(1, DEVICE_BYTES // self.object_bytes)
-        return zip(ids.split(most), objects.split(most), strict=True)
+        Gaps between the rows of `out` may be overwritten.
+        """
+        for ids, on_host, on_device in self._pieces(block_ids, out):
+            for view, column in zip(self._views, self._columns(on_device), strict=True):
+                torch.index_select(view, 0, ids, out=column)
+            if self.via_buffer:
+                _span(on_host).copy_(_span(on_device), non_blocking=True)
+        self._synchronize()
 
     def scatter(self, block_ids: Sequence[int], source: torch.Tensor) -> None:
-        """Copy object bytes, uint8 host tensor of shape (blocks, object_bytes), into the blocks; returns when done."""
-        ids = self._ids(block_ids)
-        for some, objects in self._pieces(ids, source):
-            columns = self._columns(objects.to(self.device, non_blocking=True))
-            for view, column in zip(self._views, columns, strict=True):
-                view.index_copy_(0, some, column)
-        if self.device.type != "cpu":
-            torch.cuda.current_stream(self.device).synchronize()
+        """Copy `source`, a uint8 host tensor of shape (blocks, object_bytes), into the blocks. Returns when the copy is done."""
+        for ids, on_host, on_device in self._pieces(block_ids, source):
+            if self.via_buffer:
+                _span(on_device).copy_(_span(on_host), non_blocking=True)
+            for view, column in zip(self._views, self._columns(on_device), strict=True):
+                view.index_copy_(0, ids, column)
+        self._synchronize()
 
-    def _rows(self, ids: torch.Tensor) -> torch.Tensor:
-        """The blocks' object bytes, as words."""
-        return torch.cat([view.index_select(0, ids) for view in self._views], dim=1)
+    def _pieces(self, block_ids: Sequence[int], objects: torch.Tensor) -> Iterator[tuple[torch.Tensor, ...]]:
+        """Block ids, their objects on the host, and room for these objects on the device; `DEVICE_BYTES` at a time."""
+        self._check(block_ids)
+        ids = torch.tensor(block_ids, dtype=torch.int64, device=self.device)
+        if not self.via_buffer:
+            yield ids, objects, objects
+            return
+        most = max(1, min(len(ids), DEVICE_BYTES // objects.stride(0)))
+        # One buffer serves all pieces, because a stream runs its work in order.
+        buffer = torch.empty((most, objects.stride(0)), dtype=torch.uint8, device=self.device)
+        for some, on_host in zip(ids.split(most), objects.split(most), strict=True):
+            yield some, on_host, buffer[: len(some), : self.object_bytes]
 
     def _columns(self, objects: torch.Tensor) -> Sequence[torch.Tensor]:
-        """The part of each run in rows of object bytes, as words."""
-        words = objects.view(self._word)
-        columns: Sequence[torch.Tensor] = words.split([view.shape[1] for view in self._views], dim=1)
-        return columns
+        """The part of each view in rows of object bytes, as words."""
+        shapes = [view.shape[1:] for view in self._views]
+        columns = objects.view(self._word).split([shape.numel() for shape in shapes], dim=1)
+        return [column.unflatten(1, shape) for column, shape in zip(columns, shapes, strict=True)]
 
-    def _ids(self, block_ids: Sequence[int]) -> torch.Tensor:
-        self._check(block_ids)
-        return torch.tensor(block_ids, dtype=torch.int64, device=self.device)
+    def _synchronize(self) -> None:
+        if self.device.type != "cpu":
+            torch.get_device_module(self.device).current_stream(self.device).synchronize()
 
     def _check(self, block_ids: Sequence[int]) -> None:
         wrong = [b for b in block_ids if not 0 <= b < self.num_blocks]

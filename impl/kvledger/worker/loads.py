@@ -105,7 +105,9 @@ class StagedLoad(Load):
     touches_blocks = False
 
     def _move_batch(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> None:
-        def place(row: int, piece: Piece, _width: int) -> list[tuple[int, int, int]]:
+        def place(row: int, piece: Piece, width: int) -> list[tuple[int, int, int]]:
+            if isinstance(part.layout, HeadsByLayer):
+                return part.layout.staged_ranges(slot.pointer(row)[0], piece, width)
             size = part.layout.object_bytes // self.context.heads.per_shard
             return [(slot.pointer(row)[0] + piece.at * size, piece.heads * size, piece.skip * size)]
 

@@ -125,7 +125,7 @@ class RankSide:
             return
         layouts = {group: CacheLayout.from_tensors(layers, num_blocks) for group, layers in kv_caches.items()}
         heads = self._keys.heads
-        if heads is not None and heads.total > 1 and self._direct:
+        if heads is not None and heads.total > 1 and self._settings.objects_by_layer:
             layouts = {group: HeadsByLayer(layout.layers, heads.per_shard) for group, layout in layouts.items()}
         elif heads is not None and heads.per_shard > 1:
             layouts = {group: HeadsFirst(layout.layers, heads.per_shard) for group, layout in layouts.items()}

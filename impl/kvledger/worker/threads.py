@@ -1,7 +1,8 @@
 """The lanes of one rank: which there are, what each runs, and what becomes of the work of one that died.
 
 Staged: `store` copies blocks into slots, `put` sends slots, and two lanes load, so that one copies into blocks while the
-other waits for the store. Direct: one lane for stores, one for loads. Loads never wait for stores, nor stores for loads.
+other waits for the store. Direct: one lane for stores, and two for loads (over TCP one).
+Loads never wait for stores, nor stores for loads.
 """
 
 import logging
@@ -28,8 +29,8 @@ logger = logging.getLogger(__name__)
 
 TRAILER_AREA_BYTES = 4 << 20
 """Direct transfers: host memory of each lane for trailers. It is enough for hundreds of calls in quarantine."""
-STAGED_LOADS = 2
-"""Loads that run at a time: one copies into blocks while the other waits for the store."""
+LOAD_LANES = 2
+"""Loads that run at a time: one copies into blocks or prepares its call while the other waits for the store."""
 
 Stage = list[WorkerThread[Any]]
 """Lanes that do the same."""
@@ -56,7 +57,9 @@ class TransferThreads:
     def _direct_stages(self) -> dict[Kind, list[Stage]]:
         self.register_blocks()
         store = self.store = DirectStore(self._context, self._breaker(), self._trailers())
-        self.loads = [DirectLoad(self._context, self._breaker(), self._trailers())]
+        # Over TCP a second lane would only share Mooncake's one queue of address ranges.
+        lanes = 1 if self._settings.protocol == "tcp" else LOAD_LANES
+        self.loads = [DirectLoad(self._context, self._breaker(), self._trailers()) for _ in range(lanes)]
         return {
             Kind.STORE: [[self._job_lane("store", Kind.STORE, store.run)]],
             Kind.LOAD: [self._load_lanes()],
@@ -71,7 +74,7 @@ class TransferThreads:
             refused_retry_s=self._settings.refused_retry_s,
         )
         area = self._staging()
-        self.loads = [StagedLoad(self._context, self._breaker(), area) for _ in range(STAGED_LOADS)]
+        self.loads = [StagedLoad(self._context, self._breaker(), area) for _ in range(LOAD_LANES)]
         return {
             Kind.STORE: [[self._job_lane("store", Kind.STORE, store.gather)], [self._put_lane(store)]],
             Kind.LOAD: [self._load_lanes()],
@@ -119,9 +122,10 @@ class TransferThreads:
         return Breaker(threshold=self._settings.breaker_failures, initial_s=self._settings.breaker_open_s)
 
     def _staging(self) -> StagingArea:
+        ranges = max(1, self._settings.max_segments_in_flight // (1 + LOAD_LANES))  # a staged object is one range
         area = StagingArea(
             total_bytes=self._settings.staging_bytes // len(Kind),
-            batch_bytes=self._settings.max_batch_bytes,
+            batch_bytes=min(self._settings.max_batch_bytes, ranges * self._context.largest.object_bytes),
             object_bytes=self._context.largest.object_bytes,
             trailer_bytes=self._context.checksum.trailer_bytes,
             pin_memory=self._context.device.type == "cuda",
@@ -283,16 +287,15 @@ def objects_per_call(settings: Settings, segments: int, size: int, trailer: bool
     """Direct transfers: objects of so many segments and bytes in one call, such that the calls of both lanes together stay
     below the limits.
 
-    That of segments is the length of a queue of Mooncake's TCP transport; RDMA has none.
+    Mooncake's TCP transport hangs when its queue of segments is full. Other transports have no such queue, but Mooncake holds
+    Python's interpreter lock while it reads the list of segments.
 
     Raises:
         ConfigError: a single object is too much.
     """
-    most = settings.max_batch_bytes // size
-    if settings.protocol == "tcp":
-        room = settings.max_segments_in_flight // len(Kind)
-        most = min(most, room // segments, max(1, room // (segments + trailer)))
-    if most < 1:
+    room = settings.max_segments_in_flight // len(Kind)
+    most = min(settings.max_batch_bytes // size, max(1, room // (segments + trailer)))
+    if most < 1 or (settings.protocol == "tcp" and segments > room):
         raise ConfigError(
             field="transfer_mode",
             value="direct",

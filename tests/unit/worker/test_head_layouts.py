@@ -41,11 +41,12 @@ def test_a_device_copies_in_bounded_parts_the_same_bytes_as_a_host(form, monkeyp
     wanted = [4, 0, 3, 1, 2]
     out = torch.empty((5, layout.object_bytes), dtype=torch.uint8)
 
-    layout._gather_from_device(torch.tensor(wanted), out)
+    layout.via_buffer = True
+    layout.gather(wanted, out)
 
     assert all(torch.equal(row, expected_object(caches, b)) for row, b in zip(out, wanted, strict=True))
     by_host = torch.zeros_like(out)
-    layout.gather(wanted, by_host)
+    laid_out(caches).gather(wanted, by_host)
     assert torch.equal(by_host, out)
     untouched = expected_object(target, 4)
     laid_out(target).scatter([0, 1, 2, 3, 5], out)
@@ -73,3 +74,13 @@ def test_ranges_are_the_same_bytes_in_a_block_and_in_the_objects_of_other_sizes(
             assert read([address], [size]) == stored[offset : offset + size]
             moved += size
     assert moved == rank(2, 4).object_bytes
+
+
+@pytest.mark.parametrize("tokens_of_last_layer", [TOKENS, TOKENS // 2])
+def test_the_heads_of_an_object_by_layer_are_collected_for_its_checksum(tokens_of_last_layer):
+    caches = heads_outermost(1)
+    caches["l2"] = caches["l2"][:, :, :tokens_of_last_layer].contiguous()
+    layout = HeadsByLayer(laid_out(caches).layers, HEADS)
+    out = torch.empty((1, layout.object_bytes), dtype=torch.uint8)
+    layout.gather([4], out)
+    assert layout.heads_of(out[0].numpy()).tolist() == expected_object(caches, 4).view(HEADS, -1).tolist()

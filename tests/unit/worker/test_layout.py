@@ -2,6 +2,7 @@
 
 import ctypes
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 
 import pytest
 import torch
@@ -26,6 +27,7 @@ FORMS: dict[str, Callable[[str], Sequence[torch.Tensor]]] = {
     "padded blocks": lambda device: [filled((BLOCKS * 80 + 7,), device).as_strided((BLOCKS, 2, 32), (80, 32, 1), 7)],
     "kernel blocks": lambda device: [filled((BLOCKS * 2, 4, 8), device)],
     "two layers in one storage": lambda device: filled((2, BLOCKS, 8, 8), device).unbind(0),
+    "layers at unequal distances": lambda device: itemgetter(0, 1, 3, 2)(filled((4, BLOCKS, 8, 8), device)),
     "four byte items": lambda device: [filled((BLOCKS, 2, 4, 32), device).view(torch.float32)],
 }
 
@@ -88,15 +90,16 @@ def test_scatter_writes_the_blocks_and_not_a_byte_beside_them(form, device):
 def test_copies_of_a_device_take_a_bounded_part_of_its_memory(form, monkeypatch):
     caches, target = make_caches(form), make_caches(form)
     layout = CacheLayout.from_tensors(caches, BLOCKS)
-    monkeypatch.setattr("kvledger.worker.layout.DEVICE_BYTES", 2 * layout.object_bytes + 1)
-    wanted = torch.tensor([4, 0, 3, 1, 2])
-    out = torch.empty((5, layout.object_bytes), dtype=torch.uint8)
+    monkeypatch.setattr("kvledger.worker.layout.DEVICE_BYTES", 2 * (layout.object_bytes + 16) + 1)
+    wanted, loader = [4, 0, 3, 1, 2], CacheLayout.from_tensors(target, BLOCKS)
+    layout.via_buffer = loader.via_buffer = True
+    out = torch.empty((5, layout.object_bytes + 16), dtype=torch.uint8)[:, :-16]
 
-    assert [len(blocks) for blocks, _ in layout._pieces(wanted, out)] == [2, 2, 1]
-    layout._gather_from_device(wanted, out)
+    assert [len(on_device) for _, _, on_device in layout._pieces(wanted, out)] == [2, 2, 1]
+    layout.gather(wanted, out)
 
-    assert all(torch.equal(row, expected_object(caches, int(b))) for row, b in zip(out, wanted, strict=True))
-    CacheLayout.from_tensors(target, BLOCKS).scatter([0, 1, 2, 3, 5], out)
+    assert all(torch.equal(row, expected_object(caches, b)) for row, b in zip(out, wanted, strict=True))
+    loader.scatter([0, 1, 2, 3, 5], out)
     assert torch.equal(expected_object(target, 5), expected_object(caches, 2))
 
 
