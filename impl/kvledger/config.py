@@ -43,7 +43,7 @@ MOONCAKE_VARIABLES: Mapping[str, str] = {
 # The transports that some build of Mooncake's store has; the installed one is asked at start. Not among them: rpc_only,
 # which moves no bytes.
 PROTOCOLS: tuple[str, ...] = ("tcp", "rdma", "efa", "nvlink", "nvlink_intra", "barex", "ascend", "ub", "ubshmem")
-PROTOCOLS += ("hip", "musa", "maca", "cxl", "nvmeof", "sunrise_link")
+PROTOCOLS += ("hip", "musa", "maca", "cxl", "cxi", "nvmeof", "sunrise_link")
 
 # What Kubernetes puts into every pod for a Service whose name begins with "kvledger", as VARIABLE=VALUE.
 _SERVICE = re.compile(

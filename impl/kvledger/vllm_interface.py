@@ -26,9 +26,10 @@ NEEDED: Mapping[str, str] = {
         cache_dtype kv_cache_dtype_skip_layers prefix_caching_hash_algo enable_prefix_caching user_specified_block_size""",
     "vllm.config:ModelConfig": """
         architecture model_class_overrides quantization_config model_weights multimodal_config is_hybrid is_attention_free use_mla
-        get_sliding_window/1""",
+        get_sliding_window/1 enable_cumem_allocator""",
     "vllm.config:MultiModalConfig": "mm_processor_kwargs video_pruning_rate video_pruning_method mm_encoder_attn_dtype",
     "vllm.config:LoRAConfig": "lora_dtype target_modules enable_mixed_moe_lora_format",
+    "vllm.device_allocator.alloc_conf": "expandable_segments_enabled_from_env/0",
     "vllm.distributed.parallel_state": "get_pcp_group/0 get_pp_group/0 get_tensor_model_parallel_rank/0",
     "vllm.distributed.kv_events": "MEDIUM_CPU",
     "vllm.distributed.kv_events:BlockRemoved": "block_hashes group_idx medium locality ownership",

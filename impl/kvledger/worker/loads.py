@@ -7,12 +7,13 @@ from collections.abc import Callable, Sequence
 
 from kvledger.keys import Piece
 from kvledger.mooncake.codes import Code, is_indeterminate
-from kvledger.protocol import Result
+from kvledger.protocol import Breaker, Result
 from kvledger.worker.checksum import ENTRY_BYTES
-from kvledger.worker.context import Part
+from kvledger.worker.context import Part, RankContext
+from kvledger.worker.gpudirect import no_flush
 from kvledger.worker.head_layouts import HeadsByLayer
 from kvledger.worker.outcome import classify_get
-from kvledger.worker.staging import Slot
+from kvledger.worker.staging import Slot, StagingArea
 from kvledger.worker.transfer import Run, Transfer
 
 Place = Callable[[int, Piece, int], Sequence[tuple[int, int, int]]]
@@ -81,6 +82,12 @@ class DirectLoad(Load):
 
     touches_blocks = True
 
+    def __init__(
+        self, context: RankContext, breaker: Breaker, staging: StagingArea, flush: Callable[[], None] = no_flush
+    ) -> None:
+        super().__init__(context, breaker, staging)
+        self._flush = flush
+
     def _move(self, run: Run) -> None:
         run.fence.wait(self.context.fence_timeout_s)  # an earlier step may still write the target blocks
         super()._move(run)
@@ -96,6 +103,9 @@ class DirectLoad(Load):
             )
         else:
             raise TypeError(f"job {run.job.job_id} names shards, and {layout.describe()} has no known place for heads")
+        moving, run.moving = run.moving, True  # if the flush raises, writes may still reach the blocks
+        self._flush()
+        run.moving = moving
         run.outcome.prove(self._verified(run, part, batch, arrived, slot))
 
 

@@ -18,6 +18,7 @@ from kvledger.protocol import Breaker, Job, Kind, Result
 from kvledger.worker.context import RankContext
 from kvledger.worker.direct_store import DirectStore
 from kvledger.worker.fence import Fence
+from kvledger.worker.gpudirect import choose_flush
 from kvledger.worker.lanes import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread
 from kvledger.worker.loads import DirectLoad, StagedLoad
 from kvledger.worker.send_queue import SendQueue, SlotBatch
@@ -55,11 +56,12 @@ class TransferThreads:
     # -- who does what -------------------------------------------------------
 
     def _direct_stages(self) -> dict[Kind, list[Stage]]:
+        flush = choose_flush(self._context.device, self._settings.protocol)
         self.register_blocks()
         store = self.store = DirectStore(self._context, self._breaker(), self._trailers())
         # Over TCP a second lane would only share Mooncake's one queue of address ranges.
         lanes = 1 if self._settings.protocol == "tcp" else LOAD_LANES
-        self.loads = [DirectLoad(self._context, self._breaker(), self._trailers()) for _ in range(lanes)]
+        self.loads = [DirectLoad(self._context, self._breaker(), self._trailers(), flush) for _ in range(lanes)]
         return {
             Kind.STORE: [[self._job_lane("store", Kind.STORE, store.run)]],
             Kind.LOAD: [self._load_lanes()],

@@ -9,7 +9,9 @@ import torch
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.fence import Fence
+from kvledger.worker.gpudirect import choose_flush
 from kvledger.worker.loads import DirectLoad, StagedLoad
+from tests.support.cuda_driver import Driver
 from tests.unit.worker.ranks import HUNG, PASSED, Rank, before, objects
 
 BLOCKS = (5, 2, 7, 3)
@@ -46,6 +48,25 @@ def test_one_job_loads_both_formats_from_any_size(direct, writer, reader):
     rank.store.objects = objects(5, 7, 3, shards=writer) | objects(2, shards=writer, old=True)
     assert rank.load(old=frozenset({1})) == [(Result.DONE, ())]
     assert (rank.filled(), rank.faults.counts(), rank.staging.quarantined()) == (set(BLOCKS), {}, 0)
+
+
+@WRITERS
+def test_a_direct_load_flushes_after_each_get_and_before_its_report(writer):
+    rank, seen = Loader(True, writer), []
+    rank.lane = DirectLoad(
+        rank.context, rank.breaker, rank.staging, lambda: seen.append((rank.filled(), rank.reports()))
+    )
+    assert rank.load() == [(Result.DONE, ())]
+    assert seen == [({5, 2}, []), (set(BLOCKS), [])]
+
+
+def test_after_a_failed_flush_bytes_may_still_move(tmp_path):
+    rank, driver = Loader(True), Driver(tmp_path, flush_options=1)
+    flush = choose_flush(torch.device("cuda", 1), "rdma", driver.path)
+    rank.lane = DirectLoad(rank.context, rank.breaker, rank.staging, flush)
+    driver["flush_error"].value = 4
+    assert (Result.DONE, ()) not in rank.load()
+    assert rank.staging.quarantined() == 2
 
 
 @MODES
