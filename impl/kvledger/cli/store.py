@@ -122,20 +122,21 @@ def show(
             "memory_bytes": found.segment_bytes,
             "used_bytes": used,
             "owners": found.owners,
-            "processes": found.users,
-            "stays_s": found.stays_s,
+            "processes": found.users if found.takes_requests else None,
+            "stays_s": found.stays_s if found.takes_requests else None,
             "log": found.log or None,
         }
         console.print(json.dumps(values), markup=False)
         return
     users = ", ".join(str(pid) if pid else "one in another container" for pid in found.users)
+    used_by = f"processes {users}" if users else "nobody"
     after = "after the last of them" if users else "from now on"
     for name, value in {
         "address": found.master_address,
         "memory": f"{_readable(found.segment_bytes)}, {_readable(used)} used",
         "owners": found.owners or _UNKNOWN,
-        "used by": f"processes {users}" if users else "nobody",
-        "stays": f"{found.stays_s / 60:.0f} min {after}",
+        "used by": used_by if found.takes_requests else _UNKNOWN,
+        "stays": f"{found.stays_s / 60:.0f} min {after}" if found.takes_requests else _UNKNOWN,
         "log": found.log or "none: its folder cannot be written",
     }.items():
         console.print(f"{name:8} {value}", markup=False)

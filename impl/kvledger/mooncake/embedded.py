@@ -31,6 +31,7 @@ from pathlib import Path
 from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError, StoreError
 from kvledger.memory import SMALLEST_SEGMENT, check_segment, memory_available
+from kvledger.mooncake import earlier_daemon
 from kvledger.mooncake.daemon import NAME_IS_TAKEN
 from kvledger.mooncake.lease_socket import (
     LONGEST_LINE,
@@ -133,7 +134,10 @@ class EmbeddedStore:
     def stop(self, timeout_s: float = END_TIMEOUT_S) -> None:
         """End the daemon and its master now, whoever else uses them, and wait for that."""
         with self._lock, contextlib.suppress(OSError):
-            self._connection.sendall(to_line(Request(ask="stop")))
+            if self.info.takes_requests:
+                self._connection.sendall(to_line(Request(ask="stop")))
+            elif not _at_end(self._connection, 0.0):  # otherwise another process may have the daemon's id by now
+                earlier_daemon.stop(self._connection)
         ended = self.wait_ended(timeout_s)
         self.release()
         if not ended:
@@ -217,6 +221,12 @@ def resize_embedded(settings: Settings, segment_bytes: int, *, may_empty: bool =
     """
     if (found := show_embedded(settings)) is None:
         return None
+    if not found.takes_requests:
+        raise StoreError(
+            "resize",
+            None,
+            "an earlier release started this store, and its size is fixed; end it with `kvledger store stop`",
+        )
     request = Request(ask="resize", segment_bytes=segment_bytes, may_empty=may_empty)
     return _answer_of(settings, request, RESIZE_TIMEOUT_S + CLOSE_S * (found.owners or 0))
 
@@ -295,7 +305,8 @@ def _ask(directory: Path, request: Request, deadline: float) -> tuple[DaemonInfo
     """The daemon's answer, and the connection; None if none runs, or it ended meanwhile. Raises what it refuses with."""
     connection = _connect(directory, max(0.1, deadline - time.monotonic()))
     if connection is None:
-        return None
+        is_default = directory == Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
+        return earlier_daemon.join(None if is_default else directory)
     try:
         connection.sendall(to_line(request))
         line = _read_line(connection, deadline)

@@ -78,6 +78,8 @@ class DaemonInfo:
     """How long the store stays if nobody uses it from now on."""
     owners: int | None = None
     """The number of memory owners. The daemon of an earlier release does not send it."""
+    takes_requests: bool = True
+    """False for the daemon of `earlier_daemon.py`. Then `users` and `stays_s` are unknown."""
 
 
 def to_line(message: Request | DaemonInfo) -> bytes:

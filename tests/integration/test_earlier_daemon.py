@@ -1,0 +1,62 @@
+"""Today's code joins, shows and stops an embedded store that the code of b7d0c5a started."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from kvledger.cli.app import app
+from kvledger.config import load_settings
+from kvledger.errors import StoreError
+from kvledger.mooncake import embedded
+from kvledger.mooncake.installed import import_store
+from tests.support.processes import environment
+
+COMMIT = "b7d0c5a"
+OLD_ENGINE = """
+import os, sys
+from kvledger.config import load_settings
+from kvledger.mooncake.embedded import ensure_embedded
+store = ensure_embedded(load_settings({"global_segment_size": 16 << 20, "embedded_linger_s": 0}, os.environ))
+print(store.master_address, flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.skipif(hasattr(import_store(), "__path__"), reason="that commit finds the master only in Mooncake 0.3.13")
+@pytest.mark.parametrize("variable", ["KVLEDGER_EMBEDDED_DIR", "XDG_RUNTIME_DIR"])
+def test_the_store_outlives_the_old_engine_and_its_successor_is_of_today(
+    tmp_path_factory, monkeypatch, variable
+) -> None:
+    code, folder = tmp_path_factory.mktemp("old"), tmp_path_factory.mktemp("s")  # a socket's path must be short
+    archive = subprocess.run(
+        ["git", "archive", COMMIT, "impl"], cwd=Path(__file__).parents[2], capture_output=True, check=False
+    )
+    if archive.returncode:
+        pytest.skip(f"this checkout does not have commit {COMMIT}")
+    subprocess.run(["tar", "-x", "-C", code], input=archive.stdout, check=True)
+    monkeypatch.setattr(embedded, "_DEFAULT_DIRECTORY", str(folder / "default"))
+    monkeypatch.delenv("KVLEDGER_EMBEDDED_DIR", raising=False)
+    monkeypatch.setenv(variable, str(folder))
+    settings = load_settings({"global_segment_size": 16 << 20, "embedded_linger_s": 0}, {variable: str(folder)})
+
+    command, env = [sys.executable, "-c", OLD_ENGINE], environment(PYTHONPATH=str(code / "impl"))
+    with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as old:
+        assert old.stdout is not None
+        address = old.stdout.readline().strip()
+        lease = embedded.ensure_embedded(settings)
+    try:
+        assert lease.master_address == address
+        shown = json.loads(CliRunner().invoke(app, ["store", "show", "--json"]).stdout)
+        assert (shown["address"], shown["owners"], shown["processes"]) == (address, 1, None)
+        with pytest.raises(StoreError):
+            embedded.resize_embedded(settings, 64 << 20)
+        assert CliRunner().invoke(app, ["store", "stop"]).exit_code == 0
+        assert lease.wait_ended(30)
+        lease.renew(settings)
+        assert lease.info.takes_requests
+    finally:
+        lease.stop()
