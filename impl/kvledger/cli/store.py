@@ -47,8 +47,9 @@ def run(context: typer.Context, kv_transfer_config: TransferConfig = DEFAULT) ->
             lasts = f"lets it go: it ends {settings.embedded_linger_s:g} s after the last engine that uses it"
             with _owner(settings) as (address, owners, alive):
                 ending = "ends it" if settings.master_server_address else lasts
-                console.print(f"the store is up; its master is at {address}. Ctrl-C {ending}", markup=False)
-                console.print(f"memory owners: {owners or _UNKNOWN}", markup=False)
+                up = f"the store is up; its master is at {address}. Ctrl-C {ending}"
+                # One write, because a script may close the pipe after the first line.
+                console.print(f"{up}\nmemory owners: {owners or _UNKNOWN}", markup=False)
                 while signal.sigtimedwait(ends, LOOK_S) is None:
                     if not alive():
                         raise StoreError(
