@@ -7,7 +7,6 @@ The driver's libcuda is replaced by a library that reports no device. Everything
 """
 
 import argparse
-import fcntl
 import hashlib
 import re
 import shlex
@@ -17,22 +16,26 @@ import sys
 import tempfile
 from pathlib import Path
 
+from filelock import FileLock, Timeout
+
+from scripts import no_driver
+
 CACHE = Path(__file__).resolve().parents[1] / ".cache" / "mooncake"
 WHEEL = "mooncake-transfer-engine-cuda13"
 RUNTIME = "nvidia-cuda-runtime==13.*"
 PROGRAMS = ("gcc", "nm", "apt-get", "dpkg")
-NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE
 TIMEOUT_S = 600
+LOCK_TIMEOUT_S = 1800
 
 
 def search_paths(release: str) -> dict[str, Path]:
     """The folder to put first in each variable. Makes the environment if it is missing or outdated."""
     folder = CACHE / release
     packages, libraries, stamp = folder / "packages", folder / "libraries", folder / "stamp"
-    recipe = f"{sys.implementation.cache_tag} {hashlib.sha256(Path(__file__).read_bytes()).hexdigest()}"
+    sources = Path(__file__).read_bytes() + Path(no_driver.__file__).read_bytes()
+    recipe = f"{sys.implementation.cache_tag} {hashlib.sha256(sources).hexdigest()}"
     CACHE.mkdir(parents=True, exist_ok=True)
-    with open(CACHE / ".lock", "wb") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with FileLock(CACHE / ".lock", timeout=LOCK_TIMEOUT_S):
         if not stamp.exists() or stamp.read_text(encoding="ascii") != recipe:
             print(f"making {folder}: Mooncake {release} without a GPU", file=sys.stderr, flush=True)
             shutil.rmtree(folder, ignore_errors=True)
@@ -49,21 +52,12 @@ def _make(release: str, packages: Path, libraries: Path) -> None:
     libraries.mkdir()
     # kvledger finds the runtime by itself. Other users of Mooncake, such as vLLM's connector, do not.
     shutil.copy(next(packages.rglob("libcudart.so.13")), libraries)
+    no_driver.build(packages / "mooncake", libraries)
     with tempfile.TemporaryDirectory() as work:
-        _add_driver(packages, libraries, Path(work))
-        _add_mlx5(libraries, Path(work))
+        add_mlx5(libraries, Path(work))
 
 
-def _add_driver(packages: Path, libraries: Path, work: Path) -> None:
-    """Build a libcuda.so.1 with every function that the wheel calls."""
-    wanted = _run("nm", "-D", "--undefined-only", *(packages / "mooncake").rglob("*.so"))
-    names = sorted(set(re.findall(r"\bU (cu[A-Z]\w+)", wanted)))
-    source = work / "cuda.c"
-    source.write_text("".join(f"int {name}(void) {{ return {NO_DEVICE}; }}\n" for name in names), encoding="ascii")
-    _run("gcc", "-shared", "-fPIC", "-nostdlib", "-Wl,-soname,libcuda.so.1", "-o", libraries / "libcuda.so.1", source)
-
-
-def _add_mlx5(libraries: Path, work: Path) -> None:
+def add_mlx5(libraries: Path, work: Path) -> None:
     """apt gets package lists of its own, because the system's lists may be missing or outdated."""
     (work / "lists" / "partial").mkdir(parents=True)
     apt = ("apt-get", "-q", "-o", f"Dir::State::Lists={work / 'lists'}", "-o", f"Dir::Cache={work}")
@@ -86,7 +80,11 @@ def main() -> None:
     release = parser.parse_args().release
     if not re.fullmatch(r"\d+(\.\w+)+", release):
         parser.error(f"release = {release!r}: use a version such as 0.3.14")
-    for variable, folder in search_paths(release).items():
+    try:
+        paths = search_paths(release)
+    except Timeout as error:
+        sys.exit(f"another process has held {error.lock_file} for {LOCK_TIMEOUT_S} s; end that process, or try again")
+    for variable, folder in paths.items():
         # An empty entry at the end would add the current folder.
         print(f'export {variable}={shlex.quote(str(folder))}"${{{variable}:+:${variable}}}"')
 
