@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Protocol
 
 import torch
+from vllm.device_allocator.alloc_conf import expandable_segments_enabled_from_env
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
@@ -52,6 +53,8 @@ class Parts:
     connect_store: ConnectStore = MooncakeClient.connect
     record_fence: Callable[[torch.device], Fence] = record_fence
     scheduler_side: type[SchedulerSide] = SchedulerSide
+    self_tests: bool = True
+    """Whether ranks test the store at start. A harness that builds thousands of engines turns this off."""
 
 
 def on_embedded(parts: Parts, lease: EmbeddedStore, own: Settings) -> Parts:
@@ -120,6 +123,23 @@ def check_sleep_mode(settings: Settings, vllm_config: "VllmConfig", *, tells: bo
             value=settings.transfer_mode,
             remedy="direct transfers do not survive sleep mode with this vLLM; set transfer_mode to staged, install vLLM "
             "0.33 or later, or start without --enable-sleep-mode",
+        )
+
+
+def check_allocator(protocol: str, device_type: str, *, cumem: bool) -> None:
+    """For direct transfers: a network card keeps using the pages that were registered, also after PyTorch has remapped them.
+
+    vLLM refuses this only for PYTORCH_CUDA_ALLOC_CONF. Its `cumem` allocator does not use expandable segments.
+
+    Raises:
+        ConfigError: the KV cache may lie in expandable segments.
+    """
+    if protocol != "tcp" and device_type != "cpu" and not cumem and expandable_segments_enabled_from_env():
+        raise ConfigError(
+            field="transfer_mode",
+            value="direct",
+            remedy="PyTorch may remap the registered KV cache; set transfer_mode to staged, remove expandable_segments "
+            "from PYTORCH_ALLOC_CONF, or start with --enable-cumem-allocator",
         )
 
 
@@ -220,7 +240,7 @@ def make_rank_side(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeyS
         settings, segment_bytes=settings.rank_segment_bytes, buffer_bytes=settings.rank_buffer_bytes, name=f"rank{rank}"
     )
     try:
-        if rank == 0:
+        if rank == 0 and parts.self_tests:
             self_test(client, keys)
         return RankSide(
             settings=settings,

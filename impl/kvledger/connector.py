@@ -29,6 +29,7 @@ from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_ten
 from kvledger import vllm_compat
 from kvledger.assembly import (
     Parts,
+    check_allocator,
     check_sleep_mode,
     make_rank_side,
     make_scheduler_side,
@@ -59,6 +60,7 @@ from kvledger.place import Joined, Place, check_one_store, decided, settings_her
 from kvledger.plugin import share_vllm_logging
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.worker.rank_side import RankSide
+from kvledger.worker.selftest import batch_bytes, check_round_trip
 
 if TYPE_CHECKING:
     from prometheus_client.metrics import MetricWrapperBase as PromMetric
@@ -102,9 +104,10 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         try:
             self._check_failure_policy(settings)
             embedded = settings.embedded_store
+            self._self_test_bytes = batch_bytes(settings, self._plan.num_ranks)
             settings, parts = self._attach(settings)
             self._joined = Joined(settings.master_server_address, embedded, Place.here())
-            self._direct = settings.is_direct
+            self._direct, self._protocol = settings.is_direct, settings.protocol
             check_sleep_mode(settings, vllm_config, tells=vllm_compat.tells_of_sleep())
             keys = KeySpace(namespace="none")
             if not idle:
@@ -301,9 +304,14 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             if self._plan.core_unit:
                 check_copies(kv_caches, self._plan.num_blocks)
             if self._direct:
+                cumem = self._vllm_config.model_config.enable_cumem_allocator
                 for device_type in {tensor.device.type for layers in stored.values() for tensor in layers.values()}:
+                    check_allocator(self._protocol, device_type, cumem=cumem)
                     check_direct(device_type, installed_distribution())
             self.rank_side.register(stored, self._plan.num_blocks)
+            # Only vLLM 0.35 has `on_kv_cache_ready`. An extensible cache has its final memory here already (contract R-18).
+            if self.parts.self_tests and self.rank_side.threads is not None:
+                check_round_trip(self.rank_side.threads, self._self_test_bytes, self._protocol)
         except BaseException:
             self.shutdown()
             raise

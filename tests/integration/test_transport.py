@@ -5,6 +5,7 @@ import dataclasses
 import pytest
 import torch
 
+from kvledger.cli.stored import read_back
 from kvledger.errors import StoreError
 from kvledger.mooncake.client import MooncakeClient
 from tests.support.live import PROMPT, FaultyConnector, connect_faulty_store
@@ -47,3 +48,16 @@ def test_a_refused_registration_names_the_switch_for_gpu_memory(make_rank):
     with pytest.raises(StoreError) as caught:
         client.register(memory.data_ptr(), memory.nbytes)
     assert "WITH_NVIDIA_PEERMEM=0" in caught.value.remedy
+
+
+def test_objects_are_read_back_into_registered_memory(make_rank):
+    """RDMA needs that, and TCP does not notice. Mooncake refuses to register memory twice."""
+    client = make_rank().client
+
+    def get(_keys, pointers, sizes):
+        with pytest.raises(StoreError):
+            client.register(pointers[0][0], sizes[0][0])
+        return sizes[0]
+
+    client.get = get
+    assert read_back(client, {"a": 4096, "b": 4096}) == []

@@ -5,6 +5,7 @@ import logging
 from contextlib import contextmanager
 from types import SimpleNamespace
 
+import pytest
 import torch
 from vllm.config import KVTransferConfig, set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
@@ -14,7 +15,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiCo
 
 import kvledger.connector
 from kvledger import plugin
-from kvledger.assembly import Parts
+from kvledger.assembly import Parts, check_allocator
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.plugin import share_vllm_logging
 from kvledger_conformance.engine.compat import Shape, as_rank, make_config
@@ -147,3 +148,20 @@ def test_vllm_is_asked_for_heads_in_one_piece_where_direct_transfers_must_share_
 
     assert wanted(share_tp="on", transfer_mode="direct") == "LBHNC"
     assert wanted(share_tp="on") is wanted(transfer_mode="direct") is None
+
+
+def test_direct_rdma_refuses_memory_that_pytorch_may_remap(monkeypatch):
+    """vLLM itself reads only PYTORCH_CUDA_ALLOC_CONF. `meta` stands for a GPU."""
+    monkeypatch.setenv("PYTORCH_ALLOC_CONF", "expandable_segments:True")
+    direct = {"transfer_mode": "direct", "protocol": "rdma", "enable_lookup": False}
+    (child,) = multi_connector(monkeypatch, extra=direct).sub_connectors
+    with refuses("transfer_mode", "direct", naming="expandable_segments"):
+        child.register_kv_caches({"layer0": torch.zeros(15, 4, 8, device="meta")})
+
+
+@pytest.mark.parametrize(
+    ("protocol", "device", "cumem"), [("tcp", "cuda", False), ("rdma", "cpu", False), ("rdma", "cuda", True)]
+)
+def test_expandable_segments_are_allowed_where_no_registered_page_can_move(monkeypatch, protocol, device, cumem):
+    monkeypatch.setenv("PYTORCH_ALLOC_CONF", "expandable_segments:True")
+    check_allocator(protocol, device, cumem=cumem)

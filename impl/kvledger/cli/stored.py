@@ -82,9 +82,12 @@ def read_back(client: StoreClient, size_of: dict[str, int]) -> list[str]:
     """Keys of those objects that the store does not give back whole."""
     lost = []
     for key, size in size_of.items():
-        memory = (ctypes.c_char * size)()
-        if client.get([key], [[ctypes.addressof(memory)]], [[size]]) != [size]:
+        memory = (ctypes.c_char * max(1, size))()  # the master names no size for an object on disk
+        address = ctypes.addressof(memory)
+        client.register(address, len(memory))  # RDMA reads only into registered memory
+        if client.get([key], [[address]], [[size]]) != [size]:
             lost.append(key)
+        client.unregister(address)
     return lost
 
 

@@ -2,6 +2,7 @@
 
 A store whose master answers may still accept nothing, and a cache that never holds anything looks like a cold one. What
 is found here is found once per engine, with a remedy; what happens later is told by `observe/faults.py`.
+This test needs no KV cache, so `kvledger doctor` runs it too. `worker/selftest.py` tests the transfers of each rank.
 """
 
 import ctypes
@@ -25,10 +26,10 @@ OBJECT_BYTES = 4096
 MARK = "selftest-"
 """Stands behind the prefix in the keys of these objects."""
 
-_UNREACHABLE = (
+UNREACHABLE = (
     "the master answers, but this host does not reach the memory that it names: on the host of each memory owner, TCP ports "
     "15000 to 17000 must be open, and local_hostname an address that leads there from here, if it is set. Or some hosts use IPv6 "
-    "and others IPv4: set MC_USE_IPV6=1 in every process that joins the store, or in none"
+    "and others IPv4: set MC_USE_IPV6=1 in every process that joins the store, or in none. All processes need the same protocol"
 )
 _REMEDIES: dict[int, str] = {
     Code.SEGMENT_NOT_FOUND: "no process gives the store memory: start a memory owner, or set global_segment_size",
@@ -36,10 +37,15 @@ _REMEDIES: dict[int, str] = {
     "global_segment_size), or it is full and evicts nothing (make it larger)",
     Code.TENANT_QUOTA_EXCEEDED: "the tenant's quota is used up: raise it, or use another tenant_id",
     Code.TENANT_NOT_REGISTERED: "register the tenant with the master, or correct tenant_id",
-    Code.TRANSFER_FAIL: _UNREACHABLE,
+    Code.TRANSFER_FAIL: UNREACHABLE,
     Code.RPC_FAIL: "the master does not answer: see its log, and whether master_server_address is right",
     Code.RPC_TIMEOUT: "the master does not answer in time: see its log and the network",
 }
+
+
+def remedy_for(code: int) -> str:
+    """What an unexpected answer means at start, and what to do."""
+    return f"{describe(code)}; {_REMEDIES.get(code, 'see the logs of the master and of the memory owners')}"
 
 
 def self_test(client: StoreClient, keys: KeySpace, *, timeout_s: float = TIMEOUT_S) -> bool:
@@ -56,7 +62,7 @@ def self_test(client: StoreClient, keys: KeySpace, *, timeout_s: float = TIMEOUT
     thread.start()
     thread.join(timeout_s)
     if thread.is_alive():
-        raise StoreError(f"self-test ({attempt.step})", None, f"no answer within {timeout_s:g} s; {_UNREACHABLE}")
+        raise StoreError(f"self-test ({attempt.step})", None, f"no answer within {timeout_s:g} s; {UNREACHABLE}")
     if attempt.error is not None:
         raise attempt.error
     return attempt.stored
@@ -86,7 +92,7 @@ class _Attempt:
         except StoreError as error:
             self.error = error
         except Exception as error:  # noqa: BLE001 - the client may raise anything; `self_test` raises it
-            self.error = self._failure(None, f"{type(error).__name__}: {error!s:.300}; {_UNREACHABLE}")
+            self.error = self._failure(None, f"{type(error).__name__}: {error!s:.300}; {UNREACHABLE}")
             self.error.__cause__ = error
 
     def _steps(self, base: int) -> None:
@@ -125,8 +131,7 @@ class _Attempt:
             return
         if len(answer) != 1 or answer[0] >= 0:
             raise self._failure(None, f"answered {answer!r:.100} where [{wanted}] was due; use a supported Mooncake")
-        remedy = _REMEDIES.get(answer[0], "see the logs of the master and of the memory owners")
-        raise self._failure(answer[0], f"{describe(answer[0])}; {remedy}")
+        raise self._failure(answer[0], remedy_for(answer[0]))
 
     def _failure(self, code: int | None, remedy: str) -> StoreError:
         return StoreError(f"self-test ({self.step})", code, remedy)

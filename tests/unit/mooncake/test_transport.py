@@ -21,7 +21,7 @@ def write(path: Path, text: str = "") -> None:
 
 
 @pytest.fixture(autouse=True)
-def root(tmp_path, monkeypatch) -> Path:
+def root(tmp_path: Path, monkeypatch) -> Path:
     """A host with two working devices."""
     for number, name in enumerate(DEVICES):
         write(tmp_path / f"sys/class/infiniband/{name}/ports/1/state", "4: ACTIVE")

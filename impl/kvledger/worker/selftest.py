@@ -1,0 +1,203 @@
+"""A rank's self-test at start: one batch goes from the KV cache to the store and back.
+
+The batch uses the registered memory, the address ranges and the trailers of real jobs. It bypasses the ledger and the metrics.
+The KV cache must have its final memory, and no job or forward may run meanwhile.
+"""
+
+import logging
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+
+from kvledger.config import Settings
+from kvledger.errors import StoreError
+from kvledger.mooncake.codes import Code, describe, is_final, is_missing, is_no_space
+from kvledger.mooncake.selftest import MARK, RETRY_PAUSE_S, UNREACHABLE, remedy_for
+from kvledger.worker.context import Part
+from kvledger.worker.gpudirect import choose_flush
+from kvledger.worker.layout import CacheLayout
+from kvledger.worker.staging import Slot, StagingArea
+from kvledger.worker.threads import TransferThreads
+
+logger = logging.getLogger(__name__)
+
+TIMEOUT_S = 40.0
+"""For all calls to the store together. Mooncake itself gives up a call after 60 s."""
+DEAD_OWNER_S = 15.0
+"""A failed put is repeated for so long, because the master hands out the memory of a dead owner for 10 s."""
+MOST_BYTES = 8 << 20
+STORE_FRACTION = 1 / 64
+
+
+def batch_bytes(settings: Settings, ranks: int) -> int:
+    """How much one rank may put. In a full store, these bytes evict objects."""
+    if not settings.global_segment_size:  # other processes own the memory, and its size is unknown
+        return MOST_BYTES
+    per_rank = settings.global_segment_size // ranks if settings.embedded_store else settings.global_segment_size
+    return min(MOST_BYTES, int(per_rank * STORE_FRACTION))
+
+
+def check_round_trip(threads: TransferThreads, most_bytes: int, protocol: str, timeout_s: float = TIMEOUT_S) -> int:
+    """Store, load and compare about `most_bytes`, and at least one block of each cache group. Restores the blocks.
+
+    Returns how many blocks came back. A store may refuse or evict the objects: that costs only hits.
+
+    Raises:
+        StoreError: a transfer failed, took too long, or changed bytes. Bytes may still move, so the rank must not start.
+    """
+    context, deadline = threads.store.context, time.monotonic() + timeout_s
+    if context.device.type not in ("cpu", "cuda"):
+        logger.warning("kvledger rank %d: no self-test, because it cannot copy %s memory", context.rank, context.device)
+        return 0
+    layouts = context.layouts.values()
+    return sum(_RoundTrip(threads, layout, protocol, deadline).run(most_bytes // len(layouts)) for layout in layouts)
+
+
+@contextmanager
+def _slot(area: StagingArea, most: int) -> Iterator[Slot]:
+    slot = area.take(min(most, area.batch_objects), 0.0)
+    if slot is None:
+        raise StoreError("self-test (staging)", None, "no staging memory is free; run the self-test before any job")
+    try:
+        yield slot
+    finally:
+        area.give_back(slot)
+
+
+class _RoundTrip:
+    """The test of one cache group. Row i of every tensor and slot belongs to block `_blocks[i]` and key `_keys[i]`."""
+
+    def __init__(self, threads: TransferThreads, layout: CacheLayout, protocol: str, deadline: float) -> None:
+        self._threads = threads
+        self._context = threads.store.context
+        self._direct = threads.loads[0].touches_blocks
+        self._layout = layout
+        self._part = Part((), layout, self._context.checksum)
+        self._protocol = protocol
+        self._deadline = deadline
+        self._blocks: list[int] = []
+        self._keys: list[str] = []
+
+    def run(self, most_bytes: int) -> int:
+        layout = self._layout
+        most = min(layout.num_blocks, max(1, most_bytes // layout.object_bytes))
+        with _slot(self._threads.store.staging, most) as out, _slot(self._threads.loads[0].staging, most) as back:
+            count = min(len(out.rows), len(back.rows))
+            # Mooncake registers large memory in pieces, so the blocks are spread over the whole pool.
+            self._blocks = [layout.num_blocks - 1 - i * layout.num_blocks // count for i in range(count)]
+            prefix = f"{self._context.keys.prefix()}{MARK}{secrets.token_hex(8)}"
+            self._keys = [f"{prefix}-{block}" for block in self._blocks]
+            before = self._read_blocks()
+            try:
+                return self._store_and_load(out, back)
+            finally:
+                layout.scatter(self._blocks, before)
+                self._remove()
+
+    def _store_and_load(self, out: Slot, back: Slot) -> int:
+        # A new cache holds only zeros, so a transfer that moves nothing would pass without a pattern.
+        shape = (len(self._blocks), self._layout.object_bytes)
+        pattern = np.random.default_rng().integers(0, 256, shape, dtype=np.uint8)
+        self._layout.scatter(self._blocks, torch.from_numpy(pattern))
+        stored = self._store(out)
+        self._layout.scatter(self._blocks, torch.from_numpy(~pattern))
+        loaded = self._load(back, stored)
+        read = self._read_blocks().numpy()
+        bad_trailers = self._part.checksum.wrong(self._objects(back), self._keys)
+        if wrong := [row for row in loaded if row in bad_trailers or not np.array_equal(read[row], pattern[row])]:
+            raise self._failure("compare", None, f"{len(wrong)} blocks came back changed; do not use this store")
+        if not loaded:
+            logger.warning(
+                "kvledger rank %d: the store kept no block of the self-test, so transfers are untested; is the store full?",
+                self._context.rank,
+            )
+        return len(loaded)
+
+    def _store(self, slot: Slot) -> list[int]:
+        """Returns the rows that the store took. A refused put is not repeated, because each refusal makes the master evict."""
+        if not self._direct:
+            self._layout.gather(self._blocks, self._objects(slot)[:, : self._layout.object_bytes])
+        self._part.checksum.write(self._objects(slot), self._keys)
+        put, retry_until = self._context.client.put, time.monotonic() + DEAD_OWNER_S
+        codes = self._move("put", put, slot, list(range(len(self._keys))))
+        while (failed := [row for row in codes if codes[row] == Code.TRANSFER_FAIL]) and time.monotonic() < retry_until:
+            time.sleep(RETRY_PAUSE_S)
+            codes |= self._move("put", put, slot, failed)
+        for code in codes.values():
+            if code != 0 and not is_no_space(code):
+                raise self._failure("put", code, remedy_for(code))
+        return [row for row, code in codes.items() if code == 0]
+
+    def _load(self, slot: Slot, rows: list[int]) -> list[int]:
+        """Returns the rows that arrived."""
+        codes = self._move("get", self._context.client.get, slot, rows)
+        for code in codes.values():
+            if code != self._part.object_bytes and not _is_evicted(code):
+                raise self._failure("get", code if code < 0 else None, remedy_for(code))
+        if self._direct:
+            flush = choose_flush(self._layout.device, self._protocol)
+            flush()
+        else:
+            self._layout.scatter(self._blocks, self._objects(slot)[:, : self._layout.object_bytes])
+        return [row for row, code in codes.items() if code > 0]
+
+    def _remove(self) -> None:
+        """A failure is only logged: it must not hide an earlier error, and the master evicts the objects some day."""
+        try:
+            codes = self._call("remove", lambda: self._context.client.remove(self._keys))
+            problems = [describe(code) for code in codes if code not in (0, Code.OBJECT_NOT_FOUND)]
+        except StoreError as error:
+            problems = [str(error)]
+        if problems:
+            logger.warning("kvledger: objects of the self-test stay in the store: %s", problems[0])
+
+    def _move(self, step: str, operation: Callable[..., list[int]], slot: Slot, rows: list[int]) -> dict[int, int]:
+        """Put or get these rows in one call. Returns the answer for each row."""
+        if self._direct:
+            pointers, sizes = self._part.segments(self._blocks, slot)
+        else:
+            pointers = [slot.pointer(row) for row in range(len(self._blocks))]
+            sizes = [[self._part.object_bytes]] * len(pointers)
+        arguments = [[column[row] for row in rows] for column in (self._keys, pointers, sizes)]
+        return dict(zip(rows, self._call(step, lambda: operation(*arguments)), strict=True))
+
+    def _call(self, step: str, call: Callable[[], list[int]]) -> list[int]:
+        """Call the store in another thread, because a call may never return. That thread keeps the memory alive."""
+        answer: Future[list[int]] = Future()
+
+        def run() -> None:
+            try:
+                answer.set_result(call())
+            except Exception as error:  # noqa: BLE001 - the client may raise anything; `result` raises the failure
+                answer.set_exception(self._failure(step, None, f"{error!r:.300}; {UNREACHABLE}"))
+
+        threading.Thread(target=run, name="kvledger-selftest", daemon=True).start()
+        # After a timeout, `remove` still gets a second.
+        if not wait([answer], max(1.0, self._deadline - time.monotonic())).done:
+            raise self._failure(step, None, f"no answer in time; {UNREACHABLE}")
+        return answer.result()
+
+    def _objects(self, slot: Slot) -> torch.Tensor:
+        return slot.rows[: len(self._blocks), : self._part.object_bytes]
+
+    def _read_blocks(self) -> torch.Tensor:
+        rows = torch.empty((len(self._blocks), self._layout.object_bytes), dtype=torch.uint8, device="cpu")
+        self._layout.gather(self._blocks, rows)
+        return rows
+
+    def _failure(self, step: str, code: int | None, remedy: str) -> StoreError:
+        batch = f"rank {self._context.rank}, {len(self._blocks)} blocks of {self._layout.object_bytes} bytes"
+        advice = ". If `kvledger doctor` passes, set transfer_mode to 'staged'" if self._direct else ""
+        return StoreError(f"self-test ({step})", code, f"{batch}: {remedy}{advice}")
+
+
+def _is_evicted(code: int) -> bool:
+    """Whether a get failed only because the object has left the store's memory, or may have."""
+    gone = is_missing(code) or is_no_space(code) or code in (Code.LEASE_EXPIRED, Code.INVALID_REPLICA)
+    return gone and is_final(code)

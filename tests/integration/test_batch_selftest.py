@@ -1,0 +1,139 @@
+"""A rank's self-test moves a batch of KV blocks through a real store."""
+
+import contextlib
+import ctypes
+import threading
+
+import pytest
+import torch
+
+from kvledger.config import load_settings
+from kvledger.errors import StoreError
+from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.embedded import list_keys, running_embedded
+from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
+from kvledger.worker import selftest
+from kvledger.worker.selftest import MOST_BYTES, batch_bytes, check_round_trip
+from tests.support import ranks
+
+MIB = 1 << 20
+BATCH = (256 << 10) // ranks.OBJECT_BYTES
+both_modes = pytest.mark.parametrize("mode", ["staged", "direct"])
+
+
+@pytest.fixture
+def rank(make_rank, store, mode):
+    """Whatever the test does, the blocks are unchanged afterwards and no object stays."""
+    made = make_rank(seed=1, transfer_mode=mode)
+    before = {name: cache.clone() for name, cache in made.caches.items()}
+    yield made
+    assert all(torch.equal(before[name], cache) for name, cache in made.caches.items())
+    assert not [key for key in list_keys(store.metrics_port) if MARK in key]
+
+
+def failure(rank, **options) -> tuple[str, int | None]:
+    with pytest.raises(StoreError) as caught:
+        check_round_trip(rank.threads, MOST_BYTES, "tcp", **options)
+    return caught.value.operation, caught.value.code
+
+
+@both_modes
+def test_a_batch_has_the_ranges_of_a_real_job_and_is_not_counted(rank, mode):
+    put, ranges = rank.client.put, []
+
+    def counting(keys, pointers, sizes):
+        ranges.append([len(one) for one in pointers])
+        return put(keys, pointers, sizes)
+
+    rank.client.put, rank.side.meter.on = counting, True
+    assert check_round_trip(rank.threads, MOST_BYTES, "tcp") == BATCH
+    assert ranges == [[ranks.LAYERS + 1 if mode == "direct" else 1] * BATCH]
+    assert check_round_trip(rank.threads, 1, "tcp") == 1
+    assert not rank.side.meter.take({})
+
+
+@both_modes
+def test_wrong_bytes_are_found(rank):
+    get = rank.client.get
+    for end in (0, -1):  # KV, then the trailer's tag
+
+        def flipping(keys, pointers, sizes, end=end):
+            answer = get(keys, pointers, sizes)
+            ctypes.c_uint8.from_address(pointers[-1][end] + (sizes[-1][end] - 16 if end else 0)).value ^= 1
+            return answer
+
+        rank.client.get = flipping
+        assert failure(rank) == ("self-test (compare)", None)
+
+
+@both_modes
+def test_every_rank_of_an_engine_notices_a_get_that_moves_nothing(engines, monkeypatch, mode):
+    get = MooncakeClient.get
+
+    def idle(client, keys, pointers, sizes):
+        if client.name == "rank1" and sizes != [[OBJECT_BYTES]]:
+            return [sum(size) for size in sizes]
+        return get(client, keys, pointers, sizes)
+
+    monkeypatch.setattr(MooncakeClient, "get", idle)
+    with pytest.raises(StoreError) as caught:
+        engines(ranks=2, transfer_mode=mode, integrity="off", enable_lookup=False)
+    assert caught.value.operation == "self-test (compare)"
+
+
+@pytest.mark.parametrize("mode", ["direct"])
+def test_a_call_that_fails_raises_or_hangs_stops_the_start(rank, monkeypatch):
+    monkeypatch.setattr(selftest, "DEAD_OWNER_S", 0.0)
+    rank.client.get = lambda keys, *_: [-800] * len(keys)
+    assert failure(rank) == ("self-test (get)", -800)
+    rank.client.put = rank.client.get
+    assert failure(rank) == ("self-test (put)", -800)
+    rank.client.put = lambda *_: 1 / 0
+    assert failure(rank) == ("self-test (put)", None)
+    over = threading.Event()
+    rank.client.put = lambda *_: over.wait(30)
+    assert failure(rank, timeout_s=0.0) == ("self-test (put)", None)
+    over.set()
+
+
+@both_modes
+def test_a_put_that_fails_once_and_an_evicted_object_do_not_stop_the_start(rank):
+    put = rank.client.put
+
+    def troubled(keys, pointers, sizes):
+        if len(keys) == 1:
+            return put(keys, pointers, sizes)
+        answer = [-800, *put(keys[1:], pointers[1:], sizes[1:])]
+        rank.client.remove([keys[1]])
+        return answer
+
+    rank.client.put = troubled
+    assert check_round_trip(rank.threads, MOST_BYTES, "tcp") == BATCH - 1
+
+
+def test_a_store_that_is_smaller_than_a_block_does_not_stop_the_start(tmp_path, keys):
+    with running_embedded(tmp_path, 16 * MIB) as small:
+        rank = ranks.Rank(
+            small,
+            keys,
+            layers=1,
+            shape=(1, 5 * MIB),
+            transfer_mode="direct",
+            staging_bytes="64MiB",
+            max_batch_bytes="32MiB",
+        )
+        with contextlib.closing(rank.side):
+            assert check_round_trip(rank.threads, MOST_BYTES, "tcp") == 0
+
+
+@pytest.mark.parametrize(
+    ("extra", "expected"),
+    [
+        ({}, 8 * MIB),
+        ({"global_segment_size": "256MiB"}, MIB),
+        ({"global_segment_size": "256MiB", "master_server_address": "127.0.0.1:1"}, 4 * MIB),
+        ({"mode": "standalone-store", "master_server_address": "127.0.0.1:1"}, 8 * MIB),
+    ],
+)
+def test_four_ranks_take_a_small_part_of_the_store(extra, expected):
+    assert batch_bytes(load_settings(extra, {}), 4) == expected
