@@ -24,4 +24,4 @@ class DrivenConnector(MooncakeLedgerConnector):
 
 def drive(clock: Any) -> None:
     """The next engine's connectors measure time by `clock`."""
-    DrivenConnector.parts = Parts(clock=clock, record_fence=StreamFence)  # type: ignore[arg-type]
+    DrivenConnector.parts = Parts(clock=clock, record_fence=StreamFence, self_tests=False)  # type: ignore[arg-type]
