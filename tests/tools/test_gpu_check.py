@@ -1,0 +1,145 @@
+"""scripts/gpu-check.sh on a CPU: its checks notice wrong code, a broken part costs no other figure, and the pack is complete."""
+
+import contextlib
+import importlib.metadata
+import json
+import os
+import subprocess
+import sys
+import venv
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from kvledger.mooncake.embedded import list_keys
+from kvledger.worker.fence import Fence
+from kvledger.worker.gpudirect import Gpu
+from scripts.gpu_check import copies, decode, fence, pack, ranks, run, unpack
+from scripts.gpu_check.caches import ORDERS, Cache
+from scripts.gpu_check.figures import figure
+from tests.support.cuda_driver import Driver
+
+CPU = torch.device("cpu")
+SCRIPT = unpack.ROOT / "scripts/gpu-check.sh"
+
+
+def figures(output: str, name: str, *fields: str) -> list[tuple[Any, ...]]:
+    lines = map(json.loads, output.splitlines())
+    return [tuple(line.get(field) for field in fields) for line in lines if line["figure"] == name]
+
+
+@pytest.mark.parametrize("mode", ["staged", "direct"])
+def test_blocks_are_wrong_without_the_fence_and_right_with_it(mode, capsys):
+    fence.check(CPU, mode)
+    seen = figures(capsys.readouterr().out, "fence", "fenced", "wrong_blocks", "status")
+    assert seen == [(True, 0, "ok")] * 2 + [(False, 16, "ok")] * 2 + [(None, None, "needs a GPU")]
+
+
+def test_a_fence_that_does_not_wait_fails_the_check(monkeypatch, capsys):
+    monkeypatch.setattr(Fence, "wait", lambda *_: None)
+    fence.check(CPU, "staged")
+    assert figures(capsys.readouterr().out, "fence", "wrong_blocks", "status")[:2] == [(16, "failed")] * 2
+
+
+def test_the_decode_loop_has_the_traffic_that_it_names(monkeypatch, capsys):
+    monkeypatch.setitem(decode.STEPS, "cpu", 5)
+    decode.measure(CPU, "staged", ["BLHNC"])
+    output = capsys.readouterr().out
+    speeds = figures(output, "decode", "beside", "store_gb_s", "load_gb_s")
+    assert [beside for beside, stores, _ in speeds if stores] == ["stores", "both"]
+    assert [beside for beside, _, loads in speeds if loads] == ["loads", "both"]
+    assert figures(output, "round_trip", "wrong_blocks") == [(0,)]
+
+
+def test_the_traffic_does_not_fill_the_store():
+    with (
+        ranks.running_store(CPU) as store,
+        contextlib.closing(ranks.Rank(store, Cache(CPU, "BLHNC", 2), "staged")) as rank,
+    ):
+        ended = rank.run(ranks.store_job([0, 1]))
+        before = set(list_keys(store.metrics_port))
+        rank.remove_stored(ended)
+        assert len(before - set(list_keys(store.metrics_port))) == 2
+
+
+@pytest.mark.parametrize("heads", [1, 2])
+def test_a_copy_into_the_wrong_blocks_fails_the_check(heads):
+    case = copies.Case(CPU, "LBNHC", "fp8", heads, blocks=3)
+    assert case.round_trip(case.layout.gather, case.layout.scatter)["status"] == "ok"
+    results = case.round_trip(case.layout.gather, lambda ids, rows: case.layout.scatter(ids[::-1], rows))
+    assert (results["status"], results["wrong_blocks"]) == ("failed", 2)
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_the_batched_driver_copy_makes_the_same_objects_as_gather(tmp_path, order):
+    case = copies.Case(CPU, order, "bf16", heads=1, blocks=3)
+    assert copies.by_driver(case, Gpu(1, Driver(tmp_path).path), stream=1 << 40)["status"] == "ok"
+    by_driver = case.rows.clone()
+    case.layout.gather(case.ids, case.rows)
+    assert torch.equal(by_driver, case.rows)
+
+
+def test_an_exception_fails_only_its_figure(capsys):
+    for divisor in (0, 2):
+        with figure("x") as results:
+            results["value"] = 1 / divisor
+    assert figures(capsys.readouterr().out, "x", "status", "value") == [("failed", None), ("ok", 0.5)]
+
+
+@pytest.mark.parametrize(("end", "code"), [("kill -KILL $$", -9), ("sleep 600", None)])
+def test_a_part_that_dies_or_hangs_keeps_its_figures(capsys, end, code):
+    report = run.Report("cpu")
+    report.run("p", ["sh", "-c", f"""echo noise; echo '{{"figure": "x", "status": "ok"}}'; {end}"""], os.environ, 2.0)
+    output = capsys.readouterr().out
+    assert (figures(output, "x", "part"), figures(output, "part", "exit_code")) == ([("p",)], [(code,)])
+    assert report.counts == {"ok": 1, "failed": 1}
+
+
+def script(path: Path, *arguments: str | Path, python: str | Path = sys.executable) -> subprocess.CompletedProcess[str]:
+    variables = {**os.environ, "PYTHON": str(python), "PYTHONPATH": ""}
+    return subprocess.run(
+        ["bash", path, *arguments], env=variables, capture_output=True, text=True, check=False, timeout=480
+    )
+
+
+def test_the_run_goes_on_after_a_part_has_failed(tmp_path):
+    with zipfile.ZipFile(tmp_path / "broken.whl", "w") as wheel:
+        wheel.writestr("torch.py", "raise SystemExit(5)")
+    ended = script(SCRIPT, "--wheels", tmp_path)
+    assert figures(ended.stdout, "part", "part", "exit_code") == [(part, 5) for part in run.PARTS]
+    assert (ended.returncode, figures(ended.stdout, "summary", "status")) == (1, [("failed",)])
+
+
+def test_a_pack_above_64_mib_is_refused(tmp_path):
+    (made := tmp_path / "made").mkdir()
+    (made / "small").write_bytes(b"x")
+    with open(made / "large", "wb") as file:
+        file.truncate(64 << 20)
+    with pytest.raises(SystemExit):
+        pack.deliver(made, tmp_path / "pack")
+    assert not (tmp_path / "pack").exists()
+
+
+def test_a_pack_for_another_python_is_refused(tmp_path):
+    (tmp_path / "some.whl").touch()
+    (tmp_path / unpack.MANIFEST).write_text('{"python": "3.9"}')
+    with pytest.raises(SystemExit, match=r"3\.9"):
+        unpack.unpack(tmp_path, tmp_path)
+
+
+@pytest.mark.deep
+def test_the_pack_runs_where_only_torch_is_installed(tmp_path):
+    version = "{}.{}".format(*sys.version_info)
+    packed = script(SCRIPT, "--pack", tmp_path / "pack", version)
+    assert packed.returncode == 0, packed.stderr
+    venv.create(tmp_path / "bare", symlinks=True)
+    for package in map(importlib.metadata.distribution, ("torch", "typing_extensions", "sympy", "mpmath")):
+        for name in {file.parts[0] for file in package.files or ()} - {"..", "__pycache__"}:
+            (tmp_path / f"bare/lib/python{version}/site-packages" / name).symlink_to(str(package.locate_file(name)))
+    ended = script(tmp_path / "pack/gpu-check.sh", "--cpu", "--only=fence,tests", python=tmp_path / "bare/bin/python")
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    loaded = {Path(path).parts[-2:] for (paths,) in figures(ended.stdout, "mooncake", "libraries") for path in paths}
+    assert loaded == {("libraries", name) for name in ("libcurl.so.4", "libibverbs.so.1", "libnuma.so.1")}
