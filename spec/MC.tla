@@ -49,7 +49,7 @@ Copied == TRUE                                   \* staged stores
 Away == TRUE                                     \* outages
 Beside == TRUE                                   \* loads of another connector
 Anything == TRUE                                 \* what a get may return
-AnyTime == TRUE                                  \* arrivals, aborts and polls
+AnyTime == TRUE                                  \* arrivals, aborts, polls and abandoned loads
 FullSteps == {FALSE}
 AnySteps == {TRUE, FALSE}
 
@@ -89,6 +89,9 @@ CopyFair ==                                              \* blocks are copied, o
   \A k \in Ranks : WF_vars(\E j \in JobIds : \/ RankCopied(k, j) \/ (rk[k][j].st = "running" /\ RankExpire(k, j))
                                            \/ \E R \in SUBSET Idx : RankStart(k, j, R))
 StagedStallSpec == Spec /\ CoreFair /\ CopyFair
+AbandonFair ==                                           \* a late load is dropped or abandoned; no quarantine need ever end
+  \A k \in Ranks : SF_vars(\E j \in JobIds : RankDrop(k, j) \/ \E s \in Slots : RankAbandon(k, j, s))
+AbandonSpec == Spec /\ CoreFair /\ AbandonFair
 
 -----------------------------------------------------------------------------
 (* Simulation.  TLC gives each enabled action the same chance, so a fault or an abort would end nearly every job.
@@ -186,5 +189,8 @@ OverEarly == {j \in JobIds : Complete(j) /\ \E s \in InFlight \ {1} : j \in pipe
 Never_StoreReportedEarly == ~\E j \in OverEarly : StoreOf(j) /\ BadOf(j) = {}
 Never_LoadReportedEarly == ~\E j \in OverEarly : ~StoreOf(j) /\ BadOf(j) = {}
 Never_FailureReportedEarly == ~\E j \in OverEarly : ~StoreOf(j) /\ BadOf(j) # {}
+Never_ComputedBesideLateWrite == \A t \in dma : WasAbandoned(t[2]) => full[job[t[2]].req] < Len(rp[job[t[2]].req])
+Never_AbandonedBehindHit == \A j \in Live : WasAbandoned(j) => 1 \in IdxOf(job[j].items)
+Never_AbandonedOnOneRank == \A j \in Live : WasAbandoned(j) => rst[job[j].req] # "loading"
 Never_CopiedWithReport == \A s \in InFlight : pipe[s].rep \cap pipe[s].cop = {}
 =============================================================================

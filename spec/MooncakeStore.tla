@@ -266,19 +266,25 @@ ResetRefused ==
    The oldest step is over on every rank.  All reports that its output carries are applied: a job that every rank has
    reported gives back its pins and returns failed blocks to its generation; a load that is over makes its request run
    with what arrived (its good prefix), or wait again if nothing did, or frees the blocks of an aborted one.
+   Core does not wait for the report of a rank that has abandoned the load.  The request then loses all its blocks, also its
+   local prefix, and waits again: with any computed token left it would compute into the targets (L-06).
    SIMPLIFIED policy "recompute" only; promotion to RUNNING happens here, not in the next schedule().                 *)
-LoadsOf(r) == {j \in JobIds : Complete(j) /\ job[j].kind = "load" /\ job[j].gen = rgen[r]}
+Answered(j) == Complete(j) \/ (IsAbandoned(j) /\ Ranks \subseteq ApplyCopied(j) \cup led[j].rep \cup Heard(j))
+LoadsOf(r) == {j \in JobIds : Answered(j) /\ job[j].kind = "load" /\ job[j].gen = rgen[r]}
 LastIdx(j) == Max(IdxOf(job[j].items))
 GoodEnd(j) ==                          \* of several groups core takes all of a load, or nothing
   IF BadOf(j) = {} THEN LastIdx(j) ELSE IF Sliding # {} THEN 0 ELSE Min(BadOf(j)) - 1
+Usable(j) == IF IsAbandoned(j) THEN 0 ELSE GoodEnd(j)
 Loaded(r) == rst[r] = "loading" /\ LoadsOf(r) # {}
-Arrived(r) == CHOOSE n \in {0} \cup Idx : \E j \in LoadsOf(r) : n = GoodEnd(j)
+Arrived(r) == CHOOSE n \in {0} \cup Idx : \E j \in LoadsOf(r) : n = Usable(j)
 Failing(r) == \E j \in LoadsOf(r) : BadOf(j) # {}
 NewFull(r) == IF Loaded(r) THEN Arrived(r) ELSE full[r]
 Restart(r) == Loaded(r) /\ Arrived(r) = 0                  \* nothing arrived and no local prefix: look up again
 Released(r) == Restart(r) \/ (rst[r] = "zombie" /\ LoadsOf(r) # {})
 StoredBy(j) == {x[3] : x \in {x \in job[j].items : x[1] \notin BadOf(j) /\ job[j].epoch = epoch}}
-LostBy(j) == IF job[j].kind = "load" THEN {x[3] : x \in {x \in job[j].items : x[1] \in BadOf(j)}} ELSE {}
+LostBy(j) ==                           \* an abandoned load forgets at once: by its report the blocks may be stored again
+  IF IsAbandoned(j) THEN {x[3] : x \in {x \in job[j].items : ApplyAbandoned(j)}}
+  ELSE IF job[j].kind = "load" THEN {x[3] : x \in {x \in job[j].items : x[1] \in BadOf(j)}} ELSE {}
 Completed == {j \in JobIds : Complete(j)}
 Releases(j) == Complete(j) \/ SourcesFree(j)   \* a job gives its pins back whatever its result, and when it is copied
 Told(k, j) == <<k, j>> \in pipe[1].rep
@@ -289,12 +295,15 @@ UpdateFromOutput ==
   /\ led' = [j \in JobIds |-> ApplyReport(j)]
   /\ job' = [j \in JobIds |-> IF AllGone(j) THEN NoJob ELSE job[j]]          \* a job that is over is forgotten
   /\ rk' = [k \in Ranks |-> [j \in JobIds |-> IF Told(k, j) THEN [rk[k][j] EXCEPT !.st = "gone", !.bad = {}] ELSE rk[k][j]]]
-  /\ ref' = [b \in Blocks |-> ref[b] - Cardinality({j \in JobIds : Releases(j) /\ b \in led[j].held})
+  /\ ref' = [b \in Blocks |-> ref[b] + Cardinality({j \in JobIds : b \in Reserves(j)})
+                                     - Cardinality({j \in JobIds : Releases(j) /\ b \in led[j].held \cup Reserves(j)})
                                      - Cardinality({r \in Reqs : Released(r) /\ b \in Range(tbl[r])})]
-  /\ known' = (known \cup UNION {StoredBy(j) : j \in Completed}) \ UNION {LostBy(j) : j \in Completed}
-  /\ trk' = [r \in Reqs |-> IF LoadsOf(r) # {} /\ trk[r].load = "pending" THEN LoadFinished(trk[r], ~Failing(r))
+  /\ known' = (known \cup UNION {StoredBy(j) : j \in Completed})
+              \ UNION {LostBy(j) : j \in {j \in JobIds : Complete(j) \/ ApplyAbandoned(j)}}
+  /\ trk' = [r \in Reqs |-> IF LosesLoad(trk[r]) THEN [trk[r] EXCEPT !.load = "tainted"]
+                             ELSE IF LoadsOf(r) # {} /\ trk[r].load = "pending" THEN LoadFinished(trk[r], ~Failing(r))
                              ELSE AfterReports(trk[r])]
-  /\ nohit' = [r \in Reqs |-> nohit[r] \/ (Failing(r) /\ rst[r] # "zombie")]
+  /\ nohit' = [r \in Reqs |-> nohit[r] \/ LosesLoad(trk[r]) \/ (Failing(r) /\ rst[r] # "zombie")]
   /\ full' = [r \in Reqs |-> IF Released(r) THEN 0 ELSE NewFull(r)]
   /\ tbl' = [r \in Reqs |-> IF Released(r) THEN NoTable ELSE tbl[r]]
   /\ rgen' = [r \in Reqs |-> IF Released(r) THEN 0 ELSE rgen[r]]
@@ -432,6 +441,18 @@ RankQuarantine(k, j) ==
   /\ Set(k, j, "quar", rk[k][j].bad \cup Moving(k, j))
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 
+(* ACTION  RankAbandon(k, j, s)           WHO rank k          CODE get_transfer_results -> rank.abandon; direct loads only
+   The load is in quarantine, or its call is late.  The output of step s tells core that the whole load has failed, and tells
+   the scheduler side that bytes may still move.  The job's life goes on, and its report calls every block bad.
+   SIMPLIFIED at any time, or never; the code abandons a load in quarantine as soon as vLLM asks for results.           *)
+HasAbandoned(k, j) == k \in led[j].cop \/ \E s \in Slots : <<k, j>> \in pipe[s].cop
+RankAbandon(k, j, s) ==
+  /\ Abandons /\ ~Staged /\ job[j].kind = "load" /\ rk[k][j].st \in {"running", "quar"} /\ ~HasAbandoned(k, j)
+  /\ pipe[s].on /\ (s = polled[k] + 1 \/ (Polls /\ s <= polled[k]))
+  /\ pipe' = [pipe EXCEPT ![s].cop = @ \cup {<<k, j>>}]
+  /\ Set(k, j, rk[k][j].st, IdxOf(job[j].items))
+  /\ UNCHANGED <<pipeRest, hooked, polled, fwd, mem, dma, store>>
+
 (* ACTION  RankExpire(k, j)               WHO clock of rank k CODE rank.expire: a quarantine is over, or a call never came back
    ASSUMPTION the bound is longer than any transfer outlives its call, or its limit: by then nothing moves.  Not needed of
    a staged store: a copy that ends after this is thrown away, and what moves out of a slot may do so.                *)
@@ -546,6 +567,7 @@ RankNext(k) ==
   \/ \E j \in JobIds : \/ RankDrop(k, j) \/ RankFinish(k, j) \/ RankQuarantine(k, j) \/ RankExpire(k, j) \/ RankCopied(k, j)
                        \/ \E R \in SUBSET Idx : RankStart(k, j, R)
                        \/ \E i \in Idx : RankCopySlot(k, j, i)
+                       \/ \E s \in Slots : RankAbandon(k, j, s)
 DmaNext(k) == \E j \in JobIds, i \in Idx : DmaMove(k, j, i) \/ DmaFail(k, j, i) \/ DmaAnything(k, j, i)
 
 Next == SchedulerNext \/ EnvironmentNext \/ \E k \in Ranks : RankNext(k) \/ DmaNext(k)

@@ -24,6 +24,7 @@ VARIABLES
   full,                \* <<b, x>>: block b counts as computed, with bytes x, for a request or in the prefix index
   reads,               \* per store job: <<b, x>>: block b, pinned, is to be stored under key x
   fills,               \* per load job: <<b, x>>: block b is to be filled with what is stored under x
+  reserved,            \* targets of abandoned loads: each has one reference that is no request's
   bad,                 \* per load job: blocks that are not known to have arrived on every rank
   life,                \* per rank and job, as far as the job's blocks go: queued, running, ready (untouched from now on), told
   put, get,            \* <<k, j, b, x>>: the bytes of block b are moving from or to rank k's memory
@@ -32,7 +33,7 @@ VARIABLES
   due, busy,           \* per rank: blocks whose bytes forwards sent to it are still to change; that they read or write
   mem, slot,           \* per rank: bytes of a block, once all forwards sent so far have run; of a slot
   poison               \* <<k, x>>: rank k has put other bytes under x, with a valid checksum
-ivars == <<own, ref, full, reads, fills, bad, life, put, get, send, fetch, due, busy, mem, slot, poison>>
+ivars == <<own, ref, full, reads, fills, bad, life, put, get, send, fetch, due, busy, mem, slot, poison, reserved>>
 
 Pairs == Blocks \X Bytes
 Moves == Ranks \X JobIds \X Blocks \X Bytes
@@ -45,7 +46,7 @@ Awaited(b) == \E j \in JobIds : In(b, fills[j])             \* a load's target
 Loading(r) == \E b \in own[r] : Awaited(b)
 
 IInit ==
-  /\ own = [r \in Reqs |-> {}] /\ ref = [b \in Blocks |-> 0] /\ full = {}
+  /\ own = [r \in Reqs |-> {}] /\ ref = [b \in Blocks |-> 0] /\ full = {} /\ reserved = {}
   /\ reads = [j \in JobIds |-> {}] /\ fills = [j \in JobIds |-> {}] /\ bad = [j \in JobIds |-> {}]
   /\ life = [k \in Ranks |-> [j \in JobIds |-> "queued"]] /\ put = {} /\ get = {} /\ send = {} /\ fetch = {}
   /\ due = [k \in Ranks |-> {}] /\ busy = [k \in Ranks |-> {}]
@@ -71,7 +72,7 @@ NewPins(b) == {j \in JobIds : In(b, reads'[j]) /\ ~In(b, reads[j])}
 Worse == bad' \in [JobIds -> SUBSET Blocks] /\ \A j \in JobIds : bad[j] \subseteq bad'[j]
 Idle(b) == \A k \in Ranks : b \notin busy[k]
 Schedule(r) ==
-  /\ UNCHANGED <<fills, bad, life, put, get, send, fetch, slot, poison>>
+  /\ UNCHANGED <<fills, bad, life, put, get, send, fetch, slot, poison, reserved>>
   /\ ~Loading(r) /\ Gains(r)
   /\ due' \in [Ranks -> SUBSET Blocks] /\ \A k \in Ranks : \A b \in due'[k] : b \in due[k] \/ Filling(r, b)
   /\ busy' \in [Ranks -> SUBSET Blocks] /\ \A k \in Ranks : \A b \in busy'[k] : b \in busy[k] \/ b \in own'[r]
@@ -86,7 +87,7 @@ Schedule(r) ==
 (* r waits for a load (AdmitLoad) into blocks that were free, that no forward sent before still reads or writes,
    and that count for nobody as anything.                                                                                   *)
 AdmitLoad(r, j) ==
-  /\ UNCHANGED <<reads, bad, life, put, get, send, fetch, due, busy, mem, slot, poison>>
+  /\ UNCHANGED <<reads, bad, life, put, get, send, fetch, due, busy, mem, slot, poison, reserved>>
   /\ Unused(j) /\ Gains(r)
   /\ full' \in SUBSET full
   /\ fills' \in [JobIds -> SUBSET Pairs] /\ fills' = [fills EXCEPT ![j] = fills'[j]]
@@ -97,7 +98,7 @@ AdmitLoad(r, j) ==
 (* r loses its blocks (Preempt, PreemptForSpace, Finish, Abort), or some of them (SlideOut), not while a load fills them. *)
 Gone(r, b) == b \in own[r] /\ b \notin own'[r]
 Lose(r) ==
-  /\ UNCHANGED <<reads, fills, bad, life, put, get, send, fetch, due, busy, mem, slot, poison>>
+  /\ UNCHANGED <<reads, fills, bad, life, put, get, send, fetch, due, busy, mem, slot, poison, reserved>>
   /\ ~Loading(r)
   /\ own' \in [Reqs -> SUBSET Blocks] /\ own' = [own EXCEPT ![r] = own'[r]] /\ own'[r] \subseteq own[r]
   /\ full' \in SUBSET full
@@ -105,7 +106,7 @@ Lose(r) ==
 
 (* What counted as computed does so no more (Reset, ResetRefused); an object goes (Evict). *)
 Forget ==
-  /\ UNCHANGED <<own, ref, reads, fills, bad, life, put, get, send, fetch, due, busy, mem, slot>>
+  /\ UNCHANGED <<own, ref, reads, fills, bad, life, put, get, send, fetch, due, busy, mem, slot, reserved>>
   /\ full' \in SUBSET full /\ poison' \in SUBSET poison
 
 -----------------------------------------------------------------------------
@@ -113,7 +114,7 @@ Forget ==
 
 (* RankForward: `mem` tells already what comes of it. *)
 Forward ==
-  /\ UNCHANGED <<own, ref, full, reads, fills, bad, life, put, get, send, fetch, mem, slot, poison>>
+  /\ UNCHANGED <<own, ref, full, reads, fills, bad, life, put, get, send, fetch, mem, slot, poison, reserved>>
   /\ due' \in [Ranks -> SUBSET Blocks] /\ \A k \in Ranks : due'[k] \subseteq due[k]
   /\ busy' \in [Ranks -> SUBSET Blocks] /\ \A k \in Ranks : busy'[k] \subseteq busy[k]
 
@@ -122,7 +123,7 @@ Become(k, j, from, to) == life[k][j] = from /\ life' = [life EXCEPT ![k][j] = to
 (* RankStart: a store behind its compute fence; for what the store refuses, and for what is staged, no put begins. *)
 FencePassed(k, j) == \A p \in reads[j] : p[1] \notin due[k]
 Start(k, j) ==
-  /\ UNCHANGED <<own, ref, full, reads, fills, send, fetch, due, busy, mem, slot, poison>>
+  /\ UNCHANGED <<own, ref, full, reads, fills, send, fetch, due, busy, mem, slot, poison, reserved>>
   /\ Become(k, j, "queued", "running") /\ FencePassed(k, j) /\ Worse
   /\ put' \in SUBSET Moves /\ \A t \in put' : t \in put \/ (t[1] = k /\ t[2] = j /\ <<t[3], t[4]>> \in reads[j])
   /\ get' = get \cup {<<k, j, p[1], p[2]>> : p \in fills[j]}
@@ -131,7 +132,7 @@ Start(k, j) ==
    still moves counts as bad.                                                                                              *)
 NothingMoves(k, j) == \A t \in put \cup get : ~(t[1] = k /\ t[2] = j)
 End(k, j) ==
-  /\ UNCHANGED <<own, ref, full, reads, fills, put, get, send, fetch, due, busy, mem, slot, poison>>
+  /\ UNCHANGED <<own, ref, full, reads, fills, put, get, send, fetch, due, busy, mem, slot, poison, reserved>>
   /\ Worse
   /\ \/ Become(k, j, "running", "ready") /\ NothingMoves(k, j)
      \/ Become(k, j, "queued", "ready") /\ \A p \in fills[j] : p[1] \in bad'[j]
@@ -141,7 +142,7 @@ End(k, j) ==
 Sent(k, s) == \E t \in send : t[1] = k /\ t[2] = s
 Fetched(k, s) == \E t \in fetch : t[1] = k /\ t[2] = s
 Copy(k, j) ==
-  /\ UNCHANGED <<own, ref, full, reads, fills, bad, put, get, fetch, due, busy, mem, poison>>
+  /\ UNCHANGED <<own, ref, full, reads, fills, bad, put, get, fetch, due, busy, mem, poison, reserved>>
   /\ Become(k, j, "running", "running") \/ (Become(k, j, "running", "ready") /\ NothingMoves(k, j))
   /\ slot' \in [Ranks -> [Slots -> Bytes]] /\ \A q \in Ranks, s \in Slots : Sent(q, s) => slot'[q][s] = slot[q][s]
   /\ send' \in SUBSET (Ranks \X Slots \X Bytes)
@@ -156,7 +157,7 @@ Passes(k, x, got) == \E y, z \in Bytes : Written(k, y, z) /\ y = x /\ z = got
 (* Staged loads: gets into slots that nothing is kept in begin and end, perhaps long after their job was given up; a slot that
    passes the check is kept until it is copied.                                                                             *)
 Fetch ==
-  /\ UNCHANGED <<own, ref, full, reads, fills, bad, life, put, get, due, busy, mem, poison>>
+  /\ UNCHANGED <<own, ref, full, reads, fills, bad, life, put, get, due, busy, mem, poison, reserved>>
   /\ fetch' \in SUBSET (Ranks \X Slots \X Bytes) /\ \A t \in fetch' : t \in fetch \/ ~Sent(t[1], t[2])
   /\ slot' \in [Ranks -> [Slots -> Bytes]] /\ \A k \in Ranks, s \in Slots : Fetched(k, s) \/ slot'[k][s] = slot[k][s]
   /\ send' \in SUBSET (Ranks \X Slots \X Bytes)
@@ -169,16 +170,16 @@ Fetch ==
 
 Stored(k, x, right) == poison' \in SUBSET (Ranks \X Bytes) /\ \A o \in poison' : o \in poison \/ (o = <<k, x>> /\ ~right)
 Put(t) ==
-  /\ UNCHANGED <<own, ref, full, reads, fills, life, get, send, fetch, due, busy, mem, slot>>
+  /\ UNCHANGED <<own, ref, full, reads, fills, life, get, send, fetch, due, busy, mem, slot, reserved>>
   /\ put' = put \ {t} /\ Worse /\ Stored(t[1], t[4], t[3] \notin due[t[1]] /\ mem[t[1]][t[3]] = t[4])
 Send(t) ==
-  /\ UNCHANGED <<own, ref, full, reads, fills, life, put, get, fetch, due, busy, mem>>
+  /\ UNCHANGED <<own, ref, full, reads, fills, life, put, get, fetch, due, busy, mem, reserved>>
   /\ send' = send \ {t} /\ Worse /\ Stored(t[1], t[3], slot[t[1]][t[2]] = t[3])
   /\ slot' \in [Ranks -> [Slots -> Bytes]] /\ \A u \in send' : slot'[u[1]][u[2]] = slot[u[1]][u[2]]
 
 (* A get writes any bytes into its target, and changes whatever a forward makes of it that uses it. *)
 Get(t) ==
-  /\ UNCHANGED <<own, ref, full, reads, fills, life, put, send, fetch, due, busy, slot, poison>>
+  /\ UNCHANGED <<own, ref, full, reads, fills, life, put, send, fetch, due, busy, slot, poison, reserved>>
   /\ get' = get \ {t} /\ Worse
   /\ mem' \in [Ranks -> [Blocks -> Bytes]]
   /\ \A k \in Ranks, b \in Blocks : mem'[k][b] = mem[k][b] \/ (k = t[1] /\ (b = t[3] \/ t[3] \in busy[t[1]]))
@@ -186,12 +187,13 @@ Get(t) ==
 
 (* The same out of a slot: a copy is not given up halfway. *)
 Scatter(t, s) ==
-  /\ UNCHANGED <<own, ref, full, reads, fills, bad, life, put, send, fetch, due, busy, slot, poison>>
+  /\ UNCHANGED <<own, ref, full, reads, fills, bad, life, put, send, fetch, due, busy, slot, poison, reserved>>
   /\ get' = get \ {t} /\ <<t[1], s, t[4]>> \in send
   /\ mem' = [mem EXCEPT ![t[1]][t[3]] = slot[t[1]][s]]
 
 (* UpdateFromOutput: reports are applied.  When every rank is through with a job's blocks, its pins are given back.  The request
-   of a load goes on with what has arrived, or loses its blocks (aborted, or nothing arrived).                              *)
+   of a load goes on with what has arrived, or loses its blocks (aborted, or nothing arrived).  Before its load is over, a
+   request loses only reserved targets (RankAbandon), and they stay reserved until then.                                    *)
 Over(j) == \A k \in Ranks : life'[k][j] = "told"
 Ended(b) == {j \in JobIds : In(b, reads[j]) /\ Over(j)}
 Losers(b) == {r \in Reqs : b \in own[r] /\ b \notin own'[r]}
@@ -202,11 +204,12 @@ Report ==
   /\ reads' = [j \in JobIds |-> IF Over(j) THEN {} ELSE reads[j]]
   /\ fills' = [j \in JobIds |-> IF Over(j) THEN {} ELSE fills[j]]
   /\ bad' \in [JobIds -> SUBSET Blocks] /\ \A j \in JobIds : Over(j) \/ bad[j] \subseteq bad'[j]
+  /\ reserved' \in SUBSET Blocks /\ \A j \in JobIds : \A p \in fills'[j] : p[1] \in reserved => p[1] \in reserved'
   /\ own' \in [Reqs -> SUBSET Blocks]
-  /\ \A r \in Reqs : own'[r] = own[r] \/ (own'[r] = {} /\ \A j \in JobIds : \A p \in fills'[j] : p[1] \notin own[r])
+  /\ \A r \in Reqs : own'[r] = own[r] \/ (own'[r] = {} /\ \A j \in JobIds : \A p \in fills'[j] : p[1] \notin own[r] \ reserved')
   /\ full' \in SUBSET Pairs
   /\ \A p \in full' : p \in full \/ \E j \in JobIds : Over(j) /\ p \in fills[j] /\ p[1] \notin bad[j]
-  /\ ref' = [b \in Blocks |-> ref[b] - Cardinality(Ended(b)) - Cardinality(Losers(b))]
+  /\ ref' = [b \in Blocks |-> ref[b] + Bit(b \in reserved') - Bit(b \in reserved) - Cardinality(Ended(b)) - Cardinality(Losers(b))]
 
 INext ==
   \/ \E r \in Reqs : Schedule(r)
@@ -227,12 +230,13 @@ ISpec == IInit /\ [][INext]_ivars
 
 -----------------------------------------------------------------------------
 (* The properties, as in MooncakeStoreProps.  The first is of all blocks that a rank may be reading, for a put or to copy them;
-   the target of a load is its request's alone.                                                                            *)
+   the target of a load has no references but its request's and its reservation.                                           *)
 Kept(k, b, x) == ref[b] > 0 /\ b \notin due[k] /\ \A p \in full : p[1] = b => p[2] = x
 PinnedNotFreed ==
   /\ \A t \in put : Kept(t[1], t[3], t[4])
   /\ \A k \in Ranks, j \in JobIds : life[k][j] = "running" => \A p \in reads[j] : Kept(k, p[1], p[2])
-TargetNotFreed == \A t \in get : ref[t[3]] = 1 /\ t[3] \notin busy[t[1]] /\ ~In(t[3], full)
+TargetNotFreed ==
+  \A t \in get : (ref[t[3]] = 1 \/ (ref[t[3]] = 2 /\ t[3] \in reserved)) /\ t[3] \notin busy[t[1]] /\ ~In(t[3], full)
 NoPoison == poison = {}
 NoWrongBytesUsed == \A k \in Ranks : Sound(k)
 
@@ -240,21 +244,21 @@ NoWrongBytesUsed == \A k \in Ranks : Sound(k)
 IndTypes ==
   /\ own \in [Reqs -> SUBSET Blocks] /\ ref \in [Blocks -> Nat] /\ full \subseteq Pairs
   /\ reads \in [JobIds -> SUBSET Pairs] /\ fills \in [JobIds -> SUBSET Pairs]
-  /\ bad \in [JobIds -> SUBSET Blocks]
+  /\ bad \in [JobIds -> SUBSET Blocks] /\ reserved \subseteq Blocks
   /\ life \in [Ranks -> [JobIds -> {"queued", "running", "ready", "told"}]]
   /\ put \subseteq Moves /\ get \subseteq Moves /\ send \subseteq Ranks \X Slots \X Bytes
   /\ fetch \subseteq Ranks \X Slots \X Bytes
   /\ due \in [Ranks -> SUBSET Blocks] /\ busy \in [Ranks -> SUBSET Blocks]
   /\ mem \in [Ranks -> [Blocks -> Bytes]] /\ slot \in [Ranks -> [Slots -> Bytes]] /\ poison \subseteq Ranks \X Bytes
-IndRefs == \A b \in Blocks : ref[b] = Cardinality(Owners(b)) + Cardinality(PinsOn(b))
+IndRefs == \A b \in Blocks : ref[b] = Cardinality(Owners(b)) + Cardinality(PinsOn(b)) + Bit(b \in reserved)
 IndFull == \A k \in Ranks : Sound(k)
 IndReads == \A k \in Ranks, j \in JobIds : \A p \in reads[j] : mem[k][p[1]] = p[2]      \* what is to be stored is right
 IndFence == \A k \in Ranks, j \in JobIds : life[k][j] = "running" => FencePassed(k, j)
 IndPut == \A t \in put : life[t[1]][t[2]] = "running" /\ <<t[3], t[4]>> \in reads[t[2]]
 IndSend == \A t \in send : slot[t[1]][t[2]] = t[3] /\ ~Fetched(t[1], t[2])
-IndFills ==       \* a load's targets are its request's alone, each once; no forward touches them, nobody counts on them
+IndFills ==       \* a load's targets are its request's alone or reserved, each once; no forward touches them, nobody counts on them
   \A j \in JobIds : \A p \in fills[j] :
-    /\ \E r \in Reqs : p[1] \in own[r]
+    /\ p[1] \in reserved \/ \E r \in Reqs : p[1] \in own[r]
     /\ \A q, r \in Reqs : p[1] \in own[q] /\ p[1] \in own[r] => q = r
     /\ Idle(p[1]) /\ ~In(p[1], full) /\ \A i \in JobIds : ~In(p[1], reads[i])
     /\ \A i \in JobIds : \A q \in fills[i] : q[1] = p[1] => i = j /\ q = p

@@ -63,10 +63,17 @@ Complete(j) == j \in Live /\ Count(j) = Cardinality(Ranks)
 ApplyCopied(j) == IF j \in Live THEN led[j].cop \cup {k \in Ranks : <<k, j>> \in pipe[1].cop} ELSE {}
 SourcesFree(j) == Staged /\ j \in Live /\ Ranks \subseteq ApplyCopied(j) \cup led[j].rep \cup Heard(j)
 
+(* ApplyAbandoned: the first rank says that it has abandoned load j.  The job takes a reference on every target, before core
+   takes the targets from the request.  The job stays open and keeps these references until every rank has reported.     *)
+IsAbandoned(j) == job[j].kind = "load" /\ ApplyCopied(j) # {}
+ApplyAbandoned(j) == IsAbandoned(j) /\ ~WasAbandoned(j)
+Reserves(j) == IF ApplyAbandoned(j) THEN BlocksOf(job[j].items) ELSE {}
+LosesLoad(t) == \E j \in JobIds : ApplyAbandoned(j) /\ job[j].gen = t.gen
+
 ApplyReport(j) ==
   IF Complete(j) THEN [NoLed EXCEPT !.st = "done"]
   ELSE [led[j] EXCEPT !.rep = @ \cup Heard(j), !.cnt = Count(j), !.bad = BadOf(j), !.cop = ApplyCopied(j),
-                      !.held = IF SourcesFree(j) THEN {} ELSE @]
+                      !.held = IF SourcesFree(j) THEN {} ELSE @ \cup Reserves(j)]
 
 (* Retry: failed blocks go back to the tracker of the generation that issued them, if it still stands; each MaxAttempts times.
    Where a rank says that the store was away, nothing is known about the blocks, and no attempt is used up.                *)

@@ -31,7 +31,7 @@ NoPoison == \A s \in Shards, x \in Keys : store[s][x] \in {NoObj, x}
    every rank, except where a step in flight is still to write it or a load has not been reported yet.  After a refused
    reset, or a load of another connector, core itself may go on with wrong bytes, until a reset succeeds.          *)
 Unsettled(b) == \/ \E s \in InFlight : \E x \in pipe[s].wr : x[1] = b
-                \/ \E j \in Live : job[j].kind = "load" /\ b \in BlocksOf(job[j].items)
+                \/ \E j \in Live : job[j].kind = "load" /\ ~WasAbandoned(j) /\ b \in BlocksOf(job[j].items)
 NoWrongBytesUsed ==
   mute \/ \A r \in Reqs : \A i \in {i \in 1..full[r] : tbl[r][i] # 0} :
             Unsettled(tbl[r][i]) \/ \A k \in Ranks : mem[k][tbl[r][i]] = Right(rp[r][i])
@@ -39,13 +39,14 @@ NoWrongBytesUsed ==
 (* Whatever a running request's layers will look at is in its table: of no group a part is missing behind a hit. *)
 HitIsWhole == \A r \in Reqs : rst[r] = "running" => \A i \in 1..full[r] : Seen(rp[r], i, full[r]) => tbl[r][i] # 0
 
-(* References are exact: a block has one reference per request that owns it and one per store job that reads it.
-   Too few: it is given away too early.  Too many: it is lost for ever.                                       *)
+(* References are exact: a block has one reference per request that owns it, one per store job that reads it, and one
+   per abandoned load that may write it.  Too few: it is given away too early.  Too many: it is lost for ever.     *)
 RefsExact ==
   \A b \in Blocks : ref[b] = Cardinality({r \in Reqs : b \in Range(tbl[r])})
                              + Cardinality({j \in JobIds : \E x \in job[j].items : /\ x[2] = b
                                                                                    /\ job[j].kind = "store"
                                                                                    /\ ReadBySome(j)})
+                             + Cardinality({j \in Live : WasAbandoned(j) /\ b \in BlocksOf(job[j].items)})
 
 (* Each rank's report of a job is counted exactly once, and a job counts as over only when every rank has reported. *)
 ReportedOnce ==
@@ -64,9 +65,9 @@ NoReportRefused ==
 BudgetKept == Cardinality(Pinned) <= MaxPinned
 
 (* Core is never told to wait for nothing: when has_pending_block_frees is true, reports still come in, and some block is
-   held by pins alone, so that a report to come gives it back.                                                         *)
+   held by pins alone, so that a report to come gives it back.  A quarantine is too long to wait for.                  *)
 NeverWaitsInVain ==
-  HasPendingBlockFrees => ~stalled /\ \E b \in Blocks : ref[b] > 0 /\ \A r \in Reqs : b \notin Range(tbl[r])
+  HasPendingBlockFrees => ~stalled /\ \E b \in Blocks \ Reserved : ref[b] > 0 /\ \A r \in Reqs : b \notin Range(tbl[r])
 
 (* A report of an older generation changes nothing for the generation that follows it: retries grow only by a job
    that this very generation has issued.                                                                         *)
@@ -125,7 +126,7 @@ TrackerCurrent ==
 
 (* A request that waits for a load has a load job that somebody will report. *)
 LoadHasJob == \A r \in Reqs : rst[r] \in {"loading", "zombie"} =>
-                Cardinality({j \in Live : job[j].kind = "load" /\ job[j].req = r}) = 1
+                Cardinality({j \in Live : job[j].kind = "load" /\ job[j].req = r /\ (WasAbandoned(j) => job[j].gen = rgen[r])}) = 1
 
 (* What is to be retried was issued, or at least looked at, before. *)
 RetryIssued == \A r \in Reqs : trk[r].retry \subseteq 1..trk[r].front

@@ -80,6 +80,7 @@ Siblings == FALSE    \* TRUE: a connector beside this one loads blocks within th
 Damages == FALSE     \* TRUE: a get may return anything and report success
 MidStep == FALSE     \* TRUE: requests arrive and are aborted while a step runs, also at Depth = 1 (vLLM 0.35)
 Polls == FALSE       \* TRUE: ranks are asked for reports between steps, too (vLLM 0.35)
+Abandons == FALSE    \* TRUE: a rank may tell core that a direct load has failed while its bytes still move
 
 (* Cache groups.  Each layer group of a model has blocks of its own; a prompt lists them all in the order in which they
    become full.  Sliding: hashes of blocks whose layers look back only so far, over the last Window of them (a recurrent
@@ -115,7 +116,7 @@ CoreTypes ==
                       /\ pipe[s].rd \subseteq Blocks \X Hashes                 \* blocks it reads
                       /\ pipe[s].jobs \subseteq JobIds                         \* the connector metadata
                       /\ pipe[s].rep \subseteq Ranks \X JobIds                 \* reports its output carries
-                      /\ pipe[s].cop \subseteq Ranks \X JobIds                 \* and who says that a job is copied
+                      /\ pipe[s].cop \subseteq Ranks \X JobIds                 \* and who says that a store is copied, a load abandoned
   /\ calm \in BOOLEAN
   /\ epoch \in 0..MaxEpoch
 SchedTypes ==
@@ -127,9 +128,9 @@ SchedTypes ==
                        /\ job[j].epoch \in 0..MaxEpoch
                        /\ job[j].items \subseteq Idx \X Blocks \X Hashes       \* (index, block, hash)
   /\ \A j \in JobIds : /\ led[j].st \in {"none", "live", "done"}
-                       /\ led[j].held \subseteq Blocks                         \* blocks pinned for this job
+                       /\ led[j].held \subseteq Blocks                         \* pinned by a store, reserved by an abandoned load
                        /\ led[j].rep \subseteq Ranks /\ led[j].cnt \in 0..(2 * Cardinality(Ranks))
-                       /\ led[j].cop \subseteq Ranks                          \* ranks that have copied its blocks
+                       /\ led[j].cop \subseteq Ranks                          \* ranks that have copied a store, abandoned a load
                        /\ led[j].bad \subseteq Idx \cup {NoStore}
   /\ known \subseteq Hashes
   /\ nohit \in [Reqs -> BOOLEAN]
@@ -168,7 +169,9 @@ BlockAt(j, i) == (CHOOSE x \in job[j].items : x[1] = i)[2]
 FreeBlocks == {b \in Blocks : ref[b] = 0}
 Live == {j \in JobIds : led[j].st = "live"}               \* some rank's report is still outstanding
 ReadBySome(j) == led[j].st = "live" /\ \E k \in Ranks : k \notin led[j].rep \cup led[j].cop    \* may still read its blocks
-Pinned == UNION {led[j].held : j \in Live}
+WasAbandoned(j) == job[j].kind = "load" /\ led[j].cop # {}
+Pinned == UNION {led[j].held : j \in {j \in Live : ~WasAbandoned(j)}}
+Reserved == UNION {led[j].held : j \in {j \in Live : WasAbandoned(j)}}      \* outside the budget: nobody can refuse them
 InFlight == {s \in Slots : pipe[s].on}
 Moving(k, j) == {i \in Idx : <<k, j, i>> \in dma}         \* indices of job j whose bytes may move on rank k
 InSlot(k, j, i) == rk[k][j].slot[i] # NoObj               \* they move out of a staging slot, not out of the block

@@ -35,7 +35,7 @@ Padded(s, d) == [i \in Idx |-> IF i \in DOMAIN s THEN s[i] ELSE d]
 Position(s, b) == CHOOSE i \in DOMAIN s : s[i] = b
 OwedFirst == owes = <<>>
 LoadsOf(gen) == {j \in JobIds : job[j].kind = "load" /\ job[j].gen = gen}
-StillLoading == {r \in Reqs : trk[r].gen # 0 /\ LoadsOf(trk[r].gen) \cap Live # {}}
+StillLoading == {r \in Reqs : trk[r].gen # 0 /\ \E j \in LoadsOf(trk[r].gen) \cap Live : ~WasAbandoned(j)}
 
 (* A block that a job still reads belongs to others only under the same hash; the target of a load belongs to nobody else.
    Older recordings may have loads within a step (sync): others could share their targets at once.                        *)
@@ -111,6 +111,11 @@ CopiedRules ==
    JobIsLive |-> Ev.job \in Live,
    RankIsKnown |-> Ev.rank + 1 \in Ranks,
    OnlyStoresAreCopied |-> Ev.job \in Live => job[Ev.job].kind = "store"]
+AbandonedRules ==
+  [OwedFirst |-> OwedFirst,
+   JobIsLive |-> Ev.job \in Live,
+   RankIsKnown |-> Ev.rank + 1 \in Ranks,
+   LoadAbandonedOnce |-> Ev.job \in Live => job[Ev.job].kind = "load" /\ ~WasAbandoned(Ev.job)]
 ReportRules ==
   LET j == Ev.job
       k == Ev.rank + 1
@@ -144,6 +149,7 @@ Rules == CASE Ev.action = "BeginGeneration" -> BeginRules
            [] Ev.action = "EmitLoad" -> LoadRules
            [] Ev.action = "EmitStore" -> StoreRules
            [] Ev.action = "ApplyCopied" -> CopiedRules
+           [] Ev.action = "ApplyAbandoned" -> AbandonedRules
            [] Ev.action = "ApplyReport" -> ReportRules
            [] Ev.action = "Release" -> ReleaseRules
            [] Ev.action = "Forget" -> ForgetRules
@@ -187,7 +193,7 @@ Store == LET T == Padded(Ev.table, 0)
 Freed(j, R) == led[j].held # {} /\ Ranks \subseteq R        \* R: ranks that do not read the job's blocks any more
 OwedRelease(j, R) == IF Freed(j, R) THEN <<[a |-> "Release", job |-> j, req |-> 0, what |-> led[j].held]>> ELSE <<>>
 Owed(j) ==
-  IF job[j].kind = "store" THEN OwedRelease(j, Ranks)
+  IF job[j].kind = "store" \/ WasAbandoned(j) THEN OwedRelease(j, Ranks)
   ELSE IF Bad(j) = {} THEN <<>>
   ELSE <<[a |-> "Forget", job |-> j, req |-> 0, what |-> {x[3] : x \in BadItems(j)}]>>
 After(j, r) ==       \* the tracker of r when job j is over
@@ -202,14 +208,15 @@ Apply ==
   LET j == Ev.job
       k == Ev.rank + 1
       over == Over(j, k)
+      through == Rep(j, k) \cup IF WasAbandoned(j) THEN {} ELSE led[j].cop
   IN
   /\ led' = [led EXCEPT ![j] = IF over THEN [NoLed EXCEPT !.st = "done"]
                                ELSE [@ EXCEPT !.rep = Rep(j, k), !.cnt = @ + 1, !.bad = Bad(j),
-                                              !.held = IF Freed(j, Rep(j, k) \cup led[j].cop) THEN {} ELSE @]]
+                                              !.held = IF Freed(j, through) THEN {} ELSE @]]
   /\ trk' = IF over THEN [r \in Reqs |-> After(j, r)] ELSE trk
   /\ known' = IF over /\ job[j].epoch = epoch THEN known \cup {x[3] : x \in job[j].items \ BadItems(j)} ELSE known
   /\ nohit' = IF over /\ job[j].kind = "load" /\ Bad(j) # {} /\ IsCurrent(j) THEN [nohit EXCEPT ![job[j].req] = TRUE] ELSE nohit
-  /\ owes' = IF over THEN Owed(j) ELSE OwedRelease(j, Rep(j, k) \cup led[j].cop)
+  /\ owes' = IF over THEN Owed(j) ELSE OwedRelease(j, through)
   /\ IF Restarts(j, k) THEN Gone(job[j].req) ELSE UNCHANGED <<tbl, rp>>
   /\ UNCHANGED <<nextJob, job, epoch, lastGen>>
 
@@ -220,6 +227,16 @@ Copied ==
   /\ led' = [led EXCEPT ![j].cop = C, ![j].held = IF Freed(j, led[j].rep \cup C) THEN {} ELSE @]
   /\ owes' = OwedRelease(j, led[j].rep \cup C)
   /\ UNCHANGED <<nextJob, job, trk, tbl, rp, known, epoch, nohit, lastGen>>
+
+Abandoned ==         \* the request loses its table; PinnedNotFreed keeps the targets out of every later table
+  LET j == Ev.job
+      r == job[j].req
+  IN
+  /\ led' = [led EXCEPT ![j].cop = {Ev.rank + 1}, ![j].held = BlocksOf(job[j].items)]
+  /\ owes' = <<[a |-> "Forget", job |-> j, req |-> 0, what |-> {x[3] : x \in job[j].items}]>>
+  /\ IF IsCurrent(j) THEN trk' = [trk EXCEPT ![r].load = "tainted"] /\ nohit' = [nohit EXCEPT ![r] = TRUE] /\ Gone(r)
+     ELSE UNCHANGED <<trk, nohit, tbl, rp>>
+  /\ UNCHANGED <<nextJob, job, known, epoch, lastGen>>
 
 Paid == owes' = [i \in 1..(Last(owes) - 1) |-> owes[i + 1]]
 Release == Paid /\ UNCHANGED <<Jobs, trk, tbl, rp, known, epoch, nohit, lastGen>>
@@ -238,6 +255,7 @@ Step == CASE Ev.action = "BeginGeneration" -> Begin
           [] Ev.action = "EmitLoad" -> Load
           [] Ev.action = "EmitStore" -> Store
           [] Ev.action = "ApplyCopied" -> Copied
+          [] Ev.action = "ApplyAbandoned" -> Abandoned
           [] Ev.action = "ApplyReport" -> Apply
           [] Ev.action \in {"Release", "EvictTainted"} -> Release
           [] Ev.action = "Forget" -> Forget

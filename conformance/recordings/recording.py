@@ -15,6 +15,7 @@ FIELDS: dict[str, tuple[str, ...]] = {
     "EmitLoad": ("req", "gen", "job", "blocks", "names", "sync"),
     "EmitStore": ("req", "gen", "job", "blocks", "names", "storable", "table", "hashes", "frontier", "retry"),
     "ApplyCopied": ("job", "rank"),
+    "ApplyAbandoned": ("job", "rank"),
     "ApplyReport": ("job", "rank", "result", "bad", "retry"),
     "Release": ("job", "blocks"),
     "Forget": ("names",),

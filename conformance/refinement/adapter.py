@@ -14,7 +14,7 @@ from conformance.refinement import world
 from conformance.refinement.world import BLOCK_SIZE, KEYS, NEVER_S, NO_STORE, Bounds, CoreRequest, Divergence, State
 from kvledger import assembly
 from kvledger.errors import ProtocolError
-from kvledger.protocol import Copied, Job, LedgerView, PinTable, RankLedger, Report, Result
+from kvledger.protocol import Abandoned, Copied, Job, LedgerView, PinTable, RankLedger, Report, Result
 from kvledger.scheduler.side import SchedulerSide
 
 SILENT = frozenset({"RankForward"})
@@ -80,7 +80,7 @@ class LedgerAdapter:
         self.rank = [TourRank(rank=k, stuck_after_s=NEVER_S, quarantine_s=NEVER_S) for k in range(self.ranks)]
         self.requests: dict[str, CoreRequest] = {}
         self.tables: dict[str, list[int]] = {}
-        self.pipe: list[tuple[tuple[Job, ...], list[Report], list[Copied]]] = []
+        self.pipe: list[tuple[tuple[Job, ...], list[Report], list[Copied], list[Abandoned]]] = []
         self.jobs: dict[int, Job] = {}
         self.indices: dict[int, list[int]] = {}
         """Per job: the model's block index of each position."""
@@ -177,7 +177,7 @@ class LedgerAdapter:
             self.jobs[job.job_id] = job
             sent = after["job"][before["nextJob"] - 1] if before["nextJob"] <= len(after["job"]) else {"items": ()}
             self.indices[job.job_id] = sorted(i for i, _, _ in sent["items"]) or [*range(1, len(job.block_ids) + 1)]
-        self.pipe.append((step.jobs, [], []))
+        self.pipe.append((step.jobs, [], [], []))
 
     def do_EmptyStep(self, before: State, after: State) -> None:  # noqa: N802
         if not self.side.has_open_jobs() and not any(s != "none" for s in before["rst"]):
@@ -215,8 +215,8 @@ class LedgerAdapter:
         self.epochs.append(self.ledger.epoch)
 
     def do_UpdateFromOutput(self, before: State, after: State) -> None:  # noqa: N802
-        _, reports, copied = self.pipe.pop(0)
-        self.side.apply_reports(reports, copied)
+        _, reports, copied, abandoned = self.pipe.pop(0)
+        self.side.apply_reports(reports, copied, abandoned)
         for r, full in enumerate(
             after["full"]
         ):  # after a load what arrived is computed; after a failed one what is before
@@ -282,6 +282,13 @@ class LedgerAdapter:
         k, j = _changed_job(before, after)
         if not self.rank[k].quarantine(j, self.positions(j, after["rk"][k][j - 1]["bad"]), self.now):
             raise Divergence(f"rank {k} refuses to quarantine job {j}")
+
+    def do_RankAbandon(self, before: State, after: State) -> None:  # noqa: N802
+        slot = _changed(before["pipe"], after["pipe"])
+        ((k, j),) = after["pipe"][slot]["cop"] - before["pipe"][slot]["cop"]
+        if not self.rank[k - 1].abandon(j):
+            raise Divergence(f"rank {k - 1} refuses to abandon job {j}")
+        self.pipe[slot][3].append(Abandoned(job_id=j, ranks=(k - 1,)))
 
     def do_RankExpire(self, before: State, after: State) -> None:  # noqa: N802
         """The bound of this job passes. It is longer than any transfer outlives its call: never while bytes of blocks move."""

@@ -6,7 +6,7 @@ scheduler side's ledger and on vLLM's block pool, so a bug that costs only hits,
 
 from collections import Counter
 
-from kvledger.protocol import LedgerView, Load
+from kvledger.protocol import Kind, LedgerView, Load
 from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.suite.properties import Violation
 
@@ -22,10 +22,11 @@ def breaches(engine: Engine) -> list[str]:
 
 
 def _references(engine: Engine, view: LedgerView) -> list[str]:
-    """RefsExact: a block has exactly one reference per owner and one per store job that reads it."""
+    """RefsExact: a block has exactly one reference per owner, per store job that reads it, and per abandoned load."""
     owners: Counter[int] = Counter(block for table in engine.tables().values() for block in table)
     for _, blocks in getattr(engine.scheduler, "deferred_frees", ()):  # core gives these back when a step is over
         owners.update(block.block_id for block in blocks)
+    owners.update(block for entry in view.led.values() if entry.job.kind is Kind.LOAD for block in entry.held)
     wrong = [
         f"block {b.block_id}: {b.ref_cnt} references, {owners[b.block_id]} owners, {view.pins.get(b.block_id, 0)} pins"
         for b in engine.pool.blocks

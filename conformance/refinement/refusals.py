@@ -8,7 +8,7 @@ from conformance.refinement.adapter import LedgerAdapter
 from conformance.refinement.state import answers, differences
 from conformance.refinement.world import BLOCK_SIZE, Divergence, State
 from kvledger.errors import ProtocolError
-from kvledger.protocol import Job, RankLedger, Report, Result
+from kvledger.protocol import Job, Kind, RankLedger, Report, Result
 
 Attempt = tuple[str, Callable[[], Any]]
 
@@ -59,6 +59,8 @@ def _on_rank(adapter: LedgerAdapter, life: str, job: Job, k: int, rank: RankLedg
         forbidden.append(("drop", lambda: rank.drop(job)))
     if life != "queued":
         forbidden += [("cancel", lambda: rank.cancel(j))]
+    if life not in ("running", "quar") or job.kind is Kind.STORE:
+        forbidden += [("abandon", lambda: rank.abandon(j))]
     if life != "running":
         forbidden += [("copied", lambda: rank.copied(j)), ("quarantine", lambda: rank.quarantine(j, (), now))]
     if life not in ("running", "copied", "sending"):
@@ -89,7 +91,7 @@ def _report(adapter: LedgerAdapter, entry: State, job: Job, k: int) -> Iterator[
 
 
 def _pins(adapter: LedgerAdapter, entry: State, job: Job) -> Iterator[Attempt]:
-    if entry["st"] == "live" and entry["held"]:
+    if entry["st"] == "live" and entry["held"] and job.kind is Kind.STORE:
         yield f"a second pin for job {job.job_id}", lambda: adapter.pins.pin(job.job_id, job.block_ids)
     else:
         yield f"a release of job {job.job_id}", lambda: adapter.pins.unpin(job.job_id)
@@ -110,7 +112,7 @@ def _emit(adapter: LedgerAdapter, request: str, tracker: State) -> Iterator[Atte
 def _hits(adapter: LedgerAdapter, name: str, state: State) -> Iterator[Attempt]:
     request, r = adapter.requests[name], int(name) - 1
     if state["nohit"][r]:
-        yield f"a hit offered to {name}, whose load failed,", lambda: adapter.side.match(request, 0)[0] != 0
+        yield f"a hit offered to {name}, whose load failed,", lambda: bool(adapter.side.match(request, 0)[0])
     generation = state["trk"][r]["gen"]  # none after a refused reset: an admission would begin one
     asked = name in adapter.side.view().asked
     if generation and request.num_computed_tokens and not asked and state["rst"][r] == "running":

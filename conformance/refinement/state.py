@@ -204,7 +204,8 @@ def _plain(value: Any) -> str:
 def answers(adapter: LedgerAdapter, state: State) -> list[str]:
     """Where the answers that kvledger gives to core differ from the model's `HasPending…`."""
     live = [e for e in state["led"] if e["st"] == "live"]
-    pins = {b: sum(b in e["held"] for e in live) for e in live for b in e["held"]}
+    stores = [e for e, job in zip(state["led"], state["job"], strict=True) if e in live and job["kind"] != "load"]
+    pins = {b: sum(b in e["held"] for e in stores) for e in stores for b in e["held"]}
     frees = not state["stalled"] and any(state["ref"][b - 1] == count for b, count in pins.items())
     wrong = []
     if adapter.side.has_pending_block_frees() != frees:

@@ -113,6 +113,8 @@ SLICES = (
     "order",
     "midstep",
     "polls",
+    "abandon",
+    "reserved",
     "budget",
     "staged",
     "window",

@@ -12,7 +12,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 
 from kvledger.errors import ConfigError, ProtocolError
 from kvledger.place import Joined
-from kvledger.protocol import Copied, Kind, Report, Result, StepPlan
+from kvledger.protocol import Abandoned, Copied, Kind, Report, Result, StepPlan
 
 
 @dataclass
@@ -58,10 +58,16 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
     """A rank, and the jobs that it has copied."""
     over: frozenset[Kind]
     """Kinds of jobs that some rank will never run again."""
+    abandoned: tuple[Abandoned, ...] = ()
+    """Rare, so each rank's word travels as it is."""
 
     @classmethod
     def of(
-        cls, reports: Iterable[Report], copied: Iterable[Copied], over: frozenset[Kind] = frozenset()
+        cls,
+        reports: Iterable[Report],
+        copied: Iterable[Copied],
+        over: frozenset[Kind] = frozenset(),
+        abandoned: Iterable[Abandoned] = (),
     ) -> "LedgerWorkerMetadata":
         """What one rank has to say after a step."""
         said, copies = (
@@ -78,6 +84,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             tuple((*key, tuple(jobs)) for key, jobs in said.items()),
             tuple((r, tuple(j)) for r, j in copies.items()),
             over,
+            tuple(abandoned),
         )
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> KVConnectorWorkerMetadata:
@@ -88,7 +95,9 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         """
         if not isinstance(other, LedgerWorkerMetadata):
             raise ProtocolError(f"cannot aggregate with {type(other).__name__}", action="ApplyReport")
-        return LedgerWorkerMetadata(self.said + other.said, self.copies + other.copies, self.over | other.over)
+        return LedgerWorkerMetadata(
+            self.said + other.said, self.copies + other.copies, self.over | other.over, self.abandoned + other.abandoned
+        )
 
     def reports(self) -> list[Report]:
         """One for each job and what is said of it, with all ranks that say so."""

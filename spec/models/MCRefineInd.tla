@@ -11,10 +11,11 @@ ASSUME Depth <= 2        \* `After` looks at two forwards
 
 (* Jobs, as far as their blocks go: a staged store is through with them when they are copied. *)
 Life(k, j) ==
-  CASE rk[k][j].st = "gone" \/ k \in led[j].cop -> "told" [] rk[k][j].st \in {"none", "queued"} -> "queued"
+  CASE rk[k][j].st = "gone" \/ (k \in led[j].cop /\ ~WasAbandoned(j)) -> "told" [] rk[k][j].st \in {"none", "queued"} -> "queued"
     [] rk[k][j].st \in {"running", "quar"} -> "running" [] OTHER -> "ready"
 Items(kind) ==
-  [j \in JobIds |-> IF ReadBySome(j) /\ job[j].kind = kind THEN {<<x[2], Key(j, x)>> : x \in job[j].items} ELSE {}]
+  [j \in JobIds |-> IF (ReadBySome(j) \/ WasAbandoned(j)) /\ job[j].kind = kind
+                    THEN {<<x[2], Key(j, x)>> : x \in job[j].items} ELSE {}]
 BadAt(j) == led[j].bad \cup UNION {rk[k][j].bad : k \in Ranks}
 ItemOf(t) == CHOOSE x \in job[t[2]].items : x[1] = t[3]
 Moves(T) == {<<t[1], t[2], ItemOf(t)[2], Key(t[2], ItemOf(t))>> : t \in T}
@@ -34,7 +35,7 @@ After(k) ==
 (* A state of MooncakeStore, as one of MooncakeStoreInd. *)
 Mapped == [
   own |-> [r \in Reqs |-> Range(tbl[r])],
-  ref |-> ref,
+  ref |-> ref, reserved |-> Reserved,
   full |-> IF mute THEN {}          \* nobody vouches for what core has in its prefix cache
            ELSE UNION {{<<tbl[r][i], Right(rp[r][i])>> : i \in {i \in 1..full[r] : tbl[r][i] # 0}} : r \in Reqs}
                 \cup {<<b, Right(cached[b])>> : b \in {b \in Blocks : cached[b] # NoHash}},
@@ -58,7 +59,7 @@ WeightedMappedSpec == Init /\ ind = Mapped /\ [][WeightedMappedNext]_<<vars, ind
 I == INSTANCE MooncakeStoreInd WITH
   own <- ind.own, ref <- ind.ref, full <- ind.full, reads <- ind.reads, fills <- ind.fills, bad <- ind.bad, life <- ind.life,
   put <- ind.put, get <- ind.get, send <- ind.send, due <- ind.due, busy <- ind.busy, mem <- ind.mem,
-  slot <- ind.slot, poison <- ind.poison,
+  slot <- ind.slot, poison <- ind.poison, reserved <- ind.reserved,
   fetch <- {},                     \* loads fill their blocks directly here
   Slots <- JobIds \X Idx           \* each job has slots of its own
 

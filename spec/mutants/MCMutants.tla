@@ -187,6 +187,18 @@ PollReplaces(k, s) ==
   Polls /\ Polled(k, s, [WithNews(k, s) EXCEPT ![s].rep = @ \ {x \in pipe[s].rep : x[1] = k}], AllHanded(k))
 HeardAfterItsStep(j) == IF j \in Live /\ \A s \in InFlight \ {1} : j \notin pipe[s].jobs THEN Reporters(j) \ led[j].rep ELSE {}
 
+(* abandoned loads *)
+ReservesNothing(j) == {}
+ReservesIfAllAbandon(j) == IF IsAbandoned(j) /\ ApplyCopied(j) = Ranks /\ led[j].held = {} THEN BlocksOf(job[j].items) ELSE {}
+ReservesPerRank(j) == IF IsAbandoned(j) /\ ApplyCopied(j) # led[j].cop THEN BlocksOf(job[j].items) ELSE {}
+FreeAtFirstReport(j) == IsAbandoned(j) /\ Heard(j) # {}
+ReleasesStoresOnly(j) == Complete(j) /\ ~IsAbandoned(j)
+KeepsLocalPrefix(j) == IF IsAbandoned(j) THEN Min(IdxOf(job[j].items)) - 1 ELSE GoodEnd(j)
+LoadsOfId(r) == {j \in JobIds : job[j].kind = "load" /\ job[j].req = r /\ (Complete(j) \/ ApplyAbandoned(j))}
+LosesNoLoad(t) == FALSE
+WaitsForReserved == ~stalled /\ \E b \in Pinned \cup Reserved : ref[b] = PinsOn(b)
+NoWorkIfAbandoned == \E j \in Live : ~WasAbandoned(j)
+
 (* core *)
 MakesRoomForThePreempted(v, r) ==
   /\ Room /\ owed \in {0, r} /\ Starved(r) /\ ~HasPendingBlockFrees

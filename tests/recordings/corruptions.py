@@ -157,6 +157,8 @@ storm("release_before_every_rank_reported", "ApplyReport", "OwedByThisJob",
       lambda e, k: "retry" not in e and [e, released(e, k)])
 storm("targets_of_a_load_copied", "ApplyReport", "OnlyStoresAreCopied",
       lambda e, k: k.jobs[e["job"]]["action"] == "EmitLoad" and [{**e, "action": "ApplyCopied"}])
+storm("store_abandoned", "ApplyReport", "LoadAbandonedOnce",
+      lambda e, k: k.jobs[e["job"]]["action"] == "EmitStore" and [{**e, "action": "ApplyAbandoned"}])
 storm("release_other_blocks", "Release", "TheBlocksPinned", lambda e, k: {"blocks": [*e["blocks"][:-1], 20]})
 failed_puts("failed_block_given_up_too_early", "ApplyReport", "FailedComeBack",
             lambda e, k: e["bad"] and e.get("retry") and {"retry": e["retry"][1:]})

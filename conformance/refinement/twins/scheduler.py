@@ -135,7 +135,7 @@ def null_block_stored() -> Iterator[Swap]:
 def count_per_request() -> Iterator[Swap]:
     """As many reports as there are ranks, of any jobs of a request id, complete all its jobs."""
 
-    def apply_reports(self: SchedulerSide, reports: list[Report], _copied: object = ()) -> None:
+    def apply_reports(self: SchedulerSide, reports: list[Report], *_words: object) -> None:
         ledger, now = self._ledger, self._clock()
         for report in reports:
             entry = ledger._open.get(report.job_id)

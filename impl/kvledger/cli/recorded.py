@@ -168,6 +168,14 @@ class _Reader:
         self._line.end(before)
         self._line.begin(job.uses[event["rank"]])
 
+    def ApplyAbandoned(self, event: Event) -> None:
+        job = self._jobs[event["job"]]
+        said = f"rank {event['rank']} abandons job {event['job']}, which keeps {_blocks(job.names)} reserved."
+        self._line.step(said, "failed")
+        self._line.end(self._tables.pop(job.req, {}).values())
+        job.pins = [Held("pinned", _row(b), job.req, f"job {event['job']}") for b in job.names]
+        self._line.begin(job.pins)
+
     def ApplyReport(self, event: Event) -> None:
         job, rank, bad, result = event["job"], event["rank"], len(event["bad"]), str(event["result"])
         well = result == "DONE"

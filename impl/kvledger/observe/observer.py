@@ -8,7 +8,7 @@ from kvledger.observe import metrics, readings
 from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Figures, Meter
 from kvledger.observe.trace import TraceRecorder, short
-from kvledger.protocol import Copied, Emission, Job, Kind, Ledger, Released, Report, Settled
+from kvledger.protocol import Abandoned, Copied, Emission, Job, Kind, Ledger, Released, Report, Settled
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -84,6 +84,10 @@ class Observer:
             self._copied.setdefault(copied.job_id, set()).update(copied.ranks)
             for rank in copied.ranks:
                 self._record("ApplyCopied", job=copied.job_id, rank=rank)
+
+    def apply_abandoned(self, word: Abandoned) -> None:
+        """Call this for the first word about a job."""
+        self._record("ApplyAbandoned", job=word.job_id, rank=word.ranks[0])
 
     def apply_report(self, report: Report, settled: Settled | None, now: float) -> None:
         if settled is not None:

@@ -14,6 +14,7 @@ that a kill has cut.
 | `EndRequest` | `req`: it ended without a generation (it waited, or was preempted) |
 | `EmitLoad` | `req`, `gen`, `job`, `blocks`, `names` (hashes of these blocks) |
 | `EmitStore` | `req`, `gen`, `storable`; `table`, `hashes`; `job` (or null), `blocks`, `names`; `frontier`, `retry` |
+| `ApplyAbandoned` | `job`, `rank` (the first rank that abandons the load) |
 | `ApplyReport` | `job`, `rank`, `result`, `bad` (positions); if it settles the job: `retry` of its request |
 | `Release` | `job`, `blocks` (tail first) |
 | `Forget` | `names` (hashes that a lookup or a load did not find) |

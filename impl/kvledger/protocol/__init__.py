@@ -1,7 +1,7 @@
 """The ground floor: the part that `spec/MooncakeStore.tla` specifies. Pure Python, sans I/O, threads and clocks."""
 
 from kvledger.protocol.breaker import Breaker
-from kvledger.protocol.jobs import NO_BLOCK, RANK_LIFE, Copied, Job, Kind, Life, Report, Result, StepPlan
+from kvledger.protocol.jobs import NO_BLOCK, RANK_LIFE, Abandoned, Copied, Job, Kind, Life, Report, Result, StepPlan
 from kvledger.protocol.ledger import Emission, Ledger, LedgerSnapshot, Released, Settled
 from kvledger.protocol.pins import PinSnapshot, PinTable
 from kvledger.protocol.rank import RankLedger, RankSnapshot
@@ -13,6 +13,7 @@ __all__ = [
     "LOAD_LIFE",
     "NO_BLOCK",
     "RANK_LIFE",
+    "Abandoned",
     "Breaker",
     "Copied",
     "Decline",

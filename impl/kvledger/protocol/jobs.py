@@ -105,6 +105,14 @@ class Copied:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Abandoned:
+    """These ranks have told vLLM that a direct load has failed, but bytes may still move into its blocks. Reports follow."""
+
+    job_id: int
+    ranks: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     """What a rank says about a job, exactly once.
 

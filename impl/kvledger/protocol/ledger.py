@@ -2,8 +2,9 @@
 
 What may live here: the scheduler-side actions of the model, under their names. No clock (`now` is an argument), no
 vLLM object (the adapter passes ids in and takes jobs and released blocks out).
-Spec: `BeginGeneration`, `EndGeneration`, `EmitLoad`, `EmitStore`, `ApplyCopied`, `ApplyReport`, `SiblingLoads`, `Reset`. Variables:
-`led` and `job` are `OpenJob` (settled ones are forgotten), `trk` is `Tracker`, `nohit` the failed hits, `known` is in `Selection`.
+Spec: `BeginGeneration`, `EndGeneration`, `EmitLoad`, `EmitStore`, `ApplyCopied`, `ApplyAbandoned`, `ApplyReport`, `SiblingLoads`,
+`Reset`. Variables: `led` and `job` are `OpenJob` (settled ones are forgotten), `trk` is `Tracker`, `nohit` the failed hits,
+`known` is in `Selection`.
 Invariants: job ids only grow; a job is settled exactly when every rank has reported once; its pins are released when no
 rank reads its blocks any more, and only then; a result of an older generation changes no tracker.
 """
@@ -14,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvledger.errors import ProtocolError
-from kvledger.protocol.jobs import Copied, Job, Kind, Report, Result
+from kvledger.protocol.jobs import Abandoned, Copied, Job, Kind, Report, Result
 from kvledger.protocol.pins import PinSnapshot, PinTable
 from kvledger.protocol.selection import Decline, Selection
 from kvledger.protocol.tracker import Load, Tracker
@@ -38,6 +39,8 @@ class OpenJob:
     """Ranks that may still read the blocks of a store."""
     result: Result = Result.DONE
     bad: set[int] = field(default_factory=set)
+    abandoned: set[int] = field(default_factory=set)
+    """Ranks that have abandoned a load. If there is such a rank, the job holds a reference on each target."""
 
 
 class Emission(NamedTuple):
@@ -54,7 +57,7 @@ class Emission(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settled:
-    """A job that every rank has reported."""
+    """What became of a job: every rank has reported it, or the first rank has abandoned it."""
 
     job: Job
     request_id: str
@@ -62,6 +65,8 @@ class Settled:
     bad: tuple[int, ...]
     current: bool
     """Whether the job's generation is still the request's current one."""
+    abandoned: bool = False
+    """Whether this is the end of a load whose failure `apply_abandoned` has returned before."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,6 +117,7 @@ class Ledger:
         self._open: dict[int, OpenJob] = {}
         self._released: list[Released] = []
         self._retired: OrderedDict[int, None] = OrderedDict()
+        self._reserved = 0
         self._next_job = 1
         self._next_generation = 1
         self._epoch = ""
@@ -316,18 +322,54 @@ class Ledger:
         Raises:
             ProtocolError: a job that was never emitted, or an unknown rank. Nothing has changed then.
         """
-        unknown = self._unknown(copied.ranks)
-        if unknown is not None or not 0 < copied.job_id < self._next_job:
-            raise ProtocolError(
-                "copied, says an unknown rank, or of a job that was never emitted",
-                job_id=copied.job_id,
-                rank=copied.ranks[0] if unknown is None else unknown,
-                action="ApplyCopied",
-            )
-        entry = self._open.get(copied.job_id)
+        entry = self._entry_of(copied, "copied", "ApplyCopied")
         if entry is not None:
             self._progress_at = now
             self._read_no_more(entry, copied.ranks)
+
+    def apply_abandoned(self, word: Abandoned) -> Settled | None:
+        """`ApplyAbandoned`: the load has failed for its request, and its targets are reserved until every rank has reported.
+
+        Only the first word about a job returns the failure. The caller must then take a reference on each block of the job.
+
+        Raises:
+            ProtocolError: a store, a job that was never emitted, or an unknown rank. Nothing has changed then.
+        """
+        entry = self._entry_of(word, "abandoned", "ApplyAbandoned")
+        if entry is None:
+            return None
+        job, repeated = entry.job, bool(entry.abandoned)
+        if job.kind is not Kind.LOAD:
+            raise ProtocolError("only a load can be abandoned", job_id=job.job_id, action="ApplyAbandoned")
+        entry.abandoned.update(word.ranks)
+        if repeated:
+            return None
+        self._reserved += len(job.block_ids)
+        current = self._current(entry)
+        if current is not None:
+            current.move_load("Taint")  # the request keeps the targets until the last rank has answered
+            self._failed_hits.add(entry.request_id)
+        bad = tuple(range(len(job.block_ids)))
+        return Settled(
+            job=job, request_id=entry.request_id, result=Result.INDETERMINATE, bad=bad, current=current is not None
+        )
+
+    def _entry_of(self, word: Copied | Abandoned, said: str, action: str) -> OpenJob | None:
+        """The job that the ranks speak of; None if the job is over."""
+        unknown = self._unknown(word.ranks)
+        if unknown is not None or not 0 < word.job_id < self._next_job:
+            raise ProtocolError(
+                f"{said}, says an unknown rank, or of a job that was never emitted",
+                job_id=word.job_id,
+                rank=word.ranks[0] if unknown is None else unknown,
+                action=action,
+            )
+        return self._open.get(word.job_id)
+
+    def _current(self, entry: OpenJob) -> Tracker | None:
+        """The tracker of the job's generation, unless that generation has ended."""
+        tracker = self._trackers.get(entry.request_id)
+        return tracker if tracker is not None and tracker.generation == entry.job.generation else None
 
     def _unknown(self, ranks: Sequence[int]) -> int | None:
         """The first of them that this engine does not have."""
@@ -412,10 +454,12 @@ class Ledger:
         while len(self._retired) > RETIRED_REMEMBERED:
             self._retired.popitem(last=False)
         self._settled[job.kind][entry.result] += 1
-        tracker = self._trackers.get(entry.request_id)
-        current = tracker if tracker is not None and tracker.generation == job.generation else None
+        current = self._current(entry)
         if job.kind is Kind.STORE:
             self._store_settled(entry, current, now)
+        elif entry.abandoned:
+            self._reserved -= len(job.block_ids)
+            self._released.append(Released(job_id=job.job_id, block_ids=job.block_ids[::-1]))
         else:
             self._load_settled(entry, current)
         return Settled(
@@ -424,6 +468,7 @@ class Ledger:
             result=entry.result,
             bad=tuple(sorted(entry.bad)),
             current=current is not None,
+            abandoned=bool(entry.abandoned),
         )
 
     def _store_settled(self, entry: OpenJob, current: Tracker | None, now: float) -> None:
@@ -478,7 +523,9 @@ class Ledger:
         self._mute = refused
         self._epoch = epoch
         self._selection.known.clear()
-        kept = {r: t for r, t in self._trackers.items() if t.load_job in self._open}
+        kept = {
+            r: t for r, t in self._trackers.items() if t.load_job in self._open and not self._open[t.load_job].abandoned
+        }
         for tracker in kept.values():
             tracker.move_load("Taint")
         self._trackers = kept
@@ -495,7 +542,7 @@ class Ledger:
 
         Only a block with no other reference counts: one that a request owns too is not freed by our report, and core
         would wait for nothing. False once nothing has been reported for `stall_timeout_s` (`StallTimeout`): then vLLM
-        preempts as it would without us.
+        preempts as it would without us. Reserved blocks do not count: a quarantine is too long to wait for.
         `ref_count(block_id)` is the block pool's count.
         """
         if now - self._progress_at > self._stall_timeout_s:
@@ -510,8 +557,17 @@ class Ledger:
         return tracker.load_job
 
     def loads_in_flight(self) -> int:
-        """Open load jobs."""
-        return sum(e.job.kind is Kind.LOAD for e in self._open.values())
+        """Open load jobs that no rank has abandoned."""
+        return sum(e.job.kind is Kind.LOAD and not e.abandoned for e in self._open.values())
+
+    @property
+    def reserved(self) -> int:
+        """The number of blocks that abandoned loads hold."""
+        return self._reserved
+
+    def may_reserve(self) -> bool:
+        """Whether a new load may start. No reservation can be refused, so only fewer loads keep the pool from filling up."""
+        return self._reserved <= self._pins.max_blocks
 
     @property
     def epoch(self) -> str:
@@ -534,8 +590,9 @@ class Ledger:
             epoch=self._epoch,
             led={
                 j: OpenJobView(
-                    job=e.job, req=e.request_id, items=e.indices, held=pins.held(j), rep=ranks - e.waiting,
-                    cop=frozenset(e.waiting - e.reading) if e.job.kind is Kind.STORE else frozenset(),
+                    job=e.job, req=e.request_id, items=e.indices, rep=ranks - e.waiting,
+                    held=e.job.block_ids if e.abandoned else pins.held(j),
+                    cop=frozenset(e.waiting - e.reading if e.job.kind is Kind.STORE else e.waiting & e.abandoned),
                 )
                 for j, e in self._open.items()
             },

@@ -49,6 +49,11 @@ class PinTable:
         return len(self._pinned) >= self._max_blocks
 
     @property
+    def max_blocks(self) -> int:
+        """The budget."""
+        return self._max_blocks
+
+    @property
     def jobs(self) -> int:
         """Jobs that hold pins."""
         return len(self._by_job)

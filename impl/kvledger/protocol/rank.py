@@ -2,7 +2,8 @@
 
 What may live here: the rank-side actions of the model, under their names. No clock, no thread (the worker side calls
 under its own lock). Spec actions: `RankAccept`, `RankStart`, `RankCopied`, `RankFinish`, `RankQuarantine`,
-`RankDrop`, `RankExpire`, `TakeReports`. Invariants: a job is reported once; a job that may still move bytes of KV blocks is not
+`RankAbandon`, `RankDrop`, `RankExpire`, `TakeReports`.
+Invariants: a job is reported once; a job that may still move bytes of KV blocks is not
 reported before its bound; nothing here is kept by request.
 """
 
@@ -27,6 +28,7 @@ class RankJob:
     until: float = 0.0
     guarded: bool = False
     bad: tuple[int, ...] = ()
+    abandoned: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +80,7 @@ class RankLedger:
         `guarded` stages write KV blocks from this process and end by themselves: such a job is not given up meanwhile.
         """
         entry = self._jobs.get(job_id)
-        if entry is None or entry.life not in STARTED:
+        if entry is None or entry.life not in STARTED or entry.abandoned:
             return False
         entry.until = now + self._stuck_after_s
         entry.guarded = guarded
@@ -122,6 +124,17 @@ class RankLedger:
         entry.until = now + self._quarantine_s
         entry.guarded = False  # the bound ends a quarantine, whatever stage came before
         entry.bad = bad
+        return True
+
+    def abandon(self, job_id: int) -> bool:
+        """`RankAbandon`: no request waits for this direct load any more. The load begins no further stage.
+
+        Its report still waits until nothing moves. False if the job is no started load, or was abandoned before.
+        """
+        entry = self._jobs.get(job_id)
+        if entry is None or entry.job.kind is not Kind.LOAD or entry.life is Life.QUEUED or entry.abandoned:
+            return False
+        entry.abandoned = True
         return True
 
     def drop(self, job: Job) -> None:
@@ -221,6 +234,8 @@ class RankLedger:
 
     def _report(self, entry: RankJob, action: str, result: Result, bad: tuple[int, ...]) -> None:
         self._move(entry, action)
+        if entry.abandoned:
+            result, bad = max(result, Result.FAILED), _all(entry.job)
         job_id = entry.job.job_id
         self._reports.append(Report(job_id=job_id, ranks=(self._rank,), result=result, bad=bad))
         del self._jobs[job_id]

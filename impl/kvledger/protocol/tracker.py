@@ -18,7 +18,7 @@ class Load(enum.Enum):
     PENDING = "pending"
     LOADED = "loaded"
     FAILED = "failed"
-    TAINTED = "tainted"  # rests on bytes older than a reset: stores nothing more
+    TAINTED = "tainted"  # rests on bytes older than a reset, or on an abandoned load: stores nothing more
 
 
 # (load, action) -> load. A missing entry is a refusal.

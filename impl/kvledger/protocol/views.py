@@ -19,11 +19,11 @@ class OpenJobView:
     req: str
     items: tuple[int, ...]
     held: tuple[int, ...]
-    """Blocks that the job pins."""
+    """Blocks that a store pins, or that an abandoned load keeps reserved."""
     rep: frozenset[int]
     """Ranks that have reported."""
     cop: frozenset[int]
-    """Ranks that have copied the blocks and not reported."""
+    """Ranks that have copied a store's blocks, or abandoned a load, and have not reported."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

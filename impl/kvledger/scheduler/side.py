@@ -2,7 +2,7 @@
 
 Hook → action: `on_new_request`, `get_num_new_matched_tokens` → lookup; `update_state_after_alloc` → `BeginGeneration`;
 `build_connector_meta` → `EndGeneration` of preempted requests, `SiblingLoads`, `EmitLoad`, `EmitStore`; `update_connector_output` →
-`ApplyCopied`, `ApplyReport`; `request_finished` → `EndGeneration`; `reset_cache` → `Reset`, `ResetRefused`.
+`ApplyCopied`, `ApplyAbandoned`, `ApplyReport`; `request_finished` → `EndGeneration`; `reset_cache` → `Reset`, `ResetRefused`.
 """
 
 import logging
@@ -22,7 +22,7 @@ from kvledger.lookup.service import LookupService
 from kvledger.observe.meter import Figures, Meter
 from kvledger.observe.observer import Observer
 from kvledger.observe.trace import TraceRecorder
-from kvledger.protocol import Copied, Job, Kind, Ledger, Released, Report, Settled, StepPlan
+from kvledger.protocol import Abandoned, Copied, Job, Kind, Ledger, Released, Report, Settled, StepPlan
 from kvledger.protocol.views import SideView
 from kvledger.request_options import Options
 from kvledger.scheduler.admissions import Admissions
@@ -55,6 +55,7 @@ class SchedulerSide:
         recheck_s: float = EVERY_S,
     ) -> None:
         self._settings = settings
+        self._plan = plan
         self._namespace = keys.namespace
         self._ledger = ledger
         self._lookups = lookups
@@ -120,9 +121,19 @@ class SchedulerSide:
         """`ExternalHit`; see `Hits.match`."""
         self._follow_weights(admitting=True)
         self._siblings.asked(request.request_id, num_computed_tokens)
-        if Kind.LOAD in self._never:
+        if self._ledger.reserved and self._waits_for_reserved(request):
+            return None, False
+        if Kind.LOAD in self._never or not self._ledger.may_reserve():
             return 0, False
         return self._hits.match(request, num_computed_tokens, len(self._accepted))
+
+    def _waits_for_reserved(self, request: "Request") -> bool:
+        """Whether a request whose load failed does not fit beside the reserved blocks.
+
+        vLLM admits nobody behind a request that finds no room, but it passes over a request that is told to ask later.
+        """
+        needed = min(self._plan.begun(request.num_tokens), self._plan.max_blocks_per_request)
+        return not self._ledger.may_hit(request.request_id) and needed + self._ledger.reserved >= self._plan.num_blocks
 
     def admitted(self, request: "Request", num_external_tokens: int) -> None:
         """`AdmitCompute`, or `AdmitLoad` of so many tokens: any number up to the answer of `match`."""
@@ -180,10 +191,14 @@ class SchedulerSide:
             jobs.append(job)
         return jobs
 
-    def apply_reports(self, reports: Iterable[Report], copied: Iterable[Copied] = ()) -> None:
-        """`UpdateFromOutput`: `ApplyCopied` and `ApplyReport` for all that the ranks say with this step."""
+    def apply_reports(
+        self, reports: Iterable[Report], copied: Iterable[Copied] = (), abandoned: Iterable[Abandoned] = ()
+    ) -> None:
+        """`UpdateFromOutput`: `ApplyAbandoned`, `ApplyCopied` and `ApplyReport` for all that the ranks say with this step."""
         now = self._clock()
         released: list[Released] = []
+        for load in abandoned:
+            self._reserve(load)
         for word in copied:
             self._ledger.apply_copied(word, now)
             self.observer.apply_copied(word)
@@ -192,9 +207,17 @@ class SchedulerSide:
             settled = self._ledger.apply_report(report, now)
             self.observer.apply_report(report, settled, now)
             released += self._take_released()
-            if settled is not None:
+            if settled is not None and not settled.abandoned:
                 self._settle(settled)
         self.blocks.release(released)
+
+    def _reserve(self, word: Abandoned) -> None:
+        """vLLM frees the request's blocks only after this hook (contract L-06), so nobody can get the targets in between."""
+        failed = self._ledger.apply_abandoned(word)
+        if failed is not None:
+            self.blocks.pin([failed.job], whole=False)
+            self.observer.apply_abandoned(word)
+            self._hits.loaded(failed)
 
     def _take_released(self) -> list[Released]:
         released = self._ledger.take_released()

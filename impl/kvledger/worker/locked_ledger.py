@@ -63,6 +63,18 @@ class LockedRankLedger:
                 self._quarantined.add(job_id)
             return held
 
+    def is_quarantined(self, job_id: int) -> bool:
+        with self._changed:
+            return job_id in self._quarantined
+
+    def abandon(self, job_id: int) -> bool:
+        with self._changed:
+            return self._ledger.abandon(job_id)
+
+    def is_open(self, job_id: int) -> bool:
+        with self._changed:
+            return self._ledger.is_open(job_id)
+
     def drop(self, job: Job) -> None:
         with self._changed:
             self._ledger.drop(job)

@@ -19,7 +19,7 @@ from kvledger.mooncake.client import StoreClient
 from kvledger.observe import metrics, readings
 from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Figures, Meter
-from kvledger.protocol import Copied, Job, Kind, RankLedger, RankSnapshot, RankView, Report, StepPlan
+from kvledger.protocol import Abandoned, Copied, Job, Kind, RankLedger, RankSnapshot, RankView, Report, StepPlan
 from kvledger.shutdown import shutdown_budget_s
 from kvledger.worker.checksum import make_checksum
 from kvledger.worker.clock import RunningClock
@@ -44,9 +44,10 @@ class StepResults:
 
     reports: list[Report] = field(default_factory=list)
     copied: list[Copied] = field(default_factory=list)
+    abandoned: list[Abandoned] = field(default_factory=list)
     finished_loads: set[str] = field(default_factory=set)
     failed_loads: set[str] = field(default_factory=set)
-    """Some of them, where core takes all of a load or nothing (`GroupPlan.whole_loads`)."""
+    """Finished loads of which vLLM must take nothing: abandoned loads, and failures with `GroupPlan.whole_loads`."""
     bad_blocks: set[int] = field(default_factory=set)
 
 
@@ -102,7 +103,7 @@ class RankSide:
         self._before_forward = Fence(None)
         self._told: dict[int, Job] = {}
         self._forward = True
-        self._loads: dict[int, tuple[Job, float]] = {}  # open loads, and when each is given up
+        self._loads: dict[int, tuple[Job, float]] = {}  # loads that vLLM waits for, and when each is given up
         self._given_up: set[int] = set()
         self._results = StepResults()
         self._closed = False
@@ -344,6 +345,11 @@ class RankSide:
     def take_copied(self) -> list[Copied]:
         """`TakeReports`: word of stores whose blocks are copied, each once."""
         out, self._results.copied = self._results.copied, []
+        return out
+
+    def take_abandoned(self) -> list[Abandoned]:
+        """`RankAbandon`: word of abandoned loads, each once. It must leave with the same output as the load's end."""
+        out, self._results.abandoned = self._results.abandoned, []
         return out
 
     def over(self) -> frozenset[Kind]:

@@ -70,7 +70,8 @@ class Transfer(abc.ABC):
                 faults.record(f"{kind} not tried", "the store is left alone for a while (breaker)")
                 run.outcome.worsen(Result.UNAVAILABLE)
         except GivenUpError:  # counted where it was given up
-            return
+            if not self.context.ledger.is_open(job.job_id):  # an abandoned load still owes its report
+                return
         except StoreCallError:
             run.outcome.worsen(Result.INDETERMINATE if run.moving else Result.UNAVAILABLE)
             run.store_down = True

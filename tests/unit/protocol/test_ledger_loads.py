@@ -1,6 +1,9 @@
 """Loads in the ledger: who hears of them, and what their end changes."""
 
-from kvledger.protocol import Decline, Kind, Load, Result
+import pytest
+
+from kvledger.errors import ProtocolError
+from kvledger.protocol import Abandoned, Decline, Kind, Load, Released, Result, Settled
 from tests.support.ledgers import (
     BLOCKS,
     HASHES,
@@ -154,3 +157,50 @@ class TestALoadOfAnotherConnectorWithinAStep:
 def test_a_load_says_in_which_form_the_store_has_its_blocks():
     job = make_ledger("r").emit_load("r", BLOCKS[:2], HASHES[:2], now=0.0, shards=(0, 4), old=frozenset({1}))
     assert (job.shards, job.old) == ((0, 4), frozenset({1}))
+
+
+class TestAbandoned:
+    FIRST = Abandoned(job_id=1, ranks=(0,))
+
+    def test_the_first_word_fails_the_hit_and_reserves_the_targets(self):
+        ledger = make_ledger("r", num_ranks=2)
+        job = load(ledger, "r")
+        failure = Settled(job=job, request_id="r", result=Result.INDETERMINATE, bad=(0, 1), current=True)
+        assert ledger.apply_abandoned(self.FIRST) == failure
+        assert (ledger.view().led[1].held, ledger.view().led[1].cop) == (job.block_ids, frozenset({0}))
+        assert ledger.apply_abandoned(Abandoned(job_id=1, ranks=(0, 1))) is None
+        assert (ledger.reserved, ledger.loads_in_flight(), ledger.may_hit("r")) == (2, 0, False)
+        assert ledger.view().trk["r"].load is Load.TAINTED
+        assert not ledger.has_pending_frees(lambda _: 1, 0.0)
+        assert ledger.reset("next", refused=True) == set()
+
+    def test_the_last_report_releases_the_targets_and_spares_the_next_request(self):
+        ledger = make_ledger("r", num_ranks=2)
+        job = load(ledger, "r")
+        ledger.begin_generation("r")
+        failure = ledger.apply_abandoned(self.FIRST)
+        assert failure is not None
+        assert not failure.current
+        ledger.apply_report(done(job, 1), 0.0)
+        assert (released(ledger), ledger.has_open_jobs()) == ([], True)
+        assert settle(ledger, bad(job, 0, Result.INDETERMINATE)).abandoned
+        assert ledger.take_released() == [Released(job_id=1, block_ids=(11, 10))]
+        assert ledger.apply_abandoned(self.FIRST) is None
+        assert (ledger.reserved, ledger.may_hit("r")) == (0, True)
+
+    def test_loads_stop_above_the_pin_budget(self):
+        ledger, allowed = make_ledger("r", "s", max_pinned_blocks=2), []
+        for job in (load(ledger, "r"), load(ledger, "s", blocks=[20, 21])):
+            ledger.apply_abandoned(Abandoned(job_id=job.job_id, ranks=(0,)))
+            allowed.append(ledger.may_reserve())
+        assert allowed == [True, False]
+
+    @pytest.mark.parametrize(("job_id", "rank"), [(1, 1), (2, 0), (3, 0)], ids=["unknown rank", "store", "unknown job"])
+    def test_a_wrong_word_is_refused(self, job_id, rank):
+        ledger = make_ledger("r", "s")
+        load(ledger, "r")
+        store(ledger, "s", 1, **OTHER)
+        before = ledger.view()
+        with pytest.raises(ProtocolError) as caught:
+            ledger.apply_abandoned(Abandoned(job_id=job_id, ranks=(rank,)))
+        assert (caught.value.action, caught.value.job_id, ledger.view()) == ("ApplyAbandoned", job_id, before)

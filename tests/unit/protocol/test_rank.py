@@ -268,3 +268,23 @@ def test_any_input_is_accepted_or_refused_without_change_and_each_job_reports_on
         rank.expire(now)
     reports += rank.take_reports()
     assert sorted(r.job_id for r in reports) == sorted(told)
+
+
+class TestAbandon:
+    def test_only_a_started_load_is_abandoned_and_its_report_calls_every_block_bad(self):
+        rank = make_rank(2, running=True)
+        rank.accept(make_job(1, Kind.LOAD))
+        assert not any(map(rank.abandon, (1, 2, UNKNOWN)))
+        rank.start(Kind.LOAD, 0.0)
+        assert (rank.abandon(1), rank.abandon(1), rank.proceed(1, 0.0)) == (True, False, False)
+        rank.finish(1, Result.DONE)
+        assert rank.take_reports() == report(Result.FAILED, (0, 1))
+
+    def test_a_call_that_gives_up_later_gets_a_whole_quarantine(self):
+        rank = make_rank()
+        rank.accept(make_job(1, Kind.LOAD))
+        rank.start(Kind.LOAD, 0.0)
+        rank.abandon(1)
+        rank.quarantine(1, (1,), 5.0)
+        assert (rank.expire(104.9), rank.expire(105.0)) == ([], [1])
+        assert rank.take_reports() == report(Result.INDETERMINATE, (0, 1))

@@ -131,3 +131,11 @@ def test_a_staged_load_can_be_given_up_except_while_it_writes_blocks(owner, meth
     before(getattr(rank, owner), method, partial(rank.ledger.give_up, 1))
     rank.load()
     assert rank.filled() == filled
+
+
+def test_an_abandoned_load_is_reported_when_its_call_returns_and_begins_no_further_call():
+    rank = Rank(direct=True)
+    rank.store.objects = objects(1, 2, 3)
+    before(rank.store, "get", lambda: rank.ledger.abandon(1))
+    DirectLoad(rank.context, rank.breaker, rank.staging).run(rank.start(Kind.LOAD, (1, 2, 3)), PASSED)
+    assert (rank.store.calls, rank.reports()) == ([("get", [1, 2])], [(Result.FAILED, (0, 1, 2))])

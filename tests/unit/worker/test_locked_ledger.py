@@ -8,7 +8,7 @@ import pytest
 from kvledger.errors import ProtocolError
 from kvledger.protocol import Job, Kind, RankLedger, Result
 from kvledger.worker.locked_ledger import LockedRankLedger
-from tests.support.ledgers import make_rank
+from tests.support.ledgers import make_job, make_rank
 
 
 @pytest.fixture
@@ -109,3 +109,12 @@ def test_a_short_wait_for_idleness_also_sees_the_end_of_the_job():
         return 0.0
 
     assert LockedRankLedger(rank, clock).wait_idle(0.001)
+
+
+def test_an_abandoned_load_stays_open_and_in_quarantine():
+    ledger = LockedRankLedger(make_rank())
+    ledger.accept(make_job(1, Kind.LOAD))
+    ledger.next_job(Kind.LOAD, lambda: False)
+    assert not ledger.is_quarantined(1)
+    ledger.quarantine(1, (0,))
+    assert (ledger.abandon(1), ledger.is_open(1), ledger.is_quarantined(1)) == (True, True, True)
