@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from kvledger.cli.stored import read_back
+from kvledger.connector import MooncakeLedgerConnector
 from kvledger.errors import StoreError
 from kvledger.mooncake.client import MooncakeClient
 from tests.support.live import PROMPT, FaultyConnector, connect_faulty_store
@@ -21,7 +22,7 @@ def no_rdma_device(monkeypatch):
 
 def test_an_engine_without_an_rdma_device_does_not_start(engines):
     with refuses("protocol", "rdma"):
-        engines(protocol="rdma", enable_lookup=False)
+        engines(connector=MooncakeLedgerConnector, protocol="rdma", enable_lookup=False)
 
 
 def test_a_memory_owner_without_an_rdma_device_does_not_start(store):
