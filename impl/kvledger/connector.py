@@ -255,7 +255,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def update_connector_output(self, connector_output: "KVConnectorOutput") -> None:
         meta = connector_output.kv_connector_worker_meta
         if isinstance(meta, LedgerWorkerMetadata):
-            self.scheduler_side.apply_reports(meta.reports(), meta.copied())
+            self.scheduler_side.apply_reports(meta.reports(), meta.copied(), meta.abandoned)
             self.scheduler_side.lose(meta.over)
 
     def request_finished(self, request: "Request", block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
@@ -361,8 +361,11 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         return self.rank_side.take_bad_blocks()
 
     def build_connector_worker_meta(self) -> KVConnectorWorkerMetadata | None:
-        reports, copied = self.rank_side.take_reports(), self.rank_side.take_copied()
-        return LedgerWorkerMetadata.of(reports, copied, self.rank_side.over()) if reports or copied else None
+        side = self.rank_side
+        reports, copied, abandoned = side.take_reports(), side.take_copied(), side.take_abandoned()
+        if not (reports or copied or abandoned):
+            return None
+        return LedgerWorkerMetadata.of(reports, copied, side.over(), abandoned)
 
     # -- what others see ---------------------------------------------------
 
