@@ -15,5 +15,5 @@ say "ruff (lint)" && ruff check --quiet .
 say "ruff (format)" && ruff format --check --quiet .
 say "mypy" && mypy --no-error-summary
 say "generated parts of the docs" && "$VENV/bin/python" scripts/generated.py
-say "shellcheck" && shellcheck --external-sources --source-path=SCRIPTDIR dev .ci/run scripts/*.sh
-say "hadolint" && hadolint --failure-threshold info Dockerfile
+say "shellcheck" && shellcheck --external-sources --source-path=SCRIPTDIR dev .ci/run scripts/*.sh scripts/images/*.sh
+say "hadolint" && hadolint --failure-threshold info Dockerfile scripts/images/bases.Dockerfile

@@ -7,7 +7,6 @@ text of everything else. So a variable K1 is no reference, and a string "K1" is 
 import functools
 import io
 import re
-import subprocess
 import tokenize
 from pathlib import Path
 
@@ -27,21 +26,16 @@ LINTER = re.compile(r"noqa(: ?[A-Z]+\d+(, ?[A-Z]+\d+)*)?")  # the linter's rules
 
 FOLDERS = ("bench", "conformance", "demo", "deploy", "docs", "impl", "scripts", "spec", "tests")
 DATA = (".json", ".gz", ".lock", ".png")
+MADE_BY_TOOLS = re.compile(r"/\.|/(__pycache__|build|dist|states)/|\.egg-info/|_TTrace_")
 FILE = re.compile(rf"(?<![\w./*-])(?:{'|'.join(FOLDERS)})/[\w./*-]+\.(?:md|py|sh|toml|tla|cfg|gz|json|yml)\b")
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 
 
 @functools.cache
 def tracked() -> tuple[Path, ...]:
-    """Files that git knows or would take: text only, and none of the texts that the demo's prompts are made of."""
-    listed = subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.md", *FOLDERS],
-        check=True,
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-    )
-    paths = [ROOT / line for line in sorted(set(listed.stdout.splitlines()))]
+    """The project's text files, without the demo's prompts. Git is not asked, because the image `check` has no git."""
+    found = [*ROOT.glob("*.md"), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))]
+    paths = sorted(path for path in found if not MADE_BY_TOOLS.search(name(path)))
     return tuple(p for p in paths if p.is_file() and p.suffix not in DATA and not p.match("demo/texts/*.txt"))
 
 
