@@ -207,19 +207,17 @@ class TestLoadFaults:
         wait_until(lambda: not rank.threads.running())
         assert not any(t.any() for t in rank.caches.values())
 
-    def test_a_direct_load_is_not_given_up_while_its_bytes_may_move(self, make_rank, stored):
-        """However long its request has to wait: the blocks would be given away under them."""
+    def test_a_late_direct_load_fails_its_request_and_is_reported_when_its_bytes_have_moved(self, make_rank, stored):
         rank = make_rank(transfer_mode="direct", load_timeout_s=0.1)
-        gate = hold(rank.client, "get")
+        side, gate = rank.side, hold(rank.client, "get")
         rank.submit(job(1, Kind.LOAD, [4], [2], reply_to="r"))
-        late = time.monotonic() + 0.2
-        while time.monotonic() < late:
-            assert not rank.side.wait_idle(0.05)
-            rank.side.collect()
-        assert (rank.side.take_finished_loads(), rank.side.take_reports()) == (set(), [])
+        assert gate.reached.wait(30.0)
+        wait_until(lambda: side.collect() or side.take_abandoned(), 30.0)
+        assert (side.take_finished_loads(), side.take_failed_loads(), side.take_reports()) == ({"r"}, {"r"}, [])
         gate.open()
-        assert [r.result for r in rank.reports()] == [Result.DONE]
+        assert [r.result for r in rank.reports()] == [Result.FAILED]
         assert same_block(rank, 4, stored, 2)
+        assert (side.take_finished_loads(), side.take_bad_blocks()) == (set(), set())
 
     @pytest.mark.parametrize(("kind", "mode"), [(Kind.STORE, "staged"), (Kind.STORE, "direct"), (Kind.LOAD, "staged")])
     def test_a_device_that_never_passes_the_fence_fails_the_job_and_not_the_store(

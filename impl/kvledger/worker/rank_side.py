@@ -313,14 +313,32 @@ class RankSide:
         self._results.reports.extend(reports)
 
     def _end_late_loads(self) -> None:
-        """A load that takes longer than its request should wait is failed, unless bytes may move in its blocks."""
+        """A load that takes longer than its request should wait is failed, and so is a load in quarantine."""
         now = self._clock()
-        for job_id in [j for j, (_, late) in self._loads.items() if now >= late]:
-            if self._ledger.cancel(job_id):
+        for job, late in list(self._loads.values()):
+            if self._direct and self._ledger.is_quarantined(job.job_id):
+                self._give_up(job)
+            elif now >= late and self._ledger.cancel(job.job_id):
                 self._late_load()
-            elif not self._direct and self._ledger.give_up(job_id):
+            elif now >= late and self._give_up(job):
                 self._late_load()
-                self._given_up.add(job_id)
+                self._given_up.add(job.job_id)
+
+    def _give_up(self, load: Job) -> bool:
+        """End the request's wait for a load that has started. False if the load is over, or about to be."""
+        if not self._direct:
+            return self._ledger.give_up(load.job_id)
+        abandoned = self._ledger.abandon(load.job_id)
+        if abandoned:
+            self._tell_abandoned(load)
+        return abandoned
+
+    def _tell_abandoned(self, load: Job) -> None:
+        """Name the request, not its blocks: only then vLLM computes into other blocks (contract L-06)."""
+        del self._loads[load.job_id]
+        self._results.abandoned.append(Abandoned(job_id=load.job_id, ranks=(self._rank,)))
+        self._results.failed_loads.add(load.reply_to)
+        self._results.finished_loads.add(load.reply_to)
 
     def take_finished_loads(self) -> set[str]:
         """Request ids of loads that ended on this rank, each once."""
