@@ -25,12 +25,12 @@ SEGMENTS_PER_PROMPT = 1024
 SEGMENTS = (1, 4, 32, 128)
 QUICK_SEGMENTS = (1, 32)
 JUDGED = 32
-"""As many layers as an 8B model has; the rows with a goal are of this number."""
+"""As many layers as an 8B model has."""
 STORE_BYTES = 2 << 30
 
 
 def run(options: Options) -> Findings:
-    """Rows for 32 segments, put and get, and the curves by segments."""
+    """Rows for 1 and 32 segments, put and get, and the curves by segments."""
     torch.set_num_threads(1)
     numbers = QUICK_SEGMENTS if options.quick else SEGMENTS
     x_name = "segments per object of 1 MiB"
@@ -39,20 +39,22 @@ def run(options: Options) -> Findings:
     with on_new_store(STORE_BYTES) as store, contextlib.closing(store_client(store.master_address, 64 << 20)) as raw:
         for segments in numbers:
             options.say(f"  {segments} segments per object")
-            samples = _measure(raw, segments, options.repetitions(7))
+            samples = _measure(raw, segments, options.repetitions(21 if segments == 1 else 7))
             for operation, sample in samples.items():
                 curves[operation].add(segments, sample.medians())
-                if segments == JUDGED:
+                if segments in (1, JUDGED):
                     found.measures.append(sample.measure())
+                if segments == JUDGED:
                     found.measures.append(_beside_one_segment(sample, curves[operation].series[RAW][0]))
     return found
 
 
 def _measure(raw: Any, segments: int, repetitions: int) -> dict[str, Samples]:
     blocks = min(BLOCKS // 4, SEGMENTS_PER_PROMPT // segments)
-    title = f"1 MiB objects of {segments} segments over TCP"
+    title = f"1 MiB objects of {segments} segment{'s' * (segments > 1)} over TCP"
+    wanted = "ratio ≥ 1" if segments == 1 else "ratio ≥ 1.6"
     samples = {
-        operation: Samples(Row(f"{operation}, {title}", "GB/s", better="higher", wanted="ratio ≥ 1.6"))
+        operation: Samples(Row(f"{operation}, {title}", "GB/s", better="higher", wanted=wanted))
         for operation in ("put", "get")
     }
     shape = shape_of(segments, blocks)

@@ -312,7 +312,7 @@ class Settings:
     store_owners: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "processes that share global_segment_size in a store that kvledger starts (over TCP each has one thread for "
+        "memory owners (at most 32) that share global_segment_size in a store that kvledger starts (over TCP each has one thread for "
         "transfers); not set: decided from the GPUs and cores of the host",
     )
     embedded_dir: str | None = _setting(
