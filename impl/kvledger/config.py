@@ -312,8 +312,8 @@ class Settings:
     store_owners: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "memory owners (at most 32) that share global_segment_size in a store that kvledger starts (over TCP each has one thread for "
-        "transfers); not set: decided from the GPUs and cores of the host",
+        "memory owners (at most 32) that share global_segment_size in a store that kvledger starts (over TCP each has "
+        "one thread for transfers); not set: decided from the GPUs and cores of the host",
     )
     embedded_dir: str | None = _setting(
         None,

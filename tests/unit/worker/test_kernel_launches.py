@@ -16,12 +16,12 @@ PAGE = 8192  # a 70B model on 8 GPUs
 BLOCKS = 102  # one call of 64 MiB
 
 
-class Launches(TorchDispatchMode):
+class Launches(TorchDispatchMode):  # type: ignore[misc]
     """Notes each operator that reads or writes data."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.calls: list[tuple[str, tuple]] = []
+        self.calls: list[tuple[str, tuple[torch.Tensor, ...]]] = []
 
     def __torch_dispatch__(self, func, _types, args=(), kwargs=None):
         name = func.overloadpacket.__name__
