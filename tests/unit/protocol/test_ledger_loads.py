@@ -1,8 +1,5 @@
 """Loads in the ledger: who hears of them, and what their end changes."""
 
-import pytest
-
-from kvledger.errors import ProtocolError
 from kvledger.protocol import Abandoned, Decline, Kind, Load, Released, Result, Settled
 from tests.support.ledgers import (
     BLOCKS,
@@ -194,13 +191,3 @@ class TestAbandoned:
             ledger.apply_abandoned(Abandoned(job_id=job.job_id, ranks=(0,)))
             allowed.append(ledger.may_reserve())
         assert allowed == [True, False]
-
-    @pytest.mark.parametrize(("job_id", "rank"), [(1, 1), (2, 0), (3, 0)], ids=["unknown rank", "store", "unknown job"])
-    def test_a_wrong_word_is_refused(self, job_id, rank):
-        ledger = make_ledger("r", "s")
-        load(ledger, "r")
-        store(ledger, "s", 1, **OTHER)
-        before = ledger.view()
-        with pytest.raises(ProtocolError) as caught:
-            ledger.apply_abandoned(Abandoned(job_id=job_id, ranks=(rank,)))
-        assert (caught.value.action, caught.value.job_id, ledger.view()) == ("ApplyAbandoned", job_id, before)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvledger.errors import ProtocolError
-from kvledger.protocol import Copied, Ledger, PinTable, Report, Result
+from kvledger.protocol import Abandoned, Copied, Ledger, PinTable, Report, Result
 from tests.support.ledgers import BLOCKS, HASHES, bad, done, load, make_job, make_ledger, make_rank, store
 
 
@@ -138,6 +138,20 @@ def test_word_of_a_copy_is_refused():
         word = Copied(job_id=job, ranks=tuple(ranks))
         refusal = Refusal(apply_copied(word), why, "ApplyCopied", job, ranks[-1])
         refusal.check(ledger)
+
+
+def test_word_of_an_abandoned_load_is_refused():
+    ledger = make_ledger("r", "s")
+    load(ledger, "r")
+    store(ledger, "s", 2)
+
+    def word(job: int, rank: int) -> Callable[[Ledger], object]:
+        return lambda it: it.apply_abandoned(Abandoned(job_id=job, ranks=(rank,)))
+
+    why = "abandoned, says an unknown rank, or of a job that was never emitted"
+    Refusal(word(1, 1), why, "ApplyAbandoned", 1, 1).check(ledger)
+    Refusal(word(3, 0), why, "ApplyAbandoned", 3, 0).check(ledger)
+    Refusal(word(2, 0), "only a load can be abandoned", "ApplyAbandoned", 2).check(ledger)
 
 
 PINS = {
