@@ -135,7 +135,7 @@ class SchedulerSide:
         needed = min(self._plan.begun(request.num_tokens), self._plan.max_blocks_per_request)
         return not self._ledger.may_hit(request.request_id) and needed + self._ledger.reserved >= self._plan.num_blocks
 
-    def admitted(self, request: "Request", num_external_tokens: int) -> None:
+    def admitted(self, request: "Request", num_external_tokens: int) -> AcceptedLoad | None:
         """`AdmitCompute`, or `AdmitLoad` of so many tokens: any number up to the answer of `match`."""
         self._names.note(request)  # a streaming-input session may have new media
         load = self._hits.accept(request, num_external_tokens, self.blocks.table)
@@ -149,6 +149,7 @@ class SchedulerSide:
         if load is not None:
             self._saves.owns_from(request.request_id, load.first)
             self._accepted.append(load)
+        return load
 
     def build_step(self, output: "SchedulerOutput") -> StepPlan:
         """The jobs of a step: the end of `Compute`, `AdmitCompute`, `AdmitLoad`, `SiblingLoads` and `EmptyStep`.
