@@ -298,6 +298,12 @@ class Settings:
         config_values.optional(config_values.count(at_least=1)),
         "most requests that load at the same time; not set: no limit",
     )
+    max_kept_bytes: int | None = _setting(
+        None,
+        config_values.optional(config_values.size(at_least=0)),
+        "most bytes in the store that one engine protects for requests with a duration in `keep` or a retain hint; "
+        "not set: a quarter of global_segment_size, or 1 GiB in mode standalone-store",
+    )
     shutdown_timeout_s: float = _setting(
         10.0,
         config_values.number(above=0),
@@ -319,6 +325,12 @@ class Settings:
         None,
         config_values.optional(config_values.text),
         "folder of the embedded store's log; another folder is another store",
+    )
+    master_http: str = _setting(
+        "auto",
+        config_values.master_http,
+        "host:port of the master's metrics, which say how full the store is; auto: those of the embedded store, or port 9003 "
+        "of a master at port 50051 (Mooncake's defaults); off: do not read them",
     )
     trace_dir: str | None = _setting(
         None,
@@ -365,6 +377,11 @@ class Settings:
         wanted = self.enable_offload or "local_buffer_size" in self.sources
         return self.local_buffer_size if wanted else 0
 
+    @property
+    def kept_bytes(self) -> int:
+        """`max_kept_bytes`, or its default."""
+        return (self.global_segment_size // 4 or _GIB) if self.max_kept_bytes is None else self.max_kept_bytes
+
     def attached_to(self, master_address: str) -> "Settings":
         """The settings of a process that uses the embedded store whose master is at `master_address`."""
         return dataclasses.replace(
@@ -372,6 +389,7 @@ class Settings:
             master_server_address=master_address,
             mode="standalone-store",
             global_segment_size=0,
+            max_kept_bytes=self.kept_bytes,
             local_hostname=self.local_hostname or "127.0.0.1",
             sources={**self.sources, "master_server_address": "embedded store"},
         )

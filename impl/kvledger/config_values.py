@@ -174,6 +174,15 @@ def _is_host_port(text: str) -> bool:
     return match is not None and 1 <= int(match[2]) <= 65535
 
 
+def master_http(raw: object) -> object:
+    word = str(raw).strip().lower()
+    if word in _FLAGS:
+        return "auto" if _FLAGS[word] else "off"
+    if word == "auto" or _is_host_port(word):
+        return word
+    raise UnusableError("use 'auto', 'off', or host:port of the master's --metrics_port, for example '10.0.0.7:9003'")
+
+
 def metadata_server(raw: object) -> object:
     text = raw.strip() if isinstance(raw, str) else ""
     if text.upper() == P2P_HANDSHAKE:
