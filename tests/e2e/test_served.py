@@ -70,6 +70,7 @@ def test_a_scrape_shows_what_was_saved_and_loaded(served: Served):
     assert value("bytes_total", rank="0", operation="get") == value("bytes_total", rank="0", operation="put") > 0
     assert value("pinned_blocks") == value("open_jobs", kind="store") == 0
     counted = {m.full_name + ("_count" if m.type is Type.HISTOGRAM else "") for m in METRICS.values()}
+    counted.remove(metrics.UPGRADE_BLOCKS.full_name)
     assert counted - scraped.keys() == {metrics.FAULTS.full_name}, "nothing went wrong, and all the rest is there"
 
 

@@ -74,6 +74,12 @@ DECLINED = _metric(Type.COUNTER, "declined_total", "How often blocks were not is
 LOOKUPS = _metric(
     Type.COUNTER, "lookups_total", "Lookups by how they ended; all but answered count as misses", "result"
 )
+UPGRADE_BLOCKS = _metric(
+    Type.COUNTER,
+    "upgrade_blocks_total",
+    "Only during an upgrade of the store: blocks of loads, from the old or new store",
+    "source",
+)
 LOOKUP_TIME = _metric(
     Type.HISTOGRAM, "lookup_seconds", "Time from a question to the store's answer, late ones included"
 )
