@@ -105,6 +105,9 @@ class FaultyStore(StoreClient):
     def probe(self, keys: list[str]) -> list[int]:
         return self._run("exists", lambda: self._inner.probe(keys), keys)
 
+    def on_disk(self, keys: list[str]) -> list[int]:
+        return self._inner.on_disk(keys)
+
     def can_probe(self) -> bool:
         return self._inner.can_probe()
 

@@ -60,6 +60,10 @@ class StoreClient(Protocol):
     def probe(self, keys: list[str]) -> list[int]:
         """Like `exists`, but without leases if `can_probe`."""
 
+    def on_disk(self, keys: list[str]) -> list[int]:
+        """1 only on a disk, 0 in memory, negative: unknown. The master counts this question as a read."""
+        return [int(Code.INTERNAL_ERROR)] * len(keys)
+
     def can_probe(self) -> bool:
         """Whether client and master are Mooncake 0.3.14 or later, as far as the last `probe` showed. Does not wait."""
 
@@ -228,6 +232,13 @@ class MooncakeClient:
 
     def _probe(self, keys: list[str]) -> list[int]:
         return self._call("exists", keys, lambda native: native.batch_probe_key(keys))
+
+    def on_disk(self, keys: list[str]) -> list[int]:
+        def ask(native: Any) -> list[int]:
+            copies, gone = native.batch_get_replica_desc(keys), int(Code.OBJECT_NOT_FOUND)
+            return [int(not any(c.is_memory_replica() for c in copies[k])) if copies.get(k) else gone for k in keys]
+
+        return self._call("on_disk", keys, ask)
 
     def can_probe(self) -> bool:
         return self._can_probe
