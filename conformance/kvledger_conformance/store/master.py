@@ -10,6 +10,9 @@ class MasterPort:
 
     def __init__(self) -> None:
         self._socket = socket.create_server(("127.0.0.1", 0))
+        if self._socket.getsockname()[1] == 50051:  # connectors would expect Mooncake's other default ports, too
+            with self._socket:
+                self._socket = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._socket.getsockname()[1]}"
         self._thread = threading.Thread(target=self._serve, name="conformance-master", daemon=True)
         self._thread.start()

@@ -114,12 +114,12 @@ def _resident_bytes() -> int:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of 127.0.0.1 that are free now."""
-    sockets = [socket.socket(socket.AF_INET, socket.SOCK_STREAM) for _ in range(count)]
+    """Ports of 127.0.0.1 that are free now. Never 50051: engines expect the metrics of such a master at port 9003."""
+    sockets = [socket.socket(socket.AF_INET, socket.SOCK_STREAM) for _ in range(count + 1)]
     try:
         for one in sockets:
             one.bind(("127.0.0.1", 0))
-        return [int(one.getsockname()[1]) for one in sockets]
+        return [port for one in sockets if (port := int(one.getsockname()[1])) != 50051][:count]
     finally:
         for one in sockets:
             one.close()
