@@ -16,7 +16,7 @@ from pathlib import Path
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.memory import SMALLEST_SEGMENT
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.client import HEALTHY, MooncakeClient
 
 MOST_BY_DEFAULT = 8
 MOST = 32
@@ -129,6 +129,10 @@ class Owners:
             name = f"memory owner {len(self) + 1}"
             self._clients.append(MooncakeClient.connect(self._settings, segment_bytes=size, buffer_bytes=0, name=name))
             self.segment_bytes += size
+
+    def joined(self) -> bool:
+        """Whether the master has answered the last ping of every owner. Does not wait."""
+        return all(client.health() == HEALTHY for client in self._clients)
 
     def close(self) -> None:
         """Take all memory out of the store. `add` may follow."""
