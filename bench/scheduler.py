@@ -52,6 +52,8 @@ class StepCost:
     """CPU seconds in all hooks."""
     metadata_bytes: int
     """Pickled, as it goes to every rank."""
+    whole_s: float
+    """CPU seconds of the whole step: vLLM's scheduler, the hooks, and pickling the metadata."""
 
 
 class WithoutModel:
@@ -99,20 +101,23 @@ class BenchScheduler(WithoutModel):
 
         return timed
 
-    def arrive(self, tokens: int, max_tokens: int) -> None:
-        """As many requests arrive as may run together, each with a prompt of `tokens` tokens."""
+    def arrive(self, tokens: int, max_tokens: int, shared: int = 0) -> None:
+        """As many requests arrive as may run together, each with `tokens` tokens. The first `shared` are the same."""
+        prefix = [3] * shared
         for number in range(self.shape.max_num_seqs):
-            self.add(prompt_of(number, tokens), max_tokens)
+            self.add(prefix + prompt_of(number, tokens - shared), max_tokens)
 
     def step(self) -> StepCost:
         """One step. The jobs that it issues are reported in the next."""
+        begin = time.thread_time()
         output = self.scheduler.schedule()
         metadata = output.kv_connector_metadata
         sent = len(pickle.dumps(metadata, pickle.HIGHEST_PROTOCOL))
         told = KVConnectorOutput(kv_connector_worker_meta=self._reports)
-        self._reports = reports_of(metadata, self.shape.ranks)
         self.answer(output, told)
-        cost = StepCost(self._spent["build_connector_meta"], sum(self._spent.values()), sent)
+        whole_s = time.thread_time() - begin
+        self._reports = reports_of(metadata, self.shape.ranks)
+        cost = StepCost(self._spent["build_connector_meta"], sum(self._spent.values()), sent, whole_s)
         self._spent.clear()
         return cost
 
@@ -136,10 +141,10 @@ def room_for(requests: int, tokens: int, *, spare_blocks: int = 2, block: int = 
     )
 
 
-def first_steps(side: str, shape: compat.Shape, tokens: int, steps: int) -> list[StepCost]:
+def first_steps(side: str, shape: compat.Shape, tokens: int, steps: int, shared: int = 0) -> list[StepCost]:
     """The step in which prompts of `tokens` tokens arrive, and the steps after it. No request ends in them."""
     with contextlib.closing(BenchScheduler(side, shape)) as scheduler:
-        scheduler.arrive(tokens, steps + 1)
+        scheduler.arrive(tokens, steps + 1, shared)
         return [scheduler.step() for _ in range(steps)]
 
 
