@@ -2,7 +2,8 @@
 """Bugs in the check of a loaded object: what the checksum covers, and when it is compared."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger.worker.checksum import KeyedChecksum

@@ -1,10 +1,11 @@
 # ruff: noqa: SLF001 - reaches into kvledger's private names on purpose
 """Bugs of the scheduler side: whom a report counts for, what is pinned, what is stored, what core is told."""
 
-import dataclasses
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
+
+from msgspec.structs import replace
 
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger import assembly
@@ -140,9 +141,9 @@ def count_per_request() -> Iterator[Swap]:
         for report in reports:
             entry = ledger._open.get(report.job_id)
             if entry is not None:
-                entry.waiting.difference_update(report.ranks)
+                entry.waiting = entry.waiting.difference(report.ranks)
                 entry.result = max(entry.result, report.result)
-                entry.bad.update(report.bad)
+                entry.bad = entry.bad.union(report.bad)
         heard: dict[str, int] = {}
         for entry in ledger._open.values():
             heard[entry.request_id] = heard.get(entry.request_id, 0) + len(ledger._ranks - entry.waiting)
@@ -179,7 +180,7 @@ def release_at_first_rank() -> Iterator[Swap]:
         entry = self._open.get(report.job_id)
         if entry is None:
             return None
-        entry.waiting = {*report.ranks}
+        entry.waiting = frozenset(report.ranks)
         entry.reading &= entry.waiting
         return apply(self, report, now)
 
@@ -190,7 +191,7 @@ def _released_when(over: Callable[[OpenJob], bool]) -> Iterator[Swap]:
     """Pins are released by another rule."""
 
     def read_no_more(self: Ledger, entry: OpenJob, ranks: Sequence[int]) -> None:
-        entry.reading.difference_update(ranks)
+        entry.reading = entry.reading.difference(ranks)
         job_id = entry.job.job_id
         if over(entry) and self._pins.held(job_id):
             self._released.append(Released(job_id=job_id, block_ids=self._pins.unpin(job_id)))
@@ -219,7 +220,7 @@ def released_at_copy_and_report() -> Iterator[Swap]:
         if entry.reading and entry.reading <= {*ranks}:
             held = self._pins.held(entry.job.job_id)
             self._released.append(Released(job_id=entry.job.job_id, block_ids=held))
-        entry.reading.difference_update(ranks)
+        entry.reading = entry.reading.difference(ranks)
 
     def settled(self: Ledger, entry: OpenJob, now: float) -> Settled:
         if entry.job.kind is Kind.STORE:
@@ -244,10 +245,10 @@ def report_counted_twice() -> Iterator[Swap]:
         entry = self._open.get(report.job_id)
         if entry is not None:
             for rank in report.ranks:
-                for owed in (entry.waiting, entry.reading) if rank not in entry.waiting else ():
-                    if owed:
-                        owed.pop()
-                        owed.add(rank)
+                if rank not in entry.waiting:
+                    entry.waiting = entry.waiting - {min(entry.waiting)} | {rank}
+                    if entry.reading:
+                        entry.reading = entry.reading - {min(entry.reading)} | {rank}
         return apply(self, report, now)
 
     yield RankSide, "take_reports", take_reports
@@ -357,7 +358,7 @@ def load_job_not_sent() -> Iterator[Swap]:
 
     def build_step(self: SchedulerSide, output: Any) -> Any:
         step = build(self, output)
-        return step if output.num_scheduled_tokens else dataclasses.replace(step, jobs=())
+        return step if output.num_scheduled_tokens else replace(step, jobs=())
 
     yield SchedulerSide, "build_step", build_step
 

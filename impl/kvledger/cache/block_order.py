@@ -21,21 +21,23 @@ class Order:
         blocks = sorted((end, g) for g, size in enumerate(sizes) for end in range(size, self.tokens + 1, size))
         self._ends = [end for end, _ in blocks]
         self._places = [(g, end // sizes[g] - 1) for end, g in blocks]
+        self.width = len(blocks)
+        """Blocks of all groups within `tokens` tokens."""
         self._per_round = [self.tokens // size for size in sizes]
 
     def count(self, tokens: int) -> int:
         """Blocks that are full with so many tokens."""
         rounds, rest = divmod(tokens, self.tokens)
-        return rounds * len(self._ends) + bisect_right(self._ends, rest)
+        return rounds * self.width + bisect_right(self._ends, rest)
 
     def end(self, count: int) -> int:
         """Tokens with which the first `count` blocks are full."""
-        rounds, rest = divmod(count, len(self._ends))
+        rounds, rest = divmod(count, self.width)
         return rounds * self.tokens + (self._ends[rest - 1] if rest else 0)
 
     def place(self, index: int) -> tuple[int, int]:
         """Group, and index within it, of the block at `index`."""
-        rounds, rest = divmod(index, len(self._places))
+        rounds, rest = divmod(index, self.width)
         group, i = self._places[rest]
         return group, rounds * self._per_round[group] + i
 
@@ -43,7 +45,7 @@ class Order:
         """These members, from the groups' own lists: whole slices at a time, for there may be 100,000."""
         if not wanted:
             return []
-        width = len(self._places)
+        width = self.width
         first, last = wanted[0] // width, wanted[-1] // width + 1
         parts = [run(group, first * n, last * n) for group, n in enumerate(self._per_round)]
         woven: list[Any] = [None] * ((last - first) * width)

@@ -3,13 +3,9 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 from kvledger.cache.block_order import Order, Woven
 from kvledger.protocol import NO_BLOCK
-
-if TYPE_CHECKING:
-    pass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,7 +105,8 @@ class GroupPlan:
 
     def hit(self, tokens: int) -> int:
         """Blocks of the longest hit within so many tokens: it ends where a block of each group does."""
-        return self.count(tokens - tokens % self.order.tokens)
+        order = self.order
+        return tokens // order.tokens * order.width
 
     def longest_hit(self, tokens: int) -> int:
         """Tokens of the longest hit within so many."""
@@ -122,7 +119,7 @@ class GroupPlan:
 
     def always_seen(self, blocks: int) -> Sequence[int]:
         """Of the first so many blocks those that every hit needs."""
-        width = self.count(self.order.tokens)
+        width = self.order.width
         columns = [range(c, blocks, width) for c in range(width) if not self.place(c)[0].slides]
         return columns[0] if len(columns) == 1 else sorted(i for column in columns for i in column)
 
@@ -151,19 +148,18 @@ class GroupPlan:
 
         Of groups that slide, and only of these, also where it has one that `is_kept` does not want.
         """
-        mine = [tables[group.index] for group in self.groups]
-        if len(mine) == 1 and (is_kept is None or not self.slides):
-            return mine[0]
+        if len(self.groups) == 1 and (is_kept is None or not self.slides):
+            return tables[self.groups[0].index]
+        return self._woven([tables[group.index] for group in self.groups], is_kept)
 
+    def _woven(self, mine: Sequence[Sequence[int]], is_kept: Callable[[int], bool] | None) -> Sequence[int]:
         def run(group: int, start: int, stop: int) -> Sequence[int]:
             blocks = mine[group][start:stop]
             if is_kept is None or not self.groups[group].slides:
                 return blocks
             return [b if b != NO_BLOCK and is_kept(b) else NO_BLOCK for b in blocks]
 
-        length = (
-            min(len(table) * group.block_size for table, group in zip(mine, self.groups, strict=True)) if mine else 0
-        )
+        length = min(len(table) * group.block_size for table, group in zip(mine, self.groups, strict=True))
         return Woven(self.order, self.count(length), run)
 
     def with_states(

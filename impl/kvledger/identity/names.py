@@ -113,10 +113,11 @@ class BlockNames:
         self._plan = plan
         self._adapters = adapters
         self._media = media
+        self._hashes_are_names = not plan.ahead and [g.block_size for g in plan.groups] == [plan.hash_block_size]
 
     def note(self, request: "Request") -> None:
         """vLLM may cache the request's media from now on, even if the request neither stores nor loads."""
-        if self._media is not None:
+        if self._media is not None and request.mm_features:
             self._media.note(request)
 
     def _hashes(self, request: "Request") -> Sequence[bytes] | None:
@@ -135,8 +136,8 @@ class BlockNames:
     def of(self, request: "Request") -> Sequence[bytes] | None:
         """One name per complete block that has a hash; None if its blocks must not be shared (`Adapters`, `Media`)."""
         hashes = self._hashes(request)
-        if hashes is None:
-            return None
+        if hashes is None or self._hashes_are_names:
+            return hashes
         if not self._plan.ahead:
             return group_names(self._plan, hashes)
         return group_names(

@@ -175,7 +175,7 @@ class RequestLookups:
 
     def _seems_local(self, request: "Request", last: int) -> int:
         """How many of the first `last` blocks core seems to have: hashes chain, and it evicts the tail first."""
-        width = self._plan.count(self._plan.order.tokens)
+        width = self._plan.order.width
         step = self._plan.order.tokens // self._plan.hash_block_size
         hashes = request.block_hashes
 

@@ -3,10 +3,14 @@
 What may live here: immutable values and the table of a job's life on a rank. Model: the records `Job`, `Copied` and
 `Report`; `RANK_LIFE` is the rank half of the actions `RankAccept` … `TakeReports`.
 Invariant: a job is self-contained. A rank needs nothing but the job to run it, and keeps nothing by request.
+
+A step may make thousands of these values. A `Struct` is built and pickled in C, unlike a frozen dataclass. The values cannot
+be part of a reference cycle, so `gc=False` hides them from the garbage collector.
 """
 
 import enum
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvledger.errors import ProtocolError
 
@@ -19,6 +23,8 @@ class Kind(enum.Enum):
 
     STORE = "store"
     LOAD = "load"
+
+    __hash__ = object.__hash__  # Enum's own hash is a Python function, and every hook looks a kind up
 
 
 class Result(enum.IntEnum):
@@ -56,8 +62,7 @@ RANK_LIFE: dict[tuple[Life, str], Life] = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Job:
+class Job(Struct, frozen=True, gc=False):
     """One transfer that every rank performs on its shard of the same blocks.
 
     `block_ids[i]` holds (store) or receives (load) the KV that is called `hashes[i]` (`keys.py`). Both are copies: nothing
@@ -93,8 +98,7 @@ class Job:
             )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Copied:
+class Copied(Struct, frozen=True, gc=False):
     """What a rank says of a staged store job once it reads its blocks no more. A report says so, too.
 
     `ranks` are all that say it with the same step (see `Report`).
@@ -104,16 +108,14 @@ class Copied:
     ranks: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Abandoned:
+class Abandoned(Struct, frozen=True, gc=False):
     """These ranks have told vLLM that a direct load has failed, but bytes may still move into its blocks. Reports follow."""
 
     job_id: int
     ranks: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Report:
+class Report(Struct, frozen=True, gc=False):
     """What a rank says about a job, exactly once.
 
     `bad` lists the positions in the job (0 … blocks - 1) that are not provably stored or loaded. `ranks` are all that say
@@ -127,8 +129,7 @@ class Report:
     bad: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepPlan:
+class StepPlan(Struct, frozen=True, gc=False):
     """The jobs emitted in one step, and ids of loads that nobody waits for any more (a rank may drop them, `RankDrop`)."""
 
     namespace: str

@@ -5,7 +5,7 @@ A wrong entry costs a hit, never data: entries go when a lookup misses them, on 
 the younger half is full.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 
 class KnownHashes:
@@ -33,9 +33,8 @@ class KnownHashes:
         """Forget everything (cache reset)."""
         self._young, self._old = set(), set()
 
-    def any_of(self, hashes: Iterable[bytes]) -> bool:
+    def any_of(self, names: Collection[bytes]) -> bool:
         """Whether any of them is believed stored."""
-        names = set(hashes)
         return not (self._young.isdisjoint(names) and self._old.isdisjoint(names))
 
     def __iter__(self) -> Iterator[bytes]:

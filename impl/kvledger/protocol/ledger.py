@@ -11,8 +11,9 @@ rank reads its blocks any more, and only then; a result of an older generation c
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from dataclasses import dataclass
+
+from msgspec import Struct
 
 from kvledger.errors import ProtocolError
 from kvledger.protocol.jobs import Abandoned, Copied, Job, Kind, Report, Result
@@ -22,28 +23,31 @@ from kvledger.protocol.tracker import Load, Tracker
 from kvledger.protocol.views import LedgerView, OpenJobView, TrackerView
 
 RETIRED_REMEMBERED = 4096
+_EMPTY = frozenset[int]()
 
 ReadBlocks = Callable[[int], tuple[Sequence[int], Sequence[bytes]] | None]
 """Given a request's frontier: its block table and the names of its blocks. None if the blocks have no names."""
 
 
-@dataclass(slots=True)
-class OpenJob:
-    """A job that some rank has not reported. `indices[i]` is the request's block index of position i."""
+class OpenJob(Struct, gc=False):
+    """A job that some rank has not reported. `indices[i]` is the request's block index of position i.
+
+    The sets are frozen, so that all new jobs can share them.
+    """
 
     job: Job
     request_id: str
-    indices: tuple[int, ...]
-    waiting: set[int]
-    reading: set[int]
+    indices: Sequence[int]
+    waiting: frozenset[int]
+    reading: frozenset[int]
     """Ranks that may still read the blocks of a store."""
     result: Result = Result.DONE
-    bad: set[int] = field(default_factory=set)
-    abandoned: set[int] = field(default_factory=set)
+    bad: frozenset[int] = _EMPTY
+    abandoned: frozenset[int] = _EMPTY
     """Ranks that have abandoned a load. If there is such a rank, the job holds a reference on each target."""
 
 
-class Emission(NamedTuple):
+class Emission(Struct, frozen=True, gc=False):
     """The ledger's answer to the blocks that one request offers in one step."""
 
     through: bool
@@ -55,8 +59,7 @@ class Emission(NamedTuple):
     table: Sequence[int] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Settled:
+class Settled(Struct, frozen=True, gc=False):
     """What became of a job: every rank has reported it, or the first rank has abandoned it."""
 
     job: Job
@@ -69,8 +72,7 @@ class Settled:
     """Whether this is the end of a load whose failure `apply_abandoned` has returned before."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Released:
+class Released(Struct, frozen=True, gc=False):
     """Blocks (tail first) whose references a job holds no longer: to be released in the block pool."""
 
     job_id: int
@@ -88,6 +90,23 @@ class LedgerSnapshot:
     settled: dict[str, dict[str, int]]
     declined: dict[str, int]
     loads_in_flight: int
+
+
+def _refuse(report: Report, why: str, rank: int | None = None) -> ProtocolError:
+    return ProtocolError(
+        why, job_id=report.job_id, rank=report.ranks[0] if rank is None else rank, action="ApplyReport"
+    )
+
+
+def _check_result(report: Report, size: int) -> None:
+    """The result and the bad positions must fit each other, and a job of `size` blocks."""
+    if not report.bad:
+        if report.result is not Result.DONE:
+            raise _refuse(report, f"result {report.result.name} without a bad position")
+    elif min(report.bad) < 0 or max(report.bad) >= size:
+        raise _refuse(report, f"bad positions {report.bad} outside the job's {size} blocks")
+    elif report.result is Result.DONE:
+        raise _refuse(report, "result DONE with bad positions")
 
 
 class Ledger:
@@ -128,8 +147,7 @@ class Ledger:
     # -- generations -------------------------------------------------------
 
     def begin_generation(self, request_id: str) -> int:
-        """`BeginGeneration`: a fresh tracker; an older one of the same id ends first."""
-        self.end_generation(request_id)
+        """`BeginGeneration`: a fresh tracker, which replaces an older tracker of the same id."""
         generation = self._next_generation
         self._next_generation += 1
         self._trackers[request_id] = Tracker(generation)
@@ -193,14 +211,16 @@ class Ledger:
         """`EmitStore` if there is work. `storable` blocks of the request are complete, and it may store `limit` in all."""
         if not self.wants_store(request_id, storable, now):
             return Emission(self.is_through(request_id, limit))
-        before = self.progress(request_id)
-        blocks = read(before[0])
+        tracker = self._trackers[request_id]
+        frontier, retry = tracker.frontier, tracker.retry.copy()
+        blocks = read(frontier)
         if blocks is None:
             return Emission(through=True)
-        job = self.emit_store(request_id, storable, *blocks, now=now, keep=keep)
-        changed = job is not None or self.progress(request_id) != before
+        table, names = blocks
+        job = self.emit_store(request_id, storable, table, names, now=now, keep=keep)
+        changed = job is not None or tracker.frontier != frontier or tracker.retry.keys() != retry.keys()
         indices = () if job is None else self._open[job.job_id].indices
-        return Emission(self.is_through(request_id, limit), changed, job, indices, blocks[0])
+        return Emission(self.is_through(request_id, limit), changed, job, indices, table)
 
     def wants_store(self, request_id: str, storable: int, now: float) -> bool:
         """Whether `EmitStore` could have work: cheap, so that a decode step costs nothing.
@@ -212,7 +232,7 @@ class Ledger:
             return False
         if self._pins.is_full:
             return False
-        return storable > tracker.frontier or any(t <= now for t in tracker.retry.values())
+        return storable > tracker.frontier or (bool(tracker.retry) and min(tracker.retry.values()) <= now)
 
     def is_through(self, request_id: str, limit: int) -> bool:
         """Whether nothing is left to store of the request's first `limit` blocks, unless a job of it fails later."""
@@ -220,6 +240,13 @@ class Ledger:
         if tracker is None or tracker.load is Load.TAINTED:
             return True
         return tracker.frontier >= limit and not tracker.retry and tracker.may_store
+
+    def idle_until(self, request_id: str, limit: int) -> float | None:
+        """The time of the next retry, if only retries are left of the request's first `limit` blocks."""
+        tracker = self._trackers.get(request_id)
+        if tracker is None or tracker.frontier < limit:
+            return None
+        return min(tracker.retry.values(), default=None)
 
     def emit_store(
         self,
@@ -240,7 +267,7 @@ class Ledger:
             ProtocolError: no current generation, or fewer blocks or hashes than `storable`.
         """
         tracker = self._tracker(request_id, "EmitStore")
-        if storable > min(len(block_ids), len(hashes)):
+        if storable > len(block_ids) or storable > len(hashes):
             raise ProtocolError(
                 f"{storable} storable blocks, but {len(block_ids)} in the table and {len(hashes)} hashes",
                 action="EmitStore",
@@ -251,18 +278,13 @@ class Ledger:
         if not tracker.may_store:
             self._selection.declined[Decline.TAINTED if tracker.load is Load.TAINTED else Decline.LOAD_PENDING] += 1
             return None
-        chosen = self._selection.choose(tracker, storable, block_ids, hashes, now)
+        chosen, blocks, names = self._selection.choose(tracker, storable, block_ids, hashes, now)
         if not chosen:
             return None
-        if isinstance(chosen, range):
-            run = slice(chosen.start, chosen.stop)
-            job = self._make_job(Kind.STORE, tracker, block_ids[run], hashes[run], keep=keep)
-        else:
-            blocks, names = [block_ids[i] for i in chosen], [hashes[i] for i in chosen]
-            job = self._make_job(Kind.STORE, tracker, blocks, names, keep=keep)
+        job = self._make_job(Kind.STORE, tracker, blocks, names, keep=keep)
         self._pins.pin(job.job_id, job.block_ids)
         self._selection.storing.update(job.hashes)
-        self._admit(job, request_id, tuple(chosen), now)
+        self._admit(job, request_id, chosen, now)
         return job
 
     def emit_tail(
@@ -305,12 +327,12 @@ class Ledger:
             keep=keep,
         )
 
-    def _admit(self, job: Job, request_id: str, indices: tuple[int, ...], now: float) -> None:
-        if job.kind is Kind.STORE and self._pins.jobs == 1:
+    def _admit(self, job: Job, request_id: str, indices: Sequence[int], now: float) -> None:
+        reading = self._ranks if job.kind is Kind.STORE else _EMPTY
+        if reading and self._pins.jobs == 1:
             self._progress_at = now  # the first pins of a busy period; later ones do not hide a stall
         self._next_job = job.job_id + 1
-        reading = set(self._ranks) if job.kind is Kind.STORE else set()
-        self._open[job.job_id] = OpenJob(job, request_id, indices, set(self._ranks), reading)
+        self._open[job.job_id] = OpenJob(job, request_id, indices, self._ranks, reading)
 
     # -- reports -----------------------------------------------------------
 
@@ -341,7 +363,7 @@ class Ledger:
         job, repeated = entry.job, bool(entry.abandoned)
         if job.kind is not Kind.LOAD:
             raise ProtocolError("only a load can be abandoned", job_id=job.job_id, action="ApplyAbandoned")
-        entry.abandoned.update(word.ranks)
+        entry.abandoned = entry.abandoned.union(word.ranks)
         if repeated:
             return None
         self._reserved += len(job.block_ids)
@@ -378,7 +400,7 @@ class Ledger:
     def _read_no_more(self, entry: OpenJob, ranks: Sequence[int]) -> None:
         """The last rank that reads a store's blocks gives them back, whatever the job's result will be."""
         if entry.reading:
-            entry.reading.difference_update(ranks)
+            entry.reading = entry.reading.difference(ranks)
             if not entry.reading:
                 job_id = entry.job.job_id
                 self._released.append(Released(job_id=job_id, block_ids=self._pins.unpin(job_id)))
@@ -397,40 +419,34 @@ class Ledger:
             ProtocolError: unknown or settled job, unknown rank, second report of a rank, or a position outside the
                 job. Nothing has changed then.
         """
-        entry = self._check(report)
-        entry.waiting.difference_update(report.ranks)
-        entry.result = max(entry.result, report.result)
-        entry.bad.update(report.bad)
+        entry = self._open.get(report.job_id)
+        if entry is None:
+            raise self._not_owed(report)
+        waiting = entry.waiting.difference(report.ranks)
+        if len(waiting) + len(report.ranks) != len(entry.waiting):
+            raise self._not_owed(report)
+        _check_result(report, len(entry.job.block_ids))
+        entry.waiting = waiting
+        if report.bad:
+            entry.result = max(entry.result, report.result)
+            entry.bad = entry.bad.union(report.bad)
         if entry.job.kind is Kind.STORE:
             self._progress_at = now
             self._read_no_more(entry, report.ranks)
         return None if entry.waiting else self._settle(entry, now)
 
-    def _check(self, report: Report) -> OpenJob:
-        def refuse(why: str, rank: int = report.ranks[0]) -> ProtocolError:
-            return ProtocolError(why, job_id=report.job_id, rank=rank, action="ApplyReport")
-
+    def _not_owed(self, report: Report) -> ProtocolError:
+        """Says why one of the report's ranks does not owe this report."""
         unknown = self._unknown(report.ranks)
         if unknown is not None:
-            raise refuse(f"report of an unknown rank (ranks are 0 to {len(self._ranks) - 1})", unknown)
-        entry = self._open.get(report.job_id)
-        if entry is None:
-            if report.job_id in self._retired:
-                raise refuse("report for a job that every rank had already reported")
-            raise refuse("report for a job that was never emitted, or long ago")
-        owed = entry.waiting.copy()
-        for rank in report.ranks:
-            if rank not in owed:
-                raise refuse("second report of this rank for this job", rank)
-            owed.remove(rank)
-        size = len(entry.job.block_ids)
-        if any(not 0 <= p < size for p in report.bad):
-            raise refuse(f"bad positions {report.bad} outside the job's {size} blocks")
-        if report.result is not Result.DONE and not report.bad:
-            raise refuse(f"result {report.result.name} without a bad position")
-        if report.result is Result.DONE and report.bad:
-            raise refuse("result DONE with bad positions")
-        return entry
+            return _refuse(report, f"report of an unknown rank (ranks are 0 to {len(self._ranks) - 1})", unknown)
+        if report.job_id in self._retired:
+            return _refuse(report, "report for a job that every rank had already reported")
+        if report.job_id not in self._open:
+            return _refuse(report, "report for a job that was never emitted, or long ago")
+        waiting, ranks = self._open[report.job_id].waiting, report.ranks
+        again = next(rank for i, rank in enumerate(ranks) if rank not in waiting or rank in ranks[:i])
+        return _refuse(report, "second report of this rank for this job", again)
 
     def _settle(self, entry: OpenJob, now: float) -> Settled:
         """The job is over, its pins are released; what it means for its request is noted if that is still the same.
@@ -466,7 +482,7 @@ class Ledger:
             job=job,
             request_id=entry.request_id,
             result=entry.result,
-            bad=tuple(sorted(entry.bad)),
+            bad=tuple(sorted(entry.bad)) if entry.bad else (),
             current=current is not None,
             abandoned=bool(entry.abandoned),
         )
@@ -590,9 +606,9 @@ class Ledger:
             epoch=self._epoch,
             led={
                 j: OpenJobView(
-                    job=e.job, req=e.request_id, items=e.indices, rep=ranks - e.waiting,
+                    job=e.job, req=e.request_id, items=tuple(e.indices), rep=ranks - e.waiting,
                     held=e.job.block_ids if e.abandoned else pins.held(j),
-                    cop=frozenset(e.waiting - e.reading if e.job.kind is Kind.STORE else e.waiting & e.abandoned),
+                    cop=e.waiting - e.reading if e.job.kind is Kind.STORE else e.waiting & e.abandoned,
                 )
                 for j, e in self._open.items()
             },

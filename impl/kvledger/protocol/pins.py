@@ -92,12 +92,13 @@ class PinTable:
         if job_id not in self._by_job:
             raise ProtocolError("job holds no pins", job_id=job_id, action="ApplyReport")
         blocks = self._by_job.pop(job_id)
-        still = self._more.keys() & blocks if self._more else set()
+        self._pinned.difference_update(blocks)
+        still = self._more.keys() & blocks if self._more else ()
         for b in still:
+            self._pinned.add(b)
             left = self._more.pop(b) - 1
             if left:
                 self._more[b] = left
-        self._pinned.difference_update(still.symmetric_difference(blocks))
         return blocks[::-1]
 
     def held(self, job_id: int) -> tuple[int, ...]:

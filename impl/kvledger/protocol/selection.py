@@ -9,6 +9,7 @@ is not passed over.
 import enum
 from collections import Counter
 from collections.abc import Sequence
+from itertools import compress
 
 from kvledger.protocol.jobs import NO_BLOCK
 from kvledger.protocol.known import KnownHashes
@@ -16,6 +17,9 @@ from kvledger.protocol.pins import PinTable
 from kvledger.protocol.tracker import Tracker
 
 KNOWN_HASHES = 1 << 17
+
+Chosen = tuple[Sequence[int], Sequence[int], Sequence[bytes]]
+"""Blocks of a request: their indices, ids and names."""
 
 
 class Decline(enum.Enum):
@@ -29,6 +33,8 @@ class Decline(enum.Enum):
     TAINTED = "tainted"  # rests on bytes older than a reset
     MUTE = "mute"  # core's prefix cache may hold wrong bytes: see `Ledger.mute`
     ATTEMPTS = "attempts"  # given up after the configured number of attempts
+
+    __hash__ = object.__hash__  # Enum's own hash is a Python function, and a reason is counted for each block
 
 
 class Selection:
@@ -48,22 +54,29 @@ class Selection:
 
     def choose(
         self, tracker: Tracker, storable: int, block_ids: Sequence[int], hashes: Sequence[bytes], now: float
-    ) -> Sequence[int]:
-        """The blocks of `EmitStore`: indices to issue now, in table order; advances the frontier."""
-        fresh = range(tracker.frontier, storable)
-        if self._all_new(tracker, fresh, block_ids, hashes):
+    ) -> Chosen:
+        """The blocks of `EmitStore` in table order. Advances the frontier."""
+        first = tracker.frontier
+        if first < storable and not tracker.retry and self._pins.all_fit(storable - first):
             tracker.frontier = storable
-            return fresh
-        return self._choose_each(tracker, self._candidates(tracker, storable, now), block_ids, hashes, now)
+            return self._choose_run(
+                tracker, range(first, storable), block_ids[first:storable], hashes[first:storable], now
+            )
+        chosen = self._choose_each(tracker, self._candidates(tracker, storable, now), block_ids, hashes, now)
+        return chosen, [block_ids[i] for i in chosen], [hashes[i] for i in chosen]
 
-    def _all_new(self, tracker: Tracker, fresh: range, block_ids: Sequence[int], hashes: Sequence[bytes]) -> bool:
-        """The usual case, without a look at each block: all from the frontier on can be issued, and nothing else."""
-        if not fresh or tracker.retry or not self._pins.all_fit(len(fresh)):
-            return False
-        names = hashes[fresh.start : fresh.stop]
-        if NO_BLOCK in block_ids[fresh.start : fresh.stop]:
-            return False
-        return not self.known.any_of(names) and self.storing.isdisjoint(names)
+    def _choose_run(
+        self, tracker: Tracker, run: range, blocks: Sequence[int], names: Sequence[bytes], now: float
+    ) -> Chosen:
+        """The usual case of `choose`: the budget has room for the whole run, so no block depends on the blocks before it."""
+        if NO_BLOCK not in blocks and self.storing.isdisjoint(names) and not self.known.any_of(names):
+            return run, blocks, names
+        reasons = list(map(self._redundant, blocks, names))
+        self.declined.update(filter(None, reasons))
+        in_flight, later = Decline.IN_FLIGHT, now + self._retry_backoff_s
+        tracker.retry = {i: later for i, reason in enumerate(reasons, run.start) if reason is in_flight}
+        new = [reason is None for reason in reasons]
+        return list(compress(run, new)), list(compress(blocks, new)), list(compress(names, new))
 
     def _candidates(self, tracker: Tracker, storable: int, now: float) -> list[int]:
         """Indices to look at: due retries, then from the frontier on; `storable` can shrink below both (failed load)."""

@@ -6,7 +6,8 @@ index below `frontier` was issued, known stored, or is in `retry`; nothing is st
 """
 
 import enum
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from kvledger.errors import ProtocolError
 
@@ -32,10 +33,10 @@ LOAD_LIFE: dict[tuple[Load, str], Load] = {
     (Load.TAINTED, "Loaded"): Load.TAINTED,
     (Load.TAINTED, "LoadFailed"): Load.TAINTED,
 }
+_UNSURE = (Load.PENDING, Load.TAINTED)
 
 
-@dataclass(slots=True)
-class Tracker:
+class Tracker(Struct, gc=False):
     """Progress of one generation. `frontier` counts blocks; `retry` maps a block index to the time it is due (s)."""
 
     generation: int
@@ -59,7 +60,7 @@ class Tracker:
     @property
     def may_store(self) -> bool:
         """`Storable`, its first half: whether bytes of this generation are known to be right."""
-        return self.load not in (Load.PENDING, Load.TAINTED)
+        return self.load not in _UNSURE
 
     def due(self, now: float) -> list[int]:
         """Block indices whose retry time has come, lowest first."""

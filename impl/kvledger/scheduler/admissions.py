@@ -5,15 +5,15 @@ lists the id as preempted only after it may have re-admitted the request in the 
 identity plus that count tells generations apart without a set of our own that could drift.
 """
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 
-@dataclass(frozen=True, slots=True)
-class Admission:
+class Admission(Struct, frozen=True):
     """One admission: the request object and how often it had been preempted then."""
 
     request: "Request"

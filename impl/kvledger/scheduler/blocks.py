@@ -17,7 +17,7 @@ class Blocks:
     def __init__(self, plan: GroupPlan) -> None:
         self._plan = plan
         self._pool: BlockPool | None = None
-        self._hashes: dict[int, tuple[list[Any], list[object]]] = {}  # job -> its blocks and their hashes
+        self._hashes: dict[int, tuple[Sequence[Any], list[object]]] = {}  # job -> its blocks and their hashes
         self.tables: Callable[[str], Sequence[Sequence[int]]] = lambda _: ()
         """The block tables of a request id, one per cache group."""
 
@@ -39,6 +39,9 @@ class Blocks:
         block_hash: object | None = self.pool.blocks[block_id].block_hash
         return block_hash
 
+    def has_hash(self, block_id: int) -> bool:
+        return self.cached_as(block_id) is not None
+
     def is_cached(self, block_hash: bytes) -> bool:
         return self.pool.get_cached_block(block_hash, [self._plan.steadiest.index]) is not None
 
@@ -52,15 +55,18 @@ class Blocks:
 
         Only `whole` blocks must keep their hashes. A partly filled block gets a new hash when it is full.
         """
+        if not jobs:
+            return
+        touch, by_id = self.pool.touch, self.pool.blocks
         for job in jobs:
-            blocks = list(map(self.pool.blocks.__getitem__, job.block_ids))
-            self.pool.touch(blocks)
+            blocks = [by_id[b] for b in job.block_ids]
+            touch(blocks)
             if whole:
                 self._hashes[job.job_id] = blocks, [block.block_hash for block in blocks]
 
     def changed(self, job_id: int) -> bool:
         """Whether a block of the job has lost the hash that it had when it was pinned. Ask once, before the release."""
-        blocks, before = self._hashes.pop(job_id, ([], []))
+        blocks, before = self._hashes.pop(job_id, ((), []))
         now = [block.block_hash for block in blocks]
         return now != before and any(old not in (None, new) for old, new in zip(before, now, strict=True))
 

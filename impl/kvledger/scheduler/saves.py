@@ -38,8 +38,11 @@ class Saves:
     decoded: bool
 
     def __post_init__(self) -> None:
-        self.pending: dict[str, None] = {}
-        """Requests that may have blocks left to store, in the order of admission."""
+        self.pending: dict[str, float | None] = {}
+        """Requests that may have blocks left to store, in the order of admission.
+
+        A request that only waits for a retry has the retry's time. In a burst with a common prefix, nearly all requests wait.
+        """
         self._origins = Origins(self.blocks.cached_as) if any(g.reads_ahead for g in self.plan.groups) else None
         self._tails: list[Job] = []
         self._suspect: set[int] = set()
@@ -71,10 +74,12 @@ class Saves:
     def emit(self, output: "SchedulerOutput", now: float) -> list[Job]:
         """The step's jobs for whole blocks. Only pending requests are looked at, so a decode step costs nothing."""
         jobs: list[Job] = []
-        for request_id in list(self.pending):
+        for request_id, idle_until in self.pending.copy().items():
             request = self.admissions.request(request_id)
             if request is None:
                 del self.pending[request_id]
+            elif idle_until is not None and now < idle_until:
+                continue
             elif request_id in output.num_scheduled_tokens and (job := self._offer(output, request, now)):
                 jobs.append(job)
         self.blocks.pin(jobs)
@@ -91,10 +96,14 @@ class Saves:
         most = min(request.num_prompt_tokens + (request.max_tokens if self.decoded else 0), options.most_stored)
         storable = self._storable(request, output.num_scheduled_tokens[request_id], most)
         read = partial(self._read, output, request, storable)
-        emission = self.ledger.offer(request_id, storable, self.plan.hit(most), read, now=now, keep=options.keep)
+        limit = self.plan.hit(most)
+        emission = self.ledger.offer(request_id, storable, limit, read, now=now, keep=options.keep)
         self.observer.emit_store(request, storable, emission)
-        if emission.through and not request.resumable:  # the prompt of a streaming-input session may grow
-            del self.pending[request_id]
+        if not request.resumable:  # the prompt of a streaming-input session may grow
+            if emission.through:
+                del self.pending[request_id]
+            else:
+                self.pending[request_id] = self.ledger.idle_until(request_id, limit)
         return emission.job
 
     def _storable(self, request: "Request", num_scheduled: int, most: int) -> int:
@@ -103,9 +112,10 @@ class Saves:
         Draft tokens lie beyond `num_tokens` and never count. A block without a hash cannot be named. If a draft model reads
         ahead, those tokens must be known, and a draft model with several modules may compute the last tokens again.
         """
-        computed = request.num_computed_tokens + num_scheduled - max(0, self.plan.ahead - 1)
-        tokens: int = max(0, min(computed, request.num_tokens - self.plan.ahead, most))
-        return self.plan.hit(min(tokens, len(request.block_hashes) * self.plan.hash_block_size))
+        plan = self.plan
+        computed = request.num_computed_tokens + num_scheduled - (plan.ahead - 1 if plan.ahead else 0)
+        tokens = min(computed, request.num_tokens - plan.ahead, most, len(request.block_hashes) * plan.hash_block_size)
+        return plan.hit(tokens) if tokens > 0 else 0
 
     def _read(
         self, output: "SchedulerOutput", request: "Request", storable: int, frontier: int
@@ -119,7 +129,7 @@ class Saves:
             handed = output.kv_connector_block_state.boundary_state_offloads
             tables = self.plan.with_states(tables, handed.get(request_id, ()))
         # Of a sliding window vLLM caches only the blocks that a later hit can need. We store the same blocks.
-        table = self.plan.table(tables, lambda b: self.blocks.cached_as(b) is not None)
+        table = self.plan.table(tables, self.blocks.has_hash)
         if not self.prompts:
             prompt = self.plan.count(request.num_prompt_tokens)
             table = [*[NO_BLOCK] * prompt, *table[prompt:]]

@@ -121,9 +121,10 @@ class SchedulerSide:
         """`ExternalHit`; see `Hits.match`."""
         self._follow_weights(admitting=True)
         self._siblings.asked(request.request_id, num_computed_tokens)
-        if self._ledger.reserved and self._waits_for_reserved(request):
+        reserved = self._ledger.reserved
+        if reserved and self._waits_for_reserved(request):
             return None, False
-        if Kind.LOAD in self._never or not self._ledger.may_reserve():
+        if Kind.LOAD in self._never or (reserved and not self._ledger.may_reserve()):
             return 0, False
         return self._hits.match(request, num_computed_tokens, len(self._accepted))
 
@@ -140,7 +141,7 @@ class SchedulerSide:
         self._names.note(request)  # a streaming-input session may have new media
         load = self._hits.accept(request, num_external_tokens, self.blocks.table)
         # Nothing computed: a first admission, or one after a load of which nothing arrived (vLLM has freed its blocks).
-        if not self._admissions.is_current(request) or request.num_computed_tokens == 0:
+        if request.num_computed_tokens == 0 or not self._admissions.is_current(request):
             self._admissions.begin(request)
             self._ledger.begin_generation(request.request_id)
             self._saves.begin(request.request_id)
@@ -222,8 +223,9 @@ class SchedulerSide:
 
     def _take_released(self) -> list[Released]:
         released = self._ledger.take_released()
-        self._saves.check_release(released)
-        self.observer.release(released)
+        if released:
+            self._saves.check_release(released)
+            self.observer.release(released)
         return released
 
     def _settle(self, settled: Settled) -> None:

@@ -1,6 +1,5 @@
 """The protocol's values: a job's life and results, defaults, and that what travels or is handed out cannot be changed."""
 
-import dataclasses
 from typing import Any
 
 import pytest
@@ -79,9 +78,9 @@ RECORDS = {"open job", "rank's job", "tracker"}
 @pytest.mark.parametrize("name", sorted(EXAMPLES.keys() - RECORDS))
 def test_a_value_cannot_be_changed(name):
     value = EXAMPLES[name]
-    for field in dataclasses.fields(value):
-        with pytest.raises(dataclasses.FrozenInstanceError):
-            setattr(value, field.name, None)
+    for field in type(value).__annotations__:
+        with pytest.raises(AttributeError):
+            setattr(value, field, None)
 
 
 @pytest.mark.parametrize("name", sorted(EXAMPLES))

@@ -1,10 +1,10 @@
 """The scheduler side's ledger: names and numbers, pins, reports, generations, resets, figures."""
 
-import dataclasses
 import random
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
 from kvledger.errors import ProtocolError
 from kvledger.protocol import Copied, Decline, Job, Kind, Ledger, Released, Result
@@ -259,7 +259,7 @@ def test_counts_agree_with_a_naive_twin_on_random_runs(seed):
             job_id = rng.choice(sorted(owed))
             ranks = tuple(rng.sample(sorted(owed[job_id]), rng.randint(1, len(owed[job_id]))))
             report = rng.choice([done(jobs[job_id]), bad(jobs[job_id], 0, Result.FAILED, 0)])
-            settled = ledger.apply_report(dataclasses.replace(report, ranks=ranks), float(step))
+            settled = ledger.apply_report(replace(report, ranks=ranks), float(step))
             owed[job_id].difference_update(ranks)
             assert (settled is not None) == (not owed[job_id])
             if not owed[job_id]:

@@ -54,6 +54,16 @@ class TestProgress:
         assert not ledger.is_through("s", 2)
 
 
+def test_a_request_is_idle_until_its_first_retry_if_nothing_else_is_left():
+    ledger = make_ledger("r", "same")
+    ledger.emit_store("r", 2, BLOCKS, HASHES, now=0.0)
+    ledger.emit_store("same", 1, BLOCKS, HASHES, now=0.25)
+    ledger.emit_store("same", 2, BLOCKS, HASHES, now=0.5)
+    due = ledger.idle_until("same", 2)
+    assert [ledger.wants_store("same", 2, now) for now in (due - 0.01, due)] == [False, True]
+    assert [ledger.idle_until(*case) for case in (("same", 3), ("r", 2), ("unknown", 0))] == [None] * 3
+
+
 def test_an_offer_reads_the_blocks_only_if_there_is_work_and_says_what_came_of_it():
     ledger, frontiers = make_ledger("r", "same", "unnamed"), []
 
@@ -62,11 +72,14 @@ def test_an_offer_reads_the_blocks_only_if_there_is_work_and_says_what_came_of_i
         return BLOCKS, HASHES
 
     first = ledger.offer("r", 2, 3, read, now=0.0)
-    assert first == (False, True, ledger.view().led[1].job, (0, 1), BLOCKS)
+    assert first == Emission(False, True, ledger.view().led[1].job, range(2), BLOCKS)
     assert [ledger.offer("r", 2, limit, read, now=0.0) for limit in (2, 3)] == [Emission(True), Emission(False)]
-    assert ledger.offer("r", 3, 3, read, now=0.0, keep=True) == (True, True, ledger.view().led[2].job, (2,), BLOCKS)
+    assert ledger.offer("r", 3, 3, read, now=0.0, keep=True) == Emission(
+        True, True, ledger.view().led[2].job, range(2, 3), BLOCKS
+    )
     assert (frontiers, [entry.job.keep for entry in ledger.view().led.values()]) == ([0, 2], [False, True])
-    assert [ledger.offer("same", 1, 1, read, now=t)[1:4] for t in (0.0, 2.0)] == [(True, None, ()), (False, None, ())]
+    assert ledger.offer("same", 1, 1, read, now=0.0) == Emission(False, changed=True, table=BLOCKS)
+    assert ledger.offer("same", 1, 1, read, now=2.0) == Emission(False, changed=False, table=BLOCKS)
     assert ledger.offer("unnamed", 1, 3, lambda _: None, now=0.0) == Emission(through=True)
 
 
