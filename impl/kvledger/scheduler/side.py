@@ -53,12 +53,15 @@ class SchedulerSide:
         clock: Callable[[], float],
         meter: Meter | None = None,
         recheck_s: float = EVERY_S,
+        from_old_store: Callable[[Sequence[bytes]], Sequence[bytes]] | None = None,
     ) -> None:
         self._settings = settings
         self._plan = plan
         self._namespace = keys.namespace
         self._ledger = ledger
         self._lookups = lookups
+        self._from_old_store = from_old_store
+        """During an upgrade of the store: `OldHits.loaded`."""
         self._clock = clock
         self._never = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
         """Kinds of jobs that are not made: by role, or because a rank cannot run them any more."""
@@ -231,6 +234,8 @@ class SchedulerSide:
     def _settle(self, settled: Settled) -> None:
         if settled.job.kind is Kind.LOAD:
             self._hits.loaded(settled)
+            if self._from_old_store is not None and (old := self._from_old_store(settled.job.hashes)):
+                self._forget(old, self._clock(), ())  # so the request stores these blocks in the new store
         elif not self._saves.settle(settled):
             self._forget(settled.job.hashes, self._clock(), settled.job.hashes)
 
