@@ -189,6 +189,21 @@ def test_block_is_stored_only_once_for_requests_that_share_it(engines):
     engine.assert_right()
 
 
+def test_a_request_that_waits_for_a_shared_block_looks_again_when_the_retry_is_due(engines):
+    engine = engines(retry_backoff_s=1000.0)
+    side = engine.connector.scheduler_side
+    for name in "ab":
+        engine.add(name, PROMPT_A, max_tokens=8)
+
+    def looks_after_step(now: float) -> int:
+        side._clock = lambda: now
+        engine.step()
+        return sum(side.snapshot()["declined"][reason] for reason in ("in_flight", "known"))
+
+    assert [looks_after_step(now) for now in (0.0, 999.0, 1000.0)] == [5, 5, 10]
+    engine.assert_right()
+
+
 def test_producer_saves_and_consumer_loads_only(engines):
     engines(role="kv_producer").serve("a", PROMPT_A)
     consumer = engines(role="kv_consumer")

@@ -1,11 +1,11 @@
 """docs/protocol.md is complete to the model and to the code: actions, lives, fields and variables under their names."""
 
-import dataclasses
 import re
 import tomllib
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 
 from kvledger.protocol import Job, Life, Load, Report, Result, Tracker
 
@@ -36,7 +36,7 @@ def test_every_life_and_result_is_explained(value: Life | Load | Result) -> None
 @pytest.mark.parametrize("cls", [Job, Report, Tracker])
 def test_every_field_is_named(cls: type) -> None:
     line = next(part for part in PAGE.splitlines() if part.startswith((f"| `{cls.__name__}` |", f"`{cls.__name__}` (")))
-    assert [f.name for f in dataclasses.fields(cls) if f"`{f.name}`" not in line] == []
+    assert [f.name for f in structs.fields(cls) if f"`{f.name}`" not in line] == []
 
 
 def test_every_variable_of_the_model_is_in_the_dictionary() -> None:

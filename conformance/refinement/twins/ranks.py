@@ -175,7 +175,7 @@ def failed_load_of_one_rank_lost() -> Iterator[Swap]:
     def apply_report(self: Ledger, report: Report, now: float) -> Any:
         entry = self._open.get(report.job_id)
         if entry is not None:
-            entry.bad.clear()
+            entry.bad = frozenset()
             entry.result = Result.DONE
         return apply(self, report, now)
 

@@ -60,6 +60,7 @@ def test_a_request_is_idle_until_its_first_retry_if_nothing_else_is_left():
     ledger.emit_store("same", 1, BLOCKS, HASHES, now=0.25)
     ledger.emit_store("same", 2, BLOCKS, HASHES, now=0.5)
     due = ledger.idle_until("same", 2)
+    assert due is not None
     assert [ledger.wants_store("same", 2, now) for now in (due - 0.01, due)] == [False, True]
     assert [ledger.idle_until(*case) for case in (("same", 3), ("r", 2), ("unknown", 0))] == [None] * 3
 
