@@ -5,8 +5,9 @@ line in the log, and its request is neither stored nor loaded: that costs hits, 
 Spec: fewer blocks are `Storable`, and core admits a request beside a hit (`AdmitCompute`).
 """
 
+import re
 import sys
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -18,6 +19,12 @@ if TYPE_CHECKING:
 NAME = "kvledger"
 COMMON_LIMIT = "max_offload_tokens"
 """vLLM's own name for `max_store_tokens`, which all its connectors understand."""
+MAX_KEEP_S = 3600.0
+"""A longer duration is cut to this. vLLM has the same limit for its hints."""
+
+_KINDS: dict[str, Any] = {"load": bool, "store": bool, "max_store_tokens": int, "keep": bool}
+_DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)([smh]?)")
+_UNIT_S = {"": 1, "s": 1, "m": 60, "h": 3600}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +39,8 @@ class RequestOptions:
     """Only whole blocks within so many leading tokens are stored."""
     keep: bool = False
     """Whether the store is asked to evict other objects before those that this request adds (Mooncake's soft pin)."""
+    keep_s: float = 0.0
+    """`keep` as a duration: how long the request's whole prefix stays in the store after the request's end."""
 
     @property
     def most_stored(self) -> int:
@@ -43,17 +52,28 @@ USUAL = RequestOptions()
 NOTHING = RequestOptions(load=False, store=False)
 
 
+def seconds(value: object) -> float | None:
+    """A number of seconds or a text such as "10m", cut to `MAX_KEEP_S`. None if the value is no duration."""
+    if isinstance(value, str) and (found := _DURATION.fullmatch(value)):
+        value = float(found[1]) * _UNIT_S[found[2]]
+    if isinstance(value, int | float) and not isinstance(value, bool) and value >= 0:
+        return float(min(value, MAX_KEEP_S))
+    return None
+
+
 def what_is_wrong(given: object) -> str:
     """The first thing in `given` that is no option; empty if there is none. Long values are cut."""
-    kinds = {field.name: field.type for field in fields(RequestOptions)}
     if not isinstance(given, dict):
-        return f"{given!r:.80} is no dictionary with some of {', '.join(kinds)}"
+        return f"{given!r:.80} is no dictionary with some of {', '.join(_KINDS)}"
     for name, value in given.items():
-        if name not in kinds:
-            return f"{name!r:.80} is none of {', '.join(kinds)}"
-        if type(value) is not kinds[name] or value < 0:
+        if name not in _KINDS:
+            return f"{name!r:.80} is none of {', '.join(_KINDS)}"
+        if name == "keep":
+            if not isinstance(value, bool) and seconds(value) is None:
+                return f"keep = {value!r:.80} is not true, false, seconds, or text such as 90s, 10m or 1h"
+        elif type(value) is not _KINDS[name] or value < 0:
             return f"{name} = {value!r:.80} is not " + (
-                "true or false" if kinds[name] is bool else "a number from 0 on"
+                "true or false" if _KINDS[name] is bool else "a number from 0 on"
             )
     return ""
 
@@ -82,7 +102,8 @@ class Options:
     def _understand(self, given: Any) -> RequestOptions:
         wrong = what_is_wrong(given)
         if not wrong:
-            return RequestOptions(**given)
+            keep = given.get("keep")
+            return RequestOptions(**given | {"keep": keep is True, "keep_s": seconds(keep) or 0.0})
         self._faults.record(
             "request options refused",
             f"a request is neither stored nor loaded: in its kv_transfer_params[{NAME!r}] {wrong}",

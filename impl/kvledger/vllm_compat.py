@@ -100,6 +100,15 @@ def cache_groups(kv_cache_config: "KVCacheConfig") -> list[CacheGroup]:
         raise unusable_vllm(vllm.__version__, f"a cache group lacks a field ({error})") from error
 
 
+def block_bytes(kv_cache_config: "KVCacheConfig") -> int:
+    """Bytes of one block of the first rank's pool. If no tensors are listed, each group's first layer gives the size."""
+    sizes = [tensor.size // kv_cache_config.num_blocks for tensor in kv_cache_config.kv_cache_tensors]
+    for group in () if sizes else kv_cache_config.kv_cache_groups:
+        spec = group.distinct_specs[0] if hasattr(group, "manager_config") else group.kv_cache_spec
+        sizes.append(spec.page_size_bytes * len(group.layer_names))
+    return int(max(sizes))
+
+
 def _specified(group: Any) -> CacheGroup:
     """Up to 0.34."""
     whole = group.kv_cache_spec

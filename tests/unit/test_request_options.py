@@ -51,6 +51,19 @@ def test_what_cannot_be_understood_is_neither_stored_nor_loaded_and_said_once(gi
     assert named in caplog.messages[0]
 
 
+@pytest.mark.parametrize(
+    ("keep", "keep_s"),
+    [(0, 0), (1, 1), (2.5, 2.5), ("90", 90), ("90s", 90), ("10m", 600), ("0.5h", 1800), ("2h", 3600), (1e300, 3600)],
+)
+def test_keep_accepts_a_duration_and_cuts_it_to_an_hour(keep, keep_s):
+    assert Options(Faults("test")).of(request({"kvledger": {"keep": keep}})) == RequestOptions(keep_s=keep_s)
+
+
+@pytest.mark.parametrize("keep", [-1, float("nan"), "", "10ms", "-1s", "true", None, [1]])
+def test_a_wrong_duration_is_refused(keep):
+    assert Options(Faults("test")).of(request({"kvledger": {"keep": keep}})) is NOTHING
+
+
 def test_a_long_value_is_cut_in_the_log(caplog):
     Options(Faults("test")).of(request({"kvledger": {"keep": "x" * 10_000}}))
     assert len(caplog.messages[0]) < 300

@@ -1,0 +1,77 @@
+"""Which blocks are kept, until when, and which blocks give way at a limit. No clock, thread or store."""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+MAX_HOLDS = 4096
+MAX_NAMES = 1 << 20
+"""Limits the memory of all holds together. Here a block counts once for each hold that has it."""
+
+
+@dataclass(slots=True, eq=False)
+class Hold:
+    """A prefix that is kept."""
+
+    names: Sequence[bytes]
+    until: float = math.inf
+    """Infinite while the request runs."""
+    lease_id: str | None = None
+    """The id in vLLM's hint. It is empty for the option `keep`, and None while the request runs."""
+
+
+class Holds:
+    """At most `max_blocks` different blocks. `give_way` is called for each hold that a limit ends or shortens."""
+
+    def __init__(self, max_blocks: int, give_way: Callable[[], None]) -> None:
+        self._max_blocks = max_blocks
+        self._give_way = give_way
+        self._holds: dict[Hold, None] = {}  # the oldest first
+        self._names = 0
+        self.blocks: Counter[bytes] = Counter()
+        """How many holds have each kept block."""
+
+    def add(self, hold: Hold) -> None:
+        """The oldest holds make room. A prefix that is too long loses its end, because a hit needs the beginning."""
+        if len(hold.names) > self._max_blocks:
+            hold.names = hold.names[: self._max_blocks]
+            self._give_way()
+        if not hold.names:
+            return
+        if hold.lease_id is not None:
+            self._follow_earlier_turns(hold)
+        self._holds[hold] = None
+        self._names += len(hold.names)
+        self.blocks.update(hold.names)
+        self.shrink(self._max_blocks)
+
+    def _follow_earlier_turns(self, hold: Hold) -> None:
+        earlier, names = [old for old in self._holds if old.lease_id == hold.lease_id], set(hold.names)
+        if hold.lease_id:  # as in vLLM: a lease has one end, and a retain never shortens the lease
+            until = max(one.until for one in (hold, *earlier))
+            for one in (hold, *earlier):
+                one.until = until
+        for old in earlier:
+            if old.until <= hold.until and old.names[-1] in names and names.issuperset(old.names):
+                self.drop(old)
+
+    def shrink(self, blocks: int) -> None:
+        while len(self.blocks) > blocks or len(self._holds) > MAX_HOLDS or self._names > MAX_NAMES:
+            self.drop(next(iter(self._holds)))
+            self._give_way()
+
+    def drop(self, hold: Hold) -> None:
+        if hold not in self._holds:
+            return
+        del self._holds[hold]
+        self._names -= len(hold.names)
+        for name in hold.names:
+            if (count := self.blocks[name]) == 1:
+                self.blocks.pop(name)
+            else:
+                self.blocks[name] = count - 1
+
+    def drop_if(self, is_over: Callable[[Hold], bool]) -> None:
+        for hold in list(filter(is_over, self._holds)):
+            self.drop(hold)

@@ -1,0 +1,39 @@
+"""Real Mooncake masters with flags of the test's choice, on 127.0.0.1."""
+
+import contextlib
+import subprocess
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from demo.children import end_session
+from kvledger.mooncake.daemon import free_ports, master_command
+from tests.support.processes import environment
+
+
+@contextlib.contextmanager
+def running(command: Sequence[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
+    with log.open("wb") as out:
+        process = subprocess.Popen(command, stdout=out, stderr=out, env=environment(), start_new_session=True)
+    try:
+        yield process
+    finally:
+        process.kill()
+        end_session(process)
+
+
+@dataclass
+class Master:
+    """`live_engine` accepts this in place of an embedded store."""
+
+    master_address: str
+    metrics_port: int
+    process: subprocess.Popen[bytes]
+
+
+@contextlib.contextmanager
+def running_master(folder: Path, *flags: str) -> Iterator[Master]:
+    """Does not wait for an answer, because a standby gives none."""
+    port, metrics_port = free_ports(2)
+    with running([*master_command(port, metrics_port), *flags], folder / f"master-{port}.log") as process:
+        yield Master(f"127.0.0.1:{port}", metrics_port, process)
