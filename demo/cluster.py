@@ -2,6 +2,8 @@
 
 import contextlib
 import json
+import os
+import signal
 import subprocess
 import sys
 import time
@@ -63,6 +65,19 @@ class Cluster:
         if self._master is not None:
             end_session(self._master)
             self._master = None
+
+    @contextlib.contextmanager
+    def frozen(self, *, master: bool) -> Iterator[None]:
+        """The master, or else the oldest owner, stands still during the block. Its connections stay open."""
+        process = self._master if master else self._owners[0]
+        if process is None:
+            raise RuntimeError("no master runs; call start_master first")
+        os.killpg(process.pid, signal.SIGSTOP)
+        try:
+            os.waitpid(process.pid, os.WUNTRACED)
+            yield
+        finally:
+            os.killpg(process.pid, signal.SIGCONT)
 
     def end(self) -> None:
         """End all of it."""

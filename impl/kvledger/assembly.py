@@ -16,12 +16,16 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
+from kvledger.lookup.old_hits import OldHits
 from kvledger.lookup.service import LookupService
+from kvledger.mooncake.addresses import master_answers
 from kvledger.mooncake.client import MooncakeClient, StoreClient
 from kvledger.mooncake.devices import without_transfers
 from kvledger.mooncake.embedded import EmbeddedStore
+from kvledger.mooncake.old_store import OldStore
 from kvledger.mooncake.rejoin import RejoiningClient
 from kvledger.mooncake.selftest import self_test
+from kvledger.mooncake.two_stores import TwoStoreLookups, TwoStores
 from kvledger.observe.meter import Meter
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Breaker, Ledger, PinTable
@@ -34,6 +38,9 @@ if TYPE_CHECKING:
     from vllm.config import KVTransferConfig, VllmConfig
 
 logger = logging.getLogger(__name__)
+
+OLD_STORE_SHARE = 0.1
+"""The part of `lookup_timeout_s` that a lookup waits for an answer of the old store."""
 
 
 class ConnectStore(Protocol):
@@ -71,6 +78,20 @@ def on_embedded(parts: Parts, lease: EmbeddedStore, own: Settings) -> Parts:
         return RejoiningClient(lease, own, join, name)
 
     return replace(parts, connect_store=connect)
+
+
+def join_old_store(parts: Parts, settings: Settings, *, buffer_bytes: int, wait_s: float, name: str) -> OldStore:
+    """The old store of an upgrade. It gets no memory, and it may be absent."""
+    address, there = str(settings.old_master_address), settings.of_old_store()
+    old = OldStore(
+        address=address,
+        connect=lambda: parts.connect_store(there, segment_bytes=0, buffer_bytes=buffer_bytes, name=f"{name} old"),
+        answers=lambda: master_answers(address, settings.lookup_timeout_s),
+        wait_s=wait_s,
+        name=name,
+    )
+    old.watch(settings.breaker_open_s, first_wait_s=settings.lookup_timeout_s)
+    return old
 
 
 def pin_budget(settings: Settings, plan: GroupPlan) -> int:
@@ -166,10 +187,17 @@ def recompute_failed_loads(config: "KVTransferConfig", core: "KVTransferConfig |
         config.kv_load_failure_policy = "recompute"
 
 
-def make_lookups(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpace, meter: Meter) -> LookupService:
+def make_lookups(
+    parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpace, meter: Meter, old_hits: OldHits | None
+) -> LookupService:
     """The lookup thread with a store client of its own."""
+    client = parts.connect_store(without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup")
+    if old_hits is not None:
+        wait_s = OLD_STORE_SHARE * settings.lookup_timeout_s
+        old = join_old_store(parts, without_transfers(settings), buffer_bytes=0, wait_s=wait_s, name="lookup")
+        client = TwoStoreLookups(client, old, old_hits.found)
     return LookupService(
-        client=parts.connect_store(without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup"),
+        client=client,
         keys=keys,
         shards=plan.num_shards,
         chunk_blocks=settings.lookup_chunk_blocks,
@@ -202,12 +230,14 @@ def make_scheduler_side(
         logger.warning("kvledger: kv_role kv_producer does not load with asynchronous scheduling; use kv_both")
     meter = Meter(parts.clock or time.monotonic)
     writes_back = config.kv_role == "kv_consumer" and settings.save_decode_cache
+    old_hits = OldHits(keys, meter, parts.clock or time.monotonic) if settings.old_master_address else None
     return parts.scheduler_side(
         settings=settings,
         plan=plan,
         keys=keys,
         ledger=make_ledger(settings, plan),
-        lookups=make_lookups(parts, settings, plan, keys, meter) if loads else None,
+        lookups=make_lookups(parts, settings, plan, keys, meter, old_hits) if loads else None,
+        from_old_store=old_hits.loaded if old_hits else None,
         may_save=config.kv_role in ("kv_producer", "kv_both") or writes_back,
         decoded_only=writes_back,
         recorder=make_recorder(settings, plan),
@@ -242,6 +272,10 @@ def make_rank_side(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeyS
     try:
         if rank == 0 and parts.self_tests:
             self_test(client, keys)
+        if settings.old_master_address:
+            buffer, wait_s = settings.rank_buffer_bytes, settings.lookup_timeout_s
+            old = join_old_store(parts, settings, buffer_bytes=buffer, wait_s=wait_s, name=f"rank{rank}")
+            client = TwoStores(client, old)
         return RankSide(
             settings=settings,
             rank=rank,

@@ -53,6 +53,7 @@ _SERVICE = re.compile(
 )
 
 _PASSWORD = re.compile(r"(?<=://)[^/@\s]*(?=@)")
+_WITH_PORT = re.compile(r"^(\[.*\]|[^:]*):\d+$")
 
 _TP_SIZES = "share_tp decides what engines of other tensor parallel sizes share"
 
@@ -116,9 +117,9 @@ class Settings:
     # The store: names of the in-tree connector's JSON file.
     master_server_address: str | None = _setting(
         None,
-        config_values.optional(config_values.master_address),
+        config_values.optional(config_values.master_addresses),
         "the Mooncake master, as host:port, or as etcd://…, k8s://… or redis://… of a high-availability cluster; "
-        "not set: an embedded store on this host",
+        "`OLD to NEW`: write to the new store and also read from the old store; not set: an embedded store on this host",
     )
     metadata_server: str = _setting(
         config_values.P2P_HANDSHAKE, config_values.metadata_server, "P2PHANDSHAKE, or a metadata server's address"
@@ -337,6 +338,8 @@ class Settings:
         config_values.optional(config_values.text),
         "folder for a recording of the protocol's events (JSON lines); not set: none",
     )
+    old_master_address: str | None = None
+    """The first address of "OLD to NEW". `master_server_address` then holds only the second address."""
     sources: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False, compare=False)
     ignored: tuple[str, ...] = dataclasses.field(default=(), repr=False, compare=False)
     """One line for each thing that was given and has no effect."""
@@ -394,6 +397,22 @@ class Settings:
             sources={**self.sources, "master_server_address": "embedded store"},
         )
 
+    def of_old_store(self) -> "Settings":
+        """The settings of a second client in this process, which reads from the old store of an upgrade."""
+        return dataclasses.replace(
+            self,
+            master_server_address=self.old_master_address,
+            old_master_address=None,
+            # The first client has taken the port.
+            local_hostname=self.local_hostname and _WITH_PORT.sub(r"\1", self.local_hostname),
+        )
+
+    def written(self, name: str) -> object:
+        """The value of a setting as `load_settings` takes it."""
+        if name == "master_server_address" and self.old_master_address is not None:
+            return f"{self.old_master_address}{config_values.UPGRADE_WORD}{self.master_server_address}"
+        return getattr(self, name)
+
     def describe(self) -> list[str]:
         """One line per setting (name, value, source), and one for each thing that has no effect."""
         return [f"{self._shown(name)} ({self.sources.get(name, 'default')})" for name in _SPECS] + list(self.ignored)
@@ -410,7 +429,7 @@ class Settings:
 
     def _shown(self, name: str) -> str:
         """Name and value; without the password that a locator may carry."""
-        return f"{name} = {_PASSWORD.sub('…', repr(getattr(self, name)))}"
+        return f"{name} = {_PASSWORD.sub('…', repr(self.written(name)))}"
 
 
 _SPECS: Mapping[str, "dataclasses.Field[Any]"] = {
@@ -531,6 +550,9 @@ def _parsed(name: str, raw: object, source: str) -> object:
 
 
 def _checked(settings: Settings) -> Settings:
+    old, _, new = (settings.master_server_address or "").rpartition(config_values.UPGRADE_WORD)
+    if old:
+        settings = dataclasses.replace(settings, old_master_address=old, master_server_address=new)
     settings = _check_store(settings)
     _check_transfers(settings)
     return settings

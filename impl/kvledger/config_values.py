@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable
 
 P2P_HANDSHAKE = "P2PHANDSHAKE"
+UPGRADE_WORD = " to "
 LOCATOR_SCHEMES = ("etcd", "k8s", "redis")
 
 _SIZE_UNITS = {"": 0, "b": 0} | {
@@ -141,6 +142,21 @@ def _number_value(raw: object) -> float:
     raise UnusableError("use a number")
 
 
+def master_addresses(raw: object) -> object:
+    """A `master_address`, or "OLD to NEW" for an upgrade of the store."""
+    old, word, new = " ".join(str(raw).split()).partition(UPGRADE_WORD)
+    if not word:
+        return master_address(raw)
+    if not _is_host_port(old):
+        # Behind a locator only Mooncake can look for the master, and the whole process stands still meanwhile.
+        raise UnusableError(
+            "before 'to', use host:port of the old master; of a high-availability cluster, name its leader"
+        )
+    if old == master_address(new):
+        raise UnusableError("name two different masters, or only one")
+    return f"{old}{word}{new}"
+
+
 def master_address(raw: object) -> object:
     """host:port of one master, or the locator of the masters of a high-availability cluster."""
     text = raw.strip() if isinstance(raw, str) else ""
@@ -155,7 +171,8 @@ def master_address(raw: object) -> object:
         return text
     raise UnusableError(
         "use host:port, for example '10.0.0.7:50051', or the locator of a high-availability cluster: "
-        "'etcd://10.0.0.7:2379;10.0.0.8:2379', 'k8s://…' or 'redis://…', as its masters were started with"
+        "'etcd://10.0.0.7:2379;10.0.0.8:2379', 'k8s://…' or 'redis://…', as its masters were started with; "
+        "for an upgrade of the store, use 'OLD to NEW'"
     )
 
 

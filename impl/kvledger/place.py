@@ -83,7 +83,7 @@ def decided(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> dict
     settings = load_settings(extra_config, environ)
     if "@" in (settings.master_server_address or ""):
         return dict(extra_config)  # a password: vLLM logs this configuration, and other users can read a command line
-    values = {name: getattr(settings, name) for name in settings.sources}
+    values = {name: settings.written(name) for name in settings.sources}
     made = {"place": dataclasses.asdict(Place.here()), "values": values, "sources": dict(settings.sources)}
     return {**extra_config, DECIDED: {**made, "ignored": list(settings.ignored)}}
 

@@ -81,6 +81,7 @@ def examine(text: str, environ: Mapping[str, str], model: str | None = None) -> 
         lambda: with_vllm(config),
         lambda: model_is_known(model) if model else iter(()),
         lambda: kept(settings_in(config, environ)),
+        lambda: old_store(settings_in(config, environ)),
     ]
     for step in steps:
         well = True
@@ -382,3 +383,22 @@ def kept(settings: Settings) -> Findings:
             f"{where} has no space: it is full, or no process gives it memory; start a memory owner (kvledger store), or "
             "use mode 'embedded' with a global_segment_size"
         )
+
+
+def old_store(settings: Settings) -> Findings:
+    """The same test for the old store of an upgrade. `kvledger serve` leaves it out: an engine starts without that store."""
+    if settings.old_master_address is None:
+        return
+    where = f"the old store at {settings.old_master_address}"
+    try:
+        client = MooncakeClient.connect(settings.of_old_store(), segment_bytes=0, buffer_bytes=0, name="doctor")
+        try:
+            stored = self_test(client, KeySpace(namespace="doctor", cache_prefix=settings.cache_prefix))
+        finally:
+            client.close(5.0)
+    except KvledgerError as error:
+        yield _wrong(
+            f"an engine would start without {where}: {error}; if the upgrade is over, name only the new master"
+        )
+    else:
+        yield Finding(True, f"{where} " + ("can be read" if stored else "answers, but has no space for a test object"))

@@ -1,0 +1,197 @@
+"""Decides whether the old store of an upgrade is used now. The old store may be dead, frozen or absent at any time.
+
+Mooncake's calls have no time limit that a caller can set. So each question runs in a thread of its own, and the caller stops
+waiting. After a failure no caller waits again: a background thread finds out when the store works. Model: `ReadsOld`.
+"""
+
+import ctypes
+import logging
+import math
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+
+from kvledger.errors import KvledgerError
+from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.codes import Code, describe, is_indeterminate, is_store_down
+from kvledger.observe.faults import Faults
+
+logger = logging.getLogger(__name__)
+
+UNAVAILABLE = "old store unavailable"
+"""The name of the fault."""
+TRIAL_OBJECTS = 64
+"""Mooncake reads parts key by key. A trial of all small objects of a call would take longer than the call."""
+_ANY_KEY = "kvledger-old-store-check"
+_SCRATCH = ctypes.create_string_buffer(8)
+"""The target of trial reads. Nobody reads it, and it lives as long as the process, so a late write does no harm."""
+
+Question = Callable[[StoreClient], list[int]]
+
+
+class OldStore:
+    """Thread-safe. `answers` says within a time limit whether the master is there. `wait_s` limits each question."""
+
+    def __init__(
+        self, *, address: str, connect: Callable[[], StoreClient], answers: Callable[[], bool], wait_s: float, name: str
+    ) -> None:
+        self.address = address
+        self.faults = Faults(name)
+        self._connect: Callable[[], StoreClient] | None = connect
+        self._answers = answers
+        self._wait_s = wait_s
+        self._name = name
+        self._handle_lock = threading.Lock()  # for `_client` and `_memory`
+        self._client: StoreClient | None = None
+        self._memory = {ctypes.addressof(_SCRATCH): len(_SCRATCH)}
+        self._lock = threading.Lock()  # for the next three
+        self._usable = False
+        self._overdue: list[Future[list[int]]] = []
+        self._owed: list[str] = []
+        self._closed = threading.Event()
+
+    @property
+    def usable(self) -> bool:
+        """Whether questions reach the store now."""
+        return self._usable
+
+    # -- questions -------------------------------------------------------------
+
+    def ask(self, question: Question) -> list[int] | None:
+        """The answer, or None if the store does not work. The question must not write to the caller's memory."""
+        return self._ask(question) if self._usable else None
+
+    def _ask(self, question: Question) -> list[int] | None:
+        client, answer = self._client, Future[list[int]]()
+        if client is None:
+            return None
+
+        def call() -> None:
+            try:
+                answer.set_result(question(client))
+            except Exception as error:  # noqa: BLE001 - the caller counts it
+                answer.set_exception(error)
+
+        threading.Thread(target=call, name="kvledger-old-store-call", daemon=True).start()
+        try:
+            codes = answer.result(self._wait_s)
+        except TimeoutError:
+            with self._lock:
+                self._overdue.append(answer)
+            self._failed(f"no answer within {self._wait_s:g} s")
+        except Exception as error:  # noqa: BLE001 - any failure of the old store is a miss
+            self._failed(repr(error))
+        else:
+            return codes if self._works(codes) else None
+        return None
+
+    def read(self, keys: list[str], get: Question) -> list[int] | None:
+        """Like `ask`, for a `get` that writes to the caller's memory. None means that the get has not started.
+
+        The caller must wait for such a get to the end. So a trial first reads one byte of the objects into other memory,
+        and finds a dead or frozen memory owner within the time limit.
+        """
+        client, distinct = self._client, list(dict.fromkeys(keys))
+        tried = distinct[:: math.ceil(len(distinct) / TRIAL_OBJECTS)]
+        ptrs, sizes, offsets = ([value] * len(tried) for value in (ctypes.addressof(_SCRATCH), 1, 0))
+        if client is None or self.ask(lambda store: store.get_parts(tried, ptrs, sizes, offsets)) is None:
+            return None
+        codes = get(client)
+        self._works(codes)
+        return codes
+
+    def remove(self, keys: list[str]) -> list[int]:
+        """`OwesRemoval`: if the store does not answer, the keys are removed before this client reads there again."""
+        codes = self.ask(lambda store: store.remove(keys))
+        if codes is None:
+            with self._lock:
+                self._owed += keys
+                self._usable = False
+        return codes or [int(Code.OBJECT_NOT_FOUND)] * len(keys)
+
+    def _works(self, codes: list[int]) -> bool:
+        failures = [code for code in set(codes) if is_store_down(code) or is_indeterminate(code)]
+        if failures:
+            self._failed(describe(failures[0]))
+        return not failures
+
+    def _failed(self, why: str) -> None:
+        with self._lock:
+            self._usable = False
+        self.faults.record(UNAVAILABLE, f"{self.address}: {why}; its objects count as misses")
+
+    # -- coming back -----------------------------------------------------------
+
+    def watch(self, every_s: float, first_wait_s: float) -> None:
+        """Start the thread that calls `recover`. Waits for the first try, so that the first requests have their hits."""
+        tried = threading.Event()
+
+        def loop() -> None:
+            while not self._closed.is_set():
+                self.recover()
+                tried.set()
+                self._closed.wait(every_s)
+
+        threading.Thread(target=loop, name="kvledger-old-store", daemon=True).start()
+        tried.wait(first_wait_s)
+        if not self._usable:
+            self.faults.record(UNAVAILABLE, f"{self.address}: no answer at start; its objects count as misses")
+
+    def recover(self) -> None:
+        """`RemoveLater`: use the store again if it answers, after the removals that it has missed. For one thread only."""
+        with self._lock:
+            self._overdue = [answer for answer in self._overdue if not answer.done()]
+            owed = list(self._owed)
+        if self._usable or self._overdue or not self._answers():
+            return
+        self._join()
+        if self._ask(lambda store: store.remove(owed) if owed else store.exists([_ANY_KEY])) is None:
+            return
+        with self._lock:
+            del self._owed[: len(owed)]
+            self._usable = not self._owed
+        logger.info("kvledger %s: reads from the old store at %s", self._name, self.address)
+
+    def _join(self) -> None:
+        """Tries only once: a set-up that Mooncake refuses stops every thread of the process for seconds."""
+        with self._handle_lock:
+            connect, self._connect = self._connect, None
+            if connect is None or self._closed.is_set():
+                return
+            try:
+                self._client = connect()
+                for ptr, size in self._memory.items():
+                    self._client.register(ptr, size)
+            except KvledgerError as error:
+                self._give_up(error)
+
+    def _give_up(self, error: KvledgerError) -> None:
+        client, self._client = self._client, None
+        self._usable = False
+        self.faults.record("old store refused", f"{self.address} is not used until the engine restarts: {error}")
+        if client is not None:
+            client.close(0.0)
+
+    # -- memory and the end ------------------------------------------------------
+
+    def register(self, ptr: int, size: int) -> None:
+        """See `StoreClient.register`. A refusal ends the use of the old store, and does not raise."""
+        with self._handle_lock:
+            self._memory[ptr] = size
+            try:
+                if self._client is not None:
+                    self._client.register(ptr, size)
+            except KvledgerError as error:
+                self._give_up(error)
+
+    def unregister(self, ptr: int) -> None:
+        with self._handle_lock:
+            self._memory.pop(ptr, None)
+            if self._client is not None:
+                self._client.unregister(ptr)
+
+    def close(self, timeout_s: float) -> None:
+        self._closed.set()
+        with self._handle_lock:
+            if self._client is not None:
+                self._client.close(timeout_s if self._usable else 0.0)

@@ -1,0 +1,185 @@
+"""An upgrade of the store keeps the hits, and a bad old store costs only its own hits. `store` is the new store."""
+
+import contextlib
+import ctypes
+import re
+import types
+from typing import Any
+
+import pytest
+
+from demo.cluster import Cluster, running_cluster
+from kvledger.cli import doctor, stored
+from kvledger.config import load_settings
+from kvledger.mooncake.embedded import list_keys
+from kvledger.mooncake.installed import import_store
+from kvledger.mooncake.old_store import UNAVAILABLE
+from tests.integration.test_mooncake_releases import NEWEST, python_with
+from tests.support.live import PROMPT, live_engine
+
+HIT = 16
+OTHERS = [list(range(start, start + 20)) for start in range(200, 320, 20)]
+PATIENT = {"lookup_timeout_s": 20.0}  # a busy machine must not look like a frozen old store
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    with running_cluster(tmp_path_factory.mktemp("old"), 32 << 20) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def prefix(request) -> str:
+    return re.sub(r"\W", "_", request.node.name)
+
+
+@pytest.fixture
+def start(store, prefix):
+    """Starts an engine on one store; with `old`, on that store and the new store."""
+    with contextlib.ExitStack() as stack:
+
+        def make(on: Any = store, old: Any = None, **settings: Any):
+            if old is not None:
+                settings = PATIENT | settings | {"master_server_address": both(old, on)}
+            return stack.enter_context(live_engine(on, cache_prefix=prefix, **settings))
+
+        yield make
+
+
+def both(old, new) -> str:
+    return f"{old.master_address} to {new.master_address}"
+
+
+def loaded(engine, prompt=PROMPT) -> int:
+    """Tokens that the engine loads for a prompt that vLLM's own cache lacks; 0 if the load fails."""
+    assert engine.scheduler.reset_prefix_cache()
+    before = engine.connector.snapshot()["load_jobs"]["done"]
+    tokens = engine.serve(str(len(engine.requests)), prompt)
+    engine.assert_outputs()
+    return tokens * (engine.connector.snapshot()["load_jobs"]["done"] - before)
+
+
+def old_stores(engine):
+    return engine.connector.scheduler_side._lookups._client.old, engine.ranks[0].connector.rank_side._client.old
+
+
+@pytest.mark.parametrize(
+    ("before", "changes"),
+    [
+        pytest.param({"ranks": 2}, {}, id="staged"),
+        pytest.param({"ranks": 2, "transfer_mode": "direct"}, {}, id="direct"),
+        pytest.param({"ranks": 2, "heads": 4}, {"ranks": 1}, id="other size", marks=pytest.mark.deep),
+        pytest.param({"windows": (None, 6)}, {}, id="window", marks=pytest.mark.deep),
+        pytest.param({"integrity": "off"}, {"integrity": "on"}, id="format 1", marks=pytest.mark.deep),
+    ],
+)
+def test_a_hit_in_the_old_store_reaches_the_new_store(start, old, before, changes):
+    start(old, enable_lookup=False, **before).serve("a", PROMPT[: HIT + 1])
+    in_old = list_keys(old.metrics_port)
+    engine = start(old=old, **before | changes)
+    assert loaded(engine) == HIT
+    engine.assert_right()
+    assert list_keys(old.metrics_port) == in_old
+    gets = engine.clients["rank0 old"].calls("get")
+    assert (loaded(engine), engine.clients["rank0 old"].calls("get")) == (HIT, gets)
+
+
+def test_a_wrong_object_of_the_old_store_is_removed_and_does_not_move(start, old):
+    writer = start(old, enable_lookup=False)
+    writer.serve("a", PROMPT[: HIT + 1])
+    key, client = writer.stored_keys()[0], writer.clients["rank0"]
+    zeros = ctypes.create_string_buffer(stored.sizes("127.0.0.1", old.metrics_port, [key])[key])
+    assert client.remove([key]) == client.put([key], [[ctypes.addressof(zeros)]], [[len(zeros)]]) == [0]
+    engine = start(old=old)
+    assert loaded(engine) == 0
+    assert key not in writer.stored_keys()
+    engine.assert_right()
+    assert loaded(engine) == HIT
+
+
+@pytest.mark.parametrize(
+    "trouble",
+    [
+        "frozen master",
+        "frozen owner",
+        *(pytest.param(t, marks=pytest.mark.deep) for t in ("dead master", "dead owner")),
+    ],
+)
+def test_a_bad_old_store_costs_only_its_own_hits(start, prefix, tmp_path, trouble):
+    with running_cluster(tmp_path, 32 << 20) as old, contextlib.ExitStack() as during:
+        with live_engine(old, cache_prefix=prefix, enable_lookup=False) as writer:
+            for number, prompt in enumerate([PROMPT, *OTHERS]):
+                writer.serve(str(number), prompt)
+        # One failure of the new store would open a breaker for the rest of the test.
+        engine = start(old=old, breaker_failures=1, breaker_open_s=60.0, lookup_timeout_s=4.0)
+        assert loaded(engine) == HIT
+        if trouble.startswith("frozen"):
+            during.enter_context(old.frozen(master="master" in trouble))
+        else:
+            (old.kill_master if "master" in trouble else old.kill_owner)()
+        assert [loaded(engine, prompt) for prompt in OTHERS[1:]] == [0] * 5
+        assert [loaded(engine, prompt) for prompt in [PROMPT, *OTHERS[1:]]] == [HIT] * 6
+        assert sum(one.faults.counts().get(UNAVAILABLE, 0) for one in old_stores(engine)) == 1, "only one call waits"
+        during.close()
+        if trouble == "frozen master":
+            lookups, _ = old_stores(engine)
+            engine.run(lambda: lookups.recover() or lookups.usable)
+            assert loaded(engine, OTHERS[0]) == HIT
+
+
+def test_an_engine_starts_without_the_old_store_and_joins_it_later(start, old):
+    start(old, enable_lookup=False).serve("a", PROMPT)
+    with old.frozen(master=True):
+        engine = start(old=old, breaker_open_s=0.1, lookup_timeout_s=2.0)
+        assert [loaded(engine, OTHERS[0]) for _ in range(2)] == [0, HIT]
+    engine.run(lambda: all(one.usable for one in old_stores(engine)))
+    assert loaded(engine) == HIT
+
+
+@pytest.mark.deep
+def test_hits_move_between_stores_whose_memory_is_in_the_ranks(prefix, bare_master, tmp_path):
+    old: Any = types.SimpleNamespace(master_address=bare_master)
+    new: Any = Cluster(tmp_path, 0)
+    gives = {"mode": "embedded", "global_segment_size": "16MiB", "cache_prefix": prefix} | PATIENT
+    with contextlib.ExitStack() as stack:
+        stack.callback(new.end)
+        new.start_master()
+        engine = stack.enter_context(live_engine(new, master_server_address=both(old, new), **gives))
+        with live_engine(old, **gives) as earlier:
+            earlier.serve("a", PROMPT)
+            earlier.serve("b", OTHERS[0])
+            assert loaded(engine) == HIT
+        assert (loaded(engine), loaded(engine, OTHERS[0])) == (HIT, 0)
+
+
+ON_THE_NEWEST = """
+import pathlib, sys
+from demo.cluster import running_cluster
+from tests.support.live import PROMPT, live_engine
+
+old, prefix, folder = sys.argv[1:]
+with running_cluster(pathlib.Path(folder), 32 << 20) as new:
+    for mode in ("staged", "direct"):
+        for masters in (f"{old} to {new.master_address}", new.master_address):
+            settings = {"master_server_address": masters, "transfer_mode": mode, "lookup_timeout_s": 20.0}
+            with live_engine(new, cache_prefix=prefix + mode, ranks=2, **settings) as engine:
+                tokens = engine.serve("a", PROMPT)
+                engine.assert_right()
+                print("hit:", tokens, engine.connector.snapshot()["load_jobs"]["done"], engine.clients["lookup"].can_probe())
+"""
+
+
+@pytest.mark.deep
+@pytest.mark.skipif(hasattr(import_store().MooncakeDistributedStore, "batch_probe_key"), reason="needs Mooncake 0.3.13")
+def test_hits_survive_an_upgrade_to_the_newest_mooncake(old, prefix, tmp_path):
+    for mode in ("staged", "direct"):
+        with live_engine(old, cache_prefix=prefix + mode, ranks=2, transfer_mode=mode, enable_lookup=False) as writer:
+            writer.serve("a", PROMPT)
+    ended = python_with(NEWEST, "-c", ON_THE_NEWEST, old.master_address, prefix, str(tmp_path))
+    assert re.findall("hit: (.*)", ended.stdout) == [f"{HIT} 1 True"] * 4, ended.stderr
+
+
+def test_the_doctor_tests_the_old_store(old, store, tmp_path):
+    for there, well in ((old, True), (Cluster(tmp_path, 0), False)):
+        (finding,) = doctor.old_store(load_settings({}, {"MOONCAKE_MASTER": both(there, store)}))
+        assert (finding.well, there.master_address in finding.text) == (well, True)
