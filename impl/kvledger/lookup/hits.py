@@ -14,6 +14,7 @@ from kvledger.lookup.loads_in_flight import LoadsInFlight
 from kvledger.lookup.pace import Pace, Stopwatch, Way
 from kvledger.lookup.questions import TailLookup
 from kvledger.lookup.request_lookups import Asked, RequestLookups
+from kvledger.lookup.tiers import tokens_on_disk
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import NO_BLOCK, Ledger, Settled
@@ -34,6 +35,8 @@ class AcceptedLoad(NamedTuple):
     names: Sequence[bytes]
     shards: tuple[int, ...]
     old: frozenset[int]
+    on_disk: int | None = 0
+    """How many of the tokens come from the store's disk tier. None if the store did not say."""
 
 
 class Hits:
@@ -155,7 +158,8 @@ class Hits:
         shards = tuple(of for of, _ in forms) if any(of for of, _ in forms) else ()
         old = frozenset(position for position, (_, is_old) in enumerate(forms) if is_old)
         whole = first + self._plan.count(tokens)
-        return AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, names, shards, old)
+        disk = tokens_on_disk(asked.lookup, names, tokens)
+        return AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, names, shards, old, disk)
 
     def loaded(self, settled: Settled) -> None:
         """A load is over."""

@@ -35,6 +35,8 @@ class Lookup:
     """Counted from when the store is first asked about it, or the scheduler waits for it: not while nobody does either."""
     keeps: bool = False
     """Whether each question leases all that it finds. Otherwise only `needed` must get a lease."""
+    on_disk: set[bytes] | None = field(default_factory=set)
+    """Names that were found, and that the store has only on disk. None if the store did not say."""
 
     def needed(self) -> Sequence[bytes]:
         """The names that a load of the hit reads."""

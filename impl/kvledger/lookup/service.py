@@ -19,6 +19,7 @@ from itertools import islice
 from kvledger.keys import KeySpace
 from kvledger.lookup.other_writers import Stretch, find_elsewhere, needed_by_writer, other_writers
 from kvledger.lookup.questions import Lookup, MakeLookup
+from kvledger.lookup.tiers import note_tiers
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics, readings
@@ -66,9 +67,11 @@ class LookupService:
         breaker: Breaker,
         clock: Callable[[], float] = time.monotonic,
         meter: Meter | None = None,
+        has_disks: bool = False,
     ) -> None:
         self._client = client
         self._keys = keys
+        self._has_disks = has_disks
         self._shards = shards
         self._others = other_writers(keys, shards)
         self._chunk_blocks = chunk_blocks
@@ -109,6 +112,11 @@ class LookupService:
         if not self.alive():  # it died meanwhile, perhaps after it had answered all that was queued
             self._miss_of_the_dead([lookup])
         return lookup
+
+    @property
+    def client(self) -> StoreClient:
+        """Other threads may use the client until `close`."""
+        return self._client
 
     def alive(self) -> bool:
         """Whether the thread answers lookups."""
@@ -280,6 +288,8 @@ class LookupService:
         asked = [Stretch(lookup, hashes, range(self._shards)) for lookup, hashes in parts]
         self._ask(asked)
         find_elsewhere(asked, self._others, self._ask)
+        if self._has_disks and self._meter.on:
+            note_tiers(self._client, self._keys, asked, self._others)
         return asked
 
     def _ask(self, stretches: Sequence[Stretch]) -> None:

@@ -1,0 +1,43 @@
+"""Which blocks of a hit the store has only on disk. This is for the metrics, and never changes a hit."""
+
+from collections.abc import Sequence
+from itertools import cycle
+
+from kvledger.keys import KeySpace
+from kvledger.lookup.other_writers import Stretch
+from kvledger.lookup.questions import Lookup
+from kvledger.mooncake.client import StoreClient
+
+
+def note_tiers(
+    client: StoreClient, space: KeySpace, answers: Sequence[Stretch], others: Sequence[tuple[range, int, bool]]
+) -> None:
+    """Ask in one call where the blocks lie that were just found. A block is on disk if one of its objects is."""
+    asked: list[tuple[str, bytes, Lookup]] = []
+    for answer in answers:
+        lookup = answer.lookup
+        if lookup.keeps or lookup.done:  # no load follows
+            continue
+        found = answer.names[: answer.leading]
+        for shards, of, old in [(answer.shards, 0, False), *(others if lookup.elsewhere else ())]:
+            names = [name for name in found if lookup.elsewhere.get(name, (0, False)) == (of, old)]
+            keys = Stretch(lookup, names, shards, of, old).keys(space)
+            asked += [(key, name, lookup) for key, name in zip(keys, cycle(names))]
+    if not asked:
+        return
+    try:
+        places = client.on_disk([key for key, _, _ in asked])
+    except Exception:  # noqa: BLE001 - the hit stands, and the metrics show its tier as unknown
+        places = [-1] * len(asked)
+    for (_, name, lookup), place in zip(asked, places, strict=True):
+        if place < 0:
+            lookup.on_disk = None
+        elif place and lookup.on_disk is not None:
+            lookup.on_disk.add(name)
+
+
+def tokens_on_disk(lookup: Lookup, names: Sequence[bytes], tokens: int) -> int | None:
+    """The disk's share of a load of these blocks. None if the store did not say."""
+    if lookup.on_disk is None:
+        return None
+    return tokens * len(lookup.on_disk.intersection(names)) // len(names) if lookup.on_disk else 0
