@@ -201,6 +201,7 @@ def make_lookups(
         keys=keys,
         shards=plan.num_shards,
         chunk_blocks=settings.lookup_chunk_blocks,
+        has_disks=settings.enable_offload,
         timeout_s=settings.lookup_timeout_s,
         breaker=Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s),
         clock=parts.clock or time.monotonic,
