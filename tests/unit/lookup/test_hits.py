@@ -184,7 +184,7 @@ def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, forms, shards,
     e = make()
     e.lookups.result(e.a, HASHES, 1, 20).lookup.elsewhere = {HASHES[i]: form for i, form in forms.items()}
     accepted = e.accept(e.a, 12, (11, 0, 13, 14, 15))
-    assert accepted == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), shards, old)
+    assert accepted == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), shards, old, 0)
 
 
 def test_a_tail_is_loaded_and_is_no_whole_block(make):
