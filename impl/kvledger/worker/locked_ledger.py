@@ -1,4 +1,4 @@
-"""The rank's ledger behind one lock, with a condition on which transfer threads wait."""
+"""The rank's ledger behind one lock, with conditions on which transfer threads wait."""
 
 import threading
 import time
@@ -13,13 +13,16 @@ class LockedRankLedger:
     def __init__(self, ledger: RankLedger, clock: Callable[[], float] = time.monotonic) -> None:
         self._ledger = ledger
         self._clock = clock
-        self._changed = threading.Condition()
+        lock = threading.RLock()
+        self._changed = threading.Condition(lock)
+        # A thread that wakes for nothing takes the interpreter away from the model's thread.
+        self._queued = {kind: threading.Condition(lock) for kind in Kind}
         self._quarantined: set[int] = set()
 
     def accept(self, job: Job) -> None:
         with self._changed:
             self._ledger.accept(job)
-            self._changed.notify_all()
+            self._queued[job.kind].notify_all()
 
     def next_job(self, kind: Kind, stopping: Callable[[], bool]) -> Job | None:
         """Wait for a job of this kind and start it; None when `stopping()`."""
@@ -28,13 +31,14 @@ class LockedRankLedger:
                 job = self._ledger.start(kind, self._clock())
                 if job is not None:
                     return job
-                self._changed.wait(timeout=1.0)
+                self._queued[kind].wait(timeout=1.0)
             return None
 
     def wake(self) -> None:
         """Make waiting threads look at their stop flag."""
         with self._changed:
-            self._changed.notify_all()
+            for condition in (self._changed, *self._queued.values()):
+                condition.notify_all()
 
     def proceed(self, job_id: int, *, guarded: bool = False) -> bool:
         with self._changed:

@@ -2,6 +2,7 @@
 
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -118,3 +119,17 @@ def test_an_abandoned_load_stays_open_and_in_quarantine():
     assert not ledger.is_quarantined(1)
     ledger.quarantine(1, (0,))
     assert (ledger.abandon(1), ledger.is_open(1), ledger.is_quarantined(1)) == (True, True, True)
+
+
+def test_store_jobs_do_not_wake_a_thread_that_waits_for_loads():
+    ledger, looks, jobs = LockedRankLedger(make_rank()), [], 100
+    with ThreadPoolExecutor() as pool:
+        load = pool.submit(ledger.next_job, Kind.LOAD, lambda: looks.append(1) or len(looks) > jobs / 4)
+        for job_id in range(1, jobs):
+            ledger.accept(make_job(job_id))
+            ledger.next_job(Kind.STORE, lambda: False)
+            ledger.copied(job_id)
+            ledger.finish(job_id, Result.DONE, ())
+            time.sleep(0.001)  # lets the other thread run
+        ledger.accept(make_job(jobs, Kind.LOAD))
+        assert load.result(60) == make_job(jobs, Kind.LOAD)
