@@ -9,6 +9,7 @@ check_names()
 import logging
 import os
 import sys
+import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -25,6 +26,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tensor_model_parallel_rank
+from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from kvledger import vllm_compat
 from kvledger.assembly import (
@@ -54,8 +56,11 @@ from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata, RankStore
 from kvledger.mooncake.devices import for_current_gpu
 from kvledger.mooncake.embedded import EmbeddedStore, ensure_embedded, keep_alive
 from kvledger.mooncake.installed import check_direct, installed_distribution
+from kvledger.observe import metrics
 from kvledger.observe.events import StoreEvents
+from kvledger.observe.savings import Savings
 from kvledger.observe.stats import LedgerPromMetrics, LedgerStats, Summary
+from kvledger.observe.store_watch import watch_store
 from kvledger.place import Joined, Place, check_one_store, decided, settings_here
 from kvledger.plugin import share_vllm_logging
 from kvledger.scheduler.side import SchedulerSide
@@ -75,6 +80,8 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 logger = logging.getLogger(__name__)
+
+_HIT_SOURCES = {metrics.MEMORY: CacheHitSource.HOST, metrics.DISK: CacheHitSource.DISK}
 
 # The front end never builds a connector. It imports this module while it checks its configuration.
 watch_front_end()
@@ -96,6 +103,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         share_vllm_logging()
         self._scheduler: SchedulerSide | None = None
         self._rank: RankSide | None = None
+        self._savings: Savings | None = None
         self._lease: EmbeddedStore | None = None
         settings = settings_here(self._kv_transfer_config.kv_connector_extra_config, os.environ)
         idle = moves_nothing(settings, self._kv_transfer_config)
@@ -106,6 +114,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             embedded = settings.embedded_store
             self._self_test_bytes = batch_bytes(settings, self._plan.num_ranks)
             settings, parts = self._attach(settings)
+            self._settings = settings
             self._joined = Joined(settings.master_server_address, embedded, Place.here())
             self._direct, self._protocol = settings.is_direct, settings.protocol
             check_sleep_mode(settings, vllm_config, tells=vllm_compat.tells_of_sleep())
@@ -228,9 +237,14 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_kv_cache_manager(self, kv_cache_manager: "KVCacheManager") -> None:
         super().bind_kv_cache_manager(kv_cache_manager)
-        self.scheduler_side.meter.on = vllm_compat.collects_stats(kv_cache_manager)
+        meter, observer = self.scheduler_side.meter, self.scheduler_side.observer
+        meter.on = vllm_compat.collects_stats(kv_cache_manager)
+        if meter.on and self._savings is None:
+            steps, clock = self._vllm_config.max_concurrent_batches, self.parts.clock or time.monotonic
+            observer.savings = self._savings = Savings(meter, kv_cache_manager, steps, clock)
+            observer.store = watch_store(self._settings, self._lease)
         if kv_cache_manager.block_pool.enable_kv_cache_events:
-            self.scheduler_side.observer.events = StoreEvents(kv_cache_manager, self._plan)
+            observer.events = StoreEvents(kv_cache_manager, self._plan)
         self.scheduler_side.blocks.tables = lambda r: [*map(BlockIds, kv_cache_manager.get_blocks(r).blocks)]
 
     def bind_gpu_block_pool(self, gpu_block_pool: "BlockPool") -> None:
@@ -246,11 +260,25 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         return self.scheduler_side.match(request, num_computed_tokens)
 
     def update_state_after_alloc(self, request: "Request", blocks: "KVCacheBlocks", num_external_tokens: int) -> None:
-        self.scheduler_side.admitted(request, num_external_tokens)
+        load = self.scheduler_side.admitted(request, num_external_tokens)
+        if load is not None and self._savings is not None:
+            store = self.scheduler_side.observer.store
+            unasked = store is not None and store.uses_disks and not self._settings.enable_offload
+            self._savings.accept(request.request_id, load.tokens, None if unasked else load.on_disk)
+
+    def get_external_cache_hit_sources(self, request: "Request", num_external_tokens: int) -> dict[CacheHitSource, int]:
+        sources = self._savings.sources(request.request_id) if self._savings is not None else {}
+        known = {theirs: sources[ours] for ours, theirs in _HIT_SOURCES.items() if sources.get(ours)}
+        if sum(known.values()) != num_external_tokens:
+            known = super().get_external_cache_hit_sources(request, num_external_tokens)
+        return known
 
     def build_connector_meta(self, scheduler_output: "SchedulerOutput") -> KVConnectorMetadata:
         side = self.scheduler_side
-        return LedgerMetadata(side.build_step(scheduler_output), stats=side.meter.on)
+        plan = side.build_step(scheduler_output)
+        if self._savings is not None:
+            self._savings.begin_step(scheduler_output)
+        return LedgerMetadata(plan, stats=side.meter.on)
 
     def update_connector_output(self, connector_output: "KVConnectorOutput") -> None:
         meta = connector_output.kv_connector_worker_meta
@@ -370,6 +398,8 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     # -- what others see ---------------------------------------------------
 
     def get_kv_connector_stats(self) -> KVConnectorStats | None:
+        if self._savings is not None:
+            self._savings.end_step()
         side = self._scheduler or self._rank
         figures = side.telemetry() if side is not None else None
         return LedgerStats(figures) if figures else None

@@ -50,6 +50,7 @@ def served(tmp_path_factory, store, router) -> Iterator[Served]:
     folder = tmp_path_factory.mktemp("served")
     events = json.dumps({"enable_kv_cache_events": True, "endpoint": router.endpoint})
     extra = ledger(store.master_address)["kv_connector_extra_config"]  # the command adds connector and role
+    extra["master_http"] = f"127.0.0.1:{store.metrics_port}"
     with serving(
         folder, {"kv_connector_extra_config": extra}, "--kv-events-config", events, **ONE_THREAD_PER_RANK
     ) as server:
@@ -68,10 +69,16 @@ def test_a_scrape_shows_what_was_saved_and_loaded(served: Served):
     assert value("lookup_tokens_total", result="hit") == value("lookup_tokens_total", result="miss") == 192
     assert value("objects_total", rank="0", operation="put", code="OK") == 6
     assert value("bytes_total", rank="0", operation="get") == value("bytes_total", rank="0", operation="put") > 0
+    assert value("hit_tokens_total", source="store_memory") == 192
+    by_tier = scraped["vllm:prompt_tokens_cached_by_source_total"]
+    assert {dict(labels)["source"]: tokens for labels, tokens in by_tier.items() if tokens} == {"host": 192}
     assert value("pinned_blocks") == value("open_jobs", kind="store") == 0
     counted = {m.full_name + ("_count" if m.type is Type.HISTOGRAM else "") for m in METRICS.values()}
     counted.remove(metrics.UPGRADE_BLOCKS.full_name)
-    assert counted - scraped.keys() == {metrics.FAULTS.full_name}, "nothing went wrong, and all the rest is there"
+    later = {metrics.COMPUTE_SAVED.full_name, metrics.STORE_EVICTS.full_name}  # these need several measurements
+    assert counted - later - scraped.keys() == {metrics.FAULTS.full_name}, (
+        "nothing went wrong, and all the rest is there"
+    )
 
 
 def test_a_request_may_say_that_it_is_not_to_be_stored(served: Served):
@@ -156,6 +163,7 @@ def test_the_watch_command_shows_the_gauges(served: Served) -> None:
     assert shown.exit_code == 0, shown.output
     assert "engine 0" in shown.output
     assert re.search(r"most that they may hold\W+64\b", shown.output)
+    assert re.search(r"memory used\W+[\d.]+% of 1.00 GiB", shown.output)
 
 
 def shown(prometheus: Prometheus) -> dict[str, list[bool]]:
@@ -175,7 +183,7 @@ def test_prometheus_has_numbers_for_every_panel_and_no_alert_fires(served: Serve
         empty = {"all"}
         while empty != {"Faults", "Switched off"}:
             assert time.monotonic() < deadline, empty
-            prompt = random.choices(range(1000, 2000), k=100)
+            prompt = random.choices(range(1000, 2000), k=160)
             for _ in range(2):
                 served.complete(prompt)
                 served.forget()

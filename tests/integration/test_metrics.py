@@ -3,6 +3,7 @@
 The engine's stats go the way they go in vLLM: folded over ranks, packed, unpacked, and given to vLLM's own loggers.
 """
 
+import socket
 from collections.abc import Callable
 from typing import Any
 
@@ -14,11 +15,13 @@ from vllm.v1.metrics.prometheus import unregister_vllm_metrics
 
 from demo.faults import Fault
 from kvledger.mooncake.codes import Code
-from kvledger.observe import metrics
+from kvledger.mooncake.embedded import running_embedded, used_bytes
+from kvledger.observe import metrics, store_watch
 from kvledger.observe.metrics import PREFIX
 from kvledger.plugin import NAME, register
 from kvledger_conformance.engine.compat import STATS, Shape, make_config
-from tests.support.live import PROMPT, LiveEngine
+from tests.support.disks import QUICK_TIER, disk_store, wait_until
+from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.ranks import hold
 
 OBJECT_BYTES = 64 + 16
@@ -33,12 +36,16 @@ class FrontEnd:
         self._prom = KVConnectorProm(config, ["model_name", "engine"], {3: ["tiny", "3"]})
         self.log = KVConnectorLogging(config.kv_transfer_config)
         self.payloads: list[dict[str, Any]] = []
+        self.tiers: list[dict[str, int]] = []
+        """What vLLM has counted from `get_external_cache_hit_sources`."""
         make = engine.scheduler.make_stats
 
         def make_stats(*args: Any, **kwargs: Any) -> Any:
             stats = make(*args, **kwargs)
             if stats is not None and stats.kv_connector_stats:
                 self.hear(msgspec.msgpack.decode(msgspec.msgpack.encode(stats.kv_connector_stats)))
+            if stats is not None and (tiers := stats.connector_prefix_cache_stats.hits_by_source):
+                self.tiers.append(tiers)
             return stats
 
         engine.scheduler.make_stats = make_stats
@@ -51,6 +58,13 @@ class FrontEnd:
     def value(self, name: str, **labels: str) -> float | None:
         """A sample as Prometheus would scrape it."""
         return REGISTRY.get_sample_value(PREFIX + name, {"model_name": "tiny", "engine": "3", **labels})
+
+    def line(self) -> dict[str, float]:
+        """The fields of the next log line."""
+        return dict(self.log.transfer_stats_accumulator.reduce())
+
+    def hits(self) -> dict[str, float]:
+        return {name.removeprefix("from_"): value for name, value in self.line().items() if name.startswith("from_")}
 
     def family(self, name: str) -> set[float]:
         """Values of all series of a gauge."""
@@ -181,3 +195,99 @@ def test_faults_of_the_store_clients_themselves_are_exported(seen):
         patch.setattr(type(engine.clients["rank0"]._inner._native), "batch_is_exist", lambda *_: None)
         engine.serve("a", PROMPT)
     assert all(front.value("faults_total", rank=rank, fault="exists malformed answer") for rank in ("0", "scheduler"))
+
+
+def test_hits_are_counted_by_source_and_a_failed_load_is_no_hit(seen, engines):
+    cold = engines()
+    cold.serve("a", PROMPT)
+    cold.serve("b", PROMPT[::-1])
+    warm, front = seen()
+    warm.serve("store", PROMPT)
+    warm.serve("own", PROMPT[:13])
+    assert front.tiers == [{"host": 16}]
+    warm.clients["rank0"].add(Fault(operation="get", code=int(Code.OBJECT_NOT_FOUND)))
+    assert warm.serve("fails", PROMPT[::-1]) == 16
+    assert front.hits() == {"store_memory": 16, "own_cache": 12}
+    assert front.value("compute_saved_seconds_total") is None, "no step was large enough to be timed"
+    assert warm.connector.scheduler_side.observer.store is None, "the test has named no metrics port"
+
+
+def test_a_hit_stands_if_the_store_does_not_say_its_tier(seen, engines, monkeypatch):
+    engines().serve("a", PROMPT)
+    warm, front = seen(enable_offload=True, local_buffer_size="16MiB")
+    monkeypatch.setattr(type(warm.clients["lookup"]._inner._native), "batch_get_replica_desc", lambda *_: None)
+    warm.serve("a", PROMPT)
+    assert (front.hits(), front.tiers) == ({"store_unknown": 16}, [{"external_unspecified": 16}])
+
+
+def await_reading(engine: LiveEngine) -> None:
+    """Wait for a reading of the master's metrics that begins after this call."""
+    watch = engine.connector.scheduler_side.observer.store
+    for _ in range(2):
+        wait_until(lambda before=watch.readings: watch.readings is not before)  # type: ignore[misc]
+
+
+def test_a_store_that_evicts_to_its_ssd_tier(tmp_path, monkeypatch):
+    monkeypatch.setattr(store_watch, "EVERY_S", 0.2)
+    monkeypatch.setattr(store_watch, "KEPT", 1000)
+    (tmp_path / "disk").mkdir()
+    tier = {"FILE_STORAGE_PATH": tmp_path / "disk", "TOTAL_SIZE_LIMIT_BYTES": 1 << 30}
+    for name, value in (QUICK_TIER | {f"MOONCAKE_OFFLOAD_{name}": str(value) for name, value in tier.items()}).items():
+        monkeypatch.setenv(name, value)
+    both: dict[str, Any] = {"heads": 2, "enable_offload": True}
+    with (
+        disk_store(tmp_path, "--enable_offload=true") as store,
+        live_engine(store, mode="embedded", global_segment_size="16MiB", **both) as cold,
+        live_engine(store, ranks=2, master_http=f"127.0.0.1:{store.metrics_port}", **both) as warm,
+    ):
+        front = FrontEnd(warm)
+        await_reading(warm)
+        cold.serve("evicted", PROMPT[:13])
+        store.await_eviction(cold.stored_keys())
+        await_reading(warm)
+        writer: Any = cold.clients["rank0"]._inner
+        writer._replicate.with_hard_pin = True  # this master would evict the next blocks at once, too
+        cold.serve("in memory", PROMPT)
+        warm.serve("a", PROMPT)
+        warm.assert_outputs()
+    assert (front.hits(), front.tiers) == ({"store_disk": 12, "store_memory": 4}, [{"disk": 12, "host": 4}])
+    name = store_watch.store_name(store.master_address)
+    assert front.family("store_capacity_bytes") == {16 << 20, 1 << 30}
+    assert front.value("store_used_bytes", store=name, tier="disk")
+    assert front.value("store_evicted_bytes_per_second", store=name)
+    assert {"store_full_pct", "disk_full_pct", "evicted_MiB_per_s"} <= front.line().keys()
+
+
+def test_a_hit_from_the_files_of_the_master_is_not_called_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(store_watch, "EVERY_S", 0.1)
+    with (
+        disk_store(tmp_path, f"--root_fs_dir={tmp_path}") as store,
+        live_engine(store, mode="embedded", global_segment_size="16MiB", local_buffer_size="16MiB") as cold,
+        live_engine(store, master_http=f"127.0.0.1:{store.metrics_port}", local_buffer_size="16MiB") as warm,
+    ):
+        front = FrontEnd(warm)
+        cold.serve("a", PROMPT)
+        store.await_eviction(cold.stored_keys())
+        await_reading(warm)
+        warm.serve("a", PROMPT)
+    assert front.hits() == {"store_unknown": 16}
+    assert "disk_full_pct" not in front.line(), "these files have no limit"
+
+
+def test_the_embedded_store_is_watched_without_a_setting(tmp_path, monkeypatch):
+    monkeypatch.setattr(store_watch, "EVERY_S", 0.1)
+    with running_embedded(tmp_path, 32 << 20) as store, live_engine(store, around=on_embedded(tmp_path)) as engine:
+        front = FrontEnd(engine)
+        engine.serve("a", PROMPT)
+        await_reading(engine)
+        engine.serve("b", PROMPT)
+        assert front.family("store_capacity_bytes") == {32 << 20}
+        assert front.family("store_used_bytes") == {used_bytes(store.metrics_port)} != {0}
+
+
+def test_a_silent_metrics_port_costs_only_the_figures_of_the_store(seen):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        engine, front = seen(master_http=f"127.0.0.1:{silent.getsockname()[1]}")
+        engine.serve("a", PROMPT)
+    engine.assert_right()
+    assert front.line() == {"missed_tokens": 16}

@@ -140,3 +140,24 @@ def test_each_query_of_the_dashboard_can_be_read(tmp_path):
     file = tmp_path / "rules.yml"
     file.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
     assert f"{len(QUERIES)} rules found" in promtool("check", "rules", file)
+
+
+def test_the_dashboard_shows_each_store_once_by_its_newest_reading(tmp_path):
+    engines = [("a", 590, 30), ("a", 590, 30), ("a", 560, 90), ("b", 599, 50), ("idle", 100, 70)]
+    series = [
+        {"series": f'{PREFIX}store_{name}{{instance="{number}",engine="0",store="{store}"}}', "values": f"{value}x10"}
+        for number, (store, read_at, used) in enumerate(engines)
+        for name, value in {
+            "read_timestamp_seconds": read_at,
+            "used_bytes": used,
+            "capacity_bytes": 100,
+            "evicted_bytes_per_second": used / 100,
+        }.items()
+    ]
+    wanted = [{"labels": '{store="a"}', "value": 0.3}, {"labels": '{store="b"}', "value": 0.5}]
+    queries = [re.sub(r"\$\w+", ".*", query) for query in QUERIES if re.search("store_(used|evicted)", query)]
+    assert len(queries) == 2
+    asked = [{"expr": query, "eval_time": "10m", "exp_samples": wanted} for query in queries]
+    file = tmp_path / "tests.yml"
+    file.write_text(yaml.safe_dump({"tests": [{"interval": "1m", "input_series": series, "promql_expr_test": asked}]}))
+    assert "SUCCESS" in promtool("test", "rules", file)

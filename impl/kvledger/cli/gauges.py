@@ -1,6 +1,7 @@
 """`kvledger watch`: the metrics of a running server as a table that renews itself."""
 
 import re
+import time
 import urllib.parse
 import urllib.request
 from collections.abc import Callable
@@ -16,7 +17,7 @@ TIMEOUT_S = 10.0
 Samples = dict[tuple[str, str], float]
 """Values by engine, and by metric with its last label: what several ranks or threads say is added up."""
 
-MIB = 1 << 20
+MIB, GIB = 1 << 20, 1 << 30
 _LOOPBACK = re.compile(r"127\.[\d.]+|::1|(.*\.)?localhost", re.ASCII)
 
 
@@ -39,8 +40,42 @@ def _hit_rate(now: Samples, _before: Samples, engine: str, _seconds: float) -> s
     return f"{hit / asked:.1%}" if asked else "-"
 
 
+def _source(source: str) -> Callable[[Samples, Samples, str, float], str]:
+    """Since the engine's start, like the hit rate."""
+
+    def shown(now: Samples, _before: Samples, engine: str, _seconds: float) -> str:
+        sources = metrics.OWN_CACHE, metrics.MEMORY, metrics.DISK, metrics.UNKNOWN_TIER
+        hits = {one: now.get((engine, metrics.HIT_TOKENS.series(one)), 0.0) for one in sources}
+        total = sum(hits.values())
+        return f"{hits[source]:,.0f} ({hits[source] / total:.0%})" if total else "-"
+
+    return shown
+
+
+def _if_known(metric: Metric, text: Callable[[float], str]) -> Callable[[Samples, Samples, str, float], str]:
+    def shown(now: Samples, _before: Samples, engine: str, _seconds: float) -> str:
+        value = now.get((engine, metric.series("")))
+        return "-" if value is None else text(value)
+
+    return shown
+
+
+def _fullness(tier: str) -> Callable[[Samples, Samples, str, float], str]:
+    def shown(now: Samples, _before: Samples, engine: str, _seconds: float) -> str:
+        used, capacity = (now.get((engine, one.series(tier))) for one in (metrics.STORE_USED, metrics.STORE_CAPACITY))
+        if used is None:
+            return "-"
+        return f"{used / capacity:.1%} of {capacity / GIB:,.2f} GiB" if capacity else f"{used / GIB:,.2f} GiB"
+
+    return shown
+
+
 ROWS: dict[str, Callable[[Samples, Samples, str, float], str]] = {
     "hit rate": _hit_rate,
+    "tokens from vLLM's own cache": _source(metrics.OWN_CACHE),
+    "tokens from the store's memory": _source(metrics.MEMORY),
+    "tokens from the store's disks": _source(metrics.DISK),
+    "computing saved by the store (estimate)": _if_known(metrics.COMPUTE_SAVED, "{:,.1f} s".format),
     "tokens/s found in the store": _per_second(metrics.LOOKUP_TOKENS, "hit"),
     "tokens/s not found": _per_second(metrics.LOOKUP_TOKENS, "miss"),
     "tokens/s without an answer": _per_second(metrics.LOOKUP_TOKENS, "no_answer"),
@@ -51,6 +86,10 @@ ROWS: dict[str, Callable[[Samples, Samples, str, float], str]] = {
     "store jobs open": _value(metrics.OPEN_JOBS, "store"),
     "load jobs open": _value(metrics.OPEN_JOBS, "load"),
     "faults/s": _per_second(metrics.FAULTS),
+    "whole store: memory used": _fullness("memory"),
+    "whole store: disks used": _fullness("disk"),
+    "whole store: MiB/s evicted": _if_known(metrics.STORE_EVICTS, lambda rate: f"{rate / MIB:,.1f}"),
+    "whole store: as of": _if_known(metrics.STORE_READ_AT, lambda at: f"{max(0, time.time() - at):,.0f} s ago"),
 }
 
 
@@ -68,7 +107,8 @@ def scrape(url: str) -> Samples:
             metric = metrics.METRICS.get(sample.name.removeprefix(metrics.PREFIX))
             if metric is None or not sample.name.startswith(metrics.PREFIX):
                 continue
-            label = sample.labels[metric.labels[-1]] if metric.labels and metric is not metrics.FAULTS else ""
+            last = metric.labels[-1] if metric.labels else None
+            label = "" if last is None or last in ("fault", "store") else sample.labels[last]
             key = sample.labels.get("engine", ""), metric.series(label)
             found[key] = found.get(key, 0.0) + sample.value
     if not found:

@@ -60,6 +60,10 @@ class Meter:
             with self._lock:
                 self._observed.setdefault(metric.series(*labels), []).append(value)
 
+    def note_work(self) -> None:
+        """The side was busy in this step, even if all its requests began and ended within the step."""
+        self._busy = True
+
     def is_due(self, *, busy: bool) -> bool:
         """Whether `take` has to be called now; asked in every step. `busy`: there will be another one."""
         if not self.on:

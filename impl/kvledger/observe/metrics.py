@@ -1,9 +1,7 @@
 """Every metric of kvledger: its name, its labels, and what it says. Pure: whoever counts and whoever exports read it.
 
 Names begin with `vllm:`, because vLLM takes exactly those out of its registry when an engine is built again in the same
-process (contract O-02). What vLLM counts itself is not counted twice: tokens by where their KV came from are its
-`vllm:prompt_tokens_by_source_total`, hits in its own cache and in the store its `…prefix_cache_hits_total`.
-A label is one of a few words or a rank, never a request, a key or a host.
+process (contract O-02). A label is one of a few words, a rank or the engine's store, never a request or a key.
 """
 
 import enum
@@ -14,6 +12,12 @@ SEPARATOR = "\t"
 
 SCHEDULER = "scheduler"
 """What the label `rank` says of the scheduler's process, which looks up and is no rank."""
+
+OWN_CACHE, MEMORY, DISK, UNKNOWN_TIER = "own_cache", "store_memory", "store_disk", "store_unknown"
+"""Values of the label `source`."""
+
+FRESH_S = 60.0
+"""An older reading of the master's metrics no longer describes the store."""
 
 
 class Type(enum.Enum):
@@ -88,6 +92,33 @@ LOOKUP_TOKENS = _metric(
 )
 HITS_DECLINED = _metric(
     Type.COUNTER, "hits_declined_total", "Requests for which the store had blocks that were not loaded"
+)
+HIT_TOKENS = _metric(
+    Type.COUNTER,
+    "hit_tokens_total",
+    "Tokens that were not computed: from own_cache, store_memory, store_disk or store_unknown",
+    "source",
+)
+COMPUTE_SAVED = _metric(
+    Type.COUNTER,
+    "compute_saved_seconds_total",
+    "Estimate of the time that computing the loaded tokens would have taken",
+)
+
+# -- the whole store: each of its engines reports the same figures -----------------
+
+STORE_USED = _metric(
+    Type.GAUGE, "store_used_bytes", "Bytes in the whole store's memory or on its disks", "store", "tier"
+)
+STORE_CAPACITY = _metric(Type.GAUGE, "store_capacity_bytes", "Bytes that the whole store can hold", "store", "tier")
+STORE_EVICTS = _metric(
+    Type.GAUGE,
+    "store_evicted_bytes_per_second",
+    "Evictions from the whole store's memory, over the last minute",
+    "store",
+)
+STORE_READ_AT = _metric(
+    Type.GAUGE, "store_read_timestamp_seconds", "When the engine read the store's figures from the master", "store"
 )
 
 # -- ranks: what goes to the store and comes back ---------------------------------

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
     from kvledger.lookup.service import LookupService
     from kvledger.observe.events import StoreEvents
+    from kvledger.observe.savings import Savings
+    from kvledger.observe.store_watch import StoreWatch
 
 
 class Observer:
@@ -31,6 +33,8 @@ class Observer:
         self.faults = Faults("scheduler")
         self.events: StoreEvents | None = None
         """None if vLLM publishes no KV events."""
+        self.savings: Savings | None = None
+        self.store: StoreWatch | None = None
         self._ledger = ledger
         self._recorder = recorder
         self._names = names
@@ -62,6 +66,8 @@ class Observer:
     def emit_load(self, request: "Request", job: Job, indices: Sequence[int], tokens: int) -> None:
         self._hit_tokens += tokens
         self._loads += 1
+        if self.savings is not None:
+            self.savings.emit_load(request.request_id, job.job_id)
         if self.events is not None:
             self.events.begin(job, request, indices)
         if self._recorder is not None:
@@ -92,6 +98,8 @@ class Observer:
     def apply_report(self, report: Report, settled: Settled | None, now: float) -> None:
         if settled is not None:
             self._job_times.end(settled.job, now)
+            if self.savings is not None:
+                self.savings.settle(settled)
             if self.events is not None:
                 self.events.end(settled, self._ledger.epoch, now)
         if self._recorder is None:
@@ -144,10 +152,15 @@ class Observer:
         figures = readings.of_ledger(self._ledger.snapshot(), namespace, mute=self._ledger.mute)
         figures[metrics.HITS_DECLINED.series()] = hits_declined
         figures |= self._job_times.readings(now) | readings.of_threads(metrics.SCHEDULER, self.faults, {}, {})
-        return self.meter.take(figures | (lookups.readings() if lookups is not None else {}))
+        news = self.meter.take(figures | (lookups.readings() if lookups is not None else {}))
+        if self.store is not None:
+            news.update(self.store.readings)  # changed or not, because vLLM's log forgets them after each line
+        return news
 
     def close(self) -> None:
         self.faults.flush()
+        if self.store is not None:
+            self.store.close()
         if self._recorder is not None:
             self._recorder.close()
 

@@ -1,5 +1,6 @@
 """kvledger's figures in vLLM's own classes: how they travel to the front end, what Prometheus and the log make of them."""
 
+import time
 from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
@@ -15,6 +16,11 @@ TOLD: dict[str, tuple[Metric, str, int]] = {
     "loaded_MiB": (metrics.BYTES, "get", 1 << 20),
     "saved_MiB": (metrics.BYTES, "put", 1 << 20),
     "faults": (metrics.FAULTS, "", 1),
+    "from_own_cache": (metrics.HIT_TOKENS, metrics.OWN_CACHE, 1),
+    "from_store_memory": (metrics.HIT_TOKENS, metrics.MEMORY, 1),
+    "from_store_disk": (metrics.HIT_TOKENS, metrics.DISK, 1),
+    "from_store_unknown": (metrics.HIT_TOKENS, metrics.UNKNOWN_TIER, 1),
+    "est_compute_saved_s": (metrics.COMPUTE_SAVED, "", 1),
 }
 """What the log says of an interval: the series of a metric that have this last label (any, if it is empty), and the unit."""
 LONG_S = 10.0
@@ -48,7 +54,22 @@ class Summary(LedgerStats):
         longest = max(self._values(metrics.OLDEST_JOB), default=0.0)
         if longest >= LONG_S:
             said["oldest_job_s"] = round(longest, 1)
-        return {name: int(value) if value % 1 == 0 else value for name, value in said.items() if value}
+        said = {name: value for name, value in said.items() if value}
+        if said:
+            said |= self._store()
+        return {name: int(value) if value % 1 == 0 else value for name, value in said.items()}
+
+    def _store(self) -> dict[str, float]:
+        """Here 0 is news, and an unknown figure is left out."""
+        said: dict[str, float] = {}
+        if time.time() - max(self._values(metrics.STORE_READ_AT), default=0.0) > metrics.FRESH_S:
+            return said
+        for name, tier in (("store_full_pct", "memory"), ("disk_full_pct", "disk")):
+            if capacity := sum(self._values(metrics.STORE_CAPACITY, tier)):
+                said[name] = round(100 * sum(self._values(metrics.STORE_USED, tier)) / capacity, 1)
+        if rates := self._values(metrics.STORE_EVICTS):
+            said["evicted_MiB_per_s"] = round(sum(rates) / (1 << 20), 1)
+        return said
 
     def _values(self, metric: Metric, label: str = "") -> list[float]:
         series = ((*name.partition(SEPARATOR), value) for name, value in self.data.items())

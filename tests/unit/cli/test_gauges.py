@@ -16,6 +16,11 @@ PAGE = f"""\
 {LOOKUP_TOKENS.full_name}{{engine="0",result="hit"}} 30
 {LOOKUP_TOKENS.full_name}{{engine="0",result="miss"}} 9
 {LOOKUP_TOKENS.full_name}{{engine="0",result="no_answer"}} 1
+vllm:kvledger_hit_tokens_total{{engine="0",source="own_cache"}} 90
+vllm:kvledger_hit_tokens_total{{engine="0",source="store_disk"}} 30
+vllm:kvledger_store_used_bytes{{engine="0",store="a:1",tier="memory"}} {1 << 30}
+vllm:kvledger_store_capacity_bytes{{engine="0",store="a:1",tier="memory"}} {4 << 30}
+vllm:kvledger_store_evicted_bytes_per_second{{engine="0",store="a:1"}} {3 << 20}
 """
 
 
@@ -73,3 +78,12 @@ def test_the_hit_rate_counts_what_was_not_answered(port: int) -> None:
 
 def test_an_engine_that_has_looked_up_nothing_has_no_hit_rate() -> None:
     assert gauges.ROWS["hit rate"]({}, {}, "0", 1.0) == "-"
+
+
+def test_sources_and_the_store_are_shown_and_an_unknown_figure_is_not(port: int) -> None:
+    found = gauges.scrape(f"127.0.0.1:{port}")
+    rows = dict(zip(gauges.ROWS, gauges.table(found, found, 1.0).columns[1].cells, strict=True))
+    assert rows["tokens from the store's disks"] == "30 (25%)"
+    assert rows["whole store: memory used"] == "25.0% of 4.00 GiB"
+    assert rows["whole store: MiB/s evicted"] == "3.0"
+    assert rows["whole store: disks used"] == rows["computing saved by the store (estimate)"] == "-"

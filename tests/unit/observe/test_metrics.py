@@ -1,6 +1,7 @@
 """The metrics' names follow Prometheus' conventions and vLLM's, and what the log says of an interval is short and true."""
 
 import re
+import time
 
 import pytest
 
@@ -17,10 +18,10 @@ def test_a_name_says_what_is_counted_and_in_which_unit(metric):
     assert metric.type is not Type.HISTOGRAM or metric.name.endswith("_seconds")
 
 
-def test_labels_are_few_and_none_is_a_request_a_key_or_a_host():
+def test_labels_are_few_and_none_is_a_request_or_a_key():
     allowed = {"kind", "result", "reason", "rank", "state", "operation", "code", "lane", "breaker", "fault", "memory"}
     used = {label for metric in METRICS.values() if metric is not metrics.INFO for label in metric.labels}
-    assert used == allowed | {"source"}
+    assert used == allowed | {"source", "store", "tier"}
 
 
 def test_the_log_adds_up_over_ranks_and_leaves_out_what_did_not_happen():
@@ -39,3 +40,17 @@ def test_the_log_is_silent_when_nothing_happened_and_speaks_when_a_job_does_not_
     at_rest = {metrics.PINNED.series(): 0, metrics.OLDEST_JOB.series("store"): 0.4}
     assert Summary(at_rest).is_empty()
     assert Summary({**at_rest, metrics.OLDEST_JOB.series("load"): 31.0}).reduce() == {"oldest_job_s": 31}
+
+
+def test_the_log_describes_the_store_only_beside_other_news_and_from_a_fresh_reading():
+    store = {
+        metrics.STORE_USED.series("a:1", "memory"): 1,
+        metrics.STORE_CAPACITY.series("a:1", "memory"): 8,
+        metrics.STORE_EVICTS.series("a:1"): 0,
+        metrics.STORE_READ_AT.series("a:1"): time.time(),
+    }
+    assert Summary(store).is_empty()
+    busy = store | {metrics.HIT_TOKENS.series("own_cache"): 4}
+    two_engines = Summary(busy).aggregate(Summary(busy))
+    assert two_engines.reduce() == {"from_own_cache": 8, "store_full_pct": 12.5, "evicted_MiB_per_s": 0}
+    assert Summary(busy | {metrics.STORE_READ_AT.series("a:1"): time.time() - 61}).reduce() == {"from_own_cache": 4}

@@ -1,0 +1,97 @@
+"""How full the store is and how fast it evicts. A thread asks the master, so the scheduler never waits for these figures."""
+
+import logging
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+
+from kvledger.config import Settings
+from kvledger.config_values import is_locator
+from kvledger.errors import StoreError
+from kvledger.mooncake.embedded import EmbeddedStore
+from kvledger.mooncake.master_metrics import http_address, read_space
+from kvledger.observe import metrics
+
+logger = logging.getLogger(__name__)
+
+EVERY_S = 5.0
+KEPT = 13
+"""Readings for the eviction rate: one minute, because Mooncake evicts in bursts."""
+_UNKNOWN = (
+    "kvledger: the store's fullness and evictions are not shown: %s. Nothing else is affected. Set master_http to "
+    "host:port of the master's --metrics_port, or to off"
+)
+
+
+class StoreWatch:
+    """`store` is a name that all engines of a store agree on. `address` may change: an embedded store comes back elsewhere."""
+
+    def __init__(self, store: str, address: Callable[[], str | None]) -> None:
+        self.readings: Mapping[str, float] = {}
+        """Empty while the master does not answer. Replaced as a whole, so readers need no lock."""
+        self.uses_disks = False
+        self._store = store
+        self._address = address
+        self._evicted: deque[tuple[float, float]] = deque(maxlen=KEPT)
+        self._failing = False
+        self._closed = threading.Event()
+
+    def run(self) -> None:
+        """The thread's work, until `close`."""
+        while not self._closed.is_set():
+            self.poll(time.monotonic())
+            self._closed.wait(EVERY_S)
+
+    def poll(self, now: float) -> None:
+        """Renew `readings`. Logs one line for each outage."""
+        try:
+            space = read_space(address) if (address := self._address()) else None
+        except StoreError as error:
+            if not self._failing and not self._closed.is_set():
+                logger.info(_UNKNOWN, error.remedy)
+            space = None
+        self._failing = space is None
+        if space is None:
+            self.readings = {}
+            self._evicted.clear()
+            return
+        readings = {metrics.STORE_READ_AT.series(self._store): time.time()}
+        for metric, tiers in ((metrics.STORE_USED, space.used), (metrics.STORE_CAPACITY, space.capacity)):
+            readings |= {metric.series(self._store, tier): size for tier, size in tiers.items()}
+        if self._evicted and space.evicted < self._evicted[-1][1]:  # the master has restarted
+            self._evicted.clear()
+        self._evicted.append((now, space.evicted))
+        since, before = self._evicted[0]
+        if now > since:
+            readings[metrics.STORE_EVICTS.series(self._store)] = (space.evicted - before) / (now - since)
+        self.uses_disks = bool(space.used.get("disk"))
+        self.readings = readings
+
+    def close(self) -> None:
+        """Does not wait: the thread holds nothing that others need."""
+        self._closed.set()
+
+
+def watch_store(settings: Settings, lease: EmbeddedStore | None) -> StoreWatch | None:
+    """Start to watch the engine's store, if the address of its metrics is known."""
+    if settings.master_http == "off":
+        return None
+    if lease is not None:
+        name = f"{socket.gethostname()}:{lease.directory}"
+        watch = StoreWatch(name, lambda: f"127.0.0.1:{lease.metrics_port}" if lease.alive() else None)
+    elif address := http_address(settings):
+        master = str(settings.master_server_address)
+        watch = StoreWatch(store_name(address if is_locator(master) else master), lambda: address)
+    else:
+        logger.info(_UNKNOWN, "the master is not at its default port, so the port of its metrics is unknown")
+        return None
+    threading.Thread(target=watch.run, name="kvledger-store-watch", daemon=True).start()
+    return watch
+
+
+def store_name(address: str) -> str:
+    """A loopback address means another store on each host."""
+    host, _, port = address.rpartition(":")
+    return f"{socket.gethostname()}:{port}" if host in ("localhost", "[::1]") or host.startswith("127.") else address
