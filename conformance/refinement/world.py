@@ -116,6 +116,7 @@ class CoreRequest:
     skip_reading_prefix_cache: bool = False
     resumable: bool = False
     kv_transfer_params: None = None
+    kv_hints: None = None
     lora_request: None = None
     mm_features: tuple[()] = ()
 
@@ -141,6 +142,8 @@ class StepOutput:
 
 class Objects:
     """The store: what lies under kvledger's own keys. Answers its lookups at once."""
+
+    client = None
 
     def __init__(self, ranks: int) -> None:
         self._ranks = ranks

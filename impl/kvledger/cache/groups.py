@@ -50,6 +50,8 @@ class GroupPlan:
     num_ranks: int
     max_blocks_per_request: int
     """Most that a request has at a time."""
+    shard_bytes: int = 0
+    """Bytes of one block in the cache of the first rank. An object in the store has about this size."""
     replicas: int = 1
     """Ranks that hold the same KV, one after the other: with MLA all, with few KV heads some."""
     other_layers: frozenset[str] = frozenset()

@@ -7,7 +7,7 @@ from kvledger.cache.drafts import drafting_groups
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.ranks import check_launcher, num_ranks, replicas
 from kvledger.errors import ConfigError
-from kvledger.vllm_compat import CacheGroup, cache_groups, hashed_ahead
+from kvledger.vllm_compat import CacheGroup, block_bytes, cache_groups, hashed_ahead
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
@@ -94,6 +94,7 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
         hash_block_size=hash_block_size,
         num_blocks=kv_cache_config.num_blocks,
         num_ranks=num_ranks(parallel),
+        shard_bytes=block_bytes(kv_cache_config),
         replicas=replicas(parallel, kv_cache_config.kv_tp_replicas),
         max_blocks_per_request=sum(_most_blocks(g, theirs[g.index].extra_states, longest, in_flight) for g in groups),
         other_layers=frozenset(layers.difference(*(group.layer_names for group in groups))),

@@ -25,6 +25,7 @@ from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Abandoned, Copied, Job, Kind, Ledger, Released, Report, Settled, StepPlan
 from kvledger.protocol.views import SideView
 from kvledger.request_options import Options
+from kvledger.retention.requests import Retention
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.epochs import Epoch, Epochs, ToldVersion
@@ -85,6 +86,16 @@ class SchedulerSide:
             prompts=not decoded_only,
             decoded=settings.save_decode_cache,
         )
+        self._retention = Retention(
+            settings=settings,
+            plan=plan,
+            keys=keys,
+            names=names,
+            options=options,
+            client=None if lookups is None else lookups.client,
+            faults=self.observer.faults,
+            clock=clock,
+        )
         asked = None
         if lookups is not None:
             asked = RequestLookups(
@@ -113,6 +124,8 @@ class SchedulerSide:
     def arrived(self, request: "Request") -> None:
         """vLLM has a new request. vLLM does not call this when a streaming-input session grows."""
         self._names.note(request)
+        if unsure := self._retention.arrived(request):  # a store job checks these blocks, and stores what was evicted
+            self._forget(unsure, self._clock(), ())
         if Kind.LOAD not in self._never:
             self._hits.arrived(request)
 
@@ -232,6 +245,7 @@ class SchedulerSide:
         return released
 
     def _settle(self, settled: Settled) -> None:
+        self._retention.settled(settled)
         if settled.job.kind is Kind.LOAD:
             self._hits.loaded(settled)
             if self._from_old_store is not None and (old := self._from_old_store(settled.job.hashes)):
@@ -259,6 +273,7 @@ class SchedulerSide:
     def finished(self, request: "Request") -> None:
         """`Finish` and `Abort`. The request's jobs run on and keep their pins; only a queued load is cancelled."""
         self._saves.finished(request)
+        self._retention.finished(request)
         if self._admissions.end(request):
             if (load := self._ledger.open_load(request.request_id)) is not None:
                 self._cancelled.append(load)
@@ -296,6 +311,7 @@ class SchedulerSide:
         loading = self._ledger.reset(epoch.name, refused=epoch.mute)
         self._admissions.keep_only(loading)
         self._hits.reset()
+        self._retention.reset(self._ledger.epoch)
         self.observer.reset(loading, self._clock())
         return loading
 
@@ -317,6 +333,7 @@ class SchedulerSide:
 
     def close(self) -> None:
         """End the lookup thread and its client, within a time limit."""
+        self._retention.close()
         if self._lookups is not None:
             self._lookups.close(self._settings.shutdown_timeout_s)
             self._lookups = None

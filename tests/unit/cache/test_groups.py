@@ -56,6 +56,7 @@ def make_plan(
 
 def test_a_model_with_one_full_attention_group():
     assert make_plan() == GroupPlan(
+        shard_bytes=2048,
         groups=(Group(index=0, block_size=16, layer_names=("layer0", "other0")),),
         hash_block_size=16,
         num_blocks=50,

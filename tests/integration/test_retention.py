@@ -1,0 +1,201 @@
+"""Durations in `keep` and vLLM's hints, behind vLLM's real scheduler, on a real master that evicts."""
+
+import ctypes
+import dataclasses
+import itertools
+import time
+from types import SimpleNamespace
+
+import pytest
+from vllm import SamplingParams
+from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
+from vllm.v1.request import Request
+
+from demo.faults import Fault
+from kvledger.config import load_settings
+from kvledger.mooncake.client import MooncakeClient, master_answers
+from kvledger.mooncake.codes import Code
+from kvledger.mooncake.embedded import list_keys
+from kvledger.observe.faults import Faults
+from kvledger.retention import keeper
+from kvledger.retention.hints import RELEASE, RETAIN, read_hints
+from kvledger_conformance.engine.compat import STATE
+from kvledger_conformance.engine.oracle import LAYERS
+from tests.support.live import PROMPT, SHAPE, FaultyConnector, LiveEngine
+from tests.support.masters import running_master
+from tests.support.processes import wait_until
+from tests.support.releases import since
+
+NUMBERS = itertools.count()
+LONGER = [*PROMPT, *range(8)]
+BLOCK_BYTES = len(LAYERS) * SHAPE.block_size * 8
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    with running_master(tmp_path_factory.mktemp("master"), "--default_kv_lease_ttl=2000") as master:
+        wait_until(lambda: master_answers(master.master_address, 1.0))
+        yield master
+
+
+@pytest.fixture(scope="module", autouse=True)
+def evict(store):
+    """Evicts all that nobody renews: fills the store until an object with a newer lease has gone, and these keys too."""
+    settings = load_settings({}, {}).attached_to(store.master_address)
+    owner = MooncakeClient.connect(settings, segment_bytes=16 << 20, buffer_bytes=0, name="owner")
+    content = ctypes.create_string_buffer(1 << 20)
+
+    def put(key: str) -> bool:
+        return owner.put([key], [[ctypes.addressof(content)]], [[len(content)]]) == [0]
+
+    def press(keys: set[str]) -> bool:
+        put(f"other{next(NUMBERS)}")
+        return keys.isdisjoint(list_keys(store.metrics_port))
+
+    def evict(keys=()) -> None:
+        wait_until(lambda: press(set(keys)))
+        wait_until(lambda: put("newer") and owner.exists(["newer"]) == [1])
+        wait_until(lambda: press({"newer"}))
+        owner.remove_by_prefix("other", force=True)
+
+    yield evict
+    owner.close(5.0)
+
+
+@pytest.fixture(autouse=True)
+def skipped(monkeypatch):
+    """`skipped.s` moves the clock of the engines forward."""
+    skipped = SimpleNamespace(s=0.0)
+    parts = dataclasses.replace(FaultyConnector.parts, clock=lambda: time.monotonic() + skipped.s)
+    monkeypatch.setattr(FaultyConnector, "parts", parts)
+    monkeypatch.setattr(keeper, "RENEW_S", 0.05)
+    return skipped
+
+
+def hints(*actions: tuple[str, dict], version: str = "1.0", protocol: str = "0.1") -> KvHintsEnvelope:
+    made = [KvHintAction(str(i), kind, version, payload) for i, (kind, payload) in enumerate(actions)]
+    return KvHintsEnvelope(protocol, str(next(NUMBERS)), made)
+
+
+def submit(engine: LiveEngine, prompt: list[int], keep: object = False, kv_hints=None) -> None:
+    extra = {"kv_transfer_params": {"kvledger": {"keep": keep}}} if keep else None
+    params = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, extra_args=extra)
+    engine.submit(Request(str(next(NUMBERS)), prompt, params, None, block_hasher=engine.hasher, kv_hints=kv_hints))
+
+
+def serve(engine: LiveEngine, prompt: list[int], keep: object = False, kv_hints=None) -> set[str]:
+    """Returns the keys that the request has added to the store."""
+    before = stored(engine)
+    submit(engine, prompt, keep, kv_hints)
+    engine.run_to_idle()
+    return stored(engine) - before
+
+
+def stored(engine: LiveEngine) -> set[str]:
+    return set(engine.stored_keys())
+
+
+def faults(engine: LiveEngine) -> dict[str, int]:
+    return engine.connector.scheduler_side.observer.faults.counts()
+
+
+def test_the_whole_prefix_stays_until_the_time_of_its_last_turn_is_over(engines, evict, skipped):
+    engine = engines()
+    kept = serve(engine, PROMPT) | serve(engine, LONGER, "10m")
+    expired = serve(engine, [1, *PROMPT], "10m")
+    skipped.s = 500
+    kept |= serve(engine, [*LONGER, 1, 2, 3, 4], 600)
+    usual = serve(engine, [2, *PROMPT])
+    skipped.s = 700
+    evict(expired | usual)
+    assert (stored(engine), len(kept), len(expired), len(usual)) == (kept, 8, 5, 5)
+    engine.assert_right()
+    skipped.s = 1200
+    evict(kept)
+
+
+def test_a_local_hit_that_the_store_has_lost_is_stored_again(engines):
+    engine = engines()
+    keys = serve(engine, PROMPT) | serve(engine, PROMPT)  # the second request uses up this minute's recheck
+    engine.clients["rank0"].remove(list(keys))
+    assert serve(engine, PROMPT, "10m") == keys
+
+
+def test_states_tails_and_the_shards_of_another_engine_are_kept(engines, evict):
+    hybrid, writer, reader = engines(windows=(None, STATE), unit=1), engines(ranks=2, heads=2), engines(heads=2)
+    states, shards = serve(hybrid, [*PROMPT, 1, 2, 3], "10m"), serve(writer, [*PROMPT, 1])
+    assert serve(reader, [*PROMPT, 1], "10m") == set()
+    evict()
+    assert (stored(hybrid), stored(reader), len(shards)) == (states, shards, 10)
+
+
+def test_hints_retain_and_release(engines, evict):
+    engine = engines()
+    kept = serve(engine, PROMPT, kv_hints=hints((RETAIN, {"lease_id": "a", "ttl_s": 600})))
+    released = serve(engine, [1, *PROMPT], kv_hints=hints((RETAIN, {"lease_id": "b"})))
+    submit(engine, [2, *PROMPT], kv_hints=hints((RETAIN, {"lease_id": "b"})))  # still runs when the release arrives
+    released |= serve(engine, [3], kv_hints=hints((RELEASE, {"lease_id": "b"})))
+    evict(released)
+    assert (stored(engine), len(kept), len(released)) == (kept, 5, 10)
+
+
+def test_the_oldest_prefix_gives_way_at_max_kept_bytes(engines, evict):
+    engine = engines(max_kept_bytes=7 * BLOCK_BYTES)
+    first, second = serve(engine, PROMPT, "1h"), serve(engine, [1, *PROMPT], "1h")
+    evict(first)
+    assert (stored(engine), faults(engine)["keep cut short"]) == (second, 1)
+
+
+def test_a_reset_ends_the_keeping_and_an_outage_does_not(engines, evict):
+    engine = engines()
+    old = serve(engine, PROMPT, "1h")
+    assert engine.scheduler.reset_prefix_cache(reset_connector=True)
+    engine.clients["lookup"].add(Fault(operation="exists", code=Code.RPC_FAIL))
+    new = serve(engine, [1, *PROMPT], "1h")
+    wait_until(lambda: "keep not renewed" in faults(engine))
+    engine.clients["lookup"].clear()
+    wait_until(lambda: len(engine.connector.scheduler_side._retention._keeper._leases.found) == 5)
+    evict(old)
+    assert stored(engine) == new
+
+
+def test_kept_blocks_give_way_if_the_store_stays_full(engines, evict, skipped):
+    engine = engines(refused_retry_s=0)
+    first, second = serve(engine, PROMPT, "1h"), serve(engine, [1, *PROMPT], "1h")
+    engine.clients["rank0"].add(Fault(operation="put", code=Code.NO_AVAILABLE_HANDLE))
+    serve(engine, [2, *PROMPT])
+    assert "keep cut short" not in faults(engine)
+    skipped.s = keeper.STARVED_S
+    serve(engine, [3, *PROMPT])
+    evict(first)
+    assert stored(engine) == second
+
+
+def test_an_engine_without_lookups_stores_and_counts_the_refusal(engines):
+    engine = engines(enable_lookup=False)
+    assert (len(serve(engine, PROMPT, "1h")), faults(engine)) == (5, {"keep refused": 1})
+
+
+WRONG = [
+    *(hints((RETAIN, {"lease_id": "a", "ttl_s": ttl})) for ttl in (0, -1, True, "60", float("nan"))),
+    *(hints((RETAIN, {"lease_id": name})) for name in ("", None, [], "a" * 257)),
+    hints((RETAIN, {"lease_id": "a"}), version="2.0"),
+    hints((RETAIN, {"lease_id": "a"}), protocol="0.2"),
+]
+
+
+@pytest.mark.parametrize("envelope", WRONG)
+def test_a_wrong_hint_is_skipped_and_counted(envelope):
+    counted = Faults("test")
+    assert (read_hints(envelope, counted).retain, counted.counts()) == ({}, {"request hint ignored": 1})
+
+
+@since(35)
+def test_hints_mean_what_they_mean_to_vllm():
+    from vllm.v1.kv_offload.cpu.hints import parse_cpu_actions
+
+    payloads = [{"lease_id": "a"}, {"lease_id": "a", "ttl_s": 1e6}, {"lease_id": "b", "ttl_s": 5}]
+    actions = itertools.product((RETAIN, RELEASE, "other.retain"), payloads)
+    for envelope in (*WRONG, *itertools.starmap(hints, itertools.product(actions, repeat=3))):
+        ours, (release, retain) = read_hints(envelope, Faults("test")), parse_cpu_actions(envelope)
+        assert (ours.release, ours.retain) == (set(release), retain)
