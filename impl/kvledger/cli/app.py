@@ -21,6 +21,7 @@ from kvledger.cli import recorded, stored, timeline
 from kvledger.cli import store as store_command
 from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import examine
+from kvledger.cli.probe import probe
 from kvledger.config import Settings
 from kvledger.errors import KvledgerError
 from kvledger.mooncake.client import MooncakeClient, split_address
@@ -257,6 +258,7 @@ def show(
 
 
 app.add_typer(traces, name="trace")
+app.add_typer(probe, name="probe")
 store_command.register(app)
 
 

@@ -4,12 +4,15 @@ import contextlib
 import json
 import os
 import signal
+import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
+from kvledger.cli.probe import write_status
 from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.embedded import ensure_embedded, find_embedded, resize_embedded, show_embedded, used_bytes
@@ -28,7 +31,13 @@ def register(app: typer.Typer) -> None:
 
 
 @store.callback(invoke_without_command=True)
-def run(context: typer.Context, kv_transfer_config: TransferConfig = DEFAULT) -> None:
+def run(
+    context: typer.Context,
+    kv_transfer_config: TransferConfig = DEFAULT,
+    status_file: Annotated[
+        Path | None, typer.Option(dir_okay=False, help="Write this file every second, for `kvledger probe owner`.")
+    ] = None,
+) -> None:
     """Run a store until interrupted; or show, stop or resize the one of this host.
 
     Without a master's address in the configuration it is this host's embedded store, which engines here find by
@@ -45,13 +54,15 @@ def run(context: typer.Context, kv_transfer_config: TransferConfig = DEFAULT) ->
         with told():
             settings = settings_of(kv_transfer_config)
             lasts = f"lets it go: it ends {settings.embedded_linger_s:g} s after the last engine that uses it"
-            with _owner(settings) as (address, owners, alive):
+            with _owner(settings) as (address, owners, joined), _status(status_file, joined) as renew_status:
                 ending = "ends it" if settings.master_server_address else lasts
                 up = f"the store is up; its master is at {address}. Ctrl-C {ending}"
                 # One write, because a script may close the pipe after the first line.
                 console.print(f"{up}\nmemory owners: {owners or _UNKNOWN}", markup=False)
                 while signal.sigtimedwait(ends, LOOK_S) is None:
-                    if not alive():
+                    renew_status()
+                    # Mooncake's client finds a master again that comes back, but the embedded store never comes back.
+                    if settings.embedded_store and not joined():
                         raise StoreError(
                             "embedded store", None, "somebody has ended it; start it again if it is needed"
                         )
@@ -63,8 +74,7 @@ def run(context: typer.Context, kv_transfer_config: TransferConfig = DEFAULT) ->
 def _owner(settings: Settings) -> Iterator[tuple[str, int | None, Callable[[], bool]]]:
     """Gives the store memory as long as the block lasts.
 
-    Yields the master's address, the number of owners, and a function that says whether the store is still there.
-    Mooncake's client joins a master again that comes back, so that one always is.
+    Yields the master's address, the number of owners, and a function that says whether the store answers.
     """
     if settings.master_server_address is None:
         lease = ensure_embedded(settings)
@@ -78,7 +88,29 @@ def _owner(settings: Settings) -> Iterator[tuple[str, int | None, Callable[[], b
         os.environ.update(NO_GPUS)
     with contextlib.closing(Owners(settings)) as owners:
         owners.add(settings.global_segment_size, count)
-        yield settings.master_server_address, count, lambda: True
+        yield settings.master_server_address, count, owners.joined
+
+
+@contextlib.contextmanager
+def _status(file: Path | None, joined: Callable[[], bool]) -> Iterator[Callable[[], None]]:
+    """Keeps the status file as long as the block lasts. Yields a function that renews the file."""
+    if file is None:
+        yield lambda: None
+        return
+    try:
+        write_status(file, joined=joined(), now=time.monotonic())
+    except OSError as error:
+        remedy = f"the file cannot be written ({error.strerror}); name a file in a writable folder"
+        raise ConfigError("--status-file", str(file), remedy) from error
+
+    def renew() -> None:
+        with contextlib.suppress(OSError):  # a full disk must not end the store; the probe reports the old file
+            write_status(file, joined=joined(), now=time.monotonic())
+
+    try:
+        yield renew
+    finally:
+        file.unlink(missing_ok=True)
 
 
 # -- the embedded store of this host -------------------------------------------

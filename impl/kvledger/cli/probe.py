@@ -1,0 +1,85 @@
+"""`kvledger probe`: cheap health checks for Kubernetes and Docker.
+
+A probe runs without the image's entry point, so a container without a GPU could not load Mooncake. No probe imports Mooncake,
+torch or vLLM.
+"""
+
+import contextlib
+import http.client
+import json
+import time
+from pathlib import Path
+from typing import Annotated, NoReturn
+
+import typer
+
+from kvledger.cli.common import console, told
+from kvledger.mooncake.addresses import check_master
+from kvledger.observe.metrics import LANE_UP
+
+HOST = "127.0.0.1"
+TIMEOUT_S = 5.0
+STALE_S = 10.0
+"""`kvledger store` writes its status every second."""
+
+probe = typer.Typer(help="Check a process on this host. Exit code 1 if it is not healthy.", no_args_is_help=True)
+
+
+def write_status(file: Path, *, joined: bool, now: float) -> None:
+    """Write what `probe owner` reads. `now` is the monotonic time, which all processes of a host share."""
+    draft = Path(f"{file}.new")
+    draft.write_text(json.dumps({"at": now, "joined": joined}), encoding="utf-8")
+    draft.replace(file)
+
+
+@probe.command()
+def master(port: Annotated[int, typer.Option(min=1, max=65535, help="The master's --rpc_port.")] = 50051) -> None:
+    """Check that the master answers, as an engine does at its start."""
+    with told():
+        check_master(f"{HOST}:{port}", TIMEOUT_S)
+
+
+@probe.command()
+def owner(
+    file: Annotated[Path, typer.Argument(help="The --status-file of `kvledger store`.")],
+    joined: Annotated[bool, typer.Option("--joined", help="The owner must also reach its master.")] = False,
+) -> None:
+    """Check that `kvledger store` has given its memory and still runs."""
+    try:
+        status = json.loads(file.read_bytes())
+        age_s, reaches_master = time.monotonic() - status["at"], status["joined"]
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        _fail(f"{file} has no status ({error}); start kvledger store --status-file {file}")
+    if not 0 <= age_s <= STALE_S:  # a negative age comes from before a reboot
+        _fail(f"{file} is older than {STALE_S:g} s; restart kvledger store")
+    if joined and not reaches_master:
+        _fail("the memory owner does not reach its master; check the master and the network")
+
+
+@probe.command()
+def engine(port: Annotated[int, typer.Option(min=1, max=65535, help="The port of vLLM's server.")] = 8000) -> None:
+    """Check that vLLM is healthy and that no thread of kvledger has died. The state of the store does not count."""
+    status, _ = _get(port, "/health")
+    if status != http.client.OK:
+        _fail(f"/health at port {port} answers {status}; restart the engine")
+    # An engine has no such series before its first request, or with --disable-log-stats.
+    for line in _get(port, "/metrics")[1].splitlines():
+        series, _, value = line.rpartition(" ")
+        if series.startswith(LANE_UP.full_name + "{") and float(value) == 0:
+            _fail(f"a thread of kvledger has died: {series}; restart the engine")
+
+
+def _get(port: int, path: str) -> tuple[int, str]:
+    """Unlike urllib, http.client ignores the proxy that an engine may need for its downloads."""
+    try:
+        with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=TIMEOUT_S)) as connection:
+            connection.request("GET", path)
+            answer = connection.getresponse()
+            return answer.status, answer.read().decode(errors="replace")
+    except (OSError, http.client.HTTPException) as error:
+        _fail(f"no answer from http://{HOST}:{port}{path} ({error}); start the engine, or correct --port")
+
+
+def _fail(text: str) -> NoReturn:
+    console.print(f"error: {text}", style="red", markup=False)
+    raise typer.Exit(1)
