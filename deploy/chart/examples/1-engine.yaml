@@ -1,0 +1,11 @@
+# 1 engine for Llama 3.1 8B. docs/fleet.md has the arithmetic.
+engines:
+  replicas: 1
+  model: meta-llama/Llama-3.1-8B-Instruct
+  env:
+    - name: HF_TOKEN
+      valueFrom:
+        secretKeyRef: {name: huggingface, key: token}
+owners:
+  replicas: 1
+  memoryGiB: 110

@@ -1,0 +1,54 @@
+{{- $own := .Values.engines }}
+{{- if or $own.replicas $own.model }}
+{{- range $own.args }}
+  {{- if regexMatch "^--port(=|$)" . }}
+    {{- fail (printf "engines.args has %q, which the Service and the probes would not know; use engines.port" .) }}
+  {{- end }}
+{{- end }}
+{{- $model := required "engines.model is empty; name a model, or set engines.replicas to 0" $own.model }}
+{{- $port := int $own.port }}
+{{- $args := list "kvledger" "serve" $model (printf "--port=%d" $port) (printf "--shutdown-timeout=%d" (int $own.drainSeconds)) }}
+{{- $part := dict "top" . "role" "engines" "args" (concat $args ($own.args | default list)) "stopSeconds" (add $own.drainSeconds 30) }}
+{{- $_ := set $part "settings" (dict "mode" "standalone-store") }}
+{{- if $own.gpus }}{{ $_ := set $part "resources" (dict "limits" (dict "nvidia.com/gpu" $own.gpus)) }}{{ end }}
+apiVersion: apps/v1
+kind: Deployment
+{{ include "kvledger.metadata" $part }}
+spec:
+  replicas: {{ int $own.replicas }}
+  progressDeadlineSeconds: {{ add $own.startSeconds 600 }}
+  {{- /* A cluster may have no free GPU for an additional pod. */}}
+  strategy:
+    rollingUpdate: {maxSurge: 0, maxUnavailable: {{ max 1 $own.maxUnavailable }}}
+  {{- include "kvledger.pod" $part | nindent 2 }}
+          ports:
+            - {name: http, containerPort: {{ $port }}}
+          {{- /* No probe asks the store, because an engine answers without its store. */}}
+          startupProbe:
+            httpGet: {path: /health, port: http}
+            timeoutSeconds: 5
+            periodSeconds: 10
+            failureThreshold: {{ div (add $own.startSeconds 9) 10 }}
+          readinessProbe:
+            httpGet: {path: /health, port: http}
+            timeoutSeconds: 5
+          livenessProbe:
+            exec: {command: [kvledger, probe, engine, --port={{ $port }}]}
+            timeoutSeconds: 15
+            periodSeconds: 30
+            failureThreshold: 4
+          {{- /* The Service needs a moment to stop sending requests. */}}
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "5"]}
+---
+apiVersion: v1
+kind: Service
+{{ include "kvledger.metadata" $part }}
+spec:
+  selector: {{ include "kvledger.labels" $part }}
+  ports:
+    - {name: http, port: {{ $port }}, targetPort: http}
+---
+{{ include "kvledger.budget" $part }}
+{{- end }}

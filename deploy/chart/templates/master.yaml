@@ -1,0 +1,40 @@
+{{- if not .Values.master.address }}
+{{- range .Values.master.args }}
+  {{- if regexMatch "^--?((rpc|metrics)[_-])?port(=|$)" . }}
+    {{- fail (printf "master.args has %q, but the Service and the probes need the default ports; remove the flag" .) }}
+  {{- end }}
+{{- end }}
+{{- $args := list "mooncake_master" "--rpc_port=50051" "--metrics_port=9003" "--enable_metric_reporting=false" }}
+{{- $part := dict "top" . "role" "master" "args" (concat $args (.Values.master.args | default list)) "stopSeconds" 30 }}
+apiVersion: apps/v1
+kind: Deployment
+{{ include "kvledger.metadata" $part }}
+spec:
+  replicas: 1
+  {{- /* Two masters behind one Service would be two different stores. */}}
+  strategy: {type: Recreate}
+  {{- include "kvledger.pod" $part | nindent 2 }}
+          ports:
+            - {name: rpc, containerPort: 50051}
+            - {name: http, containerPort: 9003}
+          readinessProbe:
+            exec: {command: [kvledger, probe, master, --port=50051]}
+            timeoutSeconds: 10
+          {{- /* A restart empties the store, so the probe waits for two minutes. */}}
+          livenessProbe:
+            exec: {command: [kvledger, probe, master, --port=50051]}
+            timeoutSeconds: 10
+            periodSeconds: 30
+            failureThreshold: 4
+---
+apiVersion: v1
+kind: Service
+{{ include "kvledger.metadata" $part }}
+spec:
+  selector: {{ include "kvledger.labels" $part }}
+  ports:
+    - {name: rpc, port: 50051, targetPort: rpc}
+    - {name: http, port: 9003, targetPort: http}
+---
+{{ include "kvledger.budget" $part }}
+{{- end }}

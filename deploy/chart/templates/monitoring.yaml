@@ -1,0 +1,32 @@
+{{- $own := .Values.monitoring }}
+{{- if $own.podMonitors }}
+{{- range list "engines" "master" }}
+{{- $part := dict "top" $ "role" . "labels" $own.labels }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+{{ include "kvledger.metadata" $part }}
+spec:
+  selector:
+    matchLabels: {{ include "kvledger.labels" $part }}
+  podMetricsEndpoints:
+    {{- /* An alert reads kvledger's label `namespace`, which the pod's namespace would replace. */}}
+    - {port: http, path: /metrics, honorLabels: true}
+{{- end }}
+{{- end }}
+{{- if $own.alerts }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+{{ include "kvledger.metadata" (dict "top" . "role" "alerts" "labels" $own.labels) }}
+spec:
+  {{- .Files.Get "files/prometheus-alerts.yml" | nindent 2 }}
+{{- end }}
+{{- if $own.dashboard }}
+---
+apiVersion: v1
+kind: ConfigMap
+{{ include "kvledger.metadata" (dict "top" . "role" "dashboard" "labels" (dict "grafana_dashboard" "1")) }}
+data:
+  kvledger.json: {{ .Files.Get "files/grafana-dashboard.json" | quote }}
+{{- end }}

@@ -1,0 +1,37 @@
+{{- $own := .Values.owners }}
+{{- if $own.replicas }}
+{{- range $name := list "global_segment_size" "mode" }}
+  {{- if or (hasKey $.Values.settings $name) (hasKey $own.settings $name) }}
+    {{- fail (printf "the setting %s would change the memory of the owners; use owners.memoryGiB, or engines.settings" $name) }}
+  {{- end }}
+{{- end }}
+{{- $status := "/dev/shm/kvledger-owner" }}
+{{- /* Mooncake needs up to 2 s to close each of at most 32 owners. */}}
+{{- $part := dict "top" . "role" "owners" "args" (list "kvledger" "store" "--status-file" $status) "stopSeconds" 90 }}
+{{- $_ := set $part "settings" (dict "global_segment_size" (printf "%dGiB" (int $own.memoryGiB))) }}
+{{- $_ := set $part "resources" (dict "requests" (dict "memory" (printf "%dGi" (add $own.memoryGiB 2)))) }}
+apiVersion: apps/v1
+kind: Deployment
+{{ include "kvledger.metadata" $part }}
+spec:
+  replicas: {{ int $own.replicas }}
+  strategy:
+    rollingUpdate: {maxSurge: 0, maxUnavailable: {{ max 1 $own.maxUnavailable }}}
+  {{- include "kvledger.pod" $part | nindent 2 }}
+          startupProbe:
+            exec: {command: [kvledger, probe, owner, {{ $status }}]}
+            {{- /* The status file of a killed container is too old by then. */}}
+            initialDelaySeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 60
+          readinessProbe:
+            exec: {command: [kvledger, probe, owner, {{ $status }}, --joined]}
+            timeoutSeconds: 10
+          livenessProbe:
+            exec: {command: [kvledger, probe, owner, {{ $status }}]}
+            timeoutSeconds: 10
+            periodSeconds: 30
+            failureThreshold: 4
+---
+{{ include "kvledger.budget" $part }}
+{{- end }}

@@ -1,0 +1,53 @@
+# docs/fleet.md explains the chart. Only `image` and `engines.model` are required.
+
+image: ""  # your build of the Dockerfile's target `serve`, with its tag
+imagePullSecrets: []  # names of Secrets
+
+# Any setting of docs/settings.md, for engines and owners. `engines.settings` and `owners.settings` override these settings.
+settings: {}
+
+hostNetwork: false  # for engines and owners; a node then has room for one engine on each port
+rdma:
+  enabled: false  # engines and owners get protocol=rdma, the capability IPC_LOCK and these resources
+  resources: {}  # as your device plugin names them, such as {rdma/hca_shared_devices_a: 1}
+
+monitoring:
+  podMonitors: false  # scrape the engines and the master; needs the Prometheus Operator
+  alerts: false  # needs the Prometheus Operator; the rules cover all releases, so enable them in one release only
+  dashboard: false  # a ConfigMap for Grafana's sidecar
+  labels: {}  # the labels by which your Prometheus selects monitors and rules
+
+# `master`, `owners` and `engines` each accept these keys, too:
+#   image         another image than the image above
+#   annotations   of the pods
+#   env, volumes, volumeMounts, nodeSelector, tolerations, affinity, priorityClassName, runtimeClassName,
+#   serviceAccountName, securityContext (of the pod): as in Kubernetes
+# `maxUnavailable` is the disruption budget: how many pods a drain may stop at the same time.
+
+master:
+  address: ""  # an existing master, as host:port or etcd://…; the chart then starts no master
+  args: []  # flags of mooncake_master, except its ports
+  maxUnavailable: 1  # the store is empty after the master has moved; 0 makes a drain wait for you
+  resources:
+    requests: {cpu: 1, memory: 2Gi}
+
+owners:
+  replicas: 1
+  memoryGiB: 16  # what each pod gives to the store; the pod requests 2 GiB more
+  settings: {}
+  maxUnavailable: 1
+  resources:
+    requests: {cpu: 2}
+
+engines:
+  replicas: 1
+  model: ""  # a name on Hugging Face, or a folder in a volume
+  args: []  # arguments of vllm serve, except --port
+  port: 8000
+  gpus: 1  # nvidia.com/gpu of each pod; for more than 1, add --tensor-parallel-size to args
+  startSeconds: 1800  # how long an engine may take to download and load its model
+  drainSeconds: 60  # how long running requests may take when the pod stops
+  settings: {}
+  maxUnavailable: 1
+  resources:
+    requests: {cpu: 6, memory: 16Gi}

@@ -1,0 +1,55 @@
+# A master, a memory owner and an engine on one host. docs/fleet.md explains the variables.
+# The store is on the project's own network. Only the engine's port is published.
+name: kvledger
+
+x-service: &service
+  image: ${IMAGE:-kvledger-serve}
+  pull_policy: never  # no registry has this image; build or pull it first
+  init: true
+  restart: unless-stopped
+
+services:
+  master:
+    <<: *service
+    command: [mooncake_master, --rpc_port=50051, --metrics_port=9003, --enable_metric_reporting=false]
+    healthcheck:
+      test: [CMD, kvledger, probe, master, --port=50051]
+      interval: 10s
+
+  owner:
+    <<: *service
+    command: [kvledger, store, --status-file, /dev/shm/kvledger-owner]
+    environment:
+      KVLEDGER_MASTER_SERVER_ADDRESS: master:50051
+      KVLEDGER_GLOBAL_SEGMENT_SIZE: ${STORE_SIZE:-16GiB}
+    depends_on:
+      master: {condition: service_healthy}
+    healthcheck:
+      test: [CMD, kvledger, probe, owner, /dev/shm/kvledger-owner, --joined]
+      interval: 10s
+      start_period: 10m
+    stop_grace_period: 90s
+
+  engine:
+    <<: *service
+    command: [kvledger, serve, "${MODEL:-HuggingFaceTB/SmolLM2-135M-Instruct}", --port=8000, --shutdown-timeout=60]
+    environment:
+      KVLEDGER_MASTER_SERVER_ADDRESS: master:50051
+      KVLEDGER_MODE: standalone-store
+      HF_TOKEN:
+    depends_on:
+      owner: {condition: service_healthy}
+    healthcheck:
+      test: [CMD, kvledger, probe, engine, --port=8000]
+      start_period: 30m
+    stop_grace_period: 90s
+    ports: ["${LISTEN:-127.0.0.1:8000}:8000"]
+    shm_size: 16g
+    volumes: ["models:/root/.cache/huggingface"]
+    deploy:
+      resources:
+        reservations:
+          devices: [{driver: nvidia, count: all, capabilities: [gpu]}]
+
+volumes:
+  models:

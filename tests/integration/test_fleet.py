@@ -1,0 +1,71 @@
+"""The store of the chart and of the compose file, as real processes."""
+
+import ctypes
+import mmap
+from pathlib import Path
+
+import pytest
+
+from kvledger.config import load_settings
+from kvledger.mooncake.client import MooncakeClient
+from tests.support.pods import Fleet, of_chart, of_compose
+from tests.support.processes import wait_until
+
+ROUND_TRIP = """
+import os
+from kvledger.cli.doctor import kept
+from kvledger.config import load_settings
+print([finding.well for finding in kept(load_settings({}, os.environ))])
+"""
+"""What `kvledger serve` asks of the store before it loads vLLM."""
+
+
+@pytest.mark.parametrize("source", [of_chart, of_compose])
+def test_the_probes_follow_the_store_through_the_death_of_its_master(source, tmp_path):
+    containers = source("org/model")
+    with Fleet(containers, tmp_path) as fleet:
+        master, owner = fleet.start("master"), fleet.start("owner")
+        assert fleet.execute("engine", "python", "-c", ROUND_TRIP).stdout == "[True]\n"
+
+        master.kill()
+        wait_until(lambda: not fleet.passes("owner", "readiness"), 120, pause_s=1)
+        assert fleet.failing("master") == set(containers["master"].probes)
+        assert fleet.failing("owner") == {"readiness"}
+
+        fleet.start("master")
+        wait_until(lambda: fleet.passes("owner", "readiness"), 120, pause_s=1)
+        assert fleet.execute("engine", "python", "-c", ROUND_TRIP).stdout == "[True]\n"
+
+        owner.terminate()
+        assert owner.wait(90) == 0
+        assert fleet.failing("owner") == set(containers["owner"].probes)
+
+
+def test_an_owner_refuses_a_status_file_that_it_cannot_write(tmp_path):
+    with Fleet(of_compose("org/model"), tmp_path) as fleet:
+        fleet.start("master")
+        done = fleet.execute("owner", "kvledger", "store", f"--status-file={tmp_path}/missing/status")
+    assert done.returncode == 1
+    assert "--status-file" in done.stdout
+
+
+def resident_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * mmap.PAGESIZE
+
+
+def test_the_master_needs_less_than_4_kib_for_an_object(tmp_path):
+    """docs/fleet.md sizes the master by this bound."""
+    batches, batch, data = 100, 200, ctypes.create_string_buffer(64)
+    with Fleet(of_compose("org/model"), tmp_path) as fleet:
+        master = fleet.start("master")
+        settings = load_settings({"master_server_address": fleet.local("master:50051")}, {})
+        client = MooncakeClient.connect(settings, segment_bytes=64 << 20, buffer_bytes=0, name="test")
+        fleet.callback(client.close, 5)
+        client.register(ctypes.addressof(data), len(data))
+        before = resident_bytes(master.pid)
+        for first in range(0, batches * batch, batch):
+            keys = [f"{number:0128}" for number in range(first, first + batch)]
+            assert client.put(keys, [[ctypes.addressof(data)]] * batch, [[len(data)]] * batch) == [0] * batch
+        each = (resident_bytes(master.pid) - before) // (batches * batch)
+    print(f"{each} bytes for each object")
+    assert 128 < each < 4096

@@ -1,0 +1,323 @@
+"""The Helm chart and the compose file, read by the real programs and checked against the schemas of Kubernetes."""
+
+import copy
+import dataclasses
+import functools
+import json
+import math
+import shutil
+import zipfile
+from typing import Any
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from kvledger.config import Settings, load_settings
+from tests.support.charts import (
+    CHART,
+    DEPLOY,
+    MASTER,
+    RefusedError,
+    compose,
+    container,
+    output,
+    pod,
+    render,
+    started_with,
+)
+from tests.support.processes import python
+
+OLDEST, NEWEST = "1.27", "1.37"
+ROLES = ("master", "owners", "engines")
+GIB = 1 << 30
+TEXTS = [
+    "1.10",
+    "no",
+    "a: b #c",
+    "\"a\" 'b' \\n",
+    "a\n---\nkind: b",
+    "{{ .Release.Name }}",
+    "$(KVLEDGER_MODE) $$ $a",
+    "ü😀<&>",
+]
+ZONE = {"matchExpressions": [{"key": "zone", "operator": "Exists"}]}
+OF_POD = {
+    "nodeSelector": {"gpu": "true"},
+    "tolerations": [{"key": "gpu", "operator": "Exists"}],
+    "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [ZONE]}}},
+    "priorityClassName": "high",
+    "runtimeClassName": "nvidia",
+    "serviceAccountName": "models",
+    "securityContext": {"runAsUser": 1000660000},
+}
+OF_ROLE: dict[str, Any] = {
+    **OF_POD,
+    "image": "other:2",
+    "annotations": {"a": "1"},
+    "maxUnavailable": 0,
+    "resources": {"requests": {"cpu": "500m", "memory": "99Gi"}},
+    "env": [{"name": "HF_TOKEN", "valueFrom": {"secretKeyRef": {"name": "hf", "key": "token"}}}],
+    "volumes": [{"name": "disk", "emptyDir": {}}],
+    "volumeMounts": [{"name": "disk", "mountPath": "/disk"}],
+}
+EVERYTHING: dict[str, Any] = {
+    **{f"{role}.{key}": value for role in ROLES for key, value in OF_ROLE.items()},
+    "imagePullSecrets": ["123"],
+    "settings": {"tenant_id": "a"},
+    "hostNetwork": True,
+    "rdma.enabled": True,
+    "rdma.resources": {"rdma/hca": 1},
+    "monitoring.podMonitors": True,
+    "monitoring.alerts": True,
+    "monitoring.dashboard": True,
+    "monitoring.labels": {"release": "prometheus"},
+    "master.args": ["--enable_offload=true"],
+    "owners.replicas": 3,
+    "owners.memoryGiB": 64,
+    "owners.settings": {"store_owners": 4},
+    "engines.replicas": 5,
+    "engines.model": "/models/a",
+    "engines.args": ["--tensor-parallel-size", "2"],
+    "engines.port": 8080,
+    "engines.gpus": 2,
+    "engines.startSeconds": 95,
+    "engines.drainSeconds": 300,
+    "engines.settings": {"save_decode_cache": True},
+}
+VALUES = {**EVERYTHING, "image": "mine:3", "master.address": "etcd://a:2379;b:2379"}
+"""Every value of the chart, each different from its default."""
+
+
+def validate(manifests: dict[str, Any], version: str = NEWEST) -> None:
+    for manifest in manifests.values():
+        if manifest["apiVersion"] != "monitoring.coreos.com/v1":  # Kubernetes has no schema for the operator's kinds
+            _validate(json.dumps(manifest), version)
+
+
+@functools.cache
+def _validate(manifest: str, version: str) -> None:
+    assert kubernetes_validate.validate(json.loads(manifest), version, strict=True) == version
+
+
+def settings(manifests: dict[str, Any], role: str) -> Settings:
+    return load_settings({}, started_with(container(manifests, role))[1])
+
+
+@pytest.fixture(scope="module")
+def default():
+    return render({})
+
+
+@pytest.fixture(scope="module")
+def everything():
+    return render(EVERYTHING)
+
+
+def test_helm_finds_nothing_to_warn_of():
+    output("helm", "lint", "--strict", CHART, "--set=image=a,engines.model=b")
+
+
+@pytest.mark.parametrize("version", [OLDEST, NEWEST])
+def test_the_manifests_fit_the_schema_of_kubernetes(default, everything, version):
+    validate(default, version)
+    validate(everything, version)
+
+
+@pytest.mark.parametrize("wrong", [{"livenesProbe": {}}, {"args": [1]}, {"ports": [{"name": "http"}]}], ids=str)
+def test_a_wrong_manifest_does_not_fit(default, wrong):
+    manifests = copy.deepcopy(default)
+    container(manifests, "engines").update(wrong)
+    with pytest.raises(kubernetes_validate.ValidationError):
+        validate(manifests)
+
+
+def test_these_tests_know_every_value():
+    schema = json.loads((CHART / "values.schema.json").read_bytes())
+    names = {f"{role}.{key}" for role in ROLES for key in schema["definitions"]["podKey"]["enum"]}
+    for name, rule in schema["properties"].items():
+        names |= {f"{name}.{key}" for key in rule.get("properties", ())} or {name}
+    assert names - {"global"} == set(VALUES)  # helm gives `global` to a chart inside another chart
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_each_value_changes_the_manifests_and_keeps_them_valid(default, name):
+    needs: dict[str, dict[str, Any]] = {
+        "rdma.enabled": {"rdma.resources": {"rdma/other": 1}},
+        "rdma.resources": {"rdma.enabled": True, "rdma.resources": {"rdma/other": 1}},
+        "monitoring.labels": {"monitoring.alerts": True},
+    }
+    before = render(needs[name]) if name in needs else default
+    after = render(needs.get(name, {}) | {name: VALUES[name]})
+    validate(after)
+    changed = {key.rpartition("-")[2] for key in before | after if before.get(key) != after.get(key)}
+    assert changed
+    if (role := name.partition(".")[0]) in ROLES and name != "master.address":
+        assert changed == {role}, "a change of the engines must not restart the store"
+
+
+@pytest.mark.parametrize("role", ROLES)
+def test_kubernetes_own_fields_arrive_unchanged(everything, role):
+    spec, own = pod(everything, role), container(everything, role)
+    assert {key: spec[key] for key in OF_POD} == OF_POD
+    assert own["resources"]["requests"] == OF_ROLE["resources"]["requests"]
+    for key in ("env", "volumes", "volumeMounts"):
+        assert (spec | own)[key][-1:] == OF_ROLE[key]
+
+
+def test_each_selector_finds_its_own_pods_and_their_ports(everything):
+    labels = {role: everything[f"Deployment/kv-{role}"]["spec"]["template"]["metadata"]["labels"] for role in ROLES}
+    selecting = {name: one["spec"] for name, one in everything.items() if "selector" in one.get("spec", {})}
+    assert len(selecting) == 10
+    for name, spec in selecting.items():
+        wanted = spec["selector"].get("matchLabels", spec["selector"])
+        [role] = [role for role in ROLES if wanted.items() <= labels[role].items()]
+        assert name.endswith(role)
+        ports = {port["name"]: port["containerPort"] for port in container(everything, role).get("ports", [])}
+        assert all(ports[port["targetPort"]] == port["port"] for port in spec.get("ports", []))
+        assert all(endpoint["port"] in ports for endpoint in spec.get("podMetricsEndpoints", []))
+
+
+def test_the_engines_port_and_times_reach_the_command_and_the_probes(everything):
+    engine = container(everything, "engines")
+    assert engine["args"][2:] == ["/models/a", "--port=8080", "--shutdown-timeout=300", "--tensor-parallel-size", "2"]
+    assert "--port=8080" in engine["livenessProbe"]["exec"]["command"]
+    assert engine["startupProbe"]["periodSeconds"] * engine["startupProbe"]["failureThreshold"] == 100
+    assert pod(everything, "engines")["terminationGracePeriodSeconds"] > 300
+
+
+def test_rdma_is_for_engines_and_owners(everything):
+    for role, gpus in (("engines", {"nvidia.com/gpu": 2}), ("owners", {})):
+        assert settings(everything, role).protocol == "rdma"
+        assert container(everything, role)["resources"]["limits"] == {"rdma/hca": 1, **gpus}
+        assert container(everything, role)["securityContext"]["capabilities"] == {"add": ["IPC_LOCK"]}
+    assert "limits" not in container(everything, "master")["resources"]
+
+
+def test_a_release_can_be_only_a_store_or_only_engines():
+    store = render({"engines.replicas": 0, "engines.model": ""})
+    engines = render({"master.address": "store-master:50051", "owners.replicas": 0, "engines.gpus": 0})
+    assert {name.rpartition("-")[2] for name in store} == {"master", "owners"}
+    assert {name.rpartition("-")[2] for name in engines} == {"engines"}
+    assert settings(store, "owners").master_server_address == f"{MASTER}:50051"
+    assert settings(engines, "engines").master_server_address == "store-master:50051"
+    assert "limits" not in container(engines, "engines")["resources"]
+
+
+def test_every_setting_of_kvledger_can_be_given():
+    given = {"master_server_address": "a:1", "protocol": "rdma", "device_name_per_gpu": ["a", "b,c"]}
+    wanted = load_settings(given | {"lookup_async": False, "staging_bytes": 3 * GIB, "lookup_wait_s": 1e-7}, {})
+    names = [field.name for field in dataclasses.fields(Settings) if field.metadata]
+    values = {name: getattr(wanted, name) for name in names if getattr(wanted, name) is not None}
+    found = settings(render({"engines.settings": json.loads(json.dumps(values))}), "engines")
+    assert {name: getattr(found, name) for name in found.sources} == values
+
+
+def test_env_overrides_the_settings_of_a_role_and_these_override_common_settings():
+    manifests = render(
+        {
+            "settings": {"enable_offload": True, "cache_prefix": "common"},
+            "engines.settings": {"enable_offload": False},
+            "engines.env": [{"name": "KVLEDGER_CACHE_PREFIX", "value": "own"}],
+        }
+    )
+    engines, owners = settings(manifests, "engines"), settings(manifests, "owners")
+    assert (engines.enable_offload, engines.cache_prefix, engines.rank_segment_bytes) == (False, "own", 0)
+    assert (owners.enable_offload, owners.cache_prefix, owners.global_segment_size) == (True, "common", 16 * GIB)
+
+
+@pytest.mark.parametrize("text", TEXTS)
+def test_text_stays_text(default, text):
+    values = {"image": text, "engines.model": text, "engines.args": [text], "master.args": [text]}
+    manifests = render(values | {"settings": {"weights_version": text}, "engines.annotations": {"a": text}})
+    assert manifests.keys() == default.keys()
+    arguments, variables = started_with(container(manifests, "engines"))
+    assert arguments[2] == arguments[-1] == variables["KVLEDGER_WEIGHTS_VERSION"] == text
+    assert started_with(container(manifests, "master"))[0][-1] == container(manifests, "master")["image"] == text
+    assert manifests["Deployment/kv-engines"]["spec"]["template"]["metadata"]["annotations"] == {"a": text}
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "named"),
+    [
+        ("image", "", "image"),
+        ("engine", {}, "engine"),
+        ("engines.model", "", "engines.model"),
+        ("engines.replica", 2, "replica"),
+        ("engines.replicas", -1, "replicas"),
+        ("engines.args", ["--seed", 1], "args"),
+        ("engines.args", ["--port", "1"], "engines.port"),
+        ("master.args", ["--rpc_port=1"], "master.args"),
+        ("master.replicas", 2, "replicas"),
+        ("owners.memoryGiB", "64Gi", "memoryGiB"),
+        ("settings", {"weights_version": 1.10}, "weights_version"),
+        ("settings", {"a: b": 1}, "a: b"),
+        ("settings", {"global_segment_size": "1GiB"}, "owners.memoryGiB"),
+        ("rdma.enabled", True, "rdma.resources"),
+    ],
+)
+def test_a_wrong_value_is_refused_by_its_name(name, value, named):
+    with pytest.raises(RefusedError, match=named):
+        render({name: value})
+
+
+def test_alerts_and_dashboard_are_those_of_the_project(everything):
+    rules, dashboard = ((DEPLOY / name).read_text() for name in ("prometheus-alerts.yml", "grafana-dashboard.json"))
+    assert everything["PrometheusRule/kv-alerts"]["spec"] == yaml.safe_load(rules)
+    assert everything["ConfigMap/kv-dashboard"]["data"] == {"kvledger.json": dashboard}
+
+
+def test_the_packaged_chart_is_complete(everything, tmp_path):
+    output("helm", "package", CHART, "--destination", tmp_path)
+    [archive] = tmp_path.iterdir()
+    assert render(EVERYTHING, chart=archive) == everything
+
+
+def test_the_chart_in_the_wheel_is_complete(everything, tmp_path):
+    made = shutil.ignore_patterns("__pycache__", "*.egg-info")
+    for name in ("impl", "deploy"):
+        shutil.copytree(DEPLOY.parent / name, tmp_path / name, symlinks=True, ignore=made)
+    for name in ("pyproject.toml", "README.md", "LICENSE", "NOTICE"):
+        shutil.copy(DEPLOY.parent / name, tmp_path)
+    built = python("-c", "from setuptools.build_meta import build_wheel; build_wheel('.')", folder=tmp_path)
+    assert built.returncode == 0, built.stderr
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
+        wheel.extractall(tmp_path / "site")
+    assert render(EVERYTHING, chart=tmp_path / "site/kvledger/deploy/chart") == everything
+
+
+@pytest.mark.parametrize("file", ["1-engine.yaml", "8-engines.yaml", "64-engines.yaml"])
+def test_an_example_follows_the_arithmetic_of_its_page(file):
+    manifests = render({}, "--values", CHART / "examples" / file)
+    validate(manifests)
+    engines, owners = (manifests[f"Deployment/kv-{role}"]["spec"]["replicas"] for role in ("engines", "owners"))
+    each = settings(manifests, "owners").global_segment_size // GIB
+    needed = math.ceil(engines * 200 * 4000 * (128 << 10) / 0.9 / GIB)
+    objects = owners * each * GIB // (2 << 20)
+    master = int(container(manifests, "master")["resources"]["requests"]["memory"].removesuffix("Gi"))
+    assert needed <= owners * each
+    assert objects * 4096 <= master * GIB
+    assert container(manifests, "owners")["resources"]["requests"]["memory"] == f"{each + 2}Gi"
+    protocol = settings(manifests, "engines").protocol
+    row = f"{file}) | {engines} | {needed:,} GiB | {owners} × {each} GiB | {objects:,} | {master} GiB | {protocol} |"
+    assert row in (DEPLOY.parent / "docs/fleet.md").read_text()
+
+
+def test_compose_publishes_only_the_engine_and_only_on_loopback():
+    ports = [(name, port["host_ip"]) for name, service in compose().items() for port in service.get("ports", [])]
+    assert ports == [("engine", "127.0.0.1")]
+
+
+def test_each_variable_of_the_compose_file_arrives():
+    services = compose(IMAGE="mine:3", MODEL="/my models/a: b", STORE_SIZE="3GiB", LISTEN="81", HF_TOKEN="token")
+    engine = services["engine"]
+    assert {service["image"] for service in services.values()} == {"mine:3"}
+    assert (engine["command"][2], engine["environment"]["HF_TOKEN"]) == ("/my models/a: b", "token")
+    assert engine["ports"][0]["published"] == "81"
+    assert load_settings({}, services["owner"]["environment"]).global_segment_size == 3 * GIB
+
+
+def test_a_wrong_compose_file_is_refused(tmp_path):
+    (tmp_path / "compose.yaml").write_text((DEPLOY / "compose.yaml").read_text().replace("healthcheck", "health_check"))
+    with pytest.raises(RefusedError, match="health_check"):
+        compose(tmp_path / "compose.yaml")
