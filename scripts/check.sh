@@ -40,6 +40,7 @@ other_releases() {
 
 # all --landing: what the last landing touches, and a part of the rest (scripts/selection.py); all --deep: everything.
 all() {
+    "$ROOT/scripts/programs.sh"
     stage "lint, format, types"
     "$ROOT/scripts/lint.sh"
     stage "the models (TLC)"

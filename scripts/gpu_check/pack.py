@@ -19,7 +19,7 @@ from scripts.mooncake_release import add_mlx5
 LIMIT_BYTES = 64 << 20
 TIMEOUT_S = 600
 PINNED = ("pytest", "pytest-timeout")
-UNPINNED = ("iniconfig", "numpy", "packaging", "pluggy", "pygments", "xxhash")
+UNPINNED = ("iniconfig", "msgspec", "numpy", "packaging", "pluggy", "pygments", "xxhash")
 SOURCES = ("impl/kvledger", "scripts", "tests", "demo")
 STORE_FILES = re.compile(
     r"\.py$|/METADATA$|LICENSE|\.libs/.|/(store\.so|libasio\.so|libetcd_wrapper\.so|mooncake_master)$"
