@@ -7,9 +7,11 @@ import types
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
 from demo.cluster import Cluster, running_cluster
 from kvledger.cli import doctor, stored
+from kvledger.cli.app import app
 from kvledger.config import load_settings
 from kvledger.mooncake.embedded import list_keys
 from kvledger.mooncake.installed import import_store
@@ -183,3 +185,16 @@ def test_the_doctor_tests_the_old_store(old, store, tmp_path):
     for there, well in ((old, True), (Cluster(tmp_path, 0), False)):
         (finding,) = doctor.old_store(load_settings({}, {"MOONCAKE_MASTER": both(there, store)}))
         assert (finding.well, there.master_address in finding.text) == (well, True)
+
+
+def test_clear_empties_both_stores(start, old, store, prefix):
+    writers = [start(on, enable_lookup=False) for on in (old, store)]
+    for writer in writers:
+        writer.serve("a", PROMPT)
+    namespace = f"{prefix}@{writers[0].connector.snapshot()['namespace']}"
+    command = ["clear", namespace, "--yes", "--master-http", f"127.0.0.1:{store.metrics_port}"]
+    for more, code, left in (([], 2, 5), (["--old-master-http", f"127.0.0.1:{old.metrics_port}"], 0, 0)):
+        result = CliRunner().invoke(app, command + more, env={"MOONCAKE_MASTER": both(old, store)})
+        assert (result.exit_code, [len(writer.stored_keys()) for writer in writers]) == (code, [left, left]), (
+            result.output
+        )

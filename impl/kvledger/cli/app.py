@@ -194,21 +194,33 @@ def clear(
     namespace: Annotated[str, typer.Argument(help="As `kvledger keys` shows it.")],
     kv_transfer_config: TransferConfig = DEFAULT,
     master_http: MasterHttp = None,
+    old_master_http: Annotated[str | None, typer.Option(help="The same for the old master of an upgrade.")] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
     timeout_s: Annotated[float, typer.Option(min=0, help="How long to try for objects that are in use.")] = 30.0,
 ) -> None:
     """Remove the objects of one namespace, and of no other. What is being read stays."""
-    with told(), _master(settings_of(kv_transfer_config), master_http) as (settings, host, port):
-        spaces, _ = stored.by_namespace(list_keys(port, host=host))
-        space = spaces.get(namespace)
-        if space is None:
-            raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(sorted(spaces)) or 'none'}")
+    with told(), contextlib.ExitStack() as stack:
+        given = settings_of(kv_transfer_config)
+        if (given.old_master_address is None) != (old_master_http is None):
+            raise typer.BadParameter("--old-master-http HOST:PORT and a master's address 'OLD to NEW' need each other")
+        # The old store comes first, because engines copy its objects to the new store.
+        masters = [_master(given.of_old_store(), old_master_http)] if old_master_http else []
+        stores = [
+            (settings, stored.by_namespace(list_keys(port, host=host))[0])
+            for settings, host, port in map(stack.enter_context, [*masters, _master(given, master_http)])
+        ]
+        found = [(settings, spaces[namespace]) for settings, spaces in stores if namespace in spaces]
+        if not found:
+            names = sorted({name for _, spaces in stores for name in spaces})
+            raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(names) or 'none'}")
+        removed, total = 0, sum(len(space.keys) for _, space in found)
         if not yes:
-            typer.confirm(f"remove {len(space.keys)} objects of {namespace}?", abort=True)
-        with _client(without_transfers(settings)) as client:
-            removed = stored.clear(client, space, timeout_s)
-    console.print(f"{removed} of {len(space.keys)} objects removed")
-    if removed < len(space.keys):
+            typer.confirm(f"remove {total} objects of {namespace}?", abort=True)
+        for settings, space in found:
+            with _client(without_transfers(settings)) as client:
+                removed += stored.clear(client, space, timeout_s)
+    console.print(f"{removed} of {total} objects removed")
+    if removed < total:
         raise typer.Exit(1)
 
 
