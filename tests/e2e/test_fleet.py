@@ -1,6 +1,7 @@
 """The engine of the chart and of the compose file, as a real process with a real model."""
 
 import json
+from typing import Any
 
 import pytest
 import requests
@@ -55,7 +56,7 @@ def test_an_engine_has_a_hit_and_stays_in_service_when_its_store_dies(source, tm
         assert total(served, LOOKUP_TOKENS, "no_answer") > unanswered
         assert total(served, LANE_UP, "lookup") == 1, "the probe had a series to read"
 
-        body = {"prompt": "Once", "max_tokens": 16, "ignore_eos": True, "stream": True}
+        body: dict[str, Any] = {"prompt": "Once", "max_tokens": 16, "ignore_eos": True, "stream": True}
         with requests.post(f"{served.url}/v1/completions", json=body, stream=True, timeout=120) as running:
             lines = running.iter_lines()
             next(lines)

@@ -204,6 +204,13 @@ def test_a_release_can_be_only_a_store_or_only_engines():
     assert "limits" not in container(engines, "engines")["resources"]
 
 
+def test_engines_move_to_another_store_while_the_old_store_stays_unchanged(default):
+    manifests = render({"engines.settings": {"master_server_address": "kv-master:50051 to next-master:50051"}})
+    moving = settings(manifests, "engines")
+    assert (moving.old_master_address, moving.master_server_address) == ("kv-master:50051", "next-master:50051")
+    assert all(pod(manifests, role) == pod(default, role) for role in ("master", "owners"))
+
+
 def test_every_setting_of_kvledger_can_be_given():
     given = {"master_server_address": "a:1", "protocol": "rdma", "device_name_per_gpu": ["a", "b,c"]}
     wanted = load_settings(given | {"lookup_async": False, "staging_bytes": 3 * GIB, "lookup_wait_s": 1e-7}, {})
