@@ -10,7 +10,6 @@ import venv
 import zipfile
 from pathlib import Path
 
-import pip
 import pytest
 from filelock import FileLock
 
@@ -19,6 +18,8 @@ from scripts.images import caller
 from scripts.images.buildah import ROOT
 from tests.support.processes import python
 
+# After `import pip`, this process could no longer import setuptools, which vLLM needs.
+PIP = str(importlib.metadata.distribution("pip").locate_file("pip"))
 DOCKERFILE = (ROOT / "Dockerfile").read_text(encoding="utf-8").replace("\\\n", "")
 EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["optional-dependencies"]
 DEFAULTS = {name: value.strip('"') for name, value in re.findall(r"^ARG (\w+)=?(.*)", DOCKERFILE, re.MULTILINE)}
@@ -76,7 +77,7 @@ def test_pip_replaces_no_package_of_the_image(tmp_path: Path, needed: str, has_m
     """The real pip runs the Dockerfile's command on tiny wheels. The image has another nccl than its vLLM asks for."""
     venv.create(tmp_path / "image", symlinks=True)
     (site,) = tmp_path.glob("image/lib/*/site-packages")
-    (site / "pip").symlink_to(pip.__path__[0])
+    (site / "pip").symlink_to(PIP)
     for package in [("vllm", "1", "nccl==1"), ("nccl", "2"), *[("mooncake_other", "1")] * has_mooncake]:
         with zipfile.ZipFile(wheel(tmp_path, *package)) as archive:
             archive.extractall(site)
