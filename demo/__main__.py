@@ -16,6 +16,7 @@ example:
   ./dev demo --tp 2 --store-delay 50         two ranks, every transfer held for 50 ms
   ./dev demo --quick --json result.json      fewer prompts, and the figures as JSON
   ./dev demo --prefill-decode                two engines at once, one that computes prompts and one that answers
+  ./dev demo --upgrade                       hits survive an upgrade of the store, and a kept prefix survives a flood
 """
 TIMELINE = "demo-timeline.html"
 SAME_NAME = ("dtype", "connector", "load_sync", "transfer_mode", "cold_only", "kill_master")  # options as in the plan
@@ -49,6 +50,8 @@ def parse() -> argparse.Namespace:
     add("--trace", type=Path, metavar="DIR", help="record the protocol's events there, for ./dev trace check")
     pair = "instead, and without the other options: prefill and decode in two engines under vLLM's MultiConnector"
     add("--prefill-decode", action="store_true", help=pair)
+    upgrade = "instead, and without the other options but --model: replace the store, and keep a prefix for a time"
+    add("--upgrade", action="store_true", help=upgrade)
     add("--json", type=Path, metavar="FILE", help="write the figures there, as one JSON object")
     options = parser.parse_args()
     if options.connector and ":" not in options.connector:
@@ -78,10 +81,12 @@ def plan_from(options: argparse.Namespace, folder: Path) -> Plan:
 
 def run(options: argparse.Namespace, folder: Path) -> bool:
     """Run the demo and print its figures; whether all holds."""
-    from demo import prefill_decode  # not before: --help needs no environment
+    from demo import prefill_decode, upgrade  # not before: --help needs no environment
 
     if options.prefill_decode:
         return prefill_decode.run(folder)
+    if options.upgrade:
+        return upgrade.run(folder, options.model or model.default_model(1, say))
     plan = plan_from(options, folder)
     plan.environment()
     driver = Driver(plan, folder, (options.reference or folder).resolve())

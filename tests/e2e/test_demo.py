@@ -70,6 +70,13 @@ def test_killed_master_costs_hits_and_nothing_else(tmp_path: Path, references: P
     assert_behaviours_of_the_model(traces, engines=1)
 
 
+def test_hits_survive_an_upgrade_and_a_kept_prefix_survives_a_flood(tmp_path: Path, references: Path) -> None:
+    code, _, output = run_demo(tmp_path, references, "--upgrade")
+    assert code == 0, output
+    hits = re.findall(r"prompt (\w).* (\d+) tokens from the store", output)
+    assert " ".join(map("".join, hits)) == "A0 B0 A128 A128 B0 C0 D0 D128 C128 D0"
+
+
 def test_prefill_and_decode_in_two_engines_under_multi_connector(tmp_path: Path, references: Path) -> None:
     code, _, output = run_demo(tmp_path, references, "--prefill-decode")
     assert code == 0, output
