@@ -14,6 +14,7 @@ from pathlib import Path
 
 from bench import report
 from bench.harness import Findings, Options
+from bench.replay.trace import Trace, TraceError, read
 
 BENCHMARKS = {
     "decode_steps": "scheduler CPU of an idle decode step, by number of requests",
@@ -23,7 +24,9 @@ BENCHMARKS = {
     "pressure": "a full store that evicts: blocks stored, youngest prompts hit, time",
     "serving": "real engines: first token of a hit, computing while storing, decoding beside stores; TP 1 and 2",
     "checksum": "kvledger with and (column raw) without checksums: puts, gets, first token of a hit, CPU in the checksum",
+    "replay": "a published request trace (--trace): hits by store size, time, cost when nothing hits",
 }
+REQUESTS, QUICK_REQUESTS = 1000, 50
 REMOVED = ("objects", "observing", "prefill", "rank", "slow_stores")
 """Benchmarks of earlier releases. Their names are accepted, and nothing is measured."""
 
@@ -36,10 +39,12 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog=_listing(),
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="which of them; all, if none is named")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="which of them; all but replay, if none is named")
     parser.add_argument("--quick", action="store_true", help="few repetitions: does everything run? Not for figures")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the result there")
     parser.add_argument("--results", type=Path, metavar="DIR", help="write result.json, result.md and plots there")
+    parser.add_argument("--trace", type=Path, metavar="FILE", help="for replay; its results go to DIR/replay")
+    parser.add_argument("--requests", type=int, metavar="N", help=f"replay the first N requests (default: {REQUESTS})")
     parser.add_argument("--list", action="store_true", help="name the benchmarks and do nothing")
     arguments = parser.parse_args()
     if arguments.list:
@@ -51,16 +56,36 @@ def main() -> int:
     removed = [name for name in arguments.names if name in REMOVED]
     if removed:
         print(f"removed, so not measured: {' '.join(removed)}", file=sys.stderr)
-    names = [name for name in arguments.names or BENCHMARKS if name not in REMOVED]
+    if trace := _trace(parser, arguments):
+        names = ["replay"]
+        arguments.results = arguments.results and arguments.results / "replay"
+    else:
+        names = [name for name in arguments.names or BENCHMARKS if name not in (*REMOVED, "replay")]
     if not names:
         return 0
     file = arguments.json or (arguments.results and arguments.results / "result.json")
     with logged(arguments.results) as say:
-        found = measure(names, quick=arguments.quick, say=say, file=file)
+        found = measure(names, quick=arguments.quick, say=say, file=file, trace=trace)
     print(report.table(found.measures))
     if arguments.results:
         write_results(arguments.results, found)
     return 1 if found.notes["failed"] else 0
+
+
+def _trace(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> Trace | None:
+    """The trace to replay, if the call asks for a replay. A wrong call ends here, before vLLM is imported."""
+    if arguments.trace is None:
+        if "replay" in arguments.names or arguments.requests is not None:
+            parser.error("a replay needs --trace FILE; bench/README.md says where to get a trace")
+        return None
+    if others := [name for name in arguments.names if name != "replay"]:
+        parser.error(f"--trace is only for replay; run {' '.join(others)} with a second command")
+    if arguments.requests is not None and arguments.requests < 1:
+        parser.error(f"--requests is {arguments.requests}; give 1 or more")
+    try:
+        return read(arguments.trace, arguments.requests or (QUICK_REQUESTS if arguments.quick else REQUESTS))
+    except TraceError as error:
+        parser.exit(2, f"{arguments.trace}: {error}\n")
 
 
 def _listing() -> str:
@@ -93,7 +118,9 @@ def logged(folder: Path | None) -> Iterator[Callable[[str], None]]:
             os.close(person)
 
 
-def measure(names: list[str], *, quick: bool, say: Callable[[str], None], file: Path | None) -> Findings:
+def measure(
+    names: list[str], *, quick: bool, say: Callable[[str], None], file: Path | None, trace: Trace | None = None
+) -> Findings:
     """All that the named benchmarks find, one after the other; which have failed stands in the notes.
 
     `file` gets what there is after each: a run takes half an hour.
@@ -102,11 +129,12 @@ def measure(names: list[str], *, quick: bool, say: Callable[[str], None], file: 
     found = Findings(notes=report.configuration(names, quick=quick) | {"failed": failed})
     for name in names:
         say(f"{name}: {BENCHMARKS[name]}")
-        module = importlib.import_module(f"bench.{name}")
+        module = importlib.import_module("bench.replay.runs" if trace else f"bench.{name}")
         gc.collect()
         gc.freeze()  # as vLLM's engine does once it is up: what was imported is not looked through again and again
         try:
-            part: Findings = module.run(Options(quick=quick, say=say))
+            options = Options(quick=quick, say=say)
+            part: Findings = module.run(trace, options) if trace else module.run(options)
             found.measures.extend(part.measures)
             found.curves.extend(part.curves)
             found.notes.update(part.notes)

@@ -90,9 +90,13 @@ class BenchEngine(WithoutModel):
             raise RuntimeError(f"{self.side}: vLLM does not reset its prefix cache: blocks are in use")
 
     def close(self) -> None:
-        """In vLLM's order: ranks first, then the scheduler side."""
-        self.rank.shutdown()
-        self.connector.shutdown()
-        if self.side == IN_TREE:  # the conformance suite knows how to end this connector's threads
-            engine: Any = SimpleNamespace(connector=self.connector, ranks=[SimpleNamespace(connector=self.rank)])
-            targets.VLLM.close(engine)
+        shut_down(self.side, self.rank, self.connector)
+
+
+def shut_down(side: str, rank: Any, connector: Any) -> None:
+    """In vLLM's order: the rank first, then the scheduler side."""
+    rank.shutdown()
+    connector.shutdown()
+    if side == IN_TREE:  # the conformance suite knows how to end this connector's threads
+        engine: Any = SimpleNamespace(connector=connector, ranks=[SimpleNamespace(connector=rank)])
+        targets.VLLM.close(engine)

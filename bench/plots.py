@@ -13,6 +13,8 @@ COLOURS = {
     IN_TREE: "#b3541e",
     KVLEDGER: "#1f6f8b",
     RAW: "#888888",
+    "LRU cache": "#aaaaaa",
+    "perfect cache": "#444444",
     "computed": "#444444",
     "in the local cache": "#aaaaaa",
 }
