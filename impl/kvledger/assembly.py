@@ -276,7 +276,7 @@ def make_rank_side(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeyS
         if settings.old_master_address:
             buffer, wait_s = settings.rank_buffer_bytes, settings.lookup_timeout_s
             old = join_old_store(parts, settings, buffer_bytes=buffer, wait_s=wait_s, name=f"rank{rank}")
-            client = TwoStores(client, old)
+            client = TwoStores(client, old, loads_store=plan.recurrent)
         return RankSide(
             settings=settings,
             rank=rank,

@@ -10,17 +10,21 @@ import pytest
 from typer.testing import CliRunner
 
 from demo.cluster import Cluster, running_cluster
+from demo.faults import Fault
 from kvledger.cli import doctor, stored
 from kvledger.cli.app import app
 from kvledger.config import load_settings
+from kvledger.mooncake.codes import Code
 from kvledger.mooncake.embedded import list_keys
 from kvledger.mooncake.installed import import_store
 from kvledger.mooncake.old_store import UNAVAILABLE
+from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_mooncake_releases import NEWEST, python_with
 from tests.support.live import PROMPT, live_engine
 
 HIT = 16
 OTHERS = [list(range(start, start + 20)) for start in range(200, 320, 20)]
+HYBRID: dict[str, Any] = {"windows": (None, STATE)}
 PATIENT = {"lookup_timeout_s": 20.0}  # a busy machine must not look like a frozen old store
 
 
@@ -86,13 +90,33 @@ def test_a_hit_in_the_old_store_reaches_the_new_store(start, old, before, change
     assert (loaded(engine), engine.clients["rank0 old"].calls("get")) == (HIT, gets)
 
 
-def test_a_wrong_object_of_the_old_store_is_removed_and_does_not_move(start, old):
-    writer = start(old, enable_lookup=False)
+@pytest.mark.parametrize(("mode", "unit", "hit"), [("staged", 0, 16), ("direct", 1, 18)])
+def test_a_recurrent_state_reaches_the_new_store(start, old, mode, unit, hit):
+    facts = HYBRID | {"transfer_mode": mode, "unit": unit}
+    writer = start(old, enable_lookup=False, **facts)
+    writer.serve("a", PROMPT[:19])
+    assert loaded(start(old=old, **facts), PROMPT[:19] + OTHERS[0]) == hit
+    assert loaded(start(**facts), PROMPT[:19] + OTHERS[1]) == hit
+
+
+def test_a_request_does_not_get_a_state_that_a_put_may_still_read(start, old):
+    facts = HYBRID | {"transfer_mode": "direct", "quarantine_s": 0.2}
+    start(old, enable_lookup=False, **facts).serve("a", PROMPT[: HIT + 1])
+    engine = start(old=old, **facts)
+    engine.clients["rank0"].add(Fault(operation="put", call=1, code=Code.TRANSFER_FAIL))
+    assert loaded(engine) == 0
+    assert engine.connector.snapshot()["load_jobs"]["indeterminate"] == 1
+    engine.assert_idle()
+
+
+@pytest.mark.parametrize("facts", [{}, HYBRID], ids=["attention", "recurrent"])
+def test_a_wrong_object_of_the_old_store_is_removed_and_does_not_move(start, old, facts):
+    writer = start(old, enable_lookup=False, **facts)
     writer.serve("a", PROMPT[: HIT + 1])
     key, client = writer.stored_keys()[0], writer.clients["rank0"]
     zeros = ctypes.create_string_buffer(stored.sizes("127.0.0.1", old.metrics_port, [key])[key])
     assert client.remove([key]) == client.put([key], [[ctypes.addressof(zeros)]], [[len(zeros)]]) == [0]
-    engine = start(old=old)
+    engine = start(old=old, **facts)
     assert loaded(engine) == 0
     assert key not in writer.stored_keys()
     engine.assert_right()

@@ -16,9 +16,11 @@ from kvledger.observe.faults import Faults
 class TwoStores(StoreClient):
     """The client of a rank. Thread-safe."""
 
-    def __init__(self, new: StoreClient, old: OldStore) -> None:
+    def __init__(self, new: StoreClient, old: OldStore, *, loads_store: bool = False) -> None:
         self.new = new
         self.old = old
+        self.loads_store = loads_store
+        """Whether loads put what they read from the old store (`worker/upgrade.py`)."""
 
     def count_faults_in(self, faults: Faults) -> None:
         self.new.count_faults_in(faults)

@@ -15,6 +15,7 @@ from kvledger.worker.head_layouts import HeadsByLayer
 from kvledger.worker.outcome import classify_get
 from kvledger.worker.staging import Slot, StagingArea
 from kvledger.worker.transfer import Run, Transfer
+from kvledger.worker.upgrade import store_again
 
 Place = Callable[[int, Piece, int], Sequence[tuple[int, int, int]]]
 """Where heads go. Takes a row of the batch, some heads, and the number of heads in their object. Returns address, size and offset
@@ -62,7 +63,7 @@ class Load(Transfer):
         rows = slot.some(_rows(batch, arrived))[:, : part.object_bytes]
         wrong = {arrived[i] for i in part.checksum.wrong(rows, self.context.block_keys(run.job, arrived))}
         self._reject(run, sorted(wrong))
-        return [p for p in arrived if p not in wrong]
+        return store_again(self, run, part, batch, [p for p in arrived if p not in wrong], slot)
 
     def _reject(self, run: Run, positions: Sequence[int]) -> None:
         """The store returned other bytes than were stored. Nobody shall read these objects again."""
