@@ -41,16 +41,20 @@ NEEDED: Mapping[str, str] = {
     "vllm.v1.core.block_pool:BlockPool": """
         blocks num_gpu_blocks cached_block_hash_to_block enable_kv_cache_events touch/2 free_blocks/2 get_cached_block/3
         get_num_free_blocks/1 reset_prefix_cache""",
-    "vllm.v1.core.kv_cache_manager:KVCacheManager": "block_pool get_blocks/2 kv_cache_event_metadata collect_stats|log_stats",
+    "vllm.v1.core.kv_cache_manager:KVCacheManager": """
+        block_pool get_blocks/2 kv_cache_event_metadata collect_stats|log_stats prefix_cache_stats""",
     "vllm.v1.core.kv_cache_manager:KVCacheBlocks": "blocks",
     "vllm.v1.core.kv_cache_utils": "generate_block_hash_extra_keys/4 maybe_convert_block_hash/1 to_event_extra_keys/1",
     "vllm.v1.core.kv_cache_utils:KVCacheBlock": "block_id block_hash ref_cnt",
     "vllm.v1.core.kv_cache_utils:KVCacheBlockCopy": "dst_block_id",
     "vllm.v1.core.sched.output:KVConnectorBlockState": "boundary_state_offloads",
     "vllm.v1.core.sched.output:SchedulerOutput": """
-        num_scheduled_tokens preempted_req_ids kv_connector_block_state kv_cache_block_copies""",
+        num_scheduled_tokens preempted_req_ids kv_connector_block_state kv_cache_block_copies total_num_scheduled_tokens
+        scheduled_spec_decode_tokens""",
     "vllm.v1.kv_cache_interface:KVCacheConfig": """
         num_blocks kv_cache_groups kv_cache_tensors kv_cache_layout hash_block_size cache_hit_alignment_tokens kv_tp_replicas""",
+    "vllm.v1.metrics.cache_hit_source:CacheHitSource": "HOST DISK",
+    "vllm.v1.metrics.stats:PrefixCacheStats": "hits preempted_hits",
     "vllm.v1.outputs:KVConnectorOutput": "kv_connector_worker_meta",
     "vllm.v1.request:Request": """
         request_id block_hashes all_token_ids num_tokens num_prompt_tokens num_computed_tokens num_output_tokens num_preemptions
