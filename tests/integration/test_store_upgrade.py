@@ -60,9 +60,9 @@ def loaded(engine, prompt=PROMPT) -> int:
     """Tokens that the engine loads for a prompt that vLLM's own cache lacks; 0 if the load fails."""
     assert engine.scheduler.reset_prefix_cache()
     before = engine.connector.snapshot()["load_jobs"]["done"]
-    tokens = engine.serve(str(len(engine.requests)), prompt)
+    tokens: int = engine.serve(str(len(engine.requests)), prompt)
     engine.assert_outputs()
-    return tokens * (engine.connector.snapshot()["load_jobs"]["done"] - before)
+    return tokens * int(engine.connector.snapshot()["load_jobs"]["done"] - before)
 
 
 def old_stores(engine):
@@ -132,6 +132,7 @@ def test_a_wrong_object_of_the_old_store_is_removed_and_does_not_move(start, old
     ],
 )
 def test_a_bad_old_store_costs_only_its_own_hits(start, prefix, tmp_path, trouble):
+    old: Any
     with running_cluster(tmp_path, 32 << 20) as old, contextlib.ExitStack() as during:
         with live_engine(old, cache_prefix=prefix, enable_lookup=False) as writer:
             for number, prompt in enumerate([PROMPT, *OTHERS]):

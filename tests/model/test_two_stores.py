@@ -86,7 +86,9 @@ WRONG = {
     "removed-only-in-new": (TwoStores, "remove", lambda self, keys: self.new.remove(keys)),
     "removal-forgotten": (OldStore, "remove", lambda self, keys: self.ask(lambda store: store.remove(keys)) or [0]),
     "read-before-removal": (OldStore, "ask", OldStore._ask),
-    "put-skipped-for-old": (TwoStores, "exists", lambda self, keys: TwoStoreLookups(self.new, self.old, list).exists(keys)),
+    "put-skipped-for-old": (
+        TwoStores, "exists", lambda self, keys: TwoStoreLookups(self.new, self.old, lambda _: None).exists(keys)
+    ),
     "old-outage-fails-lookup": (
         TwoStoreLookups, "_add_old", lambda self, keys, new: new if new == [1] else self.old._client.exists(keys)
     ),
