@@ -54,7 +54,7 @@ def table(measures: list[Measure]) -> str:
         "| --- | --- | --- | --- | --- | --- | --- |",
     ]
     for m in measures:
-        spread = f" ({_figure(m.spread[0])}–{_figure(m.spread[1])})" if m.spread else ""
+        spread = f" ({_figure(m.spread[0])}–{_figure(m.spread[1])})" if m.spread and m.repetitions > 1 else ""
         cells = [
             f"{m.name}, {m.unit}",
             _figure(m.in_tree),

@@ -46,12 +46,8 @@ def run(trace: Trace, options: Options) -> Findings:
     for layout in STORES:
         _compare(trace.arrivals, layout, options, found)
     _cost(trace.arrivals, options, found)
-    for layout in () if options.quick else STORES:
-        seconds = Samples(Row(f"{layout.name}, no hits, blocks of 2 MiB: time", "s"))
-        for tallies in without_hits(trace.arrivals, replace(layout, block_bytes=REAL_BLOCK_BYTES), 3, options):
-            for side in SIDES:
-                seconds.add(side, tallies[side].seconds)
-        found.measures.append(seconds.measure())
+    if not options.quick:
+        _real_size(trace.arrivals, options, found)
     return found
 
 
@@ -75,6 +71,8 @@ def _compare(arrivals: Sequence[Arrival], layout: Layout, options: Options, foun
         ]
         for side in order:
             tally, objects = replay(side, arrivals, layout, size, leases[side], options)
+            if tally.failed_blocks:
+                options.say(f"    {side}: loads of {tally.failed_blocks:,} blocks failed; is the machine busy?")
             if possible:
                 hits.add(side, 100 * tally.hits / possible)
             stored.add(side, 100 * objects / distinct)
@@ -120,11 +118,21 @@ def _cost(arrivals: Sequence[Arrival], options: Options, found: Findings) -> Non
     title = f"{BLOCKS_FIRST.name}, no hits, steps of {1000 * FORWARD_S:g} ms"
     longer = Samples(Row(f"{title}: longer than without a connector", "%", wanted="kvledger ≤ 1"))
     seconds = Samples(Row(f"{title}: time", "s"))
-    for tallies in without_hits(arrivals, BLOCKS_FIRST, options.repetitions(7, 1), options, FORWARD_S):
+    for tallies in without_hits(arrivals, BLOCKS_FIRST, options.repetitions(5, 1), options, FORWARD_S):
         for side, tally in tallies.items():
             seconds.add(side, tally.answer_s)
             longer.add(side, 100 * (tally.answer_s / tallies[RAW].answer_s - 1))
     found.measures.extend([seconds.measure(), longer.measure()])
+
+
+def _real_size(arrivals: Sequence[Arrival], options: Options, found: Findings) -> None:
+    """Shows how much of the ratio with layers first comes from the small blocks."""
+    layout = replace(LAYERS_FIRST, block_bytes=REAL_BLOCK_BYTES)
+    seconds = Samples(Row(f"{layout.name}, no hits, blocks of {layout.block_bytes >> 20} MiB: time", "s"))
+    for tallies in without_hits(arrivals, layout, 3, options):
+        for side in SIDES:
+            seconds.add(side, tallies[side].seconds)
+    found.measures.append(seconds.measure())
 
 
 def without_hits(

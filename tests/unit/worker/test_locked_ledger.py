@@ -1,5 +1,6 @@
 """What threads tell the rank's ledger, and waits that end."""
 
+import itertools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -122,9 +123,9 @@ def test_an_abandoned_load_stays_open_and_in_quarantine():
 
 
 def test_store_jobs_do_not_wake_a_thread_that_waits_for_loads():
-    ledger, looks, jobs = LockedRankLedger(make_rank()), [], 100
+    ledger, looks, jobs = LockedRankLedger(make_rank()), itertools.count(), 100
     with ThreadPoolExecutor() as pool:
-        load = pool.submit(ledger.next_job, Kind.LOAD, lambda: looks.append(1) or len(looks) > jobs / 4)
+        load = pool.submit(ledger.next_job, Kind.LOAD, lambda: next(looks) > jobs / 4)
         for job_id in range(1, jobs):
             ledger.accept(make_job(job_id))
             ledger.next_job(Kind.STORE, lambda: False)
