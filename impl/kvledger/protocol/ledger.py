@@ -53,7 +53,7 @@ class Emission(Struct, frozen=True, gc=False):
     through: bool
     """Nothing is left to store, unless a job fails later."""
     changed: bool = False
-    """A job was emitted, or the frontier or the retries have changed."""
+    """The frontier or the retries have changed, as they do with every job."""
     job: Job | None = None
     indices: Sequence[int] = ()
     table: Sequence[int] = ()
@@ -218,7 +218,7 @@ class Ledger:
             return Emission(through=True)
         table, names = blocks
         job = self.emit_store(request_id, storable, table, names, now=now, keep=keep)
-        changed = job is not None or tracker.frontier != frontier or tracker.retry.keys() != retry.keys()
+        changed = tracker.frontier != frontier or tracker.retry.keys() != retry.keys()
         indices = () if job is None else self._open[job.job_id].indices
         return Emission(self.is_through(request_id, limit), changed, job, indices, table)
 
@@ -482,7 +482,7 @@ class Ledger:
             job=job,
             request_id=entry.request_id,
             result=entry.result,
-            bad=tuple(sorted(entry.bad)) if entry.bad else (),
+            bad=tuple(sorted(entry.bad)),
             current=current is not None,
             abandoned=bool(entry.abandoned),
         )

@@ -83,8 +83,14 @@ def test_only_the_groups_of_a_draft_model_have_the_next_tokens():
     assert list(group_names(plan, HASHES[:1])) == [HASHES[0] + mark(0), HASHES[0] + mark(2)]
 
 
+def test_a_single_group_of_a_draft_model_has_the_next_tokens():
+    names = make_names(replace(make_plan(replace(full(), reads_ahead=True)), ahead=1))
+    assert names.of(make_request())[0] == HASHES[0] + tokens_at(4)
+    assert names.of(make_request(mm_features=[image("chosen")])) is None
+
+
 def test_a_block_of_several_hashes_has_its_last_hash():
-    names = group_names(make_plan(full(block_size=8), hash_block_size=4), HASHES)
+    names = make_names(make_plan(full(block_size=8), hash_block_size=4)).of(make_request())
     assert (list(names), list(names[:1]), list(names[1:])) == (HASHES[1::2], [HASHES[1]], [HASHES[3]])
 
 

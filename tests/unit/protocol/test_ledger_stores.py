@@ -46,6 +46,7 @@ class TestProgress:
 
     def test_is_through_without_a_generation_or_once_it_may_never_store(self):
         ledger = make_ledger("r", "s")
+        ledger.end_generation("unknown")
         assert ledger.is_through("unknown", 2)
         load(ledger, "r")
         ledger.reset("e1")
@@ -81,6 +82,8 @@ def test_an_offer_reads_the_blocks_only_if_there_is_work_and_says_what_came_of_i
     assert (frontiers, [entry.job.keep for entry in ledger.view().led.values()]) == ([0, 2], [False, True])
     assert ledger.offer("same", 1, 1, read, now=0.0) == Emission(False, changed=True, table=BLOCKS)
     assert ledger.offer("same", 1, 1, read, now=2.0) == Emission(False, changed=False, table=BLOCKS)
+    ledger.apply_report(done(ledger.view().led[1].job), 2.0)
+    assert ledger.offer("same", 1, 1, read, now=4.0) == Emission(True, changed=True, table=BLOCKS)
     assert ledger.offer("unnamed", 1, 3, lambda _: None, now=0.0) == Emission(through=True)
 
 
