@@ -1,9 +1,13 @@
 """What a connector costs when many requests arrive in one step, and in the decode steps after it."""
 
+import contextlib
 import gc
+import time
 
-from bench.connectors import on_store
-from bench.harness import Findings, Options, Row, Samples, alternating
+from bench.connectors import on_new_store, on_store
+from bench.engine import BOUND_S, BenchEngine
+from bench.harness import SIDES, Findings, Options, Row, Samples, alternating
+from bench.prompts import prompt_of
 from bench.scheduler import first_steps, room_for
 
 PROMPT_TOKENS = 512
@@ -22,6 +26,7 @@ def run(options: Options) -> Findings:
         with on_store():
             for number, shared in [*((number, 0) for number in REQUESTS), (100, PROMPT_TOKENS // 2)]:
                 found.measures.extend(sample.measure() for sample in _measure(number, shared, repetitions))
+        found.measures.extend(sample.measure() for sample in _with_lookups(options))
     finally:
         gc.unfreeze()
     return found
@@ -51,3 +56,37 @@ def _measure(number: int, shared: int, repetitions: int) -> list[Samples]:
             total_after.add(side, 1e3 * sum(step.total_s for step in rest))
             size_after.add(side, sum(step.metadata_bytes for step in rest))
     return [build, total, whole, total_after, whole_after, size, size_after]
+
+
+def _with_lookups(options: Options) -> list[Samples]:
+    """The same bursts with each connector's defaults: every prompt is first looked up in a real store, and misses."""
+    numbers, rows, sent = REQUESTS[-1:] if options.quick else REQUESTS, [], 0
+    shape = room_for(max(numbers), PROMPT_TOKENS, spare_blocks=SPARE_BLOCKS)
+    with on_new_store(2 << 30), contextlib.ExitStack() as stack:
+        engines = {side: stack.enter_context(contextlib.closing(BenchEngine(side, shape))) for side in SIDES}
+        for number in numbers:
+            options.say(f"  {number} requests with lookups")
+            rows.append(
+                Samples(Row(f"{number:,} new requests with lookups: all are scheduled", "ms", wanted="ratio ≥ 1"))
+            )
+            for order in alternating(options.repetitions(3 if number > 100 else 9, 1)):
+                prompts = [prompt_of(sent + i, PROMPT_TOKENS) for i in range(number)]
+                sent += number
+                for side in order:
+                    rows[-1].add(side, 1e3 * _seconds_to_schedule(engines[side], prompts))
+    return rows
+
+
+def _seconds_to_schedule(engine: BenchEngine, prompts: list[list[int]]) -> float:
+    """Elapsed time, because a lookup waits. The stores end after the measurement."""
+    gc.collect()
+    begin = time.perf_counter()
+    for prompt in prompts:
+        engine.add(prompt)
+    while engine.scheduler.has_unfinished_requests():
+        if time.perf_counter() > begin + BOUND_S:
+            raise TimeoutError(f"{engine.side}: requests still wait after {BOUND_S:g} s")
+        engine.step()
+    seconds = time.perf_counter() - begin
+    engine.run()
+    return seconds

@@ -14,6 +14,8 @@ REGISTRY = Path(__file__).resolve().parents[2] / "spec" / "mutants" / "registry.
 def test_twin_is_killed(twin):
     row = twins.kill(twin)
     assert row["killed"], row
+    # A patch that no longer fits the code crashes. That shows nothing about the bug.
+    assert not any(error in row["what"] for error in ("AttributeError", "TypeError", "NameError")), row
 
 
 def test_every_mutant_of_the_model_has_a_twin_or_a_reason():
