@@ -8,7 +8,8 @@ from pathlib import Path
 
 from demo.children import end_session
 from kvledger.mooncake.daemon import free_ports, master_command
-from tests.support.processes import environment
+from tests.support.processes import environment, wait_until
+from tests.support.programs import program
 
 
 @contextlib.contextmanager
@@ -37,3 +38,15 @@ def running_master(folder: Path, *flags: str) -> Iterator[Master]:
     port, metrics_port = free_ports(2)
     with running([*master_command(port, metrics_port), *flags], folder / f"master-{port}.log") as process:
         yield Master(f"127.0.0.1:{port}", metrics_port, process)
+
+
+@contextlib.contextmanager
+def running_etcd(folder: Path) -> Iterator[str]:
+    """Yields the host:port of an etcd with one member."""
+    clients, peers = (f"http://127.0.0.1:{port}" for port in free_ports(2))
+    command = [program("etcd"), f"--data-dir={folder}/etcd", f"--initial-cluster=default={peers}"]
+    command += [f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"]
+    command += [f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"]
+    with running(command, log := folder / "etcd.log"):
+        wait_until(lambda: "ready to serve client requests" in log.read_text(), pause_s=0.1)
+        yield clients.removeprefix("http://")

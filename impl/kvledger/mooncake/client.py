@@ -36,6 +36,7 @@ from kvledger.mooncake.addresses import own_address, settle_family
 from kvledger.mooncake.addresses import split_address as split_address
 from kvledger.mooncake.codes import Code, describe
 from kvledger.mooncake.installed import check_protocol, import_store, installed_distribution
+from kvledger.mooncake.leader import await_leader
 from kvledger.mooncake.native_log import LEVEL, quiet_start
 from kvledger.mooncake.ssd_folder import claim_ssd_folder
 from kvledger.mooncake.transport import DISCOVERY, ONLY_BY_DISCOVERY, PEERMEM_REMEDY, check_transport
@@ -131,7 +132,7 @@ class MooncakeClient:
         """Join the store at `settings.master_server_address`, giving it `segment_bytes` of this process's memory.
 
         `name` is for logs. `buffer_bytes` overrides `local_buffer_size`; 0 suits a client that only looks up.
-        Raises StoreError, within about `connect_timeout_s` if the master cannot be reached.
+        Raises StoreError, within about `connect_timeout_s` if the master cannot be reached; an election gets longer.
         Raises ConfigError if this host cannot use the protocol.
         """
         master = settings.master_server_address
@@ -142,6 +143,7 @@ class MooncakeClient:
         check_protocol(settings.protocol, installed_distribution())
         check_transport(settings, os.environ)
         check_master(master, connect_timeout_s)
+        await_leader(master)
         hostname = own_address(settings, master, gives_memory=segment_bytes > 0)
         client = cls(name=name)
         buffer = settings.local_buffer_size if buffer_bytes is None else buffer_bytes
@@ -321,7 +323,7 @@ class MooncakeClient:
     # -- the end -----------------------------------------------------------
 
     def close(self, timeout_s: float) -> None:
-        """See StoreClient. The native close itself takes 1 to 2 s more."""
+        """See StoreClient. The native close itself takes 1 to 2 s more, and up to 30 s with an etcd:// address."""
         with self._changed:
             self._closing = True
             native, self._native = self._native, None

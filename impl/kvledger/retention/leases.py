@@ -22,21 +22,23 @@ class Leases:
         self._keys = keys
         self._epoch = epoch
         self._forms: list[Form] = [(range(shards), 0, False), *other_writers(keys, shards)]
-        self.found: dict[bytes, Form] = {}
+        self._seen_as: dict[bytes, Form] = {}
+        self.found: set[bytes] = set()
         """Blocks that the store had at the last question."""
 
     def search(self, names: Collection[bytes]) -> None:
         """Lease these blocks, whichever engine has stored them."""
         for form in self._forms:
-            missing = [name for name in names if name not in self.found]
-            self.found.update(dict.fromkeys(self._lease(missing, form), form))
+            found = self._lease([name for name in names if name not in self.found], form)
+            self._seen_as.update(dict.fromkeys(found, form))
+            self.found.update(found)
 
     def renew(self, kept: Collection[bytes]) -> None:
-        """Lease the found blocks that are still kept, and forget the other blocks."""
-        found: dict[bytes, Form] = {}
+        """Lease the kept blocks that were ever found: after a failover the master denies objects for a moment."""
+        self._seen_as = {name: form for name, form in self._seen_as.items() if name in kept}
+        found: set[bytes] = set()
         for form in self._forms:
-            names = [name for name, its in self.found.items() if its is form and name in kept]
-            found.update(dict.fromkeys(self._lease(names, form), form))
+            found.update(self._lease([name for name, its in self._seen_as.items() if its is form], form))
         self.found = found
 
     def _lease(self, names: Sequence[bytes], form: Form) -> list[bytes]:

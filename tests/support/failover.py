@@ -1,0 +1,60 @@
+"""Kills the leader under an engine. This is a program, because Mooncake can use only one etcd in a process."""
+
+import contextlib
+import itertools
+import os
+import sys
+import time
+from pathlib import Path
+
+from demo.cluster import Cluster
+from kvledger.mooncake.client import master_answers
+from tests.support.live import PROMPT, live_engine
+from tests.support.masters import running_etcd, running_master
+from tests.support.processes import wait_until
+
+RECOVERED_S = 120.0
+
+
+def main(folder: Path, *, oplog: bool) -> None:
+    with contextlib.ExitStack() as stack:
+        etcd = stack.enter_context(running_etcd(folder))
+        flags = ["--enable_ha", f"--etcd_endpoints={etcd}", "--enable_oplog" if oplog else "--cluster_id=other"]
+        os.environ["MC_STORE_CLUSTER_ID"] = "" if oplog else "other"
+        masters = [stack.enter_context(running_master(folder, *flags)) for _ in range(2)]
+        cluster = Cluster(folder, 32 << 20)
+        cluster.master_address = f"etcd://{etcd}"
+        stack.callback(cluster.end)
+        cluster.start_owner()  # before the first election is over
+        standby, first = sorted(masters, key=lambda master: master_answers(master.master_address, 5.0))
+        cluster.metrics_port = standby.metrics_port
+        engine, numbers = stack.enter_context(live_engine(cluster)), itertools.count(1000)
+        answer_s = []
+
+        def hits(prompt: list[int]) -> bool:
+            begin, request = time.monotonic(), engine.add(str(next(numbers)), prompt)
+            before = engine.connector.snapshot()["hit_tokens"]
+            engine.run(request.is_finished)
+            answer_s.append(time.monotonic() - begin)
+            engine.run_to_idle(timeout_s=RECOVERED_S)
+            assert engine.scheduler.reset_prefix_cache()
+            return engine.connector.snapshot()["hit_tokens"] > before
+
+        def saves_and_hits() -> bool:
+            prompt = [next(numbers), *PROMPT]
+            return not hits(prompt) and hits(prompt)
+
+        assert (hits(PROMPT), hits(PROMPT), saves_and_hits()) == (False, True, True)
+        time.sleep(1.0)  # the leader writes its log in the background, and tells no client
+        first.process.kill()
+        killed = time.monotonic()
+        assert not saves_and_hits()
+        wait_until(saves_and_hits, RECOVERED_S, 0.1)
+        print(f"hits are back after {time.monotonic() - killed:.1f} s; the slowest answer took {max(answer_s):.1f} s")
+        assert (hits(PROMPT), hits(PROMPT)) == (oplog, True)
+        assert engine.stored_keys()
+        engine.assert_right()
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), oplog=sys.argv[2] == "True")
