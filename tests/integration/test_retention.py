@@ -72,7 +72,7 @@ def skipped(monkeypatch):
     return skipped
 
 
-def hints(*actions: tuple[str, dict], version: str = "1.0", protocol: str = "0.1") -> KvHintsEnvelope:
+def hints(*actions: tuple[str, dict[str, object]], version: str = "1.0", protocol: str = "0.1") -> KvHintsEnvelope:
     made = [KvHintAction(str(i), kind, version, payload) for i, (kind, payload) in enumerate(actions)]
     return KvHintsEnvelope(protocol, str(next(NUMBERS)), made)
 
@@ -96,7 +96,7 @@ def stored(engine: LiveEngine) -> set[str]:
 
 
 def faults(engine: LiveEngine) -> dict[str, int]:
-    return engine.connector.scheduler_side.observer.faults.counts()
+    return dict(engine.connector.scheduler_side.observer.faults.counts())
 
 
 def test_the_whole_prefix_stays_until_the_time_of_its_last_turn_is_over(engines, evict, skipped):
@@ -178,7 +178,7 @@ def test_an_engine_without_lookups_stores_and_counts_the_refusal(engines):
 
 WRONG = [
     *(hints((RETAIN, {"lease_id": "a", "ttl_s": ttl})) for ttl in (0, -1, True, "60", float("nan"))),
-    *(hints((RETAIN, {"lease_id": name})) for name in ("", None, [], "a" * 257)),
+    *(hints((RETAIN, {"lease_id": name})) for name in ("", None, ["a"], "a" * 257)),
     hints((RETAIN, {"lease_id": "a"}), version="2.0"),
     hints((RETAIN, {"lease_id": "a"}), protocol="0.2"),
 ]

@@ -28,7 +28,7 @@ def main(folder: Path, *, oplog: bool) -> None:
         cluster.start_owner()  # before the first election is over
         standby, first = sorted(masters, key=lambda master: master_answers(master.master_address, 5.0))
         cluster.metrics_port = standby.metrics_port
-        engine, numbers = stack.enter_context(live_engine(cluster)), itertools.count(1000)
+        engine, numbers = stack.enter_context(live_engine(cluster)), itertools.count(1000)  # type: ignore[arg-type]
         answer_s = []
 
         def hits(prompt: list[int]) -> bool:
@@ -38,7 +38,7 @@ def main(folder: Path, *, oplog: bool) -> None:
             answer_s.append(time.monotonic() - begin)
             engine.run_to_idle(timeout_s=RECOVERED_S)
             assert engine.scheduler.reset_prefix_cache()
-            return engine.connector.snapshot()["hit_tokens"] > before
+            return bool(engine.connector.snapshot()["hit_tokens"] > before)
 
         def saves_and_hits() -> bool:
             prompt = [next(numbers), *PROMPT]
