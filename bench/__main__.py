@@ -18,7 +18,7 @@ from bench.replay.trace import Trace, TraceError, read
 
 BENCHMARKS = {
     "decode_steps": "scheduler CPU of an idle decode step, by number of requests",
-    "burst": "scheduler CPU and metadata of 1,000 and 100 requests that arrive in one step",
+    "burst": "scheduler CPU and metadata of 10 to 1,000 requests that arrive in one step",
     "scale": "scheduler CPU with 10,000 requests, a million tokens, 64 ranks",
     "transfer": "goodput to and from a store in another process, by segments, beside raw Mooncake calls",
     "pressure": "a full store that evicts: blocks stored, youngest prompts hit, time",
