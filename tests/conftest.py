@@ -39,7 +39,7 @@ CHOICES = {
     "vllm_interface": {
         **CONTRACT,
         **{f"tests/integration/test_{name}.py": "" for name in ("events", "media", "token_data", "weight_versions")},
-        "tests/integration/test_retention.py": "hint",
+        "tests/integration/test_retention.py": "::test_hints_",
         "tests/unit/cache/": "",
         "tests/unit/worker/test_kernel_launches.py": "",
         "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger-[12]\]",

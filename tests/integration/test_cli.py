@@ -79,7 +79,7 @@ BROKEN: dict[str, tuple[str, dict[str, str], str]] = {
         config({"master_server_address": "127.0.0.1:1", "global_segment_size": "1000TiB"}), {}, "global_segment_size",
     ),
     "a wheel without the protocol": (
-        config({"master_server_address": "127.0.0.1:1", "protocol": "efa"}), {}, "is built without it",
+        config({"master_server_address": "127.0.0.1:1", "protocol": "ascend"}), {}, "is built without it",
     ),
     "no RDMA device": (config({"master_server_address": "127.0.0.1:1", "protocol": "rdma"}), {}, "/dev/infiniband"),
     "an address that nobody else reaches": (
@@ -266,7 +266,7 @@ def test_serve_tells_a_mistake_before_it_loads_vllm(tmp_path, arguments, environ
 def bare(tmp_path_factory) -> dict[str, str]:
     """An environment in which kvledger was installed without an extra. Python's -S leaves out all other packages."""
     folder: Path = tmp_path_factory.mktemp("bare")
-    wanted = ["packaging", "prometheus-client", "rich", "typer"]  # and what they need
+    wanted = ["msgspec", "packaging", "prometheus-client", "rich", "typer"]  # and what they need
     for name in wanted:
         distribution = importlib.metadata.distribution(name)
         for top in {file.parts[0] for file in distribution.files or ()} - {"..", "__pycache__"}:

@@ -59,7 +59,7 @@ def model() -> tuple[ModelConfig, object]:
 @pytest.fixture(autouse=True)
 def device(monkeypatch) -> Fields:
     model()  # on the real platform
-    device = Fields(device_name="cuda", is_rocm=lambda: False, fp8_dtype=lambda: "e4m3fn")
+    device = Fields(device_name="cuda", is_cuda=lambda: False, is_rocm=lambda: False, fp8_dtype=lambda: "e4m3fn")
     monkeypatch.setattr("vllm.platforms.current_platform", device)
     monkeypatch.setattr("kvledger.identity.namespace.cache_groups", lambda cache: cache.kv_cache_groups)
     return device
