@@ -12,7 +12,8 @@ from pathlib import Path
 
 from demo.children import end_session, start_session
 from kvledger.mooncake.client import master_answers
-from kvledger.mooncake.daemon import free_ports, master_command
+from kvledger.mooncake.daemon import master_command
+from kvledger.mooncake.ports import free_ports
 
 START_TIMEOUT_S = 60.0
 

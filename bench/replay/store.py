@@ -13,8 +13,9 @@ from unittest import mock
 from kvledger.config import load_settings
 from kvledger.memory import check_segment
 from kvledger.mooncake.client import master_answers
-from kvledger.mooncake.daemon import free_ports, master_command
+from kvledger.mooncake.daemon import master_command
 from kvledger.mooncake.owners import Owners
+from kvledger.mooncake.ports import free_ports
 
 DEFAULT_LEASE_S = 10.0
 START_S = 60.0

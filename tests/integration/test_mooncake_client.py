@@ -24,6 +24,7 @@ from kvledger.mooncake.client import (
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.embedded import EmbeddedStore, list_keys, running_embedded
 from kvledger.mooncake.installed import import_store
+from kvledger.mooncake.ports import free_ports
 from tests.support.processes import python
 
 MIB = 1 << 20
@@ -306,9 +307,7 @@ def test_no_address() -> None:
 
 
 def test_an_address_where_nobody_listens() -> None:
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))
-        port = unused.getsockname()[1]
+    (port,) = free_ports(1)
     with pytest.raises(StoreError, match=f"no Mooncake master at 127.0.0.1:{port}.*correct master_server_address"):
         connect(external(f"127.0.0.1:{port}"))
 

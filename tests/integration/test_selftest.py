@@ -12,6 +12,7 @@ from kvledger.config import load_settings
 from kvledger.mooncake import daemon, selftest
 from kvledger.mooncake.client import MooncakeClient, master_answers
 from kvledger.mooncake.embedded import list_keys
+from kvledger.mooncake.ports import free_ports
 from kvledger.mooncake.selftest import self_test
 from tests.support.hosts import Host, two_hosts, why_not
 from tests.support.processes import wait_until
@@ -54,7 +55,7 @@ def has_ipv6() -> bool:
 @pytest.fixture
 def ipv6_master() -> Iterator[str]:
     """The address of a master on the IPv6 loopback."""
-    rpc_port, metrics_port = daemon.free_ports(2)
+    rpc_port, metrics_port = free_ports(2)
     address = f"[::1]:{rpc_port}"
     master = subprocess.Popen([*daemon.master_command(rpc_port, metrics_port), "--rpc_address=::1"])
     try:

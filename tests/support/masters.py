@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from demo.children import end_session
-from kvledger.mooncake.daemon import free_ports, master_command
+from kvledger.mooncake.daemon import master_command
+from kvledger.mooncake.ports import free_ports
 from tests.support.processes import environment, wait_until
 from tests.support.programs import program
 

@@ -39,6 +39,7 @@ from kvledger.mooncake.lease_socket import (
     why_not_private,
 )
 from kvledger.mooncake.owners import CLOSE_S, Host, Owners, embedded_owners
+from kvledger.mooncake.ports import free_ports
 from kvledger.observe.faults import Faults
 
 logger = logging.getLogger(__name__)
@@ -111,18 +112,6 @@ class _Store:
 def _resident_bytes() -> int:
     pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE")
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports of 127.0.0.1 that are free now. Never 50051: engines expect the metrics of such a master at port 9003."""
-    sockets = [socket.socket(socket.AF_INET, socket.SOCK_STREAM) for _ in range(count + 1)]
-    try:
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [port for one in sockets if (port := int(one.getsockname()[1])) != 50051][:count]
-    finally:
-        for one in sockets:
-            one.close()
 
 
 def _start_master() -> tuple["subprocess.Popen[bytes]", int, int]:
