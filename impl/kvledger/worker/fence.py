@@ -1,6 +1,6 @@
 """The compute fence: a store job reads its blocks only after the forward that fills them.
 
-On CUDA an event recorded on the compute stream when the job is handed over (never the transfer thread's own stream,
+On an accelerator an event recorded on the compute stream when the job is handed over (never the transfer thread's own stream,
 which orders nothing). On CPU the forward has returned when vLLM hands the job over.
 """
 
@@ -46,8 +46,9 @@ class Fence:
 
 def record_fence(device: torch.device) -> Fence:
     """A fence behind what the calling thread's current stream holds."""
-    if device.type != "cuda":
+    if device.type == "cpu":
         return Fence(None)
-    event = torch.cuda.Event()
-    event.record(torch.cuda.current_stream(device))
+    accelerator = torch.get_device_module(device)
+    event = accelerator.Event()
+    event.record(accelerator.current_stream(device))
     return Fence(event)

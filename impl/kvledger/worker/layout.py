@@ -76,7 +76,9 @@ def _runs(layers: Sequence[LayerLayout]) -> list[_Run]:
 def _word(runs: Sequence[_Run]) -> torch.dtype:
     """The widest type in which all runs can be copied: a copy of words is ten times as fast as one of bytes."""
     places = [n for run in runs for n in (run.tensor.untyped_storage().data_ptr(), run.base, run.stride, run.size)]
-    return next(w for w in WORDS if all(n % w.itemsize == 0 for n in places))
+    # Other accelerators may have no kernels for complex128.
+    words = WORDS if runs[0].tensor.device.type in ("cpu", "cuda") else WORDS[1:]
+    return next(w for w in words if all(n % w.itemsize == 0 for n in places))
 
 
 def stacked(views: Sequence[torch.Tensor], dim: int) -> list[torch.Tensor]:

@@ -53,7 +53,11 @@ def check_round_trip(threads: TransferThreads, most_bytes: int, protocol: str, t
     """
     context, deadline = threads.store.context, time.monotonic() + timeout_s
     if context.device.type not in ("cpu", "cuda"):
-        logger.warning("kvledger rank %d: no self-test, because it cannot copy %s memory", context.rank, context.device)
+        logger.warning(
+            "kvledger rank %d: no self-test on %s; if staged transfers fail there, set transfer_mode to 'direct'",
+            context.rank,
+            context.device,
+        )
         return 0
     layouts = context.layouts.values()
     return sum(_RoundTrip(threads, layout, protocol, deadline).run(most_bytes // len(layouts)) for layout in layouts)

@@ -115,9 +115,10 @@ class TransferThreads:
 
     def _prepare(self) -> None:
         device = self._context.device
-        if device.type == "cuda":
-            torch.cuda.set_device(device)
-            torch.cuda.set_stream(torch.cuda.Stream(device))
+        if device.type not in ("cpu", "meta"):
+            accelerator = torch.get_device_module(device)
+            accelerator.set_device(device)
+            accelerator.set_stream(accelerator.Stream(device))
 
     def _breaker(self) -> Breaker:
         """One per lane that calls the store: each is used by its own thread only."""

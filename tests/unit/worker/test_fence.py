@@ -3,8 +3,9 @@
 from types import SimpleNamespace
 
 import pytest
+import torch
 
-from kvledger.worker.fence import Fence, FenceTimeoutError
+from kvledger.worker.fence import Fence, FenceTimeoutError, record_fence
 
 
 def test_that_the_device_never_passes_is_an_error_in_time():
@@ -20,3 +21,14 @@ def test_is_waited_for_until_the_device_has_passed_it():
 
 def test_without_an_event_there_is_nothing_to_wait_for():
     Fence(None).wait(0.0)
+
+
+@pytest.mark.parametrize("kind", ["cuda", "xpu"])
+def test_every_accelerator_has_a_fence_behind_its_compute_stream(kind, monkeypatch):
+    device, recorded = torch.device(kind, 1), []
+    busy = SimpleNamespace(record=recorded.append, query=lambda: False)
+    monkeypatch.setattr(f"torch.{kind}.Event", lambda: busy)
+    monkeypatch.setattr(f"torch.{kind}.current_stream", lambda of: ("stream", of))
+    with pytest.raises(FenceTimeoutError):
+        record_fence(device).wait(0.0)
+    assert recorded == [("stream", device)]

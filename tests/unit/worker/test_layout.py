@@ -150,3 +150,9 @@ def test_no_address_outside_the_pool_is_computed(block):
 def test_an_unknown_form_or_overlapping_elements_are_refused_by_layer(tensor):
     with refuses("kv_caches['odd']"):
         CacheLayout.from_tensors({"odd": tensor}, BLOCKS)
+
+
+def test_other_accelerators_than_cuda_copy_no_complex_numbers():
+    """Not every accelerator has kernels for complex128."""
+    layout = CacheLayout.from_tensors({"layer": torch.zeros(4, 64, device="meta")}, 4)
+    assert [view.dtype for view in layout._views] == [torch.int64]
