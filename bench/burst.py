@@ -59,21 +59,28 @@ def _measure(number: int, shared: int, repetitions: int) -> list[Samples]:
 
 
 def _with_lookups(options: Options) -> list[Samples]:
-    """The same bursts with each connector's defaults: every prompt is first looked up in a real store, and misses."""
+    """With each connector's defaults, so every prompt is looked up in a real store. A burst misses, and then hits."""
     numbers, rows, sent = REQUESTS[-1:] if options.quick else REQUESTS, [], 0
     shape = room_for(max(numbers), PROMPT_TOKENS, spare_blocks=SPARE_BLOCKS)
     with on_new_store(2 << 30), contextlib.ExitStack() as stack:
         engines = {side: stack.enter_context(contextlib.closing(BenchEngine(side, shape))) for side in SIDES}
         for number in numbers:
             options.say(f"  {number} requests with lookups")
-            rows.append(
-                Samples(Row(f"{number:,} new requests with lookups: all are scheduled", "ms", wanted="ratio ≥ 1"))
-            )
+            title = f"{number:,} new requests with lookups"
+            misses = Samples(Row(f"{title}: all are scheduled", "ms", wanted="ratio ≥ 1"))
+            hits = Samples(Row(f"{title} that hit: all are loaded and scheduled", "ms", wanted="ratio ≥ 1"))
+            loaded = Samples(Row(f"{title} that hit: tokens loaded", "%", "higher", "ratio ≥ 1"))
+            rows += [misses, hits, loaded]
             for order in alternating(options.repetitions(3 if number > 100 else 9, 1)):
                 prompts = [prompt_of(sent + i, PROMPT_TOKENS) for i in range(number)]
                 sent += number
                 for side in order:
-                    rows[-1].add(side, 1e3 * _seconds_to_schedule(engines[side], prompts))
+                    engine = engines[side]
+                    misses.add(side, 1e3 * _seconds_to_schedule(engine, prompts))
+                    engine.forget()
+                    before = engine.external_tokens
+                    hits.add(side, 1e3 * _seconds_to_schedule(engine, prompts))
+                    loaded.add(side, 100 * (engine.external_tokens - before) / (number * PROMPT_TOKENS))
     return rows
 
 

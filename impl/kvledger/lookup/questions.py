@@ -30,6 +30,8 @@ class Lookup:
     failed: bool = False
     elsewhere: dict[bytes, tuple[int, bool]] = field(default_factory=dict)
     """Names that the store has under other keys: in how many shards (0: as this engine has), and whether in format 1."""
+    begun: bool = False
+    """Whether the store has been asked about any of the hashes."""
     done: bool = False
     deadline: float = math.inf
     """Counted from when the store is first asked about it, or the scheduler waits for it: not while nobody does either."""

@@ -30,6 +30,8 @@ from kvledger.shutdown import shutdown_budget_s
 
 RESTARTS = 3
 """Most restarts of the thread in a row; a call that came back begins a new row."""
+BURST = 16
+"""If more lookups wait, each lookup first asks for one block. Misses then end without a question for their other blocks."""
 
 
 @dataclass(slots=True)
@@ -258,14 +260,19 @@ class LookupService:
 
     def _parts(self) -> list[tuple[Lookup, Sequence[bytes]]]:
         """The next hashes of each lookup, `chunk_blocks` in all."""
-        parts, room = [], self._chunk_blocks
+        parts, room, burst = [], self._chunk_blocks, len(self._open) > BURST
         while room > 0 and self._open:
             lookup = self._open.popleft()
-            if not lookup.done:
+            if lookup.done:
+                continue
+            if burst and not lookup.begun:
+                hashes = lookup.next(1)  # starts no deadline, because a hit now waits for a second turn
+            else:
                 self._count_down(lookup)
                 hashes = lookup.next(room)
-                parts.append((lookup, hashes))
-                room -= len(hashes)
+            lookup.begun = True
+            parts.append((lookup, hashes))
+            room -= len(hashes)
         self._asking = [lookup for lookup, _ in parts]
         return parts
 

@@ -252,3 +252,20 @@ def test_a_hit_does_not_wait_for_its_lease_and_a_failed_lease_ends_the_calls() -
     store.works.set()
     service.close(BOUND_S)
     assert store.chunks() == [HASHES[:2]]
+
+
+def test_in_a_burst_a_miss_costs_one_key_and_a_hit_keeps_its_length() -> None:
+    store = Store()
+    misses = [[bytes([request, block]) * 16 for block in range(32)] for request in range(100, 200)]
+    store.answers = {(name, 0): 0 for names in misses for name in names}
+    service = make_service(store, lambda: 0.0, chunk_blocks=64)
+    store.works.clear()
+    service.ask(HASHES[:1], "")
+    assert store.entered.wait(BOUND_S)
+    lookups = [service.ask(names, "") for names in [HASHES, *misses]]
+    store.works.set()
+    found = [service.result(lookup, BOUND_S) for lookup in lookups]
+    service.close(BOUND_S)
+    assert found == [len(HASHES), *[0] * 100]
+    assert [lookup.missed for lookup in lookups[1:]] == [names[0] for names in misses]
+    assert (service.counters.calls, service.counters.keys) == (1 + 2, 1 + 100 + len(HASHES))
