@@ -33,9 +33,9 @@ class KnownHashes:
         """Forget everything (cache reset)."""
         self._young, self._old = set(), set()
 
-    def any_of(self, names: Collection[bytes]) -> bool:
-        """Whether any of them is believed stored."""
-        return not (self._young.isdisjoint(names) and self._old.isdisjoint(names))
+    def among(self, names: Collection[bytes]) -> set[bytes]:
+        """The names that are believed stored."""
+        return self._young.intersection(names) | self._old.intersection(names)
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._young | self._old)

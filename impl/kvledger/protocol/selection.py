@@ -10,6 +10,7 @@ import enum
 from collections import Counter
 from collections.abc import Sequence
 from itertools import compress
+from operator import not_
 
 from kvledger.protocol.jobs import NO_BLOCK
 from kvledger.protocol.known import KnownHashes
@@ -69,14 +70,22 @@ class Selection:
         self, tracker: Tracker, run: range, blocks: Sequence[int], names: Sequence[bytes], now: float
     ) -> Chosen:
         """The usual case of `choose`: the budget has room for the whole run, so no block depends on the blocks before it."""
-        if NO_BLOCK not in blocks and self.storing.isdisjoint(names) and not self.known.any_of(names):
-            return run, blocks, names
-        reasons = list(map(self._redundant, blocks, names))
-        self.declined.update(filter(None, reasons))
-        in_flight, later = Decline.IN_FLIGHT, now + self._retry_backoff_s
-        tracker.retry = {i: later for i, reason in enumerate(reasons, run.start) if reason is in_flight}
-        new = [reason is None for reason in reasons]
-        return list(compress(run, new)), list(compress(blocks, new)), list(compress(names, new))
+        chosen: Chosen = run, blocks, names
+        if NO_BLOCK in blocks:
+            chosen = self._decline(Decline.GONE, chosen, [block != NO_BLOCK for block in blocks])
+        if known := self.known.among(chosen[2]):
+            chosen = self._decline(Decline.KNOWN, chosen, [name not in known for name in chosen[2]])
+        if in_flight := self.storing.intersection(chosen[2]):
+            stays = [name not in in_flight for name in chosen[2]]
+            tracker.retry = dict.fromkeys(compress(chosen[0], map(not_, stays)), now + self._retry_backoff_s)
+            chosen = self._decline(Decline.IN_FLIGHT, chosen, stays)
+        return chosen
+
+    def _decline(self, reason: Decline, chosen: Chosen, stays: list[bool]) -> Chosen:
+        """The blocks that stay. Counts the other blocks."""
+        self.declined[reason] += stays.count(False)
+        indices, blocks, names = chosen
+        return list(compress(indices, stays)), list(compress(blocks, stays)), list(compress(names, stays))
 
     def _candidates(self, tracker: Tracker, storable: int, now: float) -> list[int]:
         """Indices to look at: due retries, then from the frontier on; `storable` can shrink below both (failed load)."""

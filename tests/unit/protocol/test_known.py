@@ -33,11 +33,11 @@ def test_one_place_is_one_hash():
     assert set(known) == {b"b"}
 
 
-def test_any_of_finds_what_is_in_either_half():
+def test_among_finds_what_is_in_either_half():
     known = make_known(b"a", b"b", capacity=4)
     known.add([b"c"])
-    assert all(known.any_of([b"x", h]) for h in (b"a", b"b", b"c"))
-    assert not known.any_of([b"x", b"y"])
+    assert all(known.among([b"x", h]) == {h} for h in (b"a", b"b", b"c"))
+    assert not known.among([b"x", b"y"])
 
 
 def test_a_discarded_hash_is_gone_and_an_unknown_one_is_no_error():
