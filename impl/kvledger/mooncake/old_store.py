@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 
+from kvledger.background import call_in_thread
 from kvledger.errors import KvledgerError
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, describe, is_indeterminate, is_store_down
@@ -62,17 +63,10 @@ class OldStore:
         return self._ask(question) if self._usable else None
 
     def _ask(self, question: Question) -> list[int] | None:
-        client, answer = self._client, Future[list[int]]()
+        client = self._client
         if client is None:
             return None
-
-        def call() -> None:
-            try:
-                answer.set_result(question(client))
-            except Exception as error:  # noqa: BLE001 - the caller counts it
-                answer.set_exception(error)
-
-        threading.Thread(target=call, name="kvledger-old-store-call", daemon=True).start()
+        answer = call_in_thread("kvledger-old-store-call", lambda: question(client))
         try:
             codes = answer.result(self._wait_s)
         except TimeoutError:

@@ -6,15 +6,15 @@ The KV cache must have its final memory, and no job or forward may run meanwhile
 
 import logging
 import secrets
-import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from contextlib import contextmanager
 
 import numpy as np
 import torch
 
+from kvledger.background import call_in_thread
 from kvledger.config import Settings
 from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code, describe, is_final, is_missing, is_no_space
@@ -173,18 +173,12 @@ class _RoundTrip:
 
     def _call(self, step: str, call: Callable[[], list[int]]) -> list[int]:
         """Call the store in another thread, because a call may never return. That thread keeps the memory alive."""
-        answer: Future[list[int]] = Future()
-
-        def run() -> None:
-            try:
-                answer.set_result(call())
-            except Exception as error:  # noqa: BLE001 - the client may raise anything; `result` raises the failure
-                answer.set_exception(self._failure(step, None, f"{error!r:.300}; {UNREACHABLE}"))
-
-        threading.Thread(target=run, name="kvledger-selftest", daemon=True).start()
+        answer = call_in_thread("kvledger-selftest", call)
         # After a timeout, `remove` still gets a second.
         if not wait([answer], max(1.0, self._deadline - time.monotonic())).done:
             raise self._failure(step, None, f"no answer in time; {UNREACHABLE}")
+        if (error := answer.exception()) is not None:
+            raise self._failure(step, None, f"{error!r:.300}; {UNREACHABLE}") from error
         return answer.result()
 
     def _objects(self, slot: Slot) -> torch.Tensor:
