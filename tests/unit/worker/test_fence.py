@@ -25,7 +25,7 @@ def test_without_an_event_there_is_nothing_to_wait_for():
 
 @pytest.mark.parametrize("kind", ["cuda", "xpu"])
 def test_every_accelerator_has_a_fence_behind_its_compute_stream(kind, monkeypatch):
-    device, recorded = torch.device(kind, 1), []
+    device, recorded = torch.device(kind, 1), list[object]()
     busy = SimpleNamespace(record=recorded.append, query=lambda: False)
     monkeypatch.setattr(f"torch.{kind}.Event", lambda: busy)
     monkeypatch.setattr(f"torch.{kind}.current_stream", lambda of: ("stream", of))
