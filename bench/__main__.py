@@ -26,7 +26,7 @@ BENCHMARKS = {
     "checksum": "kvledger with and (column raw) without checksums: puts, gets, first token of a hit, CPU in the checksum",
     "replay": "a published request trace (--trace): hits by store size, time, cost when nothing hits",
 }
-REQUESTS, QUICK_REQUESTS = 800, 50
+REQUESTS, QUICK_REQUESTS = 2000, 50
 REMOVED = ("objects", "observing", "prefill", "rank", "slow_stores")
 """Benchmarks of earlier releases. Their names are accepted, and nothing is measured."""
 

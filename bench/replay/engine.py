@@ -16,6 +16,7 @@ from vllm.v1.request import Request
 from bench.connectors import CONNECTORS, extra_config
 from bench.engine import BOUND_S, IDLE_STEP_S, shut_down
 from bench.harness import KVLEDGER, RAW
+from bench.replay.empty import EmptyConnector
 from bench.replay.trace import BLOCK_TOKENS, Arrival
 from kvledger_conformance.engine import compat, hooks
 
@@ -82,7 +83,7 @@ class ReplayEngine:
         self._hasher = compat.make_hasher(BLOCK)
         self._ids = map(str, itertools.count())
         self._not_begun: set[str] = set()
-        module, name = CONNECTORS.get(side, CONNECTORS[KVLEDGER])
+        module, name = CONNECTORS.get(side, (EmptyConnector.__module__, EmptyConnector.__name__))
         # Nothing is computed here, which is faster than any load.
         extra = extra_config(side, **({"decline_slow_loads": False} if side == KVLEDGER else {}))
         config = compat.make_config(shape, name, module, extra)

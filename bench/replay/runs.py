@@ -11,6 +11,7 @@ from dataclasses import asdict, replace
 from bench.connectors import on_store
 from bench.harness import RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
 from bench.replay import caches, store
+from bench.replay.empty import EMPTY
 from bench.replay.engine import REAL_BLOCK_BYTES, Layout, ReplayEngine, Tally
 from bench.replay.trace import Arrival, Trace
 from bench.stores import counted, installed
@@ -20,7 +21,7 @@ from kvledger.mooncake.installed import import_store
 from kvledger.mooncake.selftest import MARK
 
 LAYERS_FIRST, BLOCKS_FIRST = Layout(), Layout(blocks_first=True)
-STORES = {LAYERS_FIRST: (3,), BLOCKS_FIRST: (6, 3, 1.5)}
+STORES = {LAYERS_FIRST: (6,), BLOCKS_FIRST: (6, 3, 1.5)}
 """A store has the bytes of the trace's different blocks, divided by this. Layers first is too slow for several sizes."""
 SAMPLE_BLOCKS = 500
 """The length of a run without hits. kvledger may pin so many blocks, so it skips no block if the store is slow."""
@@ -116,12 +117,14 @@ def replay(
 
 def _cost(arrivals: Sequence[Arrival], options: Options, found: Findings) -> None:
     title = f"{BLOCKS_FIRST.name}, no hits, steps of {1000 * FORWARD_S:g} ms"
-    longer = Samples(Row(f"{title}: longer than without a connector", "%", wanted="kvledger ≤ 1"))
+    longer = Samples(
+        Row(f"{title}: longer than without a connector (raw: an empty connector)", "%", wanted="kvledger ≤ 1")
+    )
     seconds = Samples(Row(f"{title}: time", "s"))
     for tallies in without_hits(arrivals, BLOCKS_FIRST, options.repetitions(5, 1), options, FORWARD_S):
-        for side, tally in tallies.items():
-            seconds.add(side, tally.answer_s)
-            longer.add(side, 100 * (tally.answer_s / tallies[RAW].answer_s - 1))
+        for side in (*SIDES, RAW):
+            seconds.add(side, tallies[side].answer_s)
+            longer.add(side, 100 * (tallies[EMPTY if side == RAW else side].answer_s / tallies[RAW].answer_s - 1))
     found.measures.extend([seconds.measure(), longer.measure()])
 
 
@@ -138,13 +141,13 @@ def _real_size(arrivals: Sequence[Arrival], options: Options, found: Findings) -
 def without_hits(
     arrivals: Sequence[Arrival], layout: Layout, repetitions: int, options: Options, forward_s: float = 0.0
 ) -> list[dict[str, Tally]]:
-    """Both connectors and an engine without a connector, in turn, on a store that has room for all blocks."""
+    """Both connectors, an empty connector and no connector, in turn, on a store that has room for all blocks."""
     options.say(f"  {layout.name}, no hits, blocks of {layout.block_bytes >> 10} KiB, steps of {1000 * forward_s:g} ms")
     numbers, results = itertools.count(), []
     with (
         store.running(SAMPLE_BLOCKS * layout.block_bytes * 5 // 4) as address,
         closing(store_client(address)) as client,
-        _engines([*SIDES, RAW], unshared(arrivals, numbers), layout, address) as engines,
+        _engines([*SIDES, RAW, EMPTY], unshared(arrivals, numbers), layout, address) as engines,
     ):
         for _ in range(1 + repetitions):
             sample, tallies = unshared(arrivals, numbers), {engine.side: Tally() for engine in engines}
