@@ -121,8 +121,9 @@ def test_a_store_that_does_not_answer_is_seen_while_it_lasts(seen):
     engine.add("a", PROMPT)
     engine.run(lambda: (front.value("oldest_job_age_seconds", kind="store") or 0) > 1)
     assert front.value("open_jobs", kind="store") == 1
-    assert front.value("pinned_blocks") == 0  # they are copied, so vLLM may have them
-    assert front.value("rank_jobs", rank="0", kind="store", state="copied") == 1
+    # The rank and the scheduler each send their gauges once a second, but not in the same step.
+    engine.run(lambda: front.value("rank_jobs", rank="0", kind="store", state="copied") == 1)
+    engine.run(lambda: front.value("pinned_blocks") == 0)  # they are copied, so vLLM may have them
     gate.open()
     engine.run_to_idle()
     assert front.value("pinned_blocks") == front.value("open_jobs", kind="store") == 0

@@ -125,6 +125,6 @@ def test_a_measure_runs_with_both_connectors(tmp_path: Path) -> None:
     assert run.returncode == 0, run.stderr
     values = json.loads((tmp_path / "result.json").read_text())
     assert values["configuration"]["quick"] is True
-    assert len(values["measures"]) == 36
+    assert len(values["measures"]) == 38
     assert all(m["in_tree"] > 0 and m["kvledger"] > 0 and m["ratio"] > 0 for m in values["measures"])
     assert (tmp_path / "result.md").read_text() == run.stdout
