@@ -292,3 +292,14 @@ def test_a_silent_metrics_port_costs_only_the_figures_of_the_store(seen):
         engine.serve("a", PROMPT)
     engine.assert_right()
     assert front.line() == {"missed_tokens": 16}
+
+
+def test_a_rank_tells_of_a_job_that_began_and_ended_within_one_step(seen, monkeypatch):
+    monkeypatch.setattr("kvledger.observe.meter.INTERVAL_S", 3600.0)
+    engine, front = seen()
+    side = engine.ranks[0].connector.rank_side
+    collect = side.collect
+    monkeypatch.setattr(side, "collect", lambda: side.wait_idle(30) and collect())
+    engine.serve("a", PROMPT)
+    engine.serve("b", PROMPT[::-1])
+    assert front.value("objects_total", rank="0", operation="put", code="OK") == 10

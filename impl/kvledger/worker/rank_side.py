@@ -206,6 +206,8 @@ class RankSide:
         self._drop_told("never submitted")
         self._forward = plan.forward
         self._told = {job.job_id: job for job in plan.jobs}
+        if plan.jobs:
+            self.meter.note_work()
         if any(job.kind is Kind.LOAD for job in plan.jobs):
             # vLLM asks for loads when it has launched the forward, which their blocks have no part in.
             self._before_forward = self._record_fence(self._device)
