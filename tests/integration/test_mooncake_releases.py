@@ -8,6 +8,7 @@ import pytest
 
 from kvledger.mooncake.installed import import_store
 from scripts.mooncake_release import TIMEOUT_S, WHEEL
+from tests.support.processes import environment
 
 NEWEST = "0.3.14"
 
@@ -61,7 +62,9 @@ def hide(library: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def python_with(release: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     shell = 'exports=$("$0" -m scripts.mooncake_release "$1") && eval "$exports" && shift && exec "$0" "$@"'
     command, root = ["sh", "-uc", shell, sys.executable, release, *arguments], Path(__file__).parents[2]
-    return subprocess.run(command, check=False, cwd=root, capture_output=True, text=True, timeout=TIMEOUT_S)
+    return subprocess.run(
+        command, check=False, cwd=root, env=environment(), capture_output=True, text=True, timeout=TIMEOUT_S
+    )
 
 
 def test_a_release_must_be_a_version() -> None:

@@ -39,7 +39,6 @@ def test_a_thousand_starts_and_stops_leave_nothing(tmp_path: Path) -> None:
             [sys.executable, "-m", "tests.support.starts", str(tmp_path / str(number)), str(count // PROCESSES)],
             env={**os.environ, MARK: mark, "TMPDIR": str(temporary), "PYTHONPATH": os.pathsep.join(sys.path)},
             stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
             text=True,
         )
         for number in range(PROCESSES)

@@ -3,6 +3,7 @@
 `python -m tests.support.starts FOLDER COUNT` prints what it had after each, one JSON object a line.
 """
 
+import contextlib
 import gc
 import json
 import os
@@ -22,7 +23,10 @@ def possessions() -> dict[str, int]:
     """Of this process: threads, open files and sockets, child processes, shared memory, and its own memory in KiB."""
     own = Path("/proc/self")
     status = (own / "status").read_text()
-    children = [child for task in (own / "task").iterdir() for child in (task / "children").read_text().split()]
+    children = []
+    for task in (own / "task").iterdir():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
+            children += (task / "children").read_text().split()
     return {
         "threads": len(list((own / "task").iterdir())),
         "files": len(os.listdir(own / "fd")),
