@@ -53,6 +53,7 @@ class NewUser:
             kept.pop(name, None)
         cache = os.environ.get("HF_HOME", str(Path("~/.cache/huggingface").expanduser()))
         self._environ = kept | {"HOME": str(home), "HF_HOME": cache, "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+        self._environ["KVLEDGER_EMBEDDED_DIR"] = str(home / "store")  # the default store may serve another test
         self.activate = command("python3 -m venv").partition("&&")[2].strip()
 
     def run(self, line: str, timeout_s: float) -> str:
@@ -131,7 +132,7 @@ def user(request, tmp_path: Path) -> Iterator[NewUser]:
     new = NewUser(home, source)
     yield new
     if (home / "kvledger-env/bin/kvledger").exists():
-        subprocess.run([home / "kvledger-env/bin/kvledger", "store", "stop"], check=False, timeout=60)
+        new.run("kvledger store stop || true", 60.0)
 
 
 def test_the_second_answer_comes_from_the_store(user: NewUser) -> None:

@@ -19,7 +19,8 @@ model, config, color, result = sys.argv[1:]
 llm = LLM(model, dtype="float32", block_size=32, max_model_len=128, max_num_batched_tokens=128, max_num_seqs=2,
           num_gpu_blocks_override=32, enforce_eager=True, kv_transfer_config=json.loads(config))
 prompts = [prompt(color, names=["picture-1"], words=50), prompt("red", words=50), prompt(color, words=50)]
-outputs = [llm.generate(one, SamplingParams(temperature=0, max_tokens=32, ignore_eos=True))[0] for one in prompts]
+params = SamplingParams(temperature=0, max_tokens=32, ignore_eos=True)
+outputs = [llm.generate(one, params, use_tqdm=False)[0] for one in prompts]
 pathlib.Path(result).write_text(json.dumps([(o.num_cached_tokens, list(o.outputs[0].token_ids)) for o in outputs]))
 """
 
