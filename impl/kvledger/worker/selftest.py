@@ -173,7 +173,11 @@ class _RoundTrip:
 
     def _call(self, step: str, call: Callable[[], list[int]]) -> list[int]:
         """Call the store in another thread, because a call may never return. That thread keeps the memory alive."""
-        answer = call_in_thread("kvledger-selftest", call)
+
+        def holding_memory(_owner: "_RoundTrip" = self) -> list[int]:
+            return call()  # `call` has only addresses
+
+        answer = call_in_thread("kvledger-selftest", holding_memory)
         # After a timeout, `remove` still gets a second.
         if not wait([answer], max(1.0, self._deadline - time.monotonic())).done:
             raise self._failure(step, None, f"no answer in time; {UNREACHABLE}")
