@@ -55,6 +55,7 @@ _SERVICE = re.compile(
 _PASSWORD = re.compile(r"(?<=://)[^/@\s]*(?=@)")
 _WITH_PORT = re.compile(r"^(\[.*\]|[^:]*):\d+$")
 
+_NO_PREFETCH = "a lookup starts when vLLM's scheduler first asks for the request's hit"
 _TP_SIZES = "share_tp decides what engines of other tensor parallel sizes share"
 
 # Known names that change nothing here: accepted from every source, with a line that says why.
@@ -65,8 +66,8 @@ _WITHOUT_EFFECT: Mapping[str, str] = {
     "prefill_tp_sizes": _TP_SIZES,
     "store_chunk_size": "each object holds one KV block",
     "lookup_rpc_port": "the scheduler asks the store itself, over no port",
-    "lookup_prefetch_limit": "every lookup starts when its request arrives",
-    "lookup_prefetch_ttl_s": "every lookup starts when its request arrives",
+    "lookup_prefetch_limit": _NO_PREFETCH,
+    "lookup_prefetch_ttl_s": _NO_PREFETCH,
     "custom_mem_pool": "KV blocks stay in vLLM's own memory pool",
     "enable_group_semantics": "objects are evicted one by one",
     "enable_cross_layers_blocks": "blocks lie as vLLM's kv_cache_layout says",
@@ -213,6 +214,11 @@ class Settings:
         config_values.flag,
         "also load objects that earlier releases stored, and store them again with a checksum; such objects cannot be checked",
     )
+    compression: Literal["off", "zstd"] = _setting(
+        "off",
+        config_values.choice("off", "zstd"),
+        "zstd: store bf16 KV in about 30 % less memory, without loss; costs CPU time",
+    )
     share_tp: Literal["auto", "on", "off"] = _setting(
         "auto",
         config_values.choice("auto", "on", "off"),
@@ -224,6 +230,9 @@ class Settings:
         config_values.choice("auto", "staged", "direct"),
         "staged: copy KV through staging memory; direct: the store reads and writes KV blocks itself; auto: staged; "
         "with another protocol than tcp, auto shares its objects with direct engines",
+    )
+    shared_memory: bool = _setting(
+        True, config_values.flag, "read and write the local store through shared memory instead of TCP"
     )
     staging_bytes: int = _setting(
         256 * _MIB, config_values.size(), "registered staging memory of each rank: half for stores, half for loads"
