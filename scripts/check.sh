@@ -38,7 +38,7 @@ other_releases() {
     done 3<<<"$runs"
 }
 
-# all --landing: what the last landing touches, and a part of the rest (scripts/selection.py); all --deep: everything.
+# all --ci: the fixed set, and what has changed (scripts/selection.py); all --deep: everything.
 all() {
     "$ROOT/scripts/programs.sh"
     stage "lint, format, types"
@@ -50,12 +50,12 @@ all() {
     other_releases "$1"
     stage "real engines"
     # Two at a time, each with a thread per rank: an engine computes on one core, and starts on one.
-    "$python" -m pytest -q -n 2 --dist worksteal --durations 12 "$1" -m e2e tests/e2e || (($? == 5)) # 5: none has its turn
+    "$python" -m pytest -q -n 2 --dist worksteal --durations 12 "$1" -m e2e tests/e2e
 }
 
 case "$*" in
     "") if [ -n "$vllm$mooncake" ]; then run=(interfaces); else run=(quick); fi ;;
-    --all) run=(all --landing) ;;
+    --all) run=(all --ci) ;;
     "--all --deep") run=(all --deep) ;;
     *) exec "$python" -m pytest "$@" ;;
 esac

@@ -1,16 +1,30 @@
 #!/usr/bin/env bash
 # Installs the programs that some tests need and PyPI does not have. The quick tests need none of them.
 # Usage: scripts/programs.sh     (`./dev setup` and `./dev test --all`)
-# Needs: micromamba. Without micromamba the tests take the programs from PATH, or are skipped.
+# Needs: micromamba, and apt-get for the browser. Without a program its tests are skipped; in CI they fail.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-readonly PACKAGES=(kubernetes-helm=4.2.0 docker-compose=5.5.1 etcd=3.4.16)
-readonly PROGRAMS=(helm docker-compose etcd etcdctl)
+readonly PACKAGES=(kubernetes-helm=4.2.0 docker-compose=5.5.1 etcd=3.4.16 actionlint=1.7.12)
+readonly PROGRAMS=(helm docker-compose etcd etcdctl actionlint)
 readonly FOLDER="$VENV/programs"
+
+# The timeline page is tested in a real browser.
+install_browser() {
+    local name root=()
+    for name in chromium chromium-browser google-chrome; do
+        if command -v "$name" >/dev/null; then return; fi
+    done
+    if [ "$(id -u)" != 0 ]; then root=(sudo -n); fi
+    say "installing the system package chromium"
+    { timeout 300 "${root[@]}" apt-get update -q && timeout 900 "${root[@]}" env DEBIAN_FRONTEND=noninteractive \
+        apt-get install -y -q --no-install-recommends chromium; } >"$ROOT/.cache/browser.log" 2>&1 ||
+        say "no browser was installed (see .cache/browser.log); the tests of the timeline page need chromium or google-chrome"
+}
 
 exec 9>"$FOLDER.lock"
 flock --timeout 900 9
+install_browser
 if [ "$(cat "$FOLDER/.installed" 2>/dev/null)" = "${PACKAGES[*]}" ]; then exit; fi
 if ! command -v micromamba >/dev/null; then
     say "micromamba is missing, so tests are skipped if they need a program that is not on PATH: ${PROGRAMS[*]}"

@@ -6,13 +6,13 @@ import contextlib
 import json
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from scripts.selection import Landing, landing
+from scripts.selection import changed_files
 
 ROOT = Path(__file__).resolve().parent.parent
 MARKED_FOLDERS = ("e2e", "integration", "gpu")
@@ -48,10 +48,13 @@ CHOICES = {
     "main_job": {"tests/e2e/test_demo.py": r"::test_main_job\["},
 }
 """Markers that follow from names, in the form of QUICK. `scripts/selection.py` says which release runs which marker."""
-ALWAYS = ("tests/integration/test_contract.py",)
-"""Tests that CI runs after every landing, beside the quick ones."""
-IN_TURN = ("tests/e2e/", "tests/proof/test_wrong.py")
-"""Tests that take minutes. CI runs them when they have their turn, like those with the marker `deep`, whatever has changed."""
+LONG = ("tests/e2e/", "tests/proof/test_wrong.py")
+"""Tests that take minutes. Like those with the marker `deep`, CI runs them only if their file has changed."""
+FIXED = {
+    "tests/e2e/test_new_user.py": r"::test_\w+\[wheel\]",
+    "tests/e2e/test_restart.py": "",
+}
+"""Long tests that CI runs every time, in the form of QUICK. The first follows the README's install lines."""
 OUTCOMES = ("passed", "failed", "error", "skipped", "xfailed", "xpassed")
 LEFT_OUT = pytest.StashKey[list[str]]()
 
@@ -67,7 +70,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--json", type=Path, metavar="FILE", help="write the number of tests by outcome there")
     parser.addoption("--deep", action="store_true", help="deep tests, too")
     parser.addoption(
-        "--landing", action="store_true", help="as CI: what the last landing touches, and a part of the rest"
+        "--ci", "--landing", action="store_true", help="as CI: the fixed set, and long tests whose file has changed"
     )
 
 
@@ -84,14 +87,9 @@ def is_in(choice: dict[str, str], name: str) -> bool:
     return any(name.startswith(start) and re.match(rest, name.removeprefix(start)) for start, rest in choice.items())
 
 
-def runs(name: str, *, deep: bool, after: Landing) -> bool:
-    """Whether CI runs a test after a landing."""
-    file = name.partition("::")[0]
-    if deep or file == "tests/e2e/test_demo.py":  # together these tests take too long for one landing
-        return after.has_turn(name)
-    if is_in(QUICK, name) or name.startswith(ALWAYS):
-        return True
-    return after.has_turn(file) or (after.touches(file) and not name.startswith(IN_TURN))
+def runs(name: str, *, deep: bool, changed: Collection[str]) -> bool:
+    """Whether CI runs a test."""
+    return not (deep or name.startswith(LONG)) or is_in(FIXED, name) or name.partition("::")[0] in changed
 
 
 @pytest.hookimpl(wrapper=True)
@@ -105,9 +103,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             if is_in(choice, item.nodeid):
                 item.add_marker(marker)
     yield
-    if config.option.landing:
-        after = landing()
-        chosen = [i for i in items if runs(i.nodeid, deep=i.get_closest_marker("deep") is not None, after=after)]
+    if config.option.ci:
+        changed = changed_files()
+        chosen = [i for i in items if runs(i.nodeid, deep=i.get_closest_marker("deep") is not None, changed=changed)]
         config.stash[LEFT_OUT] = [item.nodeid for item in items if item not in chosen]
         items[:] = chosen
     elif not config.option.deep and "deep" not in config.option.markexpr:
@@ -130,7 +128,7 @@ def pytest_testnodedown(node: Any) -> None:
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int, config: pytest.Config) -> None:
     if left_out := config.stash.get(LEFT_OUT, []):
         files = Counter(name.partition("::")[0] for name in left_out)
-        terminalreporter.section("left out until another landing; `./dev test --all --deep` runs them")
+        terminalreporter.section("long tests that did not run; `./dev test --all --deep` runs them")
         terminalreporter.write_line(", ".join(f"{file} ({count})" for file, count in files.items()))
     if path := config.getoption("--json"):
         counts = {outcome: len(terminalreporter.stats.get(outcome, [])) for outcome in OUTCOMES}

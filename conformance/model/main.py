@@ -6,19 +6,19 @@ import json
 import resource
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from conformance.model import lint, manifest, readme, story, timeline
 from conformance.model.manifest import Check
 from conformance.tla import java, tlc, value
-from scripts.selection import Landing, landing
+from scripts.selection import changed_files
 
 JOBS = 2
 TIMEOUT_S, DEEP_TIMEOUT_S = 420.0, 5400.0
 SHORT_STATES = 30_000
-SMALL = "MC"
-"""The model that always runs."""
+CORE = "MC"
+"""CI runs this model and its mutants every time."""
 EXPECTED = {
     "pass": ({"pass"}, "no error"),
     "violated": ({"invariant", "property"}, "{} to fail"),
@@ -27,7 +27,7 @@ EXPECTED = {
 }
 """By what a check expects: the results of TLC that are right, and what they are called."""
 EXAMPLE = """examples:
-  ./dev spec                      the set that CI runs
+  ./dev spec                      all but the long models
   ./dev spec MC                   one model
   ./dev spec no-pins              one mutant, with its counterexample as a story
   ./dev spec --deep --json out.json
@@ -47,11 +47,11 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
         formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False,
     )  # fmt: skip
     p.add_argument(
-        "names", nargs="*", metavar="MODEL", help="models, reach checks or mutants; default: all that CI runs"
+        "names", nargs="*", metavar="MODEL", help="models, reach checks or mutants; default: all but the long ones"
     )
     p.add_argument("--deep", action="store_true", help="also the long models")
     p.add_argument(
-        "--landing", action="store_true", help="as CI: what the last landing touches, and a part of the rest"
+        "--ci", "--landing", action="store_true", help="as CI: the fixed set, and checks whose files have changed"
     )
     p.add_argument("--json", type=Path, metavar="FILE", help="write the results there")
     p.add_argument(
@@ -78,16 +78,18 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
     unknown = set(names) - {c.name for c in checks}
     if unknown:
         p.error(f"no model, reach check or mutant is named {', '.join(sorted(unknown))}. See: ./dev spec --list")
-    if options.landing and not names:
-        after, kept = landing(), manifest.counts()
-        return options, [c for c in checks if runs(c, after, kept.get(c.counted(), {}).get("distinct", 0))]
+    if options.ci and not names:
+        return options, [c for c in checks if runs(c, changed_files())]
     return options, [c for c in checks if (c.name in names if names else options.deep or not c.deep)]
 
 
-def runs(check: Check, after: Landing, states: int) -> bool:
-    """Whether CI runs a check after a landing: one model always, large models and mutants in turn, the rest if touched, too."""
-    only_in_turn = check.deep or check.traces > 0 or states > SHORT_STATES or check.kind == "mutant"
-    return check.name == SMALL or after.has_turn(check.name) or (after.touches("spec/") and not only_in_turn)
+def runs(check: Check, changed: Collection[str]) -> bool:
+    """Whether CI runs a check. All checks share the modules, but a change there does not start the long ones."""
+    spec = {Path(file).name for file in changed if file.startswith("spec/") and not file.endswith(".md")}
+    fixed = check.name == CORE or check.base == "Canary" or (check.kind == "mutant" and check.base == CORE)
+    if check.deep:
+        return f"{check.name}.cfg" in spec
+    return fixed or f"{check.base}.cfg" in spec or any(not name.endswith(".cfg") for name in spec)
 
 
 def figures(check: Check, run: tlc.Run) -> dict[str, int]:
@@ -233,8 +235,8 @@ def run_all(todo: list[Check], options: argparse.Namespace, jar: str) -> int:
         draw(done[0][0], done[0][1], options.timeline)
     everything = manifest.load()
     left_out = [c for c in everything if c not in todo]
-    if options.landing and left_out:
-        print(f"left out until another landing; ./dev spec --deep runs them: {' '.join(c.name for c in left_out)}")
+    if options.ci and left_out:
+        print(f"{len(left_out)} checks did not run, and their files are unchanged; ./dev spec --deep runs them")
     can_tell = all(c.deep or c.kind != "reach" for c in left_out)  # an action is dead if no reachability check takes it
     complaints = lint.complaints(everything, done) if can_tell else []
     for line in complaints:

@@ -2,20 +2,18 @@
 
 import contextlib
 import json
-import shutil
 import subprocess
-import sys
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import pytest
 import yaml
 
 from demo.children import end_session
 from demo.serving import Served, free_port
+from tests.support.programs import program
 
 
 class Prometheus:
@@ -34,18 +32,10 @@ class Prometheus:
         return [float(series["value"][1]) for series in self.ask("query", query=expression)["result"]]
 
 
-def program_of_prometheus(name: str) -> str:
-    """Where it is: on PATH, or where `./dev setup` has put it. Without it the test is skipped."""
-    found = shutil.which(name) or shutil.which(name, path=str(Path(sys.executable).parent))
-    if found is None:
-        pytest.skip(f"{name} is not installed (Debian, Ubuntu: the package prometheus)")
-    return found
-
-
 @contextlib.contextmanager
 def scraping(served: Served, rules: Path, folder: Path) -> Iterator[Prometheus]:
     """Scrapes once a second."""
-    program = program_of_prometheus("prometheus")
+    server = program("prometheus")
     target = served.url.removeprefix("http://")
     config = {
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
@@ -54,7 +44,7 @@ def scraping(served: Served, rules: Path, folder: Path) -> Iterator[Prometheus]:
     }
     (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
     address = f"127.0.0.1:{free_port()}"
-    command = [program, f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data"]
+    command = [server, f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data"]
     with open(folder / "prometheus.log", "wb") as log:
         process = subprocess.Popen(
             [*command, f"--web.listen-address={address}"], stdout=log, stderr=log, start_new_session=True

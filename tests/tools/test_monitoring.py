@@ -18,7 +18,7 @@ from vllm.v1.metrics.loggers import PrometheusStatLogger
 from kvledger.observe.metrics import METRICS, PREFIX
 from kvledger.plugin import NAME, register
 from kvledger_conformance.engine.compat import Shape, make_config
-from tests.support.scraping import program_of_prometheus
+from tests.support.programs import program
 from tests.tools.test_references import anchors
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -105,7 +105,7 @@ ILL = {
 
 def promtool(*arguments: str | Path) -> str:
     """Its output; the test fails with it."""
-    command = [program_of_prometheus("promtool"), *arguments]
+    command = [program("promtool"), *arguments]
     run = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
     assert run.returncode == 0, run.stdout + run.stderr
     return run.stdout

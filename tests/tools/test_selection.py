@@ -1,6 +1,5 @@
-"""What CI runs after a landing: all that the landing touches, and in a few landings everything."""
+"""What CI runs: a fixed set, and each long check whose file has changed."""
 
-import ast
 import os
 import re
 import subprocess
@@ -11,134 +10,113 @@ import pytest
 from conformance.model import main, manifest
 from kvledger import releases
 from scripts import selection
-from scripts.selection import DAY_S, PARTS, Landing
 from tests import conftest
+from tests.support.programs import VENV, program
 
 ROOT = Path(__file__).resolve().parents[2]
-TOURS = "tests/refinement/test_tours.py"
-NOTHING: frozenset[str] = frozenset()
-NOON = 1_800_000_000
 
 
-def git(folder: Path, *arguments: str, at: int = NOON) -> None:
+def git(folder, *arguments):
     who = {f"GIT_{role}_{fact}": "x@example.org" for role in ("AUTHOR", "COMMITTER") for fact in ("NAME", "EMAIL")}
-    when = {"GIT_AUTHOR_DATE": f"{at} +0000", "GIT_COMMITTER_DATE": f"{at} +0000"}
-    subprocess.run(["git", "-C", str(folder), *arguments], check=True, env={**os.environ, **who, **when}, timeout=60)
+    subprocess.run(["git", "-C", str(folder), *arguments], check=True, env={**os.environ, **who}, timeout=60)
 
 
-def land(folder: Path, file: str, *, at: int, commits: int = 1) -> None:
-    """Some commits in a row, minutes apart."""
-    for number in range(commits):
-        (folder / file).parent.mkdir(parents=True, exist_ok=True)
-        (folder / file).write_text(f"{at} {number}")
-        git(folder, "add", ".")
-        git(folder, "commit", "--quiet", "--message", "x", at=at + number * 600)
+def commit(folder, file, text="x"):
+    (folder / file).parent.mkdir(parents=True, exist_ok=True)
+    (folder / file).write_text(text)
+    git(folder, "add", ".")
+    git(folder, "commit", "--quiet", "--message", "x")
+
+
+def changed(folder):
+    return selection.changed_files.__wrapped__(folder)
 
 
 @pytest.fixture
-def repository(tmp_path: Path) -> Path:
-    """One landing, a week ago."""
+def repository(tmp_path):
     git(tmp_path, "init", "--quiet")
-    land(tmp_path, "spec/MC.tla", at=NOON - 7 * DAY_S)
+    commit(tmp_path, "before.py")
+    commit(tmp_path, selection.CHECKED)
     return tmp_path
 
 
-def test_landings_in_a_row_check_everything_however_many_commits_they_have(repository: Path) -> None:
-    after = []
-    for number, commits in zip(range(PARTS), (5, 1, 10, 5, 2, 3, 5, 1), strict=False):
-        land(repository, "a.py", at=NOON + number * DAY_S // 2, commits=commits)
-        after.append(selection.landing(repository))
-    deep = [f"tests/e2e/test_families.py::test_family[{number}]" for number in range(50)]
-    assert [name for name in deep if not any(conftest.runs(name, deep=True, after=one) for one in after)] == []
-    checks = manifest.load()
-    assert [c.name for c in checks if not any(main.runs(c, one, states=10**6) for one in after)] == []
-    assert not all(conftest.runs(name, deep=True, after=after[0]) for name in deep)
-
-
-def test_all_commits_of_a_landing_are_seen_and_what_is_not_committed(repository: Path) -> None:
-    land(repository, "impl/kvledger/protocol/ledger.py", at=NOON)
-    land(repository, "docs/limits.md", at=NOON + 3600)
+def test_a_file_counts_as_changed_until_somebody_notes_a_run(repository):
+    commit(repository, "tests/e2e/test_a.py")
+    commit(repository, "spec/MC.cfg")
+    assert changed(repository) == {"tests/e2e/test_a.py", "spec/MC.cfg"}
+    commit(repository, selection.CHECKED, "a later run")
     (repository / "new.py").touch()
-    assert selection.landing(repository).changed == frozenset(
-        {"impl/kvledger/protocol/ledger.py", "docs/limits.md", "new.py"}
-    )
+    assert changed(repository) == {"new.py"}
 
 
-def test_without_a_history_everything_counts_as_changed(repository: Path, tmp_path_factory) -> None:
-    land(repository, "docs/limits.md", at=NOON)
-    assert not selection.landing(repository).touches(TOURS)
+def test_a_copy_without_the_history_is_refused(repository, tmp_path_factory):
+    commit(repository, "tests/e2e/test_a.py")
     shallow = tmp_path_factory.mktemp("shallow")
     git(shallow, "clone", "--quiet", "--depth", "1", repository.as_uri(), ".")
     for copy in (shallow, tmp_path_factory.mktemp("no-repository")):
-        assert selection.landing(copy).changed is None
-        assert selection.landing(copy).touches(TOURS)
+        with pytest.raises(SystemExit, match="unshallow"):
+            changed(copy)
 
 
 @pytest.mark.parametrize(
-    ("changed", "checks", "touched"),
+    ("name", "deep", "always"),
     [
-        ("impl/kvledger/protocol/ledger.py", TOURS, True),
-        ("impl/kvledger/protocol/ledger.py", "tests/proof/test_prove.py", False),
-        ("impl/kvledger/protocol/ledger.py", "spec/", False),
-        ("spec/MooncakeStore.tla", TOURS, True),
-        ("spec/MooncakeStore.tla", "tests/proof/test_prove.py", False),
-        ("spec/MooncakeStoreInd.tla", "tests/proof/test_prove.py", True),
-        ("spec/MooncakeStore.tla", "spec/", True),
-        ("docs/limits.md", TOURS, False),
-        ("docs/limits.md", "tests/tools/test_references.py", True),
-        ("pyproject.toml", "tests/proof/test_prove.py", True),
-        ("a-new-folder/file.txt", TOURS, True),
+        ("tests/integration/test_hits.py::test_x", False, True),
+        ("tests/integration/test_hits.py::test_x", True, False),
+        ("tests/e2e/test_served.py::test_x", False, False),
+        ("tests/e2e/test_new_user.py::test_the_second_answer_comes_from_the_store[wheel]", True, True),
     ],
 )
-def test_what_a_change_touches(changed: str, checks: str, touched: bool) -> None:
-    assert Landing(0, frozenset({changed})).touches(checks) == touched
+def test_a_test_runs_if_it_is_fixed_or_its_file_has_changed(name, deep, always):
+    assert conftest.runs(name, deep=deep, changed={"README.md"}) == always
+    assert conftest.runs(name, deep=deep, changed={name.partition("::")[0]})
 
 
-def test_some_tests_run_after_every_landing() -> None:
-    names = (
-        "tests/unit/protocol/test_ledger.py::test_x",
-        "tests/integration/test_contract.py::test_x",
-    )
-    for number in range(PARTS):
-        assert all(conftest.runs(name, deep=False, after=Landing(number, NOTHING)) for name in names)
-        assert any(main.runs(c, Landing(number, NOTHING), states=10**6) for c in manifest.load() if c.name == "MC")
+def test_a_model_runs_if_it_is_fixed_or_its_file_has_changed():
+    checks = manifest.load()
+
+    def chosen(*files):
+        return {check.name for check in checks if main.runs(check, files)}
+
+    assert {"MC", "no-pins"} <= chosen() == chosen("spec/README.md", "impl/kvledger/keys.py")
+    assert {"MCLoad"} <= chosen("spec/models/MCLoad.cfg") - chosen()
+    assert chosen("spec/MooncakeStore.tla") == {check.name for check in checks if not check.deep}
+    long = next(check.name for check in checks if check.deep and check.base == check.name)
+    assert long in chosen(f"spec/models/{long}.cfg")
 
 
-def test_the_newest_releases_run_always_and_every_supported_vllm_in_turn() -> None:
-    landings = [{run[1]: run[2] for run in selection.other_releases(Landing(n, NOTHING))} for n in range(PARTS)]
+def test_every_supported_release_runs_every_time():
+    runs = {release: markers for _, release, markers in selection.other_releases(deep=False)}
     (_, installed), (_, beyond) = releases.VLLM
     supported = [f"0.{minor}.0" for minor in range(installed + 1, beyond)]
-    assert (
-        set().union(*landings) == {run[1] for run in selection.other_releases(None)} == {*supported, selection.MOONCAKE}
-    )
-    for runs in landings:
-        assert len(runs) == 3
-        assert "main_job" in runs[supported[-1]]
-        assert set(" or ".join(runs.values()).split(" or ")) <= conftest.CHOICES.keys()
+    assert runs.keys() == {*supported, selection.MOONCAKE}
+    assert "main_job" in runs[supported[-1]]
+    assert set(" or ".join(runs.values()).split(" or ")) <= conftest.CHOICES.keys()
 
 
 def test_what_always_runs_exists() -> None:
     for start in (
-        *conftest.ALWAYS,
-        *("".join(pair) for choice in conftest.CHOICES.values() for pair in choice.items()),
+        *("".join(pair) for choice in (conftest.FIXED, *conftest.CHOICES.values()) for pair in choice.items()),
     ):
         file, _, name = start.partition("::")
         assert list(ROOT.glob(f"{file}*"))
         assert not name or f"def {re.split(r'[^a-z_]', name)[0]}" in (ROOT / file).read_text(encoding="utf-8")
 
 
-def test_the_proof_is_about_one_file() -> None:
-    (extended,) = re.findall(r"^EXTENDS (.+)", (ROOT / "spec/MooncakeStoreInd.tla").read_text(encoding="utf-8"), re.M)
-    assert not {f"{name}.tla" for name in extended.split(", ")} & {file.name for file in (ROOT / "spec").rglob("*.tla")}
+@pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])
+def test_a_missing_program_fails_in_ci_and_skips_elsewhere(ci, outcome, monkeypatch):
+    monkeypatch.setenv("CI", ci)
+    with pytest.raises((pytest.fail.Exception, pytest.skip.Exception)) as raised:
+        program("no-such-program")
+    assert raised.type is outcome
 
 
-@pytest.mark.parametrize("start", ["spec/", "tests/proof/"])
-def test_a_check_that_needs_little_imports_nothing_else(start: str) -> None:
-    """Else a change of that would be missed."""
-    allowed = (*selection.NEEDS[start], *selection.ABOUT_ALL)
-    own = {path.name for path in ROOT.iterdir() if path.is_dir()} | {"kvledger", "kvledger_conformance"}
-    for file in (file for folder in selection.NEEDS[start] for file in (ROOT / folder).rglob("*.py")):
-        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
-            if isinstance(node, ast.ImportFrom) and node.module and node.module.partition(".")[0] in own:
-                imported = [f"{node.module}.{alias.name}".replace(".", "/") + "/" for alias in node.names]
-                assert all(name.startswith(allowed) for name in imported), (file, imported)
+def test_actionlint_accepts_the_workflow_and_refuses_a_wrong_one(tmp_path):
+    def lint(file):
+        command = [program("actionlint"), f"-shellcheck={VENV / 'bin' / 'shellcheck'}", str(file)]
+        return subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
+
+    workflow, wrong = ROOT / ".github/workflows/ci.yml", tmp_path / "wrong.yml"
+    assert (ran := lint(workflow)).returncode == 0, ran.stdout
+    wrong.write_text(workflow.read_text().replace("github.event_name", "github.no_such_name"))
+    assert "no_such_name" in lint(wrong).stdout

@@ -4,7 +4,6 @@ import html
 import json
 import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ from kvledger.cli import recorded
 from kvledger.cli.app import app
 from kvledger.cli.timeline import Held, Timeline, from_json, read
 from kvledger.errors import NotATraceError
+from tests.support.programs import program
 
 RECORDING = Path(__file__).parents[3] / "conformance" / "recordings" / "rejected" / "early-release.jsonl.gz"
 A, B = ("owned", "block 1", "A"), ("owned", "block 1", "B")
@@ -55,11 +55,11 @@ def test_the_command_draws_a_recording_and_says_what_is_broken(tmp_path):
 
 def browse(page: Path, folder: Path) -> tuple[str, list[str]]:
     """The document as a browser leaves it, and its console."""
-    browser = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
-    if browser is None:
-        pytest.skip("no chromium is installed")
+    browser = program("chromium", "chromium-browser", "google-chrome")
     command = [
         browser, "--headless", "--disable-gpu", *(["--no-sandbox"] if os.geteuid() == 0 else []),
+        "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync",
+        "--host-resolver-rules=MAP * ~NOTFOUND",
         f"--user-data-dir={folder}", "--enable-logging=stderr",
         "--run-all-compositor-stages-before-draw", "--virtual-time-budget=5000", "--dump-dom", page.as_uri(),
     ]  # fmt: skip

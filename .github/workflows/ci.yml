@@ -1,0 +1,46 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 3 * * 0"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    env:
+      DEEP: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the choice of checks and the tests of earlier releases read the history
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Put micromamba on PATH
+        run: dirname "$MAMBA_EXE" >>"$GITHUB_PATH"
+      - name: The fixed set, and what has changed
+        if: env.DEEP != 'true'
+        timeout-minutes: 90
+        run: bash .ci/run
+      - name: Fetch the current official TLC
+        if: env.DEEP == 'true'
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          read -r tag digest < <(gh api repos/tlaplus/tlaplus/releases --jq \
+            '.[0] | "\(.tag_name) \(.assets[] | select(.name == "tla2tools.jar") | .digest)"')
+          scripts/fetch-tlatools.sh "${tag#v}" "${digest#sha256:}" "$RUNNER_TEMP/tla2tools.jar"
+          echo "TLA2TOOLS_JAR=$RUNNER_TEMP/tla2tools.jar" >>"$GITHUB_ENV"
+      - name: Everything
+        if: env.DEEP == 'true'
+        run: ./dev test --all --deep
