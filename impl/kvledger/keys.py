@@ -13,9 +13,21 @@ import hashlib
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple, TypeVar
 
-FORMATS = {"kvl1": 1, "kvl2": 2}
-"""How a key begins. Objects of format 2 have a trailer that binds them to their key (`worker/checksum.py`)."""
+T = TypeVar("T")
+
+UNCHECKED, RETIRED, CHECKED = 0, 1, 2
+"""The formats of objects. Only format 2 has a trailer that binds an object to its key (`worker/checksum.py`).
+
+`integrity: off` writes format 0. No engine writes format 1 any more, and a loaded block of format 1 is stored again.
+"""
+
+READS = {UNCHECKED: (UNCHECKED, RETIRED), RETIRED: (RETIRED,), CHECKED: (CHECKED, RETIRED)}
+"""For each format: the formats that an engine which writes this format can read. Its own format comes first."""
+
+FORMATS = {f"kvl{number}": number for number in READS}
+"""How a key begins."""
 
 
 def old_key(key: str) -> str:
@@ -75,6 +87,31 @@ class Heads:
         return found
 
 
+class Form(NamedTuple):
+    """The form in which a block is stored. A block has other keys in each form."""
+
+    format: int = CHECKED
+    of: int = 0
+    """In how many shards the writer has divided the heads. 0: as this engine divides them."""
+
+    def keys(self, space: "KeySpace", names: Iterable[bytes], *, shard: int, epoch: str) -> list[str]:
+        """The key of one shard of each block."""
+        divided = f"of{self.of or space.heads.shards}" if space.heads is not None else ""
+        start = f"kvl{self.format}@{space.name(epoch)}@r{shard}{divided}@g"
+        if space.group is None:
+            return [f"{start}{name[-1]}@{name[:-1].hex()}" for name in names]
+        start = f"{start}{space.group}@"
+        return [start + name.hex() for name in names]
+
+
+def by_form(blocks: Iterable[T], forms: Iterable[Form]) -> dict[Form, list[T]]:
+    """Groups names or positions by their form. `forms` has one entry for each block."""
+    groups: dict[Form, list[T]] = {}
+    for block, form in zip(blocks, forms, strict=True):
+        groups.setdefault(form, []).append(block)
+    return groups
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeySpace:
     """Names objects. `cache_prefix` separates deployments by hand; `namespace` does by what the bytes depend on."""
@@ -85,7 +122,8 @@ class KeySpace:
     """vLLM's number of the one group; None: there are several, and names are marked."""
     heads: Heads | None = None
     """How objects are shared with engines of other tensor parallel sizes; None: a shard is a rank's, and theirs differ."""
-    format: int = 2
+    format: int = CHECKED
+    """The format that this engine writes."""
     reads_old: bool = False
     """Whether lookups also find objects of format 1."""
 
@@ -93,10 +131,28 @@ class KeySpace:
         """The cache group of a block."""
         return name[-1] if self.group is None else self.group
 
-    def prefix(self, epoch: str = "") -> str:
-        """What every key of this namespace and epoch begins with."""
+    @property
+    def form(self) -> Form:
+        """The form in which this engine stores blocks."""
+        return Form(self.format)
+
+    def forms(self, shards: int) -> dict[Form, range]:
+        """Each form that an engine with so many `shards` reads, and the shards of a block in that form. The best comes first."""
+        sizes = {0: range(shards)}
+        if self.heads is not None:
+            stages = shards // self.heads.shards
+            sizes |= {of: range(of * stages) for of in self.heads.others()}
+        formats = [one for one in READS[self.format] if one != RETIRED or one == self.format or self.reads_old]
+        return {Form(one, of): its_shards for one in formats for of, its_shards in sizes.items()}
+
+    def name(self, epoch: str = "") -> str:
+        """The part of a key between the format and the shard."""
         name = f"{self.namespace}.{epoch}" if epoch else self.namespace
-        return "@".join(part for part in (f"kvl{self.format}", self.cache_prefix, name) if part) + "@"
+        return f"{self.cache_prefix}@{name}" if self.cache_prefix else name
+
+    def prefix(self, epoch: str = "") -> str:
+        """What every key begins with that this engine writes in this epoch."""
+        return f"kvl{self.format}@{self.name(epoch)}@"
 
     def object_key(self, *, shard: int, name: bytes, epoch: str = "") -> str:
         """Key of one rank's shard of one block."""
@@ -104,12 +160,7 @@ class KeySpace:
 
     def object_keys(self, *, shard: int, names: Iterable[bytes], epoch: str = "", of: int = 0) -> list[str]:
         """Keys of one rank's shard of each block; of an engine that divides the heads in `of` shards, if that is given."""
-        divided = f"of{of or self.heads.shards}" if self.heads is not None else ""
-        start = f"{self.prefix(epoch)}r{shard}{divided}@g"
-        if self.group is None:
-            return [f"{start}{name[-1]}@{name[:-1].hex()}" for name in names]
-        start = f"{start}{self.group}@"
-        return [start + name.hex() for name in names]
+        return Form(self.format, of).keys(self, names, shard=shard, epoch=epoch)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from kvledger.keys import parse_key
+from kvledger.mooncake.embedded import list_keys
 from kvledger.protocol import Kind, Result
 from tests.support.ranks import OBJECT_BYTES, hold, job, same_block
 
@@ -98,7 +99,7 @@ def test_without_checksums_the_answer_is_wrong(engines):
     first, second = engines(integrity="off"), engines(integrity="off")
     hashes = first.add("a", PROMPT).block_hashes
     first.run_to_idle()
-    keys = {parse_key(key).block_hash: key for key in first.stored_keys()}
+    keys = {parse_key(key).block_hash: key for key in list_keys(first.store.metrics_port) if first.cache_prefix in key}
     damage(first.clients["rank0"], keys[hashes[3]], "swapped", keys[hashes[0]])
     second.add("b", PROMPT)
     with pytest.raises(AssertionError):

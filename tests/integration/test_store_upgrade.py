@@ -20,6 +20,7 @@ from kvledger.mooncake.installed import import_store
 from kvledger.mooncake.old_store import UNAVAILABLE
 from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_mooncake_releases import NEWEST, python_with
+from tests.support.formats import writing_format_1
 from tests.support.live import PROMPT, live_engine
 
 HIT = 16
@@ -76,11 +77,13 @@ def old_stores(engine):
         pytest.param({"ranks": 2, "transfer_mode": "direct"}, {}, id="direct"),
         pytest.param({"ranks": 2, "heads": 4}, {"ranks": 1}, id="other size", marks=pytest.mark.deep),
         pytest.param({"windows": (None, 6)}, {}, id="window", marks=pytest.mark.deep),
-        pytest.param({"integrity": "off"}, {"integrity": "on"}, id="format 1", marks=pytest.mark.deep),
+        pytest.param({"format": 1}, {}, id="format 1", marks=pytest.mark.deep),
     ],
 )
 def test_a_hit_in_the_old_store_reaches_the_new_store(start, old, before, changes):
-    start(old, enable_lookup=False, **before).serve("a", PROMPT[: HIT + 1])
+    before = before.copy()
+    with writing_format_1() if before.pop("format", 0) else contextlib.nullcontext():
+        start(old, enable_lookup=False, **before).serve("a", PROMPT[: HIT + 1])
     in_old = list_keys(old.metrics_port)
     engine = start(old=old, **before | changes)
     assert loaded(engine) == HIT

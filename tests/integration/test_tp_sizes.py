@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from kvledger.errors import ConfigError
-from kvledger.keys import Heads
+from kvledger.keys import Form, Heads
 from kvledger.protocol import Kind, Result
 from tests.support.ranks import BLOCKS, LAYERS, Rank, job, make_caches
 
@@ -62,7 +62,7 @@ def test_every_size_reads_what_every_other_has_stored(make_engine, writers, read
     shards = min(writers, HEADS)
     loaders = make_engine(readers, **how)
     for rank in loaders:
-        (report,) = rank.run(job(2, Kind.LOAD, TARGETS, NAMES, reply_to="r", shards=(shards,) * len(NAMES)))
+        (report,) = rank.run(job(2, Kind.LOAD, TARGETS, NAMES, reply_to="r", forms=(Form(of=shards),) * len(NAMES)))
         assert (report.result, report.bad) == (Result.DONE, ())
     for stored, target in zip(STORED, TARGETS, strict=True):
         assert all(torch.equal(assembled(loaders, name, target), WHOLE[name][stored]) for name in WHOLE)
@@ -76,7 +76,8 @@ def test_one_job_may_read_blocks_of_several_sizes_in_its_own_epoch(make_engine, 
             rank.run(job(2, Kind.STORE, blocks, names, epoch="new"))
     loaders = make_engine(2, **how)
     for rank in loaders:
-        assert rank.run(job(2, Kind.LOAD, TARGETS, NAMES, reply_to="r", shards=(1, 0, 2, 4), epoch="new"))[0].bad == ()
+        forms = tuple(Form(of=of) for of in (1, 0, 2, 4))
+        assert rank.run(job(2, Kind.LOAD, TARGETS, NAMES, reply_to="r", forms=forms, epoch="new"))[0].bad == ()
     for stored, target in zip(STORED, TARGETS, strict=True):
         assert all(torch.equal(assembled(loaders, name, target), WHOLE[name][stored]) for name in WHOLE)
 
@@ -93,8 +94,8 @@ def test_a_block_of_which_one_piece_is_gone_is_not_loaded(make_engine, how):
         rank.run(job(1, Kind.STORE, STORED, NAMES))
     writers[1].client.remove(writers[1].keys.object_keys(shard=1, names=[(2).to_bytes(4, "big")]))
     first, second = make_engine(2, **how)
-    assert first.run(job(2, Kind.LOAD, TARGETS, NAMES, shards=(4,) * 4))[0].bad == (2,)
-    assert second.run(job(2, Kind.LOAD, TARGETS, NAMES, shards=(4,) * 4))[0].bad == ()
+    assert first.run(job(2, Kind.LOAD, TARGETS, NAMES, forms=(Form(of=4),) * 4))[0].bad == (2,)
+    assert second.run(job(2, Kind.LOAD, TARGETS, NAMES, forms=(Form(of=4),) * 4))[0].bad == ()
 
 
 PROMPT = list(range(100, 124))

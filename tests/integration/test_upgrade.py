@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.formats import writing_format_1
 from tests.support.live import live_engine
 from tests.support.releases import until
 
@@ -67,7 +68,9 @@ def test_old_objects_are_hit_and_stored_again_with_a_checksum(old_store, name):
 
 
 def test_one_hit_may_have_blocks_of_both_formats(engines):
-    new, old, reader = engines(), engines(integrity="off"), engines()
+    with writing_format_1():
+        old = engines()
+    new, reader = engines(), engines()
     for engine, tokens in ((new, 9), (old, 17), (reader, 17)):
         engine.add("a", PROMPT[:tokens])
         engine.assert_right()

@@ -5,7 +5,7 @@ from pathlib import PurePosixPath
 
 import pytest
 
-from kvledger.keys import Heads, KeySpace, Piece, fingerprint, mark, old_key, parse_key
+from kvledger.keys import Form, Heads, KeySpace, Piece, fingerprint, mark, old_key, parse_key
 
 
 def test_fingerprint_depends_on_every_fact_and_not_on_their_order():
@@ -59,7 +59,7 @@ def test_with_several_groups_a_name_says_which():
     assert parse_key(several.object_key(shard=1, name=name)).group == 3
 
 
-@pytest.mark.parametrize("key", ["", "kvl2@ns", "kvl3@ns@r0@g0@00", "kvl2@ns@x0@g0@00", "model@tp_rank:0@00"])
+@pytest.mark.parametrize("key", ["", "kvl2@ns", "kvl9@ns@r0@g0@00", "kvl2@ns@x0@g0@00", "model@tp_rank:0@00"])
 def test_foreign_key_is_refused(key):
     with pytest.raises(ValueError, match="not a kvledger object key"):
         parse_key(key)
@@ -104,3 +104,17 @@ def test_a_part_of_one_object_or_several_whole_ones():
 def test_the_nearest_sizes_are_asked_for_first():
     assert Heads(8, 4).others() == [2, 8, 1]
     assert Heads(1, 1).others() == []
+
+
+def test_an_engines_own_form_comes_first_and_each_size_has_shards_of_all_stages():
+    forms = KeySpace(namespace="n", heads=Heads(4, 2), reads_old=True).forms(6)
+    sizes = {0: range(6), 1: range(3), 4: range(12)}
+    assert list(forms.items()) == [(Form(number, of), sizes[of]) for number in (2, 1) for of in sizes]
+
+
+@pytest.mark.parametrize(("writes", "reads_old", "reads"), [(2, True, [2, 1]), (2, False, [2]), (0, True, [0, 1])])
+def test_an_engine_that_checks_reads_no_object_of_format_0(writes, reads_old, reads):
+    keys = KeySpace(namespace="n", cache_prefix="p", format=writes, reads_old=reads_old)
+    found = [key for form in keys.forms(1) for key in form.keys(keys, [b"h"], shard=0, epoch="e")]
+    assert found == [f"kvl{number}@p@n.e@r0@g0@68" for number in reads]
+    assert {parse_key(key).namespace for key in found} == {"n.e"}

@@ -4,12 +4,14 @@ Spec: `ExternalHit` is what `match` answers; `Relearned` is what a missed hash c
 at any time is the model's `MayIdle`.
 """
 
+import logging
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.errors import ProtocolError
+from kvledger.keys import RETIRED, Form
 from kvledger.lookup.loads_in_flight import LoadsInFlight
 from kvledger.lookup.pace import Pace, Stopwatch, Way
 from kvledger.lookup.questions import TailLookup
@@ -22,6 +24,13 @@ from kvledger.protocol import NO_BLOCK, Ledger, Settled
 if TYPE_CHECKING:
     from vllm.v1.request import Request
 
+logger = logging.getLogger(__name__)
+
+FORMAT_1_IN_USE = (
+    "kvledger: a request loaded blocks of format 1. kvledger cannot check them, and stores them again with a checksum. "
+    "Set read_format_1 to false when %s no longer grows, or at once if you doubt these objects"
+)
+
 
 class AcceptedLoad(NamedTuple):
     """A hit of `tokens` tokens that vLLM has accepted, from the request's block `first` on."""
@@ -33,8 +42,7 @@ class AcceptedLoad(NamedTuple):
     """Of the whole blocks, within the request."""
     blocks: Sequence[int]
     names: Sequence[bytes]
-    shards: tuple[int, ...]
-    old: frozenset[int]
+    forms: tuple[Form, ...]
     on_disk: int | None = 0
     """How many of the tokens come from the store's disk tier. None if the store did not say."""
 
@@ -52,7 +60,13 @@ class Hits:
         clock: Callable[[], float],
         meter: Meter,
         forget: Callable[[Sequence[bytes], float, Sequence[bytes]], None],
+        form: Form,
+        from_old_store: Callable[[Sequence[bytes]], Sequence[bytes]] | None = None,
     ) -> None:
+        self._form = form
+        self._from_old_store = from_old_store
+        """During an upgrade of the store: `OldHits.loaded`."""
+        self._warns_of_format_1 = settings.integrity != "off"
         self._settings = settings
         self._plan = plan
         self._ledger = ledger
@@ -150,16 +164,14 @@ class Hits:
                 f"vLLM accepted {tokens} tokens for {request_id!r}, none were offered", action="EmitLoad"
             )
         self._in_flight.begin(request_id, names, self._clock())
-        first, elsewhere = asked.local, asked.lookup.elsewhere
+        first, others = asked.local, asked.lookup.forms
         # vLLM allocates no block that lies before a sliding window, and such blocks are not loaded.
         places = enumerate(zip(table(request_id)[first : first + len(names)], names, strict=True), first)
         indices, blocks, names = zip(*[(i, b, name) for i, (b, name) in places if b != NO_BLOCK], strict=True)
-        forms = [elsewhere.get(name, (0, False)) for name in names] if elsewhere else []
-        shards = tuple(of for of, _ in forms) if any(of for of, _ in forms) else ()
-        old = frozenset(position for position, (_, is_old) in enumerate(forms) if is_old)
+        forms = tuple(others.get(name, self._form) for name in names) if others else ()
         whole = first + self._plan.count(tokens)
         disk = tokens_on_disk(asked.lookup, names, tokens)
-        return AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, names, shards, old, disk)
+        return AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, names, forms, disk)
 
     def loaded(self, settled: Settled) -> None:
         """A load is over."""
@@ -171,8 +183,19 @@ class Hits:
                 self._asked.forget()  # earlier answers may promise the same missing blocks
         elif load is not None:
             self.pace.took(Way.LOAD, len(load.names), now - load.begun, now)
-        if settled.job.old:  # so the request stores these blocks again, in today's format
-            self._forget([settled.job.hashes[p] for p in settled.job.old], now, ())
+        if again := self._to_store_again(settled):
+            self._forget(again, now, ())
+
+    def _to_store_again(self, settled: Settled) -> list[bytes]:
+        """The blocks of a load that the store has only in format 1, or only in the old store of an upgrade."""
+        job, bad = settled.job, set(settled.bad)
+        again = [job.hashes[p] for p, form in enumerate(job.forms) if Form(*form).format == RETIRED and p not in bad]
+        if again:
+            self._meter.add(metrics.FORMAT_1_BLOCKS, len(again))
+            if self._warns_of_format_1:
+                self._warns_of_format_1 = False
+                logger.warning(FORMAT_1_IN_USE, metrics.FORMAT_1_BLOCKS.full_name)
+        return again if self._from_old_store is None else [*again, *self._from_old_store(job.hashes)]
 
     def ended(self, request: "Request") -> None:
         """The request is over, so no other request can share what its load still brings."""

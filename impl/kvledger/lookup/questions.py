@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from kvledger.cache.groups import GroupPlan
+from kvledger.keys import Form
 
 
 def leading(found: Sequence[int]) -> int:
@@ -28,8 +29,8 @@ class Lookup:
     missed: bytes | None = None
     """The first hash that was not there, if the store said so (not after a failure)."""
     failed: bool = False
-    elsewhere: dict[bytes, tuple[int, bool]] = field(default_factory=dict)
-    """Names that the store has under other keys: in how many shards (0: as this engine has), and whether in format 1."""
+    forms: dict[bytes, Form] = field(default_factory=dict)
+    """The names that the store has only in another form than this engine writes."""
     begun: bool = False
     """Whether the store has been asked about any of the hashes."""
     done: bool = False

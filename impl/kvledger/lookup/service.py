@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from kvledger.keys import KeySpace
-from kvledger.lookup.other_writers import Stretch, find_elsewhere, needed_by_writer, other_writers
+from kvledger.lookup.other_writers import Stretch, as_found, find_elsewhere
 from kvledger.lookup.questions import Lookup, MakeLookup
 from kvledger.lookup.tiers import note_tiers
 from kvledger.mooncake.client import StoreClient
@@ -75,7 +75,7 @@ class LookupService:
         self._keys = keys
         self._has_disks = has_disks
         self._shards = shards
-        self._others = other_writers(keys, shards)
+        self._forms = keys.forms(shards)
         self._chunk_blocks = chunk_blocks
         self._timeout_s = timeout_s
         self._breaker = breaker
@@ -251,7 +251,7 @@ class LookupService:
 
         No request waits for these calls. If an object has gone since the probe, its load fails and vLLM computes the block.
         """
-        hits = [one for lookup in lookups for one in needed_by_writer(lookup, self._shards, self._others)]
+        hits = [one for lookup in lookups for one in as_found(lookup, lookup.needed(), self._forms)]
         names = (name for one in hits for name in one.keys(self._keys))
         while chunk := list(islice(names, self._chunk_blocks * self._shards)):
             self.counters.lease_calls += 1
@@ -292,11 +292,11 @@ class LookupService:
 
     def _probe(self, parts: Sequence[tuple[Lookup, Sequence[bytes]]]) -> list[Stretch]:
         """What the store has of each part, for every shard."""
-        asked = [Stretch(lookup, hashes, range(self._shards)) for lookup, hashes in parts]
+        asked = [Stretch(lookup, hashes, self._keys.form, range(self._shards)) for lookup, hashes in parts]
         self._ask(asked)
-        find_elsewhere(asked, self._others, self._ask)
+        find_elsewhere(asked, self._forms, self._ask)
         if self._has_disks and self._meter.on:
-            note_tiers(self._client, self._keys, asked, self._others)
+            note_tiers(self._client, self._keys, asked, self._forms)
         return asked
 
     def _ask(self, stretches: Sequence[Stretch]) -> None:

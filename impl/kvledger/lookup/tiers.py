@@ -4,25 +4,20 @@ from collections.abc import Sequence
 from itertools import cycle
 
 from kvledger.keys import KeySpace
-from kvledger.lookup.other_writers import Stretch
+from kvledger.lookup.other_writers import Forms, Stretch, as_found
 from kvledger.lookup.questions import Lookup
 from kvledger.mooncake.client import StoreClient
 
 
-def note_tiers(
-    client: StoreClient, space: KeySpace, answers: Sequence[Stretch], others: Sequence[tuple[range, int, bool]]
-) -> None:
+def note_tiers(client: StoreClient, space: KeySpace, answers: Sequence[Stretch], forms: Forms) -> None:
     """Ask in one call where the blocks lie that were just found. A block is on disk if one of its objects is."""
     asked: list[tuple[str, bytes, Lookup]] = []
     for answer in answers:
         lookup = answer.lookup
         if lookup.keeps or lookup.done:  # no load follows
             continue
-        found = answer.names[: answer.leading]
-        for shards, of, old in [(answer.shards, 0, False), *(others if lookup.elsewhere else ())]:
-            names = [name for name in found if lookup.elsewhere.get(name, (0, False)) == (of, old)]
-            keys = Stretch(lookup, names, shards, of, old).keys(space)
-            asked += [(key, name, lookup) for key, name in zip(keys, cycle(names))]
+        for alike in as_found(lookup, answer.names[: answer.leading], forms):
+            asked += [(key, name, lookup) for key, name in zip(alike.keys(space), cycle(alike.names))]
     if not asked:
         return
     try:

@@ -84,6 +84,9 @@ UPGRADE_BLOCKS = _metric(
     "Only during an upgrade of the store: blocks of loads, from the old or new store",
     "source",
 )
+FORMAT_1_BLOCKS = _metric(
+    Type.COUNTER, "old_format_blocks_total", "Loaded blocks of format 1, which kvledger cannot check"
+)
 LOOKUP_TIME = _metric(
     Type.HISTOGRAM, "lookup_seconds", "Time from a question to the store's answer, late ones included"
 )

@@ -12,7 +12,7 @@ class Breaker:
     def __init__(self, *, threshold: int, initial_s: float, max_s: float = 60.0) -> None:
         self._threshold = threshold
         self._initial_s = initial_s
-        self._max_s = max_s
+        self._max_s = max(max_s, initial_s)
         self._failures = 0
         self._delay_s = initial_s
         self._closed_at: float | None = None  # when the next probe is allowed; None while closed

@@ -81,10 +81,8 @@ class Job(Struct, frozen=True, gc=False):
     """Key epoch at emission (changed by a cache reset)."""
     reply_to: str = ""
     """Loads: the request id that vLLM wants to hear back (`get_finished`). Used for the answer only."""
-    shards: tuple[int, ...] = ()
-    """Loads: in how many shards the store has each block's heads; 0, or none at all: as this engine divides them."""
-    old: frozenset[int] = frozenset()
-    """Loads: the positions that the store has only in format 1."""
+    forms: tuple[tuple[int, int], ...] = ()
+    """Loads: the `keys.Form` in which the store has each block. Empty if all blocks have the form that this engine writes."""
     keep: bool = False
     """Stores: the store is asked to evict other objects first. Nothing else depends on it."""
 

@@ -190,8 +190,7 @@ class Ledger:
         hashes: Sequence[bytes],
         *,
         now: float,
-        shards: tuple[int, ...] = (),
-        old: frozenset[int] = frozenset(),
+        forms: tuple[tuple[int, int], ...] = (),
     ) -> Job:
         """`EmitLoad`: a job on exactly the target blocks, which vLLM holds for the request meanwhile.
 
@@ -199,7 +198,7 @@ class Ledger:
             ProtocolError: no current generation, or its load is already pending or loaded.
         """
         tracker = self._tracker(request_id, "EmitLoad")
-        job = self._make_job(Kind.LOAD, tracker, block_ids, hashes, reply_to=request_id, shards=shards, old=old)
+        job = self._make_job(Kind.LOAD, tracker, block_ids, hashes, reply_to=request_id, forms=forms)
         tracker.move_load("EmitLoad")
         tracker.load_job = job.job_id
         self._admit(job, request_id, (), now)
@@ -309,8 +308,7 @@ class Ledger:
         hashes: Sequence[bytes],
         *,
         reply_to: str = "",
-        shards: tuple[int, ...] = (),
-        old: frozenset[int] = frozenset(),
+        forms: tuple[tuple[int, int], ...] = (),
         keep: bool = False,
     ) -> Job:
         """The next job. Its id is spent only when it is admitted, so that a refusal changes nothing."""
@@ -322,8 +320,7 @@ class Ledger:
             hashes=tuple(hashes),
             epoch=self._epoch,
             reply_to=reply_to,
-            shards=shards,
-            old=old,
+            forms=forms,
             keep=keep,
         )
 

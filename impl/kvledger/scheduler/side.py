@@ -61,18 +61,17 @@ class SchedulerSide:
         self._namespace = keys.namespace
         self._ledger = ledger
         self._lookups = lookups
-        self._from_old_store = from_old_store
-        """During an upgrade of the store: `OldHits.loaded`."""
         self._clock = clock
         self._never = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
         """Kinds of jobs that are not made: by role, or because a rank cannot run them any more."""
         self.meter = meter or Meter(clock)
         self.observer = Observer(ledger, self.meter, recorder, lambda request: names.of(request))  # noqa: PLW0108
         media = None if settings.trust_media_names else Media(self.observer.faults)
-        self._names = names = BlockNames(plan, Adapters(), media)
+        self.adapters = Adapters()
+        self._names = names = BlockNames(plan, self.adapters, media)
         self.blocks = Blocks(plan)
         options = Options(self.observer.faults)
-        self._epochs = Epochs(settings.training_run, ToldVersion(), self.observer.faults)
+        self.epochs = Epochs(settings.training_run, ToldVersion(), self.observer.faults)
         self._admissions = Admissions()
         self._siblings = Siblings(plan)
         self._saves = Saves(
@@ -117,6 +116,8 @@ class SchedulerSide:
             clock=clock,
             meter=self.meter,
             forget=self._forget,
+            form=keys.form,
+            from_old_store=from_old_store,
         )
         self._accepted: list[AcceptedLoad] = []
         self._cancelled: list[int] = []
@@ -202,9 +203,7 @@ class SchedulerSide:
     def _emit_loads(self, now: float) -> list[Job]:
         accepted, self._accepted, jobs = self._accepted, [], []
         for load in accepted:
-            job = self._ledger.emit_load(
-                load.request.request_id, load.blocks, load.names, now=now, shards=load.shards, old=load.old
-            )
+            job = self._ledger.emit_load(load.request.request_id, load.blocks, load.names, now=now, forms=load.forms)
             self.observer.emit_load(load.request, job, load.indices, load.tokens)
             jobs.append(job)
         return jobs
@@ -248,8 +247,6 @@ class SchedulerSide:
         self._retention.settled(settled)
         if settled.job.kind is Kind.LOAD:
             self._hits.loaded(settled)
-            if self._from_old_store is not None and (old := self._from_old_store(settled.job.hashes)):
-                self._forget(old, self._clock(), ())  # so the request stores these blocks in the new store
         elif not self._saves.settle(settled):
             self._forget(settled.job.hashes, self._clock(), settled.job.hashes)
 
@@ -300,11 +297,11 @@ class SchedulerSide:
 
     def reset(self, *, refused: bool) -> bool:
         """`Reset`, or `ResetRefused` if vLLM kept its prefix cache. False if any request may go on with the old KV."""
-        loading = self._begin_epoch(self._epochs.reset(refused=refused))
+        loading = self._begin_epoch(self.epochs.reset(refused=refused))
         return not loading and not refused
 
     def _follow_weights(self, *, admitting: bool) -> None:
-        if epoch := self._epochs.follow(self._ledger, admitting=admitting):
+        if epoch := self.epochs.follow(self._ledger, admitting=admitting):
             self._begin_epoch(epoch)
 
     def _begin_epoch(self, epoch: Epoch) -> set[str]:

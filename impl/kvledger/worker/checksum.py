@@ -4,7 +4,7 @@ Format 2 has 16 bytes for each part of the object that an engine of another tens
 - the *tag*: XXH3-64 of the block's key, seeded with the number of the part within the whole block;
 - the *sum*: XXH3-64 of the part's bytes, seeded with the tag. A direct transfer never has the bytes in host memory, so it writes
   the inverted tag in place of the sum, and compares only the tag.
-Format 1 has no trailer, or with `integrity: crc32c` a CRC of the bytes alone. Model: `DmaAnything`.
+Format 0 has no trailer. Format 1 has no trailer, or with `integrity: crc32c` a CRC of the bytes alone. Model: `DmaAnything`.
 """
 
 import copy
@@ -17,14 +17,14 @@ import torch
 from xxhash import xxh3_64_intdigest as xxh3
 
 from kvledger.errors import ConfigError
-from kvledger.keys import KeySpace
+from kvledger.keys import RETIRED, UNCHECKED, KeySpace
 
 ENTRY_BYTES = 16
 """Of a trailer, for one part. This size also keeps staging rows aligned for copies in wide words."""
 
 
 class Checksum:
-    """Format 1 without a trailer. `rows` are uint8, one row per key: KV and trailer, or in direct mode the trailer alone."""
+    """No trailer. `rows` are uint8, one row per key: KV and trailer, or in direct mode the trailer alone."""
 
     trailer_bytes = 0
     heads_of: Callable[[Any], Any] | None = None
@@ -99,7 +99,7 @@ class Crc32c(Checksum):
 
 def make_checksum(keys: KeySpace, shard: int, integrity: str) -> Checksum:
     """The checksum of one shard's objects in this key space. Raises ConfigError if its library is missing."""
-    if keys.format == 1:
+    if keys.format in (UNCHECKED, RETIRED):
         return Crc32c() if integrity == "crc32c" else Checksum()
     parts = keys.heads.per_shard if keys.heads is not None else 1
     return KeyedChecksum(range(shard * parts, (shard + 1) * parts))

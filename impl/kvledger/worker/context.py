@@ -2,11 +2,12 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import starmap
 
 import torch
 
-from kvledger.keys import Heads, KeySpace, Piece, old_key
+from kvledger.keys import RETIRED, Form, Heads, KeySpace, Piece, by_form
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
@@ -43,11 +44,12 @@ class StoreCallError(RuntimeError):
 
 @dataclass(slots=True)
 class Part:
-    """The objects of a job that have the same cache group and format."""
+    """The objects of a job that have the same cache group and form."""
 
     positions: Sequence[int]
     layout: CacheLayout
     checksum: Checksum
+    form: Form = field(default_factory=Form)
 
     def __post_init__(self) -> None:
         if isinstance(self.layout, HeadsByLayer):
@@ -78,7 +80,7 @@ class RankContext:
     """By cache group. One that has no layers on this rank is not there."""
     checksum: Checksum
     old_checksum: Checksum
-    """Of the objects that `Job.old` names."""
+    """Of the objects of format 1."""
     keys: KeySpace
     rank: int
     replicas: int
@@ -96,7 +98,7 @@ class RankContext:
         """How objects are shared with engines of other tensor parallel sizes.
 
         Raises:
-            ValueError: they are not, and still a job names shards.
+            ValueError: they are not, and still a job names the form of another size.
         """
         if self.keys.heads is None:
             raise ValueError("a job names shards, and this rank shares with no other tensor parallel size")
@@ -119,17 +121,22 @@ class RankContext:
         return range(first, len(job.hashes), 1 if job.kind is Kind.LOAD else self.replicas)
 
     def parts(self, job: Job) -> list[Part]:
-        """This rank's share of the job by cache groups."""
+        """This rank's share of the job, by cache group and form."""
         share = self.share(job)
-        if len(self.layouts) == 1 and not job.old:
-            return [Part(share, self.largest, self.checksum)]
-        alike: defaultdict[tuple[int, bool], list[int]] = defaultdict(list)
-        for position in share:
-            alike[self.keys.group_of(job.hashes[position]), position in job.old].append(position)
+        forms = by_form(share, (self.form_of(job, p) for p in share)) if job.forms else {self.keys.form: share}
         return [
-            Part(positions, self.layouts[group], self.old_checksum if old else self.checksum)
-            for (group, old), positions in alike.items()
+            Part(positions, layout, self.old_checksum if form.format == RETIRED else self.checksum, form)
+            for form, alike in forms.items()
+            for layout, positions in self._by_group(job, alike)
         ]
+
+    def _by_group(self, job: Job, positions: Sequence[int]) -> list[tuple[CacheLayout, Sequence[int]]]:
+        if len(self.layouts) == 1:
+            return [(self.largest, positions)]
+        groups: defaultdict[int, list[int]] = defaultdict(list)
+        for position in positions:
+            groups[self.keys.group_of(job.hashes[position])].append(position)
+        return [(self.layouts[group], alike) for group, alike in groups.items()]
 
     def go_on(self, job: Job, *, guarded: bool = False) -> None:
         """Ask before each stage of a job; see `RankLedger.proceed`.
@@ -145,23 +152,31 @@ class RankContext:
         """Which objects of a block are this rank's."""
         return self.rank // self.replicas
 
+    def form_of(self, job: Job, position: int) -> Form:
+        """The form in which the store has this block, or will have it."""
+        return Form(*job.forms[position]) if job.forms else self.keys.form
+
     def names(self, job: Job) -> list[str]:
-        """The job's object keys on this rank, one per position."""
-        keys = self.keys.object_keys(shard=self.shard, names=job.hashes, epoch=job.epoch)
-        for position in job.old:
-            keys[position] = old_key(keys[position])
-        return keys
+        """The job's object keys on this rank, one per position. For a block of another tensor parallel size see `sources`."""
+        if not job.forms:
+            return self.keys.object_keys(shard=self.shard, names=job.hashes, epoch=job.epoch)
+        blocks = zip(starmap(Form, job.forms), job.hashes, strict=True)
+        return [form.keys(self.keys, [name], shard=self.shard, epoch=job.epoch)[0] for form, name in blocks]
 
     def block_keys(self, job: Job, positions: Sequence[int]) -> list[str]:
-        """The keys that checksums start with. They are the same on every rank of every tensor parallel size."""
-        return self.keys.object_keys(shard=0, names=[job.hashes[p] for p in positions], epoch=job.epoch, of=1)
+        """The keys that the checksums of one part start with. They are the same on every rank of every tensor parallel size."""
+        if not positions:
+            return []
+        whole = Form(self.form_of(job, positions[0]).format, of=1)
+        return whole.keys(self.keys, [job.hashes[p] for p in positions], shard=0, epoch=job.epoch)
 
     def sources(self, job: Job, position: int) -> Iterator[tuple[str, Piece, int]]:
         """The objects that hold this rank's heads of a block: key, which heads, and how many heads the object has."""
-        of = job.shards[position] or self.heads.shards
+        form = self.form_of(job, position)
+        of = form.of or self.heads.shards
         for piece in self.heads.pieces(self.shard, of):
-            (key,) = self.keys.object_keys(shard=piece.shard, names=[job.hashes[position]], epoch=job.epoch, of=of)
-            yield old_key(key) if position in job.old else key, piece, self.heads.total // of
+            (key,) = form.keys(self.keys, [job.hashes[position]], shard=piece.shard, epoch=job.epoch)
+            yield key, piece, self.heads.total // of
 
     def call(
         self, operation: str, good: tuple[int, ...], call: Callable[[], list[int]], sizes: Sequence[list[int]] = ()

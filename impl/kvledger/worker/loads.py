@@ -34,7 +34,7 @@ class Load(Transfer):
         codes = self.context.get([run.names[p] for p in batch], pointers, sizes, whole)
         run.moving = any(is_indeterminate(c) for c in codes)
         failed = {position: code for position, code in zip(batch, codes, strict=True) if code != whole}
-        self._reject(run, [p for p, code in failed.items() if code > 0 or code == Code.CHECKSUM_MISMATCH])
+        self._reject(run, part, [p for p, code in failed.items() if code > 0 or code == Code.CHECKSUM_MISMATCH])
         return _arrived(run, batch, failed, whole)
 
     def _get_heads(self, run: Run, part: Part, batch: Sequence[int], slot: Slot, place: Place) -> Sequence[int]:
@@ -62,17 +62,17 @@ class Load(Transfer):
         """`DmaAnything`: the positions that arrived and have the right trailer."""
         rows = slot.some(_rows(batch, arrived))[:, : part.object_bytes]
         wrong = {arrived[i] for i in part.checksum.wrong(rows, self.context.block_keys(run.job, arrived))}
-        self._reject(run, sorted(wrong))
+        self._reject(run, part, sorted(wrong))
         return store_again(self, run, part, batch, [p for p in arrived if p not in wrong], slot)
 
-    def _reject(self, run: Run, positions: Sequence[int]) -> None:
+    def _reject(self, run: Run, part: Part, positions: Sequence[int]) -> None:
         """The store returned other bytes than were stored. Nobody shall read these objects again."""
         if not positions:
             return
         meaning = "the store returned a changed object, or the object of another key; it is removed and computed again"
         self.context.faults.record("get wrong checksum", meaning, count=len(positions))
         run.outcome.worsen(Result.FAILED)
-        if run.job.shards:
+        if part.form.of:
             self.context.remove([key for p in positions for key, _, _ in self.context.sources(run.job, p)])
         else:
             self.context.remove([run.names[p] for p in positions])
@@ -96,7 +96,7 @@ class DirectLoad(Load):
     def _move_batch(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> None:
         blocks, layout = [run.job.block_ids[p] for p in batch], part.layout
         slot.rows.zero_()  # the trailer of an earlier load must not pass for this load
-        if not run.job.shards:
+        if not part.form.of:
             arrived = self._get(run, part, batch, *part.segments(blocks, slot))
         elif isinstance(layout, HeadsByLayer):
             arrived = self._get_heads(
@@ -122,7 +122,7 @@ class StagedLoad(Load):
             size = part.layout.object_bytes // self.context.heads.per_shard
             return [(slot.pointer(row)[0] + piece.at * size, piece.heads * size, piece.skip * size)]
 
-        if run.job.shards:
+        if part.form.of:
             arrived = self._get_heads(run, part, batch, slot, place)
         else:
             pointers = [slot.pointer(row) for row in range(len(batch))]

@@ -13,6 +13,7 @@ from kvledger.config import Settings
 from kvledger.errors import ProtocolError
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.names import BlockNames, group_names
+from kvledger.keys import Form
 from kvledger.lookup.hits import Hits
 from kvledger.lookup.pace import ENOUGH
 from kvledger.lookup.request_lookups import RequestLookups
@@ -53,6 +54,7 @@ class Engine:
             lookups=lookups if asks else None,
             meter=self.meter,
             forget=lambda *told: self.forgotten.append(told),
+            form=Form(),
         )
 
     def match(self, request: Request, local: int = 0) -> tuple[int | None, bool]:
@@ -177,14 +179,14 @@ def test_a_hit_is_declined_if_computing_was_faster(make, load_s, declines, answe
 
 
 @pytest.mark.parametrize(
-    ("forms", "shards", "old"),
-    [({}, (), set()), ({3: (0, True)}, (), {1}), ({1: (2, True), 3: (4, False)}, (0, 4), set())],
+    ("found", "forms"),
+    [({}, ()), ({3: Form(1)}, (Form(), Form(1))), ({1: Form(1, 2), 2: Form(2, 4)}, (Form(2, 4), Form()))],
 )
-def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, forms, shards, old):
+def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, found, forms):
     e = make()
-    e.lookups.result(e.a, HASHES, 1, 20).lookup.elsewhere = {HASHES[i]: form for i, form in forms.items()}
+    e.lookups.result(e.a, HASHES, 1, 20).lookup.forms = {HASHES[i]: form for i, form in found.items()}
     accepted = e.accept(e.a, 12, (11, 0, 13, 14, 15))
-    assert accepted == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), shards, old, 0)
+    assert accepted == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms, 0)
 
 
 def test_a_tail_is_loaded_and_is_no_whole_block(make):
@@ -226,8 +228,20 @@ def test_each_wait_for_another_load_has_its_own_limit(make, leave):
 def test_failed_blocks_and_blocks_of_format_1_are_stored_again(make, current, waiting):
     e = make()
     e.match(e.b)
-    e.end_load(1, current=current, old=frozenset({0}))
+    e.end_load(1, current=current, forms=(Form(1), Form()))
     assert e.forgotten == [([b"b"], 100.0, [b"b"]), ([b"a"], 100.0, ())]
     assert e.hits.waiting() == waiting
     e.hits.reset()
     assert not e.hits.waiting()
+
+
+@pytest.mark.parametrize(("integrity", "warnings"), [("on", 1), ("off", 0)])
+def test_each_loaded_block_of_format_1_is_counted_and_the_first_gives_a_warning(make, monkeypatch, integrity, warnings):
+    e, lines = make(integrity=integrity), []
+    monkeypatch.setattr("kvledger.lookup.hits.logger.warning", lambda text, *values: lines.append(text % values))
+    e.end_load(forms=(Form(2, 4), Form()))
+    assert (e.meter.take({}), lines) == ({}, [])
+    e.end_load(forms=(Form(1), Form(1, 4)))
+    e.end_load(1, forms=(Form(1), Form(1)))
+    assert e.meter.take({}) == {metrics.FORMAT_1_BLOCKS.series(): 3}
+    assert ["read_format_1" in line for line in lines] == [True] * warnings

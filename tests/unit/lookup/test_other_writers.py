@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from kvledger.keys import Heads, KeySpace
-from kvledger.lookup.other_writers import Stretch, find_elsewhere, other_writers
+from kvledger.keys import Form, Heads, KeySpace
+from kvledger.lookup.other_writers import Stretch, find_elsewhere
 from kvledger.lookup.questions import Lookup
 
 KEYS = KeySpace(namespace="n", heads=Heads(4, 2), reads_old=True)
@@ -28,25 +28,19 @@ def find(store: dict[str, int], keys: KeySpace = KEYS) -> tuple[Stretch, list[li
             answers = (store.get(key, 0) for key in one.keys(keys))
             one.hear([[next(answers) for _ in one.names] for _ in one.shards])
 
-    own = Stretch(Lookup(NAMES, "e", 0.0), NAMES, range(2))
+    own = Stretch(Lookup(NAMES, "e", 0.0), NAMES, keys.form, range(2))
     ask([own])
-    find_elsewhere([own], other_writers(keys, 2), ask)
+    find_elsewhere([own], keys.forms(2), ask)
     return own, calls[1:]
-
-
-def test_format_2_comes_first_and_each_size_has_shards_of_all_stages():
-    new = [(range(3), 1, False), (range(12), 4, False)]
-    assert other_writers(replace(KEYS, reads_old=False), 6) == new
-    assert other_writers(KEYS, 6) == [*new, (range(6), 0, True), (range(3), 1, True), (range(12), 4, True)]
 
 
 @pytest.mark.parametrize(
     ("store", "found", "elsewhere"),
     [
-        (stored(0, 2) | stored(0, 1, 2, 3, of=4), [1, 1, 1, 1], {1: (4, False), 3: (4, False)}),
-        (stored(0, of=1) | stored(0, 1, old=True), [1, 1, 0, 0], {0: (1, False), 1: (0, True)}),
+        (stored(0, 2) | stored(0, 1, 2, 3, of=4), [1, 1, 1, 1], {1: (2, 4), 3: (2, 4)}),
+        (stored(0, of=1) | stored(0, 1, old=True), [1, 1, 0, 0], {0: (2, 1), 1: (1, 0)}),
         (stored(0, of=4) | {"kvl2@n.e@r1of4@g0@00": 0}, [0, 0, 0, 0], {}),
-        ({"kvl2@n.e@r3of4@g0@00": 1} | stored(0, old=True), [1, 0, 0, 0], {0: (0, True)}),
+        ({"kvl2@n.e@r3of4@g0@00": 1} | stored(0, old=True), [1, 0, 0, 0], {0: (1, 0)}),
         (stored(0) | stored(1, answer=-900) | stored(1, of=1), [1, -900, 0, 0], {}),
         (stored(0, answer=7), [0, 0, 0, 0], {}),
     ],
@@ -62,7 +56,7 @@ def test_format_2_comes_first_and_each_size_has_shards_of_all_stages():
 def test_a_block_is_found_if_one_writer_has_all_its_shards(store, found, elsewhere):
     own, _ = find(store)
     assert (own.found, own.failed) == (found, -900 in found)
-    assert own.lookup.elsewhere == {NAMES[i]: form for i, form in elsewhere.items()}
+    assert own.lookup.forms == {NAMES[i]: Form(*form) for i, form in elsewhere.items()}
 
 
 def test_a_miss_costs_one_key_for_each_other_writer():

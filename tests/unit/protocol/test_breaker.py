@@ -91,3 +91,8 @@ def test_says_what_has_become_of_it():
 def test_the_longest_delay_is_a_minute_by_default():
     breaker = Breaker(threshold=1, initial_s=40.0)
     assert [breaker.failure(0.0) for _ in range(2)] == [40.0, 60.0]
+
+
+def test_a_later_pause_is_never_shorter_than_the_first() -> None:
+    breaker = Breaker(threshold=1, initial_s=90.0)
+    assert [breaker.failure(now) for now in (0.0, 90.0)] == [90.0, 90.0]

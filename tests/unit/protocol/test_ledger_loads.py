@@ -1,5 +1,6 @@
 """Loads in the ledger: who hears of them, and what their end changes."""
 
+from kvledger.keys import Form
 from kvledger.protocol import Abandoned, Decline, Kind, Load, Released, Result, Settled
 from tests.support.ledgers import (
     BLOCKS,
@@ -152,8 +153,8 @@ class TestALoadOfAnotherConnectorWithinAStep:
 
 
 def test_a_load_says_in_which_form_the_store_has_its_blocks():
-    job = make_ledger("r").emit_load("r", BLOCKS[:2], HASHES[:2], now=0.0, shards=(0, 4), old=frozenset({1}))
-    assert (job.shards, job.old) == ((0, 4), frozenset({1}))
+    job = make_ledger("r").emit_load("r", BLOCKS[:2], HASHES[:2], now=0.0, forms=(Form(2), Form(1, 4)))
+    assert job.forms == (Form(2), Form(1, 4))
 
 
 class TestAbandoned:

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 import torch
 
+from kvledger.keys import Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.fence import Fence
@@ -26,12 +27,12 @@ class Loader(Rank):
     def __init__(self, direct: bool, writer: int = 2, shards: int = 2) -> None:
         super().__init__(shards=shards, direct=direct)
         self.store.objects = objects(*BLOCKS, shards=writer)
-        self.shards = () if writer == shards else (writer,) * len(BLOCKS)
+        self.forms = () if writer == shards else (Form(of=writer),) * len(BLOCKS)
         self.lane = (DirectLoad if direct else StagedLoad)(self.context, self.breaker, self.staging)
 
     def load(self, fence: Fence = PASSED, blocks: tuple[int, ...] = BLOCKS, **fields: Any) -> list[Any]:
         self.cache.zero_()
-        self.lane.run(self.start(Kind.LOAD, blocks, shards=self.shards, **fields), fence)
+        self.lane.run(self.start(Kind.LOAD, blocks, forms=self.forms, **fields), fence)
         return self.reports()
 
     def filled(self) -> set[int]:
@@ -46,7 +47,8 @@ class Loader(Rank):
 def test_one_job_loads_both_formats_from_any_size(direct, writer, reader):
     rank = Loader(direct, writer, reader)
     rank.store.objects = objects(5, 7, 3, shards=writer) | objects(2, shards=writer, old=True)
-    assert rank.load(old=frozenset({1})) == [(Result.DONE, ())]
+    rank.forms = tuple(Form(number, 0 if writer == reader else writer) for number in (2, 1, 2, 2))
+    assert rank.load() == [(Result.DONE, ())]
     assert (rank.filled(), rank.faults.counts(), rank.staging.quarantined()) == (set(BLOCKS), {}, 0)
 
 
