@@ -147,7 +147,7 @@ def _elsewhere(arguments: argparse.Namespace, argv: list[str]) -> int:
 
 
 def _properties(_arguments: argparse.Namespace) -> int:
-    from kvledger_conformance.suite.properties import PROPERTIES
+    from kvledger_conformance.properties import PROPERTIES
 
     for name, sentence in PROPERTIES.items():
         print(f"{name:28} {sentence}")
@@ -158,8 +158,8 @@ def _run(arguments: argparse.Namespace) -> int:
     from kvledger_conformance.suite import loading
 
     target = loading.target_for(arguments.target, arguments.extra)
+    from kvledger_conformance.properties import PROPERTIES
     from kvledger_conformance.suite import damage, machines, report, runner
-    from kvledger_conformance.suite.properties import PROPERTIES
 
     chosen = _chosen("machine", arguments.machines, tuple(machines.MACHINES))
     if arguments.damage is not None:
@@ -234,8 +234,8 @@ def _replay(arguments: argparse.Namespace) -> int:
     stored = _read(arguments.files[0], ("target", "shape", "script"))
     target = loading.target_for(stored["target"], arguments.extra or stored.get("extra"))
     from kvledger_conformance.engine import compat
+    from kvledger_conformance.properties import Impossible
     from kvledger_conformance.suite import damage, driver
-    from kvledger_conformance.suite.properties import Impossible
 
     target = dataclasses.replace(target, damages=tuple(damage.DAMAGES))  # the script says which damage happens
     try:

@@ -39,9 +39,9 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.structured_output import StructuredOutputManager
 
-from kvledger_conformance.engine import stream
+from kvledger_conformance import stream
 from kvledger_conformance.engine.oracle import LAYERS
-from kvledger_conformance.suite.properties import Impossible
+from kvledger_conformance.properties import Impossible
 
 STATE = 0
 """As a window: the layer has a recurrent state in place of KV."""

@@ -16,13 +16,14 @@ from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.v1.request import Request, RequestStatus
 
-from kvledger_conformance.engine import compat, oracle, stream
+from kvledger_conformance import stream
+from kvledger_conformance.engine import compat, oracle
 from kvledger_conformance.engine.forward import Flight, Forward, works_of
 from kvledger_conformance.engine.memory import Rank
 from kvledger_conformance.engine.watch import settle
+from kvledger_conformance.properties import WRONG_KV, Violation, require
 from kvledger_conformance.store.transfer import Transfer, read_segments
 from kvledger_conformance.store.world import World
-from kvledger_conformance.suite.properties import WRONG_KV, Violation, require
 
 
 class ForwardFailedError(RuntimeError):

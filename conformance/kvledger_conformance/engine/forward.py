@@ -5,16 +5,29 @@ runs, which may be much later: two steps may be in flight.
 """
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from vllm.v1.request import Request
 
 from kvledger_conformance.engine import compat, oracle
 from kvledger_conformance.engine.hooks import Results
 from kvledger_conformance.engine.memory import Rank
+from kvledger_conformance.store.world import World
 
-if TYPE_CHECKING:
-    from kvledger_conformance.engine.engine import Engine
+
+class Host(Protocol):
+    """What a forward needs of its engine."""
+
+    shape: compat.Shape
+    world: World
+    ranks: list[Rank]
+    weights: int
+    guesses: dict[int, dict[int, int]]
+    attempts: dict[int, int]
+
+    def is_part(self, key: str) -> bool: ...
+    def rank_of(self, client: str) -> int | None: ...
+    def breach(self, name: str, what: str) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +96,7 @@ def works_of(output: Any, requests: dict[str, Request], tables: dict[str, tuple[
 class Forward:
     """Runs forwards on one rank of an engine."""
 
-    engine: "Engine"
+    engine: Host
     rank: Rank
 
     def run(self, flight: Flight) -> None:

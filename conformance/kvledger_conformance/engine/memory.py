@@ -9,8 +9,8 @@ import torch
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.hooks import Hooks, attach
 from kvledger_conformance.engine.oracle import LAYERS
-from kvledger_conformance.engine.stream import Stream
 from kvledger_conformance.store.world import World
+from kvledger_conformance.stream import Stream
 
 GARBAGE = -7
 

@@ -11,7 +11,7 @@ from typing import Any
 from vllm.v1.kv_offload.base import GPULoadStoreSpec, OffloadingWorker, TransferResult
 from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 
-from kvledger_conformance.engine import stream
+from kvledger_conformance import stream
 from kvledger_conformance.store import standin
 from kvledger_conformance.store.transfer import Segments, read_segments, write_segments
 

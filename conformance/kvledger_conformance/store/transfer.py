@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 PHASES = ("before", "during", "after")
-HOLD_TIMEOUT_S = 120.0
 COPIES = ("copy_in", "copy_out")
 """What a connector copies by itself: into KV blocks, and out of them."""
 FAULT_KINDS = ("code", "raise", "raise_after", "short", "long", "none", "late")

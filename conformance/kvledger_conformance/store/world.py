@@ -5,7 +5,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from kvledger_conformance.store.transfer import COPIES, HOLD_TIMEOUT_S, PHASES, Fault, Segments, Transfer
+from kvledger_conformance.store.transfer import COPIES, PHASES, Fault, Segments, Transfer
+from kvledger_conformance.stream import HOLD_TIMEOUT_S
 
 Moved = TypeVar("Moved")
 

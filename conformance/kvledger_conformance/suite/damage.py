@@ -1,7 +1,7 @@
 """A store that changes an object and reports success all the same, as Mooncake does after a late write."""
 
 from kvledger_conformance.engine.engine import Engine, Put
-from kvledger_conformance.suite.properties import require
+from kvledger_conformance.properties import require
 
 DAMAGES = {
     "swap": "holds the bytes of another key",

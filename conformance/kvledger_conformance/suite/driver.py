@@ -20,11 +20,11 @@ from vllm.v1.request import RequestStatus
 from kvledger_conformance.engine import compat, oracle
 from kvledger_conformance.engine.engine import Engine, ForwardFailedError
 from kvledger_conformance.engine.watch import settle
+from kvledger_conformance.properties import Impossible, Violation, require
 from kvledger_conformance.store.transfer import COPIES, Fault
 from kvledger_conformance.store.world import World
 from kvledger_conformance.suite import targets
 from kvledger_conformance.suite.damage import damage
-from kvledger_conformance.suite.properties import Impossible, Violation, require
 from kvledger_conformance.suite.timeline import Watch
 
 IDLE_STEPS = 40

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from kvledger_conformance.suite.properties import CONTRACT
+from kvledger_conformance.properties import CONTRACT
 from kvledger_conformance.suite.report import table
 
 Run = dict[str, Any]

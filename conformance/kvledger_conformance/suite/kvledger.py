@@ -4,7 +4,7 @@ from typing import Any
 
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger_conformance.engine import stream
+from kvledger_conformance import stream
 
 
 class StreamFence:

@@ -20,9 +20,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.engine import Engine
+from kvledger_conformance.properties import Impossible, Violation
 from kvledger_conformance.suite import driver, targets
 from kvledger_conformance.suite.damage import DAMAGES
-from kvledger_conformance.suite.properties import Impossible, Violation
 
 PROFILES: dict[str, dict[str, Any]] = {
     "dev": {"max_examples": 15, "stateful_step_count": 25, "derandomize": True},

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from kvledger_conformance.suite.properties import PROPERTIES
+from kvledger_conformance.properties import PROPERTIES
 
 if TYPE_CHECKING:  # tables of stored results need no vLLM
     from kvledger_conformance.suite.runner import Finding, Result

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvledger_conformance.engine import compat
+from kvledger_conformance.properties import NEED_THE_STORE, Impossible, Violation
 from kvledger_conformance.suite import machines, shrinking, targets
 from kvledger_conformance.suite.driver import Script, replay
-from kvledger_conformance.suite.properties import NEED_THE_STORE, Impossible, Violation
 from kvledger_conformance.suite.scenarios import SCENARIOS, Scenario
 
 FINDINGS_PER_MACHINE = 4

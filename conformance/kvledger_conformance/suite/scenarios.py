@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from kvledger_conformance.engine.compat import Shape
+from kvledger_conformance.properties import PROPERTIES
 from kvledger_conformance.suite.driver import Driver, Script
-from kvledger_conformance.suite.properties import PROPERTIES
 
 TOLD = Path(__file__).with_name("scenarios.txt")
 VERBS = {name.removeprefix("do_"): partial(do, None) for name, do in vars(Driver).items() if name.startswith("do_")}

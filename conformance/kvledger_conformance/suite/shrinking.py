@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from kvledger_conformance.engine import compat
+from kvledger_conformance.properties import Impossible, Violation
 from kvledger_conformance.suite import targets
 from kvledger_conformance.suite.driver import Script, replay
-from kvledger_conformance.suite.properties import Impossible, Violation
 
 
 def shrink(

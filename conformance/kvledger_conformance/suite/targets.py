@@ -21,11 +21,11 @@ from vllm.distributed.kv_transfer.kv_connector import utils
 from kvledger_conformance.engine import compat, copies
 from kvledger_conformance.engine.build import build_engine
 from kvledger_conformance.engine.engine import Engine, VirtualClock
+from kvledger_conformance.properties import Impossible
 from kvledger_conformance.store import master, standin
 from kvledger_conformance.store.transfer import COPIES
 from kvledger_conformance.store.world import World
 from kvledger_conformance.suite.damage import DAMAGES
-from kvledger_conformance.suite.properties import Impossible
 
 _numbers = itertools.count(1)
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from kvledger_conformance.engine.engine import Engine
+from kvledger_conformance.properties import PROPERTIES, Violation
 from kvledger_conformance.store.transfer import Transfer
-from kvledger_conformance.suite.properties import PROPERTIES, Violation
 
 Held = tuple[str, str, str, str, int]
 """What is so, of which row, for whom, by what, on which rank."""
