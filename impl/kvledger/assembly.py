@@ -16,14 +16,14 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
+from kvledger.local_store.embedded import EmbeddedStore
+from kvledger.local_store.rejoin import RejoiningClient
 from kvledger.lookup.old_hits import OldHits
 from kvledger.lookup.service import LookupService
 from kvledger.mooncake.addresses import master_answers
 from kvledger.mooncake.client import MooncakeClient, StoreClient
 from kvledger.mooncake.devices import without_transfers
-from kvledger.mooncake.embedded import EmbeddedStore
 from kvledger.mooncake.old_store import OldStore
-from kvledger.mooncake.rejoin import RejoiningClient
 from kvledger.mooncake.selftest import self_test
 from kvledger.mooncake.two_stores import TwoStoreLookups, TwoStores
 from kvledger.observe.meter import Meter

@@ -35,12 +35,12 @@ from kvledger.mooncake.addresses import master_answers as master_answers
 from kvledger.mooncake.addresses import own_address, settle_family
 from kvledger.mooncake.addresses import split_address as split_address
 from kvledger.mooncake.codes import Code, describe
+from kvledger.mooncake.faults import Faults
 from kvledger.mooncake.installed import check_protocol, import_store, installed_distribution
 from kvledger.mooncake.leader import await_leader
 from kvledger.mooncake.native_log import LEVEL, quiet_start
 from kvledger.mooncake.ssd_folder import claim_ssd_folder
 from kvledger.mooncake.transport import DISCOVERY, ONLY_BY_DISCOVERY, PEERMEM_REMEDY, check_transport
-from kvledger.observe.faults import Faults
 
 logger = logging.getLogger(__name__)
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, is_final, is_missing, is_store_down
+from kvledger.mooncake.faults import Faults
 from kvledger.mooncake.old_store import OldStore
-from kvledger.observe.faults import Faults
 
 
 class TwoStores(StoreClient):

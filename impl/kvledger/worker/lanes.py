@@ -1,111 +1,11 @@
-"""A thread of a rank that runs one piece of work after the other, is restarted when it dies, and says so.
+"""This module has moved to `kvledger.background`."""
 
-Logs and metrics call such a thread a lane. While it is down it is not `alive`, and nothing may be queued for it.
-"""
+import sys
+from typing import TYPE_CHECKING
 
-import threading
-from collections.abc import Callable
-from typing import Generic, TypeVar
+import kvledger.background
 
-RESTARTS = 3
-"""Most restarts in a row; work that ran to its end begins a new row."""
-RESTART_PAUSE_S = 1.0
-START_TIMEOUT_S = 30.0
-"""Longest wait for `prepare` at start; a lane that takes longer is down until it has come back."""
+if TYPE_CHECKING:
+    from kvledger.background import *  # noqa: F403
 
-Work = TypeVar("Work")
-"""What a lane takes and runs: a job, or batches of several."""
-
-
-class WorkerThread(Generic[Work]):
-    """Takes work from `take` and runs it, until it is stopped.
-
-    `take` waits and answers None once its argument is true. `prepare` runs in the thread before the first work and after
-    each death. `lost` is called in the thread when it has died of an exception, with the lane no longer alive: with the
-    work it was in, why, and whether it is over for good.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        *,
-        take: Callable[[Callable[[], bool]], Work | None],
-        run: Callable[[Work], None],
-        prepare: Callable[[], None],
-        lost: "Callable[[WorkerThread[Work], Work | None, BaseException, bool], None]",
-    ) -> None:
-        self.name = name
-        self._take = take
-        self._run = run
-        self._prepare = prepare
-        self._lost = lost
-        self._stop = threading.Event()
-        self._settled = threading.Event()  # the first `prepare` is over
-        self._work: Work | None = None
-        self._ready = False
-        self._deaths = 0
-        self._thread = threading.Thread(target=self._loop, name=f"kvledger-{name}", daemon=True)
-
-    def start(self) -> bool:
-        """Start the thread and wait until it is prepared, at most `START_TIMEOUT_S`; whether it is alive."""
-        self._thread.start()
-        self._settled.wait(START_TIMEOUT_S)
-        return self.alive
-
-    def _loop(self) -> None:
-        while True:
-            try:
-                self._run_all()
-            except BaseException as error:  # noqa: BLE001 - whatever ends the thread, its jobs must be reported
-                over = self._die(error)
-                if over or self._stop.wait(RESTART_PAUSE_S):
-                    return
-            else:
-                return
-
-    def _run_all(self) -> None:
-        """Prepare, and run work until the lane is stopped."""
-        self._prepare()
-        self._ready = True
-        self._settled.set()
-        while (work := self._take(self._stop.is_set)) is not None:
-            self._work = work
-            self._run(work)
-            self._work = None
-            self._deaths = 0
-
-    def _die(self, error: BaseException) -> bool:
-        """Not alive first, then report: whoever queues work and finds the lane alive afterwards is reported here."""
-        self._ready = False
-        self._deaths += 1
-        try:
-            self._lost(self, self._work, error, self.over)
-        finally:
-            self._work = None
-            self._settled.set()
-        return self.over
-
-    @property
-    def over(self) -> bool:
-        """Whether it has died too often to start again."""
-        return self._deaths > RESTARTS
-
-    @property
-    def alive(self) -> bool:
-        """Whether the thread takes work."""
-        return self._ready and self._thread.is_alive()
-
-    @property
-    def running(self) -> Work | None:
-        """The work that the thread is in, given up or not."""
-        return self._work
-
-    def ask_to_stop(self) -> None:
-        """The thread ends after its current work; whoever can wake it should."""
-        self._stop.set()
-
-    def join(self, timeout_s: float) -> bool:
-        """Wait for the end of the thread; False if it is still inside a call."""
-        if self._thread.is_alive():
-            self._thread.join(timeout_s)
-        return not self._thread.is_alive()
+sys.modules[__name__] = kvledger.background

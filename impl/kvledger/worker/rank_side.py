@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from kvledger.background import WorkerThread
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
@@ -26,7 +27,6 @@ from kvledger.worker.clock import RunningClock
 from kvledger.worker.context import RankContext
 from kvledger.worker.fence import Fence, record_fence
 from kvledger.worker.head_layouts import HeadsByLayer, HeadsFirst
-from kvledger.worker.lanes import WorkerThread
 from kvledger.worker.layout import CacheLayout
 from kvledger.worker.locked_ledger import LockedRankLedger
 from kvledger.worker.threads import TransferThreads, running_jobs

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from kvledger.background import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.protocol import Breaker, Job, Kind, Result
@@ -19,7 +20,6 @@ from kvledger.worker.context import RankContext
 from kvledger.worker.direct_store import DirectStore
 from kvledger.worker.fence import Fence
 from kvledger.worker.gpudirect import choose_flush
-from kvledger.worker.lanes import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread
 from kvledger.worker.loads import DirectLoad, StagedLoad
 from kvledger.worker.send_queue import SendQueue, SlotBatch
 from kvledger.worker.staged_store import StagedStore

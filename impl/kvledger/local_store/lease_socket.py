@@ -1,0 +1,117 @@
+"""What the embedded store's daemon and its guests agree on: the socket's name, who may speak there, and the messages.
+
+The socket is an abstract one. Its name lives in a network namespace, as the master's address on 127.0.0.1 does: whoever
+finds the socket reaches the master, whatever folders the two processes see. The name is free when its daemon has ended,
+however that ends. Such a socket has no file permissions, so both sides ask the kernel for the other's user.
+
+A guest sends a `Request` as a line of JSON, and gets one line: `DaemonInfo`, or an error.
+"""
+
+import dataclasses
+import hashlib
+import json
+import os
+import socket
+import stat
+import struct
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from kvledger.errors import ConfigError, StoreError
+
+LONGEST_LINE = 65536
+
+
+def socket_name(directory: Path) -> str:
+    """The name of this user's store of that folder."""
+    digest = hashlib.sha256(os.fsencode(directory)).hexdigest()[:16]
+    return f"\0kvledger-{os.geteuid()}-{digest}"
+
+
+def peer(connection: socket.socket) -> tuple[int, int]:
+    """Process id (0 if it is of another PID namespace) and user id of the other side."""
+    pid, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return pid, uid
+
+
+def why_not_private(directory: Path) -> str:
+    """What is wrong with a folder that should be this user's alone; nothing if it is, or is not there."""
+    if not os.path.exists(directory):
+        return ""
+    status = directory.stat()
+    if not stat.S_ISDIR(status.st_mode):
+        return "this is no folder"
+    if status.st_uid != os.geteuid():
+        return "this folder belongs to another user"
+    return "other users can write to this folder" if status.st_mode & 0o022 else ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """What a guest wants.
+
+    "lease": the store stays as long as this connection, and `linger_s` after it. "resize": to `segment_bytes`; a smaller
+    store begins empty, which `may_empty` has to allow.
+    """
+
+    ask: Literal["lease", "show", "stop", "resize"]
+    linger_s: float = 0.0
+    segment_bytes: int = 0
+    may_empty: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DaemonInfo:
+    """What a daemon tells its guests: how things are as they ask."""
+
+    pid: int
+    master_pid: int
+    master_address: str
+    metrics_port: int
+    segment_bytes: int
+    log: str
+    """The log file; empty if there is none."""
+    users: list[int]
+    """The processes that hold a lease; 0 for one of another PID namespace."""
+    stays_s: float
+    """How long the store stays if nobody uses it from now on."""
+    owners: int | None = None
+    """The number of memory owners. The daemon of an earlier release does not send it."""
+    takes_requests: bool = True
+    """False for the daemon of `earlier_daemon.py`. Then `users` and `stays_s` are unknown."""
+
+
+def to_line(message: Request | DaemonInfo) -> bytes:
+    return json.dumps(dataclasses.asdict(message)).encode() + b"\n"
+
+
+def refusal(error: ConfigError | StoreError) -> bytes:
+    """The line that `read_answer` raises as this error."""
+    return json.dumps({"error": type(error).__name__, "about": error.__reduce__()[1]}).encode() + b"\n"
+
+
+def read_request(line: bytes) -> Request:
+    """A guest's line.
+
+    Raises:
+        ValueError, TypeError: this release does not understand it.
+    """
+    return Request(**_known_fields(Request, json.loads(line)))
+
+
+def read_answer(line: bytes) -> DaemonInfo:
+    """The daemon's line.
+
+    Raises:
+        ConfigError, StoreError: the daemon has refused the request.
+    """
+    values = json.loads(line)
+    if "error" in values:
+        raise {"ConfigError": ConfigError, "StoreError": StoreError}[values["error"]](*values["about"])
+    return DaemonInfo(**_known_fields(DaemonInfo, values))
+
+
+def _known_fields(kind: type[Request] | type[DaemonInfo], values: dict[str, Any]) -> dict[str, Any]:
+    """Another release may say more."""
+    return {field.name: values[field.name] for field in dataclasses.fields(kind) if field.name in values}

@@ -1,0 +1,141 @@
+"""Splits the memory that one process gives to the store among several memory owners.
+
+An owner is a Mooncake client with a segment. Over TCP each client serves all its transfers with one thread, so one owner is
+too slow for several GPUs. The owners share a process. Separate processes would save few hits after a crash: the master spreads
+the blocks of a prompt over all owners, and a hit ends at the first missing block.
+"""
+
+import contextlib
+import os
+import re
+import resource
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvledger.config import Settings
+from kvledger.errors import ConfigError
+from kvledger.memory import SMALLEST_SEGMENT
+from kvledger.mooncake.client import HEALTHY, MooncakeClient
+
+MOST_BY_DEFAULT = 8
+MOST = 32
+"""Each owner takes about 20 threads and two ports, and Mooncake closes one owner after the other."""
+SMALLEST_DEFAULT_SHARE = 512 << 20
+"""An object must fit into one owner. With this share, the default store of 4 GiB can have eight owners."""
+CLOSE_S = 3.0
+"""The time to allow for each owner that is closed. Mooncake needs up to 2 s."""
+NO_GPUS = {"CUDA_VISIBLE_DEVICES": ""}
+"""Mooncake's builds for CUDA ask CUDA about every address, which can open a context on GPU 0. An owner needs no GPU."""
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """What decides the number of owners."""
+
+    gpus: int
+    cores: int
+
+    @classmethod
+    def here(cls, devices: Path = Path("/dev")) -> "Host":
+        """Counts device files, so CUDA stays closed. CUDA_VISIBLE_DEVICES is ignored: a store serves all engines of the host."""
+        return cls(gpus=len(list(devices.glob("nvidia[0-9]*"))), cores=len(os.sched_getaffinity(0)))
+
+
+def check_owners(settings: Settings, segment_bytes: int) -> None:
+    """Raise ConfigError if a process that gives `segment_bytes` cannot have `store_owners` owners."""
+    count = settings.store_owners or 1
+    if count == 1:
+        return
+    if count > MOST:
+        remedy = f"use at most {MOST}"
+    elif count * SMALLEST_SEGMENT > segment_bytes:
+        remedy = (
+            f"each owner needs {SMALLEST_SEGMENT} bytes, and global_segment_size is {segment_bytes}; "
+            "use fewer owners or more memory"
+        )
+    elif not settings.embedded_store and _has_fixed_name(settings):
+        remedy = f"local_hostname = {settings.local_hostname} can name only one owner; remove its port, or use 1"
+    else:
+        return
+    raise ConfigError("store_owners", count, remedy, settings.sources.get("store_owners"))
+
+
+def embedded_owners(wanted: int | None, segment_bytes: int, host: Host) -> int:
+    """The number of owners for new memory of the embedded store. `wanted` is `store_owners`."""
+    if wanted is not None:
+        return max(1, min(wanted, segment_bytes // SMALLEST_SEGMENT))  # a store may grow by a small amount
+    return _bounded(host.gpus, segment_bytes, host)
+
+
+def standalone_owners(settings: Settings, host: Host, environ: Mapping[str, str]) -> int:
+    """The number of owners that join somebody else's master. They also serve other hosts, so local GPUs do not count.
+
+    Raises:
+        ConfigError: as `check_owners`.
+    """
+    check_owners(settings, settings.global_segment_size)
+    if settings.store_owners is not None:
+        return settings.store_owners
+    if (
+        settings.protocol != "tcp"  # the network card moves the bytes
+        or settings.enable_offload  # Mooncake's disk limits apply to each owner
+        or _has_fixed_name(settings)
+        or environ.keys() & {"MC_MIN_RPC_PORT", "MC_MAX_RPC_PORT"}  # the range may have room for only one owner
+    ):
+        return 1
+    return _bounded(MOST_BY_DEFAULT, settings.global_segment_size, host)
+
+
+def _bounded(count: int, segment_bytes: int, host: Host) -> int:
+    """Half of the cores stay free for engines and for the kernel's network code."""
+    return max(1, min(count, MOST_BY_DEFAULT, host.cores // 2, segment_bytes // SMALLEST_DEFAULT_SHARE))
+
+
+def _has_fixed_name(settings: Settings) -> bool:
+    """Whether `local_hostname` has a port. Mooncake then uses it as the name of the segment."""
+    return re.fullmatch(r"(\[.*\]|[^:]*):\d+", settings.local_hostname or "") is not None
+
+
+def shares(segment_bytes: int, count: int) -> list[int]:
+    """Nearly equal sizes that add up to `segment_bytes`. All but the last are multiples of Mooncake's smallest segment."""
+    units, rest = divmod(segment_bytes, SMALLEST_SEGMENT)
+    sizes = [(units // count + (index < units % count)) * SMALLEST_SEGMENT for index in range(count)]
+    sizes[-1] += rest
+    return sizes
+
+
+class Owners:
+    """The memory owners of this process, at the master that `settings` names."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._clients: list[MooncakeClient] = []
+        self.segment_bytes = 0
+
+    def __len__(self) -> int:
+        return len(self._clients)
+
+    def add(self, segment_bytes: int, count: int) -> None:
+        """Give the store more memory through `count` new owners.
+
+        Raises as `MooncakeClient.connect`. Owners that have joined by then stay, because they may already have objects.
+        """
+        # Each rank opens four connections to each owner, and the usual soft limit is 1,024 files.
+        _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+        with contextlib.suppress(ValueError, OSError):  # a sandbox may forbid this, and a small store does not need it
+            resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+        for size in shares(segment_bytes, count):
+            name = f"memory owner {len(self) + 1}"
+            self._clients.append(MooncakeClient.connect(self._settings, segment_bytes=size, buffer_bytes=0, name=name))
+            self.segment_bytes += size
+
+    def joined(self) -> bool:
+        """Whether the master has answered the last ping of every owner. Does not wait."""
+        return all(client.health() == HEALTHY for client in self._clients)
+
+    def close(self) -> None:
+        """Take all memory out of the store. `add` may follow."""
+        while self._clients:
+            self._clients.pop().close(CLOSE_S)
+        self.segment_bytes = 0

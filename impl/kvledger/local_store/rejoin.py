@@ -1,0 +1,152 @@
+"""A client of the embedded store that outlives it: when the store has ended, the next call joins its successor.
+
+What may live here: when to join again, and what the new handle must know. Mooncake's own client finds a master again that
+has come back to its address, and gets over a silent network by itself; only the embedded store comes back elsewhere.
+Invariants: a handle that is replaced gets no new call; while one caller joins, the others are answered at once that the
+store is not there; memory is registered with a new handle before anybody uses it.
+"""
+
+import logging
+import threading
+from collections.abc import Callable
+
+from kvledger.config import Settings
+from kvledger.errors import KvledgerError
+from kvledger.local_store.embedded import EmbeddedStore
+from kvledger.mooncake.client import UNREACHABLE, StoreClient
+from kvledger.mooncake.codes import Code
+from kvledger.mooncake.faults import Faults
+
+logger = logging.getLogger(__name__)
+
+CLOSE_TIMEOUT_S = 6.0
+"""For calls to the store that has ended: they return after about 4.3 s."""
+
+
+class RejoiningClient(StoreClient):
+    """A `StoreClient` on the store that `lease` is for. Thread-safe.
+
+    `connect` joins the store whose master is at an address. `settings` are those that the lease was taken with.
+    """
+
+    def __init__(
+        self, lease: EmbeddedStore, settings: Settings, connect: Callable[[str], StoreClient], name: str
+    ) -> None:
+        self._lease = lease
+        self._settings = settings
+        self._connect = connect
+        self._name = name
+        self._faults = Faults(name)
+        self._joining = threading.Lock()
+        self._closed = False
+        self._memory: dict[int, int] = {}
+        self._client: StoreClient | None = connect(lease.master_address)
+
+    # -- the store that is there now -----------------------------------------
+
+    def _reach(self) -> StoreClient | None:
+        """The handle of a store that has not ended, as far as anybody knows; None if there is none yet."""
+        if self._closed or (self._client is not None and self._lease.alive()):
+            return self._client
+        if not self._joining.acquire(blocking=False):
+            return None
+        try:
+            self._join_next()
+        except KvledgerError as error:
+            self._faults.raised("join", error)
+        finally:
+            self._joining.release()
+        return self._client
+
+    def _join_next(self) -> None:
+        """Start the next store, unless somebody has, and join it. Bounded by what `ensure_embedded` is."""
+        if self._client is not None and self._lease.alive():  # another caller was faster
+            return
+        ended, self._client = self._client, None
+        try:
+            if not self._lease.alive():
+                self._lease.renew(self._settings)
+            self._client = self._joined()
+            logger.warning(
+                "kvledger %s: the embedded store had ended, with all that was in it; joined the next one at %s",
+                self._name,
+                self._lease.master_address,
+            )
+        finally:
+            if ended is not None:
+                ended.close(CLOSE_TIMEOUT_S)
+
+    def _joined(self) -> StoreClient:
+        """A new handle that knows the memory."""
+        client = self._connect(self._lease.master_address)
+        client.count_faults_in(self._faults)
+        try:
+            for address, size in self._memory.items():
+                client.register(address, size)
+        except BaseException:
+            client.close(0.0)
+            raise
+        return client
+
+    # -- operations ------------------------------------------------------------
+
+    def count_faults_in(self, faults: Faults) -> None:
+        self._faults = faults
+        if self._client is not None:
+            self._client.count_faults_in(faults)
+
+    def _call(self, keys: list[str], call: Callable[[StoreClient], list[int]]) -> list[int]:
+        client = self._reach()
+        return [int(Code.RPC_FAIL)] * len(keys) if client is None else call(client)
+
+    def exists(self, keys: list[str]) -> list[int]:
+        return self._call(keys, lambda client: client.exists(keys))
+
+    def probe(self, keys: list[str]) -> list[int]:
+        return self._call(keys, lambda client: client.probe(keys))
+
+    def can_probe(self) -> bool:
+        client = self._client
+        return client is not None and client.can_probe()
+
+    def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
+        return self._call(keys, lambda client: client.put(keys, ptrs, sizes, keep=keep))
+
+    def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
+        return self._call(keys, lambda client: client.get(keys, ptrs, sizes))
+
+    def get_parts(self, keys: list[str], ptrs: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
+        return self._call(keys, lambda client: client.get_parts(keys, ptrs, sizes, offsets))
+
+    def remove(self, keys: list[str]) -> list[int]:
+        return self._call(keys, lambda client: client.remove(keys))
+
+    def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
+        client = self._reach()
+        return int(Code.RPC_FAIL) if client is None else client.remove_by_prefix(prefix, force=force)
+
+    def register(self, ptr: int, size: int) -> None:
+        """See StoreClient. The next store's handle will know it, too."""
+        with self._joining:
+            if self._client is not None:
+                self._client.register(ptr, size)
+            self._memory[ptr] = size
+
+    def unregister(self, ptr: int) -> None:
+        with self._joining:
+            self._memory.pop(ptr, None)
+            if self._client is not None:
+                self._client.unregister(ptr)
+
+    def health(self) -> int:
+        client = self._client
+        return UNREACHABLE if client is None or not self._lease.alive() else client.health()
+
+    def close(self, timeout_s: float) -> None:
+        """See StoreClient. A caller that is joining a store meanwhile is waited for, at most as long."""
+        self._closed = True
+        joined = self._joining.acquire(timeout=max(0.0, timeout_s))
+        if self._client is not None:
+            self._client.close(timeout_s)
+        if joined:
+            self._joining.release()
