@@ -78,6 +78,7 @@ _WITHOUT_EFFECT: Mapping[str, str] = {
     "enable_client_http_server": "kvledger's store clients serve no HTTP",
     "client_http_port": "kvledger's store clients serve no HTTP",
     "client_server_address": "kvledger starts its own store clients",
+    "transfer_timeout": "this is another program's setting; kvledger's is transfer_timeout_s",
     "standalone_storage": "where other processes own the store's memory, set mode to standalone-store",
     # earlier releases of kvledger
     "load_async": "loads are always asynchronous: a request waits for its load while others run",
@@ -206,13 +207,14 @@ class Settings:
     integrity: Literal["on", "off", "crc32c"] = _setting(
         "on",
         config_values.choice("on", "off", "crc32c"),
-        "on: every object carries a checksum that starts with its key; off: objects have format 1, and nothing is checked; "
-        "crc32c: like on, in the namespace that earlier releases had with this value (needs kvledger[integrity])",
+        "on: every object carries a checksum that starts with its key; off: nothing is checked, and engines that check do "
+        "not read these objects; crc32c: like on, in the namespace that earlier releases had with this value (needs kvledger[integrity])",
     )
     read_format_1: bool = _setting(
         True,
         config_values.flag,
-        "also load objects that earlier releases stored, and store them again with a checksum; such objects cannot be checked",
+        "also load objects of format 1, which cannot be checked, and store them again with a checksum; with integrity off "
+        "they are always loaded",
     )
     compression: Literal["off", "zstd"] = _setting(
         "off",
@@ -244,13 +246,20 @@ class Settings:
         "limits the address ranges in a rank's calls to the store: a direct call has half of them, a staged call a third (over "
         "tcp, Mooncake's queue holds about 2048)",
     )
+    load_threads: int | None = _setting(
+        None,
+        config_values.optional(config_values.count(at_least=1, at_most=32)),
+        "threads of each rank that load at the same time (at most 32); not set: decided from the cores of the host",
+    )
     refused_retry_s: float = _setting(
         1.0,
-        config_values.number(),
+        config_values.seconds(may_be_0=True),
         "how long to retry an object while the store makes no space for it; 0: do not retry",
     )
-    lookup_timeout_s: float = _setting(2.0, config_values.number(above=0), "a lookup that takes longer is a miss")
-    lookup_wait_s: float = _setting(0.01, config_values.number(), "longest time a lookup holds up the scheduler thread")
+    lookup_timeout_s: float = _setting(2.0, config_values.seconds(), "a lookup that takes longer is a miss")
+    lookup_wait_s: float = _setting(
+        0.01, config_values.seconds(may_be_0=True), "longest time a lookup holds up the scheduler thread"
+    )
     lookup_chunk_blocks: int = _setting(
         256, config_values.count(at_least=1), "blocks per question to the store; a lookup stops at the first miss"
     )
@@ -258,7 +267,7 @@ class Settings:
         3, config_values.count(at_least=1), "failures in a row after which the store is left alone"
     )
     breaker_open_s: float = _setting(
-        5.0, config_values.number(above=0), "how long the store is left alone before the next try; doubles"
+        5.0, config_values.seconds(), "how long the store is left alone before the next try; doubles"
     )
     max_pinned_fraction: float = _setting(
         0.5, config_values.number(above=0, at_most=1), "most blocks that saves may hold, as a fraction of the KV pool"
@@ -270,25 +279,23 @@ class Settings:
     )
     stall_timeout_s: float = _setting(
         10.0,
-        config_values.number(above=0),
+        config_values.seconds(),
         "after this long without a report vLLM no longer waits for saves to free blocks",
     )
     quarantine_s: float = _setting(
         120.0,
-        config_values.number(above=0),
+        config_values.seconds(),
         "how long blocks stay held after a transfer that may still be moving bytes",
     )
     transfer_timeout_s: float = _setting(
         90.0,
-        config_values.number(above=0),
+        config_values.seconds(),
         "a job whose store call has not returned is given up (Mooncake itself gives up at 60 s)",
     )
-    load_timeout_s: float = _setting(
-        60.0, config_values.number(above=0), "a load that waits longer is failed and recomputed"
-    )
+    load_timeout_s: float = _setting(60.0, config_values.seconds(), "a load that waits longer is failed and recomputed")
     max_store_attempts: int = _setting(3, config_values.count(at_least=1), "tries to save one block")
     retry_backoff_s: float = _setting(
-        1.0, config_values.number(above=0), "wait before a block that was not saved is tried again"
+        1.0, config_values.seconds(), "wait before a block that was not saved is tried again"
     )
     min_load_tokens: int = _setting(
         0, config_values.count(at_least=0), "hits shorter than this are recomputed instead of loaded"
@@ -300,7 +307,7 @@ class Settings:
     )
     shared_load_wait_s: float = _setting(
         10.0,
-        config_values.number(),
+        config_values.seconds(may_be_0=True),
         "longest wait for another request's load of the same blocks; 0: each loads its own",
     )
     max_loads_in_flight: int | None = _setting(
@@ -316,12 +323,12 @@ class Settings:
     )
     shutdown_timeout_s: float = _setting(
         10.0,
-        config_values.number(above=0),
+        config_values.seconds(),
         "longest wait for transfers at shutdown; less if vLLM grants its workers less",
     )
     embedded_linger_s: float = _setting(
         1800.0,  # a restart loads the weights before it asks for the store, which takes many minutes for a large model
-        config_values.number(),
+        config_values.seconds(may_be_0=True),
         "how long the embedded store outlives its last engine, so that a restarted engine finds it; the store keeps "
         "global_segment_size of memory meanwhile, and `kvledger store stop` ends it at once",
     )

@@ -15,6 +15,10 @@ from collections.abc import Callable
 P2P_HANDSHAKE = "P2PHANDSHAKE"
 UPGRADE_WORD = " to "
 LOCATOR_SCHEMES = ("etcd", "k8s", "redis")
+ENDLESS = 10**9
+"""A larger time or count means "never" or "no limit", and gets this value. The system's timers and C's integers can hold it."""
+SHORTEST_S = 0.001
+"""A shorter time that is not 0 gets this value, so that no loop spins."""
 
 _SIZE_UNITS = {"": 0, "b": 0} | {
     letter + rest: power for power, letter in enumerate("kmgt", 1) for rest in ("", "b", "i", "ib")
@@ -103,14 +107,16 @@ def _size_value(raw: object) -> int:
     return int(value * scale)
 
 
-def count(*, at_least: int) -> Parser:
+def count(*, at_least: int, at_most: float = math.inf) -> Parser:
     def parse(raw: object) -> object:
         value = _number_value(raw)
         if not value.is_integer():
             raise UnusableError("use a whole number")
         if value < at_least:
             raise UnusableError(f"use {at_least} or more")
-        return int(value)
+        if value > at_most:
+            raise UnusableError(f"use {at_most} or less")
+        return min(int(value), ENDLESS)
 
     return parse
 
@@ -127,6 +133,16 @@ def number(*, above: float | None = None, at_least: float = 0.0, at_most: float 
         if value > at_most:
             raise UnusableError(f"use {at_most:g} or less")
         return value
+
+    return parse
+
+
+def seconds(*, may_be_0: bool = False) -> Parser:
+    checked = number() if may_be_0 else number(above=0)
+
+    def parse(raw: object) -> object:
+        value = _number_value(checked(raw))
+        return value and min(max(value, SHORTEST_S), float(ENDLESS))
 
     return parse
 

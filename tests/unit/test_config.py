@@ -321,6 +321,7 @@ SHARED_FILES: dict[str, tuple[Mapping[str, object], Mapping[str, object], set[st
         {"protocol": "ascend", "global_segment_size": 100 * GIB, "preferred_segment": None, "objects_by_layer": True},
         {"use_ascend_direct", "alloc_in_same_node", "preferred_segment", "prefer_alloc_in_same_node"},
     ),
+    "LMCache": ({"transfer_timeout": "30"}, {"transfer_timeout_s": 90.0}, {"transfer_timeout"}),
     "SGLang, others own the memory": (
         {"local_hostname": "localhost", "metadata_server": "http://10.0.0.7:8080/metadata", "protocol": "rdma"}
         | {"global_segment_size": 0, "local_buffer_size": 0, "check_server": False, "master_metrics_port": 9003}

@@ -33,6 +33,7 @@ _LOOPBACK = {AF_INET: "127.0.0.1", AF_INET6: "::1"}
 _ANYWHERE = {AF_INET: "192.0.2.1", AF_INET6: "2001:db8::1"}
 """Reserved for documentation: they stand for "over the default route"."""
 _ANY_PORT = 9
+_LONGEST_PROBE_S = 86_400.0  # a socket takes no timeout above 24 days
 # A request for a function that no master has: magic, version, serialisation, type, sequence, function, two lengths.
 # A master answers "not registered"; whatever else is listening stays silent or answers in another language.
 _PROBE = struct.pack("<BBBBIIII", 21, 0, 0, 0, 1, 0xFFFF_FFFF, 0, 0)
@@ -245,6 +246,7 @@ def master_answers(address: str, timeout_s: float) -> bool:
 
 def _probe(address: str, timeout_s: float) -> bytes:
     """Ask for a function that does not exist; answers what comes back, nothing if the connection is closed instead."""
+    timeout_s = min(timeout_s, _LONGEST_PROBE_S)
     deadline = time.monotonic() + timeout_s
     with socket.create_connection(split_address(address), timeout=timeout_s) as connection:
         connection.sendall(_PROBE)
