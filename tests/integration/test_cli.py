@@ -18,8 +18,11 @@ from typer.testing import CliRunner, Result
 
 import kvledger as package
 from kvledger.cli.app import app
+from kvledger.cli.doctor import kept
+from kvledger.cli.stored import by_namespace
 from kvledger.config import load_settings
 from kvledger.keys import KeySpace
+from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.daemon import FIRST_LEASE_S
 from kvledger.mooncake.embedded import list_keys, show_embedded
 from kvledger.plugin import NAME
@@ -57,6 +60,29 @@ def test_the_doctor_is_content_with_a_store_that_works(kvledger, joined):
     assert "wrong" not in found.output
     assert "keeps an object and gives it back" in found.output
     assert "staging_bytes = 134217728 (environment variable KVLEDGER_STAGING_BYTES)" in found.output
+
+
+@pytest.fixture
+def given_bytes(monkeypatch) -> list[int]:
+    """The memory that each client of this process gives to a store."""
+    given, connect = [], MooncakeClient.connect
+
+    def watched(settings, **sizes):
+        given.append(sizes["segment_bytes"])
+        return connect(settings, **sizes)
+
+    monkeypatch.setattr(MooncakeClient, "connect", watched)
+    return given
+
+
+def test_a_check_gives_no_memory_to_a_store_that_has_some(store, given_bytes):
+    """Other engines' objects would land there, and leave with the check."""
+    assert [found.well for found in kept(load_settings({"master_server_address": store.master_address}, {}))] == [True]
+    assert given_bytes == [0]
+
+
+def test_a_check_tests_a_store_without_memory_with_the_memory_that_the_engine_would_give(bare_master):
+    assert [found.well for found in kept(load_settings({"master_server_address": bare_master}, {}))] == [True]
 
 
 BROKEN: dict[str, tuple[str, dict[str, str], str]] = {
@@ -140,7 +166,7 @@ def test_the_store_command_without_a_master_is_the_store_that_engines_here_find(
         else:
             store.send_signal(signal.SIGINT)
         assert store.wait(30) == status
-    assert "no embedded store runs here" in kvledger("keys", **here).output
+    assert "no local store runs here" in kvledger("keys", **here).output
 
 
 @pytest.fixture
@@ -185,12 +211,30 @@ def test_clear_takes_one_namespace_and_leaves_the_others(kvledger, filled, store
     assert any(key.startswith(others.prefix()) for key in left)
 
 
+def test_objects_that_a_client_keeps_are_cleared_by_force(kvledger, filled, store, keys, make_rank):
+    make_rank(KeySpace(namespace="ns2", cache_prefix=keys.cache_prefix), seed=1).run(job(1, Kind.STORE, [0], [0]))
+    before = set(list_keys(store.metrics_port))
+    mine = sorted(key for key in before if key.startswith(keys.prefix()))
+    assert make_rank().client.exists(mine[:2]) == [1, 1]  # this is how an engine keeps objects
+    asked = "clear", filled["name"], "--yes"
+    gentle = kvledger(*asked, "--timeout-s=0", "--master-http", filled["http"], config=filled["config"])
+    assert (gentle.exit_code, "3 of 5" in gentle.output, "--force" in gentle.output) == (1, True, True)
+    assert kvledger("clear", keys.cache_prefix, "--yes", "--force", config=filled["config"]).exit_code == 2
+    forced = kvledger(*asked, "--force", config=filled["config"])
+    assert (forced.exit_code, forced.output) == (0, "2 objects removed\n")
+    assert set(list_keys(store.metrics_port)) == before - set(mine)
+
+
+def test_a_foreign_key_that_begins_like_ours_is_no_obstacle():
+    assert by_namespace(["kvl2@junk", "kvl2@ns@r0@g0@no-hex"]) == ({}, 2)
+
+
 @pytest.mark.parametrize(
     ("arguments", "text", "said"),
     [
         (["store"], "{'kv_connector': 1}", "put it in single quotes"),
         (["keys"], "[]", "must be a JSON object"),
-        (["keys", "--master-http", "10.0.0.7"], config(), "is not HOST:PORT"),
+        (["keys", "--master-http", "127.0.0.1"], config(), "is not HOST:PORT"),
     ],
 )
 def test_a_mistake_in_the_call_is_a_sentence(kvledger, arguments, text, said):
@@ -212,7 +256,7 @@ def test_keys_and_clear_start_no_store(kvledger, tmp_path):
     for arguments in (["keys"], ["clear", "x"]):
         found = kvledger(*arguments, KVLEDGER_EMBEDDED_DIR=str(tmp_path))
         assert found.exit_code == 2
-        assert "no embedded store runs here" in found.output
+        assert "no local store runs here" in found.output
     assert not (tmp_path / "lease.sock").exists()
 
 

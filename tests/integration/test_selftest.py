@@ -70,12 +70,13 @@ import sys
 from kvledger.config import load_settings
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.selftest import self_test
+from kvledger.mooncake import selftest
 
+selftest.DEAD_OWNER_S = 0.0
 settings = load_settings({"master_server_address": sys.argv[1], "mode": "standalone-store"}, {})
 client = MooncakeClient.connect(settings, segment_bytes=int(sys.argv[2]), buffer_bytes=0, name="process")
 if not client._segment_bytes:
-    self_test(client, KeySpace(namespace="ns"))
+    selftest.self_test(client, KeySpace(namespace="ns"))
 print("joined", flush=True)
 sys.stdin.read()
 """
@@ -100,6 +101,19 @@ def second(address: str, *, on: Host | None = None, **of_the_owner: str) -> tupl
         return join(address, 0, on, {}).communicate(timeout=60)
     finally:
         owner.communicate(timeout=60)
+
+
+def test_a_start_just_after_the_death_of_an_owner_passes(bare_master, keys):
+    """The master hands out the dead owner's memory for some seconds, to about every second put."""
+    with join(bare_master, 16 << 20, None, {}) as victim:
+        assert victim.stdout is not None
+        victim.stdout.readline()
+        healthy = connect(bare_master, 16 << 20)
+        victim.kill()
+    try:
+        assert all(self_test(healthy, keys) for _ in range(12))
+    finally:
+        healthy.close(5.0)
 
 
 @pytest.mark.skipif(not has_ipv6(), reason="this host has no IPv6 loopback")

@@ -27,13 +27,16 @@ from kvledger.errors import KvledgerError
 from kvledger.mooncake.client import MooncakeClient, split_address
 from kvledger.mooncake.devices import without_transfers
 from kvledger.mooncake.embedded import find_embedded, list_keys
+from kvledger.mooncake.master_metrics import http_address
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
 traces = typer.Typer(help="Look at recordings (trace_dir), and at what checks have found.", no_args_is_help=True)
 
 MasterHttp = Annotated[
     str | None,
-    typer.Option(help="HTTP address of the Mooncake master (its metrics port); not set: this host's embedded store."),
+    typer.Option(
+        help="HTTP address of the Mooncake master (its metrics port); not set: as the setting master_http says."
+    ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="One JSON object, for programs.")]
 WIDEST = 10_000
@@ -107,26 +110,34 @@ def doctor(
 
 
 @contextlib.contextmanager
-def _master(settings: Settings, master_http: str | None) -> Iterator[tuple[Settings, str, int]]:
-    """Settings with a master, and where its HTTP interface is."""
-    if master_http is not None:
-        try:
-            host, port = split_address(master_http.removeprefix("http://").rstrip("/"))
-        except ValueError as error:
-            raise typer.BadParameter(f"--master-http {master_http} is not HOST:PORT, like 10.0.0.7:9003") from error
-        yield settings, host, port
-        return
+def _attached(settings: Settings) -> Iterator[Settings]:
+    """Settings with a master. Without an address that is the local store's, which this does not start."""
     if settings.master_server_address is not None:
-        raise typer.BadParameter("say where the master's HTTP port is, like --master-http 10.0.0.7:9003")
+        yield settings
+        return
     lease = find_embedded(settings)
     if lease is None:
-        raise typer.BadParameter(
-            "no embedded store runs here; for another: --master-http HOST:PORT, and its configuration"
-        )
+        raise typer.BadParameter("no local store runs here; for another store, set MOONCAKE_MASTER=HOST:PORT")
     try:
-        yield settings.attached_to(lease.master_address), "127.0.0.1", lease.metrics_port
+        yield dataclasses.replace(
+            settings.attached_to(lease.master_address), master_http=f"127.0.0.1:{lease.metrics_port}"
+        )
     finally:
         lease.release()
+
+
+@contextlib.contextmanager
+def _master(settings: Settings, master_http: str | None) -> Iterator[tuple[Settings, str, int]]:
+    """Settings with a master, and where its HTTP interface is."""
+    with contextlib.nullcontext(settings) if master_http else _attached(settings) as attached:
+        address = master_http or http_address(attached)
+        if address is None:
+            raise typer.BadParameter("say where the master's HTTP port is, like --master-http 10.0.0.7:9003")
+        try:
+            host, port = split_address(address.removeprefix("http://").rstrip("/"))
+        except ValueError as error:
+            raise typer.BadParameter(f"--master-http {address} is not HOST:PORT, like 10.0.0.7:9003") from error
+        yield attached, host, port
 
 
 @contextlib.contextmanager
@@ -197,31 +208,70 @@ def clear(
     old_master_http: Annotated[str | None, typer.Option(help="The same for the old master of an upgrade.")] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
     timeout_s: Annotated[float, typer.Option(min=0, help="How long to try for objects that are in use.")] = 30.0,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force",
+            help="Also remove what clients keep or read; needs no HTTP port. Only engines with staged transfers and "
+            "checksums notice a removal during a load: pause the others first.",
+        ),
+    ] = False,
 ) -> None:
-    """Remove the objects of one namespace, and of no other. What is being read stays."""
-    with told(), contextlib.ExitStack() as stack:
+    """Remove the objects of one namespace, and of no other. What is being read or kept stays, unless you force it."""
+    with told():
         given = settings_of(kv_transfer_config)
+        if force:
+            _clear_by_force(namespace, given, yes=yes)
+            return
         if (given.old_master_address is None) != (old_master_http is None):
             raise typer.BadParameter("--old-master-http HOST:PORT and a master's address 'OLD to NEW' need each other")
         # The old store comes first, because engines copy its objects to the new store.
         masters = [_master(given.of_old_store(), old_master_http)] if old_master_http else []
+        _clear(namespace, [*masters, _master(given, master_http)], timeout_s, yes=yes)
+
+
+def _clear(
+    namespace: str,
+    masters: list[contextlib.AbstractContextManager[tuple[Settings, str, int]]],
+    timeout_s: float,
+    *,
+    yes: bool,
+) -> None:
+    with contextlib.ExitStack() as stack:
         stores = [
-            (settings, stored.by_namespace(list_keys(port, host=host))[0])
-            for settings, host, port in map(stack.enter_context, [*masters, _master(given, master_http)])
+            (settings, host, port, stored.by_namespace(list_keys(port, host=host))[0])
+            for settings, host, port in map(stack.enter_context, masters)
         ]
-        found = [(settings, spaces[namespace]) for settings, spaces in stores if namespace in spaces]
+        found = [(one, host, port, spaces[namespace]) for one, host, port, spaces in stores if namespace in spaces]
         if not found:
-            names = sorted({name for _, spaces in stores for name in spaces})
+            names = sorted({name for *_, spaces in stores for name in spaces})
             raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(names) or 'none'}")
-        removed, total = 0, sum(len(space.keys) for _, space in found)
+        left, total = 0, sum(len(space.keys) for *_, space in found)
         if not yes:
             typer.confirm(f"remove {total} objects of {namespace}?", abort=True)
-        for settings, space in found:
+        for settings, host, port, space in found:
             with _client(without_transfers(settings)) as client:
-                removed += stored.clear(client, space, timeout_s)
-    console.print(f"{removed} of {total} objects removed")
-    if removed < total:
+                stored.clear(client, space, timeout_s)
+                # Counting removals would not do: meanwhile the master evicts objects, and engines store new objects.
+                left += len(set(space.keys).intersection(list_keys(port, host=host)))
+    console.print(f"{total - left} of {total} objects removed")
+    if left:
+        console.print("clients read or keep the other objects, or have stored them again; --force removes them all")
         raise typer.Exit(1)
+
+
+def _clear_by_force(namespace: str, given: Settings, *, yes: bool) -> None:
+    """Lists no keys, so it also works for any tenant, and where the master's HTTP port is closed."""
+    removed = 0
+    with _attached(given) as new:
+        if not yes:
+            typer.confirm(f"remove all objects of {namespace}, also those in use?", abort=True)
+        for settings in [given.of_old_store(), new] if given.old_master_address else [new]:
+            with _client(without_transfers(settings)) as client:
+                removed += stored.remove(client, namespace, force=True)
+    if not removed:
+        raise typer.BadParameter(f"the store has no object of {namespace!r}; `kvledger keys` lists the namespaces")
+    console.print(f"{removed} objects removed")
 
 
 @app.command()

@@ -42,7 +42,7 @@ from kvledger.releases import check_vllm
 SERVER = "vllm.entrypoints.cli.serve"
 """The module of `vllm serve`."""
 TEST_SEGMENT_BYTES = 64 << 20
-"""What the doctor gives to a store whose memory comes from the engines themselves."""
+"""What the doctor gives to a store that has no room, if the engine would give it memory, too."""
 INSTALL = "pip install 'kvledger[cuda13]'"
 INSTALL_FOR_CPU = (  # PyPI has no torch for CPU alone, and vLLM does not start beside what it has in place of the last three
     "pip install --no-deps torch==2.13.0 --index-url https://download.pytorch.org/whl/cpu && "
@@ -363,12 +363,10 @@ def kept(settings: Settings) -> Findings:
                 dataclasses.replace(settings, embedded_linger_s=0.0)
             )  # a question leaves no store behind
             settings = settings.attached_to(lease.master_address)
-        segment = min(settings.rank_segment_bytes, TEST_SEGMENT_BYTES)
-        client = MooncakeClient.connect(settings, segment_bytes=segment, buffer_bytes=0, name="doctor")
-        try:
-            stored = self_test(client, KeySpace(namespace="doctor", cache_prefix=settings.cache_prefix))
-        finally:
-            client.close(5.0)
+        # Memory only as a last resort: the master would put other engines' objects there, and they would leave with it.
+        stored = _tested(settings, 0)
+        if not stored and settings.rank_segment_bytes:
+            stored = _tested(settings, min(settings.rank_segment_bytes, TEST_SEGMENT_BYTES))
     except KvledgerError as error:
         yield _wrong(str(error))
         return
@@ -385,17 +383,22 @@ def kept(settings: Settings) -> Findings:
         )
 
 
+def _tested(settings: Settings, segment_bytes: int) -> bool:
+    """Whether the store had room for the test's object."""
+    client = MooncakeClient.connect(settings, segment_bytes=segment_bytes, buffer_bytes=0, name="doctor")
+    try:
+        return self_test(client, KeySpace(namespace="doctor", cache_prefix=settings.cache_prefix))
+    finally:
+        client.close(5.0)
+
+
 def old_store(settings: Settings) -> Findings:
     """The same test for the old store of an upgrade. `kvledger serve` leaves it out: an engine starts without that store."""
     if settings.old_master_address is None:
         return
     where = f"the old store at {settings.old_master_address}"
     try:
-        client = MooncakeClient.connect(settings.of_old_store(), segment_bytes=0, buffer_bytes=0, name="doctor")
-        try:
-            stored = self_test(client, KeySpace(namespace="doctor", cache_prefix=settings.cache_prefix))
-        finally:
-            client.close(5.0)
+        stored = _tested(settings.of_old_store(), 0)
     except KvledgerError as error:
         yield _wrong(
             f"an engine would start without {where}: {error}; if the upgrade is over, name only the new master"

@@ -14,7 +14,6 @@ from kvledger.errors import StoreError
 from kvledger.keys import FORMATS, parse_key
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.embedded import HTTP_TIMEOUT_S
-from kvledger.mooncake.selftest import MARK
 
 CLEAR_PAUSE_S = 1.0
 
@@ -43,10 +42,11 @@ def by_namespace(keys: Iterable[str]) -> tuple[dict[str, Namespace], int]:
     found: dict[str, Namespace] = {}
     others = 0
     for key in keys:
-        if not key.startswith(tuple(f"{start}@" for start in FORMATS)) or MARK in key:
+        try:
+            parsed = parse_key(key)
+        except ValueError:  # another program's, or a self-test's
             others += 1
             continue
-        parsed = parse_key(key)
         name = "@".join(part for part in (parsed.cache_prefix, parsed.namespace) if part)
         space = found.setdefault(name, Namespace(name))
         space.keys.append(key)
@@ -91,6 +91,19 @@ def read_back(client: StoreClient, size_of: dict[str, int]) -> list[str]:
     return lost
 
 
+def remove(client: StoreClient, namespace: str, *, force: bool = False) -> int:
+    """Remove the namespace's objects, with `force` also those that have a lease. Returns how many were removed.
+
+    Raises:
+        StoreError: the store refuses.
+    """
+    # A shard ("r0") follows the namespace. Without the "r", a cache prefix would select all of its namespaces.
+    counts = [client.remove_by_prefix(f"{start}@{namespace}@r", force=force) for start in FORMATS]
+    if min(counts) < 0:
+        raise StoreError("remove_by_regex", min(counts), "see the master's log")
+    return sum(counts)
+
+
 def clear(client: StoreClient, space: Namespace, timeout_s: float) -> int:
     """Remove the namespace's objects, but none that is being read; how many were removed. Tries again until the time is up,
     because an object that was looked up lately is kept for some seconds.
@@ -100,10 +113,7 @@ def clear(client: StoreClient, space: Namespace, timeout_s: float) -> int:
     """
     deadline, removed = time.monotonic() + timeout_s, 0
     while True:
-        counts = [client.remove_by_prefix(f"{start}@{space.name}@") for start in FORMATS]
-        if min(counts) < 0:
-            raise StoreError("remove_by_regex", min(counts), "see the master's log")
-        removed += sum(counts)
+        removed += remove(client, space.name)
         if removed >= len(space.keys) or time.monotonic() >= deadline:
             return removed
         time.sleep(min(CLEAR_PAUSE_S, max(0.0, deadline - time.monotonic())))

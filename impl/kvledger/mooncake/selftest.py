@@ -7,19 +7,23 @@ This test needs no KV cache, so `kvledger doctor` runs it too. `worker/selftest.
 
 import ctypes
 import logging
+import mmap
 import secrets
-import threading
 import time
+from concurrent.futures import wait
 
+from kvledger.background import call_in_thread
 from kvledger.errors import StoreError
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
-from kvledger.mooncake.codes import Code, describe, is_no_space
+from kvledger.mooncake.codes import Code, describe, is_missing, is_no_space
 
 logger = logging.getLogger(__name__)
 
-TIMEOUT_S = 20.0
+TIMEOUT_S = 30.0
 """Longest time for all of it. A transfer that cannot reach its peer keeps a call for 5 to 10 s."""
+DEAD_OWNER_S = 15.0
+"""A failed test is repeated for so long, because the master hands out the memory of a dead owner for 10 s."""
 RETRY_FOR_S = 2.0
 RETRY_PAUSE_S = 0.25
 OBJECT_BYTES = 4096
@@ -57,71 +61,70 @@ def self_test(client: StoreClient, keys: KeySpace, *, timeout_s: float = TIMEOUT
     Raises:
         StoreError: which of the steps failed, with its code and what to do; also if all has not ended in `timeout_s`.
     """
-    attempt = _Attempt(client, f"{keys.prefix()}{MARK}{secrets.token_hex(8)}")
-    thread = threading.Thread(target=attempt.run, name="kvledger-selftest", daemon=True)
-    thread.start()
-    thread.join(timeout_s)
-    if thread.is_alive():
-        raise StoreError(f"self-test ({attempt.step})", None, f"no answer within {timeout_s:g} s; {UNREACHABLE}")
-    if attempt.error is not None:
-        raise attempt.error
-    return attempt.stored
+    test = _Test(client, keys)
+    answer = call_in_thread("kvledger-selftest", test.run)
+    if not wait([answer], timeout_s).done:
+        raise test.failure(None, f"no answer within {timeout_s:g} s; {UNREACHABLE}")
+    try:
+        return answer.result()
+    except StoreError:
+        raise
+    except Exception as error:
+        raise test.failure(None, f"{type(error).__name__}: {error!s:.300}; {UNREACHABLE}") from error
 
 
-class _Attempt:
-    """One run, in a thread of its own because a call may not come back; keeps its memory as long as that lasts."""
+class _Test:
+    """Runs in its own thread, because a call may never return. That thread keeps the memory alive."""
 
-    def __init__(self, client: StoreClient, key: str) -> None:
+    def __init__(self, client: StoreClient, keys: KeySpace) -> None:
         self._client = client
-        self._key = key
-        self._memory = (ctypes.c_char * (2 * OBJECT_BYTES))()
-        ctypes.memmove(self._memory, secrets.token_bytes(OBJECT_BYTES), OBJECT_BYTES)
-        self.step = "register"
-        self.error: StoreError | None = None
-        self.stored = True
+        self._keys = keys
+        self._memory = mmap.mmap(-1, 2 * OBJECT_BYTES)  # RDMA registers whole pages, so nothing else may share them
+        self._memory[:OBJECT_BYTES] = secrets.token_bytes(OBJECT_BYTES)
+        self._base = ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
+        self._step = "register"
+        self._owner_may_be_dead = False
 
-    def run(self) -> None:
-        """All steps; `error` says which failed."""
-        base = ctypes.addressof(self._memory)
+    def run(self) -> bool:
+        self._client.register(self._base, len(self._memory))
+        deadline = time.monotonic() + DEAD_OWNER_S
         try:
-            self._client.register(base, 2 * OBJECT_BYTES)
-            try:
-                self._steps(base)
-            finally:
-                self._client.unregister(base)
-        except StoreError as error:
-            self.error = error
-        except Exception as error:  # noqa: BLE001 - the client may raise anything; `self_test` raises it
-            self.error = self._failure(None, f"{type(error).__name__}: {error!s:.300}; {UNREACHABLE}")
-            self.error.__cause__ = error
-
-    def _steps(self, base: int) -> None:
-        try:
-            self.step = "put"
-            answer = self._put(base)
-            if len(answer) == 1 and is_no_space(answer[0]):
-                logger.warning(
-                    "kvledger: self-test (put): %s; %s", describe(answer[0]), _REMEDIES.get(answer[0], "make it larger")
-                )
-                self.stored = False
-                return
-            self._expect(0, answer)
-            self.step = "exist"
-            self._expect(1, self._client.exists([self._key]))
-            self.step = "get"
-            self._expect(OBJECT_BYTES, self._client.get([self._key], [[base + OBJECT_BYTES]], [[OBJECT_BYTES]]))
-            self.step = "compare"
-            if self._memory.raw[:OBJECT_BYTES] != self._memory.raw[OBJECT_BYTES:]:
-                raise self._failure(None, "the bytes read are not the bytes put; do not use this store")
+            while True:
+                try:
+                    return self._attempt(f"{self._keys.prefix()}{MARK}{secrets.token_hex(8)}")
+                except StoreError:
+                    if not self._owner_may_be_dead or time.monotonic() >= deadline:
+                        raise
+                time.sleep(RETRY_PAUSE_S)
         finally:
-            removed = self._client.remove_by_prefix(self._key, force=True)
-        self.step = "remove"
-        self._expect(int(self.stored), [removed])
+            self._client.unregister(self._base)
 
-    def _put(self, base: int) -> list[int]:
+    def _attempt(self, key: str) -> bool:
+        self._owner_may_be_dead = False
+        try:
+            self._step = "put"
+            answer = self._put(key)
+            if len(answer) == 1 and is_no_space(answer[0]):
+                logger.warning("kvledger: self-test (put): %s", remedy_for(answer[0]))
+                return False
+            self._expect(0, answer)
+            self._step = "exist"
+            self._expect(1, self._client.exists([key]))
+            self._step = "get"
+            self._expect(OBJECT_BYTES, self._client.get([key], [[self._base + OBJECT_BYTES]], [[OBJECT_BYTES]]))
+            self._step = "compare"
+            if self._memory[:OBJECT_BYTES] != self._memory[OBJECT_BYTES:]:
+                raise self.failure(None, "the bytes read are not the bytes put; do not use this store")
+        finally:
+            removed = self._client.remove([key])  # a removal by prefix would make the master search all its keys
+        self._step = "remove"
+        self._expect(0, removed)
+        return True
+
+    def _put(self, key: str) -> list[int]:
         deadline = time.monotonic() + RETRY_FOR_S
         while True:
-            answer = self._client.put([self._key], [[base]], [[OBJECT_BYTES]])
+            answer = self._client.put([key], [[self._base]], [[OBJECT_BYTES]])
             if len(answer) != 1 or not is_no_space(answer[0]) or time.monotonic() >= deadline:
                 return answer
             time.sleep(RETRY_PAUSE_S)
@@ -129,9 +132,11 @@ class _Attempt:
     def _expect(self, wanted: int, answer: list[int]) -> None:
         if answer == [wanted]:
             return
+        # The transfer found nobody, or the object has left with its owner.
+        self._owner_may_be_dead = any(code in (0, Code.TRANSFER_FAIL) or is_missing(code) for code in answer)
         if len(answer) != 1 or answer[0] >= 0:
-            raise self._failure(None, f"answered {answer!r:.100} where [{wanted}] was due; use a supported Mooncake")
-        raise self._failure(answer[0], remedy_for(answer[0]))
+            raise self.failure(None, f"answered {answer!r:.100} where [{wanted}] was due; use a supported Mooncake")
+        raise self.failure(answer[0], remedy_for(answer[0]))
 
-    def _failure(self, code: int | None, remedy: str) -> StoreError:
-        return StoreError(f"self-test ({self.step})", code, remedy)
+    def failure(self, code: int | None, remedy: str) -> StoreError:
+        return StoreError(f"self-test ({self._step})", code, remedy)

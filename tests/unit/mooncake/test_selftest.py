@@ -1,6 +1,7 @@
 """The start-up self-test: a store that keeps what it is given passes, any other is named with step, code and remedy."""
 
 import ctypes
+import mmap
 import threading
 from typing import Any, cast
 
@@ -34,6 +35,7 @@ class Store:
         return answer.pop(0) if answer else None
 
     def register(self, ptr, size):
+        assert ptr % mmap.PAGESIZE == 0, "RDMA registers whole pages"
         self.registered[ptr] = size
 
     def unregister(self, ptr):
@@ -55,11 +57,9 @@ class Store:
         ctypes.memmove(ptrs[0][0], self.objects[keys[0]], sizes[0][0])
         return [sizes[0][0]]
 
-    def remove_by_prefix(self, prefix, *, force=False):
-        gone = [k for k in self.objects if k.startswith(prefix) and force]
-        for key in gone:
-            del self.objects[key]
-        return self._scripted("remove") or len(gone)
+    def remove(self, keys):
+        codes = [0 if self.objects.pop(key, None) else -704 for key in keys]
+        return self._scripted("remove") or codes
 
 
 @pytest.mark.parametrize("full_for", [0, 2], ids=["at once", "after it has evicted"])
@@ -86,16 +86,24 @@ def test_a_store_that_works_passes_and_nothing_is_left_behind(full_for, monkeypa
         ({"get": [[17]]}, "get", None, r"answered \[17\]"),
         ({"get": [[]]}, "get", None, r"answered \[\]"),
         ({"get": [[selftest.OBJECT_BYTES]]}, "compare", None, "do not use this store"),
-        ({"remove": [-706]}, "remove", -706, "a reader holds"),
+        ({"remove": [[-706]]}, "remove", -706, "a reader holds"),
     ],
 )
 def test_a_store_that_does_not_is_named_with_step_code_and_remedy(monkeypatch, answers, step, code, says):
-    monkeypatch.setattr(selftest, "RETRY_FOR_S", 0.05)
-    monkeypatch.setattr(selftest, "RETRY_PAUSE_S", 0.01)
+    monkeypatch.setattr(selftest, "DEAD_OWNER_S", 0.0)
     store = Store(**answers)
     with pytest.raises(StoreError, match=says) as caught:
         self_test(cast(StoreClient, store), KEYS)
     assert (caught.value.operation, caught.value.code) == (f"self-test ({step})", code)
+    assert (store.objects, store.registered) == ({}, {})
+
+
+@pytest.mark.parametrize(("step", "code"), [("put", -800), ("exist", 0), ("get", -800), ("get", -704), ("get", -712)])
+def test_an_owner_that_has_just_died_does_not_fail_the_test(monkeypatch, step, code):
+    monkeypatch.setattr(selftest, "RETRY_PAUSE_S", 0.0)
+    store = Store(**{step: [[code]] * 3})
+    assert self_test(cast(StoreClient, store), KEYS)
+    assert len(set(store.keys)) == 4, "a key whose put has failed may still be taken"
     assert (store.objects, store.registered) == ({}, {})
 
 
