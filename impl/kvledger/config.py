@@ -208,7 +208,8 @@ class Settings:
         "on",
         config_values.choice("on", "off", "crc32c"),
         "on: every object carries a checksum that starts with its key; off: nothing is checked, and engines that check do "
-        "not read these objects; crc32c: like on, in the namespace that earlier releases had with this value (needs kvledger[integrity])",
+        "not read these objects; crc32c: like on, in the namespace that earlier releases had with this value "
+        "(needs kvledger[integrity])",
     )
     read_format_1: bool = _setting(
         True,
