@@ -36,13 +36,13 @@ Alike(g, h) == g = h \/ {g, h} = {"a|b", "a|c"}
 HitByTokens(p) == MaxOr({n \in 1..(Len(p) - 1) : \A i \in 1..n : \E b \in Blocks : Alike(cached[b], p[i])}, 0)
 HitBlockByTokens(h) == Min({b \in Blocks : Alike(cached[b], h)})
 HeldAs(b, h) == IF Alike(cached[b], h) THEN cached[b] ELSE h
-ReadAsHeld(T, p, n) == {<<T[x], HeldAs(T[x], p[x])>> : x \in 1..n}
+ReadAsHeld(T, p, n) == {Use(T[x], HeldAs(T[x], p[x])) : x \in 1..n}
 WantOwnBytes(t, T, p, n, K) ==                   \* block n is the one that this step computes
   {i \in Due(t, n) : (i = n \/ HeldAs(T[i], p[i]) = p[i]) /\ p[i] \notin K /\ ~HashInFlight(p[i])}
 SharedByTokens(b, h) == \A r \in Reqs, i \in Idx : tbl[r][i] = b => Alike(rp[r][i], h) /\ i <= full[r]
 NoWrongTokensUsed ==                             \* NoWrongBytesUsed, but for what follows a block
   \A r \in Reqs : \A i \in 1..full[r] :
-    Unsettled(tbl[r][i]) \/ \A k \in Ranks : Alike(mem[k][tbl[r][i]][1], rp[r][i]) /\ mem[k][tbl[r][i]][2] = epoch
+    Unsettled(tbl[r][i]) \/ \A k \in Ranks : Alike(HashOf(mem[k][tbl[r][i]]), rp[r][i]) /\ EpochOf(mem[k][tbl[r][i]]) = epoch
 
 No == FALSE
 Copied == TRUE                                   \* staged stores
@@ -61,7 +61,7 @@ FromAbove(S, T) ==                                 \* blocks are alike: a load t
 PollLate(k, s) == fwd[k] >= s                      \* results are collected after the forward, never before the saves
 NoRefusal(k, j) == {{}}                            \* the store has room
 ForeignPutHit(k, x) ==                             \* other engines put only what some admission can hit
-  /\ x[1] \in Hittable /\ store[k][x] = NoObj /\ ~calm /\ x[2] = epoch
+  /\ HashOf(x) \in Hittable /\ store[k][x] = NoObj /\ ~calm /\ EpochOf(x) = epoch
   /\ store' = [store EXCEPT ![k][x] = x]
   /\ UNCHANGED <<coreVars, schedVars, rankVars>>
 WholePrompt(t, n, beside) ==                       \* one job stores all blocks of a prompt, as after one long chunk
@@ -118,16 +118,18 @@ Evaluated == vars = vars
 -----------------------------------------------------------------------------
 (* Reachability: each is *expected to be violated*, so that no model passes because nothing happens. *)
 StoreOf(j) == job[j].kind = "store"
-Never_PreemptWhileDma == \A t \in dma : StoreOf(t[2]) => rgen[job[t[2]].req] = job[t[2]].gen
+Never_PreemptWhileDma == \A t \in dma : StoreOf(t.job) => rgen[job[t.job].req] = job[t.job].gen
 Never_ReuseWhileQueued ==
   \A k \in Ranks, j \in JobIds : rk[k][j].st = "queued" /\ StoreOf(j) /\ rst[job[j].req] = "running" =>
-    \A x \in job[j].items : rp[job[j].req][x[1]] = x[3]
+    \A x \in job[j].items : rp[job[j].req][x.idx] = x.hash
+Never_BlockReused ==            \* a forward writes over the bytes of another prompt
+  [][\A k \in Ranks, b \in Blocks : mem[k][b] # Junk /\ mem'[k][b] # Junk => mem'[k][b] = mem[k][b]]_vars
 Never_RanksTwoJobsApart ==
   ~\E k1, k2 \in Ranks, j1, j2 \in JobIds : j1 < j2 /\ rk[k1][j2].st = "sent" /\ rk[k2][j1].st = "queued"
 Never_Quarantine == \A k \in Ranks, j \in JobIds : rk[k][j].st # "quar"
 Never_LateBytesArrive ==        \* quarantine left: reported bad, though the bytes came in the end
   \A k \in Ranks, j \in JobIds : rk[k][j].st = "ready" /\ StoreOf(j) =>
-    \A x \in job[j].items : x[1] \in rk[k][j].bad => store[k][Key(j, x)] = NoObj
+    \A x \in job[j].items : x.idx \in rk[k][j].bad => store[k][Key(j, x)] = NoObj
 Never_NextJobBesideQuarantine ==
   ~\E k \in Ranks, i, j \in JobIds : rk[k][i].st = "quar" /\ rk[k][j].st = "running"
 Never_HitOnPinnedBlock ==       \* a block held by pins alone is taken as a prefix hit
@@ -138,11 +140,11 @@ Never_AbortedAtStepEnd == [][\A r \in Reqs : rst[r] = "running" /\ StepsOf(r) # 
 Never_Retried == \A j \in Live, r \in Reqs : trk[r].att # NoTries /\ StoreOf(j) => trk[r].gen # job[j].gen
 Never_BudgetWaits == \A r \in Reqs : rst[r] = "running" => trk[r].front >= full[r]
 Never_SkippedInFlight == \A r \in Reqs : trk[r].att # NoTries \/ trk[r].retry = {}
-Never_ReportReplayed == \A s \in InFlight : \A x \in pipe[s].rep : rk[x[1]][x[2]].st # "gone"
+Never_ReportReplayed == \A s \in InFlight : \A x \in pipe[s].rep : rk[x.rank][x.job].st # "gone"
 Never_TwoStepsInFlight == Cardinality({s \in InFlight : pipe[s].wr # {}}) < 2
 Never_TwoStoreAtOnce ==         \* two requests of one schedule() have a store job each
   ~\E s, z \in InFlight : s < z /\ hooked = [k \in Ranks |-> 0] /\ pipe[s].req # pipe[z].req /\ pipe[s].jobs # {} /\ pipe[z].jobs # {}
-Never_FreedWhileInFlight == \A s \in InFlight : \A x \in pipe[s].wr : ref[x[1]] > 0
+Never_FreedWhileInFlight == \A s \in InFlight : \A x \in pipe[s].wr : ref[x.block] > 0
 Never_PolledBeforeAccepted == \A k \in Ranks : polled[k] <= hooked[k]
 Never_LoadPartlyFailed == \A r \in Reqs : ~(rst[r] = "running" /\ nohit[r] /\ full[r] = 1 /\ trk[r].load = "failed")
 Never_LoadRestarted == \A r \in Reqs : ~(rst[r] = "waiting" /\ nohit[r])
@@ -159,25 +161,25 @@ Never_HalfHit ==
        ~(store[k1][KeyOf(rp[r][1], epoch)] # NoObj /\ store[k2][KeyOf(rp[r][1], epoch)] = NoObj)]_vars
 Never_MadeRoom == owed = 0
 Never_EvictedUnderLoad ==
-  \A t \in dma : \A x \in job[t[2]].items : ~StoreOf(t[2]) /\ x[1] = t[3] => store[t[1]][Key(t[2], x)] # NoObj
+  \A t \in dma : \A x \in job[t.job].items : ~StoreOf(t.job) /\ x.idx = t.idx => store[t.rank][Key(t.job, x)] # NoObj
 Never_LostBesideUs ==            \* core has hashed a block that another connector has not filled
   \A k \in Ranks, b \in Blocks : cached[b] # NoHash => Unsettled(b) \/ mem[k][b] = Right(cached[b])
 Never_SentFromReusedBlock ==    \* what is still sent out of a slot lay in a block that another request has by now
-  \A t \in dma \ TouchesBlock : \A x \in job[t[2]].items : x[1] = t[3] =>
-    \A r \in Reqs : rst[r] = "running" /\ x[2] \in Range(tbl[r]) => \E i \in Idx : tbl[r][i] = x[2] /\ rp[r][i] = x[3]
+  \A t \in dma \ TouchesBlock : \A x \in job[t.job].items : x.idx = t.idx =>
+    \A r \in Reqs : rst[r] = "running" /\ x.block \in Range(tbl[r]) => \E i \in Idx : tbl[r][i] = x.block /\ rp[r][i] = x.hash
 Never_CopiedOnOneRank == ~\E j \in Live, k1, k2 \in Ranks : rk[k1][j].st = "sending" /\ rk[k2][j].st = "queued"
 Never_StoredBeforeCopied ==     \* a job's first block is in the store, and its second block is not copied yet
-  \A t \in TouchesBlock : \A x \in job[t[2]].items : store[t[1]][Key(t[2], x)] = NoObj
+  \A t \in TouchesBlock : \A x \in job[t.job].items : store[t.rank][Key(t.job, x)] = NoObj
 Never_OtherObjectArrived ==     \* a get has brought the bytes of another key; no forward has written them
-  \A k \in Ranks, b \in Blocks : mem[k][b][2] <= epoch
-Never_OldPutAfterReset == mute \/ \A t \in dma : job[t[2]].epoch = epoch
+  \A k \in Ranks, b \in Blocks : EpochOf(mem[k][b]) <= epoch
+Never_OldPutAfterReset == mute \/ \A t \in dma : job[t.job].epoch = epoch
 Never_CalmUnderStore == calm => dma = {}
 Never_ResetRefused == ~mute
 Never_Starved == \A r \in Reqs : ~Starved(r)
 Never_WaitsForPins == ~(HasPendingBlockFrees /\ \E r \in Reqs : Starved(r))
 Never_SlidOutUnderStore ==      \* a store reads a block that its running request has no use for any more
-  \A t \in TouchesBlock : StoreOf(t[2]) => LET r == job[t[2]].req IN
-    rst[r] = "running" /\ rgen[r] = job[t[2]].gen => BlockAt(t[2], t[3]) \in Range(tbl[r])
+  \A t \in TouchesBlock : StoreOf(t.job) => LET r == job[t.job].req IN
+    rst[r] = "running" /\ rgen[r] = job[t.job].gen => BlockAt(t.job, t.idx) \in Range(tbl[r])
 Never_LoadSkips ==              \* a load leaves out blocks that no layer will look at
   \A j \in Live : ~StoreOf(j) => Min(IdxOf(job[j].items)) = full[job[j].req] + 1
 Never_Stalled == ~stalled
@@ -189,7 +191,7 @@ OverEarly == {j \in JobIds : Complete(j) /\ \E s \in InFlight \ {1} : j \in pipe
 Never_StoreReportedEarly == ~\E j \in OverEarly : StoreOf(j) /\ BadOf(j) = {}
 Never_LoadReportedEarly == ~\E j \in OverEarly : ~StoreOf(j) /\ BadOf(j) = {}
 Never_FailureReportedEarly == ~\E j \in OverEarly : ~StoreOf(j) /\ BadOf(j) # {}
-Never_ComputedBesideLateWrite == \A t \in dma : WasAbandoned(t[2]) => full[job[t[2]].req] < Len(rp[job[t[2]].req])
+Never_ComputedBesideLateWrite == \A t \in dma : WasAbandoned(t.job) => full[job[t.job].req] < Len(rp[job[t.job].req])
 Never_AbandonedBehindHit == \A j \in Live : WasAbandoned(j) => 1 \in IdxOf(job[j].items)
 Never_AbandonedOnOneRank == \A j \in Live : WasAbandoned(j) => rst[job[j].req] # "loading"
 Never_CopiedWithReport == \A s \in InFlight : pipe[s].rep \cap pipe[s].cop = {}

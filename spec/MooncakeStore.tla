@@ -18,8 +18,27 @@
 (* bytes of a block are named by its hash and the weights epoch.  A model  *)
 (* step carries the work of one request; a vLLM step that batches n        *)
 (* requests is n model steps with nothing between them.                    *)
+(*                                                                         *)
+(* This module has the actions.  MooncakeStoreTypes has the variables,     *)
+(* MooncakeStoreLedger what the scheduler side decides, and                *)
+(* MooncakeStoreProps the properties, first of all PinnedNotFreed.         *)
+(* MC.tla adds small constants.  To check the main case (two ranks, two    *)
+(* jobs, preemption, reuse of ids and blocks), from the repository's root: *)
+(*                                                                         *)
+(*   java -cp tla2tools.jar tlc2.TLC -config spec/MC.cfg spec/MC.tla       *)
 (***************************************************************************)
 EXTENDS MooncakeStoreLedger
+
+Numbered(S) == S # {} /\ S = 1..Cardinality(S)            \* 0 stands for "none"
+ASSUME Numbered(Reqs) /\ Numbered(Blocks) /\ Numbered(Ranks)
+ASSUME Prompts # {} /\ \A p \in Prompts : Numbered(DOMAIN p)
+ASSUME Hashes \cap {NoHash, Part, HashOf(Junk)} = {}
+ASSUME \A p, q \in Prompts : \A i \in DOMAIN p, n \in DOMAIN q :      \* hashes chain: a hash stands for its whole prefix
+         p[i] = q[n] => i = n /\ \A m \in 1..i : p[m] = q[m]
+ASSUME Depth \in Nat \ {0}
+ASSUME DeferFree \in BOOLEAN /\ Loads \in BOOLEAN
+ASSUME PartSteps \subseteq BOOLEAN /\ FALSE \in PartSteps
+ASSUME {MaxPinned, MaxAttempts, MaxJob, MaxEpoch} \subseteq Nat
 
 -----------------------------------------------------------------------------
 (* Core: schedule() with build_connector_meta at its end. *)
@@ -58,8 +77,8 @@ Allocatable(B) == B                           \* narrow models: only the lowest 
 (* Forward work on one block: index i of r in block b, ending inside the block if part. *)
 Indexed(h) == IF h \in Hittable THEN h ELSE NoHash         \* only what some admission can hit need be in the index
 Index(b, h) == [cached EXCEPT ![b] = Indexed(h)]
-Wr(b, h, part) == {<<b, IF part THEN Part ELSE h>>}
-Rd(T, p, n) == {<<T[x], p[x]>> : x \in {x \in 1..n : Seen(p, x, n)}}
+Wr(b, h, part) == {Use(b, IF part THEN Part ELSE h)}
+Rd(T, p, n) == {Use(T[x], p[x]) : x \in {x \in 1..n : Seen(p, x, n)}}
 
 (* ACTION  Compute(r, b, part)            WHO core, then kvledger's scheduler side
    CODE    schedule(): a RUNNING request gets a chunk; build_connector_meta -> side.build_step
@@ -116,7 +135,7 @@ AdmitLoad(r, n) ==
         /\ \E f \in Injections(Targets(p, l, l + n), FreeBlocks \ Hits(p, l, l + n)) :
              /\ BuildMeta(r, BeginGeneration(FreshGen, "pending"), NewTable(p, l, l + n, f), p, l,
                           Hits(p, l, l + n) \cup Vals(f),
-                          {}, {}, {<<i, f[i], p[i]>> : i \in DOMAIN f}, FALSE, Relearned(r, p, l))
+                          {}, {}, {Item(i, f[i], p[i]) : i \in DOMAIN f}, FALSE, Relearned(r, p, l))
              /\ cached' = [b \in Blocks |-> IF b \in Vals(f) THEN NoHash ELSE cached[b]]
   /\ Admit(r, "loading")
   /\ UNCHANGED nohit
@@ -135,7 +154,7 @@ SiblingLoads(r, n, good) ==
      IN /\ c <= Len(p)
         /\ \E f \in Injections((l + 1)..c, FreeBlocks \ Hits(p, l, l)) :
              /\ BuildMeta(r, BeginGeneration(FreshGen, "none"), NewTable(p, l, l, f), p, c, Hits(p, l, l) \cup Vals(f),
-                          {<<f[i], IF good THEN p[i] ELSE Part>> : i \in (l + 1)..c}, Rd(NewTable(p, l, l, f), p, l),
+                          {Use(f[i], IF good THEN p[i] ELSE Part) : i \in (l + 1)..c}, Rd(NewTable(p, l, l, f), p, l),
                           {}, TRUE, Relearned(r, p, l))
              /\ cached' = [b \in Blocks |-> IF b \in Vals(f) THEN Indexed(p[CHOOSE i \in DOMAIN f : f[i] = b]) ELSE cached[b]]
   /\ Admit(r, "running")
@@ -281,13 +300,13 @@ Failing(r) == \E j \in LoadsOf(r) : BadOf(j) # {}
 NewFull(r) == IF Loaded(r) THEN Arrived(r) ELSE full[r]
 Restart(r) == Loaded(r) /\ Arrived(r) = 0                  \* nothing arrived and no local prefix: look up again
 Released(r) == Restart(r) \/ (rst[r] = "zombie" /\ LoadsOf(r) # {})
-StoredBy(j) == {x[3] : x \in {x \in job[j].items : x[1] \notin BadOf(j) /\ job[j].epoch = epoch}}
+StoredBy(j) == {x.hash : x \in {x \in job[j].items : x.idx \notin BadOf(j) /\ job[j].epoch = epoch}}
 LostBy(j) ==                           \* an abandoned load forgets at once: by its report the blocks may be stored again
-  IF IsAbandoned(j) THEN {x[3] : x \in {x \in job[j].items : ApplyAbandoned(j)}}
-  ELSE IF job[j].kind = "load" THEN {x[3] : x \in {x \in job[j].items : x[1] \in BadOf(j)}} ELSE {}
+  IF IsAbandoned(j) THEN {x.hash : x \in {x \in job[j].items : ApplyAbandoned(j)}}
+  ELSE IF job[j].kind = "load" THEN {x.hash : x \in {x \in job[j].items : x.idx \in BadOf(j)}} ELSE {}
 Completed == {j \in JobIds : Complete(j)}
 Releases(j) == Complete(j) \/ SourcesFree(j)   \* a job gives its pins back whatever its result, and when it is copied
-Told(k, j) == <<k, j>> \in pipe[1].rep
+Told(k, j) == Word(k, j) \in pipe[1].rep
 AllGone(j) == \A k \in Ranks : (rk[k][j].st = "gone" \/ Told(k, j)) /\ Moving(k, j) = {}
 Shift(c) == [k \in Ranks |-> c[k] - 1]
 UpdateFromOutput ==
@@ -314,7 +333,7 @@ UpdateFromOutput ==
                  IF \E r \in Reqs : Loaded(r) /\ \E i \in 1..Arrived(r) : tbl[r][i] = b
                  THEN Indexed(CHOOSE h \in Hashes : \E r \in Reqs : Loaded(r) /\ \E i \in 1..Arrived(r) : tbl[r][i] = b /\ rp[r][i] = h)
                  ELSE cached[b]]
-  /\ stalled' = (stalled /\ ~\E x \in pipe[1].rep \cup pipe[1].cop : job[x[2]].kind = "store")
+  /\ stalled' = (stalled /\ ~\E x \in pipe[1].rep \cup pipe[1].cop : job[x.job].kind = "store")
   /\ pipe' = [s \in Slots |-> IF s < Depth THEN pipe[s + 1] ELSE NoStep]
   /\ hooked' = Shift(hooked) /\ polled' = Shift(polled) /\ fwd' = Shift(fwd) /\ mute' = StillMute
   /\ UNCHANGED <<preempted, owed, calm, epoch, nextJob, mem, dma, store>>
@@ -350,16 +369,17 @@ RankForward(k) ==
   LET s == fwd[k] + 1 IN
   /\ s <= hooked[k]
   /\ fwd' = [fwd EXCEPT ![k] = s]
-  /\ LET good == \A x \in pipe[s].rd : mem[k][x[1]] = Right(x[2])
+  /\ LET good == \A x \in pipe[s].rd : mem[k][x.block] = Right(x.hash)
      IN mem' = [mem EXCEPT ![k] = [b \in Blocks |->
-                 IF ~\E x \in pipe[s].wr : x[1] = b THEN mem[k][b]
-                 ELSE IF good /\ \E x \in pipe[s].wr : x[1] = b /\ x[2] # Part
-                 THEN Right((CHOOSE x \in pipe[s].wr : x[1] = b)[2]) ELSE Junk]]
+                 IF ~\E x \in pipe[s].wr : x.block = b THEN mem[k][b]
+                 ELSE IF good /\ \E x \in pipe[s].wr : x.block = b /\ x.hash # Part
+                 THEN Right((CHOOSE x \in pipe[s].wr : x.block = b).hash) ELSE Junk]]
   /\ UNCHANGED <<rankRest, hooked, polled, rk, dma, store>>
 
 JobsIn(k, st) == {j \in JobIds : rk[k][j].st = st}
 Handed(x) == IF x.st = "ready" THEN [x EXCEPT !.st = "sent"] ELSE IF x.st = "copied" THEN [x EXCEPT !.st = "sending"] ELSE x
-WithNews(k, s) == [pipe EXCEPT ![s].rep = @ \cup ({k} \X JobsIn(k, "ready")), ![s].cop = @ \cup ({k} \X JobsIn(k, "copied"))]
+Words(k, st) == {Word(k, j) : j \in JobsIn(k, st)}
+WithNews(k, s) == [pipe EXCEPT ![s].rep = @ \cup Words(k, "ready"), ![s].cop = @ \cup Words(k, "copied")]
 HandIn(k, s) == pipe' = WithNews(k, s) /\ rk' = [rk EXCEPT ![k] = [j \in JobIds |-> Handed(rk[k][j])]]
 
 (* ACTION  TakeReports(k)                 WHO rank k          CODE get_transfer_results, build_connector_worker_meta
@@ -392,13 +412,13 @@ RankStart(k, j, R) ==
   /\ job[j].kind = "store" => FencePassed(k, j)
   /\ R \in Refusals(k, j)
   /\ Set(k, j, "running", R)
-  /\ dma' = dma \cup ({k} \X {j} \X (Mine(k, j) \ R))
+  /\ dma' = dma \cup {Transfer(k, j, i) : i \in Mine(k, j) \ R}
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, store>>
 
 (* ACTION  RankCopySlot(k, j, i)          WHO transfer thread CODE rank.check_pinned, then the copy; staged stores only
    A job of several blocks may need several slots.  One block is copied, and may be sent at once.  The job keeps its pins. *)
 RankCopySlot(k, j, i) ==
-  /\ Copies(j) /\ rk[k][j].st = "running" /\ Cardinality(job[j].items) > 1 /\ <<k, j, i>> \in TouchesBlock
+  /\ Copies(j) /\ rk[k][j].st = "running" /\ Cardinality(job[j].items) > 1 /\ Transfer(k, j, i) \in TouchesBlock
   /\ rk' = [rk EXCEPT ![k][j].slot[i] = mem[k][BlockAt(j, i)]]
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 
@@ -408,7 +428,7 @@ RankCopySlot(k, j, i) ==
 RankCopied(k, j) ==
   /\ Copies(j) /\ rk[k][j].st = "running"
   /\ rk' = [rk EXCEPT ![k][j] = [st |-> "copied", bad |-> @.bad,
-                                slot |-> [i \in Idx |-> IF <<k, j, i>> \in TouchesBlock THEN mem[k][BlockAt(j, i)] ELSE @.slot[i]]]]
+                                slot |-> [i \in Idx |-> IF Transfer(k, j, i) \in TouchesBlock THEN mem[k][BlockAt(j, i)] ELSE @.slot[i]]]]
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 
 (* ACTION  RankDrop(k, j)                 WHO rank k          CODE rank.drop (forward raised, no KV layers, shutdown; a
@@ -425,7 +445,7 @@ RankDrop(k, j) ==
    If the store did not answer, or is left alone because it has not, the report of a store says so.                          *)
 MayBeAway(k, j) == Outages /\ job[j].kind = "store" /\ rk[k][j].bad # {}
 LateBytes == TRUE                             \* narrow models: a call to the store returns when its bytes have stopped
-Uncopied(k, j) == IF Copies(j) THEN {t \in TouchesBlock : t[1] = k /\ t[2] = j} ELSE {}
+Uncopied(k, j) == IF Copies(j) THEN {t \in TouchesBlock : t.rank = k /\ t.job = j} ELSE {}
 RankFinish(k, j) ==
   /\ IF Copies(j) THEN rk[k][j].st \in {"running", "copied", "sending"} ELSE rk[k][j].st = "running"
   /\ Moving(k, j) # {} => Copies(j) /\ LateBytes
@@ -445,11 +465,11 @@ RankQuarantine(k, j) ==
    The load is in quarantine, or its call is late.  The output of step s tells core that the whole load has failed, and tells
    the scheduler side that bytes may still move.  The job's life goes on, and its report calls every block bad.
    SIMPLIFIED at any time, or never; the code abandons a load in quarantine as soon as vLLM asks for results.           *)
-HasAbandoned(k, j) == k \in led[j].cop \/ \E s \in Slots : <<k, j>> \in pipe[s].cop
+HasAbandoned(k, j) == k \in led[j].cop \/ \E s \in Slots : Word(k, j) \in pipe[s].cop
 RankAbandon(k, j, s) ==
   /\ Abandons /\ ~Staged /\ job[j].kind = "load" /\ rk[k][j].st \in {"running", "quar"} /\ ~HasAbandoned(k, j)
   /\ pipe[s].on /\ (s = polled[k] + 1 \/ (Polls /\ s <= polled[k]))
-  /\ pipe' = [pipe EXCEPT ![s].cop = @ \cup {<<k, j>>}]
+  /\ pipe' = [pipe EXCEPT ![s].cop = @ \cup {Word(k, j)}]
   /\ Set(k, j, rk[k][j].st, IdxOf(job[j].items))
   /\ UNCHANGED <<pipeRest, hooked, polled, fwd, mem, dma, store>>
 
@@ -467,10 +487,10 @@ RankExpire(k, j) ==
 -----------------------------------------------------------------------------
 (* The transfer engine and the store. *)
 
-Key(j, x) == KeyOf(x[3], job[j].epoch)        \* the object that item x of job j is about
-MayMove(t) == t \in dma /\ (Copies(t[2]) => InSlot(t[1], t[2], t[3]))     \* a staged store is sent when it is copied
+Key(j, x) == KeyOf(x.hash, job[j].epoch)        \* the object that item x of job j is about
+MayMove(t) == t \in dma /\ (Copies(t.job) => InSlot(t.rank, t.job, t.idx))     \* a staged store is sent when it is copied
 Moved(k, j, i, bad) ==                        \* the transfer is over; a slot's cell is free then
-  /\ dma' = dma \ {<<k, j, i>>}
+  /\ dma' = dma \ {Transfer(k, j, i)}
   /\ rk' = [rk EXCEPT ![k][j].slot[i] = NoObj, ![k][j].bad = @ \cup bad]
 
 Joined(S, x) ==                               \* a block read out of several objects
@@ -480,16 +500,16 @@ Joined(S, x) ==                               \* a block read out of several obj
    The bytes of one block move.  A put never replaces an object; a get finds what is there now.
    SIMPLIFIED one instant per block: a torn read is a read of wrong bytes, and those can be read here too. *)
 DmaMove(k, j, i) ==
-  /\ MayMove(<<k, j, i>>)
+  /\ MayMove(Transfer(k, j, i))
   /\ \E x \in job[j].items :
-       /\ x[1] = i
+       /\ x.idx = i
        /\ IF job[j].kind = "store"
           THEN /\ store' = IF store[ShardOf(k)][Key(j, x)] = NoObj
-                           THEN [store EXCEPT ![ShardOf(k)][Key(j, x)] = IF InSlot(k, j, i) THEN rk[k][j].slot[i] ELSE mem[k][x[2]]]
+                           THEN [store EXCEPT ![ShardOf(k)][Key(j, x)] = IF InSlot(k, j, i) THEN rk[k][j].slot[i] ELSE mem[k][x.block]]
                            ELSE store
                /\ Moved(k, j, i, {}) /\ UNCHANGED mem
           ELSE IF There(k, Key(j, x)) # {}
-               THEN /\ \E S \in There(k, Key(j, x)) : mem' = [mem EXCEPT ![k][x[2]] = Joined(S, Key(j, x))]
+               THEN /\ \E S \in There(k, Key(j, x)) : mem' = [mem EXCEPT ![k][x.block] = Joined(S, Key(j, x))]
                     /\ Moved(k, j, i, {}) /\ UNCHANGED store
                ELSE Moved(k, j, i, {i}) /\ UNCHANGED <<store, mem>>
   /\ UNCHANGED <<rankRest, hooked, polled, fwd>>
@@ -497,9 +517,9 @@ DmaMove(k, j, i) ==
 (* ACTION  DmaFail(k, j, i)               WHO transfer engine
    The transfer of one block ends without success.  A get may have written part of the target (short read). *)
 DmaFail(k, j, i) ==
-  /\ MayMove(<<k, j, i>>) /\ Moved(k, j, i, {i})
+  /\ MayMove(Transfer(k, j, i)) /\ Moved(k, j, i, {i})
   /\ \E x \in job[j].items :
-       x[1] = i /\ mem' = IF job[j].kind = "load" THEN [mem EXCEPT ![k][x[2]] = Junk] ELSE mem
+       x.idx = i /\ mem' = IF job[j].kind = "load" THEN [mem EXCEPT ![k][x.block] = Junk] ELSE mem
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, store>>
 
 (* A put writes a checksum of three things: which heads the object holds, its key x, and its bytes b.  Checksums is every
@@ -513,9 +533,9 @@ Checksums == {Checksum("own", x, x) : x \in Keys} \cup {Checksum("other", x, Jun
    rank compares the checksum before the block counts as loaded.
    SIMPLIFIED wrong bytes reach the target block; a staged load leaves them in its slot.                                *)
 DmaAnything(k, j, i) ==
-  /\ Damages /\ <<k, j, i>> \in dma /\ job[j].kind = "load"
-  /\ \E x \in {x \in job[j].items : x[1] = i}, b \in Bytes :
-       /\ mem' = [mem EXCEPT ![k][x[2]] = b]
+  /\ Damages /\ Transfer(k, j, i) \in dma /\ job[j].kind = "load"
+  /\ \E x \in {x \in job[j].items : x.idx = i}, b \in Bytes :
+       /\ mem' = [mem EXCEPT ![k][x.block] = b]
        /\ \E passes \in {sum = Checksum("own", Key(j, x), b) : sum \in Checksums} : Moved(k, j, i, IF passes THEN {} ELSE {i})
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, store>>
 
@@ -527,7 +547,7 @@ Evict(k, x) ==
 
 (* ACTION  ForeignPut(k, x)               WHO another engine that shares the store: it puts right bytes. *)
 ForeignPut(k, x) ==
-  /\ store[k][x] = NoObj /\ ~calm /\ x[2] = epoch
+  /\ store[k][x] = NoObj /\ ~calm /\ EpochOf(x) = epoch
   /\ store' = [store EXCEPT ![k][x] = x]
   /\ UNCHANGED <<coreVars, schedVars, rankVars>>
 
@@ -535,7 +555,7 @@ ForeignPut(k, x) ==
    (0.33 replays salvaged outputs of failed workers).                                                                *)
 ReplayReport(k, j) ==
   /\ j \in Live /\ rk[k][j].st = "gone" /\ InFlight # {}
-  /\ pipe' = [pipe EXCEPT ![1].rep = @ \cup {<<k, j>>}]
+  /\ pipe' = [pipe EXCEPT ![1].rep = @ \cup {Word(k, j)}]
   /\ UNCHANGED <<pipeRest, rankVars, store>>
 
 (* ACTION  StallTimeout                   WHO clock: no store was reported for stall_timeout_s (ledger.has_pending_frees). *)

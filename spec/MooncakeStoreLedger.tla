@@ -38,7 +38,7 @@ NewRetry(t, T, p, n, K) ==    \* still due: did not fit, or the same hash is in 
 EmitStore(r, t, T, p, n, K) ==
   IF Take(t, T, p, n, K) = {} THEN NoJob
   ELSE [kind |-> "store", req |-> r, gen |-> t.gen, epoch |-> epoch,
-        items |-> {<<i, T[i], p[i]>> : i \in Take(t, T, p, n, K)}]
+        items |-> {Item(i, T[i], p[i]) : i \in Take(t, T, p, n, K)}]
 AfterEmit(t, T, p, n, K) ==
   [t EXCEPT !.front = NewFront(t, T, p, n, K), !.retry = NewRetry(t, T, p, n, K)]
 
@@ -52,7 +52,7 @@ Pins(J) == IF J.kind = "store" THEN BlocksOf(J.items) ELSE {}
 
 (* ApplyReport: who has reported j once the output of the oldest step is in.  A report of a rank already heard,
    or for a job that is not live, changes nothing (in the code: ProtocolError).                                *)
-Reporters(j) == {k \in Ranks : <<k, j>> \in pipe[1].rep}
+Reporters(j) == {k \in Ranks : Word(k, j) \in pipe[1].rep}
 Heard(j) == IF j \in Live THEN Reporters(j) \ led[j].rep ELSE {}
 Count(j) == led[j].cnt + Cardinality(Heard(j))
 BadOf(j) == led[j].bad \cup UNION {rk[k][j].bad : k \in Heard(j)}
@@ -60,7 +60,7 @@ Complete(j) == j \in Live /\ Count(j) = Cardinality(Ranks)
 
 (* ApplyCopied: a staged store's blocks are released when every rank has copied them, or will never read them any more,
    long before the job's result is known.  In direct mode nobody says so, and both moments are one.                  *)
-ApplyCopied(j) == IF j \in Live THEN led[j].cop \cup {k \in Ranks : <<k, j>> \in pipe[1].cop} ELSE {}
+ApplyCopied(j) == IF j \in Live THEN led[j].cop \cup {k \in Ranks : Word(k, j) \in pipe[1].cop} ELSE {}
 SourcesFree(j) == Staged /\ j \in Live /\ Ranks \subseteq ApplyCopied(j) \cup led[j].rep \cup Heard(j)
 
 (* ApplyAbandoned: the first rank says that it has abandoned load j.  The job takes a reference on every target, before core

@@ -12,16 +12,18 @@ EXTENDS MooncakeStore
    is neither free nor in the block table of a request to which it means something else, nor to be computed by one.  *)
 Shared(b, h) == \A r \in Reqs, i \in Idx : tbl[r][i] = b => rp[r][i] = h /\ i <= full[r]
 PinnedNotFreed ==
-  \A t \in TouchesBlock : \A x \in job[t[2]].items : x[1] = t[3] =>
-    /\ ref[x[2]] > 0
-    /\ IF job[t[2]].kind = "load"
-       THEN \A r \in Reqs : x[2] \in Range(tbl[r]) => r = job[t[2]].req
-       ELSE Shared(x[2], x[3])
+  \A transfer \in TouchesBlock :
+    LET its == job[transfer.job]
+        item == ItemOf(transfer)
+    IN /\ ref[item.block] > 0
+       /\ IF its.kind = "load"
+          THEN \A r \in Reqs : item.block \in Range(tbl[r]) => r = its.req
+          ELSE Shared(item.block, item.hash)
 
 (* No forward that a rank has still to run writes into a block while a transfer of that rank uses it. *)
 NotOverwritten ==
-  \A t \in TouchesBlock : \A x \in job[t[2]].items : x[1] = t[3] =>
-    \A s \in InFlight : s > fwd[t[1]] => \A w \in pipe[s].wr : w[1] # x[2]
+  \A transfer \in TouchesBlock, s \in InFlight :
+    s > fwd[transfer.rank] => \A write \in pipe[s].wr : write.block # ItemOf(transfer).block
 
 (* No rank puts wrong bytes: whatever is put under a key is what a correct computation gives for that hash with the
    weights of the key's epoch.  So wrong bytes never get a valid checksum.                                         *)
@@ -30,7 +32,7 @@ NoPoison == \A s \in Shards, x \in Keys : store[s][x] \in {NoObj, x}
 (* No request goes on with bytes that did not arrive: every block that counts as computed holds its right bytes on
    every rank, except where a step in flight is still to write it or a load has not been reported yet.  After a refused
    reset, or a load of another connector, core itself may go on with wrong bytes, until a reset succeeds.          *)
-Unsettled(b) == \/ \E s \in InFlight : \E x \in pipe[s].wr : x[1] = b
+Unsettled(b) == \/ \E s \in InFlight : \E x \in pipe[s].wr : x.block = b
                 \/ \E j \in Live : job[j].kind = "load" /\ ~WasAbandoned(j) /\ b \in BlocksOf(job[j].items)
 NoWrongBytesUsed ==
   mute \/ \A r \in Reqs : \A i \in {i \in 1..full[r] : tbl[r][i] # 0} :
@@ -43,7 +45,7 @@ HitIsWhole == \A r \in Reqs : rst[r] = "running" => \A i \in 1..full[r] : Seen(r
    per abandoned load that may write it.  Too few: it is given away too early.  Too many: it is lost for ever.     *)
 RefsExact ==
   \A b \in Blocks : ref[b] = Cardinality({r \in Reqs : b \in Range(tbl[r])})
-                             + Cardinality({j \in JobIds : \E x \in job[j].items : /\ x[2] = b
+                             + Cardinality({j \in JobIds : \E x \in job[j].items : /\ x.block = b
                                                                                    /\ job[j].kind = "store"
                                                                                    /\ ReadBySome(j)})
                              + Cardinality({j \in Live : WasAbandoned(j) /\ b \in BlocksOf(job[j].items)})
@@ -58,7 +60,7 @@ ReportedOnce ==
    (Not where the aggregator may replay a report: there it is refused, and ReportedOnce shows that this does no harm.)   *)
 NoReportRefused ==
   \A s \in InFlight : \A x \in pipe[s].rep :
-    /\ x[2] \in Live /\ x[1] \notin led[x[2]].rep
+    /\ x.job \in Live /\ x.rank \notin led[x.job].rep
     /\ \A z \in InFlight \ {s} : x \notin pipe[z].rep
 
 (* The budget of pinned blocks is kept, so that saving can never take the whole pool. *)
@@ -140,14 +142,14 @@ KnownIsStored == \A h \in known : InStore(h)
 JobsDelivered ==
   \A j \in Live, k \in Ranks :
     /\ rk[k][j].st = "none" => \E s \in InFlight : s > hooked[k] /\ j \in pipe[s].jobs
-    /\ rk[k][j].st = "sent" => \E s \in InFlight : s <= polled[k] /\ <<k, j>> \in pipe[s].rep
+    /\ rk[k][j].st = "sent" => \E s \in InFlight : s <= polled[k] /\ Word(k, j) \in pipe[s].rep
 
 (* Whom core preempts others for is running and still wants a block that it does not have. *)
 OwedNeeds == owed # 0 => /\ rst[owed] = "running" /\ full[owed] < Len(rp[owed])
                          /\ tbl[owed][full[owed] + 1] = 0
 
 (* Only jobs that are running or in quarantine move bytes. *)
-DmaHasJob == \A t \in TouchesBlock : rk[t[1]][t[2]].st \in {"running", "quar"}
+DmaHasJob == \A t \in TouchesBlock : rk[t.rank][t.job].st \in {"running", "quar"}
 
 -----------------------------------------------------------------------------
 (* LIVENESS, under the fairness of MC*.tla and after the environment has become calm *)

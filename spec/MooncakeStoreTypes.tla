@@ -64,6 +64,13 @@ Bytes == (Hashes \X (0..MaxEpoch)) \cup {Junk}
 
 KeyOf(h, e) == <<h, e>>                     \* the key of an object: block hash and key epoch (fingerprint, group left out)
 Keys == Hashes \X (0..MaxEpoch)
+HashOf(y) == y[1]                           \* of a key, or of bytes
+EpochOf(y) == y[2]
+
+Item(i, b, h) == [idx |-> i, block |-> b, hash |-> h]       \* of a job: block b has index i in its request, and hash h
+Use(b, h) == [block |-> b, hash |-> h]                      \* of a forward: it reads or writes block b as hash h
+Transfer(k, j, i) == [rank |-> k, job |-> j, idx |-> i]     \* rank k moves the item of job j that has index i
+Word(k, j) == [rank |-> k, job |-> j]                       \* rank k says something about job j
 
 NoTable == [i \in Idx |-> 0]
 NoTries == [i \in Idx |-> 0]
@@ -112,11 +119,11 @@ CoreTypes ==
   /\ owed \in {0} \cup Reqs
   /\ \A s \in Slots : /\ pipe[s].on \in BOOLEAN
                       /\ pipe[s].req \in {0} \cup Reqs
-                      /\ pipe[s].wr \subseteq Blocks \X (Hashes \cup {Part})   \* blocks the forward writes
-                      /\ pipe[s].rd \subseteq Blocks \X Hashes                 \* blocks it reads
-                      /\ pipe[s].jobs \subseteq JobIds                         \* the connector metadata
-                      /\ pipe[s].rep \subseteq Ranks \X JobIds                 \* reports its output carries
-                      /\ pipe[s].cop \subseteq Ranks \X JobIds                 \* and who says that a store is copied, a load abandoned
+                      /\ pipe[s].wr \subseteq [block : Blocks, hash : Hashes \cup {Part}]  \* what the forward writes
+                      /\ pipe[s].rd \subseteq [block : Blocks, hash : Hashes]              \* what it reads
+                      /\ pipe[s].jobs \subseteq JobIds                          \* the connector metadata
+                      /\ pipe[s].rep \subseteq [rank : Ranks, job : JobIds]     \* reports its output carries
+                      /\ pipe[s].cop \subseteq [rank : Ranks, job : JobIds]     \* and who says that a store is copied, a load abandoned
   /\ calm \in BOOLEAN
   /\ epoch \in 0..MaxEpoch
 SchedTypes ==
@@ -126,7 +133,7 @@ SchedTypes ==
   /\ \A j \in JobIds : /\ job[j].kind \in {"none", "store", "load"}
                        /\ job[j].req \in {0} \cup Reqs /\ job[j].gen \in {0} \cup Gens
                        /\ job[j].epoch \in 0..MaxEpoch
-                       /\ job[j].items \subseteq Idx \X Blocks \X Hashes       \* (index, block, hash)
+                       /\ job[j].items \subseteq [idx : Idx, block : Blocks, hash : Hashes]
   /\ \A j \in JobIds : /\ led[j].st \in {"none", "live", "done"}
                        /\ led[j].held \subseteq Blocks                         \* pinned by a store, reserved by an abandoned load
                        /\ led[j].rep \subseteq Ranks /\ led[j].cnt \in 0..(2 * Cardinality(Ranks))
@@ -141,7 +148,7 @@ RankTypes ==
   /\ rk \in [Ranks -> [JobIds -> [st : {"none", "queued", "running", "copied", "sending", "quar", "ready", "sent", "gone"},
                                   bad : SUBSET (Idx \cup {NoStore}), slot : [Idx -> Bytes \cup {NoObj}]]]]
   /\ mem \in [Ranks -> [Blocks -> Bytes]]
-  /\ dma \subseteq Ranks \X JobIds \X Idx
+  /\ dma \subseteq [rank : Ranks, job : JobIds, idx : Idx]
   /\ store \in [Shards -> [Keys -> Bytes \cup {NoObj}]]
 TypeOK == CoreTypes /\ SchedTypes /\ RankTypes
 
@@ -163,9 +170,11 @@ Init ==
 
 Range(T) == {T[i] : i \in Idx} \ {0}                      \* blocks in a block table
 Vals(f) == {f[i] : i \in DOMAIN f}
-BlocksOf(items) == {x[2] : x \in items}
-IdxOf(items) == {x[1] : x \in items}
-BlockAt(j, i) == (CHOOSE x \in job[j].items : x[1] = i)[2]
+BlocksOf(items) == {x.block : x \in items}
+IdxOf(items) == {x.idx : x \in items}
+ItemAt(j, i) == CHOOSE x \in job[j].items : x.idx = i
+BlockAt(j, i) == ItemAt(j, i).block
+ItemOf(t) == ItemAt(t.job, t.idx)                         \* what transfer t moves
 FreeBlocks == {b \in Blocks : ref[b] = 0}
 Live == {j \in JobIds : led[j].st = "live"}               \* some rank's report is still outstanding
 ReadBySome(j) == led[j].st = "live" /\ \E k \in Ranks : k \notin led[j].rep \cup led[j].cop    \* may still read its blocks
@@ -173,13 +182,13 @@ WasAbandoned(j) == job[j].kind = "load" /\ led[j].cop # {}
 Pinned == UNION {led[j].held : j \in {j \in Live : ~WasAbandoned(j)}}
 Reserved == UNION {led[j].held : j \in {j \in Live : WasAbandoned(j)}}      \* outside the budget: nobody can refuse them
 InFlight == {s \in Slots : pipe[s].on}
-Moving(k, j) == {i \in Idx : <<k, j, i>> \in dma}         \* indices of job j whose bytes may move on rank k
+Moving(k, j) == {i \in Idx : Transfer(k, j, i) \in dma}         \* indices of job j whose bytes may move on rank k
 InSlot(k, j, i) == rk[k][j].slot[i] # NoObj               \* they move out of a staging slot, not out of the block
-TouchesBlock == {t \in dma : ~InSlot(t[1], t[2], t[3])}
+TouchesBlock == {t \in dma : ~InSlot(t.rank, t.job, t.idx)}
 There(k, x) == {S \in Sources(k) : \A s \in S : store[s][x] # NoObj}       \* whence rank k can read object x
 Room == Cardinality(InFlight) < Depth
 StepsOf(r) == {s \in InFlight : pipe[s].req = r}
-HashInFlight(h) == \E j \in Live : job[j].kind = "store" /\ \E x \in job[j].items : x[3] = h
+HashInFlight(h) == \E j \in Live : job[j].kind = "store" /\ \E x \in job[j].items : x.hash = h
 FreshGen ==        \* a new generation number: one that nothing refers to any more is as good as a never used one
   Min(Gens \ ({rgen[r] : r \in Reqs} \cup {trk[r].gen : r \in Reqs} \cup {job[j].gen : j \in JobIds}))
 

@@ -33,6 +33,7 @@ SeqSet(s) == {s[i] : i \in DOMAIN s}
 Last(s) == Cardinality(DOMAIN s)
 Padded(s, d) == [i \in Idx |-> IF i \in DOMAIN s THEN s[i] ELSE d]
 Position(s, b) == CHOOSE i \in DOMAIN s : s[i] = b
+ItemAtPos(i, b, h, n) == [idx |-> i, block |-> b, hash |-> h, pos |-> n]     \* reports name positions in the job
 OwedFirst == owes = <<>>
 LoadsOf(gen) == {j \in JobIds : job[j].kind = "load" /\ job[j].gen = gen}
 StillLoading == {r \in Reqs : trk[r].gen # 0 /\ \E j \in LoadsOf(trk[r].gen) \cap Live : ~WasAbandoned(j)}
@@ -40,8 +41,8 @@ StillLoading == {r \in Reqs : trk[r].gen # 0 /\ \E j \in LoadsOf(trk[r].gen) \ca
 (* A block that a job still reads belongs to others only under the same hash; the target of a load belongs to nobody else.
    Older recordings may have loads within a step (sync): others could share their targets at once.                        *)
 PinnedNotFreed(T, P, gen) ==
-  \A j \in Live : \A x \in job[j].items : \A i \in Idx : T[i] = x[2] =>
-    IF job[j].kind = "store" THEN led[j].held = {} \/ P[i] = x[3] ELSE job[j].gen = gen \/ (job[j].sync /\ P[i] = x[3])
+  \A j \in Live : \A x \in job[j].items : \A i \in Idx : T[i] = x.block =>
+    IF job[j].kind = "store" THEN led[j].held = {} \/ P[i] = x.hash ELSE job[j].gen = gen \/ (job[j].sync /\ P[i] = x.hash)
 
 -----------------------------------------------------------------------------
 (* The rules of each event. *)
@@ -101,7 +102,7 @@ Rep(j, k) == led[j].rep \cup {k}
 Bad(j) == led[j].bad \cup SeqSet(Ev.bad) \cup IF Ev.result = "UNAVAILABLE" THEN {NoStore} ELSE {}
 Over(j, k) == Rep(j, k) = Ranks
 IsCurrent(j) == job[j].gen # 0 /\ trk[job[j].req].gen = job[j].gen
-BadItems(j) == {x \in job[j].items : x[4] \in Bad(j)}
+BadItems(j) == {x \in job[j].items : x.pos \in Bad(j)}
 Tried(j) == NoStore \notin Bad(j)
 ComesBack(j) ==      \* a failed block is stored again, as long as it has attempts left, or has not been tried
   IF ~IsCurrent(j) \/ job[j].kind = "load" THEN {}
@@ -128,7 +129,7 @@ ReportRules ==
    RankIsKnown |-> k \in Ranks,
    FirstReportOfThisRank |-> open => k \notin led[j].rep,
    GoodIffDone |-> (Ev.result = "DONE") = (Ev.bad = <<>>),
-   BadIsInJob |-> open => \A p \in SeqSet(Ev.bad) : \E x \in job[j].items : x[4] = p,
+   BadIsInJob |-> open => \A p \in SeqSet(Ev.bad) : \E x \in job[j].items : x.pos = p,
    OldGenerationHarmless |-> (over /\ ~IsCurrent(j)) => SeqSet(Ev.retry) = before,
    FailedComeBack |-> (over /\ IsCurrent(j)) => SeqSet(Ev.retry) = before \cup ComesBack(j)]
 
@@ -178,12 +179,12 @@ EndRequest == /\ nohit' = [nohit EXCEPT ![Ev.req] = FALSE]
 Issue(J) == /\ nextJob' = nextJob + 1
             /\ job' = [job EXCEPT ![nextJob] = J]
             /\ led' = [led EXCEPT ![nextJob] = [NoLed EXCEPT !.st = "live", !.held = Pins(J)]]
-Load == LET Items == {<<Position(tbl[Ev.req], Ev.blocks[k]), Ev.blocks[k], Ev.names[k], k>> : k \in DOMAIN Ev.blocks}
+Load == LET Items == {ItemAtPos(Position(tbl[Ev.req], Ev.blocks[k]), Ev.blocks[k], Ev.names[k], k) : k \in DOMAIN Ev.blocks}
         IN /\ Issue(EmitLoad(Ev.req, trk[Ev.req], Items) @@ [sync |-> Ev.sync = 1])
            /\ UNCHANGED <<trk, tbl, rp, known, epoch, nohit, lastGen, owes>>
 Store == LET T == Padded(Ev.table, 0)
              P == Padded(Ev.hashes, NoHash)
-             Items == {<<i, T[i], P[i], Position(Ev.blocks, T[i])>> : i \in {i \in 1..Ev.storable : T[i] \in SeqSet(Ev.blocks)}}
+             Items == {ItemAtPos(i, T[i], P[i], Position(Ev.blocks, T[i])) : i \in {i \in 1..Ev.storable : T[i] \in SeqSet(Ev.blocks)}}
          IN /\ IF Ev.job = 0 THEN UNCHANGED Jobs
                ELSE Issue([kind |-> "store", req |-> Ev.req, gen |-> Ev.gen, epoch |-> epoch, items |-> Items])
             /\ trk' = [trk EXCEPT ![Ev.req].front = Ev.frontier, ![Ev.req].retry = SeqSet(Ev.retry)]
@@ -195,7 +196,7 @@ OwedRelease(j, R) == IF Freed(j, R) THEN <<[a |-> "Release", job |-> j, req |-> 
 Owed(j) ==
   IF job[j].kind = "store" \/ WasAbandoned(j) THEN OwedRelease(j, Ranks)
   ELSE IF Bad(j) = {} THEN <<>>
-  ELSE <<[a |-> "Forget", job |-> j, req |-> 0, what |-> {x[3] : x \in BadItems(j)}]>>
+  ELSE <<[a |-> "Forget", job |-> j, req |-> 0, what |-> {x.hash : x \in BadItems(j)}]>>
 After(j, r) ==       \* the tracker of r when job j is over
   IF ~IsCurrent(j) \/ r # job[j].req THEN trk[r]
   ELSE IF job[j].kind = "store"
@@ -214,7 +215,7 @@ Apply ==
                                ELSE [@ EXCEPT !.rep = Rep(j, k), !.cnt = @ + 1, !.bad = Bad(j),
                                               !.held = IF Freed(j, through) THEN {} ELSE @]]
   /\ trk' = IF over THEN [r \in Reqs |-> After(j, r)] ELSE trk
-  /\ known' = IF over /\ job[j].epoch = epoch THEN known \cup {x[3] : x \in job[j].items \ BadItems(j)} ELSE known
+  /\ known' = IF over /\ job[j].epoch = epoch THEN known \cup {x.hash : x \in job[j].items \ BadItems(j)} ELSE known
   /\ nohit' = IF over /\ job[j].kind = "load" /\ Bad(j) # {} /\ IsCurrent(j) THEN [nohit EXCEPT ![job[j].req] = TRUE] ELSE nohit
   /\ owes' = IF over THEN Owed(j) ELSE OwedRelease(j, through)
   /\ IF Restarts(j, k) THEN Gone(job[j].req) ELSE UNCHANGED <<tbl, rp>>
@@ -233,7 +234,7 @@ Abandoned ==         \* the request loses its table; PinnedNotFreed keeps the ta
       r == job[j].req
   IN
   /\ led' = [led EXCEPT ![j].cop = {Ev.rank + 1}, ![j].held = BlocksOf(job[j].items)]
-  /\ owes' = <<[a |-> "Forget", job |-> j, req |-> 0, what |-> {x[3] : x \in job[j].items}]>>
+  /\ owes' = <<[a |-> "Forget", job |-> j, req |-> 0, what |-> {x.hash : x \in job[j].items}]>>
   /\ IF IsCurrent(j) THEN trk' = [trk EXCEPT ![r].load = "tainted"] /\ nohit' = [nohit EXCEPT ![r] = TRUE] /\ Gone(r)
      ELSE UNCHANGED <<trk, nohit, tbl, rp>>
   /\ UNCHANGED <<nextJob, job, known, epoch, lastGen>>

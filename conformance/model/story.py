@@ -6,9 +6,19 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from conformance.tla.value import entries, state
+from conformance.tla.value import Fun, entries, rows, state
 
 WORDS: dict[str, dict[str, str]] = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+
+
+def items(job: Fun) -> list[tuple[int, int, str]]:
+    """Index, block and hash of each item of a job, in order."""
+    return rows(job["items"], "idx", "block", "hash")
+
+
+def transfers(moving: frozenset[Fun]) -> list[tuple[int, int, int]]:
+    """Rank, job and index of each transfer, in order."""
+    return rows(moving, "rank", "job", "idx")
 
 
 def _bytes(content: tuple[str, int]) -> str:
@@ -18,8 +28,8 @@ def _bytes(content: tuple[str, int]) -> str:
     )
 
 
-def _items(items: frozenset[tuple[int, int, str]]) -> str:
-    return ", ".join(f"block {b} = {h}" for _, b, h in sorted(items))
+def _items(job: Fun) -> str:
+    return ", ".join(f"block {b} = {h}" for _, b, h in items(job))
 
 
 def _table(table: Any) -> str:
@@ -49,7 +59,7 @@ def _jobs(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
         was, job = entries(old["led"])[j], entries(new["job"])[j]
         if was["st"] == "none" and entry["st"] == "live":
             pins = f", pins {{{', '.join(f'b{b}' for b in sorted(entry['held']))}}}" if job["kind"] == "store" else ""
-            yield f"job {j} emitted: {job['kind']} {_items(job['items'])} (request {job['req']}, generation {job['gen']}{pins})"
+            yield f"job {j} emitted: {job['kind']} {_items(job)} (request {job['req']}, generation {job['gen']}{pins})"
         elif was["st"] == "live" and entry["st"] == "done":
             freed = ", ".join(f"b{b}" for b in sorted(was["held"]))
             yield f"job {j} counts as over" + (f": pins on {freed} released" if freed else "")
@@ -76,9 +86,9 @@ def _ranks(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
 
 
 def _bytes_move(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
-    for k, j, i in sorted(new["dma"] - old["dma"]):
+    for k, j, i in transfers(new["dma"] - old["dma"]):
         yield f"rank {k}: bytes of job {j}, index {i} begin to move"
-    for k, j, i in sorted(old["dma"] - new["dma"]):
+    for k, j, i in transfers(old["dma"] - new["dma"]):
         yield f"rank {k}: bytes of job {j}, index {i} move no more"
     for k, cells in entries(new["mem"]).items():
         for b, content in entries(cells).items():
@@ -98,7 +108,7 @@ def _blocks(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
     steps = entries(new["pipe"])
     sent = [s for s, step in steps.items() if step["on"] and not entries(old["pipe"])[s]["on"]]
     for s in sent:
-        work = ", ".join(f"{h} into block {b}" for b, h in sorted(steps[s]["wr"])) or "nothing"
+        work = ", ".join(f"{h} into block {b}" for b, h in rows(steps[s]["wr"], "block", "hash")) or "nothing"
         jobs = ", ".join(map(str, sorted(steps[s]["jobs"]))) or "none"
         yield f"step sent to the ranks: computes {work}; jobs {jobs}"
 

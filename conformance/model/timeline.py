@@ -7,7 +7,7 @@ are left out. The result is what `kvledger trace show` reads (`from_json` in `im
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from conformance.model.story import WORDS
+from conformance.model.story import WORDS, items, transfers
 from conformance.tla.value import entries
 
 State = dict[str, Any]
@@ -111,8 +111,8 @@ def _uses(state: State) -> Iterator[tuple[int, int, int, str, str]]:
     jobs, live = entries(state["job"]), {j for j, entry in entries(state["led"]).items() if entry["st"] == "live"}
     for k, lives in entries(state["rk"]).items():
         for j, life in entries(lives).items():
-            for i, b, block_hash in sorted(jobs[j]["items"]):
-                if (k, j, i) in state["dma"]:
+            for i, b, block_hash in items(jobs[j]):
+                if (k, j, i) in transfers(state["dma"]):
                     does = "reads" if jobs[j]["kind"] == "store" else "writes"
                     yield k, j, b, block_hash, does if entries(life["slot"])[i] == NOTHING else "sends"
                 elif j in live and life["st"] in ("none", "queued"):
@@ -162,9 +162,9 @@ def _transfers(names: _Names, old: State, new: State) -> Iterator[str]:
     for j, job in entries(new["job"]).items():
         if job["kind"] != "none" and entries(old["job"])[j]["kind"] == "none":
             yield f"Its bytes are to be copied {'to' if job['kind'] == 'store' else 'from'} the store."
-    for k, j, i in sorted(new["dma"] - old["dma"]):
+    for k, j, i in transfers(new["dma"] - old["dma"]):
         job = entries(new["job"])[j]
-        (b,) = (b for at, b, _ in job["items"] if at == i)
+        (b,) = (b for at, b, _ in items(job) if at == i)
         does = f"reads block {b}" if job["kind"] == "store" else f"begins to fill block {b}"
         holds = entries(entries(new["mem"])[k])[b]
         wrong = job["kind"] == "store" and names.whose(holds) != names.job[j]

@@ -10,8 +10,10 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from conformance.model.story import transfers
 from conformance.refinement import world
 from conformance.refinement.world import BLOCK_SIZE, KEYS, NEVER_S, NO_STORE, Bounds, CoreRequest, Divergence, State
+from conformance.tla.value import rows
 from kvledger import assembly
 from kvledger.errors import ProtocolError
 from kvledger.protocol import Abandoned, Copied, Job, LedgerView, PinTable, RankLedger, Report, Result
@@ -176,7 +178,9 @@ class LedgerAdapter:
         for job in step.jobs:
             self.jobs[job.job_id] = job
             sent = after["job"][before["nextJob"] - 1] if before["nextJob"] <= len(after["job"]) else {"items": ()}
-            self.indices[job.job_id] = sorted(i for i, _, _ in sent["items"]) or [*range(1, len(job.block_ids) + 1)]
+            self.indices[job.job_id] = sorted(item["idx"] for item in sent["items"]) or [
+                *range(1, len(job.block_ids) + 1)
+            ]
         self.pipe.append((step.jobs, [], [], []))
 
     def do_EmptyStep(self, before: State, after: State) -> None:  # noqa: N802
@@ -243,7 +247,7 @@ class LedgerAdapter:
     def do_Poll(self, before: State, after: State) -> None:  # noqa: N802
         slot = _changed(before["pipe"], after["pipe"])
         old, new = before["pipe"][slot], after["pipe"][slot]
-        (k,) = {k for k, _ in (new["rep"] - old["rep"]) | (new["cop"] - old["cop"])}
+        (k,) = {word["rank"] for word in (new["rep"] - old["rep"]) | (new["cop"] - old["cop"])}
         self._hand_in(k - 1, slot)
 
     def _hand_in(self, k: int, slot: int) -> None:
@@ -253,7 +257,7 @@ class LedgerAdapter:
         self.pipe[slot][2].extend(self.rank[k].take_copied())
 
     def do_ReplayReport(self, before: State, after: State) -> None:  # noqa: N802
-        ((k, j),) = after["pipe"][0]["rep"] - before["pipe"][0]["rep"]
+        ((k, j),) = rows(after["pipe"][0]["rep"] - before["pipe"][0]["rep"], "rank", "job")
         self.pipe[0][1].append(self.said[k - 1, j])
 
     def do_RankStart(self, before: State, after: State) -> None:  # noqa: N802
@@ -273,7 +277,7 @@ class LedgerAdapter:
 
     def do_RankFinish(self, before: State, after: State) -> None:  # noqa: N802
         k, j = _changed_job(before, after)
-        late = {i for rank, job, i in before["dma"] if (rank, job) == (k + 1, j) and self.bounds.copies(self._job(j))}
+        late = moving(before, k, j) if self.bounds.copies(self._job(j)) else set()
         bad = self.positions(j, before["rk"][k][j - 1]["bad"] | late)
         failed = Result.UNAVAILABLE if NO_STORE in after["rk"][k][j - 1]["bad"] else Result.FAILED
         self.rank[k].finish(j, failed if bad else Result.DONE, bad)
@@ -285,7 +289,7 @@ class LedgerAdapter:
 
     def do_RankAbandon(self, before: State, after: State) -> None:  # noqa: N802
         slot = _changed(before["pipe"], after["pipe"])
-        ((k, j),) = after["pipe"][slot]["cop"] - before["pipe"][slot]["cop"]
+        ((k, j),) = rows(after["pipe"][slot]["cop"] - before["pipe"][slot]["cop"], "rank", "job")
         if not self.rank[k - 1].abandon(j):
             raise Divergence(f"rank {k - 1} refuses to abandon job {j}")
         self.pipe[slot][3].append(Abandoned(job_id=j, ranks=(k - 1,)))
@@ -293,11 +297,11 @@ class LedgerAdapter:
     def do_RankExpire(self, before: State, after: State) -> None:  # noqa: N802
         """The bound of this job passes. It is longer than any transfer outlives its call: never while bytes of blocks move."""
         k, j = _changed_job(before, after)
-        moving = not self.bounds.copies(self._job(j)) and any(t[:2] == (k + 1, j) for t in before["dma"])
-        if not moving:
+        moves = not self.bounds.copies(self._job(j)) and moving(before, k, j)
+        if not moves:
             self.rank[k].let_pass(j, self.now)
         if self.rank[k].expire(self.now) != [j]:
-            why = "its bytes move, the bound has not passed" if moving else "why?"
+            why = "its bytes move, the bound has not passed" if moves else "why?"
             raise Divergence(f"rank {k} does not report job {j}: {why}")
 
     def _job(self, j: int) -> Job:
@@ -327,7 +331,7 @@ class LedgerAdapter:
         self._moved(before, after)
 
     def _moved(self, before: State, after: State) -> tuple[int, int, int]:
-        ((k, j, i),) = before["dma"] - after["dma"]
+        ((k, j, i),) = transfers(before["dma"] - after["dma"])
         if not self.rank[k - 1].is_open(j) and not self.bounds.copies(self._job(j)):
             self.late.append(j)
         return k, j, i
@@ -339,6 +343,11 @@ class LedgerAdapter:
     def do_ForeignPut(self, before: State, after: State) -> None:  # noqa: N802
         k, (letter, epoch) = _changed_object(before, after)
         self.objects.put(k, _name(letter), self.epochs[epoch], after["store"][k][letter, epoch])
+
+
+def moving(state: State, k: int, j: int) -> set[int]:
+    """Indices of job `j` whose bytes may move on rank `k`, which counts from 0."""
+    return {t["idx"] for t in state["dma"] if (t["rank"], t["job"]) == (k + 1, j)}
 
 
 def _tables(before: State, after: State) -> Iterator[tuple[str, list[int], list[int]]]:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from conformance.model import story
 from conformance.refinement.adapter import LedgerAdapter
 from conformance.refinement.world import NO_STORE, State
 from kvledger.protocol import LedgerView, OpenJobView, Report, Result, TrackerView
@@ -77,7 +78,7 @@ def _model_view(state: State, key_epoch: KeyEpoch, coarse: bool) -> View:
         job = state["job"][j - 1]
         if job["kind"] == "none":  # the model forgets the message of a job that every rank is through with
             continue
-        items = sorted(job["items"])
+        items = story.items(job)
         indices = tuple(i - 1 for i, _, _ in items) if job["kind"] == "store" else ()
         current = state["trk"][job["req"] - 1]["gen"] == job["gen"]
         names = tuple(h.encode() for _, _, h in items)

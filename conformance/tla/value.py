@@ -5,7 +5,7 @@ Sets become `frozenset`, sequences `tuple`, records and functions `Fun` (a hasha
 
 import functools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 TOKEN = re.compile(r'\s*(<<|>>|\|->|:>|@@|\.\.|[\[\]{}(),]|"(?:[^"\\]|\\.)*"|-?\d+|[A-Za-z_]\w*)')
@@ -115,3 +115,8 @@ def entries(function: Any) -> dict[Any, Any]:
     if isinstance(function, tuple):
         return dict(enumerate(function, start=1))
     return dict(function)
+
+
+def rows(records: Iterable[Fun], *fields: str) -> list[tuple[Any, ...]]:
+    """A set of records as sorted tuples of these fields."""
+    return sorted(tuple(record[name] for name in fields) for record in records)

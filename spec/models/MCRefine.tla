@@ -4,10 +4,10 @@
 EXTENDS MCMutants
 
 Arrivals ==
-  UNION {{<<k, j, Key(j, x), mem[k][x[2]]>> :
-            x \in {x \in job[j].items : <<k, j, x[1]>> \notin dma /\ x[1] \notin rk[k][j].bad}} :
-         <<k, j>> \in {t \in Ranks \X JobIds : /\ job[t[2]].kind = "load"
-                                                /\ rk[t[1]][t[2]].st \in {"running", "quar", "ready", "sent"}}}
+  UNION {{<<k, j, Key(j, x), mem[k][x.block]>> :
+            x \in {x \in job[j].items : Transfer(k, j, x.idx) \notin dma /\ x.idx \notin rk[k][j].bad}} :
+         <<k, j>> \in {<<n, l>> \in Ranks \X JobIds : /\ job[l].kind = "load"
+                                                     /\ rk[n][l].st \in {"running", "quar", "ready", "sent"}}}
 Abs == INSTANCE MooncakeStoreAbs WITH Shards <- Ranks, Readers <- JobIds, Nothing <- NoObj, pub <- store, ans <- Arrivals
 
 (* Every hit returns the bytes last published under its key, on every rank, whatever else goes on. *)

@@ -15,19 +15,18 @@ Life(k, j) ==
     [] rk[k][j].st \in {"running", "quar"} -> "running" [] OTHER -> "ready"
 Items(kind) ==
   [j \in JobIds |-> IF (ReadBySome(j) \/ WasAbandoned(j)) /\ job[j].kind = kind
-                    THEN {<<x[2], Key(j, x)>> : x \in job[j].items} ELSE {}]
+                    THEN {<<x.block, Key(j, x)>> : x \in job[j].items} ELSE {}]
 BadAt(j) == led[j].bad \cup UNION {rk[k][j].bad : k \in Ranks}
-ItemOf(t) == CHOOSE x \in job[t[2]].items : x[1] = t[3]
-Moves(T) == {<<t[1], t[2], ItemOf(t)[2], Key(t[2], ItemOf(t))>> : t \in T}
-OfKind(kind) == {t \in dma : job[t[2]].kind = kind}
+Moves(T) == {<<t.rank, t.job, ItemOf(t).block, Key(t.job, ItemOf(t))>> : t \in T}
+OfKind(kind) == {t \in dma : job[t.job].kind = kind}
 
 (* What the forwards that rank k has still to run will make of its memory: as RankForward, one after the other. *)
 Ahead(k) == {s \in InFlight : s > fwd[k]}
 Forwarded(s, m) ==
-  LET good == \A x \in pipe[s].rd : m[x[1]] = Right(x[2]) IN
-  [b \in Blocks |-> IF ~\E x \in pipe[s].wr : x[1] = b THEN m[b]
-                    ELSE IF good /\ \E x \in pipe[s].wr : x[1] = b /\ x[2] # Part
-                    THEN Right((CHOOSE x \in pipe[s].wr : x[1] = b)[2]) ELSE Junk]
+  LET good == \A x \in pipe[s].rd : m[x.block] = Right(x.hash) IN
+  [b \in Blocks |-> IF ~\E x \in pipe[s].wr : x.block = b THEN m[b]
+                    ELSE IF good /\ \E x \in pipe[s].wr : x.block = b /\ x.hash # Part
+                    THEN Right((CHOOSE x \in pipe[s].wr : x.block = b).hash) ELSE Junk]
 After(k) ==
   CASE Ahead(k) = {} -> mem[k] [] Ahead(k) = {1} -> Forwarded(1, mem[k]) [] Ahead(k) = {2} -> Forwarded(2, mem[k])
     [] Ahead(k) = {1, 2} -> Forwarded(2, Forwarded(1, mem[k]))
@@ -40,12 +39,12 @@ Mapped == [
            ELSE UNION {{<<tbl[r][i], Right(rp[r][i])>> : i \in {i \in 1..full[r] : tbl[r][i] # 0}} : r \in Reqs}
                 \cup {<<b, Right(cached[b])>> : b \in {b \in Blocks : cached[b] # NoHash}},
   reads |-> Items("store"), fills |-> Items("load"),
-  bad |-> [j \in JobIds |-> IF job[j].kind = "load" THEN {x[2] : x \in {x \in job[j].items : x[1] \in BadAt(j)}} ELSE {}],
+  bad |-> [j \in JobIds |-> IF job[j].kind = "load" THEN {x.block : x \in {x \in job[j].items : x.idx \in BadAt(j)}} ELSE {}],
   life |-> [k \in Ranks |-> [j \in JobIds |-> Life(k, j)]],
-  put |-> Moves({t \in OfKind("store") : ~Copies(t[2])}), get |-> Moves(OfKind("load")),
-  send |-> {<<t[1], <<t[2], t[3]>>, Key(t[2], ItemOf(t))>> : t \in dma \ TouchesBlock},
-  due |-> [k \in Ranks |-> UNION {{x[1] : x \in {x \in pipe[s].wr : mem[k][x[1]] # Right(x[2])}} : s \in Ahead(k)}],
-  busy |-> [k \in Ranks |-> UNION {{x[1] : x \in pipe[s].wr \cup pipe[s].rd} : s \in Ahead(k)}],
+  put |-> Moves({t \in OfKind("store") : ~Copies(t.job)}), get |-> Moves(OfKind("load")),
+  send |-> {<<t.rank, <<t.job, t.idx>>, Key(t.job, ItemOf(t))>> : t \in dma \ TouchesBlock},
+  due |-> [k \in Ranks |-> UNION {{x.block : x \in {x \in pipe[s].wr : mem[k][x.block] # Right(x.hash)}} : s \in Ahead(k)}],
+  busy |-> [k \in Ranks |-> UNION {{x.block : x \in pipe[s].wr \cup pipe[s].rd} : s \in Ahead(k)}],
   mem |-> [k \in Ranks |-> After(k)],
   slot |-> [k \in Ranks |-> [s \in JobIds \X Idx |-> IF InSlot(k, s[1], s[2]) THEN rk[k][s[1]].slot[s[2]] ELSE Junk]],
   poison |-> {o \in Ranks \X Keys : store[o[1]][o[2]] \notin {NoObj, o[2]}}]

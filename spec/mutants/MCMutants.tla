@@ -10,7 +10,7 @@ Yes2(x, y) == TRUE
 
 (* pins *)
 PinNothing(J) == {}
-PinAllButTail(J) == IF J.kind = "store" THEN {x[2] : x \in {x \in J.items : x[1] # Max(IdxOf(J.items))}} ELSE {}
+PinAllButTail(J) == IF J.kind = "store" THEN {x.block : x \in {x \in J.items : x.idx # Max(IdxOf(J.items))}} ELSE {}
 ReleaseIfStored(j) == Complete(j) /\ BadOf(j) = {}
 
 (* ranks that hold the same KV *)
@@ -18,19 +18,19 @@ PartlyThere(k, x) == {S \in Sources(k) : \E s \in S : store[s][x] # NoObj}
 NobodysShare(k, I) == {i \in I : i % (Cardinality(Ranks) + 1) = k + 1}
 ShareOfAnyJob(k, j) == Share(k, IdxOf(job[j].items))
 JoinedInFirstEpoch(S, x) ==
-  LET B == {store[s][IF s \in Foreign /\ store[s][<<x[1], 0>>] # NoObj THEN <<x[1], 0>> ELSE x] : s \in S}
+  LET B == {store[s][IF s \in Foreign /\ store[s][<<HashOf(x), 0>>] # NoObj THEN <<HashOf(x), 0>> ELSE x] : s \in S}
   IN IF Cardinality(B) = 1 THEN CHOOSE b \in B : TRUE ELSE Junk
 
 (* checksums *)
 SumWithoutKey(heads, x, b) == <<heads, b>>
-SumWithoutEpoch(heads, x, b) == <<heads, x[1], b>>
+SumWithoutEpoch(heads, x, b) == <<heads, HashOf(x), b>>
 SumWithoutHeads(heads, x, b) == <<x, b>>
 SumWithoutBytes(heads, x, b) == <<heads, x>>
 CheckedLater(k, j, i) ==            \* the get and the check are two steps, and the report does not wait for the check
   /\ job[j].kind = "load"
-  /\ \E x \in {x \in job[j].items : x[1] = i} :
-       IF <<k, j, i>> \in dma THEN Moved(k, j, i, {}) /\ \E b \in Bytes : mem' = [mem EXCEPT ![k][x[2]] = b]
-       ELSE rk[k][j].st = "ready" /\ mem[k][x[2]] # Key(j, x) /\ Moved(k, j, i, {i}) /\ UNCHANGED mem
+  /\ \E x \in {x \in job[j].items : x.idx = i} :
+       IF Transfer(k, j, i) \in dma THEN Moved(k, j, i, {}) /\ \E b \in Bytes : mem' = [mem EXCEPT ![k][x.block] = b]
+       ELSE rk[k][j].st = "ready" /\ mem[k][x.block] # Key(j, x) /\ Moved(k, j, i, {i}) /\ UNCHANGED mem
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, store>>
 
 (* lookups *)
@@ -39,7 +39,7 @@ HitByFirstOfWindow(p, l) ==
   MaxOr({n \in 1..(Len(p) - 1 - l) : \A i \in (l + 1)..(l + n) : p[i] \notin Sliding \/ i = l + 1 => InStore(p[i])}, 0)
 
 (* several cache groups *)
-PinAllButSliding(J) == IF J.kind = "store" THEN {x[2] : x \in {x \in J.items : x[3] \notin Sliding}} ELSE {}
+PinAllButSliding(J) == IF J.kind = "store" THEN {x.block : x \in {x \in J.items : x.hash \notin Sliding}} ELSE {}
 WantWhateverIsThere(t, T, p, n, K) == {i \in Due(t, n) : p[i] \notin K /\ ~HashInFlight(p[i])}
 TargetsOfFullAttention(p, l, n) == {i \in (l + 1)..n : p[i] \notin Sliding}
 GoodEndOfOneGroup(j) == IF BadOf(j) = {} THEN LastIdx(j) ELSE Min(BadOf(j)) - 1
@@ -52,11 +52,11 @@ WantWhateverIsHit(t, T, p, n, K) == {i \in Due(t, n) : p[i] \notin K /\ ~HashInF
 HeardByRequest(j) == UNION {{<<i, k>> : k \in led[i].rep \cup Heard(i)} : i \in {i \in Live : job[i].req = job[j].req}}
 CompletePerRequest(j) == j \in Live /\ Cardinality(HeardByRequest(j)) >= Cardinality(Ranks)
 ReportersByRequest(j) ==    \* a report counts for the request's latest job
-  {k \in Ranks : \E i \in JobIds : <<k, i>> \in pipe[1].rep /\ job[i].req = job[j].req /\
+  {k \in Ranks : \E i \in JobIds : Word(k, i) \in pipe[1].rep /\ job[i].req = job[j].req /\
                                    j = Max({x \in Live : job[x].req = job[j].req})}
 CompleteAtFirst(j) == j \in Live /\ Count(j) >= 1
 BadOfLastToReport(j) == UNION {rk[k][j].bad : k \in Heard(j)}
-StoredWhateverFailed(j) == {x[3] : x \in {x \in job[j].items : job[j].epoch = epoch}}
+StoredWhateverFailed(j) == {x.hash : x \in {x \in job[j].items : job[j].epoch = epoch}}
 HeardAgain(j) == IF j \in Live THEN Reporters(j) ELSE {}
 AnyOfRequest(j, t) == t.gen # 0 /\ \E r \in Reqs : trk[r] = t /\ job[j].req = r
 ForgetTracker(x, t, g) == IF x \in preempted THEN NoTrk ELSE t
@@ -81,12 +81,10 @@ ReportSuccessOnly(k, j) ==
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 FirstBadOnly(bad) == IF bad = {} THEN {} ELSE {Max(bad)}     \* rotated order: the batch that failed first is not the first block
 TakeAndKeep(k) ==
-  LET s == polled[k] + 1
-      Ready == {j \in JobIds : rk[k][j].st = "ready"}
-  IN
+  LET s == polled[k] + 1 IN
   /\ s <= Depth /\ pipe[s].on /\ s <= hooked[k] + 1
   /\ polled' = [polled EXCEPT ![k] = s]
-  /\ pipe' = [pipe EXCEPT ![s].rep = @ \cup ({k} \X Ready)]
+  /\ pipe' = [pipe EXCEPT ![s].rep = @ \cup Words(k, "ready")]
   /\ UNCHANGED <<pipeRest, hooked, fwd, rk, mem, dma, store>>
 
 (* staged stores *)
@@ -94,7 +92,7 @@ ToldBeforeCopied(k, j) ==           \* the word is given when the job starts; bl
   /\ Copies(j) /\ rk[k][j].st = "running" /\ Set(k, j, "copied", rk[k][j].bad)
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 CopiedWithFirstSlot(k, j, i) ==
-  /\ Copies(j) /\ <<k, j, i>> \in TouchesBlock
+  /\ Copies(j) /\ Transfer(k, j, i) \in TouchesBlock
   /\ rk' = [rk EXCEPT ![k][j].slot[i] = mem[k][BlockAt(j, i)], ![k][j].st = IF @ = "running" THEN "copied" ELSE @]
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 AnyTransfer(t) == t \in dma
@@ -145,7 +143,7 @@ LoadsOverHits(r, n) ==      \* the load begins with the first block of the promp
         /\ \E f \in Injections((l + 1)..(l + n), FreeBlocks \ Hits(p, l, l)) :
              LET T == NewTable(p, l, l, f) IN
              /\ BuildMeta(r, BeginGeneration(FreshGen, "pending"), T, p, l, Hits(p, l, l) \cup Vals(f), {}, {},
-                          {<<i, T[i], p[i]>> : i \in 1..(l + n)}, FALSE, Relearned(r, p, l))
+                          {Item(i, T[i], p[i]) : i \in 1..(l + n)}, FALSE, Relearned(r, p, l))
              /\ cached' = [b \in Blocks |-> IF b \in Vals(f) THEN NoHash ELSE cached[b]]
   /\ Admit(r, "loading")
   /\ UNCHANGED nohit
@@ -184,7 +182,7 @@ PollAndKeep(k, s) == Polls /\ Polled(k, s, WithNews(k, s), rk[k])
 PollLosesStores(k, s) ==
   Polls /\ Polled(k, s, IF \E j \in JobsIn(k, "ready") : job[j].kind = "load" THEN WithNews(k, s) ELSE pipe, AllHanded(k))
 PollReplaces(k, s) ==
-  Polls /\ Polled(k, s, [WithNews(k, s) EXCEPT ![s].rep = @ \ {x \in pipe[s].rep : x[1] = k}], AllHanded(k))
+  Polls /\ Polled(k, s, [WithNews(k, s) EXCEPT ![s].rep = @ \ {x \in pipe[s].rep : x.rank = k}], AllHanded(k))
 HeardAfterItsStep(j) == IF j \in Live /\ \A s \in InFlight \ {1} : j \notin pipe[s].jobs THEN Reporters(j) \ led[j].rep ELSE {}
 
 (* abandoned loads *)

@@ -16,7 +16,7 @@ ArriveTwice(r, p) ==                    \* an id that is used for one prompt, th
 AbortLoading(r) ==
   /\ CoreIdle /\ rst[r] = "loading" /\ Gone(r, "zombie") /\ UNCHANGED <<rgen, full, tbl, ref>>
 ForeignPutFirst(k, x) ==
-  /\ x[1] \in Hittable /\ store[k][x] = NoObj /\ nextJob = 1 /\ x[2] = epoch
+  /\ HashOf(x) \in Hittable /\ store[k][x] = NoObj /\ nextJob = 1 /\ EpochOf(x) = epoch
   /\ store' = [store EXCEPT ![k][x] = x]
   /\ UNCHANGED <<coreVars, schedVars, rankVars>>
 =============================================================================

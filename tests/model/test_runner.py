@@ -29,7 +29,7 @@ STEP_2 = (
     .replace("ref = <<0, 0>>", "ref = <<0, 2>>")
     .replace('st |-> "none", held |-> {}', 'st |-> "live", held |-> {2}')
     .replace('kind |-> "none", req |-> 0, gen |-> 0', 'kind |-> "store", req |-> 1, gen |-> 1')
-    .replace("items |-> {}", 'items |-> {<<1, 2, "a">>}')
+    .replace("items |-> {}", 'items |-> {[idx |-> 1, block |-> 2, hash |-> "a"]}')
     .replace(':> <<"none", 0>>', ':> <<"junk", 0>>')
 )
 OUTPUT = f"""TLC2 Version 2.15

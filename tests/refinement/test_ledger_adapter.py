@@ -6,6 +6,7 @@ from conformance.refinement import refusals
 from conformance.refinement import state as ledger_state
 from conformance.refinement.adapter import LedgerAdapter
 from conformance.refinement.world import Bounds, Divergence, Objects, Pool
+from conformance.tla.value import Fun
 
 BOUNDS = Bounds(max_pinned=2, max_attempts=1, max_job=1, depth=1, defer_free=False, staged=False, slides=False)
 NO_STEP = {
@@ -29,11 +30,11 @@ START = {
     "store": ({("a", 0): ("none", 0)},),
 }  # fmt: skip
 WAITING = {**START, "rst": ("waiting",)}
-SENT = {**NO_STEP, "on": True, "req": 1, "wr": frozenset({(1, "a")}), "jobs": frozenset({1})}
+SENT = {**NO_STEP, "on": True, "req": 1, "wr": frozenset({Fun(block=1, hash="a")}), "jobs": frozenset({1})}
 ADMITTED = {
     **START, "rst": ("running",), "rgen": (1,), "full": (1,), "tbl": ((1,),), "ref": (2, 0), "pipe": (SENT,), "nextJob": 2,
     "trk": ({**NO_TRACKER, "gen": 1, "front": 1},), "led": ({**NO_LED, "st": "live", "held": frozenset({1})},),
-    "job": ({**NO_JOB, "kind": "store", "req": 1, "gen": 1, "items": frozenset({(1, 1, "a")})},),
+    "job": ({**NO_JOB, "kind": "store", "req": 1, "gen": 1, "items": frozenset({Fun(idx=1, block=1, hash="a")})},),
 }  # fmt: skip
 
 
@@ -104,7 +105,7 @@ def test_a_bound_does_not_pass_while_bytes_move(adapter):
     adapter.do("RankAccept", {**ADMITTED, "hooked": (0,)}, {**ADMITTED, "hooked": (1,)})
     queued, running, ready = (({"st": s, "bad": frozenset[int]()},) for s in ("queued", "running", "ready"))
     adapter.do("RankStart", {**ADMITTED, "rk": (queued,)}, {**ADMITTED, "rk": (running,)})
-    moving = {**ADMITTED, "rk": (running,), "dma": frozenset({(1, 1, 1)})}
+    moving = {**ADMITTED, "rk": (running,), "dma": frozenset({Fun(rank=1, job=1, idx=1)})}
     with pytest.raises(Divergence, match="its bytes move"):
         adapter.do("RankExpire", moving, {**moving, "rk": (ready,)})
     adapter.do("RankExpire", {**moving, "dma": frozenset()}, {**moving, "rk": (ready,)})
