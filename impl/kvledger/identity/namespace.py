@@ -16,7 +16,7 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.cache.layout_choice import layout_in_namespace
 from kvledger.config import Settings
 from kvledger.identity.model import model_facts
-from kvledger.keys import Heads, KeySpace, fingerprint
+from kvledger.keys import CHECKED, UNCHECKED, Heads, KeySpace, fingerprint
 from kvledger.vllm_compat import cache_groups, draft_has_kv, newer_facts
 
 if TYPE_CHECKING:
@@ -182,6 +182,6 @@ def build_keys(
         cache_prefix=settings.cache_prefix,
         group=group,
         heads=heads,
-        format=2 if checked else 1,
-        reads_old=checked and settings.read_format_1,
+        format=CHECKED if checked else UNCHECKED,
+        reads_old=settings.read_format_1 or not checked,  # with integrity: off, the engine stored format 1 before
     )

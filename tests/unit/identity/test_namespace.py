@@ -148,7 +148,7 @@ def test_facts_of_a_draft_model(own):
     [
         ((1,), {"cache_prefix": "p", "read_format_1": True}, {"group": 1, "cache_prefix": "p", "reads_old": True}),
         ((0, 1), {"read_format_1": False}, {"group": None}),
-        ((0,), {"integrity": "off"}, {"format": 1}),
+        ((0,), {"integrity": "off", "read_format_1": False}, {"format": 0, "reads_old": True}),
     ],
 )
 def test_the_key_space_follows_groups_and_settings(groups, settings, expected):
