@@ -17,11 +17,13 @@ from packaging.requirements import Requirement
 from typer.testing import CliRunner, Result
 
 import kvledger as package
+from kvledger.cli import gauges
 from kvledger.cli.app import app
 from kvledger.cli.doctor import kept
 from kvledger.cli.stored import by_namespace
 from kvledger.config import load_settings
 from kvledger.keys import KeySpace
+from kvledger.mooncake import addresses
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.daemon import FIRST_LEASE_S
 from kvledger.mooncake.embedded import list_keys, show_embedded
@@ -47,6 +49,11 @@ def kvledger(monkeypatch):
 def config(extra: dict[str, Any] | None = None, **changes: Any) -> str:
     """What `vllm serve` gets."""
     return json.dumps({"kv_connector": NAME, "kv_role": "kv_both", "kv_connector_extra_config": extra or {}, **changes})
+
+
+def multi(*names: str) -> str:
+    children = [{"kv_connector": name, "kv_role": "kv_both"} for name in names]
+    return config({"connectors": children}, kv_connector="MultiConnector")
 
 
 @pytest.fixture
@@ -108,9 +115,10 @@ BROKEN: dict[str, tuple[str, dict[str, str], str]] = {
         config({"master_server_address": "127.0.0.1:1", "protocol": "ascend"}), {}, "is built without it",
     ),
     "no RDMA device": (config({"master_server_address": "127.0.0.1:1", "protocol": "rdma"}), {}, "/dev/infiniband"),
-    "an address that nobody else reaches": (
-        config({"master_server_address": "192.0.2.7:1", "local_hostname": "127.0.0.1"}), {}, "local_hostname",
-    ),
+    "a child that is the in-tree connector": (multi("NixlConnector", "MooncakeStoreConnector"), {}, "'MooncakeStoreConnector' in"),
+    "children without kvledger": (multi("MooncakeConnector"), {}, f'add {{"kv_connector": "{NAME}"'),
+    "a connector for prefill and decode": (config({"num_workers": 2}, kv_connector="MooncakeConnector"), {}, "MultiConnector"),
+    "settings in quotes": (config(kv_connector_extra_config='{"mode": "embedded"}'), {}, "without quotes"),
     "a folder that cannot be": (config({"trace_dir": "/proc/self/status/x"}), {}, "trace_dir"),
 }  # fmt: skip
 
@@ -123,6 +131,13 @@ def test_the_doctor_finds(kvledger, name):
     wrong = [line for line in found.output.splitlines() if line.startswith("wrong")]
     assert len(wrong) == 1, found.output
     assert said in wrong[0]
+
+
+def test_the_doctor_finds_an_address_that_nobody_else_reaches(kvledger, monkeypatch):
+    monkeypatch.setattr(addresses, "_way", lambda *_: ("this host", "another host"))
+    found = kvledger("doctor", config=config({"master_server_address": "127.0.0.1:1", "local_hostname": "127.0.0.1"}))
+    assert found.exit_code == 1
+    assert "wrong kvledger setting local_hostname" in found.output
 
 
 def test_the_doctor_finds_that_a_port_is_the_masters_other_one(kvledger, store, joined):
@@ -195,6 +210,15 @@ def test_a_namespace_is_shown_whole_and_as_json(kvledger, filled, make_rank):
         "ranks": 1, "blocks": 1, "whole": 1, "objects": 1, "read_back": 1, "broken": 0,
     }  # fmt: skip
     assert row["bytes"] > 0
+
+
+def test_keys_asks_engines_for_the_model_of_a_namespace(kvledger, filled, monkeypatch):
+    page = 'vllm:kvledger_info{{engine="0",model_name="{}",namespace="{}",version="1"}} 1.0\n'
+    pages = {"http://a/metrics": page.format("[b]llama", "ns"), "http://b/metrics": page.format("qwen", "other")}
+    monkeypatch.setattr(gauges, "_ask", pages.get)
+    shown = kvledger("keys", "--engine=a", "--engine=b", "--master-http", filled["http"], config=filled["config"])
+    row = next(line for line in shown.output.splitlines() if filled["name"] in line)
+    assert row.split("│")[-2].strip() == "[b]llama"
 
 
 def test_clear_takes_one_namespace_and_leaves_the_others(kvledger, filled, store, keys, make_rank):
@@ -271,6 +295,14 @@ def test_a_command_that_succeeds_has_no_error_lines(filled):
     where = "--master-http", filled["http"], "--kv-transfer-config", filled["config"]
     run = python("-m", "kvledger", "keys", "--sample", "1", *where)
     assert (run.returncode, run.stderr) == (0, "")
+
+
+def test_a_value_with_an_accent_is_shown_in_an_ascii_locale():
+    run = python(
+        "-m", "kvledger", "keys", "--kv-transfer-config", config({"protocol": "é"}), LC_ALL="C", PYTHONUTF8="0"
+    )
+    assert (run.returncode, run.stderr) == (1, "")
+    assert "protocol" in run.stdout
 
 
 def test_the_doctor_leaves_no_store_behind(kvledger, tmp_path):

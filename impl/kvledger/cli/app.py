@@ -2,9 +2,11 @@
 
 import contextlib
 import dataclasses
+import io
 import json
 import logging
 import os
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,6 +26,7 @@ from kvledger.cli.doctor import examine
 from kvledger.cli.probe import probe
 from kvledger.config import Settings
 from kvledger.errors import KvledgerError
+from kvledger.mooncake import addresses
 from kvledger.mooncake.client import MooncakeClient, split_address
 from kvledger.mooncake.devices import without_transfers
 from kvledger.mooncake.embedded import find_embedded, list_keys
@@ -156,25 +159,42 @@ def keys(
     kv_transfer_config: TransferConfig = DEFAULT,
     master_http: MasterHttp = None,
     sample: Annotated[int, typer.Option(min=0, help="Objects of each namespace to read back.")] = 0,
+    engine: Annotated[
+        list[str] | None, typer.Option(metavar="URL", help="A vLLM server that says which model a namespace is for.")
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
     """List namespaces: blocks, objects and bytes. With --sample N, read some back, and exit with 1 if one is not whole."""
     with told(), _master(settings_of(kv_transfer_config), master_http) as (settings, host, port):
         spaces, others = stored.by_namespace(list_keys(port, host=host))
         rows = [_described(name, space, sample, settings, host, port) for name, space in sorted(spaces.items())]
+        served = _models(engine or [])
+    for row in rows:
+        own = stored.fingerprint_in(row["namespace"])
+        row["models"] = sorted({model for namespace, model in served if stored.fingerprint_in(namespace) == own})
     if as_json:
         console.print(json.dumps({"namespaces": rows, "other_keys": others}), markup=False)
     else:
-        shown = Table("namespace", "ranks", "blocks", "whole", "objects", "MiB", "read back")
+        shown = Table("namespace", "ranks", "blocks", "whole", "objects", "MiB", "read back", *["model"] * bool(engine))
         for row in rows:
             whole = f"{row['read_back']} of {row['sampled']}" if sample else ""
             counts = [str(row[count]) for count in ("ranks", "blocks", "whole", "objects")]
-            shown.add_row(Text(row["namespace"]), *counts, f"{row['bytes'] / (1 << 20):.1f}", whole)
+            models = [Text(", ".join(row["models"]))] if engine else []
+            shown.add_row(Text(row["namespace"]), *counts, f"{row['bytes'] / (1 << 20):.1f}", whole, *models)
         Console(width=WIDEST).print(shown)  # a name that is cut cannot be given to `clear`
         if others:
             console.print(f"{others} other keys")
+        if len(rows) > 1 and not engine:
+            console.print("to see each namespace's model, add --engine URL for each server")
     if any(row["broken"] for row in rows):
         raise typer.Exit(1)
+
+
+def _models(engines: list[str]) -> set[tuple[str, str]]:
+    """The store knows only fingerprints, so the names of the models come from the engines' metrics."""
+    from kvledger.cli import gauges
+
+    return {named for url in engines for named in gauges.models(url)}
 
 
 def _described(
@@ -324,9 +344,26 @@ app.add_typer(probe, name="probe")
 store_command.register(app)
 
 
+class _Once(logging.Filter):
+    """Each store client of a process would repeat the same warning."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._said: set[str] = set()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        new = record.getMessage() not in self._said
+        self._said.add(record.getMessage())
+        return new
+
+
 def main() -> None:
     """Run the command; libraries are silent unless something is wrong."""
     given = dict(os.environ)  # for a server, which is to speak as the user wants
     logging.getLogger("kvledger").setLevel(logging.ERROR)
+    addresses.logger.setLevel(logging.WARNING)  # only other hosts would notice a wrong address
+    addresses.logger.addFilter(_Once())
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")  # a value may have letters that the locale lacks
     os.environ.setdefault("VLLM_LOGGING_LEVEL", "ERROR")
     app(prog_name="kvledger", obj=given)

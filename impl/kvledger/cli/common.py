@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from kvledger.cli.doctor import ours, read_config
-from kvledger.config import Settings, load_settings
+from kvledger.cli.doctor import read_config, settings_in
+from kvledger.config import Settings
 from kvledger.errors import KvledgerError
 from kvledger.plugin import NAME
 
@@ -38,4 +38,4 @@ def settings_of(transfer_config: str) -> Settings:
     Raises:
         ConfigError: one of them cannot be used.
     """
-    return load_settings(ours(read_config(transfer_config)).get("kv_connector_extra_config") or {}, os.environ)
+    return settings_in(read_config(transfer_config), os.environ)

@@ -11,7 +11,6 @@ neither vLLM, nor torch, nor Mooncake is installed.
 import contextlib
 import ctypes
 import dataclasses
-import difflib
 import importlib
 import importlib.metadata
 import importlib.util
@@ -26,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from kvledger import __version__
-from kvledger.config import Settings, load_settings
+from kvledger.config import EXTRA_CONFIG, Settings, load_settings
 from kvledger.errors import ConfigError, KvledgerError
 from kvledger.keys import KeySpace
 from kvledger.memory import check_segment
@@ -99,6 +98,8 @@ def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str 
         yield _wrong(f"model = {model!r}: there is no such folder; correct the path, or name a model of Hugging Face")
     if problem := _problem(config, ours(config), environ.get("VLLM_PLUGINS")):
         yield _wrong(problem)
+        if ours(config).get("kv_connector") != NAME:
+            return  # the settings are another connector's
     try:
         settings = settings_in(config, environ)
     except ConfigError as error:
@@ -202,8 +203,13 @@ def read_config(text: str) -> dict[str, Any]:
 
 def ours(config: dict[str, Any]) -> dict[str, Any]:
     """The part of kvledger: under MultiConnector one of its children."""
-    children = (config.get("kv_connector_extra_config") or {}).get("connectors", [])
-    return next((child for child in children if child.get("kv_connector") == NAME), config)
+    return next((child for child in _children(config) if child.get("kv_connector") == NAME), config)
+
+
+def _children(config: dict[str, Any]) -> list[dict[str, Any]]:
+    extra = config.get("kv_connector_extra_config")
+    children = extra.get("connectors") if isinstance(extra, dict) else None
+    return [child for child in children if isinstance(child, dict)] if isinstance(children, list) else []
 
 
 def settings_in(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
@@ -212,15 +218,19 @@ def settings_in(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
     Raises:
         ConfigError: one of them cannot be used.
     """
-    return load_settings(ours(config).get("kv_connector_extra_config") or {}, environ)
+    extra = ours(config).get(EXTRA_CONFIG) or {}
+    if not isinstance(extra, dict):
+        raise ConfigError(
+            EXTRA_CONFIG, extra, 'write a JSON object without quotes around it, like {"cache_prefix": "a"}'
+        )
+    return load_settings(extra, environ)
 
 
 def _problem(outer: dict[str, Any], own: dict[str, Any], plugins: str | None) -> str:
     """What vLLM would refuse later, or in words that do not help."""
     name = own.get("kv_connector")
     if name != NAME:
-        near = difflib.get_close_matches(str(name), [NAME], cutoff=0.4)
-        return f"kv_connector = {name!r}: " + (f"did you mean {NAME!r}?" if near else f"write {NAME!r}")
+        return _not_named(name, [child.get("kv_connector") for child in _children(outer)])
     if outer is not own and outer.get("kv_load_failure_policy") != "recompute":
         return (
             f"under {outer.get('kv_connector')}, a lost object would end its request; add "
@@ -233,6 +243,27 @@ def _problem(outer: dict[str, Any], own: dict[str, Any], plugins: str | None) ->
     return ""
 
 
+def _not_named(name: object, children: list[object]) -> str:
+    """The remedy must not remove another connector, which may pass KV from prefill to decode."""
+    near = [one for one in children or [name] if re.search("ledger|MooncakeStore", str(one), re.IGNORECASE)]
+    if children and near:
+        return f"kv_connector = {near[0]!r} in the connectors of {name}: did you mean {NAME!r}?"
+    if children:
+        return f'the connectors of {name} lack kvledger; add {{"kv_connector": "{NAME}", "kv_role": "kv_both"}}'
+    if near:
+        return f"kv_connector = {name!r}: did you mean {NAME!r}?"
+    return f"kv_connector = {name!r}: write {NAME!r}, or put both connectors under MultiConnector"
+
+
+def keeps_kvledger(engine_args: Any) -> Findings:
+    """Does an argument of vLLM put another connector in kvledger's place?"""
+    if engine_args.kv_offloading_size is not None:
+        yield _wrong(
+            f"--kv-offloading-size = {engine_args.kv_offloading_size}: vLLM would replace kvledger with its own connector; "
+            f"remove the argument, or put OffloadingConnector and {NAME} under MultiConnector"
+        )
+
+
 def model_is_known(model: str, engine_args: Any = None) -> Findings:
     """Can vLLM read the model's configuration? `engine_args`: vLLM's, if there is more to say than the name."""
     from vllm import AsyncEngineArgs
@@ -241,12 +272,27 @@ def model_is_known(model: str, engine_args: Any = None) -> Findings:
         with without_warnings():
             (engine_args or AsyncEngineArgs(model=model)).create_model_config()
     except Exception as error:  # noqa: BLE001 - whatever vLLM raises here, it raises when the engine starts
-        yield _wrong(
-            f"model = {model!r}: vLLM cannot read its configuration: {_refusal_of_model(error)}; name a folder with a "
-            "config.json, or a model of Hugging Face that this host can reach"
-        )
+        said = _refusal_of_model(error)
+        if _has_config(model, engine_args and engine_args.revision):
+            yield _wrong(f"model = {model!r}: vLLM refuses the model with these arguments: {said}")
+        else:
+            yield _wrong(
+                f"model = {model!r}: vLLM cannot read its configuration: {said}; name a folder with a config.json, or a "
+                "model of Hugging Face that this host can reach"
+            )
     else:
         yield Finding(True, f"vLLM reads the configuration of {model}")
+
+
+def _has_config(model: str, revision: str | None) -> bool:
+    """Whether the model's config.json is on this host, after vLLM has tried to get it."""
+    from huggingface_hub import try_to_load_from_cache
+
+    with contextlib.suppress(ValueError, OSError):  # neither a folder nor the name of a repository
+        return Path(model, "config.json").is_file() or isinstance(
+            try_to_load_from_cache(model, "config.json", revision=revision), str
+        )
+    return False
 
 
 @contextlib.contextmanager

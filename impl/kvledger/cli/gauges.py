@@ -99,10 +99,8 @@ def scrape(url: str) -> Samples:
     Raises:
         StoreError: there is no server, or none with kvledger.
     """
-    url = url if "://" in url else f"http://{url}"
-    text = _ask(f"{url.rstrip('/')}/metrics")
     found: Samples = {}
-    for family in text_string_to_metric_families(text):
+    for family in text_string_to_metric_families(_page(url)):
         for sample in family.samples:
             metric = metrics.METRICS.get(sample.name.removeprefix(metrics.PREFIX))
             if metric is None or not sample.name.startswith(metrics.PREFIX):
@@ -117,6 +115,20 @@ def scrape(url: str) -> Samples:
             "with --disable-log-stats",
         )  # fmt: skip
     return found
+
+
+def models(url: str) -> set[tuple[str, str]]:
+    """Namespace and model name of each engine of the server. Raises StoreError if there is no server."""
+    return {
+        (sample.labels["namespace"], sample.labels.get("model_name", ""))
+        for family in text_string_to_metric_families(_page(url))
+        for sample in family.samples
+        if sample.name == metrics.INFO.full_name and sample.value
+    }
+
+
+def _page(url: str) -> str:
+    return _ask(f"{url.rstrip('/')}/metrics" if "://" in url else f"http://{url.rstrip('/')}/metrics")
 
 
 def _ask(url: str) -> str:

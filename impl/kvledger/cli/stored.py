@@ -55,6 +55,11 @@ def by_namespace(keys: Iterable[str]) -> tuple[dict[str, Namespace], int]:
     return found, others
 
 
+def fingerprint_in(namespace: str) -> str:
+    """A namespace's name without its cache prefix and its epoch."""
+    return namespace.rpartition("@")[2].partition(".")[0]
+
+
 def sizes(host: str, port: int, keys: list[str]) -> dict[str, int]:
     """Bytes of these objects, by the master.
 

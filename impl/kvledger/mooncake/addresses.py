@@ -9,6 +9,7 @@ hosts go over IPv4 alone, or over IPv6 alone if the variable MC_USE_IPV6 exists,
 0.3.13 when it is loaded, 0.3.14 with the first client.
 """
 
+import ipaddress
 import logging
 import os
 import re
@@ -16,6 +17,7 @@ import socket
 import struct
 import sys
 import time
+from pathlib import Path
 from socket import AF_INET, AF_INET6, AddressFamily
 
 from kvledger.config import Settings
@@ -33,6 +35,8 @@ _LOOPBACK = {AF_INET: "127.0.0.1", AF_INET6: "::1"}
 _ANYWHERE = {AF_INET: "192.0.2.1", AF_INET6: "2001:db8::1"}
 """Reserved for documentation: they stand for "over the default route"."""
 _ANY_PORT = 9
+_TCP_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
+_LISTENS = "0A"
 _LONGEST_PROBE_S = 86_400.0  # a socket takes no timeout above 24 days
 # A request for a function that no master has: magic, version, serialisation, type, sequence, function, two lengths.
 # A master answers "not registered"; whatever else is listening stays silent or answers in another language.
@@ -97,8 +101,59 @@ def own_address(settings: Settings, master: str, *, gives_memory: bool) -> str:
         ConfigError: other hosts cannot use `local_hostname`, and this process gives memory.
         StoreError: nobody knows the master's name, or there is no way to it.
     """
-    if settings.local_hostname is not None:
-        return _checked(settings, settings.local_hostname, master, gives_memory=gives_memory)
+    named = settings.local_hostname
+    own = _found(master) if named is None else _checked(settings, named, master, gives_memory=gives_memory)
+    if gives_memory and (doubt := _doubt(_without_port(own), master)):
+        logger.warning(
+            "kvledger: this process offers its memory at %s, %s; set local_hostname to the address by which other hosts "
+            "reach this host",
+            own, doubt,
+        )  # fmt: skip
+    return own
+
+
+def _doubt(host: str, master: str) -> str:
+    """Why peers may not reach this process at `host`; empty without a sign of that. NAT can make any address right."""
+    family = settle_family(master)
+    if _stays_here(host):
+        shared = is_locator(master) or _listens_beyond_loopback(split_address(master)[1])
+        return "which no other host reaches, although other hosts can join the store" if shared else ""
+    try:
+        found = [str(address[0]) for known, *_, address in socket.getaddrinfo(host, _ANY_PORT) if known == family]
+    except socket.gaierror:
+        found = []
+    if not found:
+        return f"but this host knows no {_SHOWN[family]} address for that name"
+    # Debian gives a host's own name a loopback address.
+    return (
+        "" if any(_stays_here(one) or _is_own(one, family) for one in found) else "which is not an address of this host"
+    )
+
+
+def _is_own(address: str, family: AddressFamily) -> bool:
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((address, 0))
+    except OSError:
+        return False
+    return True
+
+
+def _listens_beyond_loopback(port: int) -> bool:
+    """Whether a process of this host accepts connections from other hosts at the port. Asks the kernel, and sends nothing."""
+    for table in _TCP_TABLES:
+        for line in table.read_text(encoding="ascii").splitlines()[1:] if table.exists() else []:
+            _, local, _, state, *_ = line.split()
+            words, _, number = local.partition(":")
+            if state == _LISTENS and int(number, 16) == port:
+                packed = b"".join(int(word, 16).to_bytes(4, sys.byteorder) for word in re.findall(".{8}", words))
+                if not ipaddress.ip_address(packed).is_loopback:
+                    return True
+    return False
+
+
+def _found(master: str) -> str:
+    """The address of this host without `local_hostname`."""
     found = local_address_towards(master)
     given = os.environ.get(HOST_IP, "").strip()
     if given in ("", found):

@@ -1,11 +1,16 @@
 """`kvledger serve` finds what its arguments say about the connector, in each way that vLLM knows."""
 
+import importlib
 import json
+import os
+import sys
 from pathlib import Path
 
 import pytest
 
+from kvledger.cli import serve
 from kvledger.cli.serve import split_arguments
+from kvledger.plugin import NAME
 from tests.unit.refusals import refuses
 
 GIVEN = {"kv_connector_extra_config": {"cache_prefix": "a"}}
@@ -16,6 +21,7 @@ GIVEN = {"kv_connector_extra_config": {"cache_prefix": "a"}}
     [
         ["--kv-transfer-config", json.dumps(GIVEN)],
         [f"--kv-transfer-config={json.dumps(GIVEN)}"],
+        ["--kv-transfer", json.dumps(GIVEN)],
         ["--kv_transfer_config", json.dumps(GIVEN)],
         ["--kv-transfer-config.kv_connector_extra_config.cache_prefix", "a"],
         ["--kv-transfer-config.kv_connector_extra_config.cache_prefix=a"],
@@ -49,3 +55,50 @@ def test_a_file_of_arguments_is_read_and_stays_an_argument(tmp_path: Path, text:
 def test_what_cannot_be_read_is_named(arguments: list[str], field: str) -> None:
     with refuses(field, arguments[1]):
         split_arguments(arguments)
+
+
+@pytest.mark.parametrize(("name", "text"), [("a.json", "port: 1"), ("a.yaml", ""), ("a.yaml", "- port")])
+def test_a_file_that_vllm_would_fail_on_is_named(tmp_path: Path, name: str, text: str) -> None:
+    (tmp_path / name).write_text(text)
+    with refuses("--config", str(tmp_path / name)):
+        split_arguments(["--config", str(tmp_path / name)])
+
+
+@pytest.fixture
+def served(tmp_path, monkeypatch):
+    """Runs both programs on a tiny model's configuration. Returns the options with which vLLM's sub-command would start."""
+    shape = {"hidden_size": 64, "num_attention_heads": 2, "num_hidden_layers": 1, "max_position_embeddings": 128}
+    (tmp_path / "config.json").write_text(
+        json.dumps({"model_type": "llama", "architectures": ["LlamaForCausalLM"], **shape})
+    )
+    started: list[object] = []
+    monkeypatch.setattr(importlib.import_module(serve.SERVER).ServeSubcommand, "cmd", staticmethod(started.append))
+    monkeypatch.setattr("vllm.logger.configure_logging_from_args", lambda _: None)  # the other tests keep their logging
+    monkeypatch.setattr(os, "environ", os.environ.copy())
+    monkeypatch.setattr(sys, "argv", sys.argv)
+
+    def run(*arguments: str):
+        given, others = split_arguments([str(tmp_path), *arguments])
+        serve._serve([*others, serve.OPTION, json.dumps({"kv_connector": NAME, "kv_role": "kv_both", **given})])
+        return started[0]
+
+    return run
+
+
+def test_vllms_sub_command_gets_what_a_file_with_dotted_keys_says(served, tmp_path):
+    start = "kv-transfer-config.kv_connector_extra_config"
+    (tmp_path / "a.yaml").write_text(f"{start}.cache_prefix: a\n{start}.save_decode_cache: true\nport: 8001\n")
+    options = served(f"--config={tmp_path}/a.yaml", "--api-server-count=2")
+    assert (options.port, options.api_server_count, options.kv_transfer_config.kv_connector) == (8001, 2, NAME)
+    assert options.kv_transfer_config.kv_connector_extra_config == {"cache_prefix": "a", "save_decode_cache": True}
+
+
+@pytest.mark.parametrize(
+    ("argument", "said"), [("--kv-offloading-size=1", "MultiConnector"), ("--max-model-len=32k", "max_model_len")]
+)
+def test_an_argument_that_cannot_work_is_refused_with_its_own_cause(served, capsys, argument, said):
+    with pytest.raises(SystemExit):
+        served(argument)
+    [line] = [line for line in capsys.readouterr().err.splitlines() if line.startswith("wrong")]
+    assert said in line
+    assert "name a folder" not in line

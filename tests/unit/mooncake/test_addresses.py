@@ -19,6 +19,7 @@ from tests.unit.refusals import refuses
 LOOPBACK = ["::1", "127.0.0.1"]
 """In Debian's order."""
 NAMES = {"localhost": LOOPBACK, "alpha": ["fd77::1", "10.77.0.1"], "six": ["fd77::1"], "self": ["127.0.1.1"]}
+NAMES |= {"beta": ["10.77.0.2"]}
 MASTER = "alpha:50051"
 
 
@@ -34,6 +35,10 @@ class Way:
         if (address.version == 6) != (":" in self.own[0]):
             raise OSError("address family not supported")
         self.source = self.own[address.is_loopback or address.is_unspecified]
+
+    def bind(self, address: tuple[str, int]) -> None:
+        if address[0] not in self.own:
+            raise OSError("cannot assign requested address")
 
     def getsockname(self) -> tuple[str, int]:
         return self.source, 1
@@ -59,6 +64,7 @@ def host(monkeypatch):
     """This process is on that host, with no variables set, and has not loaded Mooncake."""
     real = {name: getattr(socket, name) for name in ("gaierror", "SOCK_DGRAM", "SOCK_STREAM")}
     monkeypatch.setattr(addresses, "socket", SimpleNamespace(socket=way, getaddrinfo=getaddrinfo, **real))
+    monkeypatch.setattr(addresses, "_TCP_TABLES", ())
     for variable in ("MC_USE_IPV6", "VLLM_HOST_IP"):
         monkeypatch.setenv(variable, "")  # so that it is taken away again afterwards
         monkeypatch.delenv(variable)
@@ -121,7 +127,7 @@ def test_the_loopback_address_that_debian_gives_a_hosts_own_name_is_not_passed_o
 
 
 def test_a_setting_comes_before_vllms_variable_and_that_before_the_route(caplog):
-    others = "storage-2"  # what a name means is for the others to say
+    others = "beta"
     assert joined_as("localhost:1") == "127.0.0.1"
     os.environ["VLLM_HOST_IP"] = "10.77.0.2"
     assert joined_as("localhost:1") == "10.77.0.2"
@@ -150,6 +156,25 @@ def test_with_the_master_on_this_host_there_may_be_no_others(caplog, named):
     assert caplog.messages == []
     assert joined_as("10.77.0.2:1", local_hostname=named) == named
     assert len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize("named", ["10.77.0.1", "10.77.0.1:7", "alpha", "six", "unknown"])
+def test_memory_at_an_address_of_another_host_is_warned_of(caplog, named):
+    """As when one mooncake.json is copied to all hosts. It is no refusal, because NAT may lead from there to here."""
+    assert joined_as(local_hostname=named, gives_memory=False) == named
+    assert caplog.messages == []
+    assert joined_as(local_hostname=named) == named
+    assert [named in line and "local_hostname" in line for line in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize("named", ["10.77.0.2", "10.77.0.2:7", "beta", "self"])
+def test_memory_at_an_address_of_this_host_is_not(caplog, named):
+    assert (joined_as(local_hostname=named), caplog.messages) == (named, [])
+
+
+def test_memory_on_loopback_is_warned_of_in_a_cluster_of_masters(caplog):
+    assert joined_as("etcd://localhost:1") == "127.0.0.1"
+    assert ["no other host" in line for line in caplog.messages] == [True]
 
 
 def test_a_name_that_nobody_knows():
