@@ -7,6 +7,7 @@ process writes all settings there. A rank does not read them again from its own 
 import dataclasses
 import logging
 import os
+import secrets
 import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from typing import Any
 
 from kvledger.config import EXTRA_CONFIG, MOONCAKE_VARIABLES, Settings, load_settings
 from kvledger.errors import ConfigError
+from kvledger.keys import fingerprint
 
 logger = logging.getLogger(__name__)
 
@@ -21,6 +23,7 @@ DECIDED = "decided"
 """The key of what was decided, in `kv_connector_extra_config`. Users do not write it."""
 _OF_EACH_HOST = "local_hostname"
 """The one setting that another host cannot take over."""
+_PROGRAM = secrets.token_hex(8)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,20 +75,49 @@ def check_one_store(own: Joined, ranks: Iterable[Joined]) -> None:
             )
 
 
+def _this_process() -> str:
+    """Process ids repeat on other hosts, and a forked process has its parent's `_PROGRAM`."""
+    return f"{_PROGRAM}-{os.getpid()}"
+
+
+def _given(extra_config: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in extra_config.items() if name != DECIDED}
+
+
+def _decision(extra_config: Mapping[str, Any]) -> dict[str, Any] | None:
+    """What was decided, unless the user has changed the configuration since: a program may reuse it for another engine."""
+    made, given = extra_config.get(DECIDED), fingerprint(_given(extra_config))
+    return made if made is not None and made.get("given", given) == given else None
+
+
 def decided(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> dict[str, Any]:
     """The extra configuration that every process of the engine obeys, whatever its own environment says.
 
     Raises:
         ConfigError: a setting that cannot be used, from any source.
     """
-    if DECIDED in extra_config:
+    made, given = _decision(extra_config), _given(extra_config)
+    if made is not None and made.get("process") != _this_process():  # the same process may have a new environment
         return dict(extra_config)
-    settings = load_settings(extra_config, environ)
+    settings = load_settings(given, environ)
     if "@" in (settings.master_server_address or ""):
-        return dict(extra_config)  # a password: vLLM logs this configuration, and other users can read a command line
-    values = {name: settings.written(name) for name in settings.sources}
-    made = {"place": dataclasses.asdict(Place.here()), "values": values, "sources": dict(settings.sources)}
-    return {**extra_config, DECIDED: {**made, "ignored": list(settings.ignored)}}
+        return given  # a password: vLLM logs this configuration, and other users can read a command line
+    made = {
+        "place": dataclasses.asdict(Place.here()),
+        "process": _this_process(),
+        "given": fingerprint(given),
+        "values": {name: settings.written(name) for name in settings.sources},
+        "sources": dict(settings.sources),
+        "ignored": list(settings.ignored),
+    }
+    return {**given, DECIDED: made}
+
+
+def decide_in(extra_config: dict[str, Any], environ: Mapping[str, str]) -> None:
+    """`decided`, written into the dictionary that vLLM passes on."""
+    new = decided(extra_config, environ)
+    extra_config.pop(DECIDED, None)
+    extra_config.update(new)
 
 
 def settings_here(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> Settings:
@@ -94,9 +126,9 @@ def settings_here(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -
     Raises:
         ConfigError: a setting that cannot be used; or the engine spans hosts, and its store is on one of them only.
     """
-    made = extra_config.get(DECIDED)
+    made = _decision(extra_config)
     if made is None:
-        return load_settings(extra_config, environ)
+        return load_settings(_given(extra_config), environ)
     values, place = dict(made["values"]), Place(**made["place"])
     own: dict[str, str] = {}
     if Place.here().network != place.network:

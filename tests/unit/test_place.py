@@ -6,6 +6,7 @@ import json
 import pytest
 
 from kvledger.config import load_settings
+from kvledger.connector import MooncakeLedgerConnector
 from kvledger.place import DECIDED, Joined, Place, check_one_store, decided, settings_here
 from tests.unit.refusals import refuses
 
@@ -22,7 +23,36 @@ def test_a_rank_has_the_settings_of_the_first_process_whatever_its_own_environme
     first = load_settings({"tenant_id": "blue"}, environ)
     assert settings_here(extra, own) == first
     assert settings_here(extra, own).sources == first.sources
-    assert decided(extra, own) == extra, "what was decided stays when it is asked again"
+    extra[DECIDED]["process"] = "another"
+    assert decided(extra, own) == extra, "what was decided stays when vLLM asks again in a rank"
+
+
+def decide(extra):
+    """vLLM's hook, in the process that starts an engine."""
+    MooncakeLedgerConnector.requires_piecewise_for_cudagraph(extra)
+
+
+@pytest.mark.parametrize("asked_again", [True, False], ids=["with CUDA graphs", "eager"])
+def test_a_configuration_that_is_changed_for_a_second_engine_counts(asked_again):
+    extra = {"master_server_address": "127.0.0.1:1", "weights_version": "v1", "cache_prefix": "first"}
+    decide(extra)
+    extra["weights_version"] = "v2"
+    del extra["cache_prefix"]
+    if asked_again:
+        decide(extra)
+    settings = settings_here(extra, {})
+    assert (settings.weights_version, settings.cache_prefix) == ("v2", "")
+    extra["no_such"] = 1
+    with refuses("no_such"):
+        settings_here(extra, {})
+
+
+def test_an_environment_that_is_changed_for_a_second_engine_counts(monkeypatch):
+    extra = {}
+    for master in ("127.0.0.1:1", "127.0.0.1:2", "redis://:secret@127.0.0.1:3"):
+        monkeypatch.setenv("MOONCAKE_MASTER", master)
+        decide(extra)
+        assert settings_here(extra, {"MOONCAKE_MASTER": master}).master_server_address == master
 
 
 def test_each_host_has_its_own_address():

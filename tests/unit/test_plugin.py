@@ -13,7 +13,7 @@ from vllm.distributed.kv_transfer.kv_connector.utils import get_kv_connector_cac
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 
-import kvledger.connector
+import kvledger.sides
 from kvledger import plugin
 from kvledger.assembly import Parts, check_allocator
 from kvledger.connector import MooncakeLedgerConnector
@@ -82,8 +82,8 @@ def multi_connector(monkeypatch, **fields) -> MultiConnector:
     """vLLM's real MultiConnector with kvledger as its child, built as a worker builds it; `fields` of the outer
     KVTransferConfig."""
     for group in ("get_pp_group", "get_pcp_group"):
-        monkeypatch.setattr(kvledger.connector, group, lambda: SimpleNamespace(rank_in_group=0))
-    monkeypatch.setattr(kvledger.connector, "get_tensor_model_parallel_rank", lambda: 1)  # rank 0 tests its store
+        monkeypatch.setattr(kvledger.sides, group, lambda: SimpleNamespace(rank_in_group=0))
+    monkeypatch.setattr(kvledger.sides, "get_tensor_model_parallel_rank", lambda: 1)  # rank 0 tests its store
     child = {
         "kv_connector": "Ranked",
         "kv_connector_module_path": __name__,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvledger.shutdown import GRACE_VARIABLE, shutdown_budget_s
+from kvledger.vllm_glue.shutdown import GRACE_VARIABLE, shutdown_budget_s
 
 
 @pytest.mark.parametrize(

@@ -5,12 +5,16 @@ import runpy
 import pytest
 import vllm
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
+from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 from vllm.v1.core.block_pool import BlockPool
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.executor.abstract import Executor
 from vllm.v1.request import Request
 
 import kvledger.connector
 from kvledger.releases import VLLM, text
-from kvledger.vllm_interface import check_hooks, check_names
+from kvledger.vllm_glue.interface import check_hooks, check_names
 from tests.support.releases import since
 from tests.unit.refusals import refuses
 
@@ -24,6 +28,7 @@ def start() -> None:
     ("owner", "name"),
     [
         (Request, "num_output_tokens"),
+        (EngineCore, "get_weight_version"),
         (KVConnectorBase_V1, "has_pending_block_frees"),
         pytest.param(KVConnectorBase_V1, "restore_kv_caches", marks=since(33)),
         pytest.param(KVConnectorBase_V1, "kv_cache_access", marks=since(34)),
@@ -61,6 +66,21 @@ def test_a_missing_module_or_class_is_refused(path):
 def test_a_changed_signature_is_refused(monkeypatch, owner, name, changed):
     monkeypatch.setattr(owner, name, changed)
     with refuses("vllm", naming=name):
+        start()
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [(Executor, "add_lora"), (Scheduler, "add_request"), (MultiConnector, "get_required_kvcache_layout")],
+)
+def test_a_release_that_no_longer_makes_a_call_which_kvledger_watches_is_refused(monkeypatch, owner, name):
+    def goes_another_way(self, argument):
+        return argument
+
+    monkeypatch.setattr(owner, name, goes_another_way)
+    start()  # as a plugin's replacement
+    goes_another_way.__module__ = owner.__module__
+    with refuses("vllm", naming=f"{name} that uses"):
         start()
 
 

@@ -1,16 +1,21 @@
 """Adapters by content: vLLM's block hash covers an adapter's name and path, this what lies behind them."""
 
+import contextlib
 import hashlib
 import json
 import logging
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvledger.identity.adapter_numbers import AdapterNumbers
+from kvledger.identity.kept import state_of_file
 from kvledger.identity.weights import SUFFIXES, weights_digest
 
 if TYPE_CHECKING:
     from vllm.lora.request import LoRARequest
+    from vllm.v1.request import Request
 
 logger = logging.getLogger(__name__)
 
@@ -19,23 +24,64 @@ CONFIG = "adapter_config.json"
 _VOLATILE = ("base_model_name_or_path", "revision", "peft_version", "inference_mode")
 
 
+_OTHER_ADAPTER = (
+    "vLLM may compute a request for this path with another adapter that has the same number; let the requests of an adapter "
+    "end before you replace it, or load the new adapter under another name"
+)
+
+
 @dataclass(slots=True)
 class Seen:
     """An adapter as it was at its first request. `salt` None: it cannot be told what an engine computes with it."""
 
-    state: tuple[tuple[str, int, int, int, int], ...]
+    state: tuple[object, ...]
     salt: bytes | None
 
 
 class Adapters:
     """The adapters of this engine. One thread.
 
-    vLLM reads an adapter once and keeps it, or not: when its files change later, nobody outside can tell which of the
-    two a block was computed with. So from then on nothing is shared under that path until the engine is restarted.
+    vLLM reads an adapter once and keeps it, or not. When its files change later, or another adapter takes its number, nobody
+    outside can tell which of the two a block was computed with. vLLM's own cache keeps such blocks. So from then on nothing
+    is shared under that path until the engine is restarted.
     """
 
     def __init__(self) -> None:
+        self.numbers = AdapterNumbers()
         self._seen: dict[str, Seen] = {}
+        self._when_added: dict[str, tuple[object, ...]] = {}
+        self._paths_of_name: dict[str, set[str]] = {}
+
+    def added(self, lora: "LoRARequest") -> None:
+        """vLLM's `add_lora` has succeeded."""
+        if lora.load_inplace or lora.lora_path not in self._when_added:
+            with contextlib.suppress(OSError, RuntimeError):  # the first request reports it
+                self._when_added[lora.lora_path] = _state(lora)
+        self._give_up(self.numbers.added(lora), _OTHER_ADAPTER)
+
+    def removed(self, lora_int_id: int) -> None:
+        """vLLM's `remove_lora` has succeeded."""
+        self._give_up(self.numbers.removed(lora_int_id), _OTHER_ADAPTER)
+
+    def arrived(self, request: "Request") -> None:
+        """vLLM will compute and cache blocks with the request's adapter, even if the request neither stores nor loads."""
+        lora = request.lora_request
+        self._paths_of_name.setdefault(lora.lora_name, set()).add(lora.lora_path)
+        self._give_up(self.numbers.arrived(request.request_id, lora), _OTHER_ADAPTER)
+        self.salt(lora)
+
+    def ended(self, request: "Request") -> None:
+        """vLLM computes nothing more for this request with an adapter."""
+        lora = request.lora_request
+        ran_alone = request.num_output_tokens > 0 and self._seen.get(lora.lora_path, Seen((), None)).salt is not None
+        self.numbers.ended(request.request_id, lora, ran_alone=ran_alone)
+
+    def may_mix_media(self, request: "Request") -> bool:
+        """Up to 0.34 vLLM caches what an adapter's vision tower has computed by the adapter's name, and not by its path."""
+        name = request.lora_request.lora_name
+        return len(self._paths_of_name.get(name, ())) > 1 and any(
+            item.identifier == f"{name}:{item.mm_hash}" for item in request.mm_features
+        )
 
     def salt(self, lora: "LoRARequest | None") -> bytes | None:
         """What is mixed into block hashes for the adapter: `b""` without one, None if blocks must not be shared.
@@ -44,36 +90,38 @@ class Adapters:
         """
         if lora is None:
             return b""
-        seen = self._seen.get(lora.lora_path)
-        if seen is not None and seen.salt is None:
-            return None
-        try:
-            return self._salt(lora, seen)
-        except (OSError, ValueError) as error:  # vLLM may be done with them: no reason to end a request
-            self._seen[lora.lora_path] = Seen((), None)
-            self._warn(lora, f"its files cannot be read ({error})")
-            return None
+        path = lora.lora_path
+        if path not in self._seen or self._seen[path].salt is not None:
+            try:
+                self._check(lora)
+            except (
+                OSError,
+                ValueError,
+                RuntimeError,
+            ) as error:  # vLLM may be done with them: no reason to end a request
+                self._give_up([path], f"its files cannot be read ({error})")
+        return self._seen[path].salt
 
-    def _salt(self, lora: "LoRARequest", seen: Seen | None) -> bytes | None:
-        path = Path(lora.lora_path).expanduser()
-        state = _state(path)
-        if seen is None:
-            seen = self._seen[lora.lora_path] = Seen(state, _content(path, lora) if state else None)
-            if seen.salt is None:
-                self._warn(lora, "its files are not in a folder on this host; give its path instead of a name")
-        elif seen.state != state:
-            seen.salt = None
-            self._warn(lora, "its files changed; restart the engine, or load the new ones under another path")
-        return seen.salt
+    def _check(self, lora: "LoRARequest") -> None:
+        path, state = lora.lora_path, _state(lora)
+        seen = self._seen.get(path)
+        if not state:
+            self._give_up([path], "its files are not in a folder on this host; give its path instead of a name")
+        elif state != (seen.state if seen else self._when_added.get(path, state)):
+            self._give_up([path], "its files or their form changed; load the new ones under another path")
+        elif seen is None:
+            self._seen[path] = Seen(state, _content(Path(path).expanduser(), lora))
 
-    @staticmethod
-    def _warn(lora: "LoRARequest", why: str) -> None:
-        logger.warning(
-            "kvledger: blocks of adapter %r (lora_path %s) are neither stored nor loaded: %s",
-            lora.lora_name,
-            lora.lora_path,
-            why,
-        )
+    def _give_up(self, paths: Iterable[str], why: str) -> None:
+        for path in paths:
+            if path not in self._seen or self._seen[path].salt is not None:
+                self._seen[path] = Seen((), None)
+                logger.warning(
+                    "kvledger: until the engine restarts, blocks of the adapter with lora_path %s are neither stored nor "
+                    "loaded: %s",
+                    path,
+                    why,
+                )
 
 
 def _files(path: Path) -> list[Path]:
@@ -82,17 +130,17 @@ def _files(path: Path) -> list[Path]:
     return sorted(p for p in path.iterdir() if p.name == CONFIG or p.suffix in SUFFIXES)
 
 
-def _state(path: Path) -> tuple[tuple[str, int, int, int, int], ...]:
-    found = []
-    for file in _files(path):
-        stat = file.stat()
-        found.append((file.name, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino))
-    return tuple(found)
+def _state(lora: "LoRARequest") -> tuple[object, ...]:
+    """Changes whenever vLLM would read something else. Empty without files; RuntimeError for `~` without a home folder."""
+    files = _files(Path(lora.lora_path).expanduser())
+    return (lora.is_3d_lora_weight, *map(state_of_file, files)) if files else ()
 
 
 def _content(path: Path, lora: "LoRARequest") -> bytes:
     files = _files(path)
     config = json.loads((path / CONFIG).read_text(encoding="utf-8")) if path / CONFIG in files else {}
+    if not isinstance(config, dict):
+        raise ValueError(f"{CONFIG} holds no JSON object")
     facts = {
         "config": {name: value for name, value in config.items() if name not in _VOLATILE},
         "weights": weights_digest([p for p in files if p.name != CONFIG]),

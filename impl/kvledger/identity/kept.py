@@ -17,7 +17,7 @@ LOCK_WAIT_S = 600.0
 
 
 def cache_folder() -> Path:
-    """Where digests are kept: `$XDG_CACHE_HOME/kvledger`, by default below `~/.cache`."""
+    """Where digests are kept: `$XDG_CACHE_HOME/kvledger`, by default below `~/.cache`. RuntimeError without both."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvledger"
 
 
@@ -26,25 +26,31 @@ def kept_digest(files: Sequence[Path], compute: Callable[[], str]) -> str:
 
     Ranks of one host wait for the first of them. A cache folder that cannot be written costs only the keeping.
     """
-    name = hashlib.sha256("\n".join(str(p.resolve()) for p in files).encode()).hexdigest()[:32]
-    kept = cache_folder() / f"{name}.json"
+    name = hashlib.sha256(b"\n".join(os.fsencode(p.resolve()) for p in files)).hexdigest()[:32]
+    digest = None
     try:
+        kept = cache_folder() / f"{name}.json"
         with _locked(kept.with_suffix(".lock")):
-            state = [_state(p) for p in files]
+            state = [state_of_file(p) for p in files]
             digest = _read(kept, state)
             if digest is None:
                 digest = compute()
-                if state == [_state(p) for p in files]:
+                if state == [state_of_file(p) for p in files]:
                     temporary = kept.with_suffix(f".{os.getpid()}")
                     temporary.write_text(json.dumps({"state": state, "digest": digest}), encoding="utf-8")
                     temporary.replace(kept)
             return digest
-    except OSError as error:
-        logger.warning("kvledger: the weights' digest cannot be kept (%s); every start reads all of them", error)
-        return compute()
+    except (OSError, RuntimeError) as error:  # RuntimeError: a user without a home folder, as in many containers
+        logger.warning(
+            "kvledger: the weights' digest cannot be kept (%s), so every start reads all weights; set XDG_CACHE_HOME to a "
+            "folder that this user can write",
+            error,
+        )
+        return digest or compute()
 
 
-def _state(path: Path) -> list[int]:
+def state_of_file(path: Path) -> list[int]:
+    """Changes whenever the file is written or replaced."""
     stat = path.stat()
     return [stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino, stat.st_dev]
 

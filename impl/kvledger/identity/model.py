@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
+from kvledger.identity.kept import state_of_file
 from kvledger.identity.weights import FILE_FORMATS, served_files, weights_digest
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ def model_facts(model: "ModelConfig", load: "LoadConfig", settings: Settings) ->
     """
     return {
         "weights": _weights(model, load, settings),
-        "config": _config(model, load),
+        "config": config_facts(model, load),
         "overrides": _overrides(model, settings),
         "architecture": model.architecture,
         "classes": model.model_class_overrides or {},
@@ -136,6 +137,17 @@ def _of_path(path: Path, load_format: str, full: bool) -> dict[str, Any]:
     return {"content": weights_digest(files, full=full)} if files else {}
 
 
+def state_of_weights(model: "ModelConfig", load: "LoadConfig") -> object:
+    """Equal as long as vLLM would read the same weights again. None if no file and no commit shows that."""
+    path = Path(model.model)
+    try:
+        files = [path] if path.is_file() else served_files(path, str(load.load_format))
+        state = [*map(state_of_file, files)] or hub_commit(model, load.download_dir)
+    except (OSError, ValueError):
+        return None
+    return state if state and not model.model_weights and str(load.load_format) in FILE_FORMATS else None
+
+
 def _loader_facts(load: "LoadConfig", *, full: bool) -> dict[str, Any]:
     """What a loader of its own kind is told; what it is told to read counts by content."""
     extra = load.model_loader_extra_config
@@ -154,7 +166,7 @@ def _loader_facts(load: "LoadConfig", *, full: bool) -> dict[str, Any]:
 # -- configuration ---------------------------------------------------------
 
 
-def _config(model: "ModelConfig", load: "LoadConfig") -> dict[str, Any]:
+def config_facts(model: "ModelConfig", load: "LoadConfig") -> dict[str, Any]:
     """Digests of the files that configure the model; of the Hub's, the commit."""
     path = Path(model.hf_config_path or model.model)
     facts: dict[str, Any] = {}
@@ -212,11 +224,16 @@ def _by_length(model: "ModelConfig") -> dict[str, bool]:
     rope = getattr(text, "rope_parameters", None) or {}
     original = rope.get("original_max_position_embeddings") or getattr(text, "original_max_position_embeddings", None)
     if original and "longrope" in str(rope):
-        facts["long_rope"] = model.max_model_len > original
+        facts["long_rope"] = _length_when_built(model) > original
     if "Llama4" in str(model.architecture):
         chosen = (model.override_generation_config or {}).get("attn_temperature_tuning")
-        facts["temperature"] = bool(model.max_model_len > _LLAMA4_TEMPERATURE if chosen is None else chosen)
+        facts["temperature"] = bool(_length_when_built(model) > _LLAMA4_TEMPERATURE if chosen is None else chosen)
     return facts
+
+
+def _length_when_built(model: "ModelConfig") -> int:
+    """With `--max-model-len -1` vLLM builds the model for its full length, and only then shortens it to fit the memory."""
+    return int(model.get_and_verify_max_len(-1) if model.original_max_model_len == -1 else model.max_model_len)
 
 
 def _multimodal(model: "ModelConfig") -> dict[str, Any]:

@@ -12,6 +12,7 @@ from kvledger.cache.block_order import Woven
 from kvledger.cache.groups import GroupPlan
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.media import Media
+from kvledger.identity.unhashed import is_unshared
 from kvledger.keys import mark
 
 if TYPE_CHECKING:
@@ -124,7 +125,7 @@ class BlockNames:
         if self._media is not None and not self._media.named_by_content(request):
             return None
         salt = self._adapters.salt(request.lora_request)
-        if salt is None:
+        if salt is None or is_unshared(request) or (salt and self._adapters.may_mix_media(request)):
             return None
         return Salted(request.block_hashes, salt) if salt else request.block_hashes
 
@@ -134,7 +135,7 @@ class BlockNames:
         return () if hashes is None else tail_names(self._plan, hashes, tokens)
 
     def of(self, request: "Request") -> Sequence[bytes] | None:
-        """One name per complete block that has a hash; None if its blocks must not be shared (`Adapters`, `Media`)."""
+        """One name per complete block that has a hash; None if the request's blocks must not be shared."""
         hashes = self._hashes(request)
         if hashes is None or self._hashes_are_names:
             return hashes

@@ -1,9 +1,11 @@
 """The namespace fingerprint: everything that decides what the bytes under a key mean.
 
-Both sides compute it alone, from the same configuration and the same files, so lookups and ranks always agree. Two
-engines with any difference in it never see each other's objects. `docs/identity.md` says which fact stands for what.
+Scheduler and ranks compute it from their own configuration and files, and then compare it. The scheduler takes from a rank
+only the facts that vLLM rewrites there (`facts_of_worker`). Two engines with any difference in it never see each other's objects.
+`docs/identity.md` says which fact stands for what.
 """
 
+import copy
 import json
 import logging
 import os
@@ -15,12 +17,13 @@ import torch
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.layout_choice import layout_in_namespace
 from kvledger.config import Settings
-from kvledger.identity.model import model_facts
+from kvledger.identity import hash_seed
+from kvledger.identity.model import config_facts, model_facts
 from kvledger.keys import CHECKED, UNCHECKED, Heads, KeySpace, fingerprint
-from kvledger.vllm_compat import cache_groups, draft_has_kv, newer_facts
+from kvledger.vllm_glue.compat import cache_groups, draft_has_kv, newer_facts
 
 if TYPE_CHECKING:
-    from vllm.config import SpeculativeConfig, VllmConfig
+    from vllm.config import LoadConfig, SpeculativeConfig, VllmConfig
     from vllm.v1.kv_cache_interface import KVCacheConfig
 
 logger = logging.getLogger(__name__)
@@ -39,12 +42,7 @@ _OF_ONE_STAGE = ("num_kv_heads", "page_size_padded", "head_size", "head_size_v")
 def _cache(
     vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig", plan: GroupPlan, heads: Heads | None
 ) -> dict[str, Any]:
-    """How the cache stores numbers: the resolved spec and layout, the type, and the platform's form of FP8."""
-    from vllm.platforms import current_platform
-
-    cache, attention = vllm_config.cache_config, vllm_config.attention_config
-    chosen = str(cache.cache_dtype)
-    dtype = "" if chosen in _PLAIN_CACHE else "fp8_e4m3" if chosen in _FP8_E4M3 else chosen
+    """How the cache stores numbers: the resolved spec and layout, and the types."""
     specs = [cache_groups(kv_cache_config)[group.index].facts for group in plan.groups]
     stages = vllm_config.parallel_config.pipeline_parallel_size
     left_out = _OF_ONE_STAGE if stages > 1 else _OF_ONE_RANK if heads is not None else ()
@@ -52,12 +50,45 @@ def _cache(
     return {
         "specs": specs,
         "layout": layout_in_namespace(vllm_config, str(kv_cache_config.kv_cache_layout)),
+        "skipped_layers": sorted(map(str, vllm_config.cache_config.kv_cache_dtype_skip_layers)),
+        "runtime_scales": False,  # no supported vLLM has them; without this fact every namespace would change
+    } | _cache_types(vllm_config)
+
+
+def _cache_types(vllm_config: "VllmConfig") -> dict[str, str]:
+    from vllm.platforms import current_platform
+
+    chosen = str(vllm_config.cache_config.cache_dtype)
+    dtype = "" if chosen in _PLAIN_CACHE else "fp8_e4m3" if chosen in _FP8_E4M3 else chosen
+    return {
         "dtype": dtype,
         "fp8": str(current_platform.fp8_dtype()) if dtype else "",
-        "skipped_layers": sorted(map(str, cache.kv_cache_dtype_skip_layers)),
-        "runtime_scales": False,  # no supported vLLM has them; without this fact every namespace would change
-        "indexer": str(attention.indexer_kv_dtype),
+        "indexer": str(vllm_config.attention_config.indexer_kv_dtype),
     }
+
+
+def facts_of_worker(worker: Any) -> dict[str, Any]:
+    """Runs in a rank: the parts of the facts that vLLM may rewrite while it builds the model (contract G27).
+
+    A checkpoint or an attention backend may choose the cache's type. Model classes edit the parsed configuration, which
+    counts where no file and no commit stands for it.
+    """
+    config = worker.vllm_config
+    parsed = config_facts(config.model_config, config.load_config).get("file")
+    return {"cache": _cache_types(config), "config": {"file": parsed} if parsed else {}}
+
+
+def _has_weights_of_peers() -> bool:
+    """An engine that elastic expert parallelism adds copies the weights of a running engine, whatever they are by then."""
+    return os.environ.get("VLLM_ELASTIC_EP_SCALE_UP_LAUNCH", "0") != "0"
+
+
+def _load_config(vllm_config: "VllmConfig") -> "LoadConfig":
+    """The ranks of an added engine set the load format to "dummy", so the scheduler does the same."""
+    load = copy.copy(vllm_config.load_config)
+    if _has_weights_of_peers():
+        load.load_format = "dummy"
+    return load
 
 
 def _layers(vllm_config: "VllmConfig", plan: GroupPlan) -> list[Any]:
@@ -106,7 +137,7 @@ def _draft(speculative: "SpeculativeConfig | None", vllm_config: "VllmConfig", s
     """The draft model, where it has KV of its own beside the served model's; nothing for n-grams and the like."""
     if speculative is None or not draft_has_kv(speculative):
         return {}
-    load = speculative.draft_load_config or vllm_config.load_config
+    load = speculative.draft_load_config or _load_config(vllm_config)
     return {
         "method": str(speculative.method),
         "parallel": bool(speculative.parallel_drafting),
@@ -131,7 +162,8 @@ def _adapters(vllm_config: "VllmConfig") -> dict[str, Any]:
 def _others(vllm_config: "VllmConfig") -> dict[str, str]:
     """Parts of vLLM that change a forward pass where they are on, and what platform plugins are told."""
     names = ("engram_config", "diffusion_config", "additional_config")
-    return {name: str(value) for name in names if (value := getattr(vllm_config, name))} | newer_facts(vllm_config)
+    facts = {name: str(value) for name in names if (value := getattr(vllm_config, name))} | newer_facts(vllm_config)
+    return facts | ({"weights_of_peers": vllm_config.instance_id} if _has_weights_of_peers() else {})
 
 
 def namespace_facts(
@@ -147,7 +179,7 @@ def namespace_facts(
         ConfigError: see `model_facts`.
     """
     return (
-        model_facts(vllm_config.model_config, vllm_config.load_config, settings)
+        model_facts(vllm_config.model_config, _load_config(vllm_config), settings)
         | {
             "cache": _cache(vllm_config, kv_cache_config, plan, heads),
             "layers": _layers(vllm_config, plan),
@@ -168,12 +200,26 @@ def build_keys(
     plan: GroupPlan,
     settings: Settings,
     heads: Heads | None = None,
+    *,
+    of_ranks: dict[str, Any] | None = None,
 ) -> KeySpace:
-    """The key space of this engine. Logs a digest per fact, so that engines that should share can be compared."""
+    """The key space of this engine. Logs a digest per fact, so that engines that should share can be compared.
+
+    `of_ranks`: in the scheduler, what `facts_of_worker` has returned.
+    """
     facts = namespace_facts(vllm_config, kv_cache_config, plan, settings, heads)
+    for name, rewritten in (of_ranks or {}).items():
+        facts[name] |= rewritten
     namespace = fingerprint(facts)
     digests = " ".join(f"{name}={fingerprint({name: value})[:8]}" for name, value in facts.items() if value)
-    logger.info("kvledger: namespace %s of %s", namespace, digests)
+    function = str(vllm_config.cache_config.prefix_caching_hash_algo)
+    logger.log(
+        logging.WARNING if hash_seed.is_random(function, os.environ) else logging.INFO,
+        "kvledger: namespace %s of %s; block hashes: %s",
+        namespace,
+        digests,
+        hash_seed.describe(function, os.environ),
+    )
     logger.debug("kvledger: facts of namespace %s: %s", namespace, json.dumps(facts, default=str))
     group = plan.groups[0].index if len(plan.groups) == 1 else None
     checked = settings.integrity != "off"

@@ -3,18 +3,19 @@
 vLLM's weight update is: pause (which resets the prefix cache), new weights, their version, and only then requests again
 (contract G16). So a version that was told between a reset and the first request names the weights of all that follows.
 One that was there before the reset may be that of the old weights. One that comes while the prefix cache is in use says
-that the cache holds KV of other weights than the engine.
+that the cache holds KV of other weights than the engine. Weights that come without a version are like a version that no
+other engine has.
 """
 
 import secrets
-import sys
 import weakref
 from collections.abc import Callable
 from typing import NamedTuple
 
 from kvledger.keys import fingerprint
-from kvledger.observe.faults import Faults
+from kvledger.mooncake.faults import Faults
 from kvledger.protocol import Ledger
+from kvledger.vllm_glue.reach import engine_core
 
 UNTOLD = "default"
 """vLLM's version of the weights that it was started with."""
@@ -32,20 +33,10 @@ class ToldVersion:
 
     def __call__(self) -> str:
         if self._ask is None:
-            self._ask = _on_the_stack()
+            core = engine_core()
+            self._ask = (lambda: None) if core is None else weakref.WeakMethod(core.get_weight_version)
         ask = self._ask()
         return UNTOLD if ask is None else str(ask())
-
-
-def _on_the_stack() -> Callable[[], Callable[[], str] | None]:
-    """A weak reference to the nearest caller's `get_weight_version`."""
-    frame = sys._getframe()  # noqa: SLF001 - documented, and the only way to a caller
-    while frame.f_back is not None:
-        frame = frame.f_back
-        caller = frame.f_locals.get("self")
-        if caller is not None and hasattr(caller, "get_weight_version"):
-            return weakref.WeakMethod(caller.get_weight_version)
-    return lambda: None
 
 
 class Epoch(NamedTuple):
@@ -69,9 +60,15 @@ class Epochs:
         self._faults = faults
         self._version = UNTOLD
         self._fresh = True  # no request has come since the start or the last reset
+        self._written = False
+
+    def weights_written(self) -> None:
+        """The ranks have got other weights. vLLM may or may not be told a version for them."""
+        self._written = True
 
     def reset(self, *, refused: bool) -> Epoch:
         """vLLM has emptied its prefix cache, or has refused to."""
+        self._written = False  # the new epoch is private
         if refused:
             self._faults.record(
                 "reset refused",
@@ -88,14 +85,15 @@ class Epochs:
             return None
         first, self._fresh = self._fresh, False
         before, self._version = self._version, self._told_version()
-        if self._version == before:
-            if first and self._run and ledger.epoch:
+        written, self._written = self._written, False
+        if self._version == before and (first or not written):
+            if first and self._run and (ledger.epoch or written):
                 self._faults.record(
                     "alone after a reset",
-                    "vLLM was told of no new weights between the reset and the first request; this engine shares with nobody "
-                    "until the next reset",
+                    "vLLM was told no new version of its weights between the reset and the first request; this engine "
+                    "shares with nobody until the next reset",
                 )
-            return None
+            return Epoch(_private(), ledger.mute) if written else None
         if first:
             shared = fingerprint({"run": self._run, "weights": self._version})
             return Epoch(shared if self._run else _private(), ledger.mute)

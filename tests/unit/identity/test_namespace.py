@@ -163,5 +163,5 @@ def test_the_log_has_a_digest_of_each_fact_so_that_engines_can_be_compared(caplo
     assert (info.levelno, debug.levelno) == (logging.INFO, logging.DEBUG)
     assert '"dtype": "torch.float32"' in debug.getMessage()
     assert keys.namespace in info.getMessage()
-    digests = dict(re.findall(r"(\w+)=(\w+)", info.getMessage()))
+    digests = dict(re.findall(r"(\w+)=(\w+)", info.getMessage().partition(";")[0]))
     assert digests == {name: fingerprint({name: value})[:8] for name, value in facts().items() if value}

@@ -1,0 +1,1 @@
+"""What kvledger knows about vLLM itself: its releases, its names, and the few ways around its interface."""

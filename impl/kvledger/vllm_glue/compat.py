@@ -1,0 +1,240 @@
+"""What differs between releases of vLLM, translated into kvledger's own types.
+
+No other module asks for a version or tries several names. Each function says which release changed what. `interface.py`
+checks at start that the names exist.
+"""
+
+import dataclasses
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from packaging.version import InvalidVersion, Version
+
+from kvledger.releases import unusable_vllm
+
+if TYPE_CHECKING:
+    from vllm.config import SpeculativeConfig, VllmConfig
+    from vllm.v1.core.block_pool import BlockPool
+    from vllm.v1.core.kv_cache_manager import KVCacheManager
+    from vllm.v1.kv_cache_interface import KVCacheConfig
+    from vllm.v1.request import Request
+
+_CONNECTOR = "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1"
+_NEEDED_FROM = {
+    "0.33": {_CONNECTOR: "unregister_kv_caches restore_kv_caches"},
+    "0.34": {
+        _CONNECTOR: "kv_cache_access",
+        "vllm.config.kv_transfer:KVCacheAccess": "REGISTERS IN_PROCESS",
+        "vllm.config:VllmConfig": "num_hash_lookahead_tokens",
+        "vllm.distributed.kv_events:BlockStored": "lookahead_token_ids",
+        "vllm.v1.core.block_pool:BlockPool": "num_hash_lookahead_tokens generate_event_extra_keys/5 get_lookahead_token_ids/3",
+    },
+}
+
+
+def newer_names(version: str) -> list[tuple[str, str]]:
+    """What this release must have beside `interface.NEEDED`. Else a renamed hook would look like an older release."""
+    try:
+        release = Version(version)
+    except InvalidVersion:  # a build from source
+        return []
+    return [pair for first, names in _NEEDED_FROM.items() if release >= Version(first) for pair in names.items()]
+
+
+# -- cache groups ----------------------------------------------------------
+
+KINDS = {
+    # Up to 0.34, the class of a layer's spec says what the layer looks back at.
+    "FullAttentionSpec": "all",
+    "MLAAttentionSpec": "all",
+    "SinkFullAttentionSpec": "all",
+    "SlidingWindowSpec": "window",
+    "SlidingWindowMLASpec": "window",
+    "ChunkedLocalAttentionSpec": "chunk",
+    "MambaSpec": "state",
+    # From 0.35 on, the group's manager says so.
+    "FullAttentionManager of AttentionSpec": "all",
+    "FullAttentionManager of MLAAttentionSpec": "all",
+    "SinkFullAttentionManager of AttentionSpec": "all",
+    "SlidingWindowManager of AttentionSpec": "window",
+    "SlidingWindowManager of MLAAttentionSpec": "window",
+    "ChunkedLocalAttentionManager of AttentionSpec": "chunk",
+    "MambaManager of MambaSpec": "state",
+}
+"""The kinds whose content depends on the tokens alone. A subclass is another kind: R-SWA derives from full attention."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class CacheGroup:
+    """One of vLLM's cache groups. Only the first four fields have a meaning unless the kind is `known`."""
+
+    kind: str
+    layer_names: tuple[str, ...]
+    stored: bool
+    """False if vLLM rebuilds the content, so that no connector stores it."""
+    known: bool = False
+    block_size: int = 0
+    dcp_sharded: bool = False
+    window: int | None = None
+    chunk: int | None = None
+    state_mode: str | None = None
+    """Recurrent state only: "align" if vLLM caches the states at the ends of blocks."""
+    extra_states: int = 0
+    heads: int = 0
+    latent: bool = False
+    has_draft: bool = False
+    facts: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """For the namespace. They are those of the first layer, because older schedulers know no other layer."""
+
+
+def cache_groups(kv_cache_config: "KVCacheConfig") -> list[CacheGroup]:
+    """All groups, in vLLM's order. Raises ConfigError if this release describes them in a new way."""
+    import vllm
+
+    groups = kv_cache_config.kv_cache_groups
+    try:
+        return [_managed(group) if hasattr(group, "manager_config") else _specified(group) for group in groups]
+    except (AttributeError, KeyError) as error:
+        raise unusable_vllm(vllm.__version__, f"a cache group lacks a field ({error})") from error
+
+
+def block_bytes(kv_cache_config: "KVCacheConfig") -> int:
+    """Bytes of one block of the first rank's pool. If no tensors are listed, each group's first layer gives the size."""
+    sizes = [tensor.size // kv_cache_config.num_blocks for tensor in kv_cache_config.kv_cache_tensors]
+    for group in () if sizes else kv_cache_config.kv_cache_groups:
+        spec = group.distinct_specs[0] if hasattr(group, "manager_config") else group.kv_cache_spec
+        sizes.append(spec.page_size_bytes * len(group.layer_names))
+    return int(max(sizes))
+
+
+def _specified(group: Any) -> CacheGroup:
+    """Up to 0.34."""
+    whole = group.kv_cache_spec
+    specs = list(whole.kv_cache_specs.values()) if type(whole).__name__ == "UniformTypeKVCacheSpecs" else [whole]
+    kinds = [_name(type(spec)) + (" (non-causal)" if _fields(spec).get("non_causal") else "") for spec in specs]
+    found = _translated(group, kinds, specs[0], _fields(specs[0]), cacheable=whole.prefix_cacheable)
+    return dataclasses.replace(found, has_draft=group.is_eagle_group)
+
+
+def _managed(group: Any) -> CacheGroup:
+    """From 0.35 on."""
+    specs = group.distinct_specs
+    kinds = [f"{_name(group.manager_cls)} of {_name(type(spec))}" for spec in specs]
+    values = _fields(specs[0]) | _fields(group.manager_config.params)
+    values |= {"block_size": group.block_size, "dcp_sharded": group.dcp_sharded}
+    if KINDS.get(kinds[0]) == "state":
+        values["mamba_cache_mode"] = "align" if values["enable_prefix_caching"] else "none"
+    return _translated(group, kinds, specs[0], values, cacheable=group.prefix_cacheable)
+
+
+def _translated(group: Any, kinds: list[str], spec: Any, values: dict[str, Any], *, cacheable: bool) -> CacheGroup:
+    """No field of a known kind has a default here: a window that is missed would pass as full attention."""
+    stored = cacheable and group.enable_kv_transfer
+    found = CacheGroup(kind="+".join(dict.fromkeys(kinds)), layer_names=tuple(group.layer_names), stored=stored)
+    back = KINDS.get(kinds[0])
+    if back is None or any(KINDS.get(kind) != back for kind in kinds):
+        return found
+    state = back == "state"
+    return dataclasses.replace(
+        found,
+        known=True,
+        block_size=values["block_size"],
+        dcp_sharded=values["dcp_sharded"],
+        window=values["sliding_window"] + values["extra_retained_tokens"] - 1 if back == "window" else None,
+        chunk=values["attention_chunk_size"] if back == "chunk" else None,
+        state_mode=values["mamba_cache_mode"] if state else None,
+        extra_states=values["num_speculative_blocks"] + values["num_prefill_checkpoint_blocks"] if state else 0,
+        heads=spec.num_heads,
+        latent=not state and values["max_tp_shards"] == 1,
+        facts={"kind": kinds[0]} | {name: str(value) for name, value in values.items()},
+    )
+
+
+def _name(kind: type) -> str:
+    """A plugin's class is another kind, even if it has the name of a class of vLLM."""
+    return kind.__name__ if kind.__module__.startswith("vllm.") else f"{kind.__module__}.{kind.__name__}"
+
+
+def _fields(value: Any) -> dict[str, Any]:
+    return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+
+
+# -- draft models ----------------------------------------------------------
+
+
+def draft_has_kv(speculative: "SpeculativeConfig") -> bool:
+    """Whether the draft model may have KV of its own. From 0.35 on vLLM does not say, so every separate model counts."""
+    if hasattr(speculative, "uses_draft_kv_cache"):
+        return bool(speculative.uses_draft_kv_cache())
+    draft = speculative.draft_model_config
+    return draft is not None and draft is not speculative.target_model_config
+
+
+def hashed_ahead(vllm_config: "VllmConfig") -> int:
+    """How many tokens behind a block vLLM's own hash covers for a draft model (from 0.34 on)."""
+    return int(getattr(vllm_config, "num_hash_lookahead_tokens", 0))
+
+
+_NEWER_FACTS = (
+    ("attention_config", "indexer_logits_dtype", "auto"),  # 0.34
+    ("speculative_config", "custom_method", None),
+    ("speculative_config", "speculator_options", None),
+    ("speculative_config", "draft_decode_context_parallel_size", 1),
+    ("speculative_config", "prefill_context_kv_only", False),  # 0.35
+    ("lora_config", "enable_embedding_modules", False),
+)
+"""Settings that change the KV and that 0.32 does not have: section, name and usual value."""
+
+
+def newer_facts(vllm_config: "VllmConfig") -> dict[str, str]:
+    """Those of the newer settings that have an unusual value."""
+    return {
+        name: str(value)
+        for section, name, usual in _NEWER_FACTS
+        if (value := getattr(getattr(vllm_config, section), name, None)) not in (None, usual)
+    }
+
+
+# -- the scheduler ---------------------------------------------------------
+
+
+def skips_hits(request: "Request") -> bool:
+    """Whether vLLM takes no hit of a connector for this request. 0.34 renamed the field."""
+    if hasattr(request, "skip_reading_external_kv"):
+        return bool(request.skip_reading_external_kv)
+    return bool(request.skip_reading_prefix_cache)
+
+
+def collects_stats(manager: "KVCacheManager") -> bool:
+    """0.35 renamed the field."""
+    return bool(manager.collect_stats if hasattr(manager, "collect_stats") else manager.log_stats)
+
+
+def event_fields(pool: "BlockPool", request: "Request", starts: range) -> dict[str, Any]:
+    """The fields of `BlockStored` that a router needs beside the tokens, to compute the hashes of the blocks at `starts`."""
+    from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys, to_event_extra_keys
+
+    keys_of, fields = generate_block_hash_extra_keys, {}
+    if getattr(pool, "num_hash_lookahead_tokens", 0):  # from 0.34 on
+        keys_of = pool.generate_event_extra_keys
+        fields["lookahead_token_ids"] = [pool.get_lookahead_token_ids(request, at + starts.step) for at in starts]
+    plain = keys_of(request, starts.start, starts.stop, 0)[0] is None
+    keys = [None if plain else keys_of(request, at, at + starts.step, 0)[0] for at in starts]
+    return fields | {"extra_keys": to_event_extra_keys(keys)}
+
+
+# -- the ranks -------------------------------------------------------------
+
+
+def tells_of_sleep() -> bool:
+    """Whether vLLM tells connectors when the KV cache's memory goes and comes back (from 0.33 on)."""
+    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
+
+    return hasattr(KVConnectorBase_V1, "unregister_kv_caches")
+
+
+def cache_access(*, registers: bool) -> Any:
+    """The answer to `kv_cache_access`, which vLLM asks from 0.34 on."""
+    from vllm.config.kv_transfer import KVCacheAccess
+
+    return KVCacheAccess.REGISTERS if registers else KVCacheAccess.IN_PROCESS

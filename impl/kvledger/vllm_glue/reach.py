@@ -1,0 +1,113 @@
+"""Every way in which kvledger reaches around vLLM's interface for connectors, each because no hook gives what it needs.
+
+Such code could stop working in silence. So `interface.py` checks at start each name and each call that it relies on.
+`identity/front_end.py` is the one other place: it wraps the front end, and shares no media if it cannot.
+"""
+
+import inspect
+import sys
+import traceback
+import weakref
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from vllm.v1.core.block_pool import BlockPool
+    from vllm.v1.request import Request
+
+T = TypeVar("T")
+
+MULTI_CONNECTOR = "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector"
+
+
+# -- searches of the stack -------------------------------------------------
+
+
+def _callers() -> Iterator[FrameType]:
+    return (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+
+
+def called_by_multi_connector() -> bool:
+    """Whether MultiConnector has called this class hook. A child gets a copy of the configuration that does not tell."""
+    return any(frame.f_globals.get("__name__") == MULTI_CONNECTOR for frame in _callers())
+
+
+def engine_core() -> Any:
+    """vLLM's EngineCore, which builds the scheduler's connector and calls its hooks. None if other code does that."""
+    selves = (frame.f_locals.get("self") for frame in _callers())
+    return next((caller for caller in selves if hasattr(type(caller), "get_weight_version")), None)
+
+
+def handled_exception() -> int | None:
+    """Identifies the exception that this thread is handling, if any, without keeping its frames alive."""
+    return None if (error := sys.exception()) is None else id(error)
+
+
+# -- calls to the ranks ----------------------------------------------------
+
+
+def ask_first_rank(core: Any, question: Callable[[Any], T]) -> T:
+    """Run `question(worker)` in the process of each rank. This needs no handshake, which MultiConnector may swallow."""
+    answers: list[T] = core.model_executor.collective_rpc(question)
+    return answers[0]
+
+
+def on_rank_call(core: Any, callback: Callable[[Any, tuple[Any, ...], bool], None]) -> None:
+    """Call back after each call that the engine sends to its ranks, with the method, the arguments and whether it worked."""
+    executor = core.model_executor
+    # The wrapper must not hold the executor: a cycle would keep the model in memory after the engine's end.
+    earlier, own = (
+        vars(executor).get("collective_rpc"),
+        weakref.WeakMethod(type(executor).collective_rpc.__get__(executor)),
+    )
+
+    def call_and_tell(
+        method: Any, timeout: Any = None, args: Any = (), kwargs: Any = None, *rest: Any, **more: Any
+    ) -> Any:
+        call: Any = earlier or own()
+        worked = False
+        try:
+            result = call(method, timeout, args, kwargs, *rest, **more)
+            worked = True
+            return result
+        finally:
+            callback(method, (*(args or ()), *(kwargs or {}).values()), worked)
+
+    executor.collective_rpc = call_and_tell
+
+
+# -- the scheduler's objects -----------------------------------------------
+
+
+def on_reset(pool: "BlockPool", callback: Callable[[], None]) -> None:
+    """Call back whenever vLLM has emptied its prefix cache.
+
+    No hook tells of a reset that spares the connector, and from 0.34 on such a reset leaves no trace (contract O-03).
+    """
+    reset = pool.reset_prefix_cache
+
+    def reset_and_tell(*args: Any, **kwargs: Any) -> Any:
+        if done := reset(*args, **kwargs):
+            callback()
+        return done
+
+    pool.reset_prefix_cache = reset_and_tell
+
+
+def hash_again(request: "Request", salt: str) -> None:
+    """Give a new request another `cache_salt`, and the block hashes that follow from it."""
+    request.cache_salt = salt
+    request.block_hashes.clear()
+    request.update_block_hashes()
+
+
+def count_only_loaded_tokens(request: "Request") -> None:
+    """vLLM counts a hit as cached tokens when the load begins. After a load that failed in part, it computes the rest.
+
+    vLLM admits the request again after the load, and `num_computed_tokens` is then what has arrived (contract H-11).
+    """
+    stats, arrived = request.prefill_stats, request.num_computed_tokens
+    if arrived and stats is not None and arrived < min(stats.num_cached_tokens, stats.num_prompt_tokens - 1):
+        local = min(stats.num_local_cached_tokens, arrived)
+        stats.set(stats.num_prompt_tokens, local, arrived - local)
