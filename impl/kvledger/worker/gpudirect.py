@@ -109,8 +109,10 @@ def choose_flush(device: torch.device, protocol: str, driver: str = DRIVER) -> C
     Raises:
         ConfigError: the device neither orders GPUDirect writes nor flushes them, or the driver does not tell.
     """
-    if device.type != "cuda" or protocol == "tcp":  # over TCP, Mooncake copies with CUDA and the card writes nothing
+    if device.type != "cuda":
         return no_flush
+    if protocol == "tcp":  # Mooncake's last cudaMemcpy may return before its bytes have arrived
+        return lambda: torch.cuda.default_stream(device).synchronize()
     try:
         gpu = Gpu(device.index, driver)
         abilities = gpu.abilities()

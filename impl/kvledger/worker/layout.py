@@ -11,6 +11,7 @@ bytes. vLLM puts all layers into one allocation, at equal distances, so one kern
 import dataclasses
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import numpy as np
@@ -216,21 +217,33 @@ class CacheLayout:
 
         Gaps between the rows of `out` may be overwritten.
         """
-        for ids, on_host, on_device in self._pieces(block_ids, out):
-            for view, column in zip(self._views, self._columns(on_device), strict=True):
-                torch.index_select(view, 0, ids, out=column)
-            if self.via_buffer:
-                _span(on_host).copy_(_span(on_device), non_blocking=True)
-        self._synchronize()
+        with self._copying():
+            for ids, on_host, on_device in self._pieces(block_ids, out):
+                for view, column in zip(self._views, self._columns(on_device), strict=True):
+                    torch.index_select(view, 0, ids, out=column)
+                if self.via_buffer:
+                    _span(on_host).copy_(_span(on_device), non_blocking=True)
 
     def scatter(self, block_ids: Sequence[int], source: torch.Tensor) -> None:
         """Copy `source`, a uint8 host tensor of shape (blocks, object_bytes), into the blocks. Returns when the copy is done."""
-        for ids, on_host, on_device in self._pieces(block_ids, source):
-            if self.via_buffer:
-                _span(on_device).copy_(_span(on_host), non_blocking=True)
-            for view, column in zip(self._views, self._columns(on_device), strict=True):
-                view.index_copy_(0, ids, column)
-        self._synchronize()
+        with self._copying():
+            for ids, on_host, on_device in self._pieces(block_ids, source):
+                if self.via_buffer:
+                    _span(on_device).copy_(_span(on_host), non_blocking=True)
+                for view, column in zip(self._views, self._columns(on_device), strict=True):
+                    view.index_copy_(0, ids, column)
+
+    @contextmanager
+    def _copying(self) -> Iterator[None]:
+        """A copy that raises has ended, too: else its kernels would touch blocks that belong to another request by then.
+
+        The tensors may have been made in inference mode, and each thread has its own mode.
+        """
+        try:
+            with torch.inference_mode():
+                yield
+        finally:
+            self._synchronize()
 
     def _pieces(self, block_ids: Sequence[int], objects: torch.Tensor) -> Iterator[tuple[torch.Tensor, ...]]:
         """Block ids, their objects on the host, and room for these objects on the device; `DEVICE_BYTES` at a time."""
