@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
 # Sets up .venv: vLLM for CPU, Mooncake, kvledger itself (editable) and the test tools.
-# Usage: scripts/setup.sh [--force]     (`./dev setup`; the other verbs call it too)
+# With KVLEDGER_DEV_CUDA set, it sets up .venv-cuda with the builds for CUDA.
+# Usage: scripts/setup.sh [--force | --upgrade]     (`./dev setup`; the other verbs call it too)
 # Needs: bash, Python >= 3.11, a package index. Done once: a stamp in .venv remembers what was installed.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 readonly TORCH=2.13.0
 readonly UV=uv==0.13.15
-readonly LOG="$ROOT/.cache/setup.log"
 readonly STAMP="$VENV/.kvledger-setup"
+readonly CONSTRAINTS="$ROOT/constraints.txt"
 readonly STEPS=4
 
 # What vLLM for CPU asks for and we do without: triton has 1 GB, and PyPI's builds of the others are for CUDA; beside them vLLM
@@ -16,9 +17,10 @@ readonly STEPS=4
 readonly LEFT_OUT=(triton torchvision torchaudio torchcodec)
 
 # Shared libraries that the wheels link and do not bring, and the Debian packages that have them.
-readonly LIBRARIES=(libibverbs.so.1=libibverbs1 libnuma.so.1=libnuma1 libcurl.so.4=libcurl4 libstdc++.so.6=libstdc++6)
+readonly LIBRARIES=(libibverbs.so.1=libibverbs1 libnuma.so.1=libnuma1 libcurl.so.4=libcurl4 libstdc++.so.6=libstdc++6
+    ${WITH_CUDA:+libmlx5.so.1=ibverbs-providers})
 
-fingerprint() { cat "$ROOT/pyproject.toml" "${BASH_SOURCE[0]}" | sha256sum | cut -d' ' -f1; }
+fingerprint() { cat "$ROOT/pyproject.toml" "$CONSTRAINTS" "${BASH_SOURCE[0]}" | sha256sum | cut -d' ' -f1; }
 
 # Prints the Debian packages that are missing, one a line.
 missing_packages() {
@@ -26,22 +28,10 @@ missing_packages() {
     for pair in "${LIBRARIES[@]}"; do
         "$python" -c 'import ctypes, sys; ctypes.CDLL(sys.argv[1])' "${pair%%=*}" 2>/dev/null || echo "${pair#*=}"
     done
+    if [ -n "$WITH_CUDA" ] && ! command -v g++ >/dev/null; then echo g++; fi # vLLM compiles kernels at its start
     if [ ! -x "$VENV/bin/python" ] && ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
         "$python" -c 'import sys; print(f"python{sys.version_info[0]}.{sys.version_info[1]}-venv")'
     fi
-}
-
-install_packages() {
-    local -a root=()
-    if [ "$(id -u)" != 0 ]; then root=(sudo -n); fi
-    if ! command -v apt-get >/dev/null || { [ "$(id -u)" != 0 ] && ! sudo -n true 2>/dev/null; }; then
-        fail "$EXIT_MISSING" "system packages are missing: $*" "this user may not install them here" \
-            "sudo apt-get update && sudo apt-get install -y --no-install-recommends $*"
-    fi
-    say "      installing system packages: $*"
-    { "${root[@]}" apt-get update -q && "${root[@]}" env DEBIAN_FRONTEND=noninteractive \
-        apt-get install -y -q --no-install-recommends "$@"; } >>"$LOG" 2>&1 ||
-        fail "$EXIT_SETUP" "apt-get could not install $*" "see $LOG" "install them by hand, then run ./dev setup"
 }
 
 # step NUMBER TEXT COMMAND…: runs quietly into the log, and says now and then that it is still there.
@@ -75,14 +65,22 @@ sys.exit(torch.__version__.split('+')[0] != '$TORCH' or torch.version.cuda is no
 }
 
 # uv, not pip: it takes a quarter of the time, and can leave things out. It knows pip's index only if it is told.
-install_others() {
+uv_install() {
     local index
-    unpack_prometheus
-    printf '%s; python_version < "3"\n' "${LEFT_OUT[@]}" >"$ROOT/.cache/left-out.txt"
     index=${PIP_INDEX_URL:-$(pip config get global.index-url 2>/dev/null || true)}
     pip install -q "$UV" &&
-        env ${index:+UV_DEFAULT_INDEX="${UV_DEFAULT_INDEX:-$index}"} "$VENV/bin/uv" pip install --python "$VENV/bin/python" \
-            --override "$ROOT/.cache/left-out.txt" -e "${ROOT}[cpu,test,bench]"
+        env ${index:+UV_DEFAULT_INDEX="${UV_DEFAULT_INDEX:-$index}"} "$VENV/bin/uv" pip install --python "$VENV/bin/python" "$@"
+}
+
+# install_others [--upgrade]
+install_others() {
+    local -a versions=(--constraint "$CONSTRAINTS")
+    # Not uv's --upgrade: it would replace PyTorch for CPU, too.
+    if [ "$1" = --upgrade ]; then mapfile -t versions < <(sed -n 's/^\([^#]*\)==.*/--upgrade-package=\1/p' "$CONSTRAINTS"); fi
+    unpack_prometheus
+    printf '%s; python_version < "3"\n' "${LEFT_OUT[@]}" >"$ROOT/.cache/left-out.txt"
+    uv_install --override "$ROOT/.cache/left-out.txt" "${versions[@]}" -e "${ROOT}[cpu,test,bench]" || return
+    if [ "$1" = --upgrade ]; then "$VENV/bin/python" "$ROOT/scripts/constraints.py" >"$CONSTRAINTS"; fi
 }
 
 # What tests ask Prometheus itself. Unpacked, not installed, so that no service starts; without it these tests are skipped.
@@ -97,7 +95,24 @@ unpack_prometheus() {
 try_imports() {
     env -u PYTHONDONTWRITEBYTECODE "$VENV/bin/python" -c "
 import torch, mooncake.store, kvledger
-import vllm.entrypoints.llm, vllm.v1.engine.core, vllm.v1.worker.cpu_worker, vllm.model_executor.models.llama"
+import vllm.entrypoints.llm, vllm.v1.engine.core, vllm.v1.worker.$1, vllm.model_executor.models.llama"
+}
+
+install_for_cpu() {
+    step 2 "PyTorch $TORCH for CPU" install_torch ||
+        fail "$EXIT_SETUP" "no CPU build of torch $TORCH to be had" "vLLM for CPU is built against torch $TORCH+cpu" \
+            "TORCH_INDEX=URL ./dev setup, where URL is an index that has it (tried: $TORCH_INDEX)"
+    step 3 "vLLM for CPU, Mooncake, test tools, kvledger" install_others "$1" ||
+        fail "$EXIT_SETUP" "kvledger[cpu,test,bench] could not be installed" "see above, or all of it in $LOG" \
+            "./dev setup again"
+}
+
+# constraints.txt does not apply: it belongs to another release of vLLM.
+install_for_cuda() {
+    step 2 "vLLM, PyTorch and Mooncake for CUDA 13" uv_install -e "${ROOT}[cuda13]" ||
+        fail "$EXIT_SETUP" "kvledger[cuda13] could not be installed" "see above, or all of it in $LOG" "./dev setup --cuda again"
+    step 3 "test tools" uv_install -e "${ROOT}[cuda13,test]" ||
+        fail "$EXIT_SETUP" "kvledger[test] could not be installed" "see above, or all of it in $LOG" "./dev setup --cuda again"
 }
 
 set_up() {
@@ -107,13 +122,8 @@ set_up() {
     say "[1/$STEPS] system packages, virtual environment ($("$python" --version))"
     if ((${#missing[@]})); then install_packages "${missing[@]}"; fi
     if [ ! -x "$VENV/bin/python" ]; then "$python" -m venv "$VENV" >>"$LOG" 2>&1; fi
-    step 2 "PyTorch $TORCH for CPU" install_torch ||
-        fail "$EXIT_SETUP" "no CPU build of torch $TORCH to be had" "vLLM for CPU is built against torch $TORCH+cpu" \
-            "TORCH_INDEX=URL ./dev setup, where URL is an index that has it (tried: $TORCH_INDEX)"
-    step 3 "vLLM for CPU, Mooncake, test tools, kvledger" install_others ||
-        fail "$EXIT_SETUP" "kvledger[cpu,test,bench] could not be installed" "see above, or all of it in $LOG" \
-            "./dev setup again"
-    step 4 "a look whether everything can be imported" try_imports ||
+    if [ -n "$WITH_CUDA" ]; then install_for_cuda; else install_for_cpu "$2"; fi
+    step 4 "a look whether everything can be imported" try_imports "$([ -n "$WITH_CUDA" ] && echo gpu || echo cpu)_worker" ||
         fail "$EXIT_SETUP" "the environment does not import" "see above" "rm -r $VENV, then ./dev setup"
     fingerprint >"$STAMP"
     say "set up in $((SECONDS - started)) s"
@@ -121,15 +131,17 @@ set_up() {
 
 main() {
     local force=${1:-}
-    if [ "$force" != --force ] && [ "$(cat "$STAMP" 2>/dev/null)" = "$(fingerprint)" ]; then return; fi
+    [[ $* =~ ^(--force|--upgrade|)$ ]] || fail "$EXIT_USAGE" "./dev setup does not know '$*'" "it takes --force or --upgrade" \
+        "./dev setup --help"
+    if [ -z "$force" ] && [ "$(cat "$STAMP" 2>/dev/null)" = "$(fingerprint)" ]; then return; fi
     mkdir -p "$ROOT/.cache"
     exec 9>"$ROOT/.cache/setup.lock"
     flock 9
-    if [ "$force" != --force ] && [ "$(cat "$STAMP" 2>/dev/null)" = "$(fingerprint)" ]; then return; fi
+    if [ -z "$force" ] && [ "$(cat "$STAMP" 2>/dev/null)" = "$(fingerprint)" ]; then return; fi
     : >"$LOG"
     local python
     python=$(find_python)
-    set_up "$python"
+    set_up "$python" "$force"
 }
 
 main "$@"

@@ -1,0 +1,37 @@
+#!/usr/bin/env bash
+# The tests of the CUDA code: on the GPU if this host has one, else on the simulated device of tests/support/cuda.
+# Usage: scripts/cuda.sh [--vllm RELEASE] [--mooncake RELEASE] [--set-up | pytest arguments]     (`./dev test --cuda`)
+# Needs: without a GPU, the environment of scripts/setup.sh.
+set -euo pipefail
+. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+cd "$ROOT"
+
+readonly SIMULATED_MOONCAKE=0.3.14
+
+if has_gpu && [ -z "$WITH_CUDA" ]; then KVLEDGER_DEV_CUDA=1 exec "$ROOT/scripts/cuda.sh" "$@"; fi
+take_releases "--vllm --mooncake" "$@"
+set -- "${rest[@]}"
+
+if [ -n "$WITH_CUDA" ]; then
+    "$ROOT/scripts/setup.sh"
+    use_releases
+    device=()
+    # Else every test would be skipped, and the run would pass.
+    "$python" -c 'import torch; torch.cuda.init()' || fail "$EXIT_MISSING" "PyTorch cannot use the GPU" "see above" \
+        "install a driver for CUDA 13, or use the simulated device: CUDA_VISIBLE_DEVICES= ./dev test --cuda"
+else
+    command -v g++ >/dev/null || install_packages g++
+    mooncake=${mooncake:-$SIMULATED_MOONCAKE}
+    use_releases
+    libraries=$("$python" -m tests.support.cuda.build) || exit "$EXIT_SETUP"
+    export LD_LIBRARY_PATH="$libraries:$LD_LIBRARY_PATH"
+    device=(-p tests.support.cuda.device)
+fi
+if [ "$*" = --set-up ]; then exit; fi
+
+# Files among the arguments take the place of the usual ones.
+tests=(tests/gpu tests/unit/worker/test_layout.py tests/integration/test_rank_side.py -k "gpu or cuda")
+for argument; do
+    if [[ $argument == *tests/* && -e ${argument%%::*} ]]; then tests=(); fi
+done
+exec "$python" -m pytest -q "${device[@]}" "${tests[@]}" "$@"

@@ -1,0 +1,233 @@
+"""The import of this module gives the process two simulated CUDA devices. As a pytest plugin, it fails a test that has a race.
+
+Tensors are plain tensors on "cuda:0" or "cuda:1", in every thread. An operator goes to the current stream (streams.py), and
+later runs as PyTorch's kernel for CPU. Mooncake reaches the same memory through runtime.c.
+"""
+
+import ctypes
+import weakref
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch.utils._pytree import tree_leaves, tree_map
+
+from tests.support.cuda.build import RUNTIME, TENSORS
+from tests.support.cuda.streams import STREAMS, Access, Bytes, Event, Stream, called, check, take_races
+
+DEVICES = 2
+COUNTS: Counter[str] = Counter()
+"""Launches by operator, and copies of host memory that is not page-locked."""
+
+aten = torch.ops.aten
+_runtime, _tensors = ctypes.CDLL(RUNTIME, ctypes.RTLD_GLOBAL), ctypes.PyDLL(TENSORS)
+_runtime.simulated_device_of.argtypes = [ctypes.c_void_p]
+_distance = ctypes.c_long.in_dll(_runtime, "simulated_distance")
+_page_locked: dict[int, int] = {}  # address -> size
+_empty, _numpy = torch.empty, torch.Tensor.numpy
+
+
+# -- torch.cuda ----------------------------------------------------------------
+
+
+def _index(device: Any) -> int:
+    index = device if isinstance(device, int | None) else torch.device(device).index
+    return int(_tensors.get_device() if index is None else index)
+
+
+def default_stream(device: Any = None) -> Stream:
+    return STREAMS[_index(device)]
+
+
+def current_stream(device: Any = None) -> Stream:
+    chosen: int = _tensors.get_stream(_index(device))
+    return STREAMS[chosen] if chosen else default_stream(device)
+
+
+def set_device(device: Any) -> None:
+    _tensors.set_device(_index(device))
+    _runtime.cudaSetDevice(_index(device))
+
+
+def set_stream(stream: Stream) -> None:
+    set_device(stream.device)
+    _tensors.set_stream(stream.device.index, stream.cuda_stream)
+
+
+def synchronize(device: Any = None) -> None:
+    for stream in STREAMS:
+        if stream.device.index == _index(device):
+            stream.synchronize()
+
+
+# -- host memory ---------------------------------------------------------------
+
+
+def empty(*size: Any, pin_memory: bool = False, **options: Any) -> torch.Tensor:
+    tensor = _empty(*size, **options)
+    if pin_memory:
+        if tensor.is_cuda:
+            raise RuntimeError("only host memory can be page-locked")
+        _page_locked[tensor.data_ptr()] = tensor.nbytes
+        weakref.finalize(tensor.untyped_storage(), _page_locked.pop, tensor.data_ptr(), None)
+    return tensor
+
+
+def numpy(tensor: torch.Tensor, **options: Any) -> Any:
+    check(Access(called("the host"), writes=[Bytes.of(tensor)]))
+    return _numpy(tensor, **options)
+
+
+def _is_page_locked(tensor: torch.Tensor) -> bool:
+    """PyTorch sends a tensor with gaps through a pageable buffer."""
+    inside = any(0 <= tensor.data_ptr() - address < size for address, size in _page_locked.copy().items())
+    return inside and tensor.is_contiguous()
+
+
+# -- operators -----------------------------------------------------------------
+
+
+def _on_host(value: Any) -> Any:
+    """The same bytes as a host tensor. Like a kernel's pointer, this tensor does not keep the device's memory allocated."""
+    if not isinstance(value, torch.Tensor) or not value.is_cuda:
+        return value
+    storage, cpu = value.untyped_storage(), torch.device("cpu")
+    twin = torch._C._construct_storage_from_data_pointer(storage.data_ptr() + _distance.value, cpu, storage.nbytes())
+    return _empty(0, dtype=value.dtype, device=cpu).set_(twin, value.storage_offset(), value.shape, value.stride())
+
+
+def _copy(target: torch.Tensor, source: Any, non_blocking: bool = False) -> torch.Tensor:
+    source = torch.as_tensor(source)
+    stream = current_stream((source if source.is_cuda else target).device)
+    host = next((tensor for tensor in (target, source) if not tensor.is_cuda), None)
+    if host is not None and non_blocking and not _is_page_locked(host):
+        COUNTS["pageable copy"] += 1
+        # CUDA reads pageable memory before the call returns, and a call that writes such memory waits.
+        source, non_blocking = (source, False) if source.is_cuda else (source.clone(), True)
+    COUNTS["copy_"] += 1
+    to, of = _on_host(target), _on_host(source)
+    stream.launch(Access(called("copy_"), [Bytes.of(source)], [Bytes.of(target)]), lambda: to.copy_(of))
+    if host is not None and not non_blocking:
+        stream.synchronize()
+    return target
+
+
+def _rows(operator: Any, arguments: tuple[Any, ...]) -> list[int] | None:
+    """The rows of its first argument that an index operator touches. None: all rows."""
+    if operator in (aten.index_select, aten.index_copy_) and arguments[1] == 0:
+        index = arguments[2]
+    elif operator in (aten.index, aten._index_put_impl_) and len(arguments[1]) == 1:
+        index = arguments[1][0]
+    else:
+        return None
+    return list(_on_host(index).flatten().tolist()) if index.dtype == torch.int64 else None
+
+
+def _launch(overload: Any, *arguments: Any, **options: Any) -> Any:
+    operator, schema = overload.overloadpacket, overload._schema
+    tensors = [leaf for leaf in tree_leaves((arguments, options)) if isinstance(leaf, torch.Tensor)]
+    takes_host_indices = operator in (aten.index, aten._index_put_impl_)
+    devices = {tensor.device for tensor in tensors if tensor.is_cuda or (tensor.dim() and not takes_host_indices)}
+    if len(devices) > 1:
+        raise RuntimeError(f"{overload}: tensors on several devices: {devices}")
+    COUNTS[operator.__name__] += 1
+    stream, name, rows = current_stream(*devices), called(operator.__name__), _rows(operator, arguments)
+    by_name = dict(zip((formal.name for formal in schema.arguments), arguments, strict=False)) | options
+    written = [by_name[formal.name] for formal in schema.arguments if formal.alias_info and formal.alias_info.is_write]
+    host_arguments, host_options = tree_map(_on_host, (arguments, options))
+
+    def touched(some: list[torch.Tensor]) -> list[Bytes]:
+        return [Bytes.of(tensor, rows if rows is not None and tensor is arguments[0] else None) for tensor in some]
+
+    def run() -> Any:
+        return overload(*host_arguments, **host_options)
+
+    if written and written[0].numel():
+        stream.launch(Access(name, touched(tensors), touched(written)), run)
+        return written[0]
+    if not isinstance(schema.returns[0].type, torch.TensorType):  # a number for the host
+        check(Access(name, touched(tensors)), stream)
+        stream.synchronize()
+        return run()
+    if "out" in host_options:
+        host_options["out"] = _empty(0, dtype=host_options["out"].dtype)
+    result = torch.empty_like(run(), device=stream.device)  # this run only tells the shape
+    twin = _on_host(result)
+    stream.launch(Access(name, touched(tensors), [Bytes.of(result)]), lambda: twin.copy_(run()))
+    return written[0].set_(result.untyped_storage(), 0, result.shape, result.stride()) if written else result
+
+
+@ctypes.CFUNCTYPE(None, ctypes.c_size_t, ctypes.c_size_t, ctypes.c_size_t)
+def _cuda_memcpy(target: int, source: int, size: int) -> None:
+    """Mooncake's copies, on the default stream of the calling thread's device.
+
+    An upload from pageable memory returns before the bytes have arrived.
+    """
+    device = ctypes.c_int()
+    _runtime.cudaGetDevice(ctypes.byref(device))
+    upload = _runtime.simulated_device_of(target) >= 0
+    address = target if upload else source
+    stream, span = default_stream(device.value), [Bytes(np.array([address]), size)]
+    stream.synchronize()
+    if upload:
+        data = ctypes.string_at(source, size)
+        access = Access("Mooncake's cudaMemcpy to the device", writes=span)
+        stream.launch(access, lambda: ctypes.memmove(address + _distance.value, data, size))
+    else:
+        check(Access("Mooncake's cudaMemcpy from the device", reads=span))
+        ctypes.memmove(target, address + _distance.value, size)
+
+
+def _install() -> list[Any]:
+    """Returns PyTorch's registrations, which last as long as these objects."""
+    if _runtime.simulated_start(_cuda_memcpy):
+        raise MemoryError("the simulated device needs 512 GiB of addresses; check ulimit -v and vm.overcommit_memory")
+    for index in range(DEVICES):
+        Stream(index)  # the default streams
+    torch.empty, torch.Tensor.numpy = empty, numpy
+    others, operators = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
+    others.fallback(_launch, "CUDA")
+    operators.impl("copy_", _copy, "CUDA")
+    # PyTorch would build these two from other operators, which touch the whole tensor.
+    operators.impl("index_copy_", lambda *arguments: _launch(aten.index_copy_.default, *arguments), "CUDA")
+    operators.impl("index.Tensor", lambda *arguments: _launch(aten.index.Tensor, *arguments), "CUDA")
+    operators.impl(
+        "set_.source_Storage", lambda t, whole: t.set_(whole, 0, [whole.nbytes() // t.itemsize], [1]), "CUDA"
+    )
+    vars(torch.cuda).update(
+        Event=Event,
+        Stream=Stream,
+        _lazy_init=lambda: None,
+        _sleep=lambda _cycles: None,  # all work is late anyway
+        current_device=_tensors.get_device,
+        current_stream=current_stream,
+        default_stream=default_stream,
+        device_count=lambda: DEVICES,
+        is_available=lambda: True,
+        set_device=set_device,
+        set_stream=set_stream,
+        synchronize=synchronize,
+    )
+    return [others, operators]
+
+
+_registrations = _install()
+
+
+# -- pytest --------------------------------------------------------------------
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Iterator[None]:
+    try:
+        yield
+    finally:
+        if races := take_races():
+            raise AssertionError(f"race on the simulated device: {races[0]}")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    terminalreporter.write_line(f"The CUDA device was simulated. It got {COUNTS.total()} operators.")
