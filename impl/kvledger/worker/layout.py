@@ -5,7 +5,7 @@ several layers in one storage, kernel blocks smaller than the logical block. One
 list of dense byte runs at a fixed distance from the block's start, so a block is `base + block_id * stride + offset`.
 
 Object bytes = for each layer in order, its runs in ascending address order. Direct and staged transfers give the same
-bytes. vLLM puts all layers into one allocation, at equal distances, so one kernel copies a batch of blocks in all layers.
+bytes. vLLM puts all layers into one allocation, at equal distances, so one operator copies a batch of blocks in all layers.
 """
 
 import dataclasses
@@ -22,6 +22,8 @@ from kvledger.errors import ConfigError
 WORDS = (torch.complex128, torch.int64, torch.int32, torch.int16, torch.uint8)
 DEVICE_BYTES = 16 << 20
 """Most bytes of blocks that lie on a device a second time while they are copied. vLLM has planned with none of it."""
+_PLAIN_ADDRESSES = ("cpu", "cuda")
+"""Devices on which a storage is only an address and a size, and which have kernels for every word."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,37 +79,49 @@ def _runs(layers: Sequence[LayerLayout]) -> list[_Run]:
 def _word(runs: Sequence[_Run]) -> torch.dtype:
     """The widest type in which all runs can be copied: a copy of words is ten times as fast as one of bytes."""
     places = [n for run in runs for n in (run.tensor.untyped_storage().data_ptr(), run.base, run.stride, run.size)]
-    # Other accelerators may have no kernels for complex128.
-    words = WORDS if runs[0].tensor.device.type in ("cpu", "cuda") else WORDS[1:]
+    words = WORDS if runs[0].tensor.device.type in _PLAIN_ADDRESSES else WORDS[1:]
     return next(w for w in words if all(n % w.itemsize == 0 for n in places))
 
 
 def stacked(views: Sequence[torch.Tensor], dim: int) -> list[torch.Tensor]:
-    """Like `torch.stack`, but without a copy: one view for each series of equal views at equal distances in one storage."""
+    """Like `torch.stack`, but without a copy: one view for each series of equal views at equal distances.
+
+    The caller must keep the memory of the views alive.
+    """
     series: list[list[torch.Tensor]] = []
     for view in views:
         if series and _follows(series[-1], view):
             series[-1].append(view)
         else:
             series.append([view])
-    stacks = []
-    for first, *others in series:
-        shape, strides = list(first.shape), list(first.stride())
-        shape.insert(dim, 1 + len(others))
-        strides.insert(dim, int(others[0].storage_offset() - first.storage_offset()) if others else 1)
-        stacks.append(first.as_strided(shape, strides))
-    return stacks
+    return [_stack(one, dim) for one in series]
 
 
 def _follows(series: Sequence[torch.Tensor], view: torch.Tensor) -> bool:
     last = series[-1]
     distance = view.data_ptr() - last.data_ptr()
+    same_storage = view.untyped_storage().data_ptr() == last.untyped_storage().data_ptr()
     return (
-        view.untyped_storage().data_ptr() == last.untyped_storage().data_ptr()
+        (same_storage or (view.device == last.device and view.device.type in _PLAIN_ADDRESSES))
         and (view.shape, view.stride()) == (last.shape, last.stride())
         and distance > 0
         and (len(series) == 1 or distance == last.data_ptr() - series[-2].data_ptr())
     )
+
+
+def _stack(series: Sequence[torch.Tensor], dim: int) -> torch.Tensor:
+    first, item = series[0], series[0].element_size()
+    shape, strides = list(first.shape), list(first.stride())
+    shape.insert(dim, len(series))
+    strides.insert(dim, (series[1].data_ptr() - first.data_ptr()) // item if len(series) > 1 else 1)
+    begin, last = first.untyped_storage().data_ptr(), series[-1].untyped_storage()
+    if last.data_ptr() == begin:
+        return first.as_strided(shape, strides)
+    # vLLM's extensible cache gives each layer its own storage. The addresses between the layers may have no memory. That is
+    # safe, because the stack has only the elements of the series, and an operator touches nothing else.
+    size = last.data_ptr() + last.nbytes() - begin
+    whole = torch._C._construct_storage_from_data_pointer(begin, first.device, size)  # noqa: SLF001 - no public call does this
+    return first.new_empty(0).set_(whole, first.storage_offset(), shape, strides)
 
 
 def _span(rows: torch.Tensor) -> torch.Tensor:
@@ -158,7 +172,11 @@ def layer_layout(name: str, tensor: torch.Tensor, num_blocks: int) -> LayerLayou
 
 
 class CacheLayout:
-    """All layers of one cache group on one rank."""
+    """All layers of one cache group on one rank.
+
+    Several threads may gather and scatter at once, if no thread writes a block that another thread uses. A copy changes nothing
+    in this object, has its own buffer, and waits only for the stream of its thread. PyTorch releases the GIL while it copies.
+    """
 
     def __init__(self, layers: Sequence[LayerLayout]) -> None:
         if not layers:

@@ -2,7 +2,9 @@
 
 import ctypes
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from operator import itemgetter
+from threading import Barrier
 
 import pytest
 import torch
@@ -19,6 +21,15 @@ def filled(shape: tuple[int, ...], device: str) -> torch.Tensor:
     return (torch.arange(count, dtype=torch.int64) * 2654435761 % 251).to(torch.uint8).view(shape).to(device)
 
 
+def own_storage(layer: torch.Tensor) -> torch.Tensor:
+    """As in vLLM's extensible cache: the storage has only this layer's blocks, and other addresses follow."""
+    blocks = layer[:BLOCKS]
+    storage = torch._C._construct_storage_from_data_pointer(blocks.data_ptr(), blocks.device, blocks.nbytes)
+    alone = blocks.new_empty(0).set_(storage, 0, blocks.shape, blocks.stride())
+    alone.owner = layer
+    return alone
+
+
 FORMS: dict[str, Callable[[str], Sequence[torch.Tensor]]] = {
     "blocks outermost": lambda device: [filled((BLOCKS, 2, 4, 8), device) + i for i in range(3)],
     "planes outermost": lambda device: [filled((2, BLOCKS, 4, 8), device) + i for i in range(2)],
@@ -27,6 +38,7 @@ FORMS: dict[str, Callable[[str], Sequence[torch.Tensor]]] = {
     "padded blocks": lambda device: [filled((BLOCKS * 80 + 7,), device).as_strided((BLOCKS, 2, 32), (80, 32, 1), 7)],
     "kernel blocks": lambda device: [filled((BLOCKS * 2, 4, 8), device)],
     "two layers in one storage": lambda device: filled((2, BLOCKS, 8, 8), device).unbind(0),
+    "a storage for each layer": lambda device: [own_storage(layer) for layer in filled((3, BLOCKS + 2, 8, 8), device)],
     "layers at unequal distances": lambda device: itemgetter(0, 1, 3, 2)(filled((4, BLOCKS, 8, 8), device)),
     "four byte items": lambda device: [filled((BLOCKS, 2, 4, 32), device).view(torch.float32)],
 }
@@ -84,6 +96,31 @@ def test_scatter_writes_the_blocks_and_not_a_byte_beside_them(form, device):
         for t in storages.values()
     )
     assert touched == 2 * layout.object_bytes
+
+
+@pytest.mark.parametrize("device", DEVICES)
+def test_threads_copy_different_blocks_at_once(device):
+    cache = torch.zeros((4, BLOCKS, 1 << 14), dtype=torch.uint8, device=device)
+    assert not cache.any()  # and the device has finished
+    layout, together = (
+        CacheLayout.from_tensors(dict(zip("abcd", cache, strict=True)), BLOCKS),
+        Barrier(BLOCKS, timeout=60),
+    )
+
+    def there_and_back(block: int) -> bool:
+        if device == "cuda":
+            torch.cuda.set_stream(torch.cuda.Stream(cache.device))
+        rows = torch.empty((2, 1, layout.object_bytes), dtype=torch.uint8, pin_memory=device == "cuda")
+        right = []
+        for value in range(block, 10 * BLOCKS, BLOCKS):
+            together.wait()
+            layout.scatter([block], rows[0].fill_(value))
+            layout.gather([block], rows[1])
+            right.append(bool((rows[1] == value).all()))
+        return all(right)
+
+    with ThreadPoolExecutor(BLOCKS) as pool:
+        assert all(pool.map(there_and_back, range(BLOCKS)))
 
 
 @pytest.mark.parametrize("form", FORMS)
