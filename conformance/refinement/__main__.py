@@ -14,11 +14,11 @@ def add_commands(known: Any) -> None:
     tours = suite.add_command(
         known, "tours", commands.tours, "drive kvledger along every edge of every slice of the model"
     )
-    tours.add_argument("--profile", default="dev", choices=suite.PROFILES, help="nightly: the two larger slices, too")
+    tours.add_argument("--profile", default="dev", choices=suite.PROFILES, help="nightly: the larger slices, too")
     tours.add_argument("--lock", action="store_true", help="keep the graphs' figures in graph.lock")
     suite.add_outputs(tours)
     for name, command, about in (
-        ("machine", commands.traces, "drive kvledger along traces of the model that Hypothesis chooses"),
+        ("machine", commands.traces, "drive the whole connector along traces of the model that Hypothesis chooses"),
         ("walk", commands.renamed, "now: machine"),
         ("two-sided", commands.renamed, "now: machine"),
     ):

@@ -47,8 +47,8 @@ def traces(arguments: argparse.Namespace) -> int:
     for line in stale:
         _say(f"stale: {line} (machine --lock makes it anew)")
     slices = []
-    for one in tour.graphs():
-        slices.append(row := machine.run(one, arguments.profile))
+    for name in (*tour.SLICES, *tour.NIGHTLY):
+        slices.append(row := machine.run(graph.export(name), arguments.profile))
         _say(f"slice {row['name']:8} {row['steps']:>7} actions  {row['failure'] or 'no divergence'}")
     examples = []
     for name, example in counterexamples.load().items():

@@ -1,41 +1,48 @@
-"""A Hypothesis state machine whose rules are the model's actions: kvledger must follow every trace of the model.
+"""A Hypothesis state machine whose rules are the model's actions: `MooncakeLedgerConnector` must follow the model's traces.
 
 TLC's state graph of a slice says which actions are possible, and which state each leads to. Hypothesis chooses among them.
-If kvledger does something else, Hypothesis shrinks the trace. The counterexamples of the wrong models are traces, too:
-they take the same steps.
+If the connector does something else, Hypothesis shrinks the trace. The counterexamples of the wrong models are traces, too.
+They are replayed on the ledgers alone, because real threads cannot take every step of a wrong model.
 """
 
+import contextlib
+import dataclasses
 import textwrap
-from collections import Counter
-from collections.abc import Callable, Iterable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Any
 
-from hypothesis import HealthCheck, Verbosity, settings
+from hypothesis import HealthCheck, Phase, Verbosity, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from conformance.model.story import NARRATORS, WORDS
 from conformance.refinement import tour
 from conformance.refinement.adapter import LedgerAdapter
+from conformance.refinement.connector_adapter import ConnectorAdapter, can_take
+from conformance.refinement.core import Adapter
 from conformance.refinement.counterexamples import Counterexample
 from conformance.refinement.state import KeyEpoch, answers, differences, epoch_of_key, forget_views
 from conformance.refinement.twins.in_adapter import LEDGER_PATCHES
 from conformance.refinement.world import Bounds, Divergence, State
-from conformance.tla.graph import Graph
+from conformance.tla.graph import Graph, reached
 
 TRACES = {"dev": 25, "ci": 100, "nightly": 2000}
 """How many are tried in each slice, by profile."""
-LONGEST = 40
-"""Actions of a trace."""
-Wrong = Callable[[LedgerAdapter, State], list[str]]
+FURTHER = 25
+"""Most actions of a trace behind the edge that it aims at first."""
+SHORTER = 100
+"""Most traces that `_shortest` tries."""
+Wrong = Callable[[Adapter, State], list[str]]
 """What differs from the model in a state."""
 
 
 class Trace:
     """kvledger on a trace of the model, from the initial state `start` on."""
 
-    def __init__(self, start: State, bounds: Bounds, wrong: Wrong) -> None:
-        self.adapter = LedgerAdapter(start, bounds)
+    def __init__(self, adapter: Adapter, start: State, wrong: Wrong) -> None:
+        self.adapter = adapter
         self._wrong = wrong
         self.steps = [("", start)]
 
@@ -74,8 +81,9 @@ def both(example: Counterexample) -> tuple[str, str]:
 def refusal(example: Counterexample) -> str:
     """Where kvledger leaves the trace of a wrong model, and why; nothing if it follows to the end."""
     key_epoch: KeyEpoch = (lambda _: 0) if "KeyWithoutEpoch" in example.replaces else epoch_of_key
-    bounds = Bounds.read(example.cfg_text)
-    trace = Trace(example.steps[0][1], bounds, lambda adapter, state: differences(adapter, state, key_epoch))
+    start = example.steps[0][1]
+    ledgers = LedgerAdapter(start, Bounds.read(example.cfg_text))
+    trace = Trace(ledgers, start, lambda adapter, state: differences(adapter, state, key_epoch))
     wrong = trace.follow(example.steps[1:])
     lies = any(
         name.startswith("HasPending") for name in example.replaces.values()
@@ -89,96 +97,132 @@ class Machine(RuleBasedStateMachine):
     """A walk through a graph. `machine_for` adds the graph, and a rule for each of its actions."""
 
     graph: Graph
+    paths: dict[str, tuple[int, ...]]
+    """The shortest way to each state, as numbers of edges; the nearest state first."""
     last: Trace
     """Of the last run, which is the shortest one if any has failed."""
-    steps = 0
-    """Of all runs."""
+    taken: Counter[str]
+    """Actions of all runs."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.begin()
-
-    def begin(self) -> None:
-        """At the initial state, with a new kvledger."""
+        self._open = contextlib.ExitStack()
         self.at = self.graph.initial[0]
-        self.trace = type(self).last = _trace(self.graph)
+        self.trace = type(self).last = self._open.enter_context(_trace(self.graph))
+
+    def teardown(self) -> None:
+        """End the connector's threads."""
+        self._open.close()
 
     @precondition(lambda machine: not machine.graph.out[machine.at])
     @rule()
     def over(self) -> None:
         """The model can do nothing more here."""
-        self.begin()
 
-    def edges(self, action: str) -> list[str]:
-        """The states that an action leads to from here."""
-        edges = [self.graph.edges[number] for number in self.graph.out[self.at]]
-        return [target for _, name, target in edges if name == action]
+    def edges(self, action: str) -> list[int]:
+        """The edges of an action from here."""
+        return [number for number in self.graph.out[self.at] if self.graph.edges[number][1] == action]
 
-    def take(self, action: str, choice: int) -> None:
+    def take(self, number: int) -> None:
         """One edge."""
-        type(self).steps += 1
-        states = self.edges(action)
-        self.at = states[choice % len(states)]
+        _, action, self.at = self.graph.edges[number]
+        self.taken[action] += 1
         if wrong := self.trace.step(action, self.graph.state(self.at)):
             raise Divergence(wrong)
 
 
-def _trace(graph: Graph) -> Trace:
-    def wrong(adapter: LedgerAdapter, state: State) -> list[str]:
-        return [*differences(adapter, state), *answers(adapter, state)]
+@contextlib.contextmanager
+def _trace(graph: Graph) -> Iterator[Trace]:
+    start = graph.state(graph.initial[0])
+    with contextlib.closing(ConnectorAdapter(start, tour.bounds(graph.name))) as connector:
+        yield Trace(connector, start, lambda adapter, state: [*differences(adapter, state), *answers(adapter, state)])
 
-    return Trace(graph.state(graph.initial[0]), tour.bounds(graph.name), wrong)
+
+def for_real_ranks(graph: Graph) -> Graph:
+    """The part of a graph that the connector can be led through, the nearest edges first."""
+    bounds, kept = tour.bounds(graph.name), list[tuple[str, str, str]]()
+
+    def after(state: str) -> list[str]:
+        edges = [graph.edges[number] for number in graph.out[state]]
+        edges = [(s, action, t) for s, action, t in edges if can_take(action, graph.state(s), graph.state(t), bounds)]
+        kept.extend(edges)
+        return [target for _, _, target in edges]
+
+    states = reached(graph.initial[:1], after)
+    return dataclasses.replace(graph, states={state: graph.states[state] for state in states}, edges=kept)
 
 
 def machine_for(graph: Graph) -> type[Machine]:
-    """The machine of a slice."""
+    """The machine of a graph from `for_real_ranks`."""
+    paths: dict[str, tuple[int, ...]] = {}
+    for state, entered in tour.tree(graph).items():
+        paths[state] = () if entered is None else (*paths[graph.edges[entered][0]], entered)
+    by_action = defaultdict[str, list[int]](list)
+    for number, (_, action, _) in enumerate(graph.edges):
+        by_action[action].append(number)
+
+    @initialize(edge=st.one_of([st.sampled_from(edges) for edges in by_action.values()]))
+    def aim(machine: Machine, edge: int) -> None:
+        """Go to any edge of any action first. Chance alone seldom gets a job through two ranks."""
+        for number in (*paths[graph.edges[edge][0]], edge):
+            machine.take(number)
+
     most = max(Counter((source, action) for source, action, _ in graph.edges).values())
-    rules = {action: _rule(action, most) for action in {action for _, action, _ in graph.edges}}
-    return type("Machine", (Machine,), {"graph": graph, **rules})
+    rules = {action: _rule(action, most) for action in by_action}
+    return type("Machine", (Machine,), {"graph": graph, "paths": paths, "taken": Counter(), "aim": aim, **rules})
 
 
 def _rule(action: str, most: int) -> Any:
     def take(machine: Machine, choice: int) -> None:
-        machine.take(action, choice)
+        edges = machine.edges(action)
+        machine.take(edges[choice % len(edges)])
 
     take.__name__ = action
     possible = precondition(lambda machine: bool(machine.edges(action)))
     return possible(rule(choice=st.integers(0, most - 1))(take))
 
 
-def _shortest(graph: Graph, found: Trace) -> tuple[Trace, str]:
-    """The shortest trace that ends with the same action and goes wrong, too; the graph knows the way to each state.
+def _shortest(machine: type[Machine]) -> tuple[Trace, str]:
+    """A shorter trace that ends with the same action as the last run and goes wrong, too; else the last run.
 
     Hypothesis leaves out single actions, but not a few that only make sense together.
     """
-    paths: dict[str, list[int]] = {}
-    for state, entered in tour.tree(graph).items():  # the nearest first
-        paths[state] = [] if entered is None else [*paths[graph.edges[entered][0]], entered]
-        if len(paths[state]) + 2 >= len(found.steps):
-            break
-        for last in graph.out[state]:
-            if graph.edges[last][1] == found.steps[-1][0]:
-                trace, edges = _trace(graph), [graph.edges[number] for number in (*paths[state], last)]
-                if wrong := trace.follow((action, graph.state(target)) for _, action, target in edges):
-                    return trace, wrong
+    graph, found = machine.graph, machine.last
+    paths = (
+        (*machine.paths[source], last)
+        for last, (source, action, _) in enumerate(graph.edges)
+        if action == found.steps[-1][0] and len(machine.paths[source]) + 2 < len(found.steps)
+    )
+    for path in islice(paths, SHORTER):
+        edges = [graph.edges[number] for number in path]
+        with _trace(graph) as trace:
+            if wrong := trace.follow((action, graph.state(target)) for _, action, target in edges):
+                return trace, wrong
     return found, ""
 
 
 def run(graph: Graph, profile: str = "dev") -> dict[str, Any]:
-    """Let Hypothesis look for a trace that kvledger does not follow; `failure` tells the shortest that it found."""
-    machine, failure = machine_for(graph), ""
+    """Let Hypothesis look for a trace that the connector does not follow; `failure` tells the shortest that it found."""
+    machine, failure = machine_for(for_real_ranks(graph)), ""
     options = settings(
-        max_examples=TRACES[profile], stateful_step_count=LONGEST, derandomize=True, deadline=None, database=None,
+        max_examples=TRACES[profile], stateful_step_count=FURTHER, derandomize=True, deadline=None, database=None,
         print_blob=False, report_multiple_bugs=False, verbosity=Verbosity.quiet, suppress_health_check=list(HealthCheck),
+        phases=(Phase.generate, Phase.shrink),
     )  # fmt: skip
     try:
         run_state_machine_as_test(machine, settings=options)
     except Divergence as divergence:
-        trace, wrong = _shortest(graph, machine.last)
-        failure = f"{trace.told()}\n  => {wrong or divergence}"
+        failure = str(divergence)
     except Exception as error:
-        error.add_note(machine.last.told())
+        if hasattr(machine, "last"):
+            error.add_note(machine.last.told())
         raise
     finally:
         forget_views()
-    return {"name": graph.name, "steps": machine.steps, "failure": failure}
+    if failure:
+        trace, wrong = _shortest(machine)
+        failure = f"{trace.told()}\n  => {wrong or failure}"
+    return {
+        "name": graph.name, "edges": len(graph.edges), "edges_allowed": len(machine.graph.edges),
+        "steps": machine.taken.total(), "actions": dict(machine.taken), "failure": failure,
+    }  # fmt: skip

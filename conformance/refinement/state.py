@@ -13,8 +13,9 @@ from typing import Any
 
 from conformance.model import story
 from conformance.refinement.adapter import LedgerAdapter
-from conformance.refinement.world import NO_STORE, State
-from kvledger.protocol import LedgerView, OpenJobView, Report, Result, TrackerView
+from conformance.refinement.core import Adapter
+from conformance.refinement.world import State
+from kvledger.protocol import LedgerView, OpenJobView, TrackerView
 
 LIVES = {"queued": "queued", "running": "running", "copied": "copied", "sending": "copied", "quar": "quarantined"}
 LOADS = {"loaded": "none"}
@@ -39,12 +40,12 @@ class View:
     requests_whose_hit_failed: frozenset[str]
     jobs_of_steps: list[frozenset[int]]
     """Of each step in flight, the oldest first."""
+    found_by_a_lookup: dict[tuple[int, str], Any]
+    """Content under the key that kvledger makes of a hash now."""
     jobs_of_ranks: list[dict[int, str]]
     unread_reports: list[dict[int, tuple[int, ...]]]
     """Bad block indices, `NO_STORE` first if the store was away."""
     untold_copies: list[frozenset[int]]
-    found_by_a_lookup: dict[tuple[int, str], Any]
-    """Content under the key that kvledger makes of a hash now."""
 
 
 KeyEpoch = Callable[[int], int]
@@ -119,9 +120,9 @@ def _model_view(state: State, key_epoch: KeyEpoch, coarse: bool) -> View:
     )
 
 
-def code_view(adapter: LedgerAdapter, model: View) -> View:
+def code_view(adapter: Adapter, model: View) -> View:
     """kvledger's side; `model` says only which hashes and keys there are."""
-    ledger, ranks = adapter.view(), [rank.view() for rank in adapter.rank]
+    ledger = adapter.view()
     letters = {h for _, h in model.found_by_a_lookup}
     return View(
         references=tuple([b.ref_cnt for b in adapter.pool.blocks[1:]][: len(model.references)]),
@@ -134,21 +135,22 @@ def code_view(adapter: LedgerAdapter, model: View) -> View:
         mute=adapter.ledger.mute,
         trackers={r: _tracker(adapter, r, t, ledger.known) for r, t in ledger.trk.items()},
         requests_whose_hit_failed=ledger.nohit,
-        jobs_of_steps=[frozenset(job.job_id for job in jobs) for jobs, *_ in adapter.pipe],
-        jobs_of_ranks=[{j: life.value for j, life in rank.lives.items()} for rank in ranks],
-        unread_reports=[
-            {r.job_id: (*_away(r), *(adapter.indices[r.job_id][p] for p in r.bad)) for r in rank.ready}
-            for rank in ranks
-        ],
-        untold_copies=[frozenset(c.job_id for c in rank.copied) for rank in ranks],
-        found_by_a_lookup={
-            (k, h): adapter.objects.get(k, h.encode(), ledger.epoch) for k, h in model.found_by_a_lookup
-        },
+        jobs_of_steps=[frozenset(job.job_id for job in jobs) for jobs in adapter.pipe],
+        found_by_a_lookup={(k, h): adapter.stored(k, h.encode()) for k, h in model.found_by_a_lookup},
+        **_of_ranks(adapter, model),
     )
 
 
-def _away(report: Report) -> tuple[int, ...]:
-    return (NO_STORE,) if report.result is Result.UNAVAILABLE else ()
+def _of_ranks(adapter: Adapter, model: View) -> dict[str, Any]:
+    """Real threads run ahead of the model, up to their next call. `ConnectorAdapter` compares what its ranks say instead."""
+    if not isinstance(adapter, LedgerAdapter):
+        return {name: getattr(model, name) for name in ("jobs_of_ranks", "unread_reports", "untold_copies")}
+    ranks = [rank.view() for rank in adapter.rank]
+    return {
+        "jobs_of_ranks": [{j: life.value for j, life in rank.lives.items()} for rank in ranks],
+        "unread_reports": [{r.job_id: adapter.bad_indices(r) for r in rank.ready} for rank in ranks],
+        "untold_copies": [frozenset(c.job_id for c in rank.copied) for rank in ranks],
+    }
 
 
 def _to_store(
@@ -160,7 +162,7 @@ def _to_store(
     return (frozenset(i for i in {*range(frontier, len(prompt)), *retry} if prompt[i] not in known),)
 
 
-def _tracker(adapter: LedgerAdapter, name: str, tracker: TrackerView, known: frozenset[bytes]) -> tuple[Any, ...]:
+def _tracker(adapter: Adapter, name: str, tracker: TrackerView, known: frozenset[bytes]) -> tuple[Any, ...]:
     most = adapter.bounds.max_attempts  # the code counts the failure that ends it, too
     tries = {i: min(n, most) for i, n in tracker.att.items() if most}
     prompt = adapter.requests[name].block_hashes
@@ -174,7 +176,7 @@ def _job(ledger: LedgerView, entry: OpenJobView) -> tuple[Any, ...]:
     return (job.kind.value, job.block_ids, job.hashes, entry.items, current)
 
 
-def differences(adapter: LedgerAdapter, state: State, key_epoch: KeyEpoch = epoch_of_key) -> list[str]:
+def differences(adapter: Adapter, state: State, key_epoch: KeyEpoch = epoch_of_key) -> list[str]:
     """Where kvledger's state differs from the model's."""
     model = model_view(state, key_epoch, adapter.coarse)
     code = code_view(adapter, model)
@@ -202,7 +204,7 @@ def _plain(value: Any) -> str:
     return str(value).replace("frozenset()", "{}").replace("frozenset({", "{").replace("})", "}")
 
 
-def answers(adapter: LedgerAdapter, state: State) -> list[str]:
+def answers(adapter: Adapter, state: State) -> list[str]:
     """Where the answers that kvledger gives to core differ from the model's `HasPending…`."""
     live = [e for e in state["led"] if e["st"] == "live"]
     stores = [e for e, job in zip(state["led"], state["job"], strict=True) if e in live and job["kind"] != "load"]

@@ -16,6 +16,8 @@ from kvledger.protocol import Job, Kind
 BLOCK_SIZE = 2
 """Tokens per block: a step may also end inside one."""
 NEVER_S = 1e12
+STALL_S = 10_000.0
+"""kvledger's `stall_timeout_s`: more than passes in any trace, unless the model says so."""
 NO_STORE = 0
 """Among the bad blocks of a report in the model: the store was away."""
 Named = tuple[int, bytes, str]
@@ -64,7 +66,7 @@ class Bounds:
         return Settings(
             max_pinned_blocks=self.max_pinned,
             max_store_attempts=self.max_attempts + 1,
-            stall_timeout_s=10.0,
+            stall_timeout_s=STALL_S,
             retry_backoff_s=0.0,
             breaker_open_s=0.0,
             shared_load_wait_s=0.0,  # the model admits at any time; that an admission may wait is MayIdle's
@@ -85,6 +87,16 @@ class Pool:
 
     def __init__(self, size: int) -> None:
         self.blocks = [Block(i) for i in range(size + 1)]  # block 0 is vLLM's null block
+        self.num_gpu_blocks = size + 1
+        self.enable_kv_cache_events = False
+        self.cached_block_hash_to_block: dict[bytes, Block] = {}
+
+    def get_num_free_blocks(self) -> int:
+        """Blocks that nobody holds."""
+        return sum(block.ref_cnt == 0 for block in self.blocks[1:])
+
+    def get_cached_block(self, *_name: object) -> None:
+        """kvledger asks this only to guess where a lookup should begin."""
 
     def touch(self, blocks: Iterable[Block]) -> None:
         """One more reference each."""
@@ -118,6 +130,11 @@ class CoreRequest:
     kv_transfer_params: None = None
     kv_hints: None = None
     lora_request: None = None
+    sampling_params: None = None
+    prompt_embeds: None = None
+    prompt_is_token_ids: None = None
+    cache_salt: None = None
+    prefill_stats: None = None
     mm_features: tuple[()] = ()
 
     @property

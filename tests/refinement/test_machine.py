@@ -1,48 +1,82 @@
 """Traces of the model that Hypothesis chooses, and those of the wrong models, on kvledger and on kvledger with a bug."""
 
+import functools
 import json
+from unittest import mock
 
 import pytest
 
-from conformance.refinement import counterexamples, machine, pages
+from conformance.refinement import counterexamples, machine, pages, tour
 from conformance.refinement.twins.in_adapter import LEDGER_PATCHES, OUT_OF_REACH
+from conformance.refinement.twins.patches import PATCHES
 from conformance.tla import graph, module, tlc
 from conformance.tla.tlc import SPEC
+from kvledger.connector import MooncakeLedgerConnector
+from kvledger.metadata import LedgerWorkerMetadata
+from kvledger.worker.layout import CacheLayout
 
 EXAMPLES = counterexamples.load()
 MADE_ANEW = ("no-pins", "hit-offered-again", "reset-keeps-keys")
 """Short runs of TLC: the kept traces are those that it finds now."""
 
 
-@pytest.fixture(scope="module")
-def store() -> graph.Graph:
-    return graph.export("store")
+sliced = functools.cache(graph.export)
 
 
-def test_kvledger_follows_the_model(store):
-    result = machine.run(store)
+@pytest.mark.parametrize("name", tour.NIGHTLY)
+def test_the_connector_follows_the_model(name):
+    """Stores and loads on two ranks. `test_tours.py` has the graphs of the other slices, and runs the machine on them."""
+    result = machine.run(sliced(name))
     assert result["failure"] == ""
-    assert result["steps"] > 500
+    assert set(result["actions"]) == {action for _, action, _ in sliced(name).edges}
 
 
-@pytest.mark.parametrize(
-    ("twin", "trace"),
-    [
-        ("waits-for-nothing", ["Arrive"]),
-        ("no-pins", ["Arrive", "AdmitCompute"]),
-        ("raise-before-try", ["Arrive", "AdmitCompute", "RankAccept", "RankForward", "RankStart"]),
-    ],
-)
-def test_a_bug_is_told_as_the_shortest_trace(store, twin, trace):
-    with LEDGER_PATCHES[twin]():
-        *told, wrong = machine.run(store)["failure"].splitlines()
-    assert [line.split()[1] for line in told if line[:3].strip()] == trace
+def no_bad_blocks(connector):
+    connector.rank_side.take_bad_blocks()
+    return set()
+
+
+SEGMENTS = CacheLayout.segments
+STORE = ["Arrive", "AdmitCompute", "RankAccept", "RankForward", "RankStart"]
+WRONG_VERSIONS = {
+    "connector.py hides the blocks of a failed load": (
+        lambda: mock.patch.object(MooncakeLedgerConnector, "get_block_ids_with_load_errors", no_bad_blocks),
+        "abandon",
+        ["Arrive", "ForeignPut", "AdmitLoad", "RankAccept", "RankForward", "RankDrop", "TakeReports", "UpdateFromOutput"],
+        "vLLM keeps 1 blocks of request 1, model 0",
+    ),
+    "metadata.py loses the second rank's reports": (
+        lambda: mock.patch.object(LedgerWorkerMetadata, "aggregate", lambda first, _second: first),
+        "order",
+        ["Arrive", "AdmitCompute", *2 * ["RankAccept", "RankForward", "RankDrop", "TakeReports"], "UpdateFromOutput"],
+        "block 1 has 2 references, held by kvledger, model 1",
+    ),
+    "worker/ stores the bytes of another block": (
+        lambda: mock.patch.object(CacheLayout, "segments", lambda self, ids: SEGMENTS(self, [b + 1 for b in ids])),
+        "retry",
+        [*STORE, "DmaMove"],
+        "found by a lookup: {(0, 'a'): ('junk', 0)}, model {(0, 'a'): ('a', 0)}",
+    ),
+    "worker/ stores before the forward": (
+        PATCHES["store-before-fence"], "retry", STORE[:3], "rank 0 begins a put before the compute fence has passed",
+    ),
+    "protocol/ takes no pins": (PATCHES["no-pins"], "retry", STORE[:2], "not held by kvledger, model 2"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(("patch", "name", "actions", "says"), WRONG_VERSIONS.values(), ids=WRONG_VERSIONS)
+def test_a_bug_is_found_and_shrunk_to_the_actions_that_it_needs(patch, name, actions, says):
+    with patch():
+        *told, wrong = machine.run(sliced(name), "ci")["failure"].splitlines()
+    assert sorted(line.split()[1] for line in told if line[:3].strip()) == sorted(actions)
     assert wrong.startswith("  => ")
+    assert says in wrong
 
 
-def test_a_trace_may_end_where_the_model_can_do_nothing_more(store):
+def test_a_trace_may_end_where_the_model_can_do_nothing_more():
+    store = sliced("retry")
     start = store.initial[0]
-    only = graph.Graph("store", store.states, [start], [store.edges[store.out[start][0]]])
+    only = graph.Graph("retry", store.states, [start], [store.edges[store.out[start][0]]])
     assert machine.run(only)["failure"] == ""
 
 

@@ -1,8 +1,8 @@
-"""kvledger's scheduler side and rank ledgers along every edge of the model's graph, and what the model forbids at every state."""
+"""The ledgers along every edge of the model's graph, with all that the model forbids; the whole connector along chosen traces."""
 
 import pytest
 
-from conformance.refinement import tour
+from conformance.refinement import machine, tour
 from conformance.refinement.twins import table as twins
 from conformance.refinement.twins.in_adapter import LEDGER_PATCHES
 from conformance.tla import cfg, graph
@@ -32,6 +32,14 @@ def test_every_edge_is_taken_and_every_refusal_kept(graphs, name):
     assert result.failure == ""
     assert result.edges_covered == result.edges == len(graphs[name].edges)
     assert result.refusals >= result.states  # the tour itself fails at a state where there is nothing to refuse
+
+
+@pytest.mark.parametrize("name", tour.SLICES)
+def test_the_connector_follows_the_model(graphs, name):
+    result = machine.run(graphs[name])
+    assert result["failure"] == ""
+    assert result["steps"] > 500
+    assert result["edges_allowed"] > result["edges"] / 3
 
 
 @pytest.mark.parametrize(("mutant", "name"), twins.BY_TOUR.items())
