@@ -8,7 +8,6 @@ import os
 from typing import TYPE_CHECKING
 
 from kvledger.config import Settings
-from kvledger.vllm_compat import called_by_multi_connector
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
@@ -20,17 +19,19 @@ _SECOND_CACHE = ("index_", "indexer", "sparse_att", "sparse_config", "global_hea
 """Parts of field names in a model's configuration. Such a model may have caches of several sizes."""
 
 
-def wanted_layout(vllm_config: "VllmConfig", settings: Settings) -> str | None:
-    """vLLM hook `get_required_kvcache_layout`. None leaves the choice to vLLM."""
-    whole_heads = settings.share_tp == "on" and settings.objects_by_layer
-    # MultiConnector refuses to start if its children name different layouts.
-    if _may_put_blocks_first(vllm_config) and not called_by_multi_connector():
-        return "BLHNC" if whole_heads else "BLNHC"
-    return "LBHNC" if whole_heads else None
+def wanted_layout(vllm_config: "VllmConfig", settings: Settings) -> str | None:  # noqa: ARG001 - as the hook
+    """vLLM hook `get_required_kvcache_layout`. None leaves the choice to vLLM.
+
+    kvledger does not ask for blocks first, because nobody has measured attention with it. VLLM_KV_CACHE_LAYOUT chooses it.
+    """
+    return "LBHNC" if settings.share_tp == "on" and settings.objects_by_layer else None
 
 
 def layout_in_namespace(vllm_config: "VllmConfig", layout: str) -> str:
-    """The layout that this engine would have without the request for blocks first."""
+    """The name of the layout in the namespace. Stored keys depend on this rule.
+
+    If a backend or another connector has put blocks first, and that changes no object, the name is that of layers first.
+    """
     return _LAYERS_FIRST.get(layout, layout) if _may_put_blocks_first(vllm_config) else layout
 
 
@@ -47,7 +48,7 @@ def _may_put_blocks_first(vllm_config: "VllmConfig") -> bool:
 
 
 def _has_equal_layers(vllm_config: "VllmConfig") -> bool:
-    """With unequal layers, blocks first would change vLLM's cache groups. vLLM asks before it has made the groups."""
+    """With unequal layers, blocks first would change vLLM's cache groups."""
     model = vllm_config.model_config
     fields = {name: value for name, value in model.hf_text_config.to_dict().items() if value}
     return not (

@@ -33,31 +33,27 @@ def chosen(tmp_path, monkeypatch):
     return choose
 
 
-def test_blocks_come_first_and_the_namespace_stays(chosen):
-    assert chosen() == ("BLNHC", "LBNHC")
+def test_vllm_keeps_its_layout_in_the_namespace_that_blocks_first_had_by_default(chosen):
+    assert chosen() == ("LBNHC", "LBNHC")
 
 
 def test_direct_engines_that_share_heads_get_whole_heads(chosen):
-    assert chosen(kvledger(share_tp="on", transfer_mode="direct")) == ("BLHNC", "LBHNC")
-
-
-def test_on_a_cpu_whole_heads_keep_layers_first(chosen):
-    assert chosen(kvledger(share_tp="on", transfer_mode="direct"), cuda=False) == ("LBHNC", "LBHNC")
+    assert chosen(kvledger(share_tp="on", transfer_mode="direct")) == ("LBHNC", "LBHNC")
 
 
 @pytest.mark.parametrize(
-    "engine",
+    ("engine", "in_namespace"),
     [
-        {"cuda": False},
-        {"backend": ["LBNHC"]},
-        {"block_size": 256},
-        {"model": {"sliding_window": 32}},
-        {"model": {"indexer_head_dim": 32}},
+        ({}, "LBHNC"),
+        ({"cuda": False}, "BLHNC"),
+        ({"block_size": 256}, "BLHNC"),
+        ({"model": {"sliding_window": 32}}, "BLHNC"),
+        ({"model": {"indexer_head_dim": 32}}, "BLHNC"),
     ],
     ids=str,
 )
-def test_other_engines_keep_the_layout_of_vllm(chosen, engine):
-    assert chosen(**engine) == ("LBNHC", "LBNHC")
+def test_a_backend_that_needs_blocks_first_keeps_its_namespace(chosen, engine, in_namespace):
+    assert chosen(backend=["BLHNC"], **engine) == ("BLHNC", in_namespace)
 
 
 def test_a_layout_that_the_user_names_keeps_its_namespace(chosen, monkeypatch):
