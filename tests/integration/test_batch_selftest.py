@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import math
 import threading
 
 import pytest
@@ -96,19 +97,36 @@ def test_a_call_that_fails_raises_or_hangs_stops_the_start(rank, monkeypatch):
     over.set()
 
 
-@both_modes
-def test_a_put_that_fails_once_and_an_evicted_object_do_not_stop_the_start(rank):
-    put = rank.client.put
+def failing_first_rows(rank, calls: float):
+    """The first row of so many puts goes to an owner that cannot be reached. Returns the list of the puts."""
+    put, seen = rank.client.put, []
 
     def troubled(keys, pointers, sizes):
-        if len(keys) == 1:
+        seen.append(keys)
+        if len(seen) > calls or len(keys) == 1:
             return put(keys, pointers, sizes)
-        answer = [-800, *put(keys[1:], pointers[1:], sizes[1:])]
-        rank.client.remove([keys[1]])
-        return answer
+        return [-800, *put(keys[1:], pointers[1:], sizes[1:])]
 
     rank.client.put = troubled
+    return seen
+
+
+@both_modes
+def test_a_put_that_fails_once_and_an_evicted_object_do_not_stop_the_start(rank, caplog):
+    failing_first_rows(rank, 1)
+    get = rank.client.get
+    rank.client.get = lambda keys, *places: (rank.client.remove(keys[:1]), get(keys, *places))[1]
     assert check_round_trip(rank.threads, MOST_BYTES, "tcp") == BATCH - 1
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("mode", ["staged"])
+def test_an_owner_that_is_never_reached_is_named_although_other_owners_work(rank, monkeypatch, caplog):
+    monkeypatch.setattr(selftest, "DEAD_OWNER_S", 1.0)
+    puts = failing_first_rows(rank, math.inf)
+    assert check_round_trip(rank.threads, MOST_BYTES, "tcp") == BATCH - 1
+    assert "same protocol" in caplog.text
+    assert {len(keys) for keys in puts} == {BATCH}
 
 
 def test_a_store_that_is_smaller_than_a_block_does_not_stop_the_start(tmp_path, keys):

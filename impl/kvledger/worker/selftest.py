@@ -18,7 +18,7 @@ from kvledger.background import call_in_thread
 from kvledger.config import Settings
 from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code, describe, is_final, is_missing, is_no_space
-from kvledger.mooncake.selftest import MARK, RETRY_PAUSE_S, UNREACHABLE, remedy_for
+from kvledger.mooncake.selftest import DEAD_OWNER_S, MARK, RETRY_PAUSE_S, UNREACHABLE, remedy_for
 from kvledger.worker.context import Part
 from kvledger.worker.gpudirect import choose_flush
 from kvledger.worker.layout import CacheLayout
@@ -29,8 +29,8 @@ logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 40.0
 """For all calls to the store together. Mooncake itself gives up a call after 60 s."""
-DEAD_OWNER_S = 15.0
-"""A failed put is repeated for so long, because the master hands out the memory of a dead owner for 10 s."""
+GOOD_PUTS = 16
+"""After a failed put, so many objects in a row must arrive. Fewer could all miss an unreachable owner by chance."""
 MOST_BYTES = 8 << 20
 STORE_FRACTION = 1 / 64
 
@@ -95,14 +95,17 @@ class _RoundTrip:
             count = min(len(out.rows), len(back.rows))
             # Mooncake registers large memory in pieces, so the blocks are spread over the whole pool.
             self._blocks = [layout.num_blocks - 1 - i * layout.num_blocks // count for i in range(count)]
-            prefix = f"{self._context.keys.prefix()}{MARK}{secrets.token_hex(8)}"
-            self._keys = [f"{prefix}-{block}" for block in self._blocks]
+            self._choose_keys()
             before = self._read_blocks()
             try:
                 return self._store_and_load(out, back)
             finally:
                 layout.scatter(self._blocks, before)
                 self._remove()
+
+    def _choose_keys(self) -> None:
+        prefix = f"{self._context.keys.prefix()}{MARK}{secrets.token_hex(8)}"
+        self._keys = [f"{prefix}-{block}" for block in self._blocks]
 
     def _store_and_load(self, out: Slot, back: Slot) -> int:
         # A new cache holds only zeros, so a transfer that moves nothing would pass without a pattern.
@@ -124,19 +127,36 @@ class _RoundTrip:
         return len(loaded)
 
     def _store(self, slot: Slot) -> list[int]:
-        """Returns the rows that the store took. A refused put is not repeated, because each refusal makes the master evict."""
+        """Returns the rows that the store took. A refusal is no reason to repeat: each refusal makes the master evict."""
         if not self._direct:
             self._layout.gather(self._blocks, self._objects(slot)[:, : self._layout.object_bytes])
+        codes, retry_until = self._put(slot), time.monotonic() + DEAD_OWNER_S
+        # The master hands out the memory of a dead owner for some seconds, and that of an unreachable owner for ever.
+        owed, reached = GOOD_PUTS if Code.TRANSFER_FAIL in codes else 0, 0 in codes
+        while owed > 0 and time.monotonic() < retry_until:
+            if Code.TRANSFER_FAIL in codes:
+                time.sleep(RETRY_PAUSE_S)
+            self._remove()
+            self._choose_keys()
+            codes = self._put(slot)
+            owed, reached = GOOD_PUTS if Code.TRANSFER_FAIL in codes else owed - len(codes), reached or 0 in codes
+        if owed > 0 and not reached:
+            raise self._failure("put", Code.TRANSFER_FAIL, remedy_for(Code.TRANSFER_FAIL))
+        if owed > 0:
+            logger.warning(
+                "kvledger rank %d: the self-test reaches only some memory owners, so most stores will fail; %s",
+                self._context.rank,
+                UNREACHABLE,
+            )
+        return [row for row, code in enumerate(codes) if code == 0]
+
+    def _put(self, slot: Slot) -> list[int]:
         self._part.checksum.write(self._objects(slot), self._keys)
-        put, retry_until = self._context.client.put, time.monotonic() + DEAD_OWNER_S
-        codes = self._move("put", put, slot, list(range(len(self._keys))))
-        while (failed := [row for row in codes if codes[row] == Code.TRANSFER_FAIL]) and time.monotonic() < retry_until:
-            time.sleep(RETRY_PAUSE_S)
-            codes |= self._move("put", put, slot, failed)
-        for code in codes.values():
-            if code != 0 and not is_no_space(code):
+        codes = list(self._move("put", self._context.client.put, slot, list(range(len(self._keys)))).values())
+        for code in codes:
+            if code not in (0, Code.TRANSFER_FAIL) and not is_no_space(code):
                 raise self._failure("put", code, remedy_for(code))
-        return [row for row, code in codes.items() if code == 0]
+        return codes
 
     def _load(self, slot: Slot, rows: list[int]) -> list[int]:
         """Returns the rows that arrived."""
