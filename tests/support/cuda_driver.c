@@ -1,4 +1,4 @@
-/* Stands in for libcuda.so.1. Device 1 has the attributes that a test sets, and device 0 has none.
+/* Stands in for libcuda.so.1. Device 1 has the attributes that a test sets, and device 0 has at most dma-buf.
  * With NVIDIA's cuda.h, the compiler checks each signature here. */
 #include <string.h>
 #if __has_include(<cuda.h>)
@@ -17,7 +17,7 @@ enum {
 };
 #endif
 
-int rdma, flush_options, ordering, dma_buf, attribute_error, flush_error, flushes;
+int rdma, flush_options, ordering, dma_buf, dma_buf_of_0, attribute_error, flush_error, flushes;
 static int initialized;
 static char contexts[2];
 static __thread CUcontext current;
@@ -25,6 +25,11 @@ enum { FIRST_HANDLE = 40 }; /* a handle is not an index */
 
 CUresult cuInit(unsigned flags) {
     initialized = !flags;
+    return 0;
+}
+
+CUresult cuDeviceGetCount(int *count) {
+    *count = 2;
     return 0;
 }
 
@@ -36,7 +41,7 @@ CUresult cuDeviceGet(CUdevice *device, int index) {
 
 CUresult cuDeviceGetAttribute(int *value, CUdevice_attribute attribute, CUdevice device) {
     int values[256] = {[116] = rdma, [117] = flush_options, [118] = ordering, [124] = dma_buf};
-    *value = device == FIRST_HANDLE + 1 ? values[attribute] : 0;
+    *value = device == FIRST_HANDLE + 1 ? values[attribute] : attribute == 124 && dma_buf_of_0;
     return attribute_error;
 }
 

@@ -5,9 +5,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from scripts.mooncake_release import CACHE
+from tests.support.programs import missing
 
 HEADERS = [*CACHE.glob("*/packages/nvidia/cu13/include/cuda.h"), *Path("/usr/local").glob("cuda-13*/include/cuda.h")]
 
@@ -15,7 +14,7 @@ HEADERS = [*CACHE.glob("*/packages/nvidia/cu13/include/cuda.h"), *Path("/usr/loc
 class Driver:
     def __init__(self, folder: Path, **variables: int) -> None:
         if shutil.which("gcc") is None:
-            pytest.skip("the stand-in for the CUDA driver needs gcc")
+            missing("the stand-in for the CUDA driver needs gcc")
         self.path, source = str(folder / "driver.so"), Path(__file__).with_suffix(".c")
         include = [f"-I{header.parent}" for header in HEADERS]
         subprocess.run(

@@ -9,11 +9,12 @@ import logging
 import os
 import re
 import resource
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
+from kvledger.mooncake.installed import installed_distribution
 
 logger = logging.getLogger(__name__)
 
@@ -24,7 +25,13 @@ FORCE_TCP = "MC_FORCE_TCP"
 DISCOVERY = "MC_MS_AUTO_DISC"
 ONLY_BY_DISCOVERY = ("nvlink", "barex", "hip", "musa", "maca", "nvmeof")
 """Mooncake's store refuses these names, unless it chooses the transport itself."""
-PEERMEM_REMEDY = "GPU memory needs the kernel module nvidia-peermem, or WITH_NVIDIA_PEERMEM=0 to use dma-buf instead"
+PEERMEM = "WITH_NVIDIA_PEERMEM"
+PEERMEM_REMEDY = (
+    "GPU memory needs the kernel module nvidia-peermem, or a GPU with dma-buf "
+    f"(before Mooncake 0.3.14, also set {PEERMEM}=0)"
+)
+DRIVER = "libcuda.so.1"
+_CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED = 124
 _NEED_RDMA_DEVICE = ("rdma", "efa", "barex")
 _CAP_IPC_LOCK = 1 << 14
 
@@ -47,12 +54,48 @@ def check_transport(settings: Settings, environ: Mapping[str, str]) -> None:
         )  # fmt: skip
 
 
+def prepare_transport(settings: Settings, environ: MutableMapping[str, str]) -> None:
+    """`check_transport`; then let RDMA start beside a GPU that has no dma-buf.
+
+    Without nvidia-peermem, Mooncake 0.3.14 chooses dma-buf and refuses such a GPU, also if only host memory is registered.
+    The variable acts on all users of Mooncake in this process, so it is set only where dma-buf cannot work.
+    """
+    check_transport(settings, environ)
+    if settings.protocol != "rdma" or not _a_gpu_lacks_dma_buf():
+        return
+    if environ.setdefault(PEERMEM, "1").lower() in ("0", "false"):
+        remedy = "a GPU of this host has no dma-buf, so Mooncake's RDMA would not start; unset it"
+        raise ConfigError(PEERMEM, environ[PEERMEM], remedy, "environment")
+
+
 def lacks_peermem(settings: Settings, environ: Mapping[str, str]) -> bool:
     """Whether Mooncake would by default register GPU memory through a kernel module that is not loaded."""
-    if not settings.is_direct or settings.protocol != "rdma" or "WITH_NVIDIA_PEERMEM" in environ:
+    if not settings.is_direct or settings.protocol != "rdma" or PEERMEM in environ:
         return False
     modules = {path.name for path in ROOT.glob("sys/module/nv*")}
-    return "nvidia" in modules and not modules & {"nvidia_peermem", "nv_peer_mem"}
+    if "nvidia" not in modules or modules & {"nvidia_peermem", "nv_peer_mem"}:
+        return False
+    _, version = installed_distribution() or ("", "")
+    return version.startswith("0.3.13") or _a_gpu_lacks_dma_buf()  # later releases choose dma-buf by themselves
+
+
+def _a_gpu_lacks_dma_buf() -> bool:
+    """Asks the CUDA driver, without a context. False if Mooncake or this host has no CUDA."""
+    if (installed_distribution() or ("", ""))[0].endswith("-non-cuda"):
+        return False
+    try:
+        driver = ctypes.CDLL(DRIVER)
+    except OSError:
+        return False
+    count, device, supported = ctypes.c_int(), ctypes.c_int(), ctypes.c_int()
+    if driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count)):
+        return False
+    return any(
+        driver.cuDeviceGet(ctypes.byref(device), index) == 0
+        and driver.cuDeviceGetAttribute(ctypes.byref(supported), _CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED, device) == 0
+        and not supported.value
+        for index in range(count.value)
+    )
 
 
 def _refuse(settings: Settings, field: str, remedy: str) -> ConfigError:

@@ -76,6 +76,19 @@ def empty(*size: Any, pin_memory: bool = False, **options: Any) -> torch.Tensor:
     return tensor
 
 
+class _Runtime:
+    """As `torch.cuda.cudart()`. The numbers are CUDA's errors."""
+
+    def cudaHostRegister(self, address: int, size: int, _flags: int) -> int:  # noqa: N802
+        if any(start < address + size and address < start + n for start, n in _page_locked.copy().items()):
+            return 712
+        _page_locked[address] = size
+        return 0
+
+    def cudaHostUnregister(self, address: int) -> int:  # noqa: N802
+        return 0 if _page_locked.pop(address, None) else 713
+
+
 def numpy(tensor: torch.Tensor, **options: Any) -> Any:
     check(Access(called("the host"), writes=[Bytes.of(tensor)]))
     return _numpy(tensor, **options)
@@ -202,6 +215,7 @@ def _install() -> list[Any]:
         Stream=Stream,
         _lazy_init=lambda: None,
         _sleep=lambda _cycles: None,  # all work is late anyway
+        cudart=_Runtime,
         current_device=_tensors.get_device,
         current_stream=current_stream,
         default_stream=default_stream,

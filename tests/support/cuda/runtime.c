@@ -52,6 +52,7 @@ int cudaPointerGetAttributes(struct attributes *answer, const void *address) {
 
 /* The driver. A device orders GPUDirect writes, and has dma-buf unless SIMULATED_NO_DMA_BUF is set. */
 int cuInit(unsigned flags) { return status(); }
+int cuDeviceGetCount(int *count) { return cudaGetDeviceCount(count); }
 int cuDeviceGet(int *device, int index) { *device = index; return 0; }
 int cuDevicePrimaryCtxRetain(void **context, int device) { *context = simulated_memory_of(device); return 0; }
 int cuDeviceGetAttribute(int *value, int attribute, int device) {

@@ -10,8 +10,10 @@ from kvledger.cli import doctor
 from kvledger.config import Settings, load_settings
 from kvledger.mooncake import transport
 from kvledger.mooncake.transport import check_transport, devices_with_provider
+from tests.support.cuda_driver import Driver
 from tests.unit.refusals import refuses
 
+CUDA_WHEEL = "mooncake-transfer-engine-cuda13"
 DEVICES = ["nic_0", "nic_1"]
 
 
@@ -111,7 +113,9 @@ def test_the_doctor_names_a_missing_device_with_its_setting(field, value):
     assert "['nic_2']" in finding.text
 
 
-def test_the_doctor_names_the_switch_for_gpu_memory_where_peermem_is_missing(root):
+def test_the_doctor_names_the_switch_for_gpu_memory_where_peermem_is_missing(root, monkeypatch):
+    monkeypatch.setattr(transport, "installed_distribution", lambda: (CUDA_WHEEL, "0.3.13.post1"))
+
     def is_named(mode: str, **environ: str) -> bool:
         return any("WITH_NVIDIA_PEERMEM=0" in f.text for f in doctor.host(settings(transfer_mode=mode), environ))
 
@@ -121,3 +125,41 @@ def test_the_doctor_names_the_switch_for_gpu_memory_where_peermem_is_missing(roo
     assert not is_named("direct", WITH_NVIDIA_PEERMEM="0")
     write(root / "sys/module/nvidia_peermem/version")
     assert not is_named("direct")
+
+
+@pytest.fixture
+def gpus(root, monkeypatch) -> Driver:
+    """Two GPUs without nvidia-peermem, and Mooncake 0.3.14 for CUDA. A GPU has dma-buf only if a test says so."""
+    write(root / "sys/module/nvidia/version")
+    driver = Driver(root)
+    monkeypatch.setattr(transport, "DRIVER", driver.path)
+    monkeypatch.setattr(transport, "installed_distribution", lambda: (CUDA_WHEEL, "0.3.14"))
+    return driver
+
+
+def prepared(environ: dict[str, str], **extra: object) -> dict[str, str]:
+    transport.prepare_transport(settings(**extra), environ)
+    return environ
+
+
+def test_mooncake_is_told_not_to_ask_for_dma_buf_only_where_no_gpu_memory_can_be_registered(root, gpus):
+    assert prepared({}) == {"WITH_NVIDIA_PEERMEM": "1"}
+    assert prepared({}, protocol="tcp") == {}
+    with refuses("WITH_NVIDIA_PEERMEM", "0", naming="dma-buf"):
+        prepared({"WITH_NVIDIA_PEERMEM": "0"})
+    gpus["dma_buf"].value = 1  # of device 1
+    assert prepared({}) == {"WITH_NVIDIA_PEERMEM": "1"}
+    gpus["dma_buf_of_0"].value = 1
+    assert prepared({}) == {}
+    assert prepared({"WITH_NVIDIA_PEERMEM": "0"}) == {"WITH_NVIDIA_PEERMEM": "0"}
+
+
+def test_a_host_without_a_driver_is_left_alone(gpus, monkeypatch):
+    monkeypatch.setattr(transport, "DRIVER", "libmissing.so")
+    assert prepared({}) == {}
+
+
+def test_a_newer_mooncake_needs_peermem_only_without_dma_buf(gpus):
+    assert transport.lacks_peermem(settings(transfer_mode="direct"), {})
+    gpus["dma_buf"].value = gpus["dma_buf_of_0"].value = 1
+    assert not transport.lacks_peermem(settings(transfer_mode="direct"), {})
