@@ -6,6 +6,7 @@ import torch
 from kvledger.keys import parse_key
 from kvledger.mooncake.embedded import list_keys
 from kvledger.protocol import Kind, Result
+from tests.support.formats import writing_format_1
 from tests.support.ranks import OBJECT_BYTES, hold, job, same_block
 
 PROMPT = list(range(100, 117))
@@ -128,3 +129,11 @@ def test_blocks_that_are_read_after_their_release_are_not_stored(make_rank):
     (report,) = rank.run(job(1, Kind.STORE, [0, 1, 2], [0, 1, 2]))
     assert (report.result, rank.side.snapshot().faults) == (Result.FAILED, {"copy after release": 1})
     assert rank.client.exists([key_of(rank, 1), key_of(rank, 2)]) == [0, 0]
+
+
+def test_engines_without_checksums_read_what_they_stored_before_and_others_do_not_read_their_objects(engines):
+    with writing_format_1():
+        engines(integrity="off").serve("a", PROMPT[:9])
+    assert engines(integrity="off", read_format_1=False).serve("a", PROMPT) == 8
+    hits = [engines(integrity=integrity, role="kv_consumer").serve("a", PROMPT) for integrity in ("off", "on")]
+    assert hits == [(len(PROMPT) - 1) // 4 * 4, 8]

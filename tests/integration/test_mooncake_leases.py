@@ -98,7 +98,9 @@ def test_a_recheck_leases_all_that_it_finds_in_one_call(make_world):
     world, ledger = make_world(), make_ledger()
     ledger._selection.known.add(HASHES)
     stored = world.put(HASHES[1:])
-    assert Rechecks(world.service, ledger, time.monotonic, partial(world.service.result, wait_s=BOUND_S)).gone(HASHES)
+    rechecks = Rechecks(world.service, ledger, time.monotonic, partial(world.service.result, wait_s=BOUND_S))
+    rechecks.ask(HASHES, len(HASHES))
+    assert rechecks.gone("")
     assert (world.leased(), world.service.counters.calls) == (stored, 1)
 
 

@@ -19,6 +19,7 @@ from kvledger.mooncake.embedded import list_keys
 from kvledger.observe.faults import Faults
 from kvledger.retention import keeper
 from kvledger.retention.hints import RELEASE, RETAIN, read_hints
+from kvledger.retention.soft_pins import SOFT_PIN_S
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.engine.oracle import LAYERS
 from tests.support.live import PROMPT, SHAPE, FaultyConnector, LiveEngine
@@ -144,6 +145,24 @@ def test_the_oldest_prefix_gives_way_at_max_kept_bytes(engines, evict):
     first, second = serve(engine, PROMPT, "1h"), serve(engine, [1, *PROMPT], "1h")
     evict(first)
     assert (stored(engine), faults(engine)["keep cut short"]) == (second, 1)
+
+
+def test_soft_pins_and_durations_count_against_one_limit(engines, evict, skipped, monkeypatch):
+    engine, pinned = engines(max_kept_bytes=12 * BLOCK_BYTES), []
+    put = engine.clients["rank0"].put
+
+    def noting_put(keys, *more, keep=False, **hints):
+        pinned.extend(keys if keep else ())
+        return put(keys, *more, **hints)  # without the pin, so that `evict` shows the leases alone
+
+    monkeypatch.setattr(engine.clients["rank0"], "put", noting_put)
+    held, first, second = (serve(engine, [n, *PROMPT], keep) for n, keep in enumerate(("10m", True, True)))
+    assert (set(pinned), faults(engine)) == (first, {"keep cut short": 1})
+    later = serve(engine, [3, *PROMPT], "1h")
+    evict(held | first | second)
+    assert stored(engine) == later
+    skipped.s = SOFT_PIN_S
+    assert serve(engine, [4, *PROMPT], keep=True) == set(pinned) - first != set()
 
 
 def test_a_reset_ends_the_keeping_and_an_outage_does_not(engines, evict):

@@ -91,8 +91,13 @@ class Hits:
     def new_step(self, now: float) -> None:
         if self._asked is not None:
             self._asked.new_step()
+            self._hear_rechecks(self._asked)
         self._stopwatch.step(self._computing, now)
         self._computing = None
+
+    def _hear_rechecks(self, lookups: RequestLookups) -> None:
+        while gone := lookups.rechecks.gone(self._ledger.epoch):
+            self._forget(gone.names, gone.asked_at, gone.names[:1])
 
     def waiting(self) -> frozenset[str]:
         """Requests with a lookup of their own."""
@@ -108,9 +113,8 @@ class Hits:
             return 0, False
         local = self._plan.count(num_computed_tokens)
         names, most = self._asked.candidates(request)
-        gone = self._asked.rechecks.gone(names[:local])
-        if gone is not None:
-            self._forget(names[names.index(gone.hashes[gone.found]) :], gone.asked_at, gone.hashes[gone.found :][:1])
+        self._asked.rechecks.ask(names, local)
+        self._hear_rechecks(self._asked)
         if most <= num_computed_tokens or self._plan.end(local) < num_computed_tokens:
             return 0, False
         if local < self._plan.hit(most) and self._in_flight.holds_back(request.request_id, names[local], self._clock()):
@@ -123,6 +127,11 @@ class Hits:
         if not asked.noted:
             self._note(asked, names)
         asked.noted = True
+        if asked.lookup.reach > asked.lookup.found:
+            # Other prompts share these tokens. vLLM keeps a window or a state in the middle of a prompt only at this boundary,
+            # and it has just set the boundary from its own cache.
+            shared = self._plan.end(asked.first + asked.lookup.reach)
+            request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
         tokens = asked.tokens(self._plan)
         return (tokens, True) if self._pays(tokens) else (0, False)
 

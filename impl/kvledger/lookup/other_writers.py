@@ -54,10 +54,16 @@ def as_found(lookup: Lookup, names: Sequence[bytes], forms: Forms) -> list[Stret
 def find_elsewhere(stretches: Sequence[Stretch], forms: Forms, ask: Callable[[Sequence[Stretch]], None]) -> None:
     """Add what the store has in the other `forms`. Where a lookup ends, one object of each form says whether there is more.
 
-    A miss costs one more call, for all lookups together.
+    A miss costs one more call, for all lookups together. A scan asks for one object of each form for all its names.
     """
     _, *others = forms
-    ends = list(stretches) if others else []
+    scans = [(one, form) for one in stretches if one.lookup.scanning and not one.failed for form in others]
+    seen = [Stretch(one.lookup, one.names, form, forms[form][-1:]) for one, form in scans]
+    if seen:
+        ask(seen)
+    for (one, _), there in zip(scans, seen, strict=True):
+        one.found = [1 if theirs == 1 else own for own, theirs in zip(one.found, there.found, strict=True)]
+    ends = [one for one in stretches if others and not one.lookup.scanning]
     while ends := [one for one in ends if one.leading < len(one.names) and not one.failed]:
         signs = [
             [Stretch(one.lookup, [one.names[one.leading]], form, forms[form][-1:]) for form in others] for one in ends

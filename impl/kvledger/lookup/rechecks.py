@@ -5,8 +5,10 @@ operator may clear it, and this engine would never store it again. To ask also k
 for last.
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from kvledger.lookup.questions import Lookup
 from kvledger.lookup.service import LookupService
@@ -15,11 +17,23 @@ from kvledger.protocol import Ledger
 EVERY_S = 60.0
 """How long an answer holds for a prompt."""
 MOST_PROMPTS = 4096
-"""How many prompts are remembered with the time of their answer."""
+"""How many prompts are remembered with the time of their question."""
+MOST_OPEN = 64
+"""Rechecks without an answer. More would only delay the lookups of requests."""
+
+
+class Gone(NamedTuple):
+    """At `asked_at` the store lacked the first of `names`. The other names are the rest of that prompt."""
+
+    names: Sequence[bytes]
+    asked_at: float
 
 
 class Rechecks:
-    """`wait` waits for a lookup as long as the scheduler's thread may wait in this step; None if that was not enough."""
+    """`wait` waits for a lookup as long as the scheduler's thread may wait in this step.
+
+    A recheck gets this wait once, so that its own request can store the missing blocks. A later answer serves later requests.
+    """
 
     def __init__(
         self,
@@ -36,21 +50,28 @@ class Rechecks:
         self._every_s = every_s
         self._asked_at: dict[bytes, float] = {}
         """By the name of a prompt's last block; the oldest first."""
+        self._open: deque[tuple[Lookup, Sequence[bytes]]] = deque()
 
-    def gone(self, names: Sequence[bytes]) -> Lookup | None:
-        """A lookup that missed a block that this engine believes stored, if there is one among `names`."""
+    def ask(self, names: Sequence[bytes], local: int) -> None:
+        """Ask for the blocks among the first `local` that this engine believes stored, unless it has asked lately."""
         now = self._clock()
-        if not names or self._asked_at.get(names[-1], now - self._every_s) > now - self._every_s:
-            return None
-        believed = self._ledger.known_among(names)
-        if not believed:
-            return None
-        lookup = self._lookups.ask(believed, self._ledger.epoch, partial(Lookup, keeps=True))
-        if self._wait(lookup) is None:
-            self._lookups.drop(lookup)  # the next request with this prompt asks again
-            return None
-        self._asked_at.pop(names[-1], None)
-        self._asked_at[names[-1]] = now
+        cached = names[:local]
+        if not cached or self._asked_at.get(cached[-1], now - self._every_s) > now - self._every_s:
+            return
+        if len(self._open) >= MOST_OPEN or not (believed := self._ledger.known_among(cached)):
+            return
+        self._asked_at.pop(cached[-1], None)
+        self._asked_at[cached[-1]] = now
         if len(self._asked_at) > MOST_PROMPTS:
             del self._asked_at[next(iter(self._asked_at))]
-        return None if lookup.missed is None else lookup
+        lookup = self._lookups.ask(believed, self._ledger.epoch, partial(Lookup, keeps=True))
+        self._open.append((lookup, names))
+        self._wait(lookup)
+
+    def gone(self, epoch: str) -> Gone | None:
+        """The next answer that has missed a block of this epoch. Never waits."""
+        while self._open and self._lookups.result(self._open[0][0], 0.0) is not None:
+            lookup, names = self._open.popleft()
+            if lookup.missed is not None and lookup.epoch == epoch:
+                return Gone(names[names.index(lookup.missed) :], lookup.asked_at)
+        return None

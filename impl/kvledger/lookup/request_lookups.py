@@ -48,7 +48,7 @@ class Asked:
             and self.preemptions == request.num_preemptions
             and self.first <= local
             and self.lookup.epoch == epoch
-            and now - self.lookup.asked_at < ANSWER_VALID_S
+            and now - self.lookup.done_at < ANSWER_VALID_S
         )
 
     def found(self) -> Sequence[bytes]:
@@ -91,6 +91,7 @@ class RequestLookups:
         self._clock = clock
         self._is_cached = is_cached
         self._step_wait_s = settings.lookup_wait_s if settings.lookup_async else settings.lookup_timeout_s
+        self._probe_wait_s = settings.lookup_wait_s
         self._wait_allowance_s = self._step_wait_s
         self.rechecks = Rechecks(lookups, ledger, clock, self._wait, recheck_s)
         self._arrived: dict[str, Request] = {}  # nothing is asked for them yet
@@ -142,7 +143,8 @@ class RequestLookups:
     def _wait(self, lookup: Lookup) -> int | None:
         """Blocks found; None if that is unknown when this step's allowance is used up."""
         before = self._clock()
-        found = self._lookups.result(lookup, self._wait_allowance_s)
+        wait_s = min(self._wait_allowance_s, self._probe_wait_s) if lookup.probes else self._wait_allowance_s
+        found = self._lookups.result(lookup, wait_s)
         self._wait_allowance_s = max(0.0, self._wait_allowance_s - (self._clock() - before))
         return found
 

@@ -2,8 +2,8 @@
 
 Own thread and own store client (no memory contributed, no socket to rank 0). One call to the store is for everybody who
 waits, so that many requests that arrive together cost a few calls, not one each. The scheduler thread waits at most its
-step's allowance, then answers None; a lookup that misses its deadline, fails, or finds the breaker open is a miss. So
-is every lookup once the thread has died too often in a row.
+step's allowance, then answers None. A lookup that misses its deadline, fails, or finds the breaker open is a miss. So is
+every lookup while the thread is down. The first timeout opens the breaker, so a silent store delays requests only once.
 """
 
 import logging
@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
+from kvledger.background import WorkerThread
 from kvledger.keys import KeySpace
 from kvledger.lookup.other_writers import Stretch, as_found, find_elsewhere
 from kvledger.lookup.questions import Lookup, MakeLookup
@@ -28,10 +29,11 @@ from kvledger.observe.meter import Meter
 from kvledger.protocol import Breaker
 from kvledger.shutdown import shutdown_budget_s
 
-RESTARTS = 3
-"""Most restarts of the thread in a row; a call that came back begins a new row."""
 BURST = 16
 """If more lookups wait, each lookup first asks for one block. Misses then end without a question for their other blocks."""
+
+Parts = Sequence[tuple[Lookup, Sequence[bytes]]]
+"""The lookups of one call, and the names that each lookup asks for."""
 
 
 @dataclass(slots=True)
@@ -48,7 +50,7 @@ class LookupCounters:
     lease_calls: int = 0
     """Further calls, which leased hits after their lookups had ended."""
     dead: int = 0
-    """Misses because the thread had died."""
+    """Misses because the thread was down."""
     faults: dict[str, int] = field(default_factory=dict)
     """Occurrences by kind, codes by key; replaced as a whole, so that readers need no lock."""
     breakers: dict[str, int] = field(default_factory=dict)
@@ -84,14 +86,12 @@ class LookupService:
         self._answered = threading.Condition()
         self._queue: queue.SimpleQueue[Lookup | None] = queue.SimpleQueue()
         self._open: deque[Lookup] = deque()  # the thread's own, as the next: taken up, not in a call
-        self._asking: list[Lookup] = []  # in the call that is out
         self._heard_at = -math.inf  # when the store last answered in time
         self.counters = LookupCounters()
         self._faults = Faults("lookups")
         client.count_faults_in(self._faults)
         self._meter = meter or Meter(clock)
-        self._dead = False
-        self._thread = threading.Thread(target=self._loop, name="kvledger-lookup", daemon=True)
+        self._thread = WorkerThread("lookup", take=self._take, run=self._serve, prepare=lambda: None, lost=self._lost)
         self._thread.start()
 
     # -- the scheduler's thread ------------------------------------------------
@@ -106,9 +106,9 @@ class LookupService:
             return lookup
         with self._lock:
             allowed = self._faults.allowed("lookup", self._breaker, now)
+            lookup.probes = allowed and self._breaker.is_open
         if not allowed:
-            self.counters.refused += 1
-            lookup.done = True
+            self._refuse(lookup)
             return lookup
         self._queue.put(lookup)
         if not self.alive():  # it died meanwhile, perhaps after it had answered all that was queued
@@ -122,7 +122,7 @@ class LookupService:
 
     def alive(self) -> bool:
         """Whether the thread answers lookups."""
-        return not self._dead and self._thread.is_alive()
+        return self._thread.alive
 
     def readings(self) -> dict[str, float]:
         """Figures for vLLM's stats."""
@@ -135,14 +135,24 @@ class LookupService:
         }
 
     def result(self, lookup: Lookup, wait_s: float) -> int | None:
-        """Blocks found, or None while unknown. Waits at most `wait_s`; past the deadline the answer is 0 for good."""
-        if not lookup.done:
+        """Blocks found, or None while unknown. Waits at most `wait_s`; past the deadline the answer is 0 for good.
+
+        While the breaker is open, only a probe is waited for, and only once.
+        """
+        if not lookup.done and (lookup.probes or not self._breaker.is_open):
             self._count_down(lookup)
             with self._answered:
-                self._answered.wait_for(lambda: lookup.done, wait_s)
-            if not lookup.done and self._clock() >= lookup.deadline:
+                self._answered.wait_for(lambda: lookup.done, min(wait_s, lookup.deadline - self._clock()))
+        if not lookup.done:
+            if self._breaker.is_open:
+                self._refuse(lookup)
+            elif self._clock() >= lookup.deadline:
                 self._time_out(lookup)
         return lookup.found if lookup.done else None
+
+    def _refuse(self, lookup: Lookup) -> None:
+        self.counters.refused += 1
+        self._miss([lookup])
 
     def _count_down(self, lookup: Lookup) -> None:
         lookup.deadline = min(lookup.deadline, self._clock() + self._timeout_s)
@@ -152,7 +162,7 @@ class LookupService:
         self.counters.timed_out += 1
         self._faults.record("lookup timed out", f"no answer within {self._timeout_s:g} s (lookup_timeout_s): a miss")
         if self._heard_at <= lookup.deadline - self._timeout_s:
-            self._failure()
+            self._failure(silent=True)
         self._miss([lookup])
 
     def drop(self, lookup: Lookup) -> None:
@@ -163,7 +173,8 @@ class LookupService:
         with self._answered:
             for lookup in lookups:
                 if not lookup.done:
-                    lookup.found, lookup.done = 0, True
+                    lookup.found = 0
+                    lookup.end(self._clock())
             self._answered.notify_all()
 
     def _miss_of_the_dead(self, lookups: Sequence[Lookup]) -> None:
@@ -173,62 +184,42 @@ class LookupService:
     def close(self, timeout_s: float) -> None:
         """End the thread, then the client; bounded by `timeout_s` and by what vLLM grants (`shutdown_budget_s`)."""
         deadline = time.monotonic() + shutdown_budget_s(timeout_s)
+        self._thread.ask_to_stop()
         self._queue.put(None)
-        self._thread.join(max(0.0, deadline - time.monotonic()))
-        if self._thread.is_alive():
+        if not self._thread.join(max(0.0, deadline - time.monotonic())):
             self._faults.record("still asking", "the lookup thread is inside a store call at shutdown")
         self._client.close(max(0.1, deadline - time.monotonic()))
         self._faults.flush()
 
     # -- the lookups' thread ---------------------------------------------------
 
-    def _loop(self) -> None:
-        deaths = 0
-        while deaths <= RESTARTS:
-            try:
-                while self._take_up():
-                    self._serve()
-                    deaths = 0
-            except BaseException as error:  # noqa: BLE001 - whatever ends the thread, nobody may wait for it
-                deaths += 1
-                self._die(error, over=deaths > RESTARTS)
-            else:
-                return
+    def _take(self, _stopped: Callable[[], bool]) -> Parts | None:
+        """Wait until there is something to ask. None once the service is closed."""
+        while True:
+            while not self._open or not self._queue.empty():
+                lookup = self._queue.get()
+                if lookup is None:
+                    return None
+                self._open.append(lookup)
+            if parts := self._parts():
+                return parts
 
-    def _take_up(self) -> bool:
-        """Take up all that is queued, and wait for it if nothing else is open; False once the service is closed."""
-        while not self._open or not self._queue.empty():
-            lookup = self._queue.get()
-            if lookup is None:
-                return False
-            self._open.append(lookup)
-        return True
-
-    def _die(self, error: BaseException, *, over: bool) -> None:
-        """The thread starts again, or is dead from now on: then those that wait are answered, after it is marked so."""
-        self._dead = over
-        ends, then = "died", "it goes on; if this comes again, report it"
+    def _lost(self, _thread: WorkerThread[Parts], parts: Parts | None, error: BaseException, over: bool) -> None:
+        """The thread has died, and is no longer `alive`. Nobody may wait for it."""
+        ends, then = "died", "it starts again; if this comes again, report it"
         if over:
-            ends, then = (
-                "ended",
-                "it died too often: from now on every lookup is a miss, nothing is loaded; restart vLLM",
-            )
+            ends, then = "ended", "it died too often: from now on every lookup is a miss; restart vLLM"
         cause = f"{type(error).__name__}: {error!s:.300}"
         self._faults.record(f"lookup thread {ends}", f"{cause}; {then}", level=logging.ERROR, error=error)
         self._publish()
-        self._miss(self._asking)
-        if over:
-            while not self._queue.empty():
-                left = self._queue.get()
-                if left is not None:
-                    self._open.append(left)
-            self._miss_of_the_dead(self._open)
+        while not self._queue.empty():
+            if (left := self._queue.get()) is not None:
+                self._open.append(left)
+        self._miss_of_the_dead([*(lookup for lookup, _ in parts or ()), *self._open])
+        self._open.clear()
 
-    def _serve(self) -> None:
-        """One call to the store, for as many lookups as it has room for; those that need another go to the end."""
-        parts = self._parts()
-        if not parts:
-            return
+    def _serve(self, parts: Parts) -> None:
+        """One call to the store. Lookups that need another call go to the end."""
         begun = self._clock()
         answers = self._probe(parts)
         now = self._clock()
@@ -258,12 +249,12 @@ class LookupService:
             if min(self._exists(chunk, lease=True)) < 0:
                 return  # a dead master would hold each further call for seconds
 
-    def _parts(self) -> list[tuple[Lookup, Sequence[bytes]]]:
+    def _parts(self) -> Parts:
         """The next hashes of each lookup, `chunk_blocks` in all."""
         parts, room, burst = [], self._chunk_blocks, len(self._open) > BURST
         while room > 0 and self._open:
             lookup = self._open.popleft()
-            if lookup.done:
+            if lookup.done and (lookup.begun or not lookup.probes):  # only an answer can close the breaker
                 continue
             if burst and not lookup.begun:
                 hashes = lookup.next(1)  # starts no deadline, because a hit now waits for a second turn
@@ -273,7 +264,6 @@ class LookupService:
             lookup.begun = True
             parts.append((lookup, hashes))
             room -= len(hashes)
-        self._asking = [lookup for lookup, _ in parts]
         return parts
 
     def _note(self, lookup: Lookup, answer: Stretch) -> None:
@@ -284,13 +274,13 @@ class LookupService:
         self._meter.observe(metrics.LOOKUP_TIME, self._clock() - lookup.asked_at)
         if lookup.done:  # nobody waits for it any more
             return
-        lookup.done = True
+        lookup.end(self._clock())
         if answer.failed:
             self.counters.failed += 1
         else:
             self.counters.answered += 1
 
-    def _probe(self, parts: Sequence[tuple[Lookup, Sequence[bytes]]]) -> list[Stretch]:
+    def _probe(self, parts: Parts) -> list[Stretch]:
         """What the store has of each part, for every shard."""
         asked = [Stretch(lookup, hashes, self._keys.form, range(self._shards)) for lookup, hashes in parts]
         self._ask(asked)
@@ -319,8 +309,10 @@ class LookupService:
         self._faults.answers("exists", [a for a in answers if a not in (0, 1)])
         return answers
 
-    def _failure(self) -> None:
+    def _failure(self, *, silent: bool = False) -> None:
         with self._lock:
+            if silent:
+                self._breaker.lose_patience()
             self._faults.failed("lookup", self._breaker, self._clock())
         self._publish()
 

@@ -14,7 +14,7 @@ def note_tiers(client: StoreClient, space: KeySpace, answers: Sequence[Stretch],
     asked: list[tuple[str, bytes, Lookup]] = []
     for answer in answers:
         lookup = answer.lookup
-        if lookup.keeps or lookup.done:  # no load follows
+        if lookup.keeps or lookup.done or lookup.scanning:  # no load follows
             continue
         for alike in as_found(lookup, answer.names[: answer.leading], forms):
             asked += [(key, name, lookup) for key, name in zip(alike.keys(space), cycle(alike.names))]

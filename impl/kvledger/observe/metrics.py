@@ -144,6 +144,13 @@ QUARANTINED = _metric(
 CALL_TIME = _metric(Type.HISTOGRAM, "store_call_seconds", "Time of one call to the store", "rank", "operation")
 OBJECTS = _metric(Type.COUNTER, "objects_total", "Objects by what the store answered", "rank", "operation", "code")
 BYTES = _metric(Type.COUNTER, "bytes_total", "Bytes that the store took or gave", "rank", "operation")
+SHARED_BYTES = _metric(
+    Type.COUNTER,
+    "shared_memory_bytes_total",
+    "The part of the moved bytes that went through shared memory with the local store",
+    "rank",
+    "operation",
+)
 
 # -- both ---------------------------------------------------------------------------
 

@@ -1,7 +1,6 @@
 """The one observer of the scheduler side: feeds the recording, KV events and metrics. It decides nothing."""
 
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from kvledger.observe import metrics, readings
@@ -13,7 +12,6 @@ from kvledger.protocol import Abandoned, Copied, Emission, Job, Kind, Ledger, Re
 if TYPE_CHECKING:
     from vllm.v1.request import Request
 
-    from kvledger.lookup.service import LookupService
     from kvledger.observe.events import StoreEvents
     from kvledger.observe.savings import Savings
     from kvledger.observe.store_watch import StoreWatch
@@ -128,7 +126,7 @@ class Observer:
             self.events.reset(now)
         self._record("Reset", epoch=self._ledger.epoch, loading=sorted(loading))
 
-    def snapshot(self, lookups: "LookupService | None") -> dict[str, Any]:
+    def snapshot(self) -> dict[str, Any]:
         """Figures for the demo and tests; plain values."""
         ledger = self._ledger.snapshot()
         return {
@@ -144,15 +142,14 @@ class Observer:
             "hit_tokens": self._hit_tokens,
             "loads_accepted": self._loads,
             "faults": self.faults.counts(),
-            "lookups": asdict(lookups.counters) if lookups is not None else {},
         }
 
-    def telemetry(self, lookups: "LookupService | None", namespace: str, hits_declined: int, now: float) -> Figures:
+    def telemetry(self, of_lookups: Mapping[str, float], namespace: str, hits_declined: int, now: float) -> Figures:
         """The figures that have changed since the last call."""
         figures = readings.of_ledger(self._ledger.snapshot(), namespace, mute=self._ledger.mute)
         figures[metrics.HITS_DECLINED.series()] = hits_declined
         figures |= self._job_times.readings(now) | readings.of_threads(metrics.SCHEDULER, self.faults, {}, {})
-        news = self.meter.take(figures | (lookups.readings() if lookups is not None else {}))
+        news = self.meter.take({**figures, **of_lookups})
         if self.store is not None:
             news.update(self.store.readings)  # changed or not, because vLLM's log forgets them after each line
         return news

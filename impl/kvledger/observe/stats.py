@@ -14,6 +14,7 @@ TOLD: dict[str, tuple[Metric, str, int]] = {
     "missed_tokens": (metrics.LOOKUP_TOKENS, "miss", 1),
     "unanswered_tokens": (metrics.LOOKUP_TOKENS, "no_answer", 1),
     "loaded_MiB": (metrics.BYTES, "get", 1 << 20),
+    "shared_memory_MiB": (metrics.SHARED_BYTES, "get", 1 << 20),
     "saved_MiB": (metrics.BYTES, "put", 1 << 20),
     "faults": (metrics.FAULTS, "", 1),
     "from_own_cache": (metrics.HIT_TOKENS, metrics.OWN_CACHE, 1),

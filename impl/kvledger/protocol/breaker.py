@@ -42,6 +42,10 @@ class Breaker:
         self._closed_at = None
         return was_open
 
+    def lose_patience(self) -> None:
+        """The next failure opens the breaker, whatever the count is."""
+        self._failures = self._threshold
+
     def failure(self, now: float) -> float:
         """Something failed: count, and open (longer than before when the probe failed). The delay (s); 0 if closed."""
         self._failures += 1

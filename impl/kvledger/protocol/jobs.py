@@ -84,7 +84,11 @@ class Job(Struct, frozen=True, gc=False):
     forms: tuple[tuple[int, int], ...] = ()
     """Loads: the `keys.Form` in which the store has each block. Empty if all blocks have the form that this engine writes."""
     keep: bool = False
-    """Stores: the store is asked to evict other objects first. Nothing else depends on it."""
+    """Stores: the store is asked to evict other objects first. This and the next two fields are hints: no rule depends on them."""
+    home: bytes = b""
+    """Stores: jobs with equal values should go to the same memory owner, on every rank. Empty: any owner."""
+    beside: bytes = b""
+    """Stores: the name of an earlier block of this conversation. If the store has that block, its owner is better than `home`."""
 
     def __post_init__(self) -> None:
         if not self.block_ids or len(self.block_ids) != len(self.hashes):

@@ -204,9 +204,7 @@ class Ledger:
         self._admit(job, request_id, (), now)
         return job
 
-    def offer(
-        self, request_id: str, storable: int, limit: int, read: ReadBlocks, *, now: float, keep: bool = False
-    ) -> Emission:
+    def offer(self, request_id: str, storable: int, limit: int, read: ReadBlocks, *, now: float) -> Emission:
         """`EmitStore` if there is work. `storable` blocks of the request are complete, and it may store `limit` in all."""
         if not self.wants_store(request_id, storable, now):
             return Emission(self.is_through(request_id, limit))
@@ -216,7 +214,7 @@ class Ledger:
         if blocks is None:
             return Emission(through=True)
         table, names = blocks
-        job = self.emit_store(request_id, storable, table, names, now=now, keep=keep)
+        job = self.emit_store(request_id, storable, table, names, now=now)
         changed = tracker.frontier != frontier or tracker.retry.keys() != retry.keys()
         indices = () if job is None else self._open[job.job_id].indices
         return Emission(self.is_through(request_id, limit), changed, job, indices, table)
@@ -255,12 +253,10 @@ class Ledger:
         hashes: Sequence[bytes],
         *,
         now: float,
-        keep: bool = False,
     ) -> Job | None:
         """`EmitStore`: pin and issue what is complete, within the budget; None if nothing is to be issued now.
 
-        `block_ids` is the request's block table, `hashes` has one name per complete block; both are only read here. `keep`
-        is the job's.
+        `block_ids` is the request's block table, `hashes` has one name per complete block; both are only read here.
 
         Raises:
             ProtocolError: no current generation, or fewer blocks or hashes than `storable`.
@@ -280,7 +276,7 @@ class Ledger:
         chosen, blocks, names = self._selection.choose(tracker, storable, block_ids, hashes, now)
         if not chosen:
             return None
-        job = self._make_job(Kind.STORE, tracker, blocks, names, keep=keep)
+        job = self._make_job(Kind.STORE, tracker, blocks, names)
         self._pins.pin(job.job_id, job.block_ids)
         self._selection.storing.update(job.hashes)
         self._admit(job, request_id, chosen, now)
@@ -309,7 +305,6 @@ class Ledger:
         *,
         reply_to: str = "",
         forms: tuple[tuple[int, int], ...] = (),
-        keep: bool = False,
     ) -> Job:
         """The next job. Its id is spent only when it is admitted, so that a refusal changes nothing."""
         return Job(
@@ -321,7 +316,6 @@ class Ledger:
             epoch=self._epoch,
             reply_to=reply_to,
             forms=forms,
-            keep=keep,
         )
 
     def _admit(self, job: Job, request_id: str, indices: Sequence[int], now: float) -> None:

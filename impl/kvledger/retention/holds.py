@@ -32,10 +32,14 @@ class Holds:
         self.blocks: Counter[bytes] = Counter()
         """How many holds have each kept block."""
 
-    def add(self, hold: Hold) -> None:
-        """The oldest holds make room. A prefix that is too long loses its end, because a hit needs the beginning."""
-        if len(hold.names) > self._max_blocks:
-            hold.names = hold.names[: self._max_blocks]
+    def add(self, hold: Hold, taken: int = 0) -> None:
+        """The oldest holds make room. A prefix that is too long loses its end, because a hit needs the beginning.
+
+        `taken` blocks of the limit are kept in another way.
+        """
+        most = self._max_blocks - taken
+        if len(hold.names) > most:
+            hold.names = hold.names[:most]
             self._give_way()
         if not hold.names:
             return
@@ -44,7 +48,7 @@ class Holds:
         self._holds[hold] = None
         self._names += len(hold.names)
         self.blocks.update(hold.names)
-        self.shrink(self._max_blocks)
+        self.shrink(most)
 
     def _follow_earlier_turns(self, hold: Hold) -> None:
         earlier, names = [old for old in self._holds if old.lease_id == hold.lease_id], set(hold.names)

@@ -15,8 +15,6 @@ from kvledger.retention.leases import Leases
 
 RENEW_S = 3.0
 """A lease lasts 10 s by default, so two renewals in a row may fail."""
-MAX_OBJECTS = 1 << 18
-"""Limits the time of one renewal."""
 STARVED_S = 30.0
 """If the master answers but all saves fail for so long, the kept blocks of many engines may fill the store."""
 
@@ -31,18 +29,14 @@ class Keeper:
         *,
         shards: int,
         max_blocks: int,
+        give_way: Callable[[], None],
         faults: Faults,
         clock: Callable[[], float],
     ) -> None:
         self._client = client
         self._faults = faults
         self._clock = clock
-        max_blocks = min(max_blocks, MAX_OBJECTS // shards)
-        meaning = (
-            f"a prefix is not kept as asked: this engine keeps at most {max_blocks} blocks, and fewer if the store takes "
-            "no saves; ask for shorter times, or raise max_kept_bytes and the size of the store"
-        )
-        self._holds = Holds(max_blocks, partial(faults.record, "keep cut short", meaning))
+        self._holds = Holds(max_blocks, give_way)
         self._leases_of = partial(Leases, self._exists, keys, shards)
         self._leases = self._leases_of("")
         self._to_search: set[bytes] = set()
@@ -51,12 +45,17 @@ class Keeper:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._loop, name="kvledger-keep", daemon=True)
 
-    def hold(self, holds: Sequence[Hold], *, instead_of: Hold | None = None) -> None:
+    @property
+    def blocks(self) -> int:
+        """How many blocks are kept."""
+        return len(self._holds.blocks)
+
+    def hold(self, holds: Sequence[Hold], *, instead_of: Hold | None, soft_pins: int) -> None:
         with self._changed:
             if instead_of is not None:
                 self._holds.drop(instead_of)
             for hold in holds:
-                self._holds.add(hold)
+                self._holds.add(hold, soft_pins)
                 self._search(hold.names)
         if self._thread.ident is None:
             self._thread.start()

@@ -1,7 +1,8 @@
-"""Turns the option `keep` and vLLM's hints into holds. Runs in the scheduler's thread."""
+"""Turns the option `keep` and vLLM's hints into holds and soft pins, within one limit. Runs in the scheduler's thread."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kvledger.cache.groups import GroupPlan
@@ -10,14 +11,18 @@ from kvledger.identity.names import BlockNames
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.observe.faults import Faults
-from kvledger.protocol import Kind, Settled
+from kvledger.protocol import Job, Kind, Settled
 from kvledger.request_options import Options
 from kvledger.retention.hints import Hints, read_hints
 from kvledger.retention.holds import Hold
 from kvledger.retention.keeper import Keeper
+from kvledger.retention.soft_pins import SoftPins
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
+
+MAX_OBJECTS = 1 << 18
+"""Limits the time of one renewal."""
 
 
 @dataclass(kw_only=True)
@@ -36,13 +41,35 @@ class Retention:
 
     def __post_init__(self) -> None:
         self._running: dict[str, tuple[Hints, Hold]] = {}
+        self._soft_pins = SoftPins()
+        shards = self.plan.num_shards
+        self._max_blocks = min(
+            self.settings.kept_bytes // max(1, self.plan.shard_bytes * shards), MAX_OBJECTS // shards
+        )
+        meaning = (
+            f"a prefix is not kept as asked: this engine keeps at most {self._max_blocks} blocks, and fewer if the store "
+            "has no room; ask for shorter times, or raise max_kept_bytes and the size of the store"
+        )
+        self._give_way = partial(self.faults.record, "keep cut short", meaning)
         self._keeper: Keeper | None = None
         if self.client is not None:
-            shards = self.plan.num_shards
-            blocks = self.settings.kept_bytes // max(1, self.plan.shard_bytes * shards)
             self._keeper = Keeper(
-                self.client, self.keys, shards=shards, max_blocks=blocks, faults=self.faults, clock=self.clock
+                self.client,
+                self.keys,
+                shards=shards,
+                max_blocks=self._max_blocks,
+                give_way=self._give_way,
+                faults=self.faults,
+                clock=self.clock,
             )
+
+    def soft_pin(self, job: Job) -> bool:
+        """Whether the limit has room for soft pins on the blocks of this store job. If so, the blocks count from now on."""
+        room = self._max_blocks - (self._keeper.blocks if self._keeper is not None else 0)
+        if self._soft_pins.add(job.hashes, job.epoch, self.clock(), most=room):
+            return True
+        self._give_way()
+        return False
 
     def arrived(self, request: "Request") -> Sequence[bytes]:
         """Returns the blocks that the request keeps and that the store may lack."""
@@ -62,7 +89,8 @@ class Retention:
             return ()
         hold, earlier = Hold(self._prefix(request)), self._running.get(request.request_id)
         self._running[request.request_id] = hints, hold
-        self._keeper.hold([hold], instead_of=earlier[1] if earlier else None)
+        soft_pins = self._soft_pins.count(self.clock())
+        self._keeper.hold([hold], instead_of=earlier[1] if earlier else None, soft_pins=soft_pins)
         return self._keeper.without_lease(hold.names)
 
     def _cancel_retains(self, hints: Hints) -> None:
@@ -76,7 +104,7 @@ class Retention:
             hints, running = self._running.pop(request.request_id)
             names, now = self._prefix(request), self.clock()
             holds = [Hold(names, now + keep_s, lease_id) for lease_id, keep_s in hints.retain.items()]
-            self._keeper.hold(holds, instead_of=running)
+            self._keeper.hold(holds, instead_of=running, soft_pins=self._soft_pins.count(now))
 
     def _prefix(self, request: "Request") -> list[bytes]:
         """Names of all blocks that the request may store."""

@@ -1,10 +1,12 @@
 """What to store: offers the computed blocks of each request to the ledger, and pins the jobs that the ledger emits."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.identity.names import BlockNames
@@ -13,6 +15,7 @@ from kvledger.protocol import NO_BLOCK, Job, Ledger, Released, Settled
 from kvledger.request_options import Options
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
+from kvledger.scheduler.homes import Homes
 from kvledger.scheduler.origins import Origins
 
 if TYPE_CHECKING:
@@ -36,6 +39,8 @@ class Saves:
     observer: Observer
     prompts: bool
     decoded: bool
+    soft_pin: Callable[[Job], bool]
+    """See `Retention.soft_pin`."""
 
     def __post_init__(self) -> None:
         self.pending: dict[str, float | None] = {}
@@ -44,6 +49,7 @@ class Saves:
         A request that only waits for a retry has the retry's time. In a burst with a common prefix, nearly all requests wait.
         """
         self._origins = Origins(self.blocks.cached_as) if any(g.reads_ahead for g in self.plan.groups) else None
+        self._homes = Homes(self.plan)
         self._tails: list[Job] = []
         self._suspect: set[int] = set()
         self.discard: list[Job] = []
@@ -61,6 +67,7 @@ class Saves:
 
     def end(self, request_id: str) -> None:
         """The request has lost its blocks."""
+        self._homes.end(request_id)
         if self._origins is not None:
             self._origins.end(request_id)
 
@@ -97,14 +104,19 @@ class Saves:
         storable = self._storable(request, output.num_scheduled_tokens[request_id], most)
         read = partial(self._read, output, request, storable)
         limit = self.plan.hit(most)
-        emission = self.ledger.offer(request_id, storable, limit, read, now=now, keep=options.keep)
+        emission = self.ledger.offer(request_id, storable, limit, read, now=now)
         self.observer.emit_store(request, storable, emission)
         if not request.resumable:  # the prompt of a streaming-input session may grow
             if emission.through:
                 del self.pending[request_id]
             else:
                 self.pending[request_id] = self.ledger.idle_until(request_id, limit)
-        return emission.job
+        if emission.job is None:
+            return None
+        # With windows or states a request may compute blocks that the store has, up to the end of the shared prefix.
+        first = max(emission.indices[0], min(self.plan.hit(request.shared_prefix_boundary), limit - 1))
+        home, beside = self._homes.choose(request_id, self.names.of(request) or (), first)
+        return replace(emission.job, keep=options.keep and self.soft_pin(emission.job), home=home, beside=beside)
 
     def _storable(self, request: "Request", num_scheduled: int, most: int) -> int:
         """`Storable`: leading blocks, within `most` tokens, whose KV is right once this step has run.
@@ -149,7 +161,8 @@ class Saves:
         names = self.names.of_tail(request, tail[0])
         if names and (job := self.ledger.emit_tail(request.request_id, tail[1], names, now=now)):
             self.blocks.pin([job], whole=False)
-            self._tails.append(job)
+            home, beside = self._homes.of(request.request_id)
+            self._tails.append(replace(job, home=home, beside=beside))
 
     def take_tails(self) -> list[Job]:
         """`Tell` of the model `Tail`."""

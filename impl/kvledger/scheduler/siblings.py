@@ -37,7 +37,7 @@ class Siblings:
     def admitted(self, request: "Request", *, ours: bool) -> None:
         """Core has admitted the request; with `ours` the load, if there is one, is ours."""
         local = self._local.pop(request.request_id, None)
-        if local is not None and not ours:
+        if local is not None and not ours and self._plan.groups:  # an engine that only gives memory has no groups
             self._admitted.append((request, local))
 
     def ended(self, request_id: str) -> None:

@@ -7,6 +7,7 @@ Hook → action: `on_new_request`, `get_num_new_matched_tokens` → lookup; `upd
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from kvledger.cache.groups import GroupPlan
@@ -58,7 +59,7 @@ class SchedulerSide:
     ) -> None:
         self._settings = settings
         self._plan = plan
-        self._namespace = keys.namespace
+        self.keys = keys
         self._ledger = ledger
         self._lookups = lookups
         self._clock = clock
@@ -74,6 +75,16 @@ class SchedulerSide:
         self.epochs = Epochs(settings.training_run, ToldVersion(), self.observer.faults)
         self._admissions = Admissions()
         self._siblings = Siblings(plan)
+        self._retention = Retention(
+            settings=settings,
+            plan=plan,
+            keys=keys,
+            names=names,
+            options=options,
+            client=None if lookups is None else lookups.client,
+            faults=self.observer.faults,
+            clock=clock,
+        )
         self._saves = Saves(
             plan=plan,
             ledger=ledger,
@@ -84,16 +95,7 @@ class SchedulerSide:
             observer=self.observer,
             prompts=not decoded_only,
             decoded=settings.save_decode_cache,
-        )
-        self._retention = Retention(
-            settings=settings,
-            plan=plan,
-            keys=keys,
-            names=names,
-            options=options,
-            client=None if lookups is None else lookups.client,
-            faults=self.observer.faults,
-            clock=clock,
+            soft_pin=self._retention.soft_pin,
         )
         asked = None
         if lookups is not None:
@@ -197,7 +199,7 @@ class SchedulerSide:
         discard, self._saves.discard = tuple(self._saves.discard), []
         forward = bool(output.num_scheduled_tokens)
         return StepPlan(
-            namespace=self._namespace, jobs=tuple(jobs), cancelled=cancelled, discard=discard, forward=forward
+            namespace=self.keys.namespace, jobs=tuple(jobs), cancelled=cancelled, discard=discard, forward=forward
         )
 
     def _emit_loads(self, now: float) -> list[Job]:
@@ -319,14 +321,16 @@ class SchedulerSide:
 
     def snapshot(self) -> dict[str, Any]:
         never = sorted(kind.value for kind in self._never)
-        own = {"never": never, "loads_declined": self._hits.declined, "namespace": self._namespace}
-        return self.observer.snapshot(self._lookups) | own
+        own = {"never": never, "loads_declined": self._hits.declined, "namespace": self.keys.namespace}
+        lookups = asdict(self._lookups.counters) if self._lookups is not None else {}
+        return self.observer.snapshot() | own | {"lookups": lookups}
 
     def telemetry(self) -> Figures:
         """News for vLLM's stats; empty in most steps."""
         if not self.meter.is_due(busy=self._ledger.has_open_jobs() or len(self._admissions) > 0):
             return {}
-        return self.observer.telemetry(self._lookups, self._namespace, self._hits.declined, self._clock())
+        of_lookups = self._lookups.readings() if self._lookups is not None else {}
+        return self.observer.telemetry(of_lookups, self.keys.namespace, self._hits.declined, self._clock())
 
     def close(self) -> None:
         """End the lookup thread and its client, within a time limit."""

@@ -16,7 +16,7 @@ from kvledger.identity.names import BlockNames, group_names
 from kvledger.keys import Form
 from kvledger.lookup.hits import Hits
 from kvledger.lookup.pace import ENOUGH
-from kvledger.lookup.request_lookups import RequestLookups
+from kvledger.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
 from kvledger.observe import metrics
 from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Meter
@@ -25,7 +25,8 @@ from kvledger.request_options import Options
 from tests.support.ledgers import done, load, make_job, make_ledger, settle, store
 from tests.support.lookups import BOUND_S, HASHES, Store
 from tests.support.plans import full, make_plan, sliding
-from tests.unit.lookup.services import make_service
+from tests.support.processes import wait_until
+from tests.unit.lookup.services import OPEN_S, TIMEOUT_S, make_service
 
 BLOCK = 4
 TABLE = (11, 12, 13, 14, 15, 16)
@@ -62,6 +63,10 @@ class Engine:
 
     def accept(self, request: Request, tokens: int, table: tuple[int, ...] = TABLE) -> Any:
         return self.hits.accept(request, tokens, {request.request_id: table}.__getitem__)
+
+    def await_answers(self) -> None:
+        """The thread answers short lookups in their order."""
+        assert self.service.result(self.service.ask([], ""), BOUND_S) == 0
 
     def begin_load(self) -> None:
         assert self.match(self.a) == HIT
@@ -245,3 +250,62 @@ def test_each_loaded_block_of_format_1_is_counted_and_the_first_gives_a_warning(
     e.end_load(1, forms=(Form(1), Form(1)))
     assert e.meter.take({}) == {metrics.FORMAT_1_BLOCKS.series(): 3}
     assert ["read_format_1" in line for line in lines] == [True] * warnings
+
+
+def test_a_slow_recheck_is_asked_once_and_its_answer_counts_in_a_later_step(make):
+    e = make(lookup_wait_s=0.0)
+    settle(e.ledger, done(store(e.ledger, "other", 5, hashes=HASHES)))
+    e.store.answers[HASHES[2], 0] = 0
+    e.store.works.clear()
+    for _ in range(3):
+        assert e.match(e.a, 20) == NO_HIT
+        e.hits.new_step(e.now)
+    assert (e.service.counters.asked, e.forgotten) == (1, [])
+    e.store.works.set()
+    e.await_answers()
+    e.hits.new_step(e.now)
+    assert e.forgotten == [(HASHES[2:], 100.0, [HASHES[2]])]
+
+
+def test_a_lookup_times_out_even_if_the_timeout_is_longer_than_an_answer_is_valid(make):
+    e = make(lookup_wait_s=0.0)
+    e.store.works.clear()
+    for _ in range(int(TIMEOUT_S)):
+        assert e.match(e.a) == LATER
+        e.now += 1
+    assert (e.match(e.a), e.service.counters.asked) == (NO_HIT, 1)
+
+
+def test_an_answer_is_valid_from_its_arrival_on(make):
+    e = make(lookup_wait_s=0.0)
+    e.store.works.clear()
+    assert e.match(e.a) == LATER
+    e.now += 2 * ANSWER_VALID_S
+    e.store.works.set()
+    e.await_answers()
+    assert e.match(e.a) == HIT
+    e.store.works.clear()
+    e.now += ANSWER_VALID_S
+    assert e.match(e.a) == LATER
+
+
+@pytest.mark.parametrize("lookup_async", [True, False])
+def test_after_the_first_timeout_no_request_waits_for_a_frozen_store(make, lookup_async):
+    """Not the request that already waits, not a new request, and not the request whose lookup is a probe."""
+    e = make(lookup_wait_s=0.0, lookup_async=lookup_async)
+    e.store.works.clear()
+    e.hits.arrived(e.a)
+    e.hits.new_step(e.now)
+    assert e.store.entered.wait(BOUND_S)
+    e.now += TIMEOUT_S
+    e.hits.arrived(e.b)
+    e.hits.new_step(e.now)
+    assert (e.match(e.a), e.match(e.b)) == (NO_HIT, NO_HIT)
+    for name in "cde":
+        assert e.match(make_request(name)) == NO_HIT
+        e.now += OPEN_S
+    assert (e.service.counters.timed_out, e.service.counters.refused) == (1, 4)
+    e.store.works.set()
+    wait_until(lambda: "lookup breaker closed" in e.service.counters.breakers)
+    late = make_request("late")
+    wait_until(lambda: e.match(late) == HIT)

@@ -67,6 +67,17 @@ def test_the_longest_hit_that_is_usable_as_a_whole(groups, most, rounds_here):
         assert (lookup.missed is not None) >= (longest < ROUNDS)
 
 
+def test_a_long_document_without_windows_costs_a_few_calls_and_its_end_is_known():
+    plan, calls = make_plan(full(), sliding(window=7)), 0
+    names = list(group_names(plan, [i.to_bytes(4, "big") for i in range(2048)]))
+    stored = {*names[:4000:2], *names[:20]}
+    lookup, over = WholeLookup(names, "", 0.0, plan=plan, first=0), False
+    while not over:
+        asked, calls = lookup.next(512), calls + 1
+        over = lookup.hear(asked, [int(name in stored) for name in asked])
+    assert (lookup.found, lookup.reach, calls) == (20, 4000, 4 + 1 + 4 + 1)
+
+
 def test_a_store_that_fails_has_no_hit():
     plan = make_plan(full(), sliding())
     lookup = WholeLookup(list(group_names(plan, HASHES)), "", 0.0, plan=plan, first=0)

@@ -20,30 +20,20 @@ def asked():
     service.close(BOUND_S)
 
 
+def recheck(rechecks, names):
+    rechecks.ask(names, 5)
+    return rechecks.gone("")
+
+
 def test_only_what_is_believed_stored_is_asked_for_once_a_minute(asked):
     store, clock, rechecks = asked
-    assert rechecks.gone(HASHES) is None
-    assert rechecks.gone(HASHES) is None
+    assert [recheck(rechecks, names) for names in (HASHES, HASHES, HASHES[5:], [])] == [None] * 4
     assert store.chunks() == [HASHES[:4]]
-
     clock.now += EVERY_S
-
-    assert rechecks.gone(HASHES) is None
-    assert len(store.chunks()) == 2
+    assert (recheck(rechecks, HASHES), len(store.chunks())) == (None, 2)
 
 
-def test_the_first_block_that_is_gone_is_named(asked):
-    store, _, rechecks = asked
+def test_the_first_block_that_is_gone_is_named_with_the_rest_of_its_prompt(asked):
+    store, clock, rechecks = asked
     store.answers[HASHES[2], 0] = 0
-
-    gone = rechecks.gone(HASHES)
-
-    assert gone is not None
-    assert gone.missed == HASHES[2] == gone.hashes[gone.found]
-
-
-def test_nothing_is_asked_for_prompts_that_this_engine_has_not_stored(asked):
-    store, _, rechecks = asked
-    assert rechecks.gone(HASHES[4:]) is None
-    assert rechecks.gone([]) is None
-    assert store.chunks() == []
+    assert recheck(rechecks, HASHES) == (HASHES[2:], clock.now)

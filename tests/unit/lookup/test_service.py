@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from kvledger import background
 from kvledger.lookup.questions import Lookup
-from kvledger.lookup.service import RESTARTS
 from tests.support.lookups import BOUND_S, HASHES, KEYS, Store
+from tests.support.processes import wait_until
 from tests.unit.lookup.services import OPEN_S, TIMEOUT_S, make_service
 
 FAULTS = {"exception": "exists RuntimeError", "code": "exists RPC_FAIL", "timeout": "lookup timed out"}
@@ -55,7 +56,7 @@ def world() -> Iterator[World]:
     yield world
     world.store.works.set()
     world.service.close(BOUND_S)
-    assert not world.service._thread.is_alive()
+    assert not world.service.alive()
 
 
 class TestAnswers:
@@ -108,12 +109,12 @@ class TestFailures:
 
     @pytest.mark.parametrize("how", FAULTS)
     def test_in_a_row_open_the_breaker_and_lookups_are_misses_at_once_until_a_probe_works(self, world, how):
-        counters = world.service.counters
-        for _ in range(2):
+        counters, times = world.service.counters, 1 if how == "timeout" else 2
+        for _ in range(times):
             world.fail(how)
         assert counters.refused == 0
-        assert (counters.faults, counters.breakers) == ({FAULTS[how]: 2}, {"lookup breaker opened": 1})
-        assert (counters.failed, counters.timed_out) == ((0, 2) if how == "timeout" else (2, 0))
+        assert (counters.faults, counters.breakers) == ({FAULTS[how]: times}, {"lookup breaker opened": 1})
+        assert (counters.failed, counters.timed_out) == ((0, 1) if how == "timeout" else (2, 0))
         for later in (0.0, OPEN_S - 0.1):
             world.now += later
             assert world.service.result(world.service.ask(HASHES, ""), 0.0) == 0
@@ -174,6 +175,7 @@ class TestBounds:
         else:
             world.service.drop(unwanted)
         assert world.service.result(unwanted, 0.0) == 0
+        world.now += OPEN_S
         world.store.works.set()
         assert world.ask(HASHES[2:3])[1] == 1
         assert world.store.chunks() == [HASHES[:1], HASHES[2:3]]
@@ -205,14 +207,19 @@ class TestBounds:
         world.service.close(timeout_s)
         assert time.monotonic() - begun < BOUND_S / 2
         assert world.store.closed_in == pytest.approx(0.1)
-        assert world.service._thread.daemon, "it must not keep the process from ending"
+        assert world.service._thread._thread.daemon, "it must not keep the process from ending"
 
 
 class TestAThreadThatDies:
+    @pytest.fixture(autouse=True)
+    def no_pause(self, monkeypatch):
+        monkeypatch.setattr(background, "RESTART_PAUSE_S", 0.0)
+
     def test_answers_and_goes_on(self, world, caplog):
         world.store.error = SystemExit("out")
         assert world.ask()[1] == 0
         world.store.error = None
+        wait_until(world.service.alive)
         assert world.ask()[1] == 6
         assert world.service.counters.faults == {"lookup thread died": 1}
         assert "SystemExit: out" in caplog.text
@@ -220,18 +227,19 @@ class TestAThreadThatDies:
     def test_too_often_in_a_row_makes_waiting_and_later_lookups_misses_at_once(self, world, caplog):
         service, store = world.service, world.store
         store.error = SystemExit("out")
-        assert [world.ask()[1] for _ in range(RESTARTS)] == [0] * RESTARTS
+        for _ in range(background.RESTARTS):
+            assert world.ask()[1] == 0
+            wait_until(service.alive)
         store.works.clear()
         waiting = [service.ask(HASHES, "") for _ in range(3)]
         store.works.set()
         assert [service.result(lookup, BOUND_S / 2) for lookup in waiting] == [0, 0, 0]
-        service._thread.join(BOUND_S)
-        assert not service.alive()
+        assert service._thread.join(BOUND_S)
 
         assert [service.result(service.ask(HASHES, ""), 0.0) for _ in range(3)] == [0, 0, 0]
 
-        assert len(store.asked) == RESTARTS + 1
-        assert (service.counters.dead, service.counters.timed_out) == (2 + 3, 0)
+        assert len(store.asked) == background.RESTARTS + 1
+        assert (service.counters.dead, service.counters.timed_out) == (background.RESTARTS + 3 + 3, 0)
         assert service.counters.faults["lookup thread ended"] == 1
         assert sum("lookup thread ended" in line for line in caplog.messages) == 1
 

@@ -76,10 +76,8 @@ def test_an_offer_reads_the_blocks_only_if_there_is_work_and_says_what_came_of_i
     first = ledger.offer("r", 2, 3, read, now=0.0)
     assert first == Emission(False, True, ledger.view().led[1].job, range(2), BLOCKS)
     assert [ledger.offer("r", 2, limit, read, now=0.0) for limit in (2, 3)] == [Emission(True), Emission(False)]
-    assert ledger.offer("r", 3, 3, read, now=0.0, keep=True) == Emission(
-        True, True, ledger.view().led[2].job, range(2, 3), BLOCKS
-    )
-    assert (frontiers, [entry.job.keep for entry in ledger.view().led.values()]) == ([0, 2], [False, True])
+    assert ledger.offer("r", 3, 3, read, now=0.0) == Emission(True, True, ledger.view().led[2].job, range(2, 3), BLOCKS)
+    assert frontiers == [0, 2]
     assert ledger.offer("same", 1, 1, read, now=0.0) == Emission(False, changed=True, table=BLOCKS)
     assert ledger.offer("same", 1, 1, read, now=2.0) == Emission(False, changed=False, table=BLOCKS)
     ledger.apply_report(done(ledger.view().led[1].job), 2.0)
@@ -254,20 +252,6 @@ def test_blocks_that_are_forgotten_as_known_are_stored_again_and_nothing_else_ch
     ledger.take_released()
     settle(ledger, done(again))
     assert released(ledger) == BLOCKS[2::-1]
-
-
-@pytest.mark.parametrize("known_blocks", [0, 1])
-@pytest.mark.parametrize("keep", [False, True])
-def test_a_job_says_whether_its_objects_are_to_be_kept(keep, known_blocks):
-    """Whether its blocks are chosen all at once, or one by one because some are stored already."""
-    ledger = make_ledger("r", "s")
-    if known_blocks:
-        settle(ledger, done(store(ledger, "s", known_blocks)))
-    job = ledger.emit_store("r", 4, BLOCKS, HASHES, now=0.0, keep=keep)
-    assert job is not None
-    assert (job.keep, len(job.block_ids)) == (keep, 4 - known_blocks)
-    assert not store(ledger, "s", 4, **OTHER).keep
-    assert not load(ledger, "s").keep
 
 
 class TestEndOfAPrompt:
