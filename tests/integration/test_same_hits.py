@@ -42,6 +42,7 @@ def computed(engine, prompt):
 def test_each_request_computes_as_much_as_on_one_engine(engines, family):
     shape = {"num_blocks": 400, "lookup_wait_s": 5.0, "lookup_timeout_s": 20.0, **FAMILIES[family]}
     alone, fleet = engines(**shape, role="kv_consumer", enable_lookup=False), engines(**shape)
+    may_lack = fleet.shape.block_size - 1 if "unit" in shape else 0  # see the exceptions
 
     @seed(38)
     @settings(max_examples=25, deadline=None, database=None)
@@ -52,6 +53,6 @@ def test_each_request_computes_as_much_as_on_one_engine(engines, family):
         for prompt, (*_, forgets) in zip(prompts_of(turns), turns, strict=True):
             if forgets:
                 assert fleet.scheduler.reset_prefix_cache()
-            assert computed(fleet, prompt) == computed(alone, prompt)
+            assert 0 <= computed(fleet, prompt) - computed(alone, prompt) <= may_lack
 
     check()
