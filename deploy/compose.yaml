@@ -11,7 +11,14 @@ x-service: &service
 services:
   master:
     <<: *service
-    command: [mooncake_master, --rpc_port=50051, --metrics_port=9003, --enable_metric_reporting=false]
+    command:
+      - mooncake_master
+      - --rpc_port=50051
+      - --metrics_port=9003
+      - --enable_metric_reporting=false
+      - --eviction_high_watermark_ratio=0.85  # with Mooncake's default, the store refuses puts before it starts to evict
+    environment:
+      NVIDIA_VISIBLE_DEVICES: void  # where NVIDIA's runtime is the default, a CUDA image sees all GPUs
     healthcheck:
       test: [CMD, kvledger, probe, master, --port=50051]
       interval: 10s
@@ -22,6 +29,7 @@ services:
     environment:
       KVLEDGER_MASTER_SERVER_ADDRESS: master:50051
       KVLEDGER_GLOBAL_SEGMENT_SIZE: ${STORE_SIZE:-16GiB}
+      NVIDIA_VISIBLE_DEVICES: void
     depends_on:
       master: {condition: service_healthy}
     healthcheck:

@@ -1,7 +1,15 @@
 # docs/fleet.md explains the chart. Only `image` and `engines.model` are required.
 
-image: ""  # your build of the Dockerfile's target `serve`, with its tag
-imagePullSecrets: []  # names of Secrets
+# Your build of the Dockerfile's target `serve`: a name with its tag, or {registry, repository, tag, digest, pullPolicy}.
+# image: registry.example/kvledger-serve:1
+imagePullSecrets: []  # names of Secrets, or {name: …}
+enabled: true  # false: the release is empty, for use as a subchart
+
+restricted: false  # fit Pod Security's level `restricted`: run as user 1000, without capabilities, with the default seccomp profile
+networkPolicy:  # docs/security.md says who gets in
+  enabled: auto  # true, false, or auto: protect master and owners if the release has master and engines, without hostNetwork
+  clients: []  # more peers that may read and write KV, as in a NetworkPolicy's `from`
+  admins: []  # peers that may reach the master's port 9003 (metrics and administration), such as your Prometheus
 
 # Any setting of docs/settings.md, for engines and owners. `engines.settings` and `owners.settings` override these settings.
 settings: {}
@@ -18,10 +26,11 @@ monitoring:
   labels: {}  # the labels by which your Prometheus selects monitors and rules
 
 # `master`, `owners` and `engines` each accept these keys, too:
-#   image         another image than the image above
-#   annotations   of the pods
-#   env, volumes, volumeMounts, nodeSelector, tolerations, affinity, priorityClassName, runtimeClassName,
-#   serviceAccountName, securityContext (of the pod): as in Kubernetes
+#   image                                                another image than the image above
+#   labels, annotations (or podLabels, podAnnotations)   of the pods
+#   securityContext (or podSecurityContext)              fields of the pod and of its container
+#   env, envFrom, initContainers, volumes, volumeMounts, nodeSelector, tolerations, affinity, priorityClassName,
+#   runtimeClassName, serviceAccountName                 as in Kubernetes
 # `maxUnavailable` is the disruption budget: how many pods a drain may stop at the same time.
 
 master:

@@ -62,6 +62,28 @@ def started_with(spec: dict[str, Any]) -> tuple[list[str], dict[str, str]]:
     return [expanded(argument) for argument in spec["args"]], variables
 
 
+def admits(manifests: dict[str, Any], role: str, port: int, namespace: str, labels: dict[str, str]) -> bool:
+    """Whether the NetworkPolicy of a role lets a pod in, by the rules of Kubernetes."""
+
+    def opens(entry: dict[str, int]) -> bool:
+        return entry["port"] <= port <= entry.get("endPort", entry["port"])
+
+    def selects(peer: dict[str, Any]) -> bool:
+        wanted = peer["podSelector"]
+        return (
+            (namespace == "fleet" or peer.get("namespaceSelector") == {})
+            and wanted.get("matchLabels", {}).items() <= labels.items()
+            and all(labels.get(term["key"]) in term["values"] for term in wanted.get("matchExpressions", []))
+        )
+
+    policy = manifests.get(f"NetworkPolicy/kv-{role}")
+    return policy is None or any(
+        ("ports" not in rule or any(map(opens, rule["ports"])))
+        and ("from" not in rule or any(map(selects, rule["from"])))
+        for rule in policy["spec"]["ingress"]
+    )
+
+
 def compose(file: Path = DEPLOY / "compose.yaml", /, **variables: str) -> Any:
     """The services of a compose file."""
     return json.loads(output("docker-compose", "--file", file, "config", "--format=json", **variables))["services"]

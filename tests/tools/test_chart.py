@@ -5,6 +5,7 @@ import dataclasses
 import functools
 import json
 import math
+import re
 import shutil
 import zipfile
 from typing import Any
@@ -19,6 +20,7 @@ from tests.support.charts import (
     DEPLOY,
     MASTER,
     RefusedError,
+    admits,
     compose,
     container,
     output,
@@ -31,6 +33,7 @@ from tests.support.processes import python
 OLDEST, NEWEST = "1.27", "1.37"
 ROLES = ("master", "owners", "engines")
 GIB = 1 << 30
+WATERMARK = 0.85
 TEXTS = [
     "1.10",
     "no",
@@ -42,6 +45,8 @@ TEXTS = [
     "ü😀<&>",
 ]
 ZONE = {"matchExpressions": [{"key": "zone", "operator": "Exists"}]}
+NODES = {"ipBlock": {"cidr": "10.0.0.0/24"}}
+TOOLS = {"podSelector": {"matchLabels": {"app": "tools"}}}
 OF_POD = {
     "nodeSelector": {"gpu": "true"},
     "tolerations": [{"key": "gpu", "operator": "Exists"}],
@@ -55,6 +60,12 @@ OF_ROLE: dict[str, Any] = {
     **OF_POD,
     "image": "other:2",
     "annotations": {"a": "1"},
+    "podAnnotations": {"b": "1"},
+    "labels": {"a": "1"},
+    "podLabels": {"b": "1", "app.kubernetes.io/name": "would hide the pod from its selectors"},
+    "podSecurityContext": {"runAsUser": 5},
+    "envFrom": [{"secretRef": {"name": "tokens"}}],
+    "initContainers": [{"name": "download", "image": "other:2"}],
     "maxUnavailable": 0,
     "resources": {"requests": {"cpu": "500m", "memory": "99Gi"}},
     "env": [{"name": "HF_TOKEN", "valueFrom": {"secretKeyRef": {"name": "hf", "key": "token"}}}],
@@ -85,7 +96,14 @@ EVERYTHING: dict[str, Any] = {
     "engines.drainSeconds": 300,
     "engines.settings": {"save_decode_cache": True},
 }
-VALUES = {**EVERYTHING, "image": "mine:3", "master.address": "etcd://a:2379;b:2379"}
+EVERYTHING |= {"networkPolicy.enabled": True, "networkPolicy.clients": [NODES], "networkPolicy.admins": [TOOLS]}
+VALUES = {
+    **EVERYTHING,
+    "image": "mine:3",
+    "master.address": "etcd://a:2379;b:2379",
+    "enabled": False,
+    "restricted": True,
+}
 """Every value of the chart, each different from its default."""
 
 
@@ -161,7 +179,7 @@ def test_kubernetes_own_fields_arrive_unchanged(everything, role):
     spec, own = pod(everything, role), container(everything, role)
     assert {key: spec[key] for key in OF_POD} == OF_POD
     assert own["resources"]["requests"] == OF_ROLE["resources"]["requests"]
-    for key in ("env", "volumes", "volumeMounts"):
+    for key in ("env", "envFrom", "initContainers", "volumes", "volumeMounts"):
         assert (spec | own)[key][-1:] == OF_ROLE[key]
 
 
@@ -190,7 +208,7 @@ def test_rdma_is_for_engines_and_owners(everything):
     for role, gpus in (("engines", {"nvidia.com/gpu": 2}), ("owners", {})):
         assert settings(everything, role).protocol == "rdma"
         assert container(everything, role)["resources"]["limits"] == {"rdma/hca": 1, **gpus}
-        assert container(everything, role)["securityContext"]["capabilities"] == {"add": ["IPC_LOCK"]}
+        assert container(everything, role)["securityContext"]["capabilities"]["add"] == ["IPC_LOCK"]
     assert "limits" not in container(everything, "master")["resources"]
 
 
@@ -252,7 +270,16 @@ def test_text_stays_text(default, text):
         ("engines.model", "", "engines.model"),
         ("engines.replica", 2, "replica"),
         ("engines.replicas", -1, "replicas"),
-        ("engines.args", ["--seed", 1], "args"),
+        ("engines.args", ["--seed", True], "args"),
+        ("engines.args", ["--revision", 1.10], "quotes"),
+        ("engines.args", ["--api-key=$(KEY)"], "engines.env has no KEY"),
+        ("engines.args", ["--max-model-len", "$(LENGTH)"], "engines.env has no LENGTH"),
+        ("engines.args", ["--shutdown-timeout", "long"], "engines.drainSeconds"),
+        ("engines.resources", {"limits": {"memory": "12GB"}}, "12GB"),
+        ("owners.resources", {"limits": {"memory": "17G"}}, "owners.memoryGiB"),
+        ("image", {"tag": "1"}, "image.repository"),
+        ("image", {"repository": "a", "tag": 1.10}, "tag"),
+        ("networkPolicy.clients", [{"app": "a"}], "clients"),
         ("engines.args", ["--port", "1"], "engines.port"),
         ("master.args", ["--rpc_port=1"], "master.args"),
         ("master.replicas", 2, "replicas"),
@@ -266,6 +293,165 @@ def test_text_stays_text(default, text):
 def test_a_wrong_value_is_refused_by_its_name(name, value, named):
     with pytest.raises(RefusedError, match=named):
         render({name: value})
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        (["--api-key=$(KEY)", "--api-key", "$(KEY)"], ["--api-key=secret", "--api-key", "secret"]),
+        (['{"topic": "kv@$(KEY)@$(OTHER)$$"}'], ['{"topic": "kv@secret@$(OTHER)$$"}']),
+        (["$$(KEY)", ""], ["$(KEY)", ""]),
+        (
+            ["--max-model-len", 1048576, "--gpu-memory-utilization", 0.9],
+            ["--max-model-len", "1048576", "--gpu-memory-utilization", "0.9"],
+        ),
+    ],
+)
+def test_arguments_may_be_variables_and_numbers(written, meant):
+    manifests = render({"engines.env": [{"name": "KEY", "value": "secret"}], "engines.args": written})
+    validate(manifests)
+    assert started_with(container(manifests, "engines"))[0][5:] == meant
+
+
+def test_a_variable_may_come_from_a_whole_secret_unless_it_is_the_api_key():
+    values = {"engines.envFrom": OF_ROLE["envFrom"]}
+    assert container(render(values | {"engines.args": ["--seed=$(A)"]}), "engines")["args"][-1] == "--seed=$(A)"
+    with pytest.raises(RefusedError, match="has no A"):
+        render(values | {"engines.args": ["--api-key", "$(A)"]})
+
+
+def test_an_own_volume_replaces_the_shared_memory():
+    volumes, mounts = [{"name": "shm", "emptyDir": {}}], [{"name": "shm", "mountPath": "/dev/shm/"}]
+    manifests = render({"engines.volumes": volumes, "engines.volumeMounts": mounts})
+    assert (pod(manifests, "engines")["volumes"], container(manifests, "engines")["volumeMounts"]) == (volumes, mounts)
+
+
+@pytest.mark.parametrize(
+    ("role", "limits", "requests"),
+    [
+        ("engines", {"cpu": 4, "memory": "12Gi"}, {"cpu": 4, "memory": "12Gi"}),
+        ("engines", {"cpu": "6500m", "memory": "17G"}, {"cpu": 6, "memory": "17G"}),
+        ("master", {"cpu": 0.5, "memory": 4 * GIB}, {"cpu": 0.5, "memory": "2Gi"}),
+        ("owners", {"memory": "17Gi"}, {"cpu": 2, "memory": "17Gi"}),
+    ],
+)
+def test_no_request_exceeds_its_limit(role, limits, requests):
+    assert container(render({f"{role}.resources": {"limits": limits}}), role)["resources"]["requests"] == requests
+
+
+def test_requested_gpus_are_also_the_limit():
+    manifests = render({"engines.resources": {"requests": {"nvidia.com/gpu": 2}}})
+    assert container(manifests, "engines")["resources"]["limits"] == {"nvidia.com/gpu": 2}
+
+
+@pytest.mark.parametrize("arguments", [["--shutdown-timeout=300"], ["--seed=1", "--shutdown_timeout", 300, "-O1"]])
+def test_the_pod_waits_for_a_shutdown_timeout_in_the_arguments(arguments):
+    assert pod(render({"engines.args": arguments}), "engines")["terminationGracePeriodSeconds"] == 330
+
+
+def test_mooncakes_variables_override_the_charts_own_settings():
+    given = {"MOONCAKE_MASTER": "pool:1", "MOONCAKE_PROTOCOL": "efa", "MOONCAKE_GLOBAL_SEGMENT_SIZE": "1GiB"}
+    env = [{"name": name, "value": value} for name, value in given.items()]
+    found = settings(render({"owners.env": env, "rdma.enabled": True, "rdma.resources": {"a/b": 1}}), "owners")
+    assert (found.master_server_address, found.protocol, found.global_segment_size) == ("pool:1", "efa", GIB)
+
+
+def test_images_and_their_secrets_may_be_objects():
+    image = {"registry": "r.example", "repository": "kv", "tag": 20261225, "digest": "sha256:0", "pullPolicy": "Always"}
+    manifests = render({"image": image, "engines.image": {"tag": "2"}, "imagePullSecrets": ["a", {"name": "b"}]})
+    validate(manifests)
+    assert container(manifests, "master")["image"] == "r.example/kv:20261225@sha256:0"
+    assert [container(manifests, "engines")[key] for key in ("image", "imagePullPolicy")] == [
+        "r.example/kv:2",
+        "Always",
+    ]
+    assert pod(manifests, "owners")["imagePullSecrets"] == [{"name": "a"}, {"name": "b"}]
+
+
+def test_a_release_that_is_not_enabled_is_empty():
+    assert render(EVERYTHING | {"enabled": False}) == {}
+
+
+def test_only_engines_see_gpus(default):
+    hidden = [started_with(container(default, role))[1].get("NVIDIA_VISIBLE_DEVICES") for role in ROLES]
+    assert hidden == ["void", "void", None]
+
+
+def test_every_container_can_meet_pod_securitys_level_restricted():
+    more = {"rdma.enabled": True, "rdma.resources": {"a/b": 1}, "engines.initContainers": OF_ROLE["initContainers"]}
+    manifests = render({"restricted": True, "owners.securityContext": {"runAsUser": 7}, **more})
+    validate(manifests)
+    for role, user in zip(ROLES, (1000, 7, 1000), strict=True):
+        spec = pod(manifests, role)
+        assert spec["securityContext"] == {
+            "runAsNonRoot": True,
+            "runAsUser": user,
+            "seccompProfile": {"type": "RuntimeDefault"},
+        }
+        for one in spec["containers"] + spec.get("initContainers", []):
+            assert one["securityContext"] == {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+    with pytest.raises(RefusedError, match="hostNetwork"):
+        render({"restricted": True, "hostNetwork": True})
+
+
+def test_fields_of_a_containers_security_context_reach_the_container(default):
+    fields = {"capabilities": {"add": ["SYS_NICE"]}, "readOnlyRootFilesystem": True, "allowPrivilegeEscalation": True}
+    manifests = render({"engines.securityContext": {**fields, "fsGroup": 5}})
+    assert pod(manifests, "engines")["securityContext"] == {"fsGroup": 5}
+    assert container(manifests, "engines")["securityContext"] == fields
+    assert container(default, "engines")["securityContext"] == {"allowPrivilegeEscalation": False}, (
+        "root keeps its rights"
+    )
+
+
+PEERS = {
+    "engine": ("fleet", {"app.kubernetes.io/name": "kvledger", "app.kubernetes.io/component": "engines"}),
+    "owner": ("fleet", {"app.kubernetes.io/name": "kvledger", "app.kubernetes.io/component": "owners"}),
+    "far engine": ("other", {"app.kubernetes.io/name": "kvledger", "app.kubernetes.io/component": "engines"}),
+    "prometheus": ("other", {"app.kubernetes.io/name": "prometheus"}),
+    "tools": ("fleet", {"app": "tools"}),
+}
+STRICT = {"networkPolicy.enabled": True}
+
+
+@pytest.mark.parametrize(
+    ("values", "role", "port", "admitted"),
+    [
+        ({}, "master", 50051, {"engine", "owner", "far engine"}),
+        ({}, "owners", 15000, {"engine", "owner", "far engine"}),
+        ({}, "master", 9003, {"engine", "far engine"}),
+        ({"monitoring.podMonitors": True}, "master", 9003, {"engine", "far engine", "prometheus"}),
+        ({"engines.replicas": 0}, "master", 50051, set(PEERS)),
+        ({"hostNetwork": True}, "master", 50051, set(PEERS)),
+        ({"networkPolicy.enabled": False}, "master", 9003, set(PEERS)),
+        (STRICT, "engines", 8000, set(PEERS)),
+        (STRICT, "engines", 15000, {"engine", "owner"}),
+        (STRICT | {"networkPolicy.clients": [TOOLS]}, "master", 50051, {"engine", "owner", "tools"}),
+        (STRICT | {"networkPolicy.clients": [TOOLS]}, "master", 9003, {"engine"}),
+        (
+            STRICT | {"networkPolicy.admins": [TOOLS], "monitoring.podMonitors": True},
+            "master",
+            9003,
+            {"engine", "tools"},
+        ),
+    ],
+)
+def test_the_network_policy_admits_only_those_who_need_a_port(values, role, port, admitted):
+    manifests = render(values)
+    assert {name for name, peer in PEERS.items() if admits(manifests, role, port, *peer)} == admitted
+
+
+def test_every_master_that_is_shipped_or_documented_evicts_before_it_refuses(default):
+    flag = f"--eviction_high_watermark_ratio={WATERMARK}"
+    assert flag in container(default, "master")["args"]
+    assert flag in compose()["master"]["command"]
+    files = [DEPLOY / "mooncake-master.service", *(DEPLOY.parent / "docs").glob("*.md")]
+    lines = [line for file in files for line in file.read_text().replace("\\\n", "").splitlines()]
+    commands = [
+        line for line in lines if line.startswith(("    ", "ExecStart")) and re.search(r"mooncake_master( |$)", line)
+    ]
+    assert len(commands) > 3
+    assert [command for command in commands if flag not in command] == []
 
 
 def test_alerts_and_dashboard_are_those_of_the_project(everything):
@@ -299,7 +485,7 @@ def test_an_example_follows_the_arithmetic_of_its_page(file):
     validate(manifests)
     engines, owners = (manifests[f"Deployment/kv-{role}"]["spec"]["replicas"] for role in ("engines", "owners"))
     each = settings(manifests, "owners").global_segment_size // GIB
-    needed = math.ceil(engines * 200 * 4000 * (128 << 10) / 0.9 / GIB)
+    needed = math.ceil(engines * 200 * 4000 * (128 << 10) / WATERMARK / GIB)
     objects = owners * each * GIB // (2 << 20)
     master = int(container(manifests, "master")["resources"]["requests"]["memory"].removesuffix("Gi"))
     assert needed <= owners * each

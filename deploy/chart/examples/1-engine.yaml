@@ -8,4 +8,4 @@ engines:
         secretKeyRef: {name: huggingface, key: token}
 owners:
   replicas: 1
-  memoryGiB: 110
+  memoryGiB: 115

@@ -9,7 +9,7 @@ engines:
   maxUnavailable: 8  # one node with 8 GPUs
 owners:
   replicas: 16
-  memoryGiB: 440
+  memoryGiB: 460
 master:
   maxUnavailable: 0
   resources:

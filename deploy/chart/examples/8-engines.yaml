@@ -8,7 +8,7 @@ engines:
         secretKeyRef: {name: huggingface, key: token}
 owners:
   replicas: 4
-  memoryGiB: 220
+  memoryGiB: 230
   resources:
     requests: {cpu: 8}
 master:

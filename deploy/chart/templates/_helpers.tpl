@@ -17,6 +17,22 @@ metadata:
 {{ replace "$" "$$" . | quote }}
 {{- end }}
 
+{{/* Whether the release has this role. Takes `top` and `role`. */}}
+{{- define "kvledger.has" -}}
+{{- $values := .top.Values }}
+{{- $roles := dict "master" (not $values.master.address) "owners" $values.owners.replicas "engines" (or $values.engines.replicas $values.engines.model) }}
+{{- if and (ne (toString $values.enabled) "false") (get $roles .role) }}true{{ end }}
+{{- end }}
+
+{{/* A quantity of Kubernetes, such as 500m or 8Gi, as a plain number. */}}
+{{- define "kvledger.number" -}}
+{{- $text := kindIs "string" . | ternary . (toJson .) }}
+{{- $unit := regexFind "[A-Za-z]*$" $text }}
+{{- $scales := dict "" 1 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 }}
+{{- if not (hasKey $scales $unit) }}{{ fail (printf "resources has %q; use a unit of Kubernetes, as in 500m or 8Gi" $text) }}{{ end }}
+{{- mulf (trimSuffix $unit $text) (get $scales $unit) }}
+{{- end }}
+
 {{- define "kvledger.budget" -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -33,13 +49,19 @@ spec:
 {{- $values := .top.Values }}
 {{- $own := get $values .role }}
 {{- $master := $values.master.address | default (printf "%s-master.%s.svc:50051" .top.Release.Name .top.Release.Namespace) }}
-{{- $variables := dict "KVLEDGER_MASTER_SERVER_ADDRESS" $master }}
-{{- if $values.rdma.enabled }}{{ $_ := set $variables "KVLEDGER_PROTOCOL" "rdma" }}{{ end }}
-{{- range list .settings $values.settings $own.settings }}
+{{- $chart := merge (dict "master_server_address" $master) .settings }}
+{{- if $values.rdma.enabled }}{{ $_ := set $chart "protocol" "rdma" }}{{ end }}
+{{- $named := list }}
+{{- range $own.env }}{{ $named = append $named .name }}{{ end }}
+{{- /* kvledger's variables would win over Mooncake's. */}}
+{{- range $variable, $name := dict "MOONCAKE_MASTER" "master_server_address" "MOONCAKE_PROTOCOL" "protocol" "MOONCAKE_GLOBAL_SEGMENT_SIZE" "global_segment_size" }}
+  {{- if has $variable $named }}{{ $_ := unset $chart $name }}{{ end }}
+{{- end }}
+{{- $variables := dict }}
+{{- range list $chart $values.settings $own.settings }}
   {{- range $name, $value := . }}{{ $_ := set $variables (print "KVLEDGER_" (upper $name)) $value }}{{ end }}
 {{- end }}
-{{- $named := list }}
-{{- range $own.env }}{{ $_ := unset $variables .name }}{{ $named = append $named .name }}{{ end }}
+{{- range $named }}{{ $_ := unset $variables . }}{{ end }}
 {{- /* With IPVS a Service's address belongs to the node, so the route to the master would not give the node's own address. */}}
 {{- if and $values.hostNetwork (not (has "MOONCAKE_LOCAL_HOSTNAME" $named)) }}
 - {name: MOONCAKE_LOCAL_HOSTNAME, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
@@ -58,20 +80,18 @@ spec:
 {{- $values := .top.Values }}
 {{- $own := get $values .role }}
 {{- $transfers := ne .role "master" }}
-{{- $rdma := and $transfers $values.rdma.enabled }}
-{{- $resources := merge (deepCopy ($own.resources | default dict)) (.resources | default dict) }}
-{{- if $rdma }}
-  {{- if not $values.rdma.resources }}
-    {{- fail "rdma.resources is empty, so the pods would get no RDMA device; name the resource of your device plugin" }}
-  {{- end }}
-  {{- $resources = merge $resources (dict "limits" (deepCopy $values.rdma.resources)) }}
-{{- end -}}
+{{- $resources := include "kvledger.resources" . }}
+{{- $security := include "kvledger.security" . | fromJson }}
+{{- $needsShm := true }}
+{{- range $own.volumeMounts }}{{ if eq (clean (.mountPath | default "")) "/dev/shm" }}{{ $needsShm = false }}{{ end }}{{ end }}
+{{- $hidesGpus := and (ne .role "engines") (not (contains "nvidia.com/" $resources)) }}
+{{- range $own.env }}{{ if eq .name "NVIDIA_VISIBLE_DEVICES" }}{{ $hidesGpus = false }}{{ end }}{{ end -}}
 selector:
   matchLabels: {{ include "kvledger.labels" . }}
 template:
   metadata:
-    labels: {{ include "kvledger.labels" . }}
-    {{- with $own.annotations }}
+    labels: {{ merge (include "kvledger.labels" . | fromJson) ($own.podLabels | default dict) ($own.labels | default dict) | toJson }}
+    {{- with merge dict ($own.podAnnotations | default dict) ($own.annotations | default dict) }}
     annotations: {{ toJson . }}
     {{- end }}
   spec:
@@ -88,11 +108,14 @@ template:
     {{- with $values.imagePullSecrets }}
     imagePullSecrets:
       {{- range . }}
-      - name: {{ quote . }}
+      - {{ kindIs "string" . | ternary (dict "name" .) . | toJson }}
       {{- end }}
     {{- end }}
-    {{- range $key, $value := pick $own "nodeSelector" "tolerations" "affinity" "priorityClassName" "runtimeClassName" "serviceAccountName" "securityContext" }}
+    {{- range $key, $value := pick $own "nodeSelector" "tolerations" "affinity" "priorityClassName" "runtimeClassName" "serviceAccountName" }}
     {{ $key }}: {{ toJson $value }}
+    {{- end }}
+    {{- with $security.pod }}
+    securityContext: {{ toJson . }}
     {{- end }}
     {{- if eq .role "owners" }}
     {{- /* Owners on one node would share its network card. */}}
@@ -104,32 +127,43 @@ template:
           matchLabels: {{ include "kvledger.labels" . }}
     {{- end }}
     volumes:
+      {{- if $needsShm }}
       - {name: kvledger-shm, emptyDir: {medium: Memory}}
+      {{- end }}
       {{- range $own.volumes }}
       - {{ toJson . }}
       {{- end }}
+    {{- with $own.initContainers }}
+    initContainers:
+      {{- range . }}
+      - {{ merge (deepCopy .) ($values.restricted | default false | ternary (dict "securityContext" $security.container) dict) | toJson }}
+      {{- end }}
+    {{- end }}
     containers:
       - name: {{ trimSuffix "s" .role }}
-        image: {{ $own.image | default $values.image | required "image is empty; name your build of the Dockerfile's target serve" | quote }}
+        {{- include "kvledger.image" . | trim | nindent 8 }}
         args:
-          {{- range .args }}
-          - {{ include "kvledger.text" . }}
-          {{- end }}
-        {{- if or $transfers $own.env }}
+          {{- include "kvledger.args" . | trim | nindent 10 }}
+        {{- with $own.envFrom }}
+        envFrom: {{ toJson . }}
+        {{- end }}
+        {{- if or $transfers $hidesGpus $own.env }}
         env:
+          {{- if $hidesGpus }}
+          {{- /* Where NVIDIA's runtime is the default, a CUDA image that asks for no GPU sees all GPUs. */}}
+          - {name: NVIDIA_VISIBLE_DEVICES, value: void}
+          {{- end }}
           {{- if $transfers }}{{ include "kvledger.settings" . | trim | nindent 10 }}{{ end }}
           {{- range $own.env }}
           - {{ toJson . }}
           {{- end }}
         {{- end }}
-        resources: {{ toJson $resources }}
-        securityContext:
-          allowPrivilegeEscalation: false
-          {{- if $rdma }}
-          capabilities: {add: [IPC_LOCK]}
-          {{- end }}
+        resources: {{ $resources }}
+        securityContext: {{ toJson $security.container }}
         volumeMounts:
+          {{- if $needsShm }}
           - {name: kvledger-shm, mountPath: /dev/shm}
+          {{- end }}
           {{- range $own.volumeMounts }}
           - {{ toJson . }}
           {{- end }}

@@ -1,16 +1,26 @@
 {{- $own := .Values.engines }}
-{{- if or $own.replicas $own.model }}
-{{- range $own.args }}
+{{- $part := dict "top" . "role" "engines" }}
+{{- if include "kvledger.has" $part }}
+{{- $ownArgs := include "kvledger.ownArgs" $part | fromJsonArray }}
+{{- range $ownArgs }}
   {{- if regexMatch "^--port(=|$)" . }}
     {{- fail (printf "engines.args has %q, which the Service and the probes would not know; use engines.port" .) }}
   {{- end }}
 {{- end }}
+{{- $drainSeconds := $own.drainSeconds }}
+{{- range regexFindAll `(^|\n)--shutdown[-_]timeout[=\n].*` (join "\n" $ownArgs) -1 }}
+  {{- $seconds := regexFind `[=\n]\d+$` . | trimAll "=\n" }}
+  {{- if not $seconds }}{{ fail "engines.args has a --shutdown-timeout that is no number; use engines.drainSeconds" }}{{ end }}
+  {{- $drainSeconds = max $drainSeconds (atoi $seconds) }}
+{{- end }}
 {{- $model := required "engines.model is empty; name a model, or set engines.replicas to 0" $own.model }}
 {{- $port := int $own.port }}
 {{- $args := list "kvledger" "serve" $model (printf "--port=%d" $port) (printf "--shutdown-timeout=%d" (int $own.drainSeconds)) }}
-{{- $part := dict "top" . "role" "engines" "args" (concat $args ($own.args | default list)) "stopSeconds" (add $own.drainSeconds 30) }}
+{{- $part = dict "top" . "role" "engines" "args" (concat $args $ownArgs) "stopSeconds" (add $drainSeconds 30) }}
 {{- $_ := set $part "settings" (dict "mode" "standalone-store") }}
-{{- if $own.gpus }}{{ $_ := set $part "resources" (dict "limits" (dict "nvidia.com/gpu" $own.gpus)) }}{{ end }}
+{{- with get (($own.resources).requests | default dict) "nvidia.com/gpu" | default $own.gpus }}
+  {{- $_ := set $part "resources" (dict "limits" (dict "nvidia.com/gpu" .)) }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 {{ include "kvledger.metadata" $part }}

@@ -1,11 +1,15 @@
-{{- if not .Values.master.address }}
-{{- range .Values.master.args }}
+{{- $part := dict "top" . "role" "master" }}
+{{- if include "kvledger.has" $part }}
+{{- $ownArgs := include "kvledger.ownArgs" $part | fromJsonArray }}
+{{- range $ownArgs }}
   {{- if regexMatch "^--?((rpc|metrics)[_-])?port(=|$)" . }}
     {{- fail (printf "master.args has %q, but the Service and the probes need the default ports; remove the flag" .) }}
   {{- end }}
 {{- end }}
 {{- $args := list "mooncake_master" "--rpc_port=50051" "--metrics_port=9003" "--enable_metric_reporting=false" }}
-{{- $part := dict "top" . "role" "master" "args" (concat $args (.Values.master.args | default list)) "stopSeconds" 30 }}
+{{- /* With Mooncake's default, the store refuses puts before it starts to evict. */}}
+{{- $args = append $args "--eviction_high_watermark_ratio=0.85" }}
+{{- $part = dict "top" . "role" "master" "args" (concat $args $ownArgs) "stopSeconds" 30 }}
 apiVersion: apps/v1
 kind: Deployment
 {{ include "kvledger.metadata" $part }}

@@ -1,3 +1,4 @@
+{{- if ne (toString .Values.enabled) "false" }}
 {{- $own := .Values.monitoring }}
 {{- if $own.podMonitors }}
 {{- range list "engines" "master" }}
@@ -29,4 +30,5 @@ kind: ConfigMap
 {{ include "kvledger.metadata" (dict "top" . "role" "dashboard" "labels" (dict "grafana_dashboard" "1")) }}
 data:
   kvledger.json: {{ .Files.Get "files/grafana-dashboard.json" | quote }}
+{{- end }}
 {{- end }}

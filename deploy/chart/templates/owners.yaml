@@ -1,8 +1,15 @@
 {{- $own := .Values.owners }}
-{{- if $own.replicas }}
+{{- if include "kvledger.has" (dict "top" . "role" "owners") }}
 {{- range $name := list "global_segment_size" "mode" }}
   {{- if or (hasKey $.Values.settings $name) (hasKey $own.settings $name) }}
     {{- fail (printf "the setting %s would change the memory of the owners; use owners.memoryGiB, or engines.settings" $name) }}
+  {{- end }}
+{{- end }}
+{{- $sized := true }}
+{{- range $own.env }}{{ if hasSuffix "_GLOBAL_SEGMENT_SIZE" .name }}{{ $sized = false }}{{ end }}{{ end }}
+{{- with and $sized (($own.resources).limits).memory }}
+  {{- if le (include "kvledger.number" . | float64) (mulf $own.memoryGiB 0x1p30) }}
+    {{- fail (printf "owners.memoryGiB is %v, which does not fit owners.resources.limits.memory of %v; leave 2 GiB beside the store" $own.memoryGiB .) }}
   {{- end }}
 {{- end }}
 {{- $status := "/dev/shm/kvledger-owner" }}
