@@ -6,6 +6,7 @@ Needs: kvledger (`./dev setup`).
 """
 
 import enum
+import functools
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -32,10 +33,21 @@ def shown(default: object) -> str:
     return f"`{default:g}`" if isinstance(default, float) else f"`{default}`"
 
 
-def settings_table() -> str:
-    """Every setting with its default and its meaning, in the order of `kvledger.config`."""
-    rows = [f"| `{name}` | {shown(default)} | {meaning} |" for name, default, meaning in reference()]
-    return "\n".join(["| setting | default | meaning |", "| --- | --- | --- |", *rows]) + "\n"
+GROUPS = {
+    "common": "master_server_address global_segment_size mode protocol compression save_decode_cache cache_prefix",
+    "store": "metadata_server device_name device_name_per_gpu local_hostname tenant_id preferred_segment enable_offload "
+    "local_buffer_size master_http max_kept_bytes store_owners shared_memory embedded_linger_s embedded_dir",
+    "sharing": "enable_lookup weights_version training_run weights_digest trust_media_names integrity read_format_1 share_tp",
+}
+"""The settings in each table of docs/settings.md. The table "tuning" has all others."""
+
+
+def settings_table(group: str) -> str:
+    """The settings of one group, with default and meaning."""
+    rows = {name: f"| `{name}` | {shown(default)} | {meaning} |" for name, default, meaning in reference()}
+    grouped = " ".join(GROUPS.values()).split()
+    names = GROUPS[group].split() if group in GROUPS else [name for name in rows if name not in grouped]
+    return "\n".join(["| setting | default | meaning |", "| --- | --- | --- |", *map(rows.__getitem__, names)]) + "\n"
 
 
 def metrics_table() -> str:
@@ -61,7 +73,7 @@ def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
 
 
 PARTS: list[tuple[str, str, Callable[[], str]]] = [
-    ("settings.md", "settings", settings_table),
+    *(("settings.md", group, functools.partial(settings_table, group)) for group in (*GROUPS, "tuning")),
     ("metrics.md", "metrics", metrics_table),
     ("protocol.md", "RANK_LIFE", lambda: life_diagram(Life.QUEUED, RANK_LIFE)),
     ("protocol.md", "LOAD_LIFE", lambda: life_diagram(Load.NONE, LOAD_LIFE)),

@@ -120,8 +120,8 @@ class Settings:
     master_server_address: str | None = _setting(
         None,
         config_values.optional(config_values.master_addresses),
-        "the Mooncake master, as host:port, or as etcd://…, k8s://… or redis://… of a high-availability cluster; "
-        "`OLD to NEW`: write to the new store and also read from the old store; not set: an embedded store on this host",
+        "the master, as host:port, etcd://…, k8s://… or redis://…; `OLD to NEW` also reads an old store; not set: the local "
+        "store",
     )
     metadata_server: str = _setting(
         config_values.P2P_HANDSHAKE, config_values.metadata_server, "P2PHANDSHAKE, or a metadata server's address"
@@ -129,93 +129,87 @@ class Settings:
     protocol: str = _setting(
         "tcp",
         config_values.choice(*PROTOCOLS),
-        "transport between hosts: tcp, rdma, efa or another that the installed Mooncake was built with (the in-tree "
-        "connector's default is rdma)",
+        "tcp, rdma, efa, or another transport of the installed Mooncake (vLLM's connector defaults to rdma)",
     )
     device_name: str = _setting("", config_values.text, "RDMA devices, comma-separated; empty: found automatically")
     device_name_per_gpu: tuple[str, ...] | None = _setting(
         None,
         config_values.optional(config_values.device_names),
-        "instead of device_name: a list with the RDMA devices of each physical GPU of the host",
+        "instead of device_name: a JSON list with the devices of each physical GPU",
     )
     mode: Literal["embedded", "standalone-store"] = _setting(
         "embedded",
         config_values.choice("embedded", "standalone-store"),
-        "embedded: each rank gives global_segment_size to the store; standalone-store: others own the memory",
+        "with a master: embedded, each rank gives memory; standalone-store (or a global_segment_size of 0), only others do",
     )
     global_segment_size: int = _setting(
         4 * _GIB,
         config_values.size(at_least=0),
-        "bytes of host memory that each rank (or the embedded store) gives to the store",
+        "memory of the local store, or what each rank or `kvledger store` gives to a master",
     )
     local_buffer_size: int = _setting(
         512 * _MIB,
         config_values.size(),
-        "bytes of the buffer through which a rank reads objects on disk; allocated only if this or enable_offload is set",
+        "a rank's buffer for objects on disk; allocated only if this or enable_offload is set",
     )
     enable_offload: bool = _setting(
         False,
         config_values.flag,
-        "use Mooncake's SSD tier; set it for engines and memory owners; needs the master's --enable_offload",
+        "use Mooncake's SSD tier",
     )
     tenant_id: str = _setting(
         "default",
         config_values.tenant,
-        "Mooncake tenant; has an effect only where the master runs with --enable_multi_tenants",
+        "Mooncake's tenant, if the master has --enable_multi_tenants",
     )
     local_hostname: str | None = _setting(
         None,
         config_values.optional(config_values.hostname),
-        "this host as its peers reach it; not set: 127.0.0.1 if embedded, else found out",
+        "this host as its peers reach it; not set: found automatically",
     )
     # Behaviour: names of the in-tree connector's extra config.
     lookup_async: bool = _setting(
-        True, config_values.flag, "never wait for a lookup longer than lookup_wait_s (in-tree: false)"
+        True, config_values.flag, "false: the scheduler waits for each lookup, as in vLLM's connector"
     )
-    enable_lookup: bool = _setting(True, config_values.flag, "look for stored prefixes; false: this engine only saves")
+    enable_lookup: bool = _setting(True, config_values.flag, "false: this engine only saves")
     save_decode_cache: bool = _setting(
-        False, config_values.flag, "also save blocks that decoding fills, not only the prompt's"
+        False, config_values.flag, "also store answers; for chats and agents whose next turn may reach another engine"
     )
-    cache_prefix: str = _setting(
-        "", config_values.text, "put before every key, so that deployments share a master without mixing"
-    )
+    cache_prefix: str = _setting("", config_values.text, "separates deployments that share a master")
     preferred_segment: str | None = _setting(
-        None, config_values.optional(config_values.text), "name of the segment (host:port) that puts should prefer"
+        None, config_values.optional(config_values.text), "the segment (host:port) that puts prefer"
     )
     # kvledger's own.
     weights_version: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "added to the identity of the weights in every key; needed where neither files nor a commit identify them",
+        "names weights that neither files nor a commit identify",
     )
     training_run: str = _setting(
         "",
         config_values.text,
-        "name of the run that gives this engine new weights while it serves: its engines share again after a reset, by the "
-        "weight version that vLLM is told; empty: an engine that has reset stands alone",
+        "engines of one run share again after new weights",
     )
     weights_digest: Literal["sampled", "full"] = _setting(
         "sampled",
         config_values.choice("sampled", "full"),
-        "sampled: samples of each tensor above 256 MiB in all; full: every byte, once per state of the files",
+        "sampled: read samples of weights above 256 MiB; full: read every byte once",
     )
     trust_media_names: bool = _setting(
         False,
         config_values.flag,
-        "also share requests whose images, audio or video the caller has named (uuid); a name must never stand for two items",
+        "share media that the caller has named (uuid); a name must never mean two items",
     )
     integrity: Literal["on", "off", "crc32c"] = _setting(
         "on",
         config_values.choice("on", "off", "crc32c"),
-        "on: every object carries a checksum that starts with its key; off: nothing is checked, and engines that check do "
-        "not read these objects; crc32c: like on, in the namespace that earlier releases had with this value "
+        "on: objects carry a checksum; off: unchecked objects under separate keys; crc32c: like on, in an older namespace "
         "(needs kvledger[integrity])",
     )
     read_format_1: bool = _setting(
         True,
         config_values.flag,
-        "also load objects of format 1, which cannot be checked, and store them again with a checksum; with integrity off "
-        "they are always loaded",
+        "also load unchecked objects of format 1, and store them again; always true with integrity off",
     )
     compression: Literal["off", "zstd"] = _setting(
         "off",
@@ -225,86 +219,86 @@ class Settings:
     share_tp: Literal["auto", "on", "off"] = _setting(
         "auto",
         config_values.choice("auto", "on", "off"),
-        "share objects with engines of other tensor parallel sizes; auto: where model and layout allow it; on: refuse to start "
-        "where they do not",
+        "share with other tensor parallel sizes where possible; on: refuse to start otherwise",
     )
     transfer_mode: Literal["auto", "staged", "direct"] = _setting(
         "auto",
         config_values.choice("auto", "staged", "direct"),
-        "staged: copy KV through staging memory; direct: the store reads and writes KV blocks itself; auto: staged; "
-        "with another protocol than tcp, auto shares its objects with direct engines",
+        "staged: copy through host memory; direct: the store accesses KV blocks; auto: staged, but shares with direct engines "
+        "unless over tcp",
     )
     shared_memory: bool = _setting(
         True, config_values.flag, "read and write the local store through shared memory instead of TCP"
     )
     staging_bytes: int = _setting(
-        256 * _MIB, config_values.size(), "registered staging memory of each rank: half for stores, half for loads"
+        256 * _MIB, config_values.size(), "each rank's staging memory: half for saves, half for loads"
     )
     max_batch_bytes: int = _setting(64 * _MIB, config_values.size(), "most bytes in one call to the store")
     max_segments_in_flight: int = _setting(
         1536,
         config_values.count(at_least=1),
-        "limits the address ranges in a rank's calls to the store: a direct call has half of them, a staged call a third (over "
-        "tcp, Mooncake's queue holds about 2048)",
+        "most address ranges in a rank's calls to the store",
     )
     load_threads: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1, at_most=32)),
-        "threads of each rank that load at the same time (at most 32); not set: decided from the cores of the host",
+        "each rank's threads for loads (at most 32); not set: by the host's cores",
     )
     refused_retry_s: float = _setting(
         1.0,
         config_values.seconds(may_be_0=True),
-        "how long to retry an object while the store makes no space for it; 0: do not retry",
+        "how long to retry refused puts; raise it for a master that evicts slowly",
     )
     lookup_timeout_s: float = _setting(2.0, config_values.seconds(), "a lookup that takes longer is a miss")
     lookup_wait_s: float = _setting(
-        0.01, config_values.seconds(may_be_0=True), "longest time a lookup holds up the scheduler thread"
+        0.01,
+        config_values.seconds(may_be_0=True),
+        "longest wait of the scheduler for lookups; raise it to admit hits a step earlier",
     )
     lookup_chunk_blocks: int = _setting(
-        256, config_values.count(at_least=1), "blocks per question to the store; a lookup stops at the first miss"
+        256, config_values.count(at_least=1), "blocks in one question; raise it for a distant master"
     )
     breaker_failures: int = _setting(
-        3, config_values.count(at_least=1), "failures in a row after which the store is left alone"
+        3,
+        config_values.count(at_least=1),
+        "failures in a row before the store is left alone (one lookup timeout is enough); raise it for a lossy network",
     )
-    breaker_open_s: float = _setting(
-        5.0, config_values.seconds(), "how long the store is left alone before the next try; doubles"
-    )
+    breaker_open_s: float = _setting(5.0, config_values.seconds(), "how long the store is left alone at first")
     max_pinned_fraction: float = _setting(
-        0.5, config_values.number(above=0, at_most=1), "most blocks that saves may hold, as a fraction of the KV pool"
+        0.5, config_values.number(above=0, at_most=1), "the part of the KV cache that saves may hold"
     )
     max_pinned_blocks: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "an absolute limit instead of max_pinned_fraction; it is not raised to fit one request of full length",
+        "a strict limit instead of max_pinned_fraction",
     )
     stall_timeout_s: float = _setting(
         10.0,
         config_values.seconds(),
-        "after this long without a report vLLM no longer waits for saves to free blocks",
+        "longest wait for saves to free blocks; lower it to preempt sooner",
     )
     quarantine_s: float = _setting(
         120.0,
         config_values.seconds(),
-        "how long blocks stay held after a transfer that may still be moving bytes",
+        "how long memory stays reserved after a failed transfer; too short a time lets late bytes damage KV",
     )
     transfer_timeout_s: float = _setting(
         90.0,
         config_values.seconds(),
-        "a job whose store call has not returned is given up (Mooncake itself gives up at 60 s)",
+        "longest wait for a call to the store (Mooncake gives up at 60 s)",
     )
-    load_timeout_s: float = _setting(60.0, config_values.seconds(), "a load that waits longer is failed and recomputed")
-    max_store_attempts: int = _setting(3, config_values.count(at_least=1), "tries to save one block")
-    retry_backoff_s: float = _setting(
-        1.0, config_values.seconds(), "wait before a block that was not saved is tried again"
+    load_timeout_s: float = _setting(60.0, config_values.seconds(), "a load that takes longer is computed instead")
+    max_store_attempts: int = _setting(
+        3, config_values.count(at_least=1), "tries to save a block; raise it if saves often fail"
     )
+    retry_backoff_s: float = _setting(1.0, config_values.seconds(), "the pause between these tries")
     min_load_tokens: int = _setting(
-        0, config_values.count(at_least=0), "hits shorter than this are recomputed instead of loaded"
+        0, config_values.count(at_least=0), "shorter hits are computed; raise it if short loads do not pay"
     )
     decline_slow_loads: bool = _setting(
         True,
         config_values.flag,
-        "compute tokens instead of loading them where computing was faster lately; false: load every hit",
+        "compute where that was faster than loading; false: load every hit",
     )
     shared_load_wait_s: float = _setting(
         10.0,
@@ -314,46 +308,43 @@ class Settings:
     max_loads_in_flight: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "most requests that load at the same time; not set: no limit",
+        "most requests that load at once; set it if loads crowd the KV cache",
     )
     max_kept_bytes: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=0)),
-        "most bytes in the store that one engine protects for requests with a duration in `keep` or a retain hint; "
-        "not set: a quarter of global_segment_size, or 1 GiB in mode standalone-store",
+        "most bytes that one engine protects for `keep` and hints; not set: a quarter of global_segment_size, or 1 GiB with standalone- "
+        "store",
     )
     shutdown_timeout_s: float = _setting(
         10.0,
         config_values.seconds(),
-        "longest wait for transfers at shutdown; less if vLLM grants its workers less",
+        "longest wait for transfers at the end, if vLLM allows it",
     )
     embedded_linger_s: float = _setting(
         1800.0,  # a restart loads the weights before it asks for the store, which takes many minutes for a large model
         config_values.seconds(may_be_0=True),
-        "how long the embedded store outlives its last engine, so that a restarted engine finds it; the store keeps "
-        "global_segment_size of memory meanwhile, and `kvledger store stop` ends it at once",
+        "how long the local store outlives its last engine",
     )
     store_owners: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "memory owners (at most 32) that share global_segment_size in a store that kvledger starts (over TCP each has "
-        "one thread for transfers); not set: decided from the GPUs and cores of the host",
+        "memory owners (at most 32) of a store that kvledger starts; not set: by GPUs and cores",
     )
     embedded_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "folder of the embedded store's log; another folder is another store",
+        "folder of the local store's log; another folder is another store",
     )
     master_http: str = _setting(
         "auto",
         config_values.master_http,
-        "host:port of the master's metrics, which say how full the store is; auto: those of the embedded store, or port 9003 "
-        "of a master at port 50051 (Mooncake's defaults); off: do not read them",
+        "host:port of the master's metrics, or off; auto: the local store's, or 9003 beside port 50051",
     )
     trace_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "folder for a recording of the protocol's events (JSON lines); not set: none",
+        "folder for a recording of the protocol's events",
     )
     old_master_address: str | None = None
     """The first address of "OLD to NEW". `master_server_address` then holds only the second address."""
@@ -363,7 +354,7 @@ class Settings:
 
     @property
     def embedded_store(self) -> bool:
-        """Whether no master is configured, so that an embedded store on this host is used."""
+        """Whether no master is configured, so that the local store on this host is used."""
         return self.master_server_address is None
 
     @property
@@ -386,7 +377,7 @@ class Settings:
 
     @property
     def rank_segment_bytes(self) -> int:
-        """What one rank gives to the store: nothing when the embedded store or a standalone owner has the memory."""
+        """What one rank gives to the store: nothing when the local store or a standalone owner has the memory."""
         if self.embedded_store or self.mode == "standalone-store":
             return 0
         return self.global_segment_size
@@ -403,7 +394,7 @@ class Settings:
         return (self.global_segment_size // 4 or _GIB) if self.max_kept_bytes is None else self.max_kept_bytes
 
     def attached_to(self, master_address: str) -> "Settings":
-        """The settings of a process that uses the embedded store whose master is at `master_address`."""
+        """The settings of a process that uses the local store whose master is at `master_address`."""
         return dataclasses.replace(
             self,
             master_server_address=master_address,
@@ -411,7 +402,7 @@ class Settings:
             global_segment_size=0,
             max_kept_bytes=self.kept_bytes,
             local_hostname=self.local_hostname or "127.0.0.1",
-            sources={**self.sources, "master_server_address": "embedded store"},
+            sources={**self.sources, "master_server_address": "local store"},
         )
 
     def of_old_store(self) -> "Settings":

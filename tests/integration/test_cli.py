@@ -23,10 +23,10 @@ from kvledger.cli.doctor import kept
 from kvledger.cli.stored import by_namespace
 from kvledger.config import load_settings
 from kvledger.keys import KeySpace
+from kvledger.local_store.daemon import FIRST_LEASE_S
+from kvledger.local_store.embedded import list_keys, show_embedded
 from kvledger.mooncake import addresses
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.daemon import FIRST_LEASE_S
-from kvledger.mooncake.embedded import list_keys, show_embedded
 from kvledger.plugin import NAME
 from kvledger.protocol import Kind
 from tests.support.processes import python
@@ -62,7 +62,8 @@ def joined(store) -> dict[str, Any]:
 
 
 def test_the_doctor_is_content_with_a_store_that_works(kvledger, joined):
-    found = kvledger("doctor", "--settings", config=config(joined), KVLEDGER_STAGING_BYTES="128MiB")
+    found = kvledger("doctor", "--settings", config=config(joined), KVLEDGER_STAGING_BYTES="128MiB", PYTHONHASHSEED="0")
+    assert "PYTHONHASHSEED=0" in found.output
     assert found.exit_code == 0, found.output
     assert "wrong" not in found.output
     assert "keeps an object and gives it back" in found.output

@@ -9,10 +9,11 @@ from collections.abc import Iterator
 import pytest
 
 from kvledger.config import load_settings
-from kvledger.mooncake import daemon, selftest
+from kvledger.local_store import daemon
+from kvledger.local_store.embedded import list_keys
+from kvledger.local_store.ports import free_ports
+from kvledger.mooncake import selftest
 from kvledger.mooncake.client import MooncakeClient, master_answers
-from kvledger.mooncake.embedded import list_keys
-from kvledger.mooncake.ports import free_ports
 from kvledger.mooncake.selftest import self_test
 from tests.support.hosts import Host, two_hosts, why_not
 from tests.support.processes import wait_until

@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from kvledger.cli.app import app
-from kvledger.mooncake.embedded import running_embedded
+from kvledger.local_store.embedded import running_embedded
 
 MIB = 1 << 20
 Command = Callable[..., Result]

@@ -16,7 +16,7 @@ from typing import Any
 import requests
 
 from demo.children import end_session, start_session
-from kvledger.mooncake.ports import free_ports
+from kvledger.local_store.ports import free_ports
 from tests.support import charts
 from tests.support.processes import environment, wait_until
 

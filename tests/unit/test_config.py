@@ -434,7 +434,7 @@ def test_attached_to_an_embedded_store_a_rank_gives_no_memory() -> None:
     assert not attached.embedded_store
     assert attached.rank_segment_bytes == 0
     assert attached.local_hostname == "127.0.0.1"
-    assert "master_server_address = '127.0.0.1:5' (embedded store)" in attached.describe()
+    assert "master_server_address = '127.0.0.1:5' (local store)" in attached.describe()
 
 
 def test_what_was_given_is_one_line_and_what_has_no_effect_one_each(tmp_path: Path) -> None:

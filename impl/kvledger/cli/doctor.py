@@ -27,11 +27,12 @@ from typing import Any
 from kvledger import __version__
 from kvledger.config import EXTRA_CONFIG, Settings, load_settings
 from kvledger.errors import ConfigError, KvledgerError
+from kvledger.identity import hash_seed
 from kvledger.keys import KeySpace
+from kvledger.local_store.embedded import ensure_embedded
 from kvledger.memory import check_segment
 from kvledger.mooncake.addresses import own_address
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.embedded import ensure_embedded
 from kvledger.mooncake.installed import check_direct, check_protocol, import_store, installed_distribution
 from kvledger.mooncake.selftest import self_test
 from kvledger.mooncake.transport import PEERMEM_REMEDY, check_transport, lacks_peermem
@@ -106,6 +107,10 @@ def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str 
         yield _wrong(str(error))
         return
     yield Finding(True, "every setting can be used")
+    hashes = hash_seed.describe("sha256", environ)
+    yield Finding(
+        True, f"block hashes: {hashes}, unless vLLM gets another function; engines share only if this is equal"
+    )
     yield from host(settings, environ)  # before Mooncake is loaded: it reads then whether the master needs IPv6
     yield from mooncake(settings)
 
@@ -255,8 +260,11 @@ def _not_named(name: object, children: list[object]) -> str:
     return f"kv_connector = {name!r}: write {NAME!r}, or put both connectors under MultiConnector"
 
 
-def keeps_kvledger(engine_args: Any) -> Findings:
-    """Does an argument of vLLM put another connector in kvledger's place?"""
+def arguments_fit(engine_args: Any, environ: Mapping[str, str]) -> Findings:
+    """Does an argument of vLLM keep the engine from sharing, or put another connector in kvledger's place?"""
+    function = str(engine_args.prefix_caching_hash_algo)
+    if hash_seed.is_random(function, environ):
+        yield Finding(True, f"but block hashes use {hash_seed.describe(function, environ)}")
     if engine_args.kv_offloading_size is not None:
         yield _wrong(
             f"--kv-offloading-size = {engine_args.kv_offloading_size}: vLLM would replace kvledger with its own connector; "
@@ -360,7 +368,7 @@ def host(settings: Settings, environ: Mapping[str, str]) -> Findings:
 
 
 def _memory(settings: Settings) -> Findings:
-    """For a master's store. The embedded one checks its memory itself, and has it already if it runs."""
+    """For a master's store. The local store checks its memory itself, and has it already if it runs."""
     if not settings.embedded_store:
         try:
             check_segment(settings.rank_segment_bytes, source=settings.sources.get("global_segment_size"))

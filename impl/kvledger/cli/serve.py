@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 from kvledger.cli.doctor import (
     SERVER,
     Finding,
-    keeps_kvledger,
+    arguments_fit,
     kept,
     model_is_known,
     ours,
@@ -32,8 +32,8 @@ from kvledger.cli.doctor import (
     without_warnings,
 )
 from kvledger.errors import ConfigError, KvledgerError
+from kvledger.local_store.embedded import EmbeddedStore, inherit_lease
 from kvledger.memory import memory_available
-from kvledger.mooncake.embedded import EmbeddedStore, inherit_lease
 from kvledger.place import decided
 from kvledger.plugin import NAME
 
@@ -70,7 +70,7 @@ def _asks_for_help(arguments: list[str]) -> bool:
 
 
 def _prepared(config: dict[str, Any], environ: Mapping[str, str], model: str | None) -> EmbeddedStore | None:
-    """Check what needs no vLLM, and decide where this engine stores. A lease on the embedded store, if it is that one."""
+    """Check what needs no vLLM, and decide where this engine stores. A lease on the local store, if it is that one."""
     _refuse_if_wrong(without_vllm(config, environ, model))
     settings = settings_in(config, environ)
     lease = inherit_lease(settings) if settings.embedded_store else None
@@ -182,7 +182,7 @@ def _serve(arguments: list[str]) -> None:
         options = parser.parse_args(arguments)
     options.model = options.model_tag or options.model
     engine_args = AsyncEngineArgs.from_cli_args(options)
-    _refuse_if_wrong(keeps_kvledger(engine_args))
+    _refuse_if_wrong(arguments_fit(engine_args, os.environ), shown=True)
     _refuse_if_wrong(model_is_known(options.model, engine_args))
     arguments = [*arguments, *_needed_on_cpu(engine_args)]
     sys.argv = ["vllm", "serve", *arguments]

@@ -15,8 +15,8 @@ from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, t
 from kvledger.cli.probe import write_status
 from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError, StoreError
-from kvledger.mooncake.embedded import ensure_embedded, find_embedded, resize_embedded, show_embedded, used_bytes
-from kvledger.mooncake.owners import NO_GPUS, Host, Owners, standalone_owners
+from kvledger.local_store.embedded import ensure_embedded, find_embedded, resize_embedded, show_embedded, used_bytes
+from kvledger.local_store.owners import NO_GPUS, Host, Owners, standalone_owners
 
 LOOK_S = 1.0
 """Between two looks whether the store is still there."""
@@ -38,9 +38,9 @@ def run(
         Path | None, typer.Option(dir_okay=False, help="Write this file every second, for `kvledger probe owner`.")
     ] = None,
 ) -> None:
-    """Run a store until interrupted; or show, stop or resize the one of this host.
+    """Run a store until interrupted; or show, stop or resize the local store.
 
-    Without a master's address in the configuration it is this host's embedded store, which engines here find by
+    Without a master's address in the configuration it is the local store, which engines here find by
     themselves. With one, this process joins that master and gives the store global_segment_size bytes of its memory,
     which then outlives the engines; they run in mode standalone-store.
     """
@@ -61,11 +61,9 @@ def run(
                 console.print(f"{up}\nmemory owners: {owners or _UNKNOWN}", markup=False)
                 while signal.sigtimedwait(ends, LOOK_S) is None:
                     renew_status()
-                    # Mooncake's client finds a master again that comes back, but the embedded store never comes back.
+                    # Mooncake's client finds a master again that comes back, but the local store never comes back.
                     if settings.embedded_store and not joined():
-                        raise StoreError(
-                            "embedded store", None, "somebody has ended it; start it again if it is needed"
-                        )
+                        raise StoreError("local store", None, "somebody has ended it; start it again if it is needed")
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)  # what is started later could not be ended else
 
@@ -113,7 +111,7 @@ def _status(file: Path | None, joined: Callable[[], bool]) -> Iterator[Callable[
         file.unlink(missing_ok=True)
 
 
-# -- the embedded store of this host -------------------------------------------
+# -- the local store -------------------------------------------
 
 
 def _embedded(transfer_config: str) -> Settings:
@@ -122,7 +120,7 @@ def _embedded(transfer_config: str) -> Settings:
         raise ConfigError(
             "master_server_address",
             settings.master_server_address,
-            "kvledger has not started this store, and does not manage it; unset the address to reach this host's own store",
+            "kvledger has not started this store, and does not manage it; unset the address to reach the local store",
             settings.sources.get("master_server_address"),
         )
     return settings
@@ -138,7 +136,7 @@ def show(
     kv_transfer_config: TransferConfig = DEFAULT,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object, for programs.")] = False,
 ) -> None:
-    """Show the store that kvledger has started on this host. Exit code 1 if none runs."""
+    """Show the local store. Exit code 1 if none runs."""
     with told():
         found = show_embedded(_embedded(kv_transfer_config))
         if found is None and not as_json:
@@ -181,7 +179,7 @@ def _readable(size: int) -> str:
 
 @store.command()
 def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
-    """End the store of this host now, with all that is in it. An engine that still runs will start the next one."""
+    """End the local store now, with all that is in it. An engine that still runs will start the next one."""
     with told():
         lease = find_embedded(_embedded(kv_transfer_config))
         if lease is not None:
@@ -195,7 +193,7 @@ def resize(
     kv_transfer_config: TransferConfig = DEFAULT,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask before it is emptied.")] = False,
 ) -> None:
-    """Give the store of this host more memory, and it keeps everything; or less, and it begins empty."""
+    """Give the local store more memory, and it keeps everything; or less, and it begins empty."""
     with told():
         settings = _embedded(kv_transfer_config)
         wanted = load_settings({"global_segment_size": size}, {}).global_segment_size

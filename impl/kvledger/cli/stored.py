@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 from kvledger.errors import StoreError
 from kvledger.keys import FORMATS, parse_key
+from kvledger.local_store.embedded import HTTP_TIMEOUT_S
 from kvledger.mooncake.client import StoreClient
-from kvledger.mooncake.embedded import HTTP_TIMEOUT_S
 
 CLEAR_PAUSE_S = 1.0
 
