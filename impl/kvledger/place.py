@@ -11,6 +11,7 @@ import secrets
 import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from kvledger.config import EXTRA_CONFIG, MOONCAKE_VARIABLES, Settings, load_settings
@@ -36,9 +37,12 @@ class Place:
     @classmethod
     def here(cls) -> "Place":
         """This process's place. Containers of one host have a network each, or share the host's."""
-        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
-            boot = file.read().strip()
-        return cls(socket.gethostname(), f"{boot}-{os.stat('/proc/self/ns/net').st_ino}")
+        host = socket.gethostname()
+        try:
+            boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+            return cls(host, f"{boot}-{os.stat('/proc/self/ns/net').st_ino}")
+        except OSError:  # a sandbox may hide these files; a container's name then stands for its network
+            return cls(host, host)
 
 
 @dataclass(frozen=True, slots=True)

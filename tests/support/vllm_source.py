@@ -84,13 +84,9 @@ def _keys_in(function: ast.AST) -> Iterator[ast.expr]:
                 yield key
 
 
-def written_in_ranks(root: Path) -> set[tuple[str, str]]:
-    """The fields of vLLM's configuration that a rank's code assigns to, each with its file."""
+def written_in_ranks(root: Path) -> set[str]:
+    """The fields of vLLM's configuration that a rank's code assigns to."""
     sections = "cache|attention|parallel|model|load|lora|speculative|multimodal|device|vllm"
     assignment = re.compile(rf"\b(?:(?:draft_)?(?:{sections})_config|spec)\.(\w+) = ")
-    return {
-        (field, file)
-        for file, text in _sources(root).items()
-        if file.startswith(_IN_RANKS) and file != _BEFORE_THE_RANKS
-        for field in assignment.findall(text)
-    }
+    texts = (text for file, text in _sources(root).items() if file.startswith(_IN_RANKS) and file != _BEFORE_THE_RANKS)
+    return {field for text in texts for field in assignment.findall(text)}

@@ -84,6 +84,12 @@ def test_a_wrong_setting_is_refused_by_the_process_that_decides():
         decided({"cache_prefx": "blue"}, {})
 
 
+def test_a_sandbox_that_hides_the_boot_id_has_a_place(monkeypatch, tmp_path):
+    monkeypatch.setattr("kvledger.place.Path", lambda _: tmp_path / "hidden")
+    assert Place.here().network == Place.here().host
+    assert settings_here(decided({}, {}), {}).embedded_store
+
+
 HERE = Place("node1", "one")
 MASTER = Joined("10.0.0.5:50051", embedded=False, place=HERE)
 EMBEDDED = Joined("127.0.0.1:4711", embedded=True, place=HERE)

@@ -5,7 +5,6 @@ import runpy
 import pytest
 import vllm
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
-from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine.core import EngineCore
@@ -71,7 +70,7 @@ def test_a_changed_signature_is_refused(monkeypatch, owner, name, changed):
 
 @pytest.mark.parametrize(
     ("owner", "name"),
-    [(Executor, "add_lora"), (Scheduler, "add_request"), (MultiConnector, "get_required_kvcache_layout")],
+    [(Executor, "add_lora"), (Scheduler, "add_request"), (EngineCore, "collective_rpc")],
 )
 def test_a_release_that_no_longer_makes_a_call_which_kvledger_watches_is_refused(monkeypatch, owner, name):
     def goes_another_way(self, argument):

@@ -41,11 +41,16 @@ def model_facts(model: "ModelConfig", load: "LoadConfig", settings: Settings) ->
     """The facts of one model: the served one, or a draft.
 
     Raises:
-        ConfigError: weights or overrides that nothing identifies, and no `weights_version` that says it by hand.
+        ConfigError: weights or overrides that nothing identifies, and no `weights_version` that says it by hand; or a file
+            that cannot be read.
     """
+    try:
+        of_files = {"weights": _weights(model, load, settings), "config": config_facts(model, load)}
+    except OSError as error:
+        remedy = f"kvledger reads the model's files to identify it, and cannot ({error}); make the file readable, or move it away"
+        raise ConfigError("model", model.model, remedy) from error
     return {
-        "weights": _weights(model, load, settings),
-        "config": config_facts(model, load),
+        **of_files,
         "overrides": _overrides(model, settings),
         "architecture": model.architecture,
         "classes": model.model_class_overrides or {},

@@ -68,7 +68,7 @@ def _walk(folder: Path, *, skip_original: bool) -> list[Path]:
     found = []
     for root, folders, names in os.walk(folder):
         folders[:] = [f for f in folders if not f.startswith(".") and not (skip_original and f == "original")]
-        found += [Path(root, name) for name in names]
+        found += [path for name in names if (path := Path(root, name)).is_file()]  # no broken link, no pipe
     return sorted(found)
 
 

@@ -7,7 +7,6 @@ from typing import Any
 
 from kvledger.releases import check_vllm, unusable_vllm
 from kvledger.vllm_glue.compat import newer_names
-from kvledger.vllm_glue.reach import MULTI_CONNECTOR
 
 _CONNECTORS = "vllm.distributed.kv_transfer.kv_connector.v1"
 
@@ -60,7 +59,7 @@ NEEDED: Mapping[str, str] = {
     "vllm.v1.request:Request": """
         request_id block_hashes all_token_ids num_tokens num_prompt_tokens num_computed_tokens num_output_tokens num_preemptions
         max_tokens resumable kv_transfer_params lora_request mm_features prompt_embeds trace_headers __weakref__
-        kv_hints skip_reading_external_kv|skip_reading_prefix_cache""",
+        kv_hints shared_prefix_boundary skip_reading_external_kv|skip_reading_prefix_cache""",
 }
 """Names by module or class. `a|b`: either name. `f/2`: kvledger calls `f` with two arguments, `self` included."""
 
@@ -73,7 +72,6 @@ REACHED: Mapping[str, str] = {
         __init__>create_connector add_request>on_new_request reset_prefix_cache>kv_cache_manager""",
     "vllm.v1.executor.abstract:Executor": "collective_rpc/5 add_lora>collective_rpc remove_lora>collective_rpc",
     "vllm.v1.core.kv_cache_manager:KVCacheManager": "reset_prefix_cache>reset_prefix_cache",
-    f"{MULTI_CONNECTOR}:MultiConnector": "get_required_kvcache_layout>get_required_kvcache_layout",
     "vllm.config:VllmConfig": "instance_id __post_init__>requires_piecewise_for_cudagraph",
     "vllm.config:LoRAConfig": "max_cpu_loras",
     "vllm.lora.request:LoRARequest": "lora_int_id load_inplace",

@@ -8,8 +8,7 @@ import inspect
 import sys
 import traceback
 import weakref
-from collections.abc import Callable, Iterator
-from types import FrameType
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
@@ -18,24 +17,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-MULTI_CONNECTOR = "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector"
 
-
-# -- searches of the stack -------------------------------------------------
-
-
-def _callers() -> Iterator[FrameType]:
-    return (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
-
-
-def called_by_multi_connector() -> bool:
-    """Whether MultiConnector has called this class hook. A child gets a copy of the configuration that does not tell."""
-    return any(frame.f_globals.get("__name__") == MULTI_CONNECTOR for frame in _callers())
+# -- the stack -------------------------------------------------------------
 
 
 def engine_core() -> Any:
     """vLLM's EngineCore, which builds the scheduler's connector and calls its hooks. None if other code does that."""
-    selves = (frame.f_locals.get("self") for frame in _callers())
+    selves = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(inspect.currentframe()))
     return next((caller for caller in selves if hasattr(type(caller), "get_weight_version")), None)
 
 

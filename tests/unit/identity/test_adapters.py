@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from vllm.lora.request import LoRARequest
 
-from kvledger.cache.groups import GroupPlan
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.names import BlockNames
 from tests.support.plans import make_plan
@@ -19,9 +18,9 @@ HASHES = [bytes([i]) * 32 for i in range(8)]
 PLAN = make_plan()
 
 
-def names(adapters: Adapters, lora: LoRARequest | None, plan: GroupPlan = PLAN) -> Sequence[bytes] | None:
+def names(adapters: Adapters, lora: LoRARequest | None) -> Sequence[bytes] | None:
     request = SimpleNamespace(block_hashes=HASHES, lora_request=lora)
-    return BlockNames(plan, adapters).of(request)
+    return BlockNames(PLAN, adapters).of(request)
 
 
 def lora(folder: Path, name: str = "style", **fields: Any) -> LoRARequest:
@@ -62,20 +61,21 @@ def test_an_adapter_that_changes_under_a_running_engine_is_shared_no_more(tmp_pa
     assert names(adapters, None) is HASHES, "without an adapter the names are the block hashes"
 
 
-@pytest.mark.parametrize("is_here", [True, False], ids=["damaged", "only a name"])
-def test_an_adapter_that_cannot_be_read_is_not_shared_and_ends_no_request(is_here, tmp_path, caplog):
-    (make_adapter(tmp_path) / "adapter_config.json").write_text("{")
-    adapters, request = Adapters(), lora(tmp_path if is_here else Path("org/adapter"))
+def test_a_path_that_is_read_in_two_forms_is_shared_no_more(tmp_path):
+    adapters, folder = Adapters(), make_adapter(tmp_path)
+    assert names(adapters, lora(folder)) is not None
+    assert names(adapters, lora(folder, is_3d_lora_weight=True)) is None
+
+
+@pytest.mark.parametrize(
+    ("config", "path"), [("{", None), ("[]", None), ("{}", "org/adapter"), ("{}", "~no-such-user/adapter")]
+)
+def test_an_adapter_that_cannot_be_read_is_not_shared_and_ends_no_request(config, path, tmp_path, caplog):
+    (make_adapter(tmp_path) / "adapter_config.json").write_text(config)
+    adapters, request = Adapters(), lora(Path(path or tmp_path))
     assert [names(adapters, request) for _ in range(2)] == [None, None]
     assert len(caplog.records) == 1
 
 
-def test_names_are_sliced_and_counted_per_block(tmp_path: Path) -> None:
-    two = make_plan(hash_block_size=2)
-    folder = make_adapter(tmp_path / "a")
-    every, halves = names(Adapters(), lora(folder)), names(Adapters(), lora(folder), two)
-    assert every is not None
-    assert halves is not None
-    assert (len(every), len(halves)) == (8, 4)
-    assert every[2:4] == [every[2], every[3]]
-    assert list(halves) == list(every)[1::2]
+def test_the_salt_is_that_of_earlier_releases(tmp_path):
+    assert (Adapters().salt(lora(make_adapter(tmp_path))) or b"").hex().startswith("d2b869f8c17e219f")

@@ -1,135 +1,227 @@
-"""Block names, byte by byte: stored objects are found by them. Only the last test needs vLLM."""
+"""Block names of generated requests, with vLLM's own hashes. Each part of a request draws its own kind.
 
-from dataclasses import replace
+The spelling is tested, too: stored objects are found by these bytes.
+"""
+
+import functools
+import tempfile
+from dataclasses import dataclass, replace
 from hashlib import sha256
+from pathlib import Path
 from types import SimpleNamespace
 
-import pytest
+import torch
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from vllm import SamplingParams
 from vllm.lora.request import LoRARequest
+from vllm.utils import hashing
+from vllm.v1.core import kv_cache_utils
+from vllm.v1.request import Request
 
 from kvledger.identity.adapters import Adapters
+from kvledger.identity.changes import Changes
 from kvledger.identity.media import HEADER, Media
-from kvledger.identity.names import BlockNames, Salted, WithNextTokens, group_names
+from kvledger.identity.names import BlockNames
 from kvledger.keys import mark
-from kvledger.observe.faults import Faults
+from kvledger.mooncake.faults import Faults
 from tests.support.plans import full, make_plan
+from tests.unit.identity.engines import make_adapter
 
-HASHES = [bytes([number]) * 32 for number in range(4)]
-SLICES = [slice(None), slice(1, 3), slice(0, 4, 2), slice(2, 2), slice(1, 99)]
+STEP = 2
+"""Tokens of a hash."""
+seeded = settings(derandomize=True, database=None, max_examples=300)
 
 
-def make_request(tokens=18, hashed=None, **fields):
-    usual = dict.fromkeys(["lora_request", "prompt_embeds", "cache_salt"]) | {"mm_features": []}
-    return SimpleNamespace(
-        block_hashes=HASHES,
-        num_tokens=tokens,
-        all_token_ids=list(range(256, 256 + tokens)),
-        trace_headers=hashed and {HEADER: hashed},
-        **usual | fields,
+@dataclass(frozen=True)
+class Part:
+    """One position of a prompt."""
+
+    kind: str
+    """A "token", an "embedding", an image that the front end has "hashed", or an image that the caller has "named"."""
+    value: int
+    """The token, the embedding's value, or the image's content. Named images all have the name of image 1."""
+
+
+@dataclass(frozen=True)
+class Asked:
+    parts: tuple[Part, ...]
+    adapter: int = 0
+    salt: str | None = None
+    delta: int | None = None
+
+    def has(self, *kinds):
+        return any(part.kind in kinds for part in self.parts)
+
+    @property
+    def shift(self):
+        return 0 if self.has("hashed", "named") else self.delta or 0
+
+    def kv(self, tokens):
+        """All that the KV of so many tokens depends on."""
+        parts = tuple(replace(p, kind="hashed") if p.kind == "named" else p for p in self.parts[:tokens])
+        return parts, self.adapter, self.salt, self.shift
+
+
+@functools.cache
+def adapter_folders():
+    folder = tempfile.TemporaryDirectory()
+    return [None, *(make_adapter(Path(folder.name, str(n)), scale=n) for n in (1, 2))], folder
+
+
+def request_of(asked):
+    kv_cache_utils.init_none_hash(hashing.sha256)
+    parts, mixed, folder = asked.parts, asked.has("embedding"), adapter_folders()[0][asked.adapter]
+    images = [(at, part) for at, part in enumerate(parts) if part.kind in ("hashed", "named")]
+    names = [f"image {1 if part.kind == 'named' else part.value}" for _, part in images]
+    return Request(
+        str(id(asked)),
+        [part.value if part.kind == "token" else 7 for part in parts],
+        SamplingParams(extra_args={"kv_transfer_params": {"mrope_position_delta": asked.delta}}),
+        None,
+        prompt_embeds=torch.tensor([[p.value * (p.kind == "embedding"), 0.0] for p in parts]) if mixed else None,
+        prompt_is_token_ids=[part.kind != "embedding" for part in parts] if mixed else None,
+        mm_features=[
+            SimpleNamespace(identifier=n, mm_hash=n, modality="image", mm_position=SimpleNamespace(offset=at, length=1))
+            for n, (at, _) in zip(names, images, strict=True)
+        ],
+        lora_request=folder and LoRARequest("style", asked.adapter, str(folder)),
+        cache_salt=asked.salt,
+        trace_headers={HEADER: "".join(str(int(part.kind == "hashed")) for _, part in images)},
+        block_hasher=kv_cache_utils.get_request_block_hasher(STEP, hashing.sha256),
     )
 
 
-def image(name, offset=0, adapter=""):
-    place = SimpleNamespace(offset=offset, length=1)
-    return SimpleNamespace(identifier=adapter + name, mm_hash=name, modality="image", mm_position=place)
+class Engine:
+    """What a scheduler does to name blocks."""
+
+    def __init__(self, plan, *, trusts_names=False):
+        self.adapters, faults = Adapters(), Faults("test")
+        self.names = BlockNames(plan, self.adapters, None if trusts_names else Media(faults))
+        self._changes = Changes(self.adapters, lambda: None, faults)
+
+    def add(self, asked):
+        request = request_of(asked)
+        self._changes.arrived(request)
+        self.names.note(request)
+        return request
 
 
-def make_names(plan=None, faults=None):
-    return BlockNames(plan or make_plan(), Adapters(), Media(faults or Faults("test")))
+def places(plan, request):
+    """For each position in the list of names: its group, and the tokens up to the block's end."""
+    tokens = min(request.num_tokens - plan.ahead, len(request.block_hashes) * STEP)
+    found = [plan.order.place(position) for position in range(plan.count(max(0, tokens) // STEP * STEP))]
+    return [(plan.groups[group], (block + 1) * plan.groups[group].block_size) for group, block in found]
 
 
-def tokens_at(*positions):
-    return b"".join(bytes([position, 1, 0, 0]) for position in positions)
-
-
-def assert_like_list(names, expected):
-    assert len(names) == len(expected)
-    assert [names[index] for index in range(len(expected))] == expected
-    assert [list(names[part]) for part in SLICES] == [expected[part] for part in SLICES]
-
-
-def test_a_usual_name_is_the_hash_of_vllm():
-    assert make_names().of(make_request()) == HASHES
-    assert make_names().of(make_request()) == HASHES
-
-
-def test_a_salt_is_hashed_before_each_hash():
-    assert_like_list(Salted(HASHES, b"salt"), [sha256(b"salt" + h).digest() for h in HASHES])
-
-
-def test_an_adapter_salts_blocks_and_tails(tmp_path):
-    (tmp_path / "adapter_config.json").write_text("{}")
-    lora = LoRARequest("style", 1, str(tmp_path))
-    salted, request = Salted(HASHES, Adapters().salt(lora) or b""), make_request(lora_request=lora)
-    assert list(make_names().of(request)) == list(salted)
-    assert make_names().of_tail(request, 8) == [salted[1] + mark(0)]
-
-
-def test_an_adapter_without_files_has_no_names(tmp_path):
-    request = make_request(lora_request=LoRARequest("style", 1, str(tmp_path)))
-    assert (make_names().of(request), make_names().of_tail(request, 8)) == (None, ())
-
-
-@pytest.mark.parametrize(("tokens", "blocks"), [(1, 0), (5, 0), (6, 1), (17, 3), (18, 4), (30, 4)])
-def test_a_name_has_the_tokens_that_a_draft_model_reads(tokens, blocks):
-    expected = [HASHES[i] + tokens_at(4 * i + 4, 4 * i + 5) for i in range(blocks)]
-    assert_like_list(WithNextTokens(HASHES, make_request(tokens), 4, 2), expected)
-
-
-def test_only_the_groups_of_a_draft_model_have_the_next_tokens():
-    plan = replace(make_plan(full(0), replace(full(2), reads_ahead=True)), ahead=1)
-    pairs = [(HASHES[i] + mark(0), HASHES[i] + tokens_at(4 * i + 4) + mark(2)) for i in range(3)]
-    assert list(make_names(plan).of(make_request(16))) == [name for pair in pairs for name in pair]
-    assert list(group_names(plan, HASHES[:1])) == [HASHES[0] + mark(0), HASHES[0] + mark(2)]
-
-
-def test_a_single_group_of_a_draft_model_has_the_next_tokens():
-    names = make_names(replace(make_plan(replace(full(), reads_ahead=True)), ahead=1))
-    assert names.of(make_request())[0] == HASHES[0] + tokens_at(4)
-    assert names.of(make_request(mm_features=[image("chosen")])) is None
-
-
-def test_a_block_of_several_hashes_has_its_last_hash():
-    names = make_names(make_plan(full(block_size=8), hash_block_size=4)).of(make_request())
-    assert (list(names), list(names[:1]), list(names[1:])) == (HASHES[1::2], [HASHES[1]], [HASHES[3]])
-
-
-def test_a_tail_has_the_hash_of_its_end_in_each_group():
-    plan = make_plan(full(0, 8), full(2, 8), hash_block_size=4)
-    assert make_names(plan).of_tail(make_request(), 12) == [HASHES[2] + mark(0), HASHES[2] + mark(2)]
-
-
-@pytest.mark.parametrize(("hashed", "chosen"), [("11", 0), ("10", 1), ("01", 1), ("1", 1), (None, 2)])
-def test_a_request_has_names_only_if_all_its_media_were_hashed(hashed, chosen):
-    faults, request = Faults("test"), make_request(hashed=hashed, mm_features=[image("a"), image("b")])
-    names = make_names(faults=faults)
-    assert names.of(request) == (None if chosen else HASHES)
-    assert names.of_tail(request, 4) == (() if chosen else [HASHES[0] + mark(0)])
-    assert sum(faults.counts().values()) == chosen
-
-
-@pytest.mark.parametrize("chosen", [image("a"), image("style:a"), image("a", adapter="other:")])
-def test_a_hash_that_was_used_as_a_name_is_shared_no_more(chosen):
-    names, honest = make_names(), make_request(hashed="1", mm_features=[image("a", adapter="style:")])
-    assert names.of(honest) == HASHES
-    names.note(make_request(mm_features=[chosen]))
-    assert names.of(honest) is None
-    assert names.of(make_request(hashed="1", mm_features=[image("b")])) == HASHES
-
-
-def test_trusted_names_keep_the_hashes_of_vllm():
-    names, request = BlockNames(make_plan(), Adapters()), make_request(mm_features=[image("a")])
-    names.note(request)
-    assert names.of(request) == HASHES
-
-
-@pytest.mark.parametrize(
-    ("fields", "key"),
-    [
-        ({"mm_features": [image("a", 5), image("b", 6)]}, ("mm", "a", 1)),
-        ({"prompt_embeds": (), "_prompt_embeds_per_block_hashes": {(4, 6): b"e"}}, ("prompt_embeds", b"e")),
-    ],
+PARTS = st.builds(
+    Part, st.sampled_from(["token"] * 5 + ["embedding", "embedding", "hashed", "hashed", "named"]), st.integers(0, 1)
 )
-def test_next_tokens_include_their_media_and_embeddings(fields, key):
-    name = WithNextTokens(HASHES, make_request(**fields), 4, 2)[0]
-    assert name == HASHES[0] + tokens_at(4, 5) + sha256(repr((key,)).encode()).digest()[:8]
+REST = {
+    "adapter": st.integers(0, 2),
+    "salt": st.sampled_from([None, "a", "b"]),
+    "delta": st.sampled_from([None, 0, 0, -3, 2]),
+}
+ASKED = st.builds(Asked, st.lists(PARTS, min_size=1, max_size=10).map(tuple), **REST)
+
+
+@st.composite
+def similar_requests(draw):
+    """Each differs from the one before it in one thing, so that they have names in common."""
+    found = [draw(ASKED)]
+    for _ in range(draw(st.integers(1, 3))):
+        parts, at = found[-1].parts, draw(st.integers(0, len(found[-1].parts)))
+        changes = REST | {"parts": PARTS.map(lambda new, old=parts, at=at: (*old[:at], new, *old[at + 1 :]))}
+        name = draw(st.sampled_from(["parts", "parts", "parts", *REST]))
+        found.append(replace(found[-1], **{name: draw(changes[name])}))
+    return found
+
+
+@st.composite
+def plans(draw):
+    indices = sorted(draw(st.sets(st.integers(0, 3), min_size=1, max_size=3)))
+    ahead = draw(st.integers(0, 2))
+    drafts = draw(st.sets(st.sampled_from(indices), min_size=1)) if ahead else ()
+    groups = [replace(full(i, draw(st.sampled_from([STEP, 2 * STEP]))), reads_ahead=i in drafts) for i in indices]
+    return replace(make_plan(*groups, hash_block_size=STEP), ahead=ahead)
+
+
+TOKEN, EMBEDDING = Part("token", 0), Part("embedding", 1)
+
+
+@seeded
+@given(plans(), similar_requests(), st.lists(st.integers(0, 1), min_size=4, max_size=4))
+@example(make_plan(full(0, STEP)), [Asked((EMBEDDING, TOKEN)), Asked((EMBEDDING, Part("embedding", 0)))], [0, 1, 0, 0])
+def test_equal_names_mean_equal_kv_on_all_engines(plan, requests, where):
+    engines, meanings = [Engine(plan), Engine(plan)], {}
+    for asked, engine in zip(requests, (engines[i] for i in where), strict=False):
+        request = engine.add(asked)
+        names = engine.names.of(request)
+        for name, (group, end) in zip(names or (), places(plan, request), strict=False):
+            meaning = group.index, asked.kv(end + plan.ahead * group.reads_ahead)
+            assert meanings.setdefault(name, meaning) == meaning
+
+
+@seeded
+@given(similar_requests())
+def test_a_request_with_names_never_hits_other_kv_in_the_cache_of_vllm(requests):
+    """It would store that KV under its own names."""
+    engine, cached = Engine(make_plan(full(0, STEP))), {}
+    for asked in requests:
+        request = engine.add(asked)
+        for block, block_hash in enumerate(request.block_hashes, start=1):
+            kv = asked.kv(block * STEP)
+            assert cached.setdefault(block_hash, kv) == kv or engine.names.of(request) is None
+
+
+@seeded
+@given(plans(), ASKED, st.booleans(), st.slices(12))
+def test_usual_requests_have_the_names_of_earlier_releases_and_others_have_none(plan, asked, trusts_names, part):
+    engine = Engine(plan, trusts_names=trusts_names)
+    request, hashes = engine.add(asked), list(request_of(asked).block_hashes)
+    names = engine.names.of(request)
+    if asked.shift or Part("embedding", 0) in asked.parts or (asked.has("named") and not trusts_names):
+        assert (names, engine.names.of_tail(request, STEP)) == (None, ())
+        return
+    if asked.adapter:
+        hashes = [sha256(Adapters().salt(request.lora_request) + h).digest() for h in hashes]
+
+    def next_tokens(end):
+        numbers = b"".join(bytes([token, 0, 0, 0]) for token in request.all_token_ids[end : end + plan.ahead])
+        keys, _ = kv_cache_utils.generate_block_hash_extra_keys(request, end, end + plan.ahead, 0)
+        return numbers + (
+            sha256(repr(keys).encode()).digest()[:8] if asked.has("embedding", "hashed", "named") else b""
+        )
+
+    expected = [
+        hashes[end // STEP - 1]
+        + (next_tokens(end) if group.reads_ahead else b"")
+        + (mark(group.index) if len(plan.groups) > 1 else b"")
+        for group, end in places(plan, request)
+    ]
+    part = slice(part.start, part.stop)
+    assert (len(names), list(names), list(names[part])) == (len(expected), expected, expected[part])
+    for count, block_hash in enumerate(hashes, start=1):
+        assert engine.names.of_tail(request, count * STEP) == [block_hash + mark(g.index) for g in plan.groups]
+
+
+def test_a_hash_that_was_used_as_a_name_under_any_adapter_is_shared_no_more():
+    """With an adapter for the vision tower, vLLM puts the adapter before an item's identifier."""
+    for before in ("", "style:", "other:"):
+        engine, honest = Engine(make_plan(full(0, STEP))), request_of(Asked((Part("hashed", 1), TOKEN)))
+        chosen = request_of(Asked((Part("named", 0), TOKEN)))
+        honest.mm_features[0].identifier, chosen.mm_features[0].identifier = "style:image 1", before + "image 1"
+        assert engine.names.of(honest) == honest.block_hashes
+        engine.names.note(chosen)
+        assert engine.names.of(honest) is None
+
+
+def test_an_image_that_the_tower_of_another_version_of_the_adapter_may_have_encoded_has_no_names():
+    engine, image = Engine(make_plan(full(0, STEP))), (Part("hashed", 1), TOKEN)
+    old = engine.add(Asked(image, adapter=1))
+    old.mm_features[0].identifier = "style:image 1"
+    assert engine.names.of(old) is not None
+    new = engine.add(Asked(image, adapter=2))
+    assert engine.names.of(new) is not None, "the identifier has no adapter, so the tower has none"
+    new.mm_features[0].identifier = "style:image 1"
+    assert (engine.names.of(old), engine.names.of(new)) == (None, None)

@@ -3,22 +3,27 @@
 `test_pairs.py` shows with vLLM's whole configuration that these facts tell engines apart.
 """
 
+import copy
 import functools
+import itertools
 import logging
 import platform
 import re
 import tempfile
 from pathlib import Path
 from types import SimpleNamespace as Fields
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 import torch
 from vllm.config import LoadConfig, ModelConfig
+from vllm.config.cache import PrefixCachingHashAlgo
+from vllm.utils.hashing import get_hash_fn_by_name
+from vllm.v1.core import kv_cache_utils
 
 from kvledger.config import Settings
 from kvledger.identity.model import model_facts
-from kvledger.identity.namespace import build_keys, namespace_facts
+from kvledger.identity.namespace import build_keys, facts_of_worker, namespace_facts
 from kvledger.keys import Heads, KeySpace, fingerprint
 from tests.support.plans import full, make_plan
 from tests.unit.identity.engines import make_model
@@ -165,3 +170,53 @@ def test_the_log_has_a_digest_of_each_fact_so_that_engines_can_be_compared(caplo
     assert keys.namespace in info.getMessage()
     digests = dict(re.findall(r"(\w+)=(\w+)", info.getMessage().partition(";")[0]))
     assert digests == {name: fingerprint({name: value})[:8] for name, value in facts().items() if value}
+
+
+@pytest.mark.parametrize(
+    "rewritten",
+    [
+        {},
+        {"cache": {"cache_dtype": "fp8"}},
+        {"cache": {"cache_dtype": "fp8_ds_mla"}},
+        {"attention": {"indexer_kv_dtype": "mxfp4"}},
+    ],
+)
+def test_the_scheduler_has_the_keys_of_a_rank_whose_model_has_chosen_the_cache_type(rewritten):
+    rank = engine(**rewritten)
+    assert build_keys(*engine(), of_ranks=facts_of_worker(Fields(vllm_config=rank[0]))) == build_keys(*rank)
+
+
+def test_the_scheduler_has_the_keys_of_a_rank_whose_model_has_edited_a_configuration_without_a_file():
+    """As with a model of ModelScope, which has no commit."""
+    scheduler, rank = copy.deepcopy(model()[0]), copy.deepcopy(model()[0])
+    scheduler.model = rank.model = "org/elsewhere"
+    rank.hf_config.rope_parameters["rope_type"] = "deepseek_yarn"
+    own, theirs = (engine(model_config=m, settings={"weights_version": "1"}) for m in (scheduler, rank))
+    assert build_keys(*own) != build_keys(*theirs)
+    assert build_keys(*own, of_ranks=facts_of_worker(Fields(vllm_config=theirs[0]))) == build_keys(*theirs)
+
+
+def test_an_engine_that_copies_the_weights_of_its_peers_is_no_engine_with_random_weights(monkeypatch):
+    rank = {"load_config": LoadConfig("dummy"), "instance_id": "1"}
+    random_weights = facts(**rank)
+    monkeypatch.setenv("VLLM_ELASTIC_EP_SCALE_UP_LAUNCH", "1")
+    assert facts(instance_id="1") == facts(**rank) != random_weights
+    assert facts(instance_id="1") != facts(instance_id="2")
+
+
+def test_start_lines_are_equal_exactly_if_vllm_computes_equal_block_hashes(monkeypatch, caplog):
+    monkeypatch.setattr(kv_cache_utils, "NONE_HASH", None, raising=False)
+    monkeypatch.setattr(kv_cache_utils, "_NONE_HASH_SEED", None)
+    caplog.set_level(logging.INFO, logger="kvledger.identity.namespace")
+    starts, namespaces = [], set()
+    for function, seed in 2 * [*itertools.product(get_args(PrefixCachingHashAlgo), [None, "0", "123"])]:
+        monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+        if seed:
+            monkeypatch.setenv("PYTHONHASHSEED", seed)
+        kv_cache_utils.init_none_hash(get_hash_fn_by_name(function))
+        namespaces.add(build_keys(*engine(cache={"prefix_caching_hash_algo": function})).namespace)
+        starts.append((caplog.records[-1], (function, kv_cache_utils.NONE_HASH)))
+    for (line, hashes), (other_line, other_hashes) in itertools.combinations(starts, 2):
+        promised = line.getMessage() == other_line.getMessage() and line.levelno == logging.INFO
+        assert promised == (hashes == other_hashes)
+    assert len(namespaces) == len(get_args(PrefixCachingHashAlgo)), "stored objects keep their keys"

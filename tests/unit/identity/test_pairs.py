@@ -160,6 +160,12 @@ def configuration_of_another_folder(m):
     return started(hf_config_path=str(make_model(m.parent / "o", config={"rms_norm_eps": 1e-5})))(m)
 
 
+def llama4_fitted_to_the_memory(m):
+    """With -1 vLLM builds the model for its full length, and then shortens the length to what fits."""
+    both = {"change": assign(model___architecture="Llama4ForCausalLM", model__max_model_len=64)}
+    return started(both, max_model_len=-1)(make_model(m, config={"max_position_embeddings": 65536}))
+
+
 def layers_in_the_middle(m):
     """Half of the layers: those that 16 samples of 64 KiB, evenly over the file, do not touch."""
     every = {f"model.layers.{i:02}.weight": torch.full((128 * 1024,), float(i)) for i in range(60)}
@@ -267,6 +273,8 @@ def files_that_are_not_served(m):
     (n / "README.md").write_text("new")
     (n / "tokenizer_config.json").write_text("{}")
     save_bytes(n / "pytorch_model.bin", 0)
+    (n / "notes").mkdir()
+    (n / "notes" / "gone.pt").symlink_to("nowhere")
     (n / ".cache").mkdir()
     save_bytes(n / ".cache" / "x.bin", 0)
     return engine_facts(m), engine_facts(n)
@@ -286,6 +294,7 @@ DIFFERENT: dict[str, Pair] = {
     "config: quantisation beside it": edited("quantize_config.json", '{"group_size": 128}', '{"group_size": 64}'),
     "config: code beside it": edited("modeling_tiny.py", "SCALE = 1", "SCALE = 2", trust_remote_code=True),
     "by_length: long factors": lambda m: started(max_model_len=256)(make_model(m, config=LONG)),
+    "by_length: fitted to the memory": llama4_fitted_to_the_memory,
     "architecture: that of transformers": started(model_impl="transformers"),
     "quantization: while loading": decided(model__quantization="fp8"),
     "dtype: of the model, not of the cache": decided(model__dtype=torch.bfloat16),
@@ -388,6 +397,15 @@ def test_weights_that_nothing_identifies_are_refused(model: Path) -> None:
     with refuses("weights_version", None):
         engine_facts(model)
     assert engine_facts(model, {"weights_version": "1"})["weights"] == {"version": "1"}
+
+
+def test_weights_that_cannot_be_read_are_refused_with_the_file(model, monkeypatch):
+    def forbidden(files, **_):  # root may read everything
+        raise PermissionError(13, "Permission denied", str(files[0]))
+
+    monkeypatch.setattr(kvledger.identity.model, "weights_digest", forbidden)
+    with refuses("model", naming="model.safetensors"):
+        engine_facts(model)
 
 
 def shorter(config):

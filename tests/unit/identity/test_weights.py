@@ -135,6 +135,22 @@ def test_a_cache_folder_that_cannot_be_made_costs_only_the_keeping(
     assert len(caplog.records) == 1
 
 
+def test_a_user_without_a_home_folder_loses_only_the_keeping(file, monkeypatch, caplog):
+    """As in a container that runs with a user id which /etc/passwd does not list."""
+    for name in ("XDG_CACHE_HOME", "HOME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr("os.getuid", lambda: 2_000_000_123)
+    assert weights_digest([file], full=True) == weights_digest([file])
+    assert ["XDG_CACHE_HOME" in line for line in caplog.messages] == [True]
+
+
+def test_a_folder_whose_name_is_not_utf_8_has_a_kept_digest(tmp_path, file, cache):
+    (folder := tmp_path / os.fsdecode(b"mod\xe8le")).mkdir()
+    moved = file.rename(folder / file.name)
+    assert weights_digest([moved], full=True) == weights_digest([moved])
+    assert list(cache.glob("*.json"))
+
+
 def test_waiting_for_another_reader_has_a_bound(file: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kept, "LOCK_WAIT_S", 0.0)
     first = weights_digest([file], full=True)

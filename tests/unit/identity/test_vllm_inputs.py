@@ -1,0 +1,68 @@
+"""Fails when the installed vLLM has an input that may change the KV, and that `vllm_inputs.toml` does not classify."""
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from kvledger.cache import layout_choice
+from kvledger.identity import model, namespace
+from kvledger.identity.changes import WEIGHT_CALLS
+from kvledger.vllm_glue.compat import _NEWER_FACTS
+from tests.support import vllm_source as source
+
+CLASSES = tomllib.loads(Path(__file__).with_name("vllm_inputs.toml").read_text(encoding="utf-8"))
+
+
+def fields(*places):
+    return lambda root: {name for place in places for name in source.fields(root, place)}
+
+
+def methods(*places):
+    return lambda root: {name for place in places for name in source.methods(root, place)}
+
+
+def rewritten_facts(root):
+    code = "".join(Path(module.__file__).read_text(encoding="utf-8") for module in (model, namespace, layout_choice))
+    read = {*re.findall(r'[."](\w+)', code), *(name for _, name, _ in _NEWER_FACTS)}
+    return source.written_in_ranks(root) & read
+
+
+FOUND = {
+    "request": fields("v1/engine/__init__.py:EngineCoreRequest", "v1/request.py:StreamingUpdate"),
+    "parameters": fields("sampling_params.py:SamplingParams", "pooling_params.py:PoolingParams"),
+    "adapter": fields("lora/request.py:LoRARequest"),
+    "media": fields("multimodal/inputs.py:MultiModalFeatureSpec"),
+    "keys": source.keys,
+    "engine_calls": methods(*(f"v1/engine/core.py:{c}" for c in ("EngineCore", "EngineCoreProc", "DPEngineCoreProc"))),
+    "rank_calls": methods(
+        "v1/worker/worker_base.py:WorkerBase", "v1/worker/gpu_worker.py:Worker", "v1/worker/cpu_worker.py:CPUWorker"
+    ),
+    "rewritten": rewritten_facts,
+}
+
+
+@pytest.mark.parametrize("kind", FOUND)
+def test_every_input_is_classified_once(kind):
+    classified = " ".join(CLASSES[kind].values()).split()
+    found = FOUND[kind](source.VLLM)
+    assert sorted(found - set(classified)) == [], f"classify these under [{kind}] in vllm_inputs.toml"
+    assert len(classified) == len(set(classified))
+    assert len(found) > len(classified) / 2, "the search no longer understands vLLM's source"
+
+
+def test_every_call_that_writes_weights_is_watched():
+    assert set(CLASSES["rank_calls"]["writes weights"].split()) == set(WEIGHT_CALLS)
+
+
+def test_the_search_finds_new_inputs_in_the_ways_that_vllm_writes_them(tmp_path):
+    (tmp_path / "models").mkdir()
+    (tmp_path / "models" / "new.py").write_text(
+        'KEY = "third"\n'
+        "def read(request, cache_config):\n"
+        "    given = request.kv_transfer_params or {}\n"
+        '    cache_config.prefix_caching_hash_algo = given.get("first"), request.params.extra_args["second"], KEY in given\n'
+    )
+    assert source.keys(tmp_path) == {"first", "second", "third"}
+    assert rewritten_facts(tmp_path) == {"prefix_caching_hash_algo"}
