@@ -121,7 +121,7 @@ class Settings:
         None,
         config_values.optional(config_values.master_addresses),
         "the master, as host:port, etcd://…, k8s://… or redis://…; `OLD to NEW` also reads an old store; not set: the local "
-        "store",
+        "or 1 GiB with standalone-store",
     )
     metadata_server: str = _setting(
         config_values.P2P_HANDSHAKE, config_values.metadata_server, "P2PHANDSHAKE, or a metadata server's address"
@@ -313,8 +313,8 @@ class Settings:
     max_kept_bytes: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=0)),
-        "most bytes that one engine protects for `keep` and hints; not set: a quarter of global_segment_size, or 1 GiB with standalone- "
-        "store",
+        "most bytes that one engine protects for `keep` and hints; not set: a quarter of global_segment_size, "
+        "or 1 GiB with standalone-store",
     )
     shutdown_timeout_s: float = _setting(
         10.0,
