@@ -1,7 +1,8 @@
-"""A conformance suite for vLLM KV connectors that keep blocks in a Mooncake store.
+"""A conformance suite for vLLM KV connectors.
 
-Drives any `KVConnectorBase_V1` through vLLM's own scheduler, block pool and aggregator, in vLLM's hook order, against a
-stand-in for Mooncake's Python client that copies real bytes and can be held, refused, broken or delayed at will.
+It drives any `KVConnectorBase_V1` through vLLM's own scheduler, block pool and aggregator, delays its copies, and reads back
+what it stored. A connector on Mooncake also meets a simulated store that can be held, refused or broken at will.
+Authors start at `kvledger_conformance.testing`.
 """
 
 __version__ = "0.1.0"

@@ -36,7 +36,7 @@ def parser(
     """The command line. `more` adds commands to the suite's own."""
     out = argparse.ArgumentParser(
         prog=prog,
-        description="Drive a vLLM KV connector through everything that vLLM and a Mooncake store may do to it.",
+        description="Drive a vLLM KV connector through everything that vLLM and a store may do to it.",
         epilog=HELP,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
@@ -66,9 +66,15 @@ def add_command(commands: Any, name: str, function: Command, about: str) -> argp
 
 def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument(
-        "--target", default="kvledger", help="kvledger, vllm (in-tree connector), offloading-connector, or MODULE:CLASS"
+        "--target",
+        default="kvledger",
+        help="kvledger, vllm (in-tree), offloading-connector, or MODULE:NAME of a class or a target",
     )
-    run.add_argument("--extra", default=None, help="JSON: kv_connector_extra_config; {address} is the master's address")
+    run.add_argument(
+        "--extra",
+        default=None,
+        help="JSON: kv_connector_extra_config; {address} is the simulated master's address, {folder} an empty folder",
+    )
     run.add_argument("--vllm", metavar="RELEASE", help="run under this release of vLLM, in an environment of its own")
     run.add_argument("--venvs", type=Path, help="where those environments are kept")
     run.add_argument(
@@ -107,7 +113,7 @@ def status(holds: bool) -> int:
 
 
 def main(argv: list[str], known: argparse.ArgumentParser | None = None) -> int:
-    """Run a command, `run` if none is named; 0 nothing broken, 1 something broken, 2 wrong usage."""
+    """Run a command, `run` if none is named; 0 nothing broken, 1 something broken, 2 wrong usage or an error of the suite."""
     bare = argv[:1] not in (["-h"], ["--help"]) and (not argv or argv[0].startswith("-"))
     arguments = (known or parser()).parse_args(["run", *argv] if bare else argv)
     try:
@@ -199,14 +205,10 @@ def _run(arguments: argparse.Namespace) -> int:
         print(
             "\nwrong-objects-refused needs a checksum. If the connector is meant to trust its store, use --damage none."
         )
-    if not target.uses_store:
-        print(f"\nNot checked, because this connector uses no Mooncake store: {', '.join(result.not_checked)}")
-    elif not target.damages:
-        print("\nwrong-objects-refused was not checked. If the connector has checksums, add --damage all.")
-    print(
-        f"\n{target.version()}: {len(best)} of {len(PROPERTIES)} properties broken: {', '.join(sorted(best)) or 'none'}"
-    )
-    return status(not best)
+    print("", *report.verdict_lines(result), sep="\n")
+    broken, unknown = ", ".join(sorted(best)) or "none", len(result.not_checked)
+    print(f"\n{target.version()}: {len(best)} of {len(PROPERTIES)} properties broken: {broken}; {unknown} not checked")
+    return EXIT_USAGE if not best and (result.errors or result.control != "holds") else status(not best)
 
 
 def _command(arguments: argparse.Namespace, release: str) -> str:
@@ -234,7 +236,7 @@ def _replay(arguments: argparse.Namespace) -> int:
     stored = _read(arguments.files[0], ("target", "shape", "script"))
     target = loading.target_for(stored["target"], arguments.extra or stored.get("extra"))
     from kvledger_conformance.engine import compat
-    from kvledger_conformance.properties import Impossible
+    from kvledger_conformance.properties import Impossible, SuiteError
     from kvledger_conformance.suite import damage, driver
 
     target = dataclasses.replace(target, damages=tuple(damage.DAMAGES))  # the script says which damage happens
@@ -245,6 +247,8 @@ def _replay(arguments: argparse.Namespace) -> int:
         raise UsageError(
             f"this script does not exist on {target.version()}: {error}", "replay it where it was found"
         ) from error
+    except SuiteError as error:
+        raise UsageError(f"the suite failed: {error}", "this is no finding about the connector") from error
     print("the script breaks nothing" if violation is None else violation.story)
     return status(violation is None)
 
@@ -303,7 +307,7 @@ def console(module: str = "kvledger_conformance", run: Callable[[list[str]], int
         status = run(sys.argv[1:])
     except Exception:  # noqa: BLE001 - also after this the process has to end
         traceback.print_exc()
-        status = 1
+        status = EXIT_USAGE  # not a finding
     sys.stdout.flush()
     os._exit(status)  # a connector whose thread never ends must not keep the result back
 

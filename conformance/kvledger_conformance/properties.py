@@ -68,7 +68,11 @@ class Violation(AssertionError):
 
 
 class Impossible(Exception):
-    """The action cannot happen in this state; a script that asks for it has been shortened too far."""
+    """The action cannot happen in this state or with this connector, so the script gives no verdict."""
+
+
+class SuiteError(Exception):
+    """The suite itself failed. That says nothing about the connector."""
 
 
 def require(possible: object, otherwise: str) -> None:

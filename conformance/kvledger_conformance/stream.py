@@ -25,6 +25,15 @@ class Stream:
         self._over = False
         self.launched = 0
         self.done = 0
+        self.has_events = False
+        """Whether somebody has recorded an event here, and so knows that a forward may be late."""
+        self._waiters = 0
+        self._running = False
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether another thread waits for work that nobody runs."""
+        return self._waiters > 0 and self.done < self.launched and not self._running
 
     def launch(self, work: Callable[[], None]) -> int:
         """Put work behind what is launched; its number."""
@@ -34,11 +43,12 @@ class Stream:
 
     def run_to(self, number: int) -> None:
         """Run everything up to this number. Main thread only."""
-        while self.done < number:
-            work = self._waiting.popleft()
+        while self.done < number and not self._running:
+            work, self._running = self._waiting.popleft(), True
             try:
                 work()
             finally:
+                self._running = False
                 with self._changed:
                     self.done += 1
                     self._changed.notify_all()
@@ -49,8 +59,11 @@ class Stream:
             self.run_to(number)
             return
         with self._changed:
-            if not self._changed.wait_for(lambda: self._over or self.done >= number, timeout=HOLD_TIMEOUT_S):
-                raise TimeoutError(f"an event waited {HOLD_TIMEOUT_S:g} s for a forward that was never run")
+            self._waiters += 1
+            in_time = self._changed.wait_for(lambda: self._over or self.done >= number, timeout=HOLD_TIMEOUT_S)
+            self._waiters -= 1
+        if not in_time:
+            raise TimeoutError(f"an event waited {HOLD_TIMEOUT_S:g} s for a forward that was never run")
 
     def shut(self) -> None:
         """The end of a run: nobody waits any more."""
@@ -59,18 +72,22 @@ class Stream:
             self._changed.notify_all()
 
 
-_current: Stream | None = None
+_thread = threading.local()
+
+
+def current() -> Stream | None:
+    """The compute stream, if this thread's work goes there."""
+    return getattr(_thread, "stream", None)
 
 
 @contextmanager
 def on(stream: Stream | None) -> Iterator[None]:
-    """Inside the block, events are recorded on this stream."""
-    global _current  # noqa: PLW0603 - the CUDA runtime has one current stream per thread, and so has this
-    before, _current = _current, stream
+    """Inside the block, this thread records its events on this stream."""
+    before, _thread.stream = current(), stream
     try:
         yield
     finally:
-        _current = before
+        _thread.stream = before
 
 
 class Event:
@@ -81,11 +98,20 @@ class Event:
         self._stream: Stream | None = None
         self._mark = 0
 
-    def record(self, *args: Any) -> None:
-        """Behind everything launched so far."""
-        del args
-        self._stream = _current
-        self._mark = _current.launched if _current is not None else 0
+    def record(self, stream: Any = None) -> None:
+        """Behind everything launched so far on a `cuda.CudaStream`, or else on the current stream."""
+        self._stream = getattr(stream, "compute", current())
+        if self._stream is not None:
+            self._mark, self._stream.has_events = self._stream.launched, True
+
+    def wait(self, stream: Any = None) -> None:
+        """Later work on the stream is behind this event. The caller does that work, so the caller waits."""
+        del stream
+        self.synchronize()
+
+    def elapsed_time(self, _end: "Event") -> float:
+        """Milliseconds, for a connector's metrics."""
+        return 1.0
 
     def synchronize(self) -> None:
         """Wait for it."""

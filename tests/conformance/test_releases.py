@@ -88,7 +88,7 @@ def test_another_connector_meets_damage_only_on_request(monkeypatch, capsys):
     call = ["--target", "naive:NaiveConnector", "--extra", '{"master_address": "{address}"}', "--no-shrink"]
     try:
         assert cli.main([*call, "--machines", "damage"]) == cli.EXIT_HOLDS
-        assert capsys.readouterr().out.count("--damage") == 1
+        assert "(--damage)" in capsys.readouterr().out
         assert cli.main([*call, "--machines", "none", "--damage", "all"]) == cli.EXIT_BROKEN
         assert "=> wrong-objects-refused" in capsys.readouterr().out
     finally:

@@ -101,5 +101,5 @@ console(run=lambda _: 1 / 0)
 
 def test_a_crash_ends_the_process_whatever_the_connector_s_threads_do():
     run = python("-c", CRASH, PYTHONHASHSEED="0")
-    assert run.returncode == 1
+    assert run.returncode == cli.EXIT_USAGE
     assert run.stderr.endswith("ZeroDivisionError: division by zero\n")

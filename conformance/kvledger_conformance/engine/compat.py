@@ -23,10 +23,12 @@ from vllm.v1.core import single_type_kv_cache_manager as managers
 
 os.environ.setdefault("VLLM_HOST_IP", "127.0.0.1")
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
+os.environ.setdefault("DO_NOT_TRACK", "1")  # vLLM and LMCache report their use otherwise
 os.environ.setdefault("VLLM_LOGGING_LEVEL", "CRITICAL")
 
 import torch
 import vllm
+from vllm import forward_context
 from vllm.config import KVTransferConfig, VllmConfig
 from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
@@ -56,6 +58,10 @@ IN_TREE = "vllm.distributed.kv_transfer.kv_connector.v1.mooncake" + ("_store" if
 DEPTH_FROM = (0, 32)
 HAS_STATES = RELEASE >= (0, 32)
 """Whether layers with recurrent state are driven: the first release in which connectors are handed states."""
+ONE_ALLOCATION = RELEASE >= (0, 32)
+"""Whether all layers are views of one allocation. Earlier releases allocate each layer apart."""
+LAYOUT = "LBHNC"
+"""Layers, blocks, heads, tokens, content: how `Rank.build` lays the cache out."""
 TINY_MODEL = {
     "architectures": ["LlamaForCausalLM"],
     "model_type": "llama",
@@ -151,6 +157,11 @@ class Shape:
         width = -(-len(self.layers) // self.stages)
         return range(min(stage * width, len(self.layers)), min((stage + 1) * width, len(self.layers)))
 
+    def places_of(self, rank: int) -> dict[int, int]:
+        """The layers of a rank, each with its place in the rank's memory. Each cache group begins at place 0."""
+        here = self.layers_of(self.place_of(rank)[0])
+        return {x: sum(self.window(y) == self.window(x) for y in range(here.start, x)) for x in here}
+
     def window(self, layer: int) -> int | None:
         """The window of a layer."""
         return self.windows[layer] if self.windows else None
@@ -199,6 +210,8 @@ def _base_config(shape: Shape) -> VllmConfig:
     config.parallel_config.prefill_context_parallel_size = shape.prefill_ranks
     config.cache_config.block_size = shape.slots
     config.cache_config.num_gpu_blocks = shape.num_blocks
+    if ONE_ALLOCATION:
+        config.cache_config.kv_cache_layout = LAYOUT
     if STATE in shape.windows:
         config.cache_config.mamba_cache_mode = "align"
     if shape.unit:
@@ -226,13 +239,17 @@ def _structured(shape: Shape) -> StructuredOutputManager:
     return StructuredOutputManager(_base_config(shape))
 
 
-def make_config(shape: Shape, connector: str, module: str | None, extra: dict[str, Any], rank: int = 0) -> VllmConfig:
-    """The configuration that one process of the engine sees."""
+def make_config(
+    shape: Shape, connector: str, module: str | None, extra: dict[str, Any], rank: int = 0, engine_id: str | None = None
+) -> VllmConfig:
+    """The configuration that one process of the engine sees. Scheduler and ranks find each other by `engine_id`."""
     config = copy.copy(_base_config(shape))
     config.parallel_config = copy.copy(config.parallel_config)
     config.parallel_config.rank = rank
     config.cache_config = copy.copy(config.cache_config)
+    config.compilation_config = copy.copy(config.compilation_config)
     config.kv_transfer_config = KVTransferConfig(
+        engine_id=engine_id,
         kv_connector=connector,
         kv_connector_module_path=module,
         kv_role=shape.role,
@@ -283,19 +300,38 @@ def make_cache_config(shape: Shape, rank: int = 0) -> KVCacheConfig:
     }
     made = KVCacheConfig(
         num_blocks=shape.num_blocks,
-        kv_cache_tensors=[],
+        kv_cache_tensors=_cache_tensors(shape, rank) if ONE_ALLOCATION else [],
         kv_cache_groups=[
             make_group([shape.layers[i] for i in layers if i in here], window, **cell)
             for window, layers in shape.groups.items()
         ],
     )
     if hasattr(made, "kv_cache_layout"):
-        made.kv_cache_layout = "LBHNC"  # as `Rank.build` lays it out
+        made.kv_cache_layout = LAYOUT
     if shape.unit:
         made.hash_block_size = made.cache_hit_alignment_tokens = shape.unit
     if shape.windows and hasattr(made, "prefix_cache_retention_interval"):
         made.prefix_cache_retention_interval = 0  # as an engine has it unless it is told otherwise (since 0.32)
     return made
+
+
+def _cache_tensors(shape: Shape, rank: int) -> list[Any]:
+    """Where the layers of each cache group lie in the rank's allocation."""
+    places = shape.places_of(rank)
+    page = 8 * shape.cell_floats * shape.slots * len(shape.heads_of(rank))
+    layer = page * shape.num_blocks
+    size = layer * (1 + max(places.values(), default=0))
+    groups = ([shape.layers[x] for x in layers if x in places] for layers in shape.groups.values())
+    return [
+        specs.KVCacheTensor(size=size, layers=names, layer_stride=layer, block_stride=page) for names in groups if names
+    ]
+
+
+def layer_view(cells: torch.Tensor, *, state: bool) -> torch.Tensor:
+    """A layer's memory as vLLM hands it to a connector: (blocks, heads, tokens, content), and bytes for a state."""
+    if not ONE_ALLOCATION:
+        return cells.flatten(1)
+    return cells.view(torch.int8).view(len(cells), 1, 1, -1) if state else cells.view(torch.float32)
 
 
 def make_scheduler(shape: Shape, config: VllmConfig) -> Scheduler:
@@ -371,15 +407,16 @@ def run_hooks(
     empty = not output.num_scheduled_tokens
     late_start = modern and not getattr(output, "has_sync_kv_loads", False)
     result = KVConnectorOutput()
+    context = forward_context.get_forward_context() if forward_context.is_forward_context_available() else None
     connector.handle_preemptions(metadata)
     connector.bind_connector_metadata(metadata)
     if not late_start:
-        connector.start_load_kv(None)
+        connector.start_load_kv(context)
     try:
         forward()
     finally:
         if late_start:
-            connector.start_load_kv(None)
+            connector.start_load_kv(context)
         if modern or not empty:
             connector.wait_for_save()
         before_collect()

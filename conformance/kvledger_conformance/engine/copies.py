@@ -1,8 +1,8 @@
-"""Copies that a connector's own threads make in KV memory: seen and held as calls of the store are.
+"""Copies that a connector makes in KV memory with torch. What compiled code does with addresses is not seen.
 
-A connector that stages blocks in memory of its own has two transfers per block: the store's call, and its own copy. Both
-may be slow, and a block is only as safe as both are. What a thread does with torch is seen here, whatever names it uses;
-what compiled code does with addresses is not.
+A copy in one of the connector's threads is seen and held as a call of the store is. Every connector copies at the KV
+memory, so the suite can delay a connector whose store it does not know.
+A copy in a hook is work on the compute stream: it runs behind the forwards that were launched before it.
 """
 
 import sys
@@ -11,22 +11,29 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from kvledger_conformance import stream
 from kvledger_conformance.store.transfer import Segments
 from kvledger_conformance.store.world import World
 
 INDEXED = ("index_select", "index_copy", "index_copy_", "index_fill_", "index_add_")
-"""Operations (tensor, dimension, index, …) that touch the rows they are given only."""
+"""Operations (tensor, dimension, index, …) that touch only the rows that they are given."""
+SUBSCRIPTED = ("index", "index_put_", "_index_put_impl_")
+"""Operations (tensor, indices, …) of `tensor[indices]`."""
+GATHERED = ("gather", "scatter_")
+OWN_THREADS = "conformance-"
+"""How the names of the suite's own threads begin."""
 
 
 class Copies(TorchDispatchMode):  # type: ignore[misc]  # mypy does not follow torch
     """Looks at every torch operation of one thread, and lets the world decide when one on KV memory runs."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, *, in_hook: bool = False) -> None:
         super().__init__()
-        self._world = world
+        self._world, self._in_hook = world, in_hook
 
     def __torch_dispatch__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
@@ -38,35 +45,53 @@ class Copies(TorchDispatchMode):  # type: ignore[misc]  # mypy does not follow t
             return func(*args, **named)
 
         touched = self._touched(func, args, named)
-        return run() if touched is None else self._world.copy(*touched, run)
+        if touched is None:
+            return run()
+        if not self._in_hook:
+            return self._world.copy(*touched, run)
+        if compute := stream.current():
+            compute.run_to(compute.launched)
+        return run()
 
     def _touched(self, func: Any, args: Sequence[Any], named: Mapping[str, Any]) -> tuple[str, str, Segments] | None:
         """Whose KV memory an operation writes, or else reads, and where."""
-        name, found = func.overloadpacket.__name__, []
-        if func.is_view or name == "set_":
+        name = func.overloadpacket.__name__
+        if func.is_view or name == "set_" or name.startswith("new_") or name.endswith("_like"):
             return None
+        found: dict[tuple[str, str], Segments] = {}
         for place, argument in enumerate(func._schema.arguments):  # noqa: SLF001 - torch has no public way to ask
             value = args[place] if place < len(args) else named.get(argument.name)
             writes = argument.alias_info is not None and argument.alias_info.is_write
             for tensor in value if isinstance(value, (list, tuple)) else (value,):
                 client = self._owner(tensor) if isinstance(tensor, torch.Tensor) and tensor.numel() else None
                 if client is not None:
-                    rows = args[2].tolist() if place == 0 and name in INDEXED and args[1] == 0 else None
-                    found.append((client, "copy_in" if writes else "copy_out", _segments(tensor, rows)))
-        return min(found, key=lambda one: one[1], default=None)
+                    pieces = _segments(tensor, name if place == 0 else "", args)
+                    found.setdefault(("copy_in" if writes else "copy_out", client), []).extend(pieces)
+        if not found:
+            return None
+        operation, client = min(found)
+        return client, operation, found[operation, client]
 
     def _owner(self, tensor: torch.Tensor) -> str | None:
         address = tensor.data_ptr()
         return next((client for begin, size, client in self._world.memory if begin <= address < begin + size), None)
 
 
-def _segments(tensor: torch.Tensor, rows: Sequence[int] | None) -> Segments:
-    """(address, size) of what lies between the first and the last byte of the tensor, or of each of its rows."""
-    item = tensor.element_size()
-    if rows is None:
-        last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
-        return [(tensor.data_ptr(), (last + 1) * item)]
-    return [piece for row in rows for piece in _segments(tensor[row], None)]
+def _segments(tensor: torch.Tensor, operation: str, args: Sequence[Any]) -> Segments:
+    """(address, size) of the elements that an operation touches. The gaps of a strided view are left out."""
+    if tensor.is_contiguous() and operation not in (*INDEXED, *SUBSCRIPTED, *GATHERED):
+        return [(tensor.data_ptr(), tensor.nbytes)]
+    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    places = torch.arange(last + 1).as_strided(tensor.shape, tensor.stride())
+    if operation in INDEXED:
+        places = places.index_select(args[1], args[2])
+    elif operation in SUBSCRIPTED:
+        places = torch.ops.aten.index(places, args[1])
+    elif operation in GATHERED:
+        places = places.gather(args[1], args[2])
+    ordered, item = np.unique(places.numpy()), tensor.element_size()
+    runs = np.split(ordered, np.flatnonzero(np.diff(ordered) > 1) + 1)
+    return [(tensor.data_ptr() + int(run[0]) * item, len(run) * item) for run in runs if len(run)]
 
 
 @contextmanager
@@ -76,7 +101,8 @@ def watched(world: World) -> Iterator[None]:
     def begin(*_event: Any) -> None:
         """The first thing that a new thread does; then it is profiled no more."""
         sys.setprofile(None)
-        Copies(world).__enter__()
+        if not threading.current_thread().name.startswith(OWN_THREADS):
+            Copies(world).__enter__()
 
     before = threading.getprofile()
     threading.setprofile(begin)

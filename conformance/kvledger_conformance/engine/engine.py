@@ -6,6 +6,8 @@ steps or where a step says so, so a run is a function of its script although the
 store they move when they like: nobody joins the engine's `world` then, and `rest` waits for nothing.
 """
 
+import contextlib
+import functools
 import math
 from collections import Counter
 from collections.abc import Callable
@@ -14,14 +16,16 @@ from typing import Any
 
 from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
+from vllm.forward_context import override_forward_context
 from vllm.v1.request import Request, RequestStatus
 
 from kvledger_conformance import stream
 from kvledger_conformance.engine import compat, oracle
-from kvledger_conformance.engine.forward import Flight, Forward, works_of
+from kvledger_conformance.engine.copies import Copies
+from kvledger_conformance.engine.forward import Flight, Forward, context_of, works_of
 from kvledger_conformance.engine.memory import Rank
 from kvledger_conformance.engine.watch import settle
-from kvledger_conformance.properties import WRONG_KV, Violation, require
+from kvledger_conformance.properties import WRONG_KV, SuiteError, Violation, require
 from kvledger_conformance.store.transfer import Transfer, read_segments
 from kvledger_conformance.store.world import World
 
@@ -112,6 +116,21 @@ class Engine:
     """Requests that arrive while the next step runs: the arguments of `add`, by id."""
     pace: str = "late"
     lag: str = "gpu"
+    late_forwards: bool = True
+    """See `Target`, also for the next field."""
+    plain_objects: bool = False
+    odd_objects: int = 0
+    """Stored objects in which the suite did not find the KV of their keys."""
+    reading_back: bool = False
+    follows_clock: bool = False
+    """Whether the connector's time limits go by `clock`."""
+    lose: Callable[[], object] | None = None
+    """Empties the connector's store."""
+    before_load: Callable[[], None] | None = None
+    """Called once, between the next lookup that hits and its load."""
+    replaced: list[str] = field(default_factory=list)
+    """What the target has replaced to run here."""
+    is_shut: bool = False
 
     def __post_init__(self) -> None:
         self.world.on_begin = self._transfer_begins
@@ -120,6 +139,14 @@ class Engine:
         self._watch_pool()
         self._watch_allocation()
         self._watch_admission()
+
+    def shutdown(self) -> None:
+        """End the connectors in vLLM's order: ranks first, then the scheduler side."""
+        was_shut, self.is_shut = self.is_shut, True
+        for rank in self.ranks:
+            rank.stream.shut()
+        for connector in () if was_shut else (*(rank.connector for rank in self.ranks), self.connector):
+            connector.shutdown()
 
     @property
     def connector(self) -> Any:
@@ -269,7 +296,8 @@ class Engine:
             for layers in self.shape.groups.values():
                 right = sorted(self.shape.held(rank, self.image(name, layer, head, weights)) for layer in layers)
                 wrong = wrong and sorted(one[: len(right[0])] for one in got) != right
-        if wrong:
+        self.odd_objects += wrong or name is None
+        if wrong and self.plain_objects:
             tokens = "unknown tokens" if name is None else f"tokens {list(self.names[name])[-self.shape.block_size :]}"
             self._report("stored-bytes-right", f"{transfer.client} stored other bytes under the key of {tokens}")
 
@@ -394,6 +422,9 @@ class Engine:
         parts = [f"{r} +{n}" for r, n in output.num_scheduled_tokens.items()]
         parts += [f"{r} preempted" for r in preempted]
         accepted, self.accepted = self.accepted, []
+        if accepted and self.before_load is not None:
+            self.before_load()
+            self.before_load = None
         for request in accepted:
             self.attempts[id(request)] = self.attempts.get(id(request), 0) + 1
             if request.status is RequestStatus.WAITING_FOR_REMOTE_KVS:
@@ -416,14 +447,15 @@ class Engine:
         if waits:
             rank.stream.run_to(rank.stream.launched)
 
+        context = context_of(flight.works, rank, self.shape)
+        ordered = Copies(self.world, in_hook=True) if self._forwards_lag else contextlib.nullcontext()
+
         def forward() -> None:
             if self.pace == "rush":
                 self.rest()
             if flight.fail_forward:
                 raise ForwardFailedError("scripted")
-            flight.marks[rank.index] = rank.stream.launch(lambda: self._run_forward(rank, flight))
-            if self.core is None:
-                rank.stream.run_to(flight.marks[rank.index])
+            self._launch_forward(rank, flight, context.attn_metadata or {})
 
         def before_collect() -> None:
             if self.pace == "early":
@@ -431,7 +463,12 @@ class Engine:
             self.rest()
             self.world.pause(paused)
 
-        with compat.as_rank(rank.index, self.shape), compat.cpu_worker(rank.stream):
+        with (
+            compat.as_rank(rank.index, self.shape),
+            compat.cpu_worker(rank.stream),
+            override_forward_context(context),
+            ordered,
+        ):
             flight.untaken[rank.index] = rank.hooks.step(flight.output, flight.metadata, forward, before_collect)
             if self.pace == "poll":
                 self.world.pause(False)
@@ -447,13 +484,38 @@ class Engine:
         flight.transfers[rank.index] = transfers
         self._note_load_reports(rank, transfers)
 
-    def _run_forward(self, rank: Rank, flight: Flight) -> None:
+    @property
+    def _forwards_lag(self) -> bool:
+        return self.core is not None and self.late_forwards
+
+    def _launch_forward(self, rank: Rank, flight: Flight, attention: dict[str, Any]) -> None:
+        """Layer after layer. As in vLLM, the connector's hooks stand around each layer that has attention."""
+        forward, shape = Forward(self, rank), self.shape
+
+        def launch(work: Callable[[], None]) -> None:
+            flight.marks[rank.index] = rank.stream.launch(work)
+            if not self._forwards_lag:
+                rank.stream.run_to(flight.marks[rank.index])
+
+        launch(lambda: self._begin_forward(forward, flight))
+        for layer in shape.places_of(rank.index) if attention else ():
+            name = shape.layers[layer]
+            hooked = not shape.is_state(layer) and rank.connector.has_connector_metadata()
+            if hooked:
+                rank.connector.wait_for_layer_load(name)
+            launch(functools.partial(forward.layer, flight, layer))
+            if hooked:
+                rank.connector.save_kv_layer(name, rank.tensors[name], attention[name])
+        launch(lambda: forward.sample(flight))
+
+    def _begin_forward(self, forward: Forward, flight: Flight) -> None:
+        rank = forward.rank
         if rank is not self.ranks[0]:  # tensor parallel: no rank has a token before all have
             self._tell(self.ranks[0], flight)
             self.ranks[0].stream.run_to(flight.marks[0])
         written = {b for work in flight.works for b in work.written(self.shape.block_size)}
         self.writes_to_free = self.writes_to_free or any(not self.pool.blocks[b].ref_cnt for b in written)
-        Forward(self, rank).run(flight)
+        forward.begin(flight)
 
     def _note_load_reports(self, rank: Rank, transfers: Any) -> None:
         for request_id in transfers.finished_recving or ():
@@ -490,6 +552,8 @@ class Engine:
 
     def check(self) -> None:
         """What must hold at any moment."""
+        for error in self.world.errors:
+            raise SuiteError(f"{type(error).__name__}: {error}") from error
         if self.found:
             raise self.found[0]
         for transfer in self.world.moving():

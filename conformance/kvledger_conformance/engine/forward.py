@@ -4,9 +4,13 @@ Inputs are those of the moment at which core scheduled the step. The bytes are t
 runs, which may be much later: two steps may be in flight.
 """
 
+import itertools
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any, Protocol
 
+import torch
+from vllm.forward_context import ForwardContext
 from vllm.v1.request import Request
 
 from kvledger_conformance.engine import compat, oracle
@@ -24,6 +28,7 @@ class Host(Protocol):
     weights: int
     guesses: dict[int, dict[int, int]]
     attempts: dict[int, int]
+    reading_back: bool
 
     def is_part(self, key: str) -> bool: ...
     def rank_of(self, client: str) -> int | None: ...
@@ -92,6 +97,32 @@ def works_of(output: Any, requests: dict[str, Request], tables: dict[str, tuple[
     return tuple(made)
 
 
+def context_of(works: tuple[Work, ...], rank: Rank, shape: compat.Shape) -> ForwardContext:
+    """vLLM's forward context of a step. A step that computes nothing has no attention metadata."""
+    groups = [_attention(works, group, rank.index, shape) for group in range(len(shape.groups) if works else 0)]
+    layers = {shape.layers[x]: groups[shape.group(x)] for x in shape.places_of(rank.index) if works}
+    slots = {name: one.slot_mapping for name, one in layers.items()}
+    return ForwardContext(no_compile_layers=rank.layers, attn_metadata=layers or None, slot_mapping=slots)
+
+
+def _attention(works: tuple[Work, ...], group: int, rank: int, shape: compat.Shape) -> SimpleNamespace:
+    """The fields that vLLM's attention backends have in common."""
+    slots = [
+        work.tables[group][p // shape.block_size] * shape.slots + shape.slot(p) if shape.holds(rank, p) else -1
+        for work in works
+        for p in range(work.start, work.stop)
+    ]
+    tables = [work.tables[group] for work in works]
+    width = max(map(len, tables))
+    return SimpleNamespace(
+        num_actual_tokens=len(slots),
+        slot_mapping=torch.tensor(slots),
+        seq_lens=torch.tensor([work.stop for work in works]),
+        query_start_loc=torch.tensor([0, *itertools.accumulate(work.stop - work.start for work in works)]),
+        block_table=torch.tensor([[*table, *[0] * (width - len(table))] for table in tables]),
+    )
+
+
 @dataclass
 class Forward:
     """Runs forwards on one rank of an engine."""
@@ -101,39 +132,53 @@ class Forward:
 
     def run(self, flight: Flight) -> None:
         """The whole step."""
-        sampled = flight.sampled.setdefault(self.rank.index, {})
+        self.begin(flight)
+        for layer in self.engine.shape.places_of(self.rank.index):
+            self.layer(flight, layer)
+        self.sample(flight)
+
+    def begin(self, flight: Flight) -> None:
+        """What comes before the first layer: vLLM's own copies of blocks."""
         for source, target in getattr(flight.output, "kv_cache_block_copies", None) or ():
-            for memory in self.rank.tensors.values():
-                memory[target] = memory[source]
+            for cells in self.rank.cells.values():
+                cells[target] = cells[source]
+        for work in flight.works:
+            self._check_writes(work)
+
+    def layer(self, flight: Flight, layer: int) -> None:
+        """One layer, for all requests of the step."""
         for work in flight.works:
             guesses = self.engine.guesses.setdefault(id(work.request), {})
             tokens = (*work.known, *(guesses[p] for p in range(len(work.known), work.stop)))[: work.stop]
-            self._check_inputs(flight, work, tokens)
-            self._check_writes(work)
-            last = self._compute(work, tokens)
-            if work.samples and self.rank.index == 0:
-                guesses[work.stop] = oracle.next_token(last)
-            sampled[work.request.request_id] = [guesses[work.stop]] if work.samples else []
+            for head in self.engine.shape.heads_of(self.rank.index):
+                self._check_inputs(flight, work, tokens, layer, head)
+                last = self._compute(work, tokens, layer, head)
+                if work.samples and (self.rank.index, layer, head) == (0, 0, 0):
+                    guesses[work.stop] = oracle.next_token(last)
 
-    def _compute(self, work: Work, tokens: tuple[int, ...]) -> int:
-        shape, last = self.engine.shape, 0
-        size = shape.block_size
-        for (layer, head), cells in self.rank.cells.items():
-            table = work.tables[shape.group(layer)]
-            if shape.is_state(layer):
-                self._advance((layer, head), table, work, tokens)
-                continue
-            previous = oracle.seed(layer, head, self.engine.weights)
-            if work.start:
-                previous = self._read((layer, head), table, work.start - 1)
-            for position in range(work.start, work.stop):
-                previous = oracle.cell(previous, tokens[position])
-                if shape.holds(self.rank.index, position):
-                    cells[table[position // size], shape.slot(position)] = previous
-            last = previous if (layer, head) == (0, 0) else last
-        return last
+    def sample(self, flight: Flight) -> None:
+        """What comes behind the last layer: the step's tokens."""
+        flight.sampled[self.rank.index] = {
+            work.request.request_id: [self.engine.guesses[id(work.request)][work.stop]] if work.samples else []
+            for work in flight.works
+        }
 
-    def _advance(self, place: tuple[int, int], table: tuple[int, ...], work: Work, tokens: tuple[int, ...]) -> None:
+    def _compute(self, work: Work, tokens: tuple[int, ...], layer: int, head: int) -> int:
+        """Write the KV of the step's tokens. Returns the last cell."""
+        shape, cells = self.engine.shape, self.rank.cells[layer, head]
+        table = work.tables[shape.group(layer)]
+        if shape.is_state(layer):
+            return self._advance((layer, head), table, work, tokens)
+        previous = oracle.seed(layer, head, self.engine.weights)
+        if work.start:
+            previous = self._read((layer, head), table, work.start - 1)
+        for position in range(work.start, work.stop):
+            previous = oracle.cell(previous, tokens[position])
+            if shape.holds(self.rank.index, position):
+                cells[table[position // shape.block_size], shape.slot(position)] = previous
+        return previous
+
+    def _advance(self, place: tuple[int, int], table: tuple[int, ...], work: Work, tokens: tuple[int, ...]) -> int:
         """A state lies in the block of the last token that it has seen, and moves on into that of this step's last one."""
         size, cells = self.engine.shape.block_size, self.rank.cells[place]
         state = oracle.seed(*place, self.engine.weights)
@@ -142,6 +187,7 @@ class Forward:
         for token in tokens[work.start : work.stop]:
             state = oracle.cell(state, token)
         cells[table[(work.stop - 1) // size], 0] = state
+        return state
 
     def _read(self, place: tuple[int, int], table: tuple[int, ...], position: int) -> int:
         """The KV of a position, which may be in the memory of a neighbour that holds the same heads."""
@@ -150,21 +196,15 @@ class Forward:
         block = table[position // shape.block_size]
         return int(self.engine.ranks[holder].cells[place][block, shape.slot(position)])
 
-    def _check_inputs(self, flight: Flight, work: Work, tokens: tuple[int, ...]) -> None:
+    def _check_inputs(self, flight: Flight, work: Work, tokens: tuple[int, ...], layer: int, head: int) -> None:
         """Whether the KV that this forward reads is the prefix's own."""
-        shape = self.engine.shape
-        size = shape.block_size
-        for (layer, head), cells in self.rank.cells.items():
-            right = oracle.cells(tokens[: work.start], layer, head, self.engine.weights)
-            first, table = (
-                max(0, work.start + 1 - (shape.window(layer) or len(tokens))),
-                work.tables[shape.group(layer)],
-            )
-            is_state = shape.is_state(layer)
-            for position in range(max(0, work.start - 1) if is_state else first, work.start):
-                block, slot = table[position // size], 0 if is_state else shape.slot(position)
-                if not shape.holds(self.rank.index, position) or int(cells[block, slot]) == right[position]:
-                    continue
+        shape, cells = self.engine.shape, self.rank.cells[layer, head]
+        size, table, is_state = shape.block_size, work.tables[shape.group(layer)], shape.is_state(layer)
+        right = oracle.cells(tokens[: work.start], layer, head, self.engine.weights)
+        first = work.start - 1 if is_state else work.start + 1 - (shape.window(layer) or len(tokens))
+        for position in range(max(0, first), work.start):
+            block, slot = table[position // size], 0 if is_state else shape.slot(position)
+            if shape.holds(self.rank.index, position) and int(cells[block, slot]) != right[position]:
                 breach = self._wrong_input(work, tokens, position // size, block, (layer, head))
                 flight.suspects.append(Suspect(breach, frozenset({block}), work.request))
                 return
@@ -182,6 +222,8 @@ class Forward:
         name = "nothing-stale-after-reset" if old else "load-errors-complete" if loaded else "computes-on-right-bytes"
         what = f"computes on wrong KV in block {block} (its block {index}) of rank {self.rank.index}"
         why = ", which an earlier load should have filled" if loaded else ""
+        if loaded and not old and self.engine.reading_back:
+            name, why = "stored-bytes-right", ", as it came back from a store that works"
         return name, f"{work.request.request_id} {what}{why}"
 
     def _check_writes(self, work: Work) -> None:

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+from vllm import forward_context
 from vllm.v1.outputs import KVConnectorOutput
 
 from kvledger_conformance.engine import compat
@@ -79,6 +80,8 @@ class RunnerHooks(Hooks):
         if output.num_scheduled_tokens:
             self._runner.pre_forward(output)
             self._runner.finish_forward()
+            if forward_context.is_forward_context_available():  # what follows gets a context without a batch
+                forward_context.get_forward_context().attn_metadata = None
             take = self._runner.transfer_results_taker() if self.polls else None
             answer = SimpleNamespace(kv_connector_output=self._runner.post_forward(output.finished_req_ids))
         else:

@@ -2,13 +2,13 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 
-from kvledger_conformance.engine.compat import Shape
+from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.hooks import Hooks, attach
-from kvledger_conformance.engine.oracle import LAYERS
 from kvledger_conformance.store.world import World
 from kvledger_conformance.stream import Stream
 
@@ -17,30 +17,36 @@ GARBAGE = -7
 
 @dataclass
 class Rank:
-    """One rank: its connector and its KV cache, (blocks, tokens per block) of 8-byte cells per layer and KV head."""
+    """One rank: its connector and its KV cache. A token has a cell of 8 bytes in each layer and KV head."""
 
     index: int
     connector: Any
     hooks: Hooks
     tensors: dict[str, torch.Tensor]
+    """What the connector got, by layer."""
     cells: dict[tuple[int, int], Any] = field(default_factory=dict)
-    """By layer and head."""
+    """By layer and head: (blocks, tokens of a block)."""
     stream: Stream = field(default_factory=Stream)
+    layers: dict[str, Any] = field(default_factory=dict)
+    """The model's layers, as a forward context has them."""
 
     @classmethod
-    def build(cls, index: int, connector: Any, config: Any, shape: Shape, world: World) -> "Rank":
-        """Allocate and hand the caches to the connector. As in vLLM, layers of several cache groups lie on one another: a
-        block belongs to one group at a time."""
-        places = {layer: place for layers in shape.groups.values() for place, layer in enumerate(layers)}
-        here, heads = shape.layers_of(shape.place_of(index)[0]), shape.heads_of(index)
-        size = (shape.num_blocks, shape.slots) if len(heads) == 1 else (shape.num_blocks, len(heads), shape.slots, 1)
-        memory = [torch.full(size, GARBAGE, dtype=torch.int64) for _ in range(1 + max(places.values()))]
-        world.memory += [(one.data_ptr(), one.nbytes, f"rank{index}") for one in memory]
-        tensors = {LAYERS[layer]: memory[places[layer]] for layer in here}
-        hooks = attach(connector, config, tensors)
-        by_head = [t.view(shape.num_blocks, len(heads), shape.slots).numpy() for t in tensors.values()]
-        cells = {(x, head): one[:, i] for x, one in zip(here, by_head, strict=True) for i, head in enumerate(heads)}
-        return cls(index, connector, hooks, tensors, cells)
+    def build(cls, index: int, connector: Any, config: Any, shape: compat.Shape, world: World) -> "Rank":
+        """Allocate the caches and hand them to the connector.
+
+        As in vLLM, the layers of several cache groups lie on one another: a block belongs to one group at a time.
+        """
+        places, heads = shape.places_of(index), shape.heads_of(index)
+        size = (shape.num_blocks, len(heads), shape.slots, shape.cell_floats)
+        memory = torch.full((1 + max(places.values(), default=0), *size), GARBAGE, dtype=torch.int64)
+        parts = list(memory) if compat.ONE_ALLOCATION else [part.clone() for part in memory]
+        whole = [memory] if compat.ONE_ALLOCATION else parts
+        world.memory += [(one.data_ptr(), one.nbytes, f"rank{index}") for one in whole if places]
+        tensors = {shape.layers[x]: compat.layer_view(parts[at], state=shape.is_state(x)) for x, at in places.items()}
+        layers = {name: SimpleNamespace(layer_name=name, kv_cache=view) for name, view in tensors.items()}
+        config.compilation_config.static_forward_context = layers
+        cells = {(x, head): parts[at].numpy()[:, i, :, 0] for x, at in places.items() for i, head in enumerate(heads)}
+        return cls(index, connector, attach(connector, config, tensors), tensors, cells, layers=layers)
 
     def blocks_at(self, segments: Sequence[Sequence[tuple[int, int]]]) -> set[int]:
         """Blocks whose cells these (address, size) pairs touch; empty for staging memory."""
@@ -49,8 +55,9 @@ class Rank:
             base, size = tensor.data_ptr(), tensor.nbytes
             step = size // tensor.shape[0]
             for address, length in (pair for one in segments for pair in one):
-                if base <= address < base + size:
-                    found.update(range((address - base) // step, (address - base + length - 1) // step + 1))
+                first, end = max(address - base, 0), min(address - base + length, size)
+                if first < end:
+                    found.update(range(first // step, (end - 1) // step + 1))
         return found
 
     def spoil(self, blocks: Sequence[int]) -> None:

@@ -7,6 +7,7 @@ layer, the rank and the weights (a number that changes when a cache reset stands
 """
 
 import functools
+import itertools
 from collections.abc import Sequence
 
 MASK = (1 << 62) - 1
@@ -28,10 +29,7 @@ def seed(layer: int, rank: int, weights: int) -> int:
 @functools.lru_cache(maxsize=1 << 14)
 def cells(tokens: tuple[int, ...], layer: int, rank: int, weights: int) -> tuple[int, ...]:
     """The right KV of every position of a prefix."""
-    if not tokens:
-        return ()
-    head = cells(tokens[:-1], layer, rank, weights)
-    return (*head, cell(head[-1] if head else seed(layer, rank, weights), tokens[-1]))
+    return tuple(itertools.accumulate(tokens, cell, initial=seed(layer, rank, weights)))[1:]
 
 
 def next_token(last_cell: int) -> int:

@@ -39,6 +39,14 @@ def _look(own: str) -> dict[str, tuple[str, str]] | None:
     return seen
 
 
+def is_still(pause_s: float) -> bool:
+    """Whether all other threads sleep for this long."""
+    own = str(threading.get_native_id())
+    before = _look(own)
+    time.sleep(pause_s)
+    return before is not None and _look(own) == before
+
+
 def settle(timeout_s: float = TIMEOUT_S, pause_s: float = PAUSE_S) -> None:
     """Return when no other thread runs. Raises TimeoutError if one never rests."""
     own = str(threading.get_native_id())

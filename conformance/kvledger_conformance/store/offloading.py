@@ -13,7 +13,7 @@ from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 
 from kvledger_conformance import stream
 from kvledger_conformance.store import standin
-from kvledger_conformance.store.transfer import Segments, read_segments, write_segments
+from kvledger_conformance.store.transfer import COPY_OF, Segments, read_segments, write_segments
 
 CHUNKS = 64
 """Blocks that the CPU cache holds."""
@@ -48,7 +48,8 @@ class Copier(OffloadingWorker):  # type: ignore[misc]  # mypy does not follow vL
     def get_finished(self) -> list[TransferResult]:
         """Run the copies that nothing holds back, and report them."""
         for operation, queue in self._queues.items():
-            held = any(gate[:2] == (self._client, operation) for gate in self._world.gates)
+            held = {gate for gate in self._world.gates if gate[:2] == (self._client, COPY_OF[operation])}
+            self._world.reached.update(held if queue else ())
             while queue and not held and queue[0].behind.query():
                 self._run_next(operation)
         finished, self._finished = self._finished, []

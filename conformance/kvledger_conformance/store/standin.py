@@ -9,6 +9,7 @@ The answers, odd ones included, are those of Mooncake 0.3.13; a differential tes
 """
 
 import contextlib
+import ctypes
 import importlib
 import importlib.machinery
 import re
@@ -18,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from unittest import mock
 
-from kvledger_conformance.store.transfer import Segments, Transfer, read_segments, write_segments
+from kvledger_conformance.store.transfer import ScriptedError, Segments, Transfer, read_segments, write_segments
 from kvledger_conformance.store.world import StoredObject, World
 
 NO_SPACE, BAD_PARAMS, NOT_FOUND, HAS_LEASE, TRANSFER_FAIL = -200, -600, -704, -706, -800
@@ -26,7 +27,7 @@ NO_SPACE, BAD_PARAMS, NOT_FOUND, HAS_LEASE, TRANSFER_FAIL = -200, -600, -704, -7
 Move = Callable[[Transfer, str, Segments], int]
 
 
-class CallAfterCloseError(RuntimeError):
+class CallAfterCloseError(ScriptedError):
     """A call on a closed handle: the real client ends the process with a segmentation fault."""
 
 
@@ -58,7 +59,13 @@ class MooncakeDistributedStore:
         self._world = current()
         self._client = self._world.building
         self._buffers: dict[int, int] = {}
+        self._copies: list[Any] = []
         self._closed = False
+
+    def __getattr__(self, name: str) -> Any:
+        if not name.startswith("_"):
+            self._world.lacks.add(name)
+        raise AttributeError(f"the simulated Mooncake client has no {name}", name=name, obj=self)
 
     def setup(self, *args: Any, **kwargs: Any) -> int:
         """Join the store. Arguments as Mooncake's, by position, by name, or one dictionary."""
@@ -76,6 +83,7 @@ class MooncakeDistributedStore:
     def close(self) -> int:
         """End of use."""
         self._closed = True
+        self._world.closed_handles += 1
         return 0
 
     def register_buffer(self, buffer_ptr: int, size: int) -> int:
@@ -129,6 +137,42 @@ class MooncakeDistributedStore:
         """Store the concatenation of several buffers per key."""
         del config
         return self._transfer("put", keys, all_buffer_ptrs, all_sizes, self._put)
+
+    def put_from(self, key: str, buffer_ptr: int, size: int, config: ReplicateConfig | None = None) -> int:
+        """`batch_put_from` of one key."""
+        return self.batch_put_from([key], [buffer_ptr], [size], config)[0]
+
+    def put_parts(self, key: str, *parts: Any, config: ReplicateConfig | None = None) -> int:
+        """Store the concatenation of Python buffers."""
+        data = b"".join(map(bytes, parts))
+        copy = ctypes.create_string_buffer(data, len(data))
+        self._copies.append(copy)  # a late put still reads it
+        return self.put_from(key, ctypes.addressof(copy), len(data), config)
+
+    def put(self, key: str, value: Any, config: ReplicateConfig | None = None) -> int:
+        """Store one Python buffer."""
+        return self.put_parts(key, value, config=config)
+
+    def get_size(self, key: str) -> int:
+        """The bytes of an object, or a code."""
+        self._check("get_size")
+        stored = self._world.objects.get(key)
+        return NOT_FOUND if stored is None else len(stored.data)
+
+    def batch_get_buffer(self, keys: list[str]) -> list[memoryview | None]:
+        """Each object in memory of the client's; None for one that did not come."""
+        copies = [ctypes.create_string_buffer(max(1, self.get_size(key))) for key in keys]
+        self._copies += copies  # a late get still writes them
+        sizes = self.batch_get_into(keys, list(map(ctypes.addressof, copies)), list(map(len, copies))) or []
+        return [memoryview(bytearray(copy)) if size > 0 else None for copy, size in zip(copies, sizes, strict=False)]
+
+    def get(self, key: str) -> bytes:
+        """An object; empty if it did not come."""
+        return b"".join(found for found in self.batch_get_buffer([key]) if found is not None)
+
+    def get_into(self, key: str, buffer_ptr: int, size: int) -> int:
+        """`batch_get_into` of one key."""
+        return self.batch_get_into([key], [buffer_ptr], [size])[0]
 
     def batch_get_into(self, keys: list[str], buffer_ptrs: list[int], sizes: list[int]) -> list[int]:
         """Read one object per buffer; answers the bytes read, also when the buffer is larger."""
@@ -218,7 +262,7 @@ class MooncakeDistributedStore:
         try:
             world.wait_at(transfer, "before")
             if fault is not None and fault.kind == "raise":
-                raise RuntimeError(f"scripted: {transfer.operation} raised before its transfer")
+                raise ScriptedError(f"scripted: {transfer.operation} raised before its transfer")
             if fault is not None and fault.kind == "late":
                 return self._give_up(transfer)
             answer = [fault.code] * len(transfer.keys) if fault is not None and fault.refuses_all else call()
@@ -269,7 +313,7 @@ class MooncakeDistributedStore:
             with world.changed:
                 answer.append(move(transfer, key, segments))
         if transfer.operation == "put":
-            world.on_read(transfer)
+            world.tell(world.on_read, transfer)
         return answer
 
     def _put(self, transfer: Transfer, key: str, segments: Segments) -> int:
@@ -279,7 +323,7 @@ class MooncakeDistributedStore:
         if not data or (world.capacity is not None and world.used() + len(data) > world.capacity):
             return NO_SPACE if data else BAD_PARAMS
         world.objects[key] = StoredObject(data)
-        world.on_commit(transfer, key, data)
+        world.tell(world.on_commit, transfer, key, data)
         return 0
 
     def _read(self, _transfer: Transfer, key: str, segments: Segments, *, exact: bool) -> int:

@@ -8,10 +8,16 @@ from typing import Any, cast
 PHASES = ("before", "during", "after")
 COPIES = ("copy_in", "copy_out")
 """What a connector copies by itself: into KV blocks, and out of them."""
+COPY_OF = {"put": "copy_out", "get": "copy_in"}
+"""The copy that belongs to a call of the store."""
 FAULT_KINDS = ("code", "raise", "raise_after", "short", "long", "none", "late")
 
 Segments = list[tuple[int, int]]
 """(address, size) of the buffers of a key."""
+
+
+class ScriptedError(RuntimeError):
+    """The store or a copy raises, because a script says so."""
 
 
 def read_segments(segments: Sequence[tuple[int, int]]) -> bytes:
@@ -65,7 +71,7 @@ class Fault:
     def change(self, answer: list[int]) -> list[int]:
         """What the call answers instead of its real answer (codes are in it already); "none" breaks the promised type."""
         if self.kind == "raise_after":
-            raise RuntimeError(f"scripted: {self.operation} raised after its transfer")
+            raise ScriptedError(f"scripted: {self.operation} raised after its transfer")
         if self.kind == "long":
             return [*answer, 0]
         return cast(list[int], None) if self.kind == "none" else answer

@@ -3,9 +3,9 @@
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from kvledger_conformance.store.transfer import COPIES, PHASES, Fault, Segments, Transfer
+from kvledger_conformance.store.transfer import COPIES, PHASES, Fault, ScriptedError, Segments, Transfer
 from kvledger_conformance.stream import HOLD_TIMEOUT_S
 
 Moved = TypeVar("Moved")
@@ -42,6 +42,17 @@ class World:
     on_commit: Callable[[Transfer, str, bytes], None] = lambda _transfer, _key, _data: None
     on_begin: Callable[[Transfer], None] = lambda _transfer: None
     on_read: Callable[[Transfer], None] = lambda _transfer: None
+    reached: set[tuple[str, str, str]] = field(default_factory=set)
+    """Gates at which a call has arrived while they were closed."""
+    hook_thread: int | None = None
+    """The thread that runs the connector's hooks, if the calls of that thread shall pass all gates."""
+    hook_waited: bool = False
+    """Whether a call passed a closed gate because a hook waited for it."""
+    closed_handles: int = 0
+    lacks: set[str] = field(default_factory=set)
+    """Methods that somebody asked for, and that the simulated client does not have."""
+    errors: list[Exception] = field(default_factory=list)
+    """What the suite's own watchers have raised in the connector's threads."""
 
     def __post_init__(self) -> None:
         self.changed = threading.Condition()
@@ -69,6 +80,15 @@ class World:
         """The calls that wait now go on. The gates stay closed for later calls."""
         with self.changed:
             for transfer in self.held():
+                transfer.may_pass = transfer.at
+            self.changed.notify_all()
+
+    def serve_hook(self) -> None:
+        """A hook waits, perhaps for a call that waits here. Paused calls go on; if there are none, held calls do."""
+        with self.changed:
+            paused = [t for t in self.held() if (t.client, t.operation, t.at) not in self.gates]
+            self.hook_waited |= bool(self.held()) and not paused
+            for transfer in paused or self.held():
                 transfer.may_pass = transfer.at
             self.changed.notify_all()
 
@@ -141,8 +161,15 @@ class World:
             transfer.serial = self._serials[client, operation] = self._serials.get((client, operation), 0) + 1
             self.transfers.append(transfer)
             transfer.fault = self._take_fault(client, operation)
-        self.on_begin(transfer)
+        self.tell(self.on_begin, transfer)
         return transfer
+
+    def tell(self, watcher: Callable[..., None], *arguments: Any) -> None:
+        """Call a watcher of the suite. The connector must not see its errors: they would look like the store's."""
+        try:
+            watcher(*arguments)
+        except Exception as error:  # noqa: BLE001 - the engine's next check raises it
+            self.errors.append(error)
 
     def _take_fault(self, client: str, operation: str) -> Fault | None:
         for fault in self.faults:
@@ -163,7 +190,12 @@ class World:
             return self._over or transfer.may_pass == phase or (gate not in self.gates and not paused)
 
         with self.changed:
+            if gate in self.gates:
+                self.reached.add(gate)
             if free():
+                return
+            if threading.get_ident() == self.hook_thread:
+                self.hook_waited |= gate in self.gates
                 return
             transfer.at = phase
             self.changed.notify_all()
@@ -180,7 +212,7 @@ class World:
         try:
             self.wait_at(transfer, "before")
             if transfer.fault is not None:
-                raise RuntimeError(f"scripted: {operation} raised before it copied anything")
+                raise ScriptedError(f"scripted: {operation} raised before it copied anything")
             moved = move()
             self.wait_at(transfer, "after")
             return moved

@@ -6,25 +6,25 @@ must be true of an idle engine is checked.
 """
 
 import itertools
-import signal
-import sysconfig
+import threading
 import time
-import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.v1.request import RequestStatus
 
 from kvledger_conformance.engine import compat, oracle
 from kvledger_conformance.engine.engine import Engine, ForwardFailedError
 from kvledger_conformance.engine.watch import settle
-from kvledger_conformance.properties import Impossible, Violation, require
-from kvledger_conformance.store.transfer import COPIES, Fault
+from kvledger_conformance.properties import Impossible, SuiteError, Violation, require
+from kvledger_conformance.store.transfer import COPIES, COPY_OF, Fault
 from kvledger_conformance.store.world import World
-from kvledger_conformance.suite import targets
+from kvledger_conformance.suite import blame, targets
 from kvledger_conformance.suite.damage import damage
+from kvledger_conformance.suite.hangs import HangError as HangError
+from kvledger_conformance.suite.hangs import bounded as bounded
 from kvledger_conformance.suite.timeline import Watch
 
 IDLE_STEPS = 40
@@ -34,8 +34,9 @@ STARVE_STEPS = 12
 """Steps for which running requests find no block; longer than a connector may ask core to wait (8 for kvledger)."""
 MOST_STEPS = 200
 """Steps within which everything must be over."""
-LATE_S = 18
-"""Steps, or seconds, after which a late copy ends by itself: connectors may rely on a bound (20 for kvledger)."""
+LATE_S = targets.Target.late_s
+IDLE_PAUSE_S = 0.03
+"""Real time for a connector that does not follow the suite's clock, after each of the later idle steps."""
 MAX_LOADS = 3
 """Loads of one request that may fail before it must be computed instead."""
 RECOVERY_S = 200
@@ -46,8 +47,11 @@ SILENT_STEPS = 60
 """Steps within which requests must finish although the store says nothing."""
 HANG_S = 6.0
 """Seconds after which a call into the connector counts as never returning."""
-LOOK_S = 0.5
-STANDARD_LIBRARY = sysconfig.get_path("stdlib")
+TRAFFIC = "other traffic"
+"""How the ids of the suite's own requests begin, which overwrite free blocks."""
+TRAFFIC_STEPS = 6
+NO_MOONCAKE = "this fault needs the simulated Mooncake store"
+NO_CLOCK = "the connector does not follow the suite's clock"
 
 Script = list[dict[str, Any]]
 
@@ -67,11 +71,15 @@ class Driver:
         self._refused_reset = False
         """Whether vLLM has kept blocks of before the last reset: they may be stored under no key."""
         self.dead = False
+        self.lost = False
+        """Whether the store has lost its objects before a load."""
+        self.recalled = 0
+        """Tokens that the last `recall` loaded."""
 
     # -- recording ---------------------------------------------------------
 
     def do(self, action: str, **arguments: Any) -> None:
-        """Perform an action by name. Raises Impossible, Violation."""
+        """Perform an action by name. Raises Impossible, Violation, SuiteError."""
         require(not self.dead or action == "finish", "the engine is dead")
         method: Callable[..., None] = getattr(self, "do_" + action)
         self.script.append({"do": action, **arguments})
@@ -96,22 +104,32 @@ class Driver:
         for action in script:
             self.do(action["do"], **{k: v for k, v in action.items() if k != "do"})
 
+    def end(self, *, read_back: bool = False) -> None:
+        """Finish the run. What was stored is read back if asked for, or if the suite could not check it at the put."""
+        last = self.script[-1]["do"] if self.script else ""
+        if last not in ("finish", "read_back"):
+            self.do("finish")
+        possible = not (self.dead or self.engine.busy or "stored-bytes-right" in self.engine.past)
+        if possible and last != "read_back" and (read_back or not self.engine.plain_objects):
+            self.do("read_back")
+
     def _guarded(self, method: Callable[..., None], arguments: dict[str, Any]) -> None:
         try:
-            with bounded(HANG_S):
+            with bounded(HANG_S, self.engine):
                 method(**arguments)
                 settle()
                 self.engine.check()
-        except (Violation, Impossible):
+        except (Violation, Impossible, SuiteError):
             raise
         except HangError as error:
-            where = _where(error, "site-packages", "kvledger/")
+            where = blame.where(error)
             raise Violation("engine-alive", f"a hook has not returned for {HANG_S:g} s: {where}") from None
         except Exception as error:
             if self.engine.found:
                 raise self.engine.found[0] from error
-            what = f"{type(error).__name__}: {str(error)[:200]} ({_where(error)})"
-            raise Violation("engine-alive", what) from error
+            if blame.is_suites(error):
+                raise SuiteError(blame.told(error)) from error
+            raise Violation("engine-alive", blame.told(error)) from error
 
     def note(self, text: str) -> None:
         """A line of the story."""
@@ -178,7 +196,7 @@ class Driver:
         """Copies that outlived their calls are a second older; they end by themselves, as connectors may rely on."""
         for transfer in self.world.late():
             transfer.late_s += 1
-            if transfer.late_s >= LATE_S:
+            if transfer.late_s >= self._target.late_s:
                 self.world.land()
                 break
 
@@ -198,6 +216,11 @@ class Driver:
         self.dead = True
         self.world.pause(False)
         self.world.release()
+
+    def do_shutdown(self) -> None:
+        """The engine ends in order, whatever is under way. A connector may wait for its transfers then."""
+        self.world.hook_thread, self.dead = threading.get_ident(), True
+        self.engine.shutdown()
 
     def do_steps(self, count: int) -> None:
         """Several steps, as long as there is work."""
@@ -228,8 +251,9 @@ class Driver:
 
     def do_forget(self) -> None:
         """Other traffic uses every free block once: the local cache forgets them, their bytes change."""
-        # OffloadingConnector ends its copies when it sees that their blocks are reused. It cannot see this traffic.
-        require(self._target.uses_store or not self.engine.busy, "this connector must see who reuses a block")
+        if self.engine.busy and not self._target.uses_store:
+            self._send_traffic()
+            return
         self.engine.catch_up()  # other traffic's forwards run behind those that are launched
         pool = self.engine.pool
         free = pool.get_num_free_blocks()
@@ -242,12 +266,39 @@ class Driver:
         pool.free_blocks(blocks)
         self.engine.borrowed = False
 
+    def _send_traffic(self) -> None:
+        """Real requests take the free blocks, because a connector may end a copy when it sees that its block is reused."""
+        engine, shape = self.engine, self.engine.shape
+        free = {
+            b.block_id: engine.incarnation.get(b.block_id)
+            for b in engine.pool.blocks
+            if not b.ref_cnt and not b.is_null
+        }
+        most = max(1, min(shape.max_model_len - 1, shape.max_num_batched_tokens) // shape.block_size)
+        for _ in free:
+            left = [
+                b for b, was in free.items() if engine.incarnation.get(b) == was and not engine.pool.blocks[b].ref_cnt
+            ]
+            if not left:
+                return
+            number = len(engine.requests)
+            prompt = [1000 + number] * shape.block_size * min(most, len(left))
+            request = engine.add(f"{TRAFFIC} {number}", prompt, 1)
+            for _ in range(TRAFFIC_STEPS):
+                if not request.is_finished():
+                    self.do_step()
+            if not request.is_finished():
+                self.do_abort(request.request_id)
+                return
+
     def do_reset(self, running: bool = False, connector: bool = False) -> None:
         """`reset_prefix_cache`. With `running`, running requests are preempted and may resume in the next schedule."""
         require(not _loading(self.engine.scheduler.requests.values()), "core cannot reset while loads are out")
         self._reset(running, connector)
 
     def _reset(self, running: bool, connector: bool) -> bool:
+        resets = getattr(type(self.engine.connector), "reset_cache", None)
+        require(not connector or resets is not KVConnectorBase_V1.reset_cache, "the connector has no reset_cache")
         waits = connector and self._target.reset_waits and self.world.held()
         require(not waits, "this connector's reset waits for its transfers, and the script holds one")
         try:
@@ -271,15 +322,19 @@ class Driver:
     # -- the store ---------------------------------------------------------
 
     def do_hold(self, rank: int, operation: str, phase: str = "before") -> None:
-        """Calls of this rank wait at a gate."""
+        """Calls of this rank wait at a gate. Without Mooncake, the copies of a put or a get wait in their place."""
+        require(operation in self._target.holds, f"the suite cannot hold {operation} for this connector")
+        if not self._target.uses_store:
+            operation, phase = COPY_OF.get(operation, operation), phase.replace("during", "before")
         held = (f"rank{rank}", operation, phase) in self.world.gates
         require(rank < self.engine.shape.ranks and not held, "held already")
-        require(operation in self._target.holds, f"the suite cannot hold {operation} for this connector")
         self.world.hold(f"rank{rank}", operation, phase)
 
     def do_open(self, rank: int | None = None, operation: str | None = None) -> None:
         """Open gates: of one rank, one operation, or all."""
         client = None if rank is None else f"rank{rank}"
+        if operation is not None and not self._target.uses_store:
+            operation = COPY_OF.get(operation, operation)
         require(any(client in (None, g[0]) and operation in (None, g[1]) for g in self.world.gates), "nothing is held")
         self.world.release(client, operation)
 
@@ -297,8 +352,11 @@ class Driver:
         position: int | None = None,
         times: int | None = 1,
     ) -> None:
-        """The next calls of an operation go wrong; see `transfer.Fault`."""
-        require(self._target.uses_store, "this connector has no store that can fail")
+        """The next calls of an operation go wrong; see `transfer.Fault`. Without Mooncake, a failing get is a `lose`."""
+        if not self._target.uses_store and (operation, kind, position, times) == ("get", "code", None, 1):
+            self.do_lose()
+            return
+        require(self._target.uses_store, NO_MOONCAKE)
         require(len(self.world.faults) < 3, "enough faults")
         positions = None if position is None else (position,)
         client = None if rank is None else f"rank{rank}"
@@ -306,6 +364,19 @@ class Driver:
         self.world.add_fault(
             Fault(operation=operation, kind=kind, client=client, code=code, positions=positions, times=times)
         )
+
+    def do_lose(self) -> None:
+        """The store loses its objects between the next lookup that hits and its load."""
+        empty = self.engine.lose or (self.world.objects.clear if self._target.uses_store else None)
+        require(empty, "the target has no function that empties its store (Setup.lose)")
+
+        def lose() -> None:
+            self.note("the store loses its objects")
+            self.lost = self._failing_loads = True
+            if empty is not None:
+                empty()
+
+        self.engine.before_load = lose
 
     def do_heal(self) -> None:
         """Faults are over."""
@@ -323,7 +394,7 @@ class Driver:
 
     def do_damage(self, kind: str, index: int = 0, other: int = 0) -> None:
         """The store changes an object; see `damage.damage`."""
-        require(kind in self._target.damages, f"the target does not promise to notice {kind}")
+        require(kind in self._target.damages, "the target does not promise to notice this damage (--damage)")
         self.note(damage(self.engine, kind, index, other))
 
     def do_land(self) -> None:
@@ -334,12 +405,13 @@ class Driver:
 
     def do_silent(self) -> None:
         """The store goes silent for transfers; what needs no store must go on."""
-        require(self._target.uses_store, "this connector has no store that can fail")
+        require(self._target.uses_store, NO_MOONCAKE)
         for rank in self.engine.ranks:
             self.world.hold(f"rank{rank.index}", "put", "before")
         waiting = [r for r in self.engine.scheduler.requests.values() if not r.is_finished()]
         require(waiting and not _loading(waiting), "nobody waits for computing only")
         for _ in range(SILENT_STEPS):
+            require(not self.world.hook_waited, "a hook waits for the store, so a silent store stops the engine")
             if all(r.is_finished() for r in waiting):
                 return
             self.engine.step()
@@ -351,7 +423,7 @@ class Driver:
         """The store answers again; the engine goes idle; then everything must be right."""
         self.world.release()
         self.world.clear_faults()
-        self.engine.starve = 0
+        self.engine.starve, self.engine.before_load = 0, None
         settle()
         self.world.land()  # also of a call that was held until now
         settle()
@@ -365,13 +437,37 @@ class Driver:
             output = self.engine.step()
             nothing = 0 if output is None or output.num_scheduled_tokens else nothing + 1
             self._check_loads()
+            if nothing > IDLE_STEPS // 4 and not self.engine.follows_clock:
+                time.sleep(IDLE_PAUSE_S)
         if self.engine.busy:
+            gave_up = any(t.fault is not None and t.fault.kind == "late" for t in self.world.transfers)
+            require(self.engine.follows_clock or not gave_up, f"it may be right to wait for late bytes, and {NO_CLOCK}")
             what = f"the store answers, and the engine still steps after {nothing} steps with nothing to compute: "
             self.engine.breach("goes-idle", what + self._what_is_left())
             return
         self._check_idle()
 
-    def do_recall(self, blocks: str) -> None:
+    def do_read_back(self) -> None:
+        """Each request comes again, with and without its answer, and the local cache has forgotten it.
+
+        What the connector then loads must be right. So the suite judges a store whose keys and objects it does not know.
+        """
+        self.do_finish()
+        engine, texts = self.engine, set()
+        for name, request in engine.all_requests():
+            if not name.startswith(TRAFFIC):
+                for tokens in (request.prompt_token_ids, request.all_token_ids):
+                    texts.add((*tokens, 1)[: engine.shape.max_model_len - 1])  # the last token is never loaded
+        engine.reading_back = True
+        for tokens in sorted(text for text in texts if len(text) > engine.shape.block_size):
+            if engine.busy or not engine.pool.get_num_free_blocks():
+                break  # this run looks past goes-idle
+            self.do_forget()
+            engine.add(f"again {len(engine.requests)}", list(tokens), 1)
+            self.do_finish()
+        engine.reading_back = False
+
+    def do_recall(self, blocks: str, tail: int = 1) -> None:
         """A prompt that was computed while the store worked comes out of the store, the local cache having forgotten it."""
         require(not self.engine.busy, "only between requests")
         require(not self.world.faults and not self.world.gates, "the store does not work")
@@ -379,12 +475,14 @@ class Driver:
         require(self.engine.shape.role != "kv_producer", "a producer loads nothing")
         self.do_forget()
         name = f"recall {len(self.script)}"
-        self.do_add(name, blocks, tail=1, tokens=1)
+        self.do_add(name, blocks, tail, tokens=1)
         self.do_steps(MOST_STEPS)
         full = len(blocks) * self.engine.shape.block_size
-        saved = max(0, full + 1 - self.engine.computed[name])  # a hit whose load fails saves nothing
-        loaded = min(self.engine.loaded.get(name, 0), saved)
+        saved = max(0, full + tail - self.engine.computed[name])  # a hit whose load fails saves nothing
+        loaded = self.recalled = min(self.engine.loaded.get(name, 0), saved)
         if loaded < full:
+            disturbed = any(action["do"] in ("hold", "fault", "lose", "damage", "recover") for action in self.script)
+            require(self.engine.follows_clock or not disturbed, f"a later retry may store the prompt, and {NO_CLOCK}")
             what = f"of {full} tokens that an earlier request computed, the next one loads {loaded}"
             self.engine.breach("store-is-used", what)
 
@@ -420,7 +518,8 @@ class Driver:
         got = list(request.output_token_ids)
         weights = self.engine.weights_of[id(request)]
         right = oracle.right_output(list(request.prompt_token_ids), len(got), weights)
-        complete = request.status in (RequestStatus.FINISHED_ABORTED, RequestStatus.FINISHED_ERROR)
+        may_fail = request.status is RequestStatus.FINISHED_ERROR and self.engine.shape.load_failures == "fail"
+        complete = may_fail or request.status is RequestStatus.FINISHED_ABORTED
         stops = [i for i, token in enumerate(got, 1) if token in (request.sampling_params.stop_token_ids or ())]
         ended = len(got) == request.max_tokens or stops == [len(got)]
         if got != right or (not complete and not ended):
@@ -447,53 +546,6 @@ def _folded(lines: list[str]) -> list[str]:
     return out
 
 
-class HangError(BaseException):
-    """A hook took too long; raised in the main thread by the alarm. Not an Exception: no connector may swallow it."""
-
-
-OURS = ("/kvledger_conformance/", "/vllm/v1/", "/hypothesis/", "/importlib/", "<frozen ")
-"""Code that calls hooks. A busy machine makes all of it slow; only a call into the connector that stays is a hang."""
-
-
-def _hook_in(frame: Any) -> Any:
-    """The hook that the main thread is in: the outermost frame behind the suite's that is not code that calls hooks."""
-    inside = False
-    for one in reversed([f for f, _ in traceback.walk_stack(frame)]):
-        file = one.f_code.co_filename
-        inside = inside or file in (Engine.step.__code__.co_filename, Driver.do.__code__.co_filename)
-        if inside and not any(part in file for part in OURS) and not file.startswith(STANDARD_LIBRARY):
-            return one
-    return None
-
-
-@contextmanager
-def bounded(seconds: float) -> Iterator[None]:
-    """Raise HangError in this (the main) thread if one call into the connector takes longer."""
-    seen: list[tuple[Any, float]] = []
-
-    def ring(_signal: int, frame: Any) -> None:
-        hook, now = _hook_in(frame), time.monotonic()
-        if hook is None or not seen or seen[0][0] is not hook:
-            seen[:] = [] if hook is None else [(hook, now)]
-        elif now - seen[0][1] >= seconds:
-            raise HangError
-
-    before = signal.signal(signal.SIGALRM, ring)
-    signal.setitimer(signal.ITIMER_REAL, LOOK_S, LOOK_S)
-    try:
-        yield
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
-        seen.clear()
-
-
-def _where(error: BaseException, *parts: str) -> str:
-    """The innermost frame in which the error was raised, of files with one of these in their name."""
-    frames = [f for f in traceback.extract_tb(error.__traceback__) if not parts or any(p in f.filename for p in parts)]
-    return f"{Path(frames[-1].filename).name}:{frames[-1].lineno} {frames[-1].name}" if frames else "?"
-
-
 def _state(transfer: Any) -> str:
     if transfer.at is not None:
         return f"held {transfer.at}"
@@ -517,12 +569,16 @@ def replay(
     *,
     past: frozenset[str] = frozenset(),
 ) -> Violation | None:
-    """Perform a script and finish. The violation it leads to, or None. Raises Impossible if a step does not exist."""
+    """Perform a script and end the run. Returns the violation that it leads to, or None.
+
+    Raises:
+        Impossible: a step does not exist.
+        SuiteError: the suite itself failed.
+    """
     with driving(target, shape, past) as driver:
         try:
             driver.run(script)
-            if not script or script[-1]["do"] != "finish":
-                driver.do("finish")
+            driver.end()
         except Violation as violation:
             return violation
     return None

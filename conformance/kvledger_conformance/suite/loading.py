@@ -3,6 +3,7 @@
 Nothing here is needed by the suite itself; it stands between a user's first call and a traceback.
 """
 
+import dataclasses
 import importlib
 import importlib.util
 import inspect
@@ -71,7 +72,9 @@ def _broken_vllm(error: Exception, release: str = "") -> UsageError:
 
 
 def target_for(name: str, extra: str | None) -> Any:
-    """The target that --target and --extra describe, its class found and constructed once in each role.
+    """The target that --target and --extra describe, with what the control has learnt about it.
+
+    MODULE:NAME names a connector's class or a `Target`.
 
     Raises:
         UsageError: there is none.
@@ -80,7 +83,7 @@ def target_for(name: str, extra: str | None) -> Any:
     check_vllm()
     from kvledger_conformance.store import standin
     from kvledger_conformance.store.world import World
-    from kvledger_conformance.suite import targets
+    from kvledger_conformance.suite import targets, verdicts
 
     try:
         target = targets.find(name)
@@ -88,12 +91,15 @@ def target_for(name: str, extra: str | None) -> Any:
         raise UsageError(
             str(error), "MODULE:CLASS names a class as Python does, such as mine.connector:MyConnector"
         ) from error
-    if settings is not None:
-        target = targets.replace(target, settings)
     with standin.installed(World()):
+        described = None if name in targets.BUILT_IN else getattr(_module(target.module), target.class_name, None)
+        if isinstance(described, targets.Target):
+            target = dataclasses.replace(described, name=name)
+        if settings is not None:
+            target = targets.replace(target, settings)
         _check_class(target.module, target.class_name)
         _try(target)
-    return target
+    return verdicts.control(target).target
 
 
 def _settings(text: str) -> Callable[[str], dict[str, Any]]:
@@ -162,10 +168,10 @@ def _try(target: Any) -> None:
     """Construct the connector in both roles, as every run will, so that a wrong setting is not told as a finding."""
     from kvledger_conformance.engine import compat
     from kvledger_conformance.store.world import World
-    from kvledger_conformance.suite import driver, targets
+    from kvledger_conformance.suite import blame, driver, targets
 
-    compat.make_config(compat.Shape(), target.class_name, target.module, {})  # the first is slow, and kept: vLLM's part
     try:
+        compat.make_config(compat.Shape(), target.class_name, target.module, {})  # slow the first time: vLLM's part
         with driver.bounded(TRIAL_S), targets.running(target, compat.Shape(), World()):
             pass
     except driver.HangError as error:
@@ -174,7 +180,12 @@ def _try(target: Any) -> None:
             "is it waiting for something that the stand-in for the master does not answer?",
         ) from error
     except Exception as error:
-        hint = "its settings come from --extra, where {address} stands for the address of the master"
+        hint = (
+            "its settings come from --extra, where {address} is the simulated master and {folder} an empty folder; "
+            "if it needs a GPU kernel or a server, replace them in a target (see the suite's README)"
+        )
+        if blame.is_suites(error):
+            hint = "this is an error of the suite, not of the connector"
         raise UsageError(f"{target.class_name} cannot be constructed: {_short(error)}\n{_tail(error)}", hint) from error
 
 

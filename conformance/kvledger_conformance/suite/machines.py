@@ -61,7 +61,7 @@ FACTS: dict[str, Callable[[Engine], Any]] = {
     "few faults": lambda engine: len(engine.world.faults) < 3,
     "late": lambda engine: engine.world.late(),
     "moving": lambda engine: engine.world.moving(),
-    "stored": lambda engine: engine.world.objects,
+    "stored": lambda engine: engine.world.objects or (engine.computed and not engine.plain_objects),
 }
 """What rules depend on, so that Hypothesis does not spend its choices on actions that do not exist."""
 SHAKES = ("fault", "reset", "new_weights", "damage")
@@ -144,6 +144,8 @@ class Machine(RuleBasedStateMachine):
                 shaken = any(action["do"] in SHAKES for action in self._driver.script)
                 if shaken and self.target.longest_call_s is not None:
                     self.act("recover")
+                if not self._driver.engine.plain_objects and "stored-bytes-right" not in self.past:
+                    self.act("read_back")
         finally:
             self._context.__exit__(None, None, None)
             self._driver = None

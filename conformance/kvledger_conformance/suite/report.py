@@ -15,18 +15,24 @@ if TYPE_CHECKING:  # tables of stored results need no vLLM
 
 
 def write_json(result: Result, path: Path) -> None:
-    """Write the run as plain values; `violations` have `property`, `steps`, `story`."""
+    """Write the run as plain values. `properties` has true, false, or null for a property that is not checked."""
     values = {
         "target": result.target,
         "connector": result.connector,
         "command": result.command,
         "not_checked": result.not_checked,
+        "why_not_checked": result.why_not_checked,
+        "control": result.control,
+        "errors": result.errors,
+        "replaced": result.replaced,
         "vllm": result.vllm,
         "profile": result.profile,
         "seconds": result.seconds,
         "scenarios": result.scenarios,
+        "scenarios_not_checked": result.scenarios_not_checked,
         "machines": result.machines,
-        "properties": {name: name not in result.broken for name in PROPERTIES},
+        "properties": {name: None if name in result.not_checked else name not in result.broken for name in PROPERTIES},
+        "verdicts": {name: result.verdict(name) for name in PROPERTIES},
         "violations": [{**asdict(f), "steps": len(f.script)} for f in result.findings],
     }
     path.write_text(json.dumps(values, indent=1) + "\n")
@@ -48,6 +54,17 @@ def shortest(findings: Iterable[Finding]) -> dict[str, Finding]:
     return best
 
 
+def verdict_lines(result: Result) -> list[str]:
+    """The end of a run's output: each property with its verdict."""
+    lines = [f"{name:28}{result.verdict(name):13}{result.reason(name)}".rstrip() for name in PROPERTIES]
+    return lines + _remarks(result)
+
+
+def _remarks(result: Result) -> list[str]:
+    replaced = [f"Replaced for this run: {', '.join(result.replaced)}."] if result.replaced else []
+    return [*replaced, *result.errors]
+
+
 def markdown(result: Result) -> str:
     """One page."""
     best = shortest(result.findings)
@@ -57,14 +74,22 @@ def markdown(result: Result) -> str:
         f"Profile {result.profile}: {len(result.scenarios)} scenarios, {runs} machine runs, {actions} actions, "
         f"{result.seconds:g} s. Written by `python -m kvledger_conformance`."
     )
-    verdicts = dict.fromkeys(result.not_checked, "not checked") | dict.fromkeys(best, "**broken**")
-    properties = [
-        [f"`{name}`", verdicts.get(name, "no breach found"), sentence] for name, sentence in PROPERTIES.items()
-    ]
+    cells = {
+        name: "**broken**" if name in best else f"{result.verdict(name)}: {result.reason(name)}" for name in PROPERTIES
+    }
+    properties = [[f"`{name}`", cells[name], sentence] for name, sentence in PROPERTIES.items()]
     scenarios = [
         [s["name"], s["source"], "holds" if s["broke"] is None else f"`{s['broke']}`"] for s in result.scenarios
     ]
-    lines = [f"# Conformance: {result.target}, vLLM {result.vllm}", "", summary, ""]
+    scenarios += [[s["name"], s["source"], f"not checked: {s['why']}"] for s in result.scenarios_not_checked]
+    lines = [
+        f"# Conformance: {result.target}, vLLM {result.vllm}",
+        "",
+        summary,
+        f"Control: {result.control}.",
+        *_remarks(result),
+        "",
+    ]
     lines += table(["property", "verdict", "what it says"], properties)
     lines += ["", *table(["scenario", "from", "result"], scenarios)]
     if best:
@@ -88,7 +113,7 @@ def matrix(results: list[dict[str, Any]]) -> str:
 
     def end(result: dict[str, Any], name: str) -> str:
         found = next((s for s in result["scenarios"] if s["name"] == name), None)
-        return "does not apply" if found is None else f"`{found['broke']}`" if found["broke"] else "holds"
+        return "not checked" if found is None else f"`{found['broke']}`" if found["broke"] else "holds"
 
     sources = {s["name"]: s["source"] for r in results for s in r["scenarios"]}
     lines = table(["property", *heads], [[f"`{name}`", *(steps(r, name) for r in results)] for name in PROPERTIES])

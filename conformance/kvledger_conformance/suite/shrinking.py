@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from kvledger_conformance.engine import compat
-from kvledger_conformance.properties import Impossible, Violation
+from kvledger_conformance.properties import Impossible, SuiteError, Violation
 from kvledger_conformance.suite import targets
 from kvledger_conformance.suite.driver import Script, replay
 
@@ -33,7 +33,7 @@ def shrink(
     def breaks(candidate: Script) -> Violation | None:
         try:
             found = replay(target, shape, candidate, past=past)
-        except (Impossible, TimeoutError):
+        except (Impossible, SuiteError, TimeoutError):
             return None
         return found if found is not None and found.name == name else None
 

@@ -7,18 +7,14 @@ import importlib
 import itertools
 import json
 import math
-import os
-import tempfile
+import threading
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
-from unittest import mock
 
-from vllm.distributed.kv_transfer.kv_connector import utils
-
-from kvledger_conformance.engine import compat, copies
+from kvledger_conformance.engine import compat, copies, cuda
 from kvledger_conformance.engine.build import build_engine
 from kvledger_conformance.engine.engine import Engine, VirtualClock
 from kvledger_conformance.properties import Impossible
@@ -26,6 +22,7 @@ from kvledger_conformance.store import master, standin
 from kvledger_conformance.store.transfer import COPIES
 from kvledger_conformance.store.world import World
 from kvledger_conformance.suite.damage import DAMAGES
+from kvledger_conformance.suite.setup import Setup
 
 _numbers = itertools.count(1)
 
@@ -34,8 +31,9 @@ _numbers = itertools.count(1)
 class Target:
     """A connector class and how to configure it against a store.
 
-    `extra(address)` gives its `kv_connector_extra_config`; `around` is entered for the life of one engine; `close` ends
-    what the class's own shutdown leaves behind, so that thousands of engines fit in one process.
+    `prepare(setup)` runs before each engine. Its result, `extra(address)` and `options` make the connector's
+    `kv_connector_extra_config`, in which "{folder}" becomes an empty folder. `around` is entered for the life of one engine.
+    `close` ends what the class's own shutdown leaves behind, so that thousands of engines fit in one process.
     """
 
     name: str
@@ -48,7 +46,7 @@ class Target:
     """Further checks of this target's own state, after every action."""
     options: dict[str, Any] = field(default_factory=dict)
     holds: tuple[str, ...] = ("put", "get", *COPIES)
-    """Operations that may be held for long; a connector that waits for one inside a hook would wait with it."""
+    """Operations that a script may hold."""
 
     longest_call_s: float | None = None
     """Seconds after which the connector's own settings let it give up KV blocks that a call to the store still moves. The
@@ -58,7 +56,19 @@ class Target:
     reset_waits: bool = False
     """Whether a reset waits for running puts by design. A held put then blocks the reset, and that is no finding."""
     uses_store: bool = True
-    """Whether the connector keeps its blocks in Mooncake. If not, the suite can neither watch its transfers nor fail them."""
+    """Whether the connector keeps its blocks in Mooncake; the control finds out. If not, scripts delay its copies at the KV
+    memory, and the only fault is `Setup.lose`."""
+    prepare: Callable[[Setup], dict[str, Any]] = lambda _setup: {}
+    plain_objects: bool | None = None
+    """Whether keys contain vLLM's block hashes and objects begin with the KV, so that each put can be checked at once.
+    Other objects are judged only when they come back. None: the control finds out."""
+    late_forwards: bool | None = None
+    """Whether a forward may run after its hooks, as on a GPU. None: only if the connector records a CUDA event in the
+    control, because a connector may rely on a forward of CPU tensors to be over when it returns."""
+    hooks_wait: bool = True
+    """Whether a hook may wait for a transfer. The suite then lets the transfer go on. If not, such a hook counts as hung."""
+    late_s: int = 18
+    """Seconds on the suite's clock after which the bytes of a call that gave up stop moving."""
 
     def version(self) -> str:
         """What the report calls this target."""
@@ -81,33 +91,46 @@ def running(
     clock, real = VirtualClock(), isinstance(store, str)
     with contextlib.ExitStack() as stack:
         world, address = stack.enter_context(_serving(store))
+        setup = Setup(shape, address, time.monotonic if real else clock, stack)
+        prepared = target.prepare(setup)
         # here: its module may say `from mooncake.store import ...`
         connector_class = getattr(importlib.import_module(target.module), target.class_name)
         stack.enter_context(target.around(time.monotonic if real else clock, address))
         if not real:
             stack.enter_context(copies.watched(world))
-        extra = {**target.extra(address), **target.options}
-        config = functools.partial(compat.make_config, shape, target.class_name, target.module, extra)
+            stack.enter_context(cuda.installed())
+        world.hook_thread = threading.get_ident() if target.hooks_wait else None
+        extra = {**prepared, **_with_folder({**target.extra(address), **target.options}, setup)}
+        config = functools.partial(
+            compat.make_config, shape, target.class_name, target.module, extra, engine_id=uuid.uuid4().hex[:8]
+        )
         try:
             engine = build_engine(kind, shape, world, clock, connector_class, config)
         except Exception as error:
             if shape.depth == 1:
                 raise
             raise Impossible(f"the connector refuses two steps in flight: {error}") from error
-        engine.refine = target.refine
+        engine.refine, engine.lose, engine.replaced = target.refine, setup.lose, setup.replaced
         engine.longest_call_s = target.longest_call_s or math.inf
+        engine.follows_clock = setup.follows_clock or target.longest_call_s is not None
+        engine.plain_objects, engine.late_forwards = bool(target.plain_objects), target.late_forwards is not False
         if real:
             engine.rest = lambda: None  # steps go on while transfers run
         try:
             yield engine
         finally:
             world.shut()
-            for rank in engine.ranks:
-                rank.stream.shut()
-            for rank in engine.ranks:  # in vLLM's order: ranks first, then the scheduler side
-                rank.connector.shutdown()
-            engine.connector.shutdown()
+            engine.shutdown()
             target.close(engine)
+
+
+def _with_folder(value: Any, setup: Setup) -> Any:
+    """Settings in which "{folder}" is the engine's folder."""
+    if isinstance(value, str) and "{folder}" in value:
+        return value.replace("{folder}", str(setup.folder))
+    if isinstance(value, dict):
+        return {key: _with_folder(one, setup) for key, one in value.items()}
+    return [_with_folder(one, setup) for one in value] if isinstance(value, list) else value
 
 
 @contextlib.contextmanager
@@ -136,6 +159,7 @@ def _kvledger_extra(address: str) -> dict[str, Any]:
         "staging_bytes": "64KiB",
         "max_batch_bytes": "4KiB",
         "shutdown_timeout_s": 5.0,
+        "load_threads": 2,  # the default depends on the host
         "lookup_wait_s": 10.0,
         "lookup_timeout_s": 20.0,
         "decline_slow_loads": False,
@@ -148,13 +172,12 @@ def _kvledger_extra(address: str) -> dict[str, Any]:
     }
 
 
-@contextlib.contextmanager
-def _kvledger_clock(clock: Callable[[], float], _address: str) -> Iterator[None]:
-    """Every bound of kvledger is measured by the harness's clock."""
+def _prepare_kvledger(setup: Setup) -> dict[str, Any]:
+    """Every bound of kvledger is measured by the suite's clock."""
     from kvledger_conformance.suite import kvledger
 
-    kvledger.drive(clock)
-    yield
+    kvledger.drive(setup.follow_clock())
+    return {}
 
 
 KVLEDGER = Target(
@@ -162,7 +185,10 @@ KVLEDGER = Target(
     module="kvledger_conformance.suite.kvledger",
     class_name="DrivenConnector",
     extra=_kvledger_extra,
-    around=_kvledger_clock,
+    prepare=_prepare_kvledger,
+    plain_objects=True,
+    late_forwards=True,
+    hooks_wait=False,
     longest_call_s=TRANSFER_TIMEOUT_S + QUARANTINE_S,
     damages=tuple(DAMAGES),
 )
@@ -170,11 +196,10 @@ KVLEDGER = Target(
 # -- vLLM's in-tree connector ----------------------------------------------
 
 
-@contextlib.contextmanager
-def _in_tree_environment(clock: Callable[[], float], address: str, *, offload: bool = False) -> Iterator[None]:
+def _prepare_in_tree(setup: Setup, *, offload: bool = False) -> dict[str, Any]:
     settings = {
         "metadata_server": "P2PHANDSHAKE",
-        "master_server_address": address,
+        "master_server_address": setup.address,
         "protocol": "tcp",
         "device_name": "",
         "mode": "embedded",
@@ -182,16 +207,14 @@ def _in_tree_environment(clock: Callable[[], float], address: str, *, offload: b
         "local_buffer_size": "16MB",
         "enable_offload": offload,
     }
-    with tempfile.TemporaryDirectory(prefix="conformance-", ignore_cleanup_errors=True) as folder:
-        path = Path(folder, "mooncake.json")
-        path.write_text(json.dumps(settings))
-        changed = {"MOONCAKE_CONFIG_PATH": str(path), "VLLM_RPC_BASE_PATH": folder}
-        if offload:  # the budget of the SSD tier's staging buffer, so small that every key is a batch of its own
-            changed["VLLM_MOONCAKE_DISK_STAGING_USABLE_RATIO"] = "0.00001"
-        # From 0.34 on a circuit breaker leaves a failing store alone for 30 s. They have to pass when a script waits.
-        breaker_time = mock.patch.object(utils, "time", mock.Mock(wraps=time, monotonic=clock), create=True)
-        with mock.patch.dict(os.environ, changed), breaker_time:
-            yield
+    path = setup.folder / "mooncake.json"
+    path.write_text(json.dumps(settings))
+    setup.environment(MOONCAKE_CONFIG_PATH=str(path), VLLM_RPC_BASE_PATH=str(setup.folder))
+    if offload:  # the budget of the SSD tier's staging buffer, so small that every key is a batch of its own
+        setup.environment(VLLM_MOONCAKE_DISK_STAGING_USABLE_RATIO="0.00001")
+    # From 0.34 on a circuit breaker leaves a failing store alone for 30 s. They have to pass when a script waits.
+    setup.follow_clock("vllm.distributed.kv_transfer.kv_connector.utils")
+    return {}
 
 
 class _EndThread:
@@ -246,7 +269,9 @@ VLLM = Target(
     class_name="MooncakeStoreConnector",
     # From 0.34 on a lookup may take one real second by default. A busy machine must not look like a bug.
     extra=lambda _address: {"lookup_rpc_port": next(_numbers), "lookup_timeout_s": 4.0},
-    around=_in_tree_environment,
+    prepare=_prepare_in_tree,
+    plain_objects=True,
+    late_forwards=True,
     close=_in_tree_close,
     reset_waits=True,
     damages=tuple(DAMAGES),
@@ -261,7 +286,7 @@ OFFLOADING = Target(
         "spec_name": "SpecWithoutGpu",
         "cpu_bytes_to_use": 1 << 20,
     },
-    holds=("put", "get"),
+    late_forwards=True,
     uses_store=False,
 )
 
@@ -277,7 +302,7 @@ BUILT_IN = {
         OFFLOADING,
         VLLM,
         # with the SSD tier on: loads are split into sub-batches
-        dataclasses.replace(VLLM, name="vllm-offload", around=functools.partial(_in_tree_environment, offload=True)),
+        dataclasses.replace(VLLM, name="vllm-offload", prepare=functools.partial(_prepare_in_tree, offload=True)),
     )
 }
 

@@ -1,0 +1,70 @@
+"""What a target may prepare for one engine. kvledger's own targets use nothing else."""
+
+import contextlib
+import importlib
+import os
+import tempfile
+import time
+from collections.abc import Callable
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from kvledger_conformance.engine.compat import Shape
+
+
+class _Time:
+    """The module `time`, with the suite's clock."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.monotonic = self.perf_counter = self.time = clock
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(time, name)
+
+
+class Setup:
+    """A target's `prepare` gets this before an engine is built. All of it is undone after the engine's shutdown."""
+
+    def __init__(self, shape: Shape, address: str, clock: Callable[[], float], stack: contextlib.ExitStack) -> None:
+        self.shape = shape
+        self.address = address
+        """Of the simulated Mooncake master."""
+        self.lose: Callable[[], object] | None = None
+        """Set this to a function that empties your store. The suite calls it between a lookup and its load."""
+        self.follows_clock = False
+        self.replaced: list[str] = []
+        """What `patch` has replaced. A result names it."""
+        self._clock, self._stack = clock, stack
+
+    @cached_property
+    def folder(self) -> Path:
+        """An empty folder."""
+        made = tempfile.TemporaryDirectory(prefix="conformance-", ignore_cleanup_errors=True)
+        return Path(self._stack.enter_context(made))
+
+    def patch(self, owner: Any, name: str, value: Any) -> None:
+        """Replace an attribute of a module or class, for example a GPU kernel by torch."""
+        self._stack.enter_context(mock.patch.object(owner, name, value))
+        self.replaced.append(f"{owner.__name__.rpartition('.')[2]}.{name}")
+
+    def environment(self, **variables: str) -> None:
+        """Set environment variables."""
+        self._stack.enter_context(mock.patch.dict(os.environ, variables))
+
+    def follow_clock(self, *modules: str) -> Callable[[], float]:
+        """Let the connector's time limits go by the suite's clock, which passes a second with each step.
+
+        In the named modules, `time.monotonic`, `time.perf_counter` and `time.time` read that clock. A connector that
+        takes a clock can be given the returned function instead.
+        """
+        self.follows_clock = True
+        for name in modules:
+            module = importlib.import_module(name)
+            self._stack.enter_context(mock.patch.object(module, "time", _Time(self._clock), create=True))
+        return self._clock
+
+    def at_end(self, function: Callable[[], object]) -> None:
+        """Call a function after the engine's shutdown, for example to end a thread."""
+        self._stack.callback(function)

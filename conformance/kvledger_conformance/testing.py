@@ -1,0 +1,69 @@
+"""The suite for the author of a connector: describe the connector once, for the command line and for your own pytest.
+
+@target("my_package.connector:MyConnector")
+def mine(setup: Setup) -> dict[str, Any]:
+    return {"path": str(setup.folder)}
+
+test_conformance = scenario_tests(mine)
+"""
+
+import functools
+from collections.abc import Callable, Collection
+from typing import Any
+
+from kvledger_conformance.properties import require
+from kvledger_conformance.suite import verdicts
+from kvledger_conformance.suite.scenarios import SCENARIOS, Scenario
+from kvledger_conformance.suite.setup import Setup
+from kvledger_conformance.suite.targets import Target
+
+__all__ = ["Setup", "Target", "require", "scenario_tests", "target"]
+
+
+def target(connector: str, **fields: Any) -> Callable[[Callable[[Setup], dict[str, Any]]], Target]:
+    """Make a `Target` of a function that prepares one engine and returns the `kv_connector_extra_config`.
+
+    `connector` is MODULE:CLASS. `fields` are further fields of `Target`.
+
+    Raises:
+        ValueError: `connector` has another form.
+    """
+    module, _, class_name = connector.partition(":")
+    if not module or not class_name:
+        raise ValueError(f"connector {connector!r} is not MODULE:CLASS, such as my_package.connector:MyConnector")
+    return lambda prepare: Target(class_name, module, class_name, prepare=prepare, **fields)
+
+
+def scenario_tests(
+    of: Target, *, known: Collection[str] = (), depth: int = 1, reuse_ids: str = "at once"
+) -> Callable[[Scenario], None]:
+    """A pytest function with one test for each scenario. A scenario that checks nothing is skipped, with the reason.
+
+    `known` names scenarios or properties that the connector is known to break: their findings are expected failures.
+    All tests fail if the control brings no hit back.
+
+    Raises:
+        ValueError: a name in `known` is neither.
+    """
+    import pytest
+
+    if unknown := set(known) - {name for one in SCENARIOS for name in (one.name, one.breaks)}:
+        raise ValueError(f"known has {sorted(unknown)}; name scenarios or properties as the suite prints them")
+    control = functools.cache(lambda: verdicts.control(of))
+
+    def test(scenario: Scenario) -> None:
+        if not control().verdict.holds:
+            pytest.fail(f"the control (store, forget, load) failed: {_told(control().verdict)}", pytrace=False)
+        verdict = verdicts.judge(control().target, scenario, depth=depth, reuse_ids=reuse_ids)
+        if verdict.violation is not None and {scenario.name, verdict.violation.name} & set(known):
+            pytest.xfail(str(verdict))
+        if verdict.violation is not None or verdict.is_error:
+            pytest.fail(_told(verdict), pytrace=False)
+        if verdict.why:
+            pytest.skip(str(verdict))
+
+    return pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda one: one.name)(test)
+
+
+def _told(verdict: verdicts.Verdict) -> str:
+    return str(verdict) + ("" if verdict.violation is None else f"\n{verdict.violation.story}")

@@ -1,0 +1,97 @@
+"""What an author writes: a target of a few lines, run from the command line or from the author's own pytest."""
+
+import ast
+import importlib
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from kvledger_conformance import __main__ as cli
+from kvledger_conformance import testing
+from kvledger_conformance.engine.compat import RELEASE
+from kvledger_conformance.suite import runner, verdicts
+from kvledger_conformance.suite.scenarios import SCENARIOS
+from tests.conformance import strangers
+from tests.conformance.test_verdicts import NEVER_RESUMES, RECALL, broken, judged, named
+
+EXAMPLES = Path(cli.__file__).parents[1] / "examples"
+
+
+@pytest.fixture
+def vllms(monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLES)
+    return importlib.import_module("vllm_connectors")
+
+
+@pytest.mark.parametrize("file", ["vllm_connectors.py", "lmcache_connector.py"])
+def test_a_target_has_at_most_30_lines(file):
+    functions = [n for n in ast.parse((EXAMPLES / file).read_text()).body if isinstance(n, ast.FunctionDef)]
+    lines = {f.name: (f.end_lineno or 0) - f.lineno + 1 + len(f.decorator_list) for f in functions}
+    helpers = sum(count for name, count in lines.items() if name.startswith("_"))
+    assert 0 < max(lines.values()) + helpers <= 30
+
+
+@pytest.mark.parametrize("name", ["example", "simple_cpu", "multi", "hf3fs"])
+def test_a_connector_of_vllm_brings_a_hit(vllms, name):
+    control = verdicts.control(getattr(vllms, name))
+    assert control.verdict.holds, control.verdict
+    assert not control.target.uses_store
+    assert bool(control.replaced) == (name != "example")
+
+
+def test_a_connector_that_pins_its_blocks_holds_under_a_slow_copy(vllms):
+    assert judged(vllms.simple_cpu, NEVER_RESUMES).holds
+
+
+@pytest.mark.parametrize(
+    ("scenario", "finding"),
+    [
+        ("the store loses its objects", "load-errors-complete"),
+        ("the client hangs up", "engine-alive"),
+        ("a preempted request resumes in other blocks", "stored-bytes-right" if RELEASE < (0, 34) else None),
+        (NEVER_RESUMES, "stored-bytes-right"),
+    ],
+)
+def test_the_bugs_of_hf3fs_are_found(vllms, scenario, finding):
+    assert broken(judged(vllms.hf3fs, scenario)) == finding
+
+
+def test_extra_can_name_an_empty_folder(vllms, monkeypatch, tmp_path):
+    monkeypatch.setattr(runner, "SCENARIOS", named("two requests share a hit"))
+    target, file = f"{vllms.example.module}:ExampleConnector", tmp_path / "result.json"
+    cli.main(
+        ["--target", target, "--extra", '{"shared_storage_path": "{folder}/kv"}', "--machines=none", f"--json={file}"]
+    )
+    assert json.loads(file.read_text())["control"] == "holds"
+
+
+def outcome(test, scenario):
+    try:
+        test(named(scenario)[0])
+    except (pytest.fail.Exception, pytest.skip.Exception) as end:
+        return type(end).__name__, str(end)
+    return "Passed", ""
+
+
+def test_each_scenario_is_a_test_of_the_authors_pytest():
+    test = testing.scenario_tests(strangers.ignores_preemptions)
+    assert test.pytestmark[0].args == ("scenario", SCENARIOS)  # type: ignore[attr-defined]
+    assert outcome(test, RECALL) == ("Passed", "")
+    assert outcome(test, "late put") == ("Skipped", "not checked: this fault needs the simulated Mooncake store")
+    end, story = outcome(test, NEVER_RESUMES)
+    assert (end, "=> stored-bytes-right" in story) == ("Failed", True)
+    known = testing.scenario_tests(strangers.ignores_preemptions, known=["stored-bytes-right"])
+    assert outcome(known, NEVER_RESUMES)[0] == "XFailed"
+
+
+def test_no_test_passes_or_is_skipped_without_a_hit():
+    assert outcome(testing.scenario_tests(strangers.of(strangers.Nothing)), "late put")[0] == "Failed"
+
+
+def test_a_wrong_description_is_refused():
+    with pytest.raises(ValueError, match="is not MODULE:CLASS"):
+        testing.target("my_package.MyConnector")
+    with pytest.raises(ValueError, match=re.escape("known has ['goes-idel']")):
+        testing.scenario_tests(strangers.in_dictionary, known=["goes-idel"])
