@@ -14,18 +14,12 @@ def table() -> str:
     """The rows, as Markdown."""
     models = tomllib.loads((SPEC / "manifest.toml").read_text(encoding="utf-8"))["model"]
     figures = manifest.counts()
-    rows = [
-        "| model | bounds | leaves out | distinct states | depth | in CI |",
-        "| --- | --- | --- | ---: | ---: | --- |",
-    ]
+    rows = ["| model | bounds | distinct states |", "| --- | --- | ---: |"]
     for m in models:
-        f = figures.get(m["name"], {})
-        states, depth = f"{f.get('distinct', 0):,}", f.get("depth", 0)
+        states = f"{figures.get(m['name'], {}).get('distinct', 0):,}"
         if "traces" in m:
-            states, depth = f"simulated: {m['traces']:,} behaviours", TRACE_STEPS
-        rows.append(
-            f"| `{m['name']}` | {m['bounds']} | {m['leaves_out']} | {states} | {depth} | {'no' if m.get('deep') else 'yes'} |"
-        )
+            states = f"simulated: {m['traces']:,} behaviours of {TRACE_STEPS} steps"
+        rows.append(f"| `{m['name']}`{' (deep)' if m.get('deep') else ''} | {m['bounds']} | {states} |")
     return "\n".join(rows) + "\n"
 
 
