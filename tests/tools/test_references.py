@@ -13,15 +13,14 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-CONTRACT, FOUND, MODEL = "docs/vllm-contract.md", "docs/found.md", "spec/README.md"
+CONTRACT, FOUND = "docs/vllm-contract.md", "docs/found.md"
 
 # Which page defines which numbers, and what a definition looks like there: a list item, or the first cell of a row.
 HOMES = {
     CONTRACT: r"^- \*\*(G\d+|[A-Z]-\d\d)\*\* ",
     FOUND: r"^\| ([KMT]\d+) \|",
-    MODEL: r"^\| (F\d+) \|",
 }
-NUMBER = re.compile(r"(?<![\w#-])(?:[GKMTF]\d+|[A-Z]-\d\d)(?!\w)")
+NUMBER = re.compile(r"(?<![\w#-])(?:[GKMT]\d+|[A-Z]-\d\d)(?!\w)")
 LINTER = re.compile(r"noqa(: ?[A-Z]+\d+(, ?[A-Z]+\d+)*)?")  # the linter's rules have such names, too
 
 FOLDERS = ("bench", "conformance", "demo", "deploy", "docs", "impl", "scripts", "spec", "tests")
@@ -109,7 +108,7 @@ def broken_links(page: Path, text: str) -> list[str]:
 
 def test_each_number_is_defined_once() -> None:
     assert {n: where for n, where in defined().items() if len(where) > 1} == {}
-    assert {"G1", "W-01", "K1", "M1", "T1", "F1"} <= set(defined())
+    assert {"G1", "W-01", "K1", "M1", "T1"} <= set(defined())
 
 
 def test_each_number_that_is_referred_to_is_defined() -> None:
@@ -138,11 +137,11 @@ def test_each_test_that_a_page_names_exists() -> None:
 @pytest.mark.parametrize(
     ("file", "text", "numbers"),
     [
-        ("a.md", "contract G7, W-25 kind (K2): see F8.", ["G7", "W-25", "K2", "F8"]),
+        ("a.md", "contract G7, W-25 kind (K2): see M8.", ["G7", "W-25", "K2", "M8"]),
         ("a.md", "an H200, #F00, P2P, G7x, xG7, S-1, AB-12", []),
         ("a.py", "K1 = 2  # noqa: F401, G004\n", []),
         ("a.py", 'K1 = "found K3"  # by T4\n', ["K3", "T4"]),
-        ("a.tla", "T1 == F1 \\* see F3\n(* G3 and\n G4 *) M1", ["F3", "G3", "G4"]),
+        ("a.tla", "T1 == K1 \\* see K3\n(* G3 and\n G4 *) M1", ["K3", "G3", "G4"]),
     ],
 )
 def test_what_counts_as_a_reference(file: str, text: str, numbers: list[str]) -> None:
