@@ -20,10 +20,10 @@ BENCHMARKS = {
     "decode_steps": "scheduler CPU of an idle decode step, by number of requests",
     "burst": "scheduler CPU and metadata of 10 to 1,000 requests that arrive in one step",
     "scale": "scheduler CPU with 10,000 requests, a million tokens, 64 ranks",
-    "transfer": "goodput to and from a store in another process, by segments, beside raw Mooncake calls",
+    "transfer": "speed and CPU time of hits and saves: each connector with its defaults, and both on a remote store",
     "pressure": "a full store that evicts: blocks stored, youngest prompts hit, time",
     "serving": "real engines: first token of a hit, computing while storing, decoding beside stores; TP 1 and 2",
-    "checksum": "kvledger with and (column raw) without checksums: puts, gets, first token of a hit, CPU in the checksum",
+    "checksum": "kvledger with and (column raw) without checksums, on a remote store",
     "replay": "a published request trace (--trace): hits by store size, time, cost when nothing hits",
 }
 REQUESTS, QUICK_REQUESTS = 2000, 50

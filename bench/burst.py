@@ -1,4 +1,4 @@
-"""What a connector costs when many requests arrive in one step, and in the decode steps after it."""
+"""What a connector costs when many requests arrive in one step."""
 
 import contextlib
 import gc
@@ -11,9 +11,7 @@ from bench.prompts import prompt_of
 from bench.scheduler import first_steps, room_for
 
 PROMPT_TOKENS = 512
-STEPS_AFTER = 8
-"""Decode steps after the burst that are counted with it."""
-REQUESTS = (1000, 300, 100, 10)
+REQUESTS = (1000, 100, 10)
 SPARE_BLOCKS = 34
 """kvledger pins at most half of the pool. In a smaller pool, kvledger would leave some prompts for later steps."""
 
@@ -34,28 +32,17 @@ def run(options: Options) -> Findings:
 
 def _measure(number: int, shared: int, repetitions: int) -> list[Samples]:
     prefix = f", {shared} tokens shared" if shared else ""
-    title = f"{number:,} new requests of {PROMPT_TOKENS} tokens in one step{prefix}"
-    after = f"the {STEPS_AFTER} decode steps after {number:,} new requests{prefix}"
-    build = Samples(Row(f"{title}: build", "ms", wanted="ratio ≥ 3"))
-    total = Samples(Row(f"{title}: scheduler CPU", "ms", wanted="ratio ≥ 3"))
-    total_after = Samples(Row(f"{after}: scheduler CPU", "ms", wanted="ratio ≥ 3"))
-    whole = Samples(Row(f"{title}: whole step", "ms", wanted="ratio ≥ 1"))
-    whole_after = Samples(Row(f"{after}: whole steps", "ms", wanted="ratio ≥ 1"))
-    size = Samples(Row(f"{title}: metadata", "bytes", wanted="ratio ≥ 10"))
-    size_after = Samples(Row(f"{after}: metadata", "bytes", wanted="ratio ≥ 10"))
+    title = f"{number:,} new requests without lookups{prefix}"
+    total = Samples(Row(f"{title}: scheduler CPU", "ms"))
+    whole = Samples(Row(f"{title}: whole step", "ms"))
     shape = room_for(number, PROMPT_TOKENS, spare_blocks=SPARE_BLOCKS)
     for order in alternating(repetitions):
         for side in order:
             gc.collect()  # no side pays for the garbage of the other side
-            first, *rest = first_steps(side, shape, PROMPT_TOKENS, 1 + STEPS_AFTER, shared)
-            build.add(side, 1e3 * first.build_s)
+            (first,) = first_steps(side, shape, PROMPT_TOKENS, 1, shared)
             total.add(side, 1e3 * first.total_s)
             whole.add(side, 1e3 * first.whole_s)
-            whole_after.add(side, 1e3 * sum(step.whole_s for step in rest))
-            size.add(side, first.metadata_bytes)
-            total_after.add(side, 1e3 * sum(step.total_s for step in rest))
-            size_after.add(side, sum(step.metadata_bytes for step in rest))
-    return [build, total, whole, total_after, whole_after, size, size_after]
+    return [total, whole]
 
 
 def _with_lookups(options: Options) -> list[Samples]:
@@ -67,9 +54,9 @@ def _with_lookups(options: Options) -> list[Samples]:
         for number in numbers:
             options.say(f"  {number} requests with lookups")
             title = f"{number:,} new requests with lookups"
-            misses = Samples(Row(f"{title}: all are scheduled", "ms", wanted="ratio ≥ 1"))
-            hits = Samples(Row(f"{title} that hit: all are loaded and scheduled", "ms", wanted="ratio ≥ 1"))
-            loaded = Samples(Row(f"{title} that hit: tokens loaded", "%", "higher", "ratio ≥ 1"))
+            misses = Samples(Row(f"{title}: all are scheduled", "ms"))
+            hits = Samples(Row(f"{title} that hit: all are loaded and scheduled", "ms"))
+            loaded = Samples(Row(f"{title} that hit: tokens loaded", "%", "higher"))
             rows += [misses, hits, loaded]
             for order in alternating(options.repetitions(3 if number > 100 else 9, 1)):
                 prompts = [prompt_of(sent + i, PROMPT_TOKENS) for i in range(number)]

@@ -1,23 +1,29 @@
-"""The two connectors, configured alike: the same store, the same file of Mooncake's settings, each one's own defaults."""
+"""The two connectors, and the stores on which they are measured."""
 
 import contextlib
 import itertools
 import json
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from bench.harness import IN_TREE, KVLEDGER
-from kvledger.mooncake.embedded import EmbeddedStore, running_embedded
+from bench.stores import LONG_QUEUE
+from demo.cluster import Cluster
+from kvledger.local_store.embedded import EmbeddedStore, running_embedded
 from kvledger_conformance.engine import compat
 
 os.environ.setdefault("VLLM_ALLOW_LONG_MAX_MODEL_LEN", "1")  # the tiny model's own limit is not measured here
 
 NO_STORE = "127.0.0.1:1"
 """An address for engines that never ask the store."""
+STORE_BYTES = 4 << 30
+"""The default of both connectors."""
 _numbers = itertools.count(1)
 CONNECTORS = {
     IN_TREE: (f"{compat.IN_TREE}.connector", "MooncakeStoreConnector"),
@@ -33,7 +39,7 @@ def extra_config(side: str, **common: Any) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def on_store(address: str = NO_STORE) -> Iterator[None]:
+def on_store(address: str = NO_STORE, **other: Any) -> Iterator[None]:
     """Connectors that are made inside the block, also in child processes, use the store at `address`."""
     settings = {
         "metadata_server": "P2PHANDSHAKE",
@@ -43,6 +49,7 @@ def on_store(address: str = NO_STORE) -> Iterator[None]:
         "mode": "standalone-store",
         "global_segment_size": 0,
         "local_buffer_size": "64MB",
+        **other,
     }
     with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as folder:
         path = Path(folder, "mooncake.json")
@@ -61,3 +68,56 @@ def on_new_store(size: int) -> Iterator[EmbeddedStore]:
         on_store(store.master_address),
     ):
         yield store
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """A running store. An engine that is made inside `environment`, with `settings`, uses it."""
+
+    master_address: str
+    metrics_port: int
+    pids: list[int]
+    environment: Callable[[], contextlib.AbstractContextManager[Any]]
+    settings: dict[str, Any] = field(default_factory=dict)
+
+
+@contextlib.contextmanager
+def by_default(side: str) -> Iterator[Deployment]:
+    """kvledger uses its local store. The in-tree connector needs a master, and keeps the memory in its rank."""
+    if side == KVLEDGER:
+        with tempfile.TemporaryDirectory(prefix="bench-") as folder, running_embedded(folder, STORE_BYTES) as store:
+            offline = partial(mock.patch.dict, os.environ, VLLM_HOST_IP="127.0.0.1", HF_HUB_OFFLINE="1")
+            yield Deployment(
+                store.master_address,
+                store.metrics_port,
+                [store.pid, store.master_pid],
+                offline,
+                {"embedded_dir": folder},
+            )
+        return
+    with new_cluster(owners=0) as cluster:
+        in_rank = partial(on_store, cluster.master_address, mode="embedded", global_segment_size=STORE_BYTES)
+        yield Deployment(cluster.master_address, cluster.metrics_port, cluster.pids, in_rank)
+
+
+@contextlib.contextmanager
+def remote(_side: str) -> Iterator[Deployment]:
+    """The memory belongs to another process, and every byte crosses loopback TCP."""
+    with new_cluster(owners=1) as cluster:
+        yield Deployment(
+            cluster.master_address, cluster.metrics_port, cluster.pids, partial(on_store, cluster.master_address)
+        )
+
+
+@contextlib.contextmanager
+def new_cluster(owners: int, size: int = STORE_BYTES) -> Iterator[Cluster]:
+    """A master, and so many processes that each own `size` bytes."""
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder, mock.patch.dict(os.environ, LONG_QUEUE):
+        cluster = Cluster(Path(folder), size)
+        try:
+            cluster.start_master()
+            for _ in range(owners):
+                cluster.start_owner()
+            yield cluster
+        finally:
+            cluster.end()

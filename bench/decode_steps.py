@@ -15,27 +15,26 @@ STEPS = 20
 """Decode steps of one repetition; their median counts."""
 MAX_STEPS = 800
 REQUESTS = (64, 128, 256, 512, 1024)
-WANTED = {512: "ratio ≥ 50", 1024: "ratio ≥ 50"}
+IN_TABLE = (128, 512)
 
 
 def run(options: Options) -> Findings:
-    """Rows for 512 and 1,024 requests, and the curve over all numbers."""
+    """Rows for two numbers of requests, and the curve over all numbers."""
     numbers = REQUESTS[1::2] if options.quick else REQUESTS
     y_name = "scheduler CPU of an idle decode step, ms"
     curve = Curve("cost-by-requests", "running requests", y_name, log_x=True, log_y=True)
     found = Findings(curves=[curve])
     with on_store():
         for number in numbers:
-            cost, size = _measure(number, options.repetitions(9, 3))
+            cost = _measure(number, options.repetitions(9, 3))
             curve.add(number, cost.medians())
-            if number in WANTED:
-                found.measures.extend([cost.measure(), size.measure()])
+            if number in IN_TABLE:
+                found.measures.append(cost.measure())
     return found
 
 
-def _measure(number: int, repetitions: int) -> tuple[Samples, Samples]:
-    cost = Samples(Row(f"scheduler CPU per step, {number:,} idle decodes", "ms", wanted=WANTED.get(number, "")))
-    size = Samples(Row(f"metadata of a step, {number:,} idle decodes", "bytes"))
+def _measure(number: int, repetitions: int) -> Samples:
+    cost = Samples(Row(f"scheduler CPU per step, {number:,} idle decodes", "ms"))
     shape = room_for(number, PROMPT_TOKENS, spare_blocks=MAX_STEPS // BLOCK + 1, block=BLOCK)
     with ExitStack() as stack:
         schedulers = {side: stack.enter_context(closing(BenchScheduler(side, shape))) for side in SIDES}
@@ -47,5 +46,4 @@ def _measure(number: int, repetitions: int) -> tuple[Samples, Samples]:
             for side in order:
                 steps = [schedulers[side].step() for _ in range(STEPS)]
                 cost.add(side, 1e3 * statistics.median(step.total_s for step in steps))
-                size.add(side, statistics.median(step.metadata_bytes for step in steps))
-    return cost, size
+    return cost

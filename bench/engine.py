@@ -40,7 +40,9 @@ class BenchEngine(WithoutModel):
         connector_class = getattr(importlib.import_module(module), name)
         heads = (shape.heads,) if shape.heads else ()
         size = (shape.num_blocks, *heads, shape.block_size, 2 * shape.cell_floats)
-        self.caches = {layer: torch.rand(size) for layer in shape.layers}
+        self.caches = dict(
+            zip(shape.layers, torch.ones(len(shape.layers), *size), strict=True)
+        )  # one allocation, as in vLLM
         with compat.as_rank(0, shape), compat.cpu_worker():
             config = compat.make_config(shape, name, module, own)
             self.rank = connector_class(config, KVConnectorRole.WORKER, compat.make_cache_config(shape))

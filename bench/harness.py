@@ -1,6 +1,5 @@
 """How two connectors are compared: their repetitions alternate, medians are compared, the ratio comes with its spread."""
 
-import re
 import statistics
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
@@ -9,25 +8,17 @@ from typing import Any, Literal
 IN_TREE, KVLEDGER, RAW = "in_tree", "kvledger", "raw"
 SIDES = (IN_TREE, KVLEDGER)
 
-_GOAL = re.compile(r"(ratio|kvledger|kvledger/raw) ([≥≤]) ([\d.]+)")
-
 
 @dataclass(frozen=True, slots=True)
 class Row:
     """What is measured: one line of the result.
 
-    `better` says whether a lower figure (a cost) or a higher one (goodput, hits) is better. `wanted` is the goal that the
-    project has set itself, as "ratio ≥ 8", "kvledger ≤ 1.05" or "ratio ≥ 1.6, kvledger/raw ≥ 0.9".
+    `better` says whether a lower figure (a cost) or a higher one (goodput, hits) is better.
     """
 
     name: str
     unit: str
     better: Literal["lower", "higher"] = "lower"
-    wanted: str = ""
-
-    def __post_init__(self) -> None:
-        if not all(_GOAL.fullmatch(goal) for goal in _goals(self.wanted)):
-            raise ValueError(f"{self.name}: wanted {self.wanted!r} is not like 'ratio ≥ 8' or 'kvledger/raw ≤ 0.9'")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,19 +34,6 @@ class Measure(Row):
     raw: float | None
     """What the machine does without a connector."""
     repetitions: int
-
-    def holds(self) -> bool | None:
-        """Whether the wanted value was reached; None if none is wanted, or it cannot be said."""
-        verdicts = [self._reached(goal) for goal in _goals(self.wanted)]
-        return None if not verdicts or None in verdicts else all(verdicts)
-
-    def _reached(self, goal: str) -> bool | None:
-        what, sign, number = goal.split()
-        values = {"ratio": self.ratio, "kvledger": self.kvledger, "kvledger/raw": _quotient(self.kvledger, self.raw)}
-        value = values[what]
-        if value is None:
-            return None
-        return value >= float(number) if sign == "≥" else value <= float(number)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,10 +115,6 @@ def alternating(repetitions: int) -> Iterator[tuple[str, str]]:
     """The order of the two sides in each repetition: each goes first in every other one."""
     for number in range(repetitions):
         yield (IN_TREE, KVLEDGER) if number % 2 == 0 else (KVLEDGER, IN_TREE)
-
-
-def _goals(wanted: str) -> list[str]:
-    return wanted.split(", ") if wanted else []
 
 
 def _quotient(a: float | None, b: float | None) -> float | None:

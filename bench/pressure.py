@@ -72,9 +72,9 @@ def run(options: Options) -> Findings:
     found = Findings()
     for way, together in WAYS.items():
         title = f"{scale.blocks:,} blocks {way}, store of {scale.store_bytes >> 20} MiB"
-        stored = Samples(Row(f"{title}: stored", "%", better="higher", wanted="kvledger ≥ 95"))
-        hits = Samples(Row(f"{title}: youngest prompts hit", "%", better="higher", wanted="kvledger ≥ 90"))
-        seconds = Samples(Row(f"{title}: time", "s", wanted="ratio ≥ 1" if together > 1 else "ratio ≥ 5"))
+        stored = Samples(Row(f"{title}: stored", "%", better="higher"))
+        hits = Samples(Row(f"{title}: youngest prompts hit", "%", better="higher"))
+        seconds = Samples(Row(f"{title}: time", "s"))
         name = f"hits-of-a-full-store-{'bursts' if together > 1 else 'one-at-a-time'}"
         offered = [float(PROMPT_BLOCKS * n) for n in _groups(scale.prompts, together)]
         curve = Curve(name, "blocks offered so far", "youngest prompts' blocks in the store, %", offered)

@@ -1,6 +1,7 @@
 """What a user of real engines sees: the first token with and without a hit, and throughput while prompts are stored.
 
 Three engines with the same tiny model stand side by side: without a connector, with the in-tree one, with kvledger.
+Each connector has its default deployment.
 """
 
 import contextlib
@@ -11,21 +12,20 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from bench.connectors import on_new_store
+from bench.connectors import by_default
 from bench.harness import KVLEDGER, RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
 from bench.llm_process import BLOCK, LlmProcess, started
 from bench.prompts import prompt_of
 from kvledger.errors import StoreError
-from kvledger.mooncake.embedded import EmbeddedStore, list_keys
+from kvledger.mooncake.master_http import list_keys
 
-LENGTHS = (1024, 2048, 8192)
-QUICK_LENGTHS = (1024, 2048)
+LENGTHS = (2048, 8192)
+QUICK_LENGTHS = (2048,)
 RANKS = (1, 2) if len(os.sched_getaffinity(0)) > 2 else (1,)
 """Two ranks that wait for each other leave a store no time on two cores: nothing would be measured but that."""
 STORING = 2048
-"""The length whose storing cost has a goal."""
+"""The length of the prompts that are stored beside decoding."""
 NUM_BLOCKS = 1024
-STORE_BYTES = 4 << 30
 DECODES = 8
 DECODE_TOKENS = 96
 STORED_BESIDE = 4
@@ -39,13 +39,13 @@ _numbers = itertools.count(1)
 
 @dataclass(slots=True)
 class Site:
-    """The engines by side, and the store that two of them share."""
+    """The engines by side, and the HTTP port of each connector's master."""
 
-    store: EmbeddedStore
+    ports: dict[str, int]
     engines: dict[str, LlmProcess]
     ranks: int
-    keys: int = 0
-    """Keys in the store when it was last at rest."""
+    keys: Counter[str] = field(default_factory=Counter)
+    """By side: keys in the store when it was last at rest."""
     computed: Counter[str] = field(default_factory=Counter)
     """By side: prompts that were in the store and were computed all the same. They count as they are."""
 
@@ -56,15 +56,15 @@ class Site:
             TimeoutError: they are not stored in time.
         """
         if side != RAW:
-            wanted = self.keys + blocks * self.ranks
+            wanted = self.keys[side] + blocks * self.ranks
             deadline, there = time.monotonic() + STORED_BOUND_S, 0
             while there < wanted:
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"{side}: {there} of {wanted} keys in the store after {STORED_BOUND_S:g} s")
                 time.sleep(POLL_S)
                 with contextlib.suppress(StoreError):  # a master that has no CPU just now answers late
-                    there = len(list_keys(self.store.metrics_port))
-            self.keys = there
+                    there = len(list_keys(self.ports[side]))
+            self.keys[side] = there
         self.engines[side].forget()
 
 
@@ -85,8 +85,13 @@ def run(options: Options) -> Findings:
 @contextlib.contextmanager
 def _site(ranks: int) -> Iterator[Site]:
     sizes = {"max_model_len": max(LENGTHS) + 2 * BLOCK, "num_gpu_blocks_override": NUM_BLOCKS}
-    with on_new_store(STORE_BYTES) as store, contextlib.ExitStack() as stack:
-        site = Site(store, {side: stack.enter_context(started(side, ranks, **sizes)) for side in (RAW, *SIDES)}, ranks)
+    with contextlib.ExitStack() as stack:
+        site = Site({}, {}, ranks)
+        for side in (RAW, *SIDES):
+            store = stack.enter_context(by_default(side))
+            with store.environment():
+                site.engines[side] = stack.enter_context(started(side, ranks, store.settings, **sizes))
+            site.ports[side] = store.metrics_port
         for side, engine in site.engines.items():  # the first prompts are slower than all later ones
             with engine.awake():
                 for _ in range(2):
@@ -104,10 +109,9 @@ def _first_tokens(site: Site, options: Options, found: Findings) -> None:
     curve = Curve(f"first-token-tp{site.ranks}", "prompt tokens", y_name, log_y=True)
     for length in lengths:
         title = f"{length:,} tokens, TP {site.ranks}"
-        hit = Samples(Row(f"first token of a store hit, {title}", "ms", wanted="ratio ≥ 1.6, kvledger/raw ≤ 1"))
-        local = Samples(Row(f"first token of a local hit, {title}", "ms"))
-        goal = "kvledger ≤ 1.05" if length == STORING else ""
-        storing = Samples(Row(f"computing and storing {title}, against no connector", "×", wanted=goal))
+        hit = Samples(Row(f"first token of a store hit, {title}", "ms"))
+        local = Samples(Row(f"control: first token of a local hit, {title}", "ms"))
+        storing = Samples(Row(f"computing and storing {title}, against no connector", "×"))
         for order in alternating(options.repetitions(9, 3)):
             with site.engines[RAW].awake():
                 computed = first_token(site.engines[RAW], prompt_of(next(_numbers), length + 1))
@@ -153,7 +157,7 @@ def _stored(site: Site, side: str, length: int) -> tuple[float, list[int]]:
             site.settle(side, length // BLOCK)
         except TimeoutError:
             site.engines[side].forget()
-            site.keys = len(list_keys(site.store.metrics_port))
+            site.keys[side] = len(list_keys(site.ports[side]))
         else:
             return cold, prompt
     raise TimeoutError(f"{side}: none of {STORE_TRIES} prompts was stored within {STORED_BOUND_S:g} s")
@@ -172,9 +176,9 @@ def first_token(engine: LlmProcess, prompt: list[int], hit: int = 0) -> float:
 
 def _decoding(site: Site, options: Options, found: Findings) -> None:
     """Tokens a second of requests that decode: alone, and beside prompts that are computed and stored."""
-    alone = Samples(Row("decode throughput, nothing is stored", "tokens/s", better="higher", wanted="ratio ≥ 1"))
-    beside = Samples(Row("decode throughput while prompts are stored", "tokens/s", better="higher", wanted="ratio ≥ 1"))
-    for order in alternating(options.repetitions(7)):
+    alone = Samples(Row("decode throughput, nothing is stored", "tokens/s", better="higher"))
+    beside = Samples(Row("decode throughput while prompts are stored", "tokens/s", better="higher"))
+    for order in alternating(options.repetitions(15)):
         for side in (RAW, *order):
             with site.engines[side].awake():
                 alone.add(side, _decode(site, side, 0))

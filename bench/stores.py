@@ -8,6 +8,9 @@ from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
+LONG_QUEUE = {"MC_TCP_MAX_QUEUED_TRANSFERS_PER_PEER": "65535"}
+"""With Mooncake's default queue, the in-tree connector cannot load more than about 64 blocks of 32 layers over TCP."""
+
 
 def counted(real: Any, stored: set[str]) -> type:
     """Mooncake's client class, which notes the keys of what was stored."""

@@ -29,6 +29,10 @@ class Cluster:
         self._master: subprocess.Popen[bytes] | None = None
         self._owners: list[subprocess.Popen[bytes]] = []
 
+    @property
+    def pids(self) -> list[int]:
+        return [process.pid for process in (self._master, *self._owners) if process is not None]
+
     def start_master(self) -> None:
         """Start the master, and wait until it answers. It knows of no object.
 

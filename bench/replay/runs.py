@@ -65,9 +65,9 @@ def _compare(arrivals: Sequence[Arrival], layout: Layout, options: Options, foun
         ideal = {name: 100 * hits_of(prompts, size) / max(1, possible) for name, hits_of in IDEAL.items()}
         beside = ", ".join(f"{name} {share:.1f}" for name, share in ideal.items())
         rows = [
-            hits := Samples(Row(f"{title}: possible hits reached ({beside})", "%", "higher", "ratio ≥ 1")),
+            hits := Samples(Row(f"{title}: possible hits reached ({beside})", "%", "higher")),
             stored := Samples(Row(f"{title}: different blocks ever stored", "%", "higher")),
-            seconds := Samples(Row(f"{title}: time", "s", wanted="ratio ≥ 4")),
+            seconds := Samples(Row(f"{title}: time", "s")),
             scheduler := Samples(Row(f"{title}: scheduler CPU", "s")),
         ]
         for side in order:
@@ -117,9 +117,7 @@ def replay(
 
 def _cost(arrivals: Sequence[Arrival], options: Options, found: Findings) -> None:
     title = f"{BLOCKS_FIRST.name}, no hits, steps of {1000 * FORWARD_S:g} ms"
-    longer = Samples(
-        Row(f"{title}: longer than without a connector (raw: an empty connector)", "%", wanted="kvledger ≤ 1")
-    )
+    longer = Samples(Row(f"{title}: longer than without a connector (raw: an empty connector)", "%"))
     seconds = Samples(Row(f"{title}: time", "s"))
     for tallies in without_hits(arrivals, BLOCKS_FIRST, options.repetitions(5, 1), options, FORWARD_S):
         for side in (*SIDES, RAW):

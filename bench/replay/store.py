@@ -10,6 +10,7 @@ import traceback
 from collections.abc import Iterator
 from unittest import mock
 
+from bench.stores import LONG_QUEUE
 from kvledger.config import load_settings
 from kvledger.memory import check_segment
 from kvledger.mooncake.client import master_answers
@@ -19,8 +20,6 @@ from kvledger.mooncake.ports import free_ports
 
 DEFAULT_LEASE_S = 10.0
 START_S = 60.0
-LONG_QUEUE = {"MC_TCP_MAX_QUEUED_TRANSFERS_PER_PEER": "65535"}
-"""With Mooncake's default queue, the in-tree connector cannot load more than about 64 blocks of 32 layers."""
 
 
 @contextlib.contextmanager

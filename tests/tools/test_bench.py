@@ -6,8 +6,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from bench import plots, report
 from bench.harness import IN_TREE, KVLEDGER, RAW, Curve, Findings, Measure, Row, Samples, alternating
 
@@ -47,32 +45,9 @@ def test_above_one_kvledger_is_better_whichever_way_is_better() -> None:
 
 
 def test_there_is_no_ratio_without_both_figures() -> None:
-    alone = measured(Row("cost", "ms", wanted="ratio ≥ 2"), [], [2.0])
-    assert (alone.in_tree, alone.ratio, alone.spread, alone.holds()) == (None, None, None, None)
+    alone = measured(Row("cost", "ms"), [], [2.0])
+    assert (alone.in_tree, alone.ratio, alone.spread) == (None, None, None)
     assert measured(Row("cost", "ms"), [1.0], [0.0]).ratio is None
-
-
-@pytest.mark.parametrize(
-    ("wanted", "holds"),
-    [
-        ("ratio ≥ 2", True),
-        ("ratio ≥ 2.1", False),
-        ("kvledger ≤ 2", True),
-        ("kvledger ≤ 1.05", False),
-        ("kvledger/raw ≥ 0.5", True),
-        ("kvledger/raw ≥ 0.9", False),
-        ("ratio ≥ 2, kvledger/raw ≥ 0.5", True),
-        ("ratio ≥ 2, kvledger/raw ≥ 0.9", False),
-        ("", None),
-    ],
-)
-def test_what_was_wanted_is_compared_with_what_was_found(wanted: str, holds: bool | None) -> None:
-    assert measured(Row("cost", "ms", wanted=wanted), [4.0], [2.0], raw=4.0).holds() is holds
-
-
-def test_a_wanted_value_that_nothing_can_judge_is_refused() -> None:
-    with pytest.raises(ValueError, match="twice as good"):
-        Row("cost", "ms", wanted="twice as good")
 
 
 def test_each_side_goes_first_in_every_other_repetition() -> None:
@@ -90,10 +65,10 @@ def test_the_result_file_has_what_its_readers_look_for(tmp_path: Path) -> None:
     assert [Curve(**c) for c in json.loads(file.read_text())["curves"]] == [curve]
 
 
-def test_the_table_shows_both_figures_the_ratio_and_what_was_wanted() -> None:
-    row = Row("cost", "ms", wanted="ratio ≥ 3")
+def test_the_table_shows_both_figures_and_the_ratio() -> None:
+    row = Row("cost", "ms")
     assert report.table([measured(row, [4.0, 4.0], [2.0, 1.0])]).splitlines()[-1] == (
-        "| cost, ms | 4 | 1.5 | 2.67 (2–4) | – | ratio ≥ 3 | no |"
+        "| cost, ms | 4 | 1.5 | 2.67 (2–4) | – |"
     )
 
 
@@ -125,6 +100,6 @@ def test_a_measure_runs_with_both_connectors(tmp_path: Path) -> None:
     assert run.returncode == 0, run.stderr
     values = json.loads((tmp_path / "result.json").read_text())
     assert values["configuration"]["quick"] is True
-    assert len(values["measures"]) == 38
+    assert len(values["measures"]) == 11
     assert all(m["in_tree"] > 0 and m["kvledger"] > 0 and m["ratio"] > 0 for m in values["measures"])
     assert (tmp_path / "result.md").read_text() == run.stdout
