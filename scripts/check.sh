@@ -22,6 +22,8 @@ quick() {
     "$python" -m conformance.model MC
     stage "unit tests, two slices of the model's graph, the scenarios"
     "$python" -m pytest -q -n 2 --dist loadscope --durations 12 -m quick tests # they compute, and two cores do
+    stage "the order of CUDA copies"
+    "$ROOT/scripts/cuda.sh" tests/gpu/test_order.py
 }
 
 interfaces() {
@@ -47,6 +49,8 @@ all() {
     "$python" -m conformance.model "$1"
     stage "unit, integration and conformance tests"
     parallel "$1" -m "not e2e and not gpu" tests
+    stage "the CUDA code"
+    "$ROOT/scripts/cuda.sh"
     other_releases "$1"
     stage "real engines"
     # Two at a time, each with a thread per rank: an engine computes on one core, and starts on one.

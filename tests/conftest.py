@@ -28,6 +28,8 @@ CONTRACT = dict.fromkeys(
     (
         "tests/integration/test_contract.py",
         "tests/integration/test_newer_hooks.py",
+        "tests/integration/test_unhashed.py",
+        "tests/unit/identity/test_vllm_inputs.py",
         "tests/unit/test_vllm_compat.py",
         "tests/unit/test_vllm_interface.py",
     ),
@@ -44,7 +46,9 @@ CHOICES = {
         "tests/unit/worker/test_kernel_launches.py": "",
         "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger-[12]\]",
     },
-    "mooncake_interface": {f"tests/integration/test_{name}": "" for name in ("mooncake_", "cleared_store.py")},
+    "mooncake_interface": {
+        f"tests/integration/test_{name}": "" for name in ("mooncake_", "cleared_store.py", "shared_memory.py")
+    },
     "main_job": {"tests/e2e/test_demo.py": r"::test_main_job\["},
 }
 """Markers that follow from names, in the form of QUICK. `scripts/selection.py` says which release runs which marker."""

@@ -4,6 +4,7 @@
 """
 
 import logging
+import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -18,6 +19,7 @@ from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
 from kvledger.local_store.embedded import EmbeddedStore
 from kvledger.local_store.rejoin import RejoiningClient
+from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.lookup.old_hits import OldHits
 from kvledger.lookup.service import LookupService
 from kvledger.mooncake.addresses import master_answers
@@ -33,6 +35,7 @@ from kvledger.scheduler.side import SchedulerSide
 from kvledger.shutdown import shutdown_budget_s
 from kvledger.worker.fence import Fence, record_fence
 from kvledger.worker.rank_side import RankSide
+from kvledger.worker.threads import load_lanes
 
 if TYPE_CHECKING:
     from vllm.config import KVTransferConfig, VllmConfig
@@ -62,6 +65,8 @@ class Parts:
     scheduler_side: type[SchedulerSide] = SchedulerSide
     self_tests: bool = True
     """Whether ranks test the store at start. A harness that builds thousands of engines turns this off."""
+    connect_for_memory: Callable[[], socket.socket | None] | None = None
+    """Reaches the daemon of the local store, if the engine uses that store."""
 
 
 def on_embedded(parts: Parts, lease: EmbeddedStore, own: Settings) -> Parts:
@@ -77,7 +82,7 @@ def on_embedded(parts: Parts, lease: EmbeddedStore, own: Settings) -> Parts:
 
         return RejoiningClient(lease, own, join, name)
 
-    return replace(parts, connect_store=connect)
+    return replace(parts, connect_store=connect, connect_for_memory=lease.connect_for_memory)
 
 
 def join_old_store(parts: Parts, settings: Settings, *, buffer_bytes: int, wait_s: float, name: str) -> OldStore:
@@ -261,6 +266,21 @@ def make_recorder(settings: Settings, plan: GroupPlan) -> TraceRecorder | None:
     )
 
 
+def share_memory(parts: Parts, settings: Settings, client: StoreClient, rank: int) -> SharedMemory | None:
+    """The rank's fast path. Without it, one line says why."""
+    if not settings.shared_memory:
+        return None
+    if parts.connect_for_memory is None:
+        obstacle = "this engine does not use the local store"
+    elif settings.is_direct or settings.integrity == "off":
+        obstacle = "that needs staged transfers with checksums"
+    else:
+        return SharedMemory(client, parts.connect_for_memory, f"rank {rank}")
+    if rank == 0:
+        logger.info("kvledger: transfers use %s and no shared memory, because %s", settings.protocol, obstacle)
+    return None
+
+
 def make_rank_side(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpace, rank: int) -> RankSide:
     """One rank's side. Rank 0 tests the store for its engine.
 
@@ -286,6 +306,8 @@ def make_rank_side(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeyS
             client=client,
             clock=parts.clock,
             record_fence=parts.record_fence,
+            shared=share_memory(parts, settings, client, rank),
+            load_lanes=load_lanes(settings, plan.num_ranks),
         )
     except BaseException:
         client.close(shutdown_budget_s(settings.shutdown_timeout_s))

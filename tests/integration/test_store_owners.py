@@ -19,10 +19,10 @@ from typer.testing import CliRunner
 from kvledger.cli.app import app
 from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError
-from kvledger.mooncake import embedded
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.embedded import EmbeddedStore, ensure_embedded, resize_embedded
 from kvledger.mooncake.lease_socket import read_answer, to_line
+from kvledger.mooncake.master_http import read_page
 from tests.support.processes import environment, processes_with, wait_until
 
 MIB = 1 << 20
@@ -61,7 +61,7 @@ def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedS
 
 def by_owner(store: EmbeddedStore, metric: str) -> list[int]:
     """The master's figures that are above 0."""
-    page = embedded._get("127.0.0.1", store.metrics_port, "metrics", 10)
+    page = read_page(f"127.0.0.1:{store.metrics_port}", "metrics").decode()
     return sorted(map(int, re.findall(rf"^segment_{metric}_bytes\S+ ([1-9]\d*)", page, re.MULTILINE)))
 
 

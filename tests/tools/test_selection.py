@@ -41,16 +41,16 @@ def repository(tmp_path):
 
 
 def test_a_file_counts_as_changed_until_somebody_notes_a_run(repository):
-    commit(repository, "tests/e2e/test_a.py")
+    commit(repository, "long_test.py")
     commit(repository, "spec/MC.cfg")
-    assert changed(repository) == {"tests/e2e/test_a.py", "spec/MC.cfg"}
+    assert changed(repository) == {"long_test.py", "spec/MC.cfg"}
     commit(repository, selection.CHECKED, "a later run")
     (repository / "new.py").touch()
     assert changed(repository) == {"new.py"}
 
 
 def test_a_copy_without_the_history_is_refused(repository, tmp_path_factory):
-    commit(repository, "tests/e2e/test_a.py")
+    commit(repository, "long_test.py")
     shallow = tmp_path_factory.mktemp("shallow")
     git(shallow, "clone", "--quiet", "--depth", "1", repository.as_uri(), ".")
     for copy in (shallow, tmp_path_factory.mktemp("no-repository")):

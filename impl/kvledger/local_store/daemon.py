@@ -26,6 +26,7 @@ from kvledger.config import load_settings
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store.lease_socket import (
     LONGEST_LINE,
+    MEMORY_REQUEST,
     DaemonInfo,
     Request,
     peer,
@@ -35,6 +36,7 @@ from kvledger.local_store.lease_socket import (
     to_line,
     why_not_private,
 )
+from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.owners import CLOSE_S, Host, Owners, embedded_owners
 from kvledger.local_store.ports import free_ports
 from kvledger.memory import SMALLEST_SEGMENT, check_segment
@@ -53,6 +55,7 @@ STARTER_TIMEOUT_S = 5.0  # whoever has started the daemon asks it at once
 FIRST_LEASE_S = 30.0  # how long a fresh daemon waits for its first engine, whatever the linger time
 _PORT_ATTEMPTS = 5
 _POLL_S = 0.02
+_LONGEST_WAIT_S = 3600.0  # epoll overflows at 25 days
 _ACCEPT_PAUSE_S = 0.1
 _WAITING = 128  # guests that have not been accepted yet
 
@@ -66,7 +69,8 @@ class _Store:
     def __init__(self, segment_bytes: int, wanted_owners: int | None) -> None:
         self.master, rpc_port, self.metrics_port = _start_master()
         self.address = f"127.0.0.1:{rpc_port}"
-        self.owners = Owners(load_settings({}, {}).attached_to(self.address))
+        self.owners = Owners(load_settings({}, {}).attached_to(self.address), shared=True)
+        self.memory = MemoryServer()
         self._wanted_owners = wanted_owners
         try:
             self._mount(segment_bytes)
@@ -95,6 +99,7 @@ class _Store:
             raise ConfigError(
                 "global_segment_size", segment_bytes, f"the store grows by a segment; use {least} or more"
             )
+        self.memory.end_connections()
         if more < 0:
             self.owners.close()
             more = segment_bytes
@@ -206,7 +211,7 @@ class _Daemon:
         self._selector.register(wake_read, selectors.EVENT_READ, functools.partial(wake_read.recv, 4096))
         self._selector.register(self._listener, selectors.EVENT_READ, self._accept_all)
         while not (reason := self._reason_to_end()):
-            for key, _ in self._selector.select(None if self._leases() else self._stays_s()):
+            for key, _ in self._selector.select(None if self._leases() else min(self._stays_s(), _LONGEST_WAIT_S)):
                 key.data()
         return reason
 
@@ -263,12 +268,20 @@ class _Daemon:
             return
         while b"\n" in guest.received:
             line, guest.received = guest.received.split(b"\n", 1)
+            if line + b"\n" == MEMORY_REQUEST:
+                self._share_memory(guest)
+                return
             try:
                 guest.connection.sendall(self._answer(guest, line))
             except OSError as error:
                 logger.debug("process %d has not waited for the answer; what it asked for holds: %s", guest.pid, error)
                 self._part_from(guest)
                 return
+
+    def _share_memory(self, guest: _Guest) -> None:
+        connection = guest.connection.dup()
+        self._part_from(guest)
+        self._store.memory.serve(connection, self._store.owners.members)
 
     def _answer(self, guest: _Guest, line: bytes) -> bytes:
         try:
@@ -315,6 +328,7 @@ class _Daemon:
             log=self._log,
             users=sorted({guest.pid for guest in self._leases()}),
             stays_s=self._stays_s(),
+            shares_memory=True,
         )
 
     def _part_from(self, guest: _Guest) -> None:

@@ -7,19 +7,15 @@ process however it ends. Each lease says how long the store stays after it; then
 What may live here: the engines' side of that arrangement; `daemon.py` is the other, `lease_socket.py` what both agree on.
 Invariants: the daemon that has the socket's name is the only one; every wait has a bound.
 
-Master and daemon serve on loopback, but Mooncake's TCP transport in every process that moves data (daemon and engines)
-listens on all interfaces, whatever the host name, and gives any peer the memory registered with it. Mooncake 0.3.13 has
-no option against that: on a host that others can reach, a firewall has to close these ports.
+Master, daemon and engines serve on loopback only (`mooncake/loopback.py`).
 
 In the folder: `daemon.log` (of the last start; kept), open to this user only.
 """
 
 import contextlib
 import errno
-import http.client
 import logging
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -44,6 +40,8 @@ from kvledger.local_store.lease_socket import (
 )
 from kvledger.local_store.owners import CLOSE_S, NO_GPUS, check_owners
 from kvledger.memory import SMALLEST_SEGMENT, check_segment, memory_available
+from kvledger.mooncake.master_http import list_keys as list_keys
+from kvledger.mooncake.master_http import used_bytes as used_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -119,6 +117,18 @@ class EmbeddedStore:
                 raise StoreError("embedded store", None, "nobody needs it any more: the lease has been given back")
             self._connection.close()
             self.info, self._connection = following.hand_over()
+
+    def connect_for_memory(self) -> socket.socket | None:
+        """A new connection to the daemon, for `SharedMemory`. None if the daemon has ended.
+
+        Raises:
+            StoreError: the daemon shares no memory.
+        """
+        if not self.info.shares_memory:
+            raise StoreError(
+                "shared memory", None, "an earlier release started this store; `kvledger store stop` ends it"
+            )
+        return _connect(self.directory, ANSWER_TIMEOUT_S)
 
     def hand_over(self) -> tuple[DaemonInfo, socket.socket]:
         """What the lease consists of; whoever takes it has to end it."""
@@ -253,32 +263,6 @@ def running_embedded(
         yield store
     finally:
         store.stop()
-
-
-def list_keys(metrics_port: int, *, host: str = "127.0.0.1", timeout_s: float = HTTP_TIMEOUT_S) -> list[str]:
-    """All keys of the default tenant, from the master's HTTP interface, sorted."""
-    return sorted(line for line in _get(host, metrics_port, "get_all_keys", timeout_s).split("\n") if line)
-
-
-def used_bytes(metrics_port: int, *, host: str = "127.0.0.1", timeout_s: float = HTTP_TIMEOUT_S) -> int:
-    """Bytes that a store's objects take, from the master's HTTP interface."""
-    found = re.search(r"^master_allocated_bytes (\S+)", _get(host, metrics_port, "metrics", timeout_s), re.MULTILINE)
-    return int(float(found[1])) if found else 0
-
-
-def _get(host: str, port: int, page: str, timeout_s: float) -> str:
-    connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
-    try:
-        connection.request("GET", f"/{page}")
-        response = connection.getresponse()
-        body = response.read().decode("utf-8")
-    except (OSError, http.client.HTTPException) as error:
-        raise StoreError(page, None, f"no answer from the master at {host}:{port} ({error})") from error
-    finally:
-        connection.close()
-    if response.status != 200:
-        raise StoreError(page, None, f"the master at {host}:{port} answered {response.status}: {body:.200}")
-    return body
 
 
 def store_directory(settings: Settings) -> Path:

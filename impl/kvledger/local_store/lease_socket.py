@@ -21,6 +21,8 @@ from typing import Any, Literal
 from kvledger.errors import ConfigError, StoreError
 
 LONGEST_LINE = 65536
+MEMORY_REQUEST = b'{"ask": "memory"}\n'
+"""After this line the connection goes on as `memory_server.py` says."""
 
 
 def socket_name(directory: Path) -> str:
@@ -80,6 +82,8 @@ class DaemonInfo:
     """The number of memory owners. The daemon of an earlier release does not send it."""
     takes_requests: bool = True
     """False for the daemon of `earlier_daemon.py`. Then `users` and `stays_s` are unknown."""
+    shares_memory: bool = False
+    """Whether the daemon takes MEMORY_REQUEST."""
 
 
 def to_line(message: Request | DaemonInfo) -> bytes:

@@ -1,23 +1,33 @@
 """Splits the memory that one process gives to the store among several memory owners.
 
 An owner is a Mooncake client with a segment. Over TCP each client serves all its transfers with one thread, so one owner is
-too slow for several GPUs. The owners share a process. Separate processes would save few hits after a crash: the master spreads
-the blocks of a prompt over all owners, and a hit ends at the first missing block.
+too slow for several GPUs. The owners share a process.
 """
 
 import contextlib
+import logging
+import mmap
 import os
 import re
 import resource
+import threading
 from collections.abc import Mapping
+from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvledger.background import call_in_thread
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
+from kvledger.local_store import memory_files
 from kvledger.memory import SMALLEST_SEGMENT
 from kvledger.mooncake.client import HEALTHY, MooncakeClient
 
+logger = logging.getLogger(__name__)
+
+TOUCH_BYTES = 8 << 20
+HUGE_PAGES = "MC_STORE_USE_HUGEPAGE"
+"""Whoever sets this variable wants Mooncake's own memory."""
 MOST_BY_DEFAULT = 8
 MOST = 32
 """Each owner takes about 20 threads and two ports, and Mooncake closes one owner after the other."""
@@ -105,16 +115,27 @@ def shares(segment_bytes: int, count: int) -> list[int]:
     return sizes
 
 
-class Owners:
-    """The memory owners of this process, at the master that `settings` names."""
+@dataclass(frozen=True, slots=True)
+class Owner:
+    """`file` is the descriptor of the owner's memory, if ranks can map that memory."""
 
-    def __init__(self, settings: Settings) -> None:
+    client: MooncakeClient
+    file: int | None = None
+
+
+class Owners:
+    """The memory owners of this process, at the master that `settings` names. With `shared`, their memory lies in files."""
+
+    def __init__(self, settings: Settings, *, shared: bool = False) -> None:
         self._settings = settings
-        self._clients: list[MooncakeClient] = []
+        self._shared = shared and HUGE_PAGES not in os.environ
+        self._touching: list[Future[None]] = []
+        self._closing = threading.Event()
+        self.members: tuple[Owner, ...] = ()
         self.segment_bytes = 0
 
     def __len__(self) -> int:
-        return len(self._clients)
+        return len(self.members)
 
     def add(self, segment_bytes: int, count: int) -> None:
         """Give the store more memory through `count` new owners.
@@ -126,16 +147,47 @@ class Owners:
         with contextlib.suppress(ValueError, OSError):  # a sandbox may forbid this, and a small store does not need it
             resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
         for size in shares(segment_bytes, count):
-            name = f"memory owner {len(self) + 1}"
-            self._clients.append(MooncakeClient.connect(self._settings, segment_bytes=size, buffer_bytes=0, name=name))
+            self.members += (self._join(size, f"memory owner {len(self) + 1}"),)
             self.segment_bytes += size
+
+    def _join(self, size: int, name: str) -> Owner:
+        file = self._create_file(size)
+        if file is None:
+            return Owner(MooncakeClient.connect(self._settings, segment_bytes=size, buffer_bytes=0, name=name))
+        with contextlib.ExitStack() as undo:
+            undo.callback(os.close, file)
+            client = MooncakeClient.connect(self._settings, segment_bytes=0, buffer_bytes=0, name=name)
+            undo.callback(client.close, CLOSE_S)
+            client.mount(file, size - size % mmap.PAGESIZE)
+            undo.pop_all()
+        self._touching.append(call_in_thread("touch", lambda: self._touch(file)))
+        return Owner(client, file)
+
+    def _create_file(self, size: int) -> int | None:
+        try:
+            return memory_files.create("store", size) if self._shared else None
+        except OSError as error:
+            logger.warning("this host cannot share memory (%s), so ranks use TCP", error)
+            return None
+
+    def _touch(self, file: int) -> None:
+        """The first write to a page costs many times as much as the copy. This pays that cost while the engine starts."""
+        for address, size, _ in memory_files.spans_of(file):
+            for start in range(0, size, TOUCH_BYTES):
+                if self._closing.is_set() or not memory_files.touch(address + start, min(TOUCH_BYTES, size - start)):
+                    return
 
     def joined(self) -> bool:
         """Whether the master has answered the last ping of every owner. Does not wait."""
-        return all(client.health() == HEALTHY for client in self._clients)
+        return all(owner.client.health() == HEALTHY for owner in self.members)
 
     def close(self) -> None:
         """Take all memory out of the store. `add` may follow."""
-        while self._clients:
-            self._clients.pop().close(CLOSE_S)
-        self.segment_bytes = 0
+        self._closing.set()
+        wait(self._touching, CLOSE_S)
+        self._closing, self._touching = threading.Event(), []
+        members, self.members, self.segment_bytes = self.members, (), 0
+        for owner in reversed(members):
+            owner.client.close(CLOSE_S)
+            if owner.file is not None:
+                os.close(owner.file)

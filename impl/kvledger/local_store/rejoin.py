@@ -16,6 +16,7 @@ from kvledger.local_store.embedded import EmbeddedStore
 from kvledger.mooncake.client import UNREACHABLE, StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.faults import Faults
+from kvledger.mooncake.forwarding import ForwardingClient
 
 logger = logging.getLogger(__name__)
 
@@ -23,7 +24,7 @@ CLOSE_TIMEOUT_S = 6.0
 """For calls to the store that has ended: they return after about 4.3 s."""
 
 
-class RejoiningClient(StoreClient):
+class RejoiningClient(ForwardingClient):
     """A `StoreClient` on the store that `lease` is for. Thread-safe.
 
     `connect` joins the store whose master is at an address. `settings` are those that the lease was taken with.
@@ -95,31 +96,9 @@ class RejoiningClient(StoreClient):
         if self._client is not None:
             self._client.count_faults_in(faults)
 
-    def _call(self, keys: list[str], call: Callable[[StoreClient], list[int]]) -> list[int]:
-        client = self._reach()
-        return [int(Code.RPC_FAIL)] * len(keys) if client is None else call(client)
-
-    def exists(self, keys: list[str]) -> list[int]:
-        return self._call(keys, lambda client: client.exists(keys))
-
-    def probe(self, keys: list[str]) -> list[int]:
-        return self._call(keys, lambda client: client.probe(keys))
-
     def can_probe(self) -> bool:
         client = self._client
         return client is not None and client.can_probe()
-
-    def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
-        return self._call(keys, lambda client: client.put(keys, ptrs, sizes, keep=keep))
-
-    def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
-        return self._call(keys, lambda client: client.get(keys, ptrs, sizes))
-
-    def get_parts(self, keys: list[str], ptrs: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
-        return self._call(keys, lambda client: client.get_parts(keys, ptrs, sizes, offsets))
-
-    def remove(self, keys: list[str]) -> list[int]:
-        return self._call(keys, lambda client: client.remove(keys))
 
     def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
         client = self._reach()

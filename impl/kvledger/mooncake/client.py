@@ -11,7 +11,7 @@ connections without being a master holds `setup` for ten minutes) and before `cl
 about 15 s for a master that is gone). An interpreter that ends while a thread is in a native call is aborted when that
 call returns. Removal skips objects that were read or asked for within the key lease (10 s by default). A tenant is
 ignored by a master without --enable_multi_tenants. Memory of the same process is reached by memcpy, of another one over
-TCP. Of Mooncake's environment variables kvledger sets MC_USE_IPV6 alone, and only for a master without an IPv4 address.
+TCP. Of Mooncake's environment variables kvledger sets REFRESH, and MC_USE_IPV6 for a master without an IPv4 address.
 """
 
 import atexit
@@ -22,8 +22,8 @@ import re
 import threading
 import time
 import weakref
-from collections.abc import Callable
-from typing import Any, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, Protocol
 
 from kvledger.config import Settings
 from kvledger.config_values import P2P_HANDSHAKE, is_locator
@@ -38,6 +38,7 @@ from kvledger.mooncake.codes import Code, describe
 from kvledger.mooncake.faults import Faults
 from kvledger.mooncake.installed import check_protocol, import_store, installed_distribution
 from kvledger.mooncake.leader import await_leader
+from kvledger.mooncake.loopback import private_if_loopback
 from kvledger.mooncake.native_log import LEVEL, quiet_start
 from kvledger.mooncake.ssd_folder import claim_ssd_folder
 from kvledger.mooncake.transport import DISCOVERY, ONLY_BY_DISCOVERY, PEERMEM_REMEDY, check_transport
@@ -47,6 +48,18 @@ logger = logging.getLogger(__name__)
 CONNECT_TIMEOUT_S = 5.0
 EXIT_TIMEOUT_S = 5.0  # with a dead master a call returns after about 4.3 s
 HEALTHY, CLOSED, UNREACHABLE = 0, 1, 2  # what `health` answers, as Mooncake does
+REFRESH = "MC_TE_METADATA_REFRESH_INTERVAL_SECONDS"
+"""Without it a client keeps an owner's data port for ever, and never reaches a new owner with the same handshake port."""
+
+
+class Location(NamedTuple):
+    """Where an object lies in the process of its memory owner."""
+
+    address: int
+    size: int
+
+
+NOWHERE = Location(0, 0)
 
 
 class StoreClient(Protocol):
@@ -65,6 +78,10 @@ class StoreClient(Protocol):
         """1 only on a disk, 0 in memory, negative: unknown. The master counts this question as a read."""
         return [int(Code.INTERNAL_ERROR)] * len(keys)
 
+    def locate(self, keys: list[str]) -> list[Location]:
+        """NOWHERE for an object that is not in memory, and if the master does not say. Each object found gets a lease."""
+        return [NOWHERE] * len(keys)
+
     def can_probe(self) -> bool:
         """Whether client and master are Mooncake 0.3.14 or later, as far as the last `probe` showed. Does not wait."""
 
@@ -74,11 +91,23 @@ class StoreClient(Protocol):
         With `keep` the store evicts others first, if it can. An object that exists stays as it is.
         """
 
+    def put_near(
+        self, owners: Sequence[str], keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool
+    ) -> list[int]:
+        """Like `put`. Each object goes to the first of these memory owners that has room, or else to any owner."""
+        del owners
+        return self.put(keys, ptrs, sizes, keep=keep)
+
     def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
         """Read each object into its segments. The bytes that were read (the caller compares), or a code."""
 
     def get_parts(self, keys: list[str], ptrs: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
         """Read of each object `size` bytes from `offset` on. The bytes that were read, or a code; a key may come twice."""
+
+    def try_room(self, key: str, size: int) -> int:
+        """Reserve room for an object, and give the room back. 0, or the code that a put would get. No bytes move."""
+        del key, size
+        return int(Code.INTERNAL_ERROR)
 
     def remove(self, keys: list[str]) -> list[int]:
         """Take these objects out of the store, also while somebody reads them. For each key 0 or a code."""
@@ -108,8 +137,8 @@ class MooncakeClient:
         self.address = ""
         """Where others look for memory of this process."""
         self._native: Any = None
-        self._replicate: Any = None
-        self._replicate_kept: Any = None
+        self._module: Any = None
+        self._preferred_segment: str | None = None
         self._master = ""
         self._segment_bytes = 0
         self._cuts_parts = False
@@ -139,6 +168,7 @@ class MooncakeClient:
         if master is None:
             raise StoreError("setup", None, "no master address is known; call ensure_embedded first and attach to it")
         settle_family(master)
+        os.environ.setdefault(REFRESH, "10")
         module = import_store()
         check_protocol(settings.protocol, installed_distribution())
         check_transport(settings, os.environ)
@@ -157,7 +187,7 @@ class MooncakeClient:
             extra["tenant_id"] = settings.tenant_id
         folder = claim_ssd_folder(os.environ) if settings.enable_offload and segment_bytes else None
         try:
-            with quiet_start(module.MooncakeDistributedStore):
+            with quiet_start(module.MooncakeDistributedStore), private_if_loopback(hostname):
                 native = module.MooncakeDistributedStore()
                 if folder is not None:
                     extra |= {"enable_ssd_offload": True, "ssd_offload_path": str(folder.path)}
@@ -175,6 +205,9 @@ class MooncakeClient:
                         **extra,
                     )
                 )
+        except MemoryError as error:
+            remedy = f"local_buffer_size: Mooncake got no memory for a buffer of {buffer_bytes} bytes; use less"
+            raise StoreError("setup", None, remedy) from error
         except Exception as error:
             raise StoreError("setup", None, f"{error}; {_setup_remedy(settings, segment_bytes)}") from error
         if code != 0:
@@ -183,10 +216,7 @@ class MooncakeClient:
         if is_locator(master) and (health := int(native.health_check())) != HEALTHY:
             _end_quietly(native)
             raise StoreError("health_check", health, f"no master is found through {master}; start one, or correct it")
-        self._replicate = _replicate_config(module, settings)
-        if hasattr(module, "SoftPinAction"):
-            self._replicate_kept = _replicate_config(module, settings)
-            self._replicate_kept.soft_pin_action = module.SoftPinAction.ENABLE
+        self._module, self._preferred_segment = module, settings.preferred_segment
         self._native, self._master, self._segment_bytes = native, master, segment_bytes
         self._cuts_parts = buffer_bytes > 0 and not settings.is_direct  # a direct target may be device memory
         self._can_probe = hasattr(native, "batch_probe_key")
@@ -196,6 +226,15 @@ class MooncakeClient:
             "kvledger %s joined the Mooncake store at %s as %s: %s, segment %d bytes, buffer %d bytes",
             self.name, master, self.address, settings.protocol, segment_bytes, buffer_bytes,
         )  # fmt: skip
+
+    def mount(self, descriptor: int, size: int) -> None:
+        """Give the store the memory of this file. Raises StoreError."""
+        code = int(self._native.mount_segment(f"/proc/self/fd/{descriptor}", size)["ret"])
+        if code != 0:
+            raise StoreError(
+                "mount_segment", code, f"global_segment_size: Mooncake does not take {size} bytes; use less"
+            )
+        self._segment_bytes += size
 
     # -- operations --------------------------------------------------------
 
@@ -242,20 +281,45 @@ class MooncakeClient:
 
         return self._call("on_disk", keys, ask)
 
+    def locate(self, keys: list[str]) -> list[Location]:
+        native = self._native
+        if not keys or not self._enter():
+            return [NOWHERE] * len(keys)
+        try:
+            copies = native.batch_get_replica_desc(keys)
+        finally:
+            self._leave()
+        return [_in_memory(copies.get(key, ())) for key in keys]
+
     def can_probe(self) -> bool:
         return self._can_probe
 
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
+        return self.put_near((), keys, ptrs, sizes, keep=keep)
+
+    def put_near(
+        self, owners: Sequence[str], keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool
+    ) -> list[int]:
         _check_shape("put", keys, ptrs, sizes)
-        if keep and self._replicate_kept is None:
-            self._faults.record("keep refused", "this Mooncake has no soft pins: objects are stored like any other")
-        config = (keep and self._replicate_kept) or self._replicate
+        config = self._placement(owners, keep=keep) if self._module is not None else None
         if any(len(one) > 1 for one in ptrs):
             return self._call(
                 "put", keys, lambda n: n.batch_put_from_multi_buffers(keys, ptrs, sizes, config), highest=0
             )
         starts, lengths = [p[0] for p in ptrs], [s[0] for s in sizes]
         return self._call("put", keys, lambda native: native.batch_put_from(keys, starts, lengths, config), highest=0)
+
+    def _placement(self, owners: Sequence[str], *, keep: bool) -> Any:
+        config = self._module.ReplicateConfig()
+        if self._preferred_segment:
+            config.preferred_segment = self._preferred_segment
+        elif owners:
+            config.preferred_segments = list(owners)
+        if keep and hasattr(self._module, "SoftPinAction"):
+            config.soft_pin_action = self._module.SoftPinAction.ENABLE
+        elif keep:
+            self._faults.record("keep refused", "this Mooncake has no soft pins: objects are stored like any other")
+        return config
 
     def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
         _check_shape("get", keys, ptrs, sizes)
@@ -273,6 +337,15 @@ class MooncakeClient:
             for i, code in zip(refused, again, strict=True):
                 read[i] = code
         return read
+
+    def try_room(self, key: str, size: int) -> int:
+        def reserve(native: Any) -> Any:
+            codes = native.batch_put_session_start([key], [size])
+            if codes == [0]:
+                native.batch_put_session_revoke([key])
+            return codes
+
+        return self._call("try_room", [key], reserve)[0]
 
     def remove(self, keys: list[str]) -> list[int]:
         return self._call("remove", keys, lambda native: native.batch_remove(keys, True), highest=0)
@@ -418,11 +491,12 @@ def _cut_parts(native: Any, parts: list[tuple[str, int, int, int]]) -> list[int]
     return read
 
 
-def _replicate_config(module: Any, settings: Settings) -> Any:
-    config = module.ReplicateConfig()
-    if settings.preferred_segment:
-        config.preferred_segment = settings.preferred_segment
-    return config
+def _in_memory(copies: Sequence[Any]) -> Location:
+    for copy in copies:
+        if copy.is_memory_replica():
+            buffer = copy.get_memory_descriptor().buffer_descriptor
+            return Location(int(buffer.buffer_address), int(buffer.size))
+    return NOWHERE
 
 
 def _setup_remedy(settings: Settings, segment_bytes: int, code: int | None = None) -> str:

@@ -10,10 +10,11 @@ from typing import Any
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, is_final, is_missing, is_store_down
 from kvledger.mooncake.faults import Faults
+from kvledger.mooncake.forwarding import ForwardingClient
 from kvledger.mooncake.old_store import OldStore
 
 
-class TwoStores(StoreClient):
+class TwoStores(ForwardingClient):
     """The client of a rank. Thread-safe."""
 
     def __init__(self, new: StoreClient, old: OldStore, *, loads_store: bool = False) -> None:
@@ -26,22 +27,12 @@ class TwoStores(StoreClient):
         self.new.count_faults_in(faults)
         self.old.faults = faults
 
-    def exists(self, keys: list[str]) -> list[int]:
-        """`SkipsPut`: a rank asks before a put, so only the new store counts."""
-        return self.new.exists(keys)
-
-    def probe(self, keys: list[str]) -> list[int]:
-        return self.new.probe(keys)
-
-    def on_disk(self, keys: list[str]) -> list[int]:
-        """See StoreClient. The tier of an object in the old store is unknown."""
-        return self.new.on_disk(keys)
+    def _reach(self) -> StoreClient:
+        """`SkipsPut`: a rank asks before a put, so only the new store counts. The old store's tiers are unknown."""
+        return self.new
 
     def can_probe(self) -> bool:
         return self.new.can_probe()
-
-    def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
-        return self.new.put(keys, ptrs, sizes, keep=keep)
 
     def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
         return self._read(lambda store: store.get, keys, ptrs, sizes)

@@ -27,6 +27,8 @@ class Checksum:
     """No trailer. `rows` are uint8, one row per key: KV and trailer, or in direct mode the trailer alone."""
 
     trailer_bytes = 0
+    can_prove = False
+    """Whether `proves` can be true."""
     heads_of: Callable[[Any], Any] | None = None
 
     def of_scattered_heads(self, heads_of: Callable[[Any], Any]) -> "Checksum":
@@ -43,9 +45,16 @@ class Checksum:
         del rows, keys
         return []
 
+    def proves(self, rows: torch.Tensor, keys: Sequence[str]) -> bool:
+        """Whether each row has the right sum of its bytes. The tag alone, as a direct transfer writes it, is not enough."""
+        del rows, keys
+        return False
+
 
 class KeyedChecksum(Checksum):
     """Format 2, for objects that hold these `parts` of a block."""
+
+    can_prove = True
 
     def __init__(self, parts: range) -> None:
         self._parts = parts
@@ -65,6 +74,11 @@ class KeyedChecksum(Checksum):
         if kv.size:
             right &= (sums == self._sums(kv, tags)) | (sums == ~tags)
         return [int(row) for row in np.flatnonzero(~right.all(axis=1))]
+
+    def proves(self, rows: torch.Tensor, keys: Sequence[str]) -> bool:
+        kv, trailers = self._split(rows)
+        tags = self._tags(keys)
+        return bool(kv.size and (trailers[:, 0::2] == tags).all() and (trailers[:, 1::2] == self._sums(kv, tags)).all())
 
     def _split(self, rows: torch.Tensor) -> tuple[Any, Any]:
         array = rows.numpy()

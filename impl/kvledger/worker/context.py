@@ -8,10 +8,11 @@ from itertools import starmap
 import torch
 
 from kvledger.keys import RETIRED, Form, Heads, KeySpace, Piece, by_form
+from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
+from kvledger.mooncake.faults import Faults, answer_name
 from kvledger.observe import metrics
-from kvledger.observe.faults import Faults, answer_name
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Job, Kind
 from kvledger.worker.checksum import Checksum
@@ -91,7 +92,10 @@ class RankContext:
     fence_timeout_s: float
     """Longest wait for the forward before a job: shorter than the job may be without progress, so that it says why it ended."""
     slot_timeout_s: float
-    """Longest wait for staging memory: shorter than a job may be without progress, and than core waits for its blocks."""
+    """Longest wait for staging memory: shorter than a job may be without progress, and than vLLM waits for its blocks."""
+    shared: SharedMemory | None = None
+    """The fast path to the local store."""
+    parts_per_call: int = PARTS_PER_CALL
 
     @property
     def heads(self) -> Heads:
@@ -213,7 +217,32 @@ class RankContext:
 
     def put(self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], *, keep: bool) -> list[int]:
         """For each key 0 or a code."""
-        return self.call("put", (0,), lambda: self.client.put(names, pointers, list(sizes), keep=keep), sizes)
+
+        def call() -> list[int]:
+            codes = self._put_shared(names, pointers, sizes, keep=keep)
+            return self.client.put(names, pointers, list(sizes), keep=keep) if codes is None else codes
+
+        return self.call("put", (0,), call, sizes)
+
+    def _put_shared(
+        self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], *, keep: bool
+    ) -> list[int] | None:
+        if self.shared is None:
+            return None
+        lengths = [size for (size,) in sizes]
+        codes = self.shared.put(names, [pointer for (pointer,) in pointers], lengths, keep=keep)
+        if codes is not None:
+            stored = sum(size for size, code in zip(lengths, codes, strict=True) if code == 0)
+            self.meter.add(metrics.SHARED_BYTES, stored, str(self.rank), "put")
+        return codes
+
+    def count_shared_get(self, sizes: Sequence[int], seconds: float) -> None:
+        """Count a read through shared memory like a get. The caller has verified the bytes."""
+        rank = str(self.rank)
+        self.meter.observe(metrics.CALL_TIME, seconds, rank, "get")
+        self.meter.add(metrics.OBJECTS, len(sizes), rank, "get", "OK")
+        self.meter.add(metrics.BYTES, sum(sizes), rank, "get")
+        self.meter.add(metrics.SHARED_BYTES, sum(sizes), rank, "get")
 
     def get(self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], whole: int) -> list[int]:
         """For each key the bytes that were read, `whole` of them if all is well, or a code."""
@@ -222,8 +251,8 @@ class RankContext:
     def get_parts(self, names: list[str], pointers: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
         """For each key 0 if its `size` bytes from `offset` on were read, or a code."""
         codes: list[int] = []
-        for start in range(0, len(names), PARTS_PER_CALL):
-            some = slice(start, start + PARTS_PER_CALL)
+        for start in range(0, len(names), self.parts_per_call):
+            some = slice(start, start + self.parts_per_call)
             codes += self._get_parts(names[some], pointers[some], sizes[some], offsets[some])
         return codes
 
@@ -233,6 +262,14 @@ class RankContext:
             return [0 if n == size else n if n < 0 else wrong for n, size in zip(read, sizes, strict=True)]
 
         return self.call("get", (0,), call, [[size] for size in sizes])
+
+    def stored_sizes(self, names: list[str]) -> list[int]:
+        """The size of each object in the store's memory; 0 if it is unknown."""
+        try:
+            return [location.size for location in self.client.locate(names)] if names else []
+        except Exception as error:  # noqa: BLE001 - the load has failed anyway, and its own codes must count
+            self.faults.raised("locate", error)
+            return [0] * len(names)
 
     def remove(self, names: list[str]) -> None:
         """Take objects that must not be read again out of the store; a store that does not do it has been counted."""

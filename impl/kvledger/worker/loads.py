@@ -20,6 +20,8 @@ from kvledger.worker.upgrade import store_again
 Place = Callable[[int, Piece, int], Sequence[tuple[int, int, int]]]
 """Where heads go. Takes a row of the batch, some heads, and the number of heads in their object. Returns address, size and offset
 in the object for each range of their bytes."""
+Range = tuple[int, str, int, int, int]
+"""Bytes to read: position in the job, key, target address, size, and offset in the object."""
 
 
 class Load(Transfer):
@@ -34,14 +36,21 @@ class Load(Transfer):
         codes = self.context.get([run.names[p] for p in batch], pointers, sizes, whole)
         run.moving = any(is_indeterminate(c) for c in codes)
         failed = {position: code for position, code in zip(batch, codes, strict=True) if code != whole}
-        self._reject(run, part, [p for p, code in failed.items() if code > 0 or code == Code.CHECKSUM_MISMATCH])
+        wrong = [p for p, code in failed.items() if code > 0 or code == Code.CHECKSUM_MISMATCH]
+        self._reject(run, part, wrong + self._of_wrong_size(run, part, failed))
         return _arrived(run, batch, failed, whole)
 
-    def _get_heads(self, run: Run, part: Part, batch: Sequence[int], slot: Slot, place: Place) -> Sequence[int]:
-        """Read this rank's heads from objects of other tensor parallel sizes. Returns the positions that arrived."""
+    def _of_wrong_size(self, run: Run, part: Part, failed: dict[int, int]) -> list[int]:
+        """Mooncake answers a get of such an object with codes that also have other causes, so the master is asked."""
+        suspects = [p for p, code in failed.items() if code in (Code.INVALID_PARAMS, Code.TRANSFER_FAIL)]
+        sizes = self.context.stored_sizes([run.names[p] for p in suspects])
+        return [p for p, size in zip(suspects, sizes, strict=True) if size not in (0, part.object_bytes)]
+
+    def _head_ranges(self, run: Run, part: Part, batch: Sequence[int], slot: Slot, place: Place) -> list[Range]:
+        """Where this rank's heads lie in objects of other tensor parallel sizes."""
         head_bytes = part.layout.object_bytes // self.context.heads.per_shard
         trailer_at = 0 if self.touches_blocks else part.layout.object_bytes
-        reads: list[tuple[int, str, int, int, int]] = []
+        reads: list[Range] = []
         for row, position in enumerate(batch):
             for key, piece, width in self.context.sources(run.job, position):
                 reads += [(position, key, *where) for where in place(row, piece, width)]
@@ -49,7 +58,11 @@ class Load(Transfer):
                     address = slot.pointer(row)[0] + trailer_at + piece.at * ENTRY_BYTES
                     offset = width * head_bytes + piece.skip * ENTRY_BYTES
                     reads.append((position, key, address, piece.heads * ENTRY_BYTES, offset))
-        positions, *columns = map(list, zip(*reads, strict=True))
+        return reads
+
+    def _get_heads(self, run: Run, part: Part, batch: Sequence[int], slot: Slot, place: Place) -> Sequence[int]:
+        """Read this rank's heads from objects of other tensor parallel sizes. Returns the positions that arrived."""
+        positions, *columns = map(list, zip(*self._head_ranges(run, part, batch, slot, place), strict=True))
         run.moving = True
         codes = self.context.get_parts(*columns)
         run.moving = any(is_indeterminate(c) for c in codes)
@@ -111,7 +124,7 @@ class DirectLoad(Load):
 
 
 class StagedLoad(Load):
-    """Gets into a slot, checks the slot, then copies into the blocks."""
+    """Gets into a slot, checks the slot, then copies into the blocks. Several lanes may use one object."""
 
     touches_blocks = False
 
@@ -122,6 +135,9 @@ class StagedLoad(Load):
             size = part.layout.object_bytes // self.context.heads.per_shard
             return [(slot.pointer(row)[0] + piece.at * size, piece.heads * size, piece.skip * size)]
 
+        if self._copy_shared(run, part, batch, slot, place):
+            self._fill(run, part, batch, batch, slot)
+            return
         if part.form.of:
             arrived = self._get_heads(run, part, batch, slot, place)
         else:
@@ -129,6 +145,27 @@ class StagedLoad(Load):
             arrived = self._get(run, part, batch, pointers, [[part.object_bytes]] * len(batch))
         if verified := self._verified(run, part, batch, arrived, slot):
             self._fill(run, part, batch, verified, slot)
+
+    def _copy_shared(self, run: Run, part: Part, batch: Sequence[int], slot: Slot, place: Place) -> bool:
+        """Try shared memory. True if the slot, which only this process can write, proves to hold every object.
+
+        A mismatch is no fault of the store, which may have evicted the object meanwhile. The get that follows decides that.
+        """
+        shared, begin = self.context.shared, self.context.clock()
+        if shared is None:
+            return False
+        if part.checksum.can_prove:
+            whole = ((p, run.names[p], *slot.pointer(row), part.object_bytes, 0) for row, p in enumerate(batch))
+            ranges = self._head_ranges(run, part, batch, slot, place) if part.form.of else whole
+            _, keys, pointers, sizes, offsets = map(list, zip(*ranges, strict=True))
+            if shared.read(keys, pointers, sizes, offsets) != sizes:
+                return False
+            seconds = self.context.clock() - begin
+            if part.checksum.proves(slot.rows[:, : part.object_bytes], self.context.block_keys(run.job, batch)):
+                self.context.count_shared_get(sizes, seconds)
+                return True
+        shared.say_once("objects without a matching checksum of their bytes are read over TCP")
+        return False
 
     def _fill(self, run: Run, part: Part, batch: Sequence[int], verified: Sequence[int], slot: Slot) -> None:
         """Copy from the slot into the blocks. The job is not given up during this copy."""

@@ -18,6 +18,8 @@ class LockedRankLedger:
         # A thread that wakes for nothing takes the interpreter away from the model's thread.
         self._queued = {kind: threading.Condition(lock) for kind in Kind}
         self._quarantined: set[int] = set()
+        self._guarded: dict[int, int] = {}
+        """For each thread in a guarded stage, its job."""
 
     def accept(self, job: Job) -> None:
         with self._changed:
@@ -34,15 +36,34 @@ class LockedRankLedger:
                 self._queued[kind].wait(timeout=1.0)
             return None
 
-    def wake(self) -> None:
-        """Make waiting threads look at their stop flag."""
+    def start(self, kind: Kind) -> Job | None:
         with self._changed:
-            for condition in (self._changed, *self._queued.values()):
+            return self._ledger.start(kind, self._clock())
+
+    def queued_blocks(self, kind: Kind) -> list[int]:
+        """The size of each queued job of this kind, in the order in which the jobs start."""
+        return [blocks for its_kind, life, blocks in self.census() if its_kind is kind and life is Life.QUEUED]
+
+    def wait_queued(self, kind: Kind, or_else: Callable[[], bool]) -> None:
+        """Wait up to a second for a queued job of this kind, or for `or_else()`. `wake` makes the thread look again."""
+        with self._changed:
+            self._queued[kind].wait_for(lambda: or_else() or self.queued_blocks(kind), timeout=1.0)
+
+    def wake(self, kind: Kind | None = None) -> None:
+        """Make the threads that wait for this kind of job, or all waiting threads, look at their condition."""
+        with self._changed:
+            for condition in (self._queued[kind],) if kind else (self._changed, *self._queued.values()):
                 condition.notify_all()
 
     def proceed(self, job_id: int, *, guarded: bool = False) -> bool:
+        """Several threads may run one job. The job is guarded until each of them has asked again after its guarded stage."""
+        thread = threading.get_ident()
         with self._changed:
-            return self._ledger.proceed(job_id, self._clock(), guarded=guarded)
+            self._guarded.pop(thread, None)
+            goes_on = self._ledger.proceed(job_id, self._clock(), guarded=guarded or job_id in self._guarded.values())
+            if goes_on and guarded:
+                self._guarded[thread] = job_id
+            return goes_on
 
     def check_pinned(self, job_id: int) -> None:
         with self._changed:

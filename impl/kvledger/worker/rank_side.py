@@ -16,20 +16,21 @@ from kvledger.background import WorkerThread
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
+from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.faults import Faults
 from kvledger.observe import metrics, readings
-from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Figures, Meter
 from kvledger.protocol import Abandoned, Copied, Job, Kind, RankLedger, RankSnapshot, RankView, Report, StepPlan
 from kvledger.shutdown import shutdown_budget_s
 from kvledger.worker.checksum import make_checksum
 from kvledger.worker.clock import RunningClock
-from kvledger.worker.context import RankContext
+from kvledger.worker.context import PARTS_PER_CALL, RankContext
 from kvledger.worker.fence import Fence, record_fence
 from kvledger.worker.head_layouts import HeadsByLayer, HeadsFirst
 from kvledger.worker.layout import CacheLayout
 from kvledger.worker.locked_ledger import LockedRankLedger
-from kvledger.worker.threads import TransferThreads, running_jobs
+from kvledger.worker.threads import LOAD_LANES, TransferThreads, running_jobs
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +80,11 @@ class RankSide:
         whole_loads: bool = False,
         clock: Callable[[], float] | None = None,
         record_fence: Callable[[torch.device], Fence] = record_fence,
+        shared: SharedMemory | None = None,
+        load_lanes: int = LOAD_LANES,
     ) -> None:
+        self._shared = shared
+        self._load_lanes = load_lanes
         self._settings = settings
         self._rank = rank
         self._replicas = replicas
@@ -145,9 +150,15 @@ class RankSide:
             clock=self._clock,
             fence_timeout_s=0.9 * self._settings.transfer_timeout_s,
             slot_timeout_s=min(self._settings.transfer_timeout_s / 2, self._settings.stall_timeout_s),
+            shared=self._shared,
+            parts_per_call=PARTS_PER_CALL * LOAD_LANES // max(LOAD_LANES, self._load_lanes),
         )
         self._device, self._layouts = context.device, list(layouts.values())
-        self._threads = TransferThreads(self._settings, context, lambda job_id: self._fences.pop(job_id, Fence(None)))
+        self._threads = TransferThreads(
+            self._settings, context, lambda job_id: self._fences.pop(job_id, Fence(None)), self._load_lanes
+        )
+        if self._shared is not None:
+            self._shared.start()
         for group, layout in layouts.items():
             logger.info(
                 "rank %d, cache group %d: %d blocks of %d bytes in %d runs (%s), %s transfers",
@@ -429,6 +440,8 @@ class RankSide:
                 if not lane.join(max(0.1, deadline - time.monotonic())):
                     self._leave(lane)
             self._threads.end_waiting()
+        if self._shared is not None:
+            self._shared.close()
         self._client.close(max(0.1, deadline - time.monotonic()))
         self._faults.flush()
         if isinstance(self._clock, RunningClock):

@@ -70,8 +70,6 @@ class SlotBatch:
     """When to try (again)."""
     pause_s: float = 0.0
     """How long it has waited before this try."""
-    until: float | None = None
-    """When no space is final; not set before it was refused once."""
     moving: bool = False
     """A call is out, or ended without saying that its bytes have stopped moving."""
     over: bool = False

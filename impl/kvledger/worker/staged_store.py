@@ -5,6 +5,7 @@ the store has no room for waits in its slot, not in a KV block.
 """
 
 import logging
+import math
 from collections.abc import Sequence
 
 from kvledger.errors import ProtocolError
@@ -18,6 +19,7 @@ from kvledger.worker.staging import StagingArea
 
 FIRST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.1
+FAILING_STORE_WAIT_S = 0.5
 
 NAME = Kind.STORE.value
 
@@ -39,6 +41,9 @@ class StagedStore:
         self.staging = staging
         self.send_queue = send_queue
         self._refused_retry_s = refused_retry_s
+        self._retry_budget_s = refused_retry_s
+        """How long all refused batches together may still wait. Each stored object gives a part back."""
+        self._last_call_failed = False
 
     # -- blocks to slots -----------------------------------------------------
 
@@ -88,9 +93,11 @@ class StagedStore:
         """`RankCopySlot`: copy as many of these positions as there is room for now; how many that were."""
         job = progress.job
         self.context.go_on(job)
-        slot = self.staging.take(min(len(left), self.staging.batch_objects), self.context.slot_timeout_s)
+        # The job holds KV blocks while it waits, so it waits long only for a store that works.
+        timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if self._last_call_failed else math.inf)
+        slot = self.staging.take(min(len(left), self.staging.batch_objects), timeout_s)
         if slot is None:
-            raise NoSlotError(self.context.slot_timeout_s)
+            raise NoSlotError(timeout_s)
         positions = left[: len(slot.rows)]
         try:
             self.context.go_on(job)
@@ -123,26 +130,26 @@ class StagedStore:
                 self._leave_alone(batch.progress)
                 self._end(batch, Result.UNAVAILABLE)
             return
-        offered = [len(batch.rows) for batch in mine]
+        offered = sum(len(batch.rows) for batch in mine)
+        size = sum(len(batch.names) for batch in mine)
         try:
             codes = self._probe([p for p in mine if not p.probed])
             codes += self._put([(p, row) for p in mine for row in p.rows])
         except StoreCallError:
+            self._last_call_failed = True
             faults.failed(NAME, self.breaker, self.context.clock())
             for batch in mine:
                 self._end(batch, Result.INDETERMINATE if batch.moving else Result.UNAVAILABLE)
             return
-        if any(says_store_down(c) for c in codes):
+        self._last_call_failed = any(says_store_down(c) for c in codes)
+        if self._last_call_failed:
             faults.failed(NAME, self.breaker, self.context.clock())
         elif all(p.progress.goes_well for p in mine):
             faults.worked(NAME, self.breaker)
-        makes_room = False
-        for batch, before in zip(mine, offered, strict=True):
-            # A full store makes room a little at a time. The wait starts anew while this batch or an older batch shrinks.
-            makes_room = makes_room or len(batch.rows) < before
-            if makes_room:
-                batch.until, batch.pause_s = None, 0.0
-            self._settle(batch)
+        # A full store makes room a little at a time. A store that takes one object now and then earns only short waits.
+        earned_s = self._refused_retry_s * (offered - sum(len(batch.rows) for batch in mine)) / size
+        self._retry_budget_s = min(self._refused_retry_s, self._retry_budget_s + earned_s)
+        self._settle(mine, makes_room=earned_s > 0)
 
     def _still_wanted(self, batch: SlotBatch) -> bool:
         """Whether there is any use in sending it; a batch without is ended."""
@@ -180,23 +187,23 @@ class StagedStore:
                 batch.note(row, result)
         return codes
 
-    def _settle(self, batch: SlotBatch) -> None:
-        """After a call: over, or refused in part and tried again a little later, unless its time is up.
+    def _settle(self, batches: list[SlotBatch], *, makes_room: bool) -> None:
+        """After a call each batch is over, or refused in part and tried again a little later, while the budget lasts.
 
         Mooncake makes room when it has refused something, within milliseconds; the slot can wait for that.
         """
-        if not batch.rows:
-            self._end(batch, Result.DONE)
-            return
-        now = self.context.clock()
-        if batch.until is None:
-            batch.until = now + self._refused_retry_s
-        batch.pause_s = min(2 * batch.pause_s, LONGEST_PAUSE_S) or FIRST_PAUSE_S
-        batch.due = now + batch.pause_s
-        if batch.moving or not batch.progress.goes_well or batch.due > batch.until:
-            self._end(batch, Result.REFUSED)
-        else:
-            self.send_queue.add(batch)
+        last_s = 0.0 if makes_room else max(batch.pause_s for batch in batches)
+        pause_s = min(2 * last_s, LONGEST_PAUSE_S) or FIRST_PAUSE_S
+        waits = False
+        for batch in batches:
+            if not batch.rows:
+                self._end(batch, Result.DONE)
+            elif batch.moving or not batch.progress.goes_well or pause_s > self._retry_budget_s:
+                self._end(batch, Result.REFUSED)
+            else:
+                batch.pause_s, batch.due, waits = pause_s, self.context.clock() + pause_s, True
+                self.send_queue.add(batch)
+        self._retry_budget_s -= pause_s * waits
 
     # -- ends ------------------------------------------------------------------
 

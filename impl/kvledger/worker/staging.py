@@ -6,15 +6,22 @@ store that keeps failing leaves ever smaller batches instead of none, and the ne
 transfer.
 """
 
+import contextlib
+import logging
 import math
 import threading
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 
 from kvledger.errors import ConfigError
+from kvledger.memory import memory_available
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +55,9 @@ class StagingArea:
         pin_memory: bool,
         quarantine_s: float,
         clock: Callable[[], float] = time.monotonic,
+        allocate_shared: Callable[[int], Any] | None = None,
     ) -> None:
+        """`allocate_shared` gives memory that the local store can read, as a NumPy array, or None."""
         self.batch_objects = batch_bytes // object_bytes
         if min(batch_bytes, total_bytes) < object_bytes:
             raise ConfigError(
@@ -59,14 +68,32 @@ class StagingArea:
             )
         pitch = object_bytes + trailer_bytes  # settings that just fit the KV of one block are enough
         self._count = max(1, total_bytes // pitch)
-        self.buffer = torch.empty(self._count * pitch, dtype=torch.uint8, pin_memory=pin_memory)
-        self._rows = self.buffer.view(self._count, pitch)
+        with torch.inference_mode(
+            mode=False
+        ):  # the lanes are outside that mode, and could not write an inference tensor
+            self.buffer = self._allocate(self._count * pitch, pin_memory, allocate_shared)
+            self._rows = self.buffer.view(self._count, pitch)
         self._held: dict[int, tuple[int, float]] = {}  # first row -> row after the last, and when they are free again
         self._quarantine_s = quarantine_s
         self._clock = clock
         self._changed = threading.Condition()
         self._waited_in_vain = False
         self._closed = False
+
+    def _allocate(self, size: int, pin_memory: bool, allocate_shared: Callable[[int], Any] | None) -> torch.Tensor:
+        if size > (available := memory_available()):
+            raise ConfigError("staging_bytes", 2 * size, f"this host has only {available} bytes left; use less")
+        if allocate_shared is not None and (shared := allocate_shared(size)) is not None:
+            buffer = torch.from_numpy(shared)
+            if not pin_memory or _page_lock(buffer, self):
+                return buffer
+        try:
+            return torch.empty(size, dtype=torch.uint8, pin_memory=pin_memory)
+        except (RuntimeError, MemoryError) as error:
+            raise ConfigError("staging_bytes", 2 * size, "this host cannot allocate so much; use less") from error
+
+    def __len__(self) -> int:
+        return self._count
 
     def take(self, most: int, timeout_s: float) -> Slot | None:
         """Rows for one transfer of `most` objects or fewer: as many as there are now, but not none.
@@ -131,3 +158,15 @@ class StagingArea:
         with self._changed:
             self._closed = True
             self._changed.notify_all()
+
+
+def _page_lock(buffer: torch.Tensor, owner: object) -> bool:
+    """Page-lock memory that PyTorch has not allocated, for as long as `owner` lives. False if CUDA refuses."""
+    runtime = torch.cuda.cudart()
+    if code := int(runtime.cudaHostRegister(buffer.data_ptr(), buffer.nbytes, 0)):
+        with contextlib.suppress(RuntimeError):
+            torch.zeros(1, device="cuda")  # CUDA reports the error once more, with the next kernel
+        logger.info("kvledger: puts use TCP, because CUDA cannot page-lock shared memory (error %d)", code)
+        return False
+    weakref.finalize(owner, lambda: runtime.cudaHostUnregister(buffer.data_ptr())).atexit = False
+    return True

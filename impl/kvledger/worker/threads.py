@@ -1,11 +1,12 @@
 """The lanes of one rank: which there are, what each runs, and what becomes of the work of one that died.
 
-Staged: `store` copies blocks into slots, `put` sends slots, and two lanes load, so that one copies into blocks while the
-other waits for the store. Direct: one lane for stores, and two for loads (over TCP one).
+Staged: `store` copies blocks into slots, `put` sends slots, and two or more lanes load pieces of jobs
+(`load_queue.py`). Direct: one lane for stores, and two for loads (over TCP one).
 Loads never wait for stores, nor stores for loads.
 """
 
 import logging
+import os
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
@@ -20,6 +21,7 @@ from kvledger.worker.context import RankContext
 from kvledger.worker.direct_store import DirectStore
 from kvledger.worker.fence import Fence
 from kvledger.worker.gpudirect import choose_flush
+from kvledger.worker.load_queue import LoadPiece, LoadQueue
 from kvledger.worker.loads import DirectLoad, StagedLoad
 from kvledger.worker.send_queue import SendQueue, SlotBatch
 from kvledger.worker.staged_store import StagedStore
@@ -31,7 +33,12 @@ logger = logging.getLogger(__name__)
 TRAILER_AREA_BYTES = 4 << 20
 """Direct transfers: host memory of each lane for trailers. It is enough for hundreds of calls in quarantine."""
 LOAD_LANES = 2
-"""Loads that run at a time: one copies into blocks or prepares its call while the other waits for the store."""
+"""The fewest lanes for loads: one copies into blocks or prepares its call while the other waits for the store."""
+MOST_LOAD_LANES = 8
+PIECE_BYTES = 16 << 20
+"""Of a staged load. A piece this small stays in the processor's cache between the fetch, the check and the copy."""
+TCP_QUEUE = 2048
+"""Address ranges that Mooncake's TCP transport can queue."""
 
 Stage = list[WorkerThread[Any]]
 """Lanes that do the same."""
@@ -40,7 +47,11 @@ Stage = list[WorkerThread[Any]]
 class TransferThreads:
     """All lanes of a rank. `fence_of` hands out what was recorded when a job was accepted, once."""
 
-    def __init__(self, settings: Settings, context: RankContext, fence_of: Callable[[int], Fence]) -> None:
+    def __init__(
+        self, settings: Settings, context: RankContext, fence_of: Callable[[int], Fence], load_lanes: int = LOAD_LANES
+    ) -> None:
+        self._load_lanes = load_lanes
+        self._load_queue: LoadQueue | None = None
         self._settings = settings
         self._context = context
         self._fence_of = fence_of
@@ -64,27 +75,37 @@ class TransferThreads:
         self.loads = [DirectLoad(self._context, self._breaker(), self._trailers(), flush) for _ in range(lanes)]
         return {
             Kind.STORE: [[self._job_lane("store", Kind.STORE, store.run)]],
-            Kind.LOAD: [self._load_lanes()],
+            Kind.LOAD: [[self._job_lane(_load_name(n), Kind.LOAD, load.run) for n, load in enumerate(self.loads)]],
         }
 
     def _staged_stages(self) -> dict[Kind, list[Stage]]:
         store = self.store = StagedStore(
             self._context,
             self._breaker(),
-            self._staging(),
+            self._staging(self._context.shared.allocate if self._context.shared else None),
             self._send_queue,
             refused_retry_s=self._settings.refused_retry_s,
         )
-        area = self._staging()
-        self.loads = [StagedLoad(self._context, self._breaker(), area) for _ in range(LOAD_LANES)]
+        load, lanes = StagedLoad(self._context, self._breaker(), self._staging()), self._load_lanes
+        self.loads = [load]
+        most = min(load.staging.batch_objects, len(load.staging) // lanes, 2 * _ranges(self._settings) // 3 // lanes)
+        queue = self._load_queue = LoadQueue(
+            load, self._fence_of, lanes=lanes, piece_objects=most, piece_bytes=PIECE_BYTES
+        )
         return {
             Kind.STORE: [[self._job_lane("store", Kind.STORE, store.gather)], [self._put_lane(store)]],
-            Kind.LOAD: [self._load_lanes()],
+            Kind.LOAD: [[self._piece_lane(_load_name(number), queue) for number in range(lanes)]],
         }
 
-    def _load_lanes(self) -> Stage:
-        names = ["load", *(f"load {n}" for n in range(2, len(self.loads) + 1))]
-        return [self._job_lane(name, Kind.LOAD, load.run) for name, load in zip(names, self.loads, strict=True)]
+    def _piece_lane(self, name: str, queue: LoadQueue) -> WorkerThread[LoadPiece]:
+        def lost(lane: WorkerThread[LoadPiece], piece: LoadPiece | None, error: BaseException, over: bool) -> None:
+            if piece is not None:
+                queue.lost(piece)
+            self._died(Kind.LOAD, lane, error, over)
+            if not any(other.alive for other in self.stages[Kind.LOAD][0]):
+                queue.give_up_waiting()
+
+        return WorkerThread(name, take=queue.take, run=queue.run, prepare=self._prepare, lost=lost)
 
     def _job_lane(self, name: str, kind: Kind, run: Callable[[Job, Fence], None]) -> WorkerThread[Job]:
         ledger = self._context.ledger
@@ -103,7 +124,7 @@ class TransferThreads:
             store.lost(batches or [])
             self._died(Kind.STORE, lane, error, over)
             if over:
-                self.end_waiting()
+                self._end_waiting_stores()
 
         return WorkerThread(
             "put",
@@ -121,11 +142,10 @@ class TransferThreads:
             accelerator.set_stream(accelerator.Stream(device))
 
     def _breaker(self) -> Breaker:
-        """One per lane that calls the store: each is used by its own thread only."""
         return Breaker(threshold=self._settings.breaker_failures, initial_s=self._settings.breaker_open_s)
 
-    def _staging(self) -> StagingArea:
-        ranges = max(1, self._settings.max_segments_in_flight // (1 + LOAD_LANES))  # a staged object is one range
+    def _staging(self, allocate_shared: Callable[[int], Any] | None = None) -> StagingArea:
+        ranges = max(1, _ranges(self._settings) // (1 + LOAD_LANES))  # a staged object is one range
         area = StagingArea(
             total_bytes=self._settings.staging_bytes // len(Kind),
             batch_bytes=min(self._settings.max_batch_bytes, ranges * self._context.largest.object_bytes),
@@ -134,6 +154,7 @@ class TransferThreads:
             pin_memory=self._context.device.type == "cuda",
             quarantine_s=self._settings.quarantine_s,
             clock=self._context.clock,
+            allocate_shared=allocate_shared,
         )
         area.register(self._context.client.register)
         self._areas.append(area)
@@ -243,7 +264,12 @@ class TransferThreads:
         self._send_queue.wake()
 
     def end_waiting(self) -> None:
-        """Once the lanes have ended: report the jobs whose objects nobody will send any more."""
+        """Once the lanes have ended: report the jobs whose objects nobody will move any more."""
+        if self._load_queue is not None:
+            self._load_queue.give_up_waiting()
+        self._end_waiting_stores()
+
+    def _end_waiting_stores(self) -> None:
         left = self.store.give_up_waiting() if isinstance(self.store, StagedStore) else 0
         if left:
             self._context.faults.record("store not sent", "copied blocks that nobody will send any more", count=left)
@@ -283,7 +309,28 @@ def running_jobs(lane: WorkerThread[Any]) -> set[int]:
     work = lane.running
     if work is None:
         return set()
+    if isinstance(work, LoadPiece):
+        return {work.run.job.job_id}
     return {work.job_id} if isinstance(work, Job) else {batch.job.job_id for batch in work}
+
+
+def load_lanes(settings: Settings, ranks: int) -> int:
+    """Lanes for staged loads. The ranks of an engine together leave half of the cores to vLLM and the store."""
+    spare = len(os.sched_getaffinity(0)) // (2 * ranks)
+    return settings.load_threads or max(LOAD_LANES, min(spare, MOST_LOAD_LANES))
+
+
+def _load_name(number: int) -> str:
+    return f"load {number + 1}" if number else "load"
+
+
+def _ranges(settings: Settings) -> int:
+    """Address ranges in all calls of a rank together."""
+    return (
+        min(settings.max_segments_in_flight, TCP_QUEUE)
+        if settings.protocol == "tcp"
+        else settings.max_segments_in_flight
+    )
 
 
 def objects_per_call(settings: Settings, segments: int, size: int, trailer: bool = False) -> int:
@@ -296,8 +343,8 @@ def objects_per_call(settings: Settings, segments: int, size: int, trailer: bool
     Raises:
         ConfigError: a single object is too much.
     """
-    room = settings.max_segments_in_flight // len(Kind)
-    most = min(settings.max_batch_bytes // size, max(1, room // (segments + trailer)))
+    room = min(settings.max_segments_in_flight // len(Kind), TCP_QUEUE)
+    most = min(settings.max_batch_bytes // size, max(1, _ranges(settings) // len(Kind) // (segments + trailer)))
     if most < 1 or (settings.protocol == "tcp" and segments > room):
         raise ConfigError(
             field="transfer_mode",

@@ -1,4 +1,4 @@
-"""A job that one lane runs alone, from first probe to its result: every load, and stores that read KV blocks directly.
+"""A job from first probe to its result: every load, and stores that read KV blocks directly.
 
 Per block only what provably arrived counts: result list of the right length, code, byte count. Batches bound the bytes
 and segments in flight. After each wait the job asks the ledger whether it may go on: one that was given up touches nothing
@@ -6,9 +6,9 @@ more, because its blocks may belong to someone else by then.
 """
 
 import abc
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import InitVar, dataclass, field
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kvledger.protocol import Breaker, Job, Result
@@ -20,21 +20,30 @@ from kvledger.worker.staging import Slot, StagingArea
 
 @dataclass(slots=True)
 class Run:
-    """A job while its lane runs it."""
+    """A job, or a piece of a job, while a lane runs it."""
 
     job: Job
     fence: Fence
     """Passed before blocks are read or written."""
     names: list[str]
-    share: InitVar[Iterable[int]]
-    """Positions that this rank moves."""
+    parts: Sequence[Part]
+    """What is to be moved."""
     outcome: Outcome = field(init=False)
     moving: bool = False
     """A transfer call is out, or ended without saying that its bytes have stopped moving."""
     store_down: bool = False
+    given_up: bool = False
 
-    def __post_init__(self, share: Iterable[int]) -> None:
-        self.outcome = Outcome(set(share))
+    def __post_init__(self) -> None:
+        self.outcome = Outcome({position for part in self.parts for position in part.positions})
+
+    def absorb(self, piece: "Run") -> None:
+        """Take over the results of a piece that has ended."""
+        self.outcome.prove(p for part in piece.parts for p in part.positions if p not in piece.outcome.unproven)
+        self.outcome.worsen(Result.FAILED if piece.outcome.unproven else Result.DONE)
+        self.outcome.worsen(piece.outcome.result)
+        self.store_down |= piece.store_down
+        self.given_up |= piece.given_up
 
     def note(self, position: int, result: Result, code: int) -> None:
         """Keep one object's answer."""
@@ -43,7 +52,7 @@ class Run:
 
 
 class Transfer(abc.ABC):
-    """Runs jobs of one lane against the store, one after the other."""
+    """Runs jobs against the store."""
 
     touches_blocks: ClassVar[bool]
     """Whether the store reads or writes KV blocks themselves, and not a slot."""
@@ -60,18 +69,28 @@ class Transfer(abc.ABC):
 
     def run(self, job: Job, fence: Fence) -> None:
         """From `RankStart` to `RankFinish` or `RankQuarantine`: run the job to its one exit."""
-        run = Run(job, fence, self.context.names(job), self.context.share(job))
+        run = self.begin(job, fence)
+        self.attempt(run)
+        self.end(run)
+
+    def begin(self, job: Job, fence: Fence) -> Run:
+        """The job as a whole. It has failed already if the breaker is open."""
+        run = Run(job, fence, self.context.names(job), self.context.parts(job))
         faults, kind = self.context.faults, job.kind.value
+        if not faults.allowed(kind, self.breaker, self.context.clock()):
+            faults.record(f"{kind} not tried", "the store is left alone for a while (breaker)")
+            run.outcome.worsen(Result.UNAVAILABLE)
+        return run
+
+    def attempt(self, run: Run) -> None:
+        """Move the objects, and note in `run` what went wrong."""
+        faults, kind = self.context.faults, run.job.kind.value
         try:
-            self.context.go_on(job)
-            if faults.allowed(kind, self.breaker, self.context.clock()):
+            self.context.go_on(run.job)
+            if run.outcome.result is Result.DONE:
                 self._move(run)
-            else:
-                faults.record(f"{kind} not tried", "the store is left alone for a while (breaker)")
-                run.outcome.worsen(Result.UNAVAILABLE)
         except GivenUpError:  # counted where it was given up
-            if not self.context.ledger.is_open(job.job_id):  # an abandoned load still owes its report
-                return
+            run.given_up = True
         except StoreCallError:
             run.outcome.worsen(Result.INDETERMINATE if run.moving else Result.UNAVAILABLE)
             run.store_down = True
@@ -80,14 +99,15 @@ class Transfer(abc.ABC):
         except Exception as e:  # noqa: BLE001 - not the store's fault (a local copy, out of memory): says nothing about it
             faults.raised(f"{kind} in this process", e)
             run.outcome.worsen(Result.INDETERMINATE if run.moving else Result.FAILED)
-        self._exit(run)
 
-    def _exit(self, run: Run) -> None:
+    def end(self, run: Run) -> None:
         """`RankFinish`; or `RankQuarantine` if bytes of KV blocks may still move.
 
         A call that gave up is not a transfer that is over: reported now, the block would be given away under it.
         """
         job = run.job
+        if run.given_up and not run.store_down and not self.context.ledger.is_open(job.job_id):
+            return  # an abandoned load is still open, and owes its report
         result, bad = run.outcome.close()
         if run.store_down:
             self.context.faults.failed(job.kind.value, self.breaker, self.context.clock())
@@ -100,7 +120,7 @@ class Transfer(abc.ABC):
 
     def _move(self, run: Run) -> None:
         """Move the objects that are not proven yet, batch by batch. A failed batch ends the job."""
-        for part in self.context.parts(run.job):
+        for part in run.parts:
             left = [p for p in part.positions if p in run.outcome.unproven]
             while left and run.outcome.result is Result.DONE:
                 self.context.go_on(run.job)

@@ -8,6 +8,7 @@ from typing import Any, cast
 import torch
 
 from kvledger.keys import Heads, KeySpace
+from kvledger.mooncake.client import Location
 from kvledger.mooncake.codes import Code
 from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Meter
@@ -76,6 +77,9 @@ class Store:
 
     def get_parts(self, *columns):
         return self._call("get", self._read, *columns)
+
+    def locate(self, keys):
+        return [Location(0, len(self.objects.get(key, b""))) for key in keys]
 
     def remove(self, keys):
         for key in keys:

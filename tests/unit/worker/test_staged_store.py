@@ -1,12 +1,13 @@
 """Staged stores, step by step: when blocks and slots are free again, and what each answer of the store leads to."""
 
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import pytest
 
 from kvledger.mooncake.codes import Code
-from kvledger.protocol import Kind, Result
+from kvledger.protocol import Breaker, Kind, Result
 from kvledger.worker.fence import Fence
 from kvledger.worker.send_queue import SendQueue
 from kvledger.worker.staged_store import StagedStore
@@ -125,7 +126,7 @@ def test_a_refused_object_is_sent_again_after_growing_pauses(retry_s, times_ms):
 
 
 def test_refused_objects_wait_as_long_as_the_store_makes_room():
-    rank = Storer(retry_s=0.005)
+    rank = Storer(retry_s=0.012)
     rank.store.answers = {("put", block): FULL for block in BLOCKS}
     rank.gather()
     for block in BLOCKS:
@@ -133,6 +134,37 @@ def test_refused_objects_wait_as_long_as_the_store_makes_room():
         rank.now += 1.0
         del rank.store.answers["put", block]
     assert rank.send() == [(Result.DONE, ())]
+
+
+def refused_for_s(rank, job_id):
+    """How long one job waits until it is reported."""
+    begin = rank.now
+    rank.gather(job_id=job_id)
+    while not rank.send():
+        rank.now = rank.queue.waiting()[0].due
+    return rank.now - begin
+
+
+def test_all_refused_jobs_share_one_budget_until_the_store_takes_objects_again():
+    rank, full = Storer(retry_s=1.0), {("put", block): FULL for block in BLOCKS}
+    rank.store.answers = dict(full)
+    assert 0.9 < sum(refused_for_s(rank, job_id) for job_id in range(1, 21)) <= 1.0 + 1e-9
+    rank.store.answers = {}
+    refused_for_s(rank, 21)
+    rank.store.answers, rank.store.objects = full, {}
+    assert refused_for_s(rank, 22) > 0.9
+
+
+def test_after_a_failed_call_blocks_wait_only_briefly_for_staging_memory():
+    rank = Storer()
+    rank.lanes.context = replace(rank.context, slot_timeout_s=10.0)
+    rank.lanes.breaker = Breaker(threshold=9, initial_s=1.0)
+    take, waits = rank.staging.take, []
+    rank.staging.take = lambda most, timeout_s: waits.append(timeout_s) or take(most, timeout_s)
+    for job_id, answers in enumerate([{("exists", 5): Code.RPC_TIMEOUT}, {}, {}], 1):
+        rank.store.answers = answers
+        refused_for_s(rank, job_id)
+    assert waits[::2] == [10.0, 0.5, 10.0]
 
 
 def test_a_job_that_waits_behind_a_call_is_not_stuck():

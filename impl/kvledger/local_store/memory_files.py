@@ -1,0 +1,74 @@
+"""Memory that two processes of one user share: files without a name, which only a passed descriptor can reach.
+
+These files do not lie in /dev/shm, so its size does not matter. The kernel frees a file when its last user has ended.
+"""
+
+import ctypes
+import fcntl
+import mmap
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+_MADV_POPULATE_WRITE = 23
+
+
+class Span(NamedTuple):
+    """Where a process has mapped a part of a file."""
+
+    address: int
+    size: int
+    offset: int
+
+
+def create(name: str, size: int) -> int:
+    """The descriptor of a new file. Nobody can change its size, so no access to a mapping ends in SIGBUS. Raises OSError."""
+    if not hasattr(os, "memfd_create"):
+        raise OSError("this build of Python has no memfd_create")
+    descriptor = os.memfd_create(f"kvledger-{name}", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    try:
+        os.fchmod(descriptor, 0o600)
+        os.ftruncate(descriptor, size)
+        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def read_only(descriptor: int) -> int:
+    """A second descriptor of the file, through which nothing can be written."""
+    return os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_CLOEXEC)
+
+
+class Mapping:
+    """A whole file in this process. The mapping lasts as long as this object or a view of `array`."""
+
+    def __init__(self, descriptor: int, *, writable: bool = False) -> None:
+        mapped = mmap.mmap(descriptor, 0, prot=mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0))
+        for advice in (mmap.MADV_DONTFORK, mmap.MADV_DONTDUMP):
+            mapped.madvise(advice)
+        self.array = np.frombuffer(mapped, np.uint8)
+        self.address: int = self.array.ctypes.data
+        self.size = len(mapped)
+
+    def holds(self, offset: int, size: int) -> bool:
+        return 0 <= offset <= offset + size <= self.size
+
+
+def spans_of(descriptor: int) -> list[Span]:
+    """Where this process has mapped the file. Mooncake maps a file by itself, and does not say where."""
+    inode, spans = str(os.fstat(descriptor).st_ino), []
+    for line in Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace").splitlines():
+        addresses, _, offset, _, number, *name = line.split()
+        if number == inode and name and name[0].startswith("/memfd:kvledger-"):
+            first, end = (int(address, 16) for address in addresses.split("-"))
+            spans.append(Span(first, end - first, int(offset, 16)))
+    return spans
+
+
+def touch(address: int, size: int) -> bool:
+    """Give these mapped bytes their pages now, without changing a byte. False before Linux 5.14, or without memory."""
+    return bool(ctypes.CDLL(None).madvise(ctypes.c_void_p(address), ctypes.c_size_t(size), _MADV_POPULATE_WRITE) == 0)

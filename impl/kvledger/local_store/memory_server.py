@@ -1,0 +1,103 @@
+"""The daemon's side of shared memory: it shows a rank the store's memory, and puts objects out of the rank's staging memory.
+
+After `lease_socket.MEMORY_REQUEST`:
+1. The daemon sends the spans of each memory file as a line of JSON, with a read-only descriptor for each file.
+2. The rank sends one byte, with a read-only descriptor of its staging memory if it has any.
+3. The rank sends a `Put` as a line of JSON, and gets a line with one code for each key. This step repeats.
+The daemon ends the connection whenever the store's memory changes, but never while it reads the rank's memory.
+"""
+
+import contextlib
+import itertools
+import json
+import logging
+import os
+import socket
+import threading
+from collections.abc import Sequence
+
+import msgspec
+
+from kvledger.local_store import memory_files
+from kvledger.local_store.owners import Owner
+from kvledger.mooncake.codes import Code
+
+logger = logging.getLogger(__name__)
+
+LONGEST_PUT = 64 << 20
+MOST_FILES = 253
+"""Linux passes no more descriptors in one message. The memory of further owners is read over TCP."""
+END_TIMEOUT_S = 70.0  # Mooncake gives a transfer up after 60 s
+
+
+class Put(msgspec.Struct):
+    """Objects at `offsets` of the rank's staging memory."""
+
+    keys: list[str]
+    offsets: list[int]
+    sizes: list[int]
+    keep: bool
+
+
+class MemoryServer:
+    """One thread for each rank. The daemon's main thread calls the methods."""
+
+    def __init__(self) -> None:
+        self._guests: dict[threading.Thread, socket.socket] = {}
+        self._turn = itertools.count()
+
+    def serve(self, connection: socket.socket, owners: Sequence[Owner]) -> None:
+        """Take over a connection of this user."""
+        self._guests = {thread: guest for thread, guest in self._guests.items() if thread.is_alive()}
+        thread = threading.Thread(target=self._talk, args=(connection, owners), name="memory", daemon=True)
+        self._guests[thread] = connection
+        thread.start()
+
+    def end_connections(self) -> None:
+        """Each rank then drops its mappings, and asks again. Returns when no put runs any more."""
+        for connection in self._guests.values():
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RD)
+        for thread in self._guests:
+            thread.join(END_TIMEOUT_S)
+
+    def _talk(self, connection: socket.socket, owners: Sequence[Owner]) -> None:
+        try:
+            with connection:
+                connection.setblocking(True)
+                _send_files(connection, [owner.file for owner in owners if owner.file is not None][:MOST_FILES])
+                staging = _receive_staging(connection)
+                with connection.makefile("rb") as lines:
+                    while line := lines.readline(LONGEST_PUT):
+                        codes = self._put(owners, staging, msgspec.json.decode(line, type=Put))
+                        connection.sendall(msgspec.json.encode(codes) + b"\n")
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            logger.info("a rank's connection for shared memory has ended: %r", error)
+
+    def _put(self, owners: Sequence[Owner], staging: memory_files.Mapping | None, put: Put) -> list[int]:
+        places = zip(put.offsets, put.sizes, strict=True)
+        if not owners or staging is None or not all(itertools.starmap(staging.holds, places)):
+            return [int(Code.INVALID_PARAMS)] * len(put.keys)
+        # An owner reaches its own memory by a plain copy. The owners take turns, so that they fill evenly.
+        client = owners[next(self._turn) % len(owners)].client
+        pointers, sizes = [[staging.address + offset] for offset in put.offsets], [[size] for size in put.sizes]
+        return client.put_near([client.address], put.keys, pointers, sizes, keep=put.keep)
+
+
+def _send_files(connection: socket.socket, files: list[int]) -> None:
+    line = json.dumps([memory_files.spans_of(file) for file in files]).encode() + b"\n"
+    with contextlib.ExitStack() as opened:
+        descriptors = []
+        for file in files:
+            descriptors.append(memory_files.read_only(file))
+            opened.callback(os.close, descriptors[-1])
+        connection.sendall(line[socket.send_fds(connection, [line], descriptors) :])
+
+
+def _receive_staging(connection: socket.socket) -> memory_files.Mapping | None:
+    _, descriptors, _, _ = socket.recv_fds(connection, 1, 1)
+    try:
+        return memory_files.Mapping(descriptors[0]) if descriptors else None
+    finally:
+        for descriptor in descriptors:
+            os.close(descriptor)

@@ -1,0 +1,192 @@
+"""A rank's side of shared memory with the local store. `memory_server.py` has the messages.
+
+A read asks the master where an object lies, and copies the object out of a read-only mapping. The master may give that memory
+to another object meanwhile. So the caller must verify a checksum of its own copy, and use the store client if that fails.
+A put names places in the rank's staging memory, and the daemon copies from there.
+"""
+
+import bisect
+import contextlib
+import ctypes
+import json
+import logging
+import os
+import select
+import socket
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from kvledger.errors import StoreError
+from kvledger.local_store import memory_files
+from kvledger.local_store.lease_socket import LONGEST_LINE, MEMORY_REQUEST
+from kvledger.local_store.memory_files import Mapping, Span
+from kvledger.local_store.memory_server import LONGEST_PUT, MOST_FILES, Put
+from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.codes import Code
+
+logger = logging.getLogger(__name__)
+
+ANSWER_TIMEOUT_S = 5.0
+PUT_TIMEOUT_S = 65.0  # Mooncake gives a transfer up after 60 s
+RETRY_S = 0.2
+NOT_COPIED = -1
+
+
+@dataclass(frozen=True, slots=True)
+class _View:
+    """The store's memory, as long as `connection` lasts. `spans` are the daemon's, sorted."""
+
+    connection: socket.socket
+    spans: list[tuple[Span, Mapping]]
+
+    def find(self, address: int, size: int) -> int:
+        """Where this process sees these bytes of the daemon; 0 if it does not."""
+        index = bisect.bisect(self.spans, address, key=lambda entry: entry[0].address) - 1
+        if index < 0:
+            return 0
+        span, mapping = self.spans[index]
+        within = address - span.address
+        fits = within + size <= span.size and mapping.holds(span.offset + within, size)
+        return mapping.address + span.offset + within if fits else 0
+
+
+class SharedMemory:
+    """Any thread may read, and one thread may put. `connect` gives a connection to the daemon, or None if none runs."""
+
+    def __init__(self, client: StoreClient, connect: Callable[[], socket.socket | None], name: str) -> None:
+        self._client = client
+        self._connect = connect
+        self._name = name
+        self._view: _View | None = None
+        self._staging: Mapping | None = None
+        self._staging_file: int | None = None
+        self._tried = threading.Event()
+        self._closed = threading.Event()
+        self._said: set[str] = set()
+
+    def allocate(self, size: int) -> NDArray[np.uint8] | None:
+        """The staging memory for `put`. Call it once, before `start`. None if this host cannot share memory."""
+        try:
+            self._staging_file = memory_files.create("staging", size)
+            self._staging = Mapping(self._staging_file, writable=True)
+        except OSError as error:
+            self.say_once(f"puts use TCP, because staging memory cannot be shared ({error})")
+            return None
+        return self._staging.array
+
+    def start(self) -> None:
+        """Follow the daemon from now on, also through its restarts. Waits for the first attempt."""
+        threading.Thread(target=self._follow, name="kvledger-shared-memory", daemon=True).start()
+        self._tried.wait(ANSWER_TIMEOUT_S)
+
+    def close(self) -> None:
+        self._closed.set()
+        if (view := self._view) is not None:
+            _hang_up(view.connection)
+
+    def say_once(self, text: str) -> None:
+        if text not in self._said:
+            self._said.add(text)
+            logger.info("kvledger %s: %s", self._name, text)
+
+    # -- transfers -----------------------------------------------------------
+
+    def read(self, keys: list[str], pointers: Sequence[int], sizes: Sequence[int], offsets: Sequence[int]) -> list[int]:
+        """Copy of each object at most `size` bytes from `offset` on. For each key the bytes copied, or NOT_COPIED."""
+        view = self._view  # this reference keeps the memory mapped
+        if view is None:
+            return [NOT_COPIED] * len(keys)
+        different = list(dict.fromkeys(keys))
+        locations = dict(zip(different, self._client.locate(different), strict=True))
+        copied = []
+        for key, pointer, most, offset in zip(keys, pointers, sizes, offsets, strict=True):
+            location = locations[key]
+            size = min(most, location.size - offset)
+            source = view.find(location.address + offset, size) if size > 0 else 0
+            if source:
+                ctypes.memmove(pointer, source, size)
+            elif size > 0:
+                self.say_once("some objects lie outside the local store's own memory, and are read over TCP")
+            copied.append(size if source else NOT_COPIED)
+        return copied
+
+    def put(self, keys: list[str], pointers: Sequence[int], sizes: list[int], *, keep: bool) -> list[int] | None:
+        """Like `StoreClient.put`. None if the daemon reads none of this memory any more, and the caller must put it itself."""
+        view, staging = self._view, self._staging
+        if view is None or staging is None:
+            return None
+        offsets = [pointer - staging.address for pointer in pointers]
+        if not all(map(staging.holds, offsets, sizes)):
+            return None
+        try:
+            view.connection.sendall(msgspec.json.encode(Put(keys, offsets, sizes, keep)) + b"\n")
+            line = _read_line(view.connection, b"", LONGEST_PUT)
+        except TimeoutError:
+            _hang_up(view.connection)  # a late answer must not pass for the answer to the next put
+            return [int(Code.TRANSFER_FAIL)] * len(keys)
+        except OSError:
+            return None
+        return msgspec.json.decode(line, type=list[int])
+
+    # -- the connection ------------------------------------------------------
+
+    def _follow(self) -> None:
+        """A mapping keeps the memory of an ended store alive, so this thread drops the mapping at once."""
+        while not self._closed.is_set():
+            try:
+                if (connection := self._connect()) is not None:
+                    self._use(connection)
+            except (OSError, ValueError, StoreError) as error:
+                self.say_once(f"transfers use TCP for now, because the local store shares no memory ({error})")
+            self._tried.set()
+            self._closed.wait(RETRY_S)
+        if self._staging_file is not None:
+            os.close(self._staging_file)
+
+    def _use(self, connection: socket.socket) -> None:
+        # A put may still wait on this connection, so the last reference closes it.
+        self._view = _View(connection, self._greet(connection))
+        try:
+            self.say_once("transfers to and from the local store use shared memory")
+            self._tried.set()
+            ended = select.poll()
+            ended.register(connection, select.POLLRDHUP)
+            while not self._closed.is_set() and not ended.poll(1000):
+                pass
+        finally:
+            self._view = None
+
+    def _greet(self, connection: socket.socket) -> list[tuple[Span, Mapping]]:
+        connection.settimeout(ANSWER_TIMEOUT_S)
+        connection.sendall(MEMORY_REQUEST)
+        with contextlib.ExitStack() as opened:
+            begin, descriptors, _, _ = socket.recv_fds(connection, LONGEST_LINE, MOST_FILES, socket.MSG_CMSG_CLOEXEC)
+            for descriptor in descriptors:
+                opened.callback(os.close, descriptor)
+            files = zip(json.loads(_read_line(connection, begin, LONGEST_LINE)), map(Mapping, descriptors), strict=True)
+            spans = [(Span(*span), mapping) for its_spans, mapping in files for span in its_spans]
+            staging = [] if self._staging_file is None else [memory_files.read_only(self._staging_file)]
+            for descriptor in staging:
+                opened.callback(os.close, descriptor)
+            socket.send_fds(connection, [b"\n"], staging)
+        connection.settimeout(PUT_TIMEOUT_S)
+        return sorted(spans, key=lambda entry: entry[0])
+
+
+def _read_line(connection: socket.socket, line: bytes, most: int) -> bytes:
+    while not line.endswith(b"\n"):
+        part = connection.recv(LONGEST_LINE)
+        if not part or len(line) > most:
+            raise ConnectionResetError("the daemon has ended the connection")
+        line += part
+    return line
+
+
+def _hang_up(connection: socket.socket) -> None:
+    with contextlib.suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)

@@ -1,0 +1,79 @@
+"""The one client of a Mooncake master's HTTP port. Each page has a limit for its size and for its total time."""
+
+import contextlib
+import http.client
+import re
+import socket
+import threading
+
+from kvledger.errors import StoreError
+from kvledger.mooncake.addresses import split_address
+
+TIMEOUT_S = 10.0
+MAX_BYTES = 4 << 20
+MAX_KEY_BYTES = 4 << 30
+"""The list of all keys takes about 120 bytes for each object."""
+_SAMPLE = re.compile(rb"\nmaster_(\w+) (\d{1,20}(?:\.\d+)?(?:e\+?\d\d?)?)(?=\s)")
+
+
+def read_page(address: str, page: str, *, timeout_s: float = TIMEOUT_S, max_bytes: int = MAX_BYTES) -> bytes:
+    """Ask the master at host:port, without a proxy and without following a redirect. Raises StoreError."""
+    try:
+        return _page(address, page, timeout_s, max_bytes)
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        name = page.partition("?")[0]
+        raise StoreError(name, None, f"no answer from the master at {address} ({error!r:.200})") from error
+
+
+def read_metrics(address: str, timeout_s: float = TIMEOUT_S) -> dict[str, float]:
+    """The master's own metrics, without their prefix. Mooncake leaves out a metric that it has never changed."""
+    page = read_page(address, "metrics", timeout_s=timeout_s)
+    return {name.decode(): float(value) for name, value in _SAMPLE.findall(b"\n" + page)}
+
+
+def read_lines(address: str, page: str, *, timeout_s: float = TIMEOUT_S, max_bytes: int = MAX_BYTES) -> list[str]:
+    """A page with one name on each line, sorted."""
+    text = read_page(address, page, timeout_s=timeout_s, max_bytes=max_bytes).decode("utf-8", "replace")
+    return sorted(line for line in text.split("\n") if line)
+
+
+def list_keys(metrics_port: int, *, host: str = "127.0.0.1", timeout_s: float = 6 * TIMEOUT_S) -> list[str]:
+    """All keys of the default tenant, sorted."""
+    return read_lines(join_address(host, metrics_port), "get_all_keys", timeout_s=timeout_s, max_bytes=MAX_KEY_BYTES)
+
+
+def used_bytes(metrics_port: int, *, host: str = "127.0.0.1", timeout_s: float = TIMEOUT_S) -> int:
+    """Bytes that a store's objects take."""
+    return int(read_metrics(join_address(host, metrics_port), timeout_s).get("allocated_bytes", 0))
+
+
+def join_address(host: str, port: int) -> str:
+    return f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _page(address: str, name: str, timeout_s: float, max_bytes: int) -> bytes:
+    with contextlib.closing(http.client.HTTPConnection(*split_address(address), timeout=timeout_s)) as connection:
+        connection.request("GET", f"/{name}")
+        # A socket's timeout starts again with every byte, so it does not limit a server that sends slowly.
+        late = threading.Event()
+        limit = threading.Timer(timeout_s, _cut, [connection.sock, late])
+        limit.daemon = True
+        limit.start()
+        try:
+            with connection.getresponse() as response:
+                page = response.read(max_bytes + 1)
+        finally:
+            limit.cancel()
+    if late.is_set():
+        raise TimeoutError(f"the answer took more than {timeout_s:g} s")
+    if response.status != http.HTTPStatus.OK:
+        raise ValueError(f"status {response.status}")
+    if len(page) > max_bytes or response.length:
+        raise ValueError(f"the answer is incomplete, or has more than {max_bytes} bytes")
+    return page
+
+
+def _cut(connection: socket.socket, late: threading.Event) -> None:
+    late.set()
+    with contextlib.suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)

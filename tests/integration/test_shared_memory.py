@@ -1,0 +1,298 @@
+"""Shared memory between ranks and the local store: bytes cross no socket, and every accident costs hits at most."""
+
+import contextlib
+import logging
+import mmap
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+
+from kvledger.assembly import Parts, on_embedded, share_memory
+from kvledger.config import load_settings
+from kvledger.keys import Form, Heads, KeySpace
+from kvledger.local_store.embedded import ensure_embedded, find_embedded, resize_embedded
+from kvledger.local_store.lease_socket import MEMORY_REQUEST, socket_name
+from kvledger.observe import metrics
+from kvledger.protocol import Kind, Result
+from kvledger.worker import threads
+from kvledger.worker.rank_side import RankSide
+from tests.support import ranks
+from tests.support.processes import wait_until
+from tests.support.ranks import OBJECT_BYTES, job, same_block
+
+KEYS = KeySpace(namespace="ns")
+ALL = list(range(ranks.BLOCKS))
+
+
+class LocalRank(ranks.Rank):
+    """A rank that finds the local store as an engine does."""
+
+    def __init__(self, folder, *, seed=None, keys=KEYS, rank=0, caches=None, **extra):
+        own = {
+            "embedded_dir": str(folder),
+            "global_segment_size": "32MiB",
+            "embedded_linger_s": 0,
+            "breaker_failures": 99,
+        }
+        self.own = load_settings({**own, "staging_bytes": "1MiB", "max_batch_bytes": "256KiB", **extra}, {})
+        self.lease = ensure_embedded(self.own)
+        settings, parts = self.own.attached_to(self.lease.master_address), on_embedded(Parts(), self.lease, self.own)
+        self.client = parts.connect_store(settings, segment_bytes=0, buffer_bytes=0, name="test")
+        self.shared = share_memory(parts, settings, self.client, rank)
+        self.side = RankSide(
+            settings=settings, rank=rank, keys=keys, client=self.client, shared=self.shared, load_lanes=3
+        )
+        self.side.meter.on = True
+        self.keys, self.caches = keys, caches or ranks.make_caches("cpu", seed, ranks.LAYERS, ranks.SHAPE)
+        self.side.register({0: self.caches}, ranks.BLOCKS)
+        self.ids, self.rank = iter(range(1, 10**6)), rank
+
+    def move(self, kind, blocks=ALL, **extra):
+        (report,) = self.run(job(next(self.ids), kind, blocks, blocks, **extra))
+        return report
+
+    def shared_bytes(self, operation):
+        """Since the last call."""
+        return self.side.meter.take({}).get(metrics.SHARED_BYTES.series(str(self.rank), operation), 0)
+
+    def close(self):
+        self.side.close()
+        self.lease.release()
+
+
+@pytest.fixture
+def local(tmp_path, monkeypatch):
+    monkeypatch.setattr(threads, "PIECE_BYTES", 2 * OBJECT_BYTES)
+    made = []
+    yield lambda **extra: made.append(LocalRank(tmp_path, **extra)) or made[-1]
+    store = find_embedded(made[0].own)
+    closing = [threading.Thread(target=rank.close) for rank in made]  # each client needs a second to end
+    for thread in closing:
+        thread.start()
+    for thread in closing:
+        thread.join(60)
+    if store is not None:
+        store.stop()
+
+
+def mapped(name, pid="self"):
+    """The inodes of the memory files that a process has mapped."""
+    return {
+        line.split()[4] for line in Path(f"/proc/{pid}/maps").read_text().splitlines() if f"kvledger-{name}" in line
+    }
+
+
+def equal(a, b, blocks=ALL):
+    return all(same_block(a, block, b, block) for block in blocks)
+
+
+@contextlib.contextmanager
+def frozen(pid):
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        wait_until(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED)
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def test_a_save_and_a_hit_cross_no_socket(local):
+    writer, reader = local(seed=1), local(load_timeout_s=10)
+    assert writer.move(Kind.STORE).result is Result.DONE
+    with frozen(writer.lease.pid):  # only the daemon could send the bytes
+        assert reader.move(Kind.LOAD).result is Result.DONE
+    assert equal(writer, reader)
+    assert writer.shared_bytes("put") == reader.shared_bytes("get") == len(ALL) * (OBJECT_BYTES + 16)
+    connections = psutil.Process(writer.lease.pid).net_connections("tcp")
+    listening = {one.laddr.port for one in connections if one.status == psutil.CONN_LISTEN}
+    assert [one for one in connections if one.raddr and one.laddr.port in listening] == []
+
+
+def test_heads_of_another_tensor_parallel_size_come_through_shared_memory(local):
+    writer = local(seed=1, keys=replace(KEYS, heads=Heads(2, 1)))
+    caches = {name: torch.zeros_like(cache[:, 1:]) for name, cache in writer.caches.items()}
+    reader = local(keys=replace(KEYS, heads=Heads(2, 2)), rank=1, caches=caches)
+    writer.move(Kind.STORE)
+    assert reader.move(Kind.LOAD, forms=(Form(of=1),) * len(ALL)).result is Result.DONE
+    assert all(torch.equal(caches[name], cache[:, 1:]) for name, cache in writer.caches.items())
+    assert reader.shared_bytes("get") == len(ALL) * (OBJECT_BYTES // 2 + 16)
+
+
+def test_an_object_without_a_sum_of_its_bytes_comes_over_tcp(local, caplog):
+    caplog.set_level(logging.INFO)
+    writer, reader = local(seed=1, transfer_mode="direct"), local()
+    writer.move(Kind.STORE)
+    assert (reader.move(Kind.LOAD).result, reader.shared_bytes("get")) == (Result.DONE, 0)
+    assert equal(writer, reader)
+    assert (caplog.text.count("are read over TCP"), caplog.text.count("needs staged transfers")) == (1, 1)
+
+
+def test_an_object_that_is_evicted_and_overwritten_during_its_read_is_a_miss(local):
+    writer, reader = local(seed=1), local()
+    writer.move(Kind.STORE, [3])
+    locate = reader.client.locate
+
+    def locate_and_lose(keys):
+        found = locate(keys)
+        writer.client.remove(keys)
+        writer.move(Kind.STORE, [4])
+        assert locate(KEYS.object_keys(shard=0, names=[(4).to_bytes(4, "big")])) == found, "the memory has a new object"
+        return found
+
+    reader.client.locate = locate_and_lose
+    assert reader.move(Kind.LOAD, [3]).bad == (0,)
+    assert not any(cache.any() for cache in reader.caches.values())
+    assert list(reader.side.snapshot().faults) == ["get OBJECT_NOT_FOUND"]
+
+
+@pytest.mark.parametrize("accident", ["killed", "shrunk", "grown"])
+def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no_memory(local, accident):
+    writer, reader = local(seed=1), local()
+    writer.move(Kind.STORE)
+    before, locate, once = mapped("store"), reader.client.locate, threading.Lock()
+
+    def locate_and_strike(keys):
+        found = locate(keys)
+        if once.acquire(blocking=False):
+            if accident == "killed":
+                os.kill(writer.lease.pid, signal.SIGKILL)
+                wait_until(lambda: not writer.lease.alive())
+            else:
+                resize_embedded(writer.own, (16 if accident == "shrunk" else 48) << 20, may_empty=True)
+        return found
+
+    reader.client.locate = locate_and_strike
+    report = reader.move(Kind.LOAD)
+    assert equal(writer, reader, [block for block in ALL if block not in report.bad])
+    if accident == "grown":
+        assert report.result is Result.DONE
+    else:
+        wait_until(lambda: not mapped("store") & before)  # the writer is idle, and must let go all the same
+    if accident == "shrunk":
+        assert not mapped("store", writer.lease.pid) & before
+
+    def works_again():
+        reader.overwrite(ALL)
+        reader.shared_bytes("get")
+        results = writer.move(Kind.STORE).result, reader.move(Kind.LOAD).result
+        return results == (Result.DONE, Result.DONE) and reader.shared_bytes("get") > len(ALL) * OBJECT_BYTES
+
+    wait_until(works_again)
+    assert equal(writer, reader)
+
+
+def test_a_put_to_a_frozen_daemon_keeps_its_staging_memory(local, monkeypatch):
+    monkeypatch.setattr("kvledger.local_store.shared_memory.PUT_TIMEOUT_S", 0.2)
+    writer = local(seed=1)
+    with frozen(writer.lease.pid):
+        assert writer.move(Kind.STORE, [1]).result is Result.INDETERMINATE
+    assert writer.side.snapshot().quarantined_rows == 1
+
+
+RANK = """
+import sys
+from kvledger.config import load_settings
+from kvledger.local_store.embedded import find_embedded
+from kvledger.local_store.shared_memory import SharedMemory
+shared = SharedMemory(None, find_embedded(load_settings({"embedded_dir": sys.argv[1]}, {})).connect_for_memory, "child")
+staging = shared.allocate(96 << 20)
+staging[:] = 7
+shared.start()
+print(shared.put(["key"], [staging.ctypes.data + (80 << 20)], [1 << 20], keep=False), flush=True)
+sys.stdin.read()
+"""
+
+
+def test_a_killed_rank_leaves_no_memory_in_the_daemon(local, tmp_path):
+    daemon = local().lease.pid
+    wait_until(lambda: len(mapped("staging", daemon)) == 1)
+    with subprocess.Popen(
+        [sys.executable, "-c", RANK, tmp_path], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as rank:
+        assert (rank.stdout.readline(), len(mapped("staging", daemon))) == (b"[0]\n", 2)
+        rank.kill()
+    wait_until(lambda: len(mapped("staging", daemon)) == 1)
+
+
+@pytest.mark.skipif(
+    subprocess.run(["unshare", "-m", "true"], check=False).returncode != 0, reason="needs a mount namespace"
+)
+def test_the_size_of_dev_shm_does_not_matter(tmp_path):
+    start = "from kvledger.local_store.embedded import running_embedded\nimport sys\n"
+    script = f"{start}with running_embedded(sys.argv[1], 128 << 20):\n    exec({RANK!r})"
+    line = 'mount -t tmpfs -o size=64m none /dev/shm && exec "$@"'
+    command = ["unshare", "-m", "sh", "-c", line, "sh", sys.executable, "-c", script, tmp_path]
+    assert subprocess.run(command, input=b"", capture_output=True, timeout=120, check=True).stdout == b"[0]\n"
+
+
+def ask_for_memory(name):
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(30)
+        connection.connect(name)
+        with contextlib.suppress(ConnectionError):
+            connection.sendall(MEMORY_REQUEST)
+            return socket.recv_fds(connection, 4096, 8)[1]
+    return []
+
+
+def test_a_rank_cannot_write_or_shrink_the_memory_of_the_store(local, tmp_path):
+    local()
+    (descriptor,) = ask_for_memory(socket_name(tmp_path))
+    with os.fdopen(descriptor, "rb"):
+        with pytest.raises(PermissionError):
+            mmap.mmap(descriptor, 0)
+        with pytest.raises(PermissionError):
+            os.truncate(f"/proc/self/fd/{descriptor}", 0)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to act as another user")
+def test_another_user_gets_no_memory(local, tmp_path):
+    local()
+    script = (
+        "import os, sys; from tests.integration.test_shared_memory import ask_for_memory as ask; name = chr(0) + sys.argv[1]; "
+        "print(len(ask(name))); os.seteuid(65534); print(len(ask(name)))"
+    )
+    command = [sys.executable, "-c", script, socket_name(tmp_path)[1:]]
+    root = Path(__file__).parents[2]
+    assert subprocess.run(command, cwd=root, capture_output=True, timeout=120, check=True).stdout == b"1\n0\n"
+
+
+def test_the_daemon_of_an_earlier_release_serves_over_tcp_and_one_line_says_so(local, monkeypatch, caplog):
+    caplog.set_level(logging.INFO)
+    writer = local(seed=1)
+    writer.move(Kind.STORE)
+    real = ensure_embedded
+
+    def earlier(settings):
+        lease = real(settings)
+        lease.info = replace(lease.info, shares_memory=False)
+        return lease
+
+    monkeypatch.setitem(globals(), "ensure_embedded", earlier)
+    reader = local()
+    assert (reader.move(Kind.LOAD).result, reader.shared_bytes("get")) == (Result.DONE, 0)
+    assert caplog.text.count("an earlier release started this store") == 1
+
+
+def test_the_daemon_takes_its_pages_before_the_first_put(local):
+    daemon = psutil.Process(local(global_segment_size="256MiB").lease.pid)
+    wait_until(lambda: daemon.memory_info().shared >= 256 << 20)
+
+
+@pytest.mark.parametrize("mode", ["staged", "direct"])
+@pytest.mark.parametrize("size", [OBJECT_BYTES // 2, OBJECT_BYTES + 4096], ids=["short", "long"])
+def test_an_object_of_a_wrong_size_is_removed(local, mode, size):
+    reader = local(transfer_mode=mode, quarantine_s=0.2)
+    keys, junk = KEYS.object_keys(shard=0, names=[(3).to_bytes(4, "big")]), torch.ones(size, dtype=torch.uint8)
+    reader.client.register(junk.data_ptr(), size)
+    assert reader.client.put(keys, [[junk.data_ptr()]], [[size]]) == [0]
+    assert (reader.move(Kind.LOAD, [3]).bad, reader.client.exists(keys)) == ((0,), [0])
