@@ -24,6 +24,8 @@ BENCHMARKS = {
     "pressure": "a full store that evicts: blocks stored, youngest prompts hit, time",
     "serving": "real engines: first token of a hit, computing while storing, decoding beside stores; TP 1 and 2",
     "checksum": "kvledger with and (column raw) without checksums, on a remote store",
+    "compression": "ratio and speed of `compression: zstd` on one core, with a real model's KV",
+    "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector",
     "replay": "a published request trace (--trace): hits by store size, time, cost when nothing hits",
 }
 REQUESTS, QUICK_REQUESTS = 2000, 50

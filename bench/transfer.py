@@ -6,6 +6,7 @@ import itertools
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 
@@ -91,7 +92,7 @@ def start(
     side: str,
     deploy: Callable[[str], contextlib.AbstractContextManager[Deployment]],
     block_bytes: int,
-    **settings: object,
+    **settings: Any,
 ) -> Site:
     """An engine and a new store, which end with the stack."""
     blocks, heads = ROUND_BYTES // block_bytes, max(1, HEADS * block_bytes // BLOCK_BYTES[0])

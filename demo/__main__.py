@@ -19,7 +19,8 @@ example:
   ./dev demo --upgrade                       hits survive an upgrade of the store, and a kept prefix survives a flood
 """
 TIMELINE = "demo-timeline.html"
-SAME_NAME = ("dtype", "connector", "load_sync", "transfer_mode", "cold_only", "kill_master")  # options as in the plan
+# Options that have the same name in the plan.
+SAME_NAME = ("dtype", "connector", "load_sync", "transfer_mode", "compression", "cold_only", "kill_master")
 
 
 def parse() -> argparse.Namespace:
@@ -45,6 +46,7 @@ def parse() -> argparse.Namespace:
     pool = "KV blocks of the cold and warm engines (default 64, with --quick 48)"
     add("--pool-blocks", type=int, metavar="N", help=pool)
     add("--connector", metavar="MODULE:CLASS", help="test this connector class instead of kvledger's own")
+    add("--compression", default="off", choices=("off", "zstd"), help="the setting of that name (default off)")
     add("--cold-only", action="store_true", help="no second engine: serve once, then audit")
     add("--kill-master", action="store_true", help="kill the Mooncake master in the middle of the cold run")
     add("--trace", type=Path, metavar="DIR", help="record the protocol's events there, for ./dev trace check")

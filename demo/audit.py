@@ -12,6 +12,7 @@ and an object is *poisoned* when some value is off by more than a tolerance, as 
 its size is wrong, or when no request could have its key.
 """
 
+import contextlib
 import dataclasses
 import re
 from collections.abc import Callable, Iterable
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import zstandard
 
 from demo.plan import TOLERANCE
 from demo.progress import Progress, child_main
@@ -143,6 +145,17 @@ def largest_error(actual: bytes, expected: Record) -> float:
     return max(errors)
 
 
+def kv_of(key: str, data: bytes, expected: Record) -> bytes:
+    """The object without its trailer. In format 3 a shorter object has the even bytes, and a zstd frame of the odd bytes."""
+    trailer = 16 * expected.checksums if key.startswith(("kvl2@", "kvl3@")) else 0
+    half = (len(expected.data) + trailer) // 2
+    if key.startswith("kvl3@") and half < len(data) < 2 * half:
+        with contextlib.suppress(zstandard.ZstdError, ValueError):  # the wrong size is then blamed
+            planes = data[:half], zstandard.decompress(data[half:], max_output_size=half)
+            data = np.stack([np.frombuffer(plane, np.uint8) for plane in planes], axis=1).tobytes()
+    return data[: len(data) - trailer]
+
+
 def audit(
     keys: Iterable[str],
     get: Callable[[str], bytes],
@@ -160,7 +173,7 @@ def audit(
         if match is None or record is None:
             findings.blame("unknown key", key, "no request of this run could have this key")
             continue
-        data = get(key)[: -16 * record.checksums if key.startswith("kvl2@") else None]
+        data = kv_of(key, get(key), record)
         if not data:
             findings.blame("unreadable", key, "listed, but the store does not hand it out")
         elif len(data) != len(record.data):

@@ -42,17 +42,20 @@ class Driver:
     def run(self) -> dict[str, Any]:
         from kvledger.mooncake.embedded import list_keys, running_embedded
 
-        runs = {"reference": self.reference()}
+        runs, plan = {"reference": self.reference()}, self.plan
+        # Delays and faults are put into the calls over TCP, and a local store would come back after its master's death.
+        if not (plan.connector or plan.store_delay_ms or plan.kill_master or plan.extra):
+            plan = dataclasses.replace(plan, local_store=str(self.folder / "store"))
         with running_embedded(self.folder / "store", SEGMENT_BYTES) as store:
             address = store.master_address
             self.tell("store", f"a Mooncake store of {SEGMENT_BYTES >> 30} GiB runs on {address}")
             kill = (lambda: os.kill(store.master_pid, signal.SIGKILL)) if self.plan.kill_master else None
-            runs["cold"] = self.engine("cold", on_share=kill, store_address=address)
+            runs["cold"] = dataclasses.replace(self, plan=plan).engine("cold", on_share=kill, store_address=address)
             if self.plan.kill_master:
                 return report.summarize(self.plan, runs, None)
             if not self.plan.cold_only:
                 ranks = self.plan.warm_tensor_parallel or self.plan.tensor_parallel
-                warm = dataclasses.replace(self, plan=dataclasses.replace(self.plan, tensor_parallel=ranks))
+                warm = dataclasses.replace(self, plan=dataclasses.replace(plan, tensor_parallel=ranks))
                 runs["warm"] = warm.engine("warm", store_address=address)
             findings = self.audit(address, list_keys(store.metrics_port), self.complete(runs))
         return report.summarize(self.plan, runs, findings)

@@ -8,12 +8,13 @@ at `close`.
 import logging
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal, cast
 
 from kvledger.mooncake.client import StoreClient, one_per_key
 from kvledger.mooncake.codes import Code
+from kvledger.mooncake.forwarding import ForwardingClient
 from kvledger.mooncake.selftest import MARK
 from kvledger.observe.faults import Faults
 
@@ -62,7 +63,7 @@ class Fault:
     nothing: bool = False
 
 
-class FaultyStore(StoreClient):
+class FaultyStore(ForwardingClient):
     """A client that delays and fails as told, then does what the wrapped client does."""
 
     def __init__(self, inner: StoreClient, *, delay_s: float = 0.0, faults: Iterable[Fault] = ()) -> None:
@@ -105,8 +106,8 @@ class FaultyStore(StoreClient):
     def probe(self, keys: list[str]) -> list[int]:
         return self._run("exists", lambda: self._inner.probe(keys), keys)
 
-    def on_disk(self, keys: list[str]) -> list[int]:
-        return self._inner.on_disk(keys)
+    def _reach(self) -> StoreClient:
+        return self._inner
 
     def can_probe(self) -> bool:
         return self._inner.can_probe()
@@ -114,14 +115,16 @@ class FaultyStore(StoreClient):
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
         return self._run("put", lambda: self._inner.put(keys, ptrs, sizes, keep=keep), keys)
 
+    def put_near(
+        self, owners: Sequence[str], keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool
+    ) -> list[int]:
+        return self._run("put", lambda: self._inner.put_near(owners, keys, ptrs, sizes, keep=keep), keys)
+
     def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
         return self._run("get", lambda: self._inner.get(keys, ptrs, sizes), keys)
 
     def get_parts(self, keys: list[str], ptrs: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
         return self._run("get", lambda: self._inner.get_parts(keys, ptrs, sizes, offsets), keys)
-
-    def remove(self, keys: list[str]) -> list[int]:
-        return self._inner.remove(keys)
 
     def register(self, ptr: int, size: int) -> None:
         self._inner.register(ptr, size)

@@ -37,6 +37,8 @@ class Plan:
     fault_seed: int | None = None  # of ChaoticConnector
     load_sync: bool = False
     transfer_mode: str | None = None
+    compression: str = "off"
+    local_store: str | None = None  # the folder of a local store, which the engines then use instead of an address
     cold_only: bool = False
     kill_master: bool = False
     trace_dir: str | None = None  # where the engines record the protocol's events
@@ -49,6 +51,8 @@ class Plan:
 
         facts = [self.model, self.tensor_parallel, self.num_prompts, self.max_new_tokens, self.dtype, DUMP]
         facts.append(vllm_version())  # releases differ in hashes and cache groups
+        if cuda := os.environ.get("KVLEDGER_DEV_CUDA"):  # a GPU computes other bits than a CPU
+            facts.append(cuda)
         if self.speculative:
             facts.append(json.dumps(self.speculative))
         return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:12]
@@ -65,9 +69,11 @@ class Plan:
 
     def kv_transfer_config(self, store_address: str) -> dict[str, Any]:
         """What a user writes after ``--kv-transfer-config``, with the demo's own store."""
+        by_address = {"mode": "standalone-store", "master_server_address": store_address}
+        by_folder = {"embedded_dir": self.local_store, "global_segment_size": SEGMENT_BYTES}
         extra: dict[str, Any] = {
-            "mode": "standalone-store",
-            "master_server_address": store_address,
+            **(by_folder if self.local_store else by_address),
+            "compression": self.compression,
             "save_decode_cache": True,  # not the default; more blocks in motion, more to check
             "load_async": not self.load_sync,
             "trace_dir": self.trace_dir,

@@ -13,6 +13,7 @@ from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.v1.request import Request
 
+from bench import real_kv
 from bench.connectors import CONNECTORS, extra_config
 from bench.engine import BOUND_S, IDLE_STEP_S, shut_down
 from bench.harness import KVLEDGER, RAW
@@ -28,6 +29,8 @@ LAYERS, HEADS, REAL_BLOCK_BYTES = 32, 8, 2 << 20
 POOL_BLOCKS = 1024
 """Stands for 64 GiB of KV on a GPU."""
 STEP_TOKENS = 8192 // SHRINK
+COMPRESSING = "kvledger with compression"
+"""One more side. Its blocks hold the KV of a real model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +51,7 @@ class Tally:
 
     hits: int = 0
     """Blocks of prompts that vLLM did not compute."""
+    computed_tokens: int = 0
     failed_blocks: int = 0
     """Blocks whose load failed."""
     seconds: float = 0.0
@@ -56,6 +60,11 @@ class Tally:
     """Until all requests are answered."""
     scheduler_cpu_s: float = 0.0
     process_cpu_s: float = 0.0
+    refused: int = 0
+    """Puts of one object that found the store full."""
+    stored: int = 0
+    late_s: float = 0.0
+    """How far the engine was behind the pace at most."""
 
 
 def shape_for(arrivals: Sequence[Arrival], layout: Layout) -> compat.Shape:
@@ -83,9 +92,11 @@ class ReplayEngine:
         self._hasher = compat.make_hasher(BLOCK)
         self._ids = map(str, itertools.count())
         self._not_begun: set[str] = set()
+        compresses, side = side == COMPRESSING, KVLEDGER if side == COMPRESSING else side
         module, name = CONNECTORS.get(side, (EmptyConnector.__module__, EmptyConnector.__name__))
         # Nothing is computed here, which is faster than any load.
         extra = extra_config(side, **({"decline_slow_loads": False} if side == KVLEDGER else {}))
+        extra |= {"compression": "zstd"} if compresses else {}
         config = compat.make_config(shape, name, module, extra)
         with compat.as_rank(0, shape), compat.cpu_worker():
             if side == RAW:
@@ -95,7 +106,7 @@ class ReplayEngine:
                 self._rank = getattr(importlib.import_module(module), name)(
                     config, KVConnectorRole.WORKER, cache_config
                 )
-                self._caches = _caches(shape, layout)
+                self._caches = _caches(shape, layout, real=compresses)
                 self._hooks = hooks.attach(self._rank, config, self._caches)
             self._scheduler = compat.make_scheduler(shape, config)
 
@@ -127,6 +138,17 @@ class ReplayEngine:
         if not self._scheduler.kv_cache_manager.reset_prefix_cache():
             raise RuntimeError(f"{self.side}: the engine is idle, but blocks are in use")
 
+    def steady(self, arrivals: Iterator[Arrival], seconds: float, forward_s: float, together: int) -> float:
+        """Keep so many requests open for a time, whatever the store does. Returns the seconds for each computed token."""
+        tally, begin = Tally(), time.perf_counter()
+        with compat.as_rank(0, self._shape), compat.cpu_worker():
+            while (took := time.perf_counter() - begin) < seconds:
+                while self._scheduler.get_num_unfinished_requests() < together:
+                    self._scheduler.add_request(self._request(next(arrivals)))
+                if not self._step(tally, forward_s):
+                    time.sleep(IDLE_STEP_S)
+        return took / max(1, tally.computed_tokens)
+
     def _request(self, arrival: Arrival) -> Request:
         # The last token stands for the rest behind the full blocks.
         prompt = [*b"".join(block.to_bytes(BLOCK, "little") for block in arrival.blocks), 0]
@@ -143,6 +165,7 @@ class ReplayEngine:
                 self._not_begun.remove(new.req_id)
                 tally.hits += new.num_computed_tokens // BLOCK
         computing = output.num_scheduled_tokens
+        tally.computed_tokens += output.total_num_scheduled_tokens
 
         def forward() -> None:
             if computing and forward_s:
@@ -164,10 +187,12 @@ class ReplayEngine:
             shut_down(self.side, self._rank, self._scheduler.connector)
 
 
-def _caches(shape: compat.Shape, layout: Layout) -> dict[str, torch.Tensor]:
+def _caches(shape: compat.Shape, layout: Layout, *, real: bool) -> dict[str, torch.Tensor]:
     """All layers in one allocation, as vLLM makes them."""
     outer = (shape.num_blocks, LAYERS) if layout.blocks_first else (LAYERS, shape.num_blocks)
     memory = torch.ones(*outer, HEADS, BLOCK, 2 * shape.cell_floats)
+    if real:
+        real_kv.fill(memory)
     return dict(zip(shape.layers, memory.unbind(1 if layout.blocks_first else 0), strict=True))
 
 

@@ -4,31 +4,36 @@ import gc
 import itertools
 import statistics
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict, replace
+from typing import NamedTuple
 
 from bench.connectors import on_store
-from bench.harness import RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
+from bench.harness import KVLEDGER, RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
 from bench.replay import caches, store
 from bench.replay.empty import EMPTY
-from bench.replay.engine import REAL_BLOCK_BYTES, Layout, ReplayEngine, Tally
+from bench.replay.engine import COMPRESSING, Layout, ReplayEngine, Tally
 from bench.replay.trace import Arrival, Trace
 from bench.stores import counted, installed
 from demo.audit import store_client
 from kvledger.memory import SMALLEST_SEGMENT
+from kvledger.mooncake.codes import is_no_space
 from kvledger.mooncake.installed import import_store
 from kvledger.mooncake.selftest import MARK
 
 LAYERS_FIRST, BLOCKS_FIRST = Layout(), Layout(blocks_first=True)
-STORES = {LAYERS_FIRST: (6,), BLOCKS_FIRST: (6, 3, 1.5)}
-"""A store has the bytes of the trace's different blocks, divided by this. Layers first is too slow for several sizes."""
+STORES = (6, 3)
+"""A store has the bytes of the trace's different blocks, divided by this."""
 SAMPLE_BLOCKS = 500
 """The length of a run without hits. kvledger may pin so many blocks, so it skips no block if the store is slow."""
 FORWARD_S = 0.010
 SHORTEST_LEASE_S = 0.25
 """A read fails if it takes longer than the lease."""
 PROGRESS_S = 10.0
+HEADROOM = 1.5
+"""The pace leaves the slower connector so much more time than a short trial suggests."""
 IDEAL = {"LRU cache": caches.lru_hits, "perfect cache": caches.perfect_hits}
 
 
@@ -44,75 +49,85 @@ def run(trace: Trace, options: Options) -> Findings:
     }
     options.say("  " + ", ".join(f"{name}: {value}" for name, value in facts.items()))
     found = Findings(notes={"trace": facts, "replays": []})
-    for layout in STORES:
-        _compare(trace.arrivals, layout, options, found)
+    _compare(trace.arrivals, options, found)
     _cost(trace.arrivals, options, found)
-    if not options.quick:
-        _real_size(trace.arrivals, options, found)
     return found
 
 
-def _compare(arrivals: Sequence[Arrival], layout: Layout, options: Options, found: Findings) -> None:
-    prompts = [arrival.blocks for arrival in arrivals]
+def _compare(arrivals: Sequence[Arrival], options: Options, found: Findings) -> None:
+    layout, prompts = BLOCKS_FIRST, [arrival.blocks for arrival in arrivals]
     possible, distinct = caches.possible_hits(prompts), caches.distinct(prompts)
     trials = without_hits(arrivals, layout, options.repetitions(3, 1), options)
-    leases = {side: lease_for(arrivals, statistics.median(one[side].seconds for one in trials)) for side in SIDES}
-    sizes = sorted({max(int(distinct / part), SMALLEST_SEGMENT // layout.block_bytes) for part in STORES[layout]})
+    pace = pace_for(arrivals, HEADROOM * max(statistics.median(one[side].seconds for one in trials) for side in SIDES))
+    lease_s = max(SHORTEST_LEASE_S, store.DEFAULT_LEASE_S / pace)
+    options.say(f"  each side runs {pace:.0f} times as fast as the trace, with a lease of {lease_s:.2f} s")
+    found.notes.update(pace=pace, lease_s=lease_s)
+    sizes = sorted({max(int(distinct / part), SMALLEST_SEGMENT // layout.block_bytes) for part in STORES})
     curve = Curve("hits-by-store-size", "store size, % of the trace's different blocks", "% of the possible hits")
     for size, order in zip(sizes, alternating(len(sizes)), strict=True):
-        title = f"{layout.name}, store for {100 * size / distinct:.0f} %"
+        title = f"store for {100 * size / distinct:.0f} % of the blocks"
         options.say(f"  {title}")
         ideal = {name: 100 * hits_of(prompts, size) / max(1, possible) for name, hits_of in IDEAL.items()}
-        beside = ", ".join(f"{name} {share:.1f}" for name, share in ideal.items())
         rows = [
-            hits := Samples(Row(f"{title}: possible hits reached ({beside})", "%", "higher")),
-            stored := Samples(Row(f"{title}: different blocks ever stored", "%", "higher")),
-            seconds := Samples(Row(f"{title}: time", "s")),
-            scheduler := Samples(Row(f"{title}: scheduler CPU", "s")),
+            hits := Samples(
+                Row(f"{title}: possible hits reached (an LRU cache: {ideal['LRU cache']:.1f})", "%", "higher")
+            ),
+            compressed := Samples(Row(f"{title}: the same, kvledger with compression", "%", "higher")),
+            refused := Samples(Row(f"{title}: refused puts for 100 stored objects", "puts")),
         ]
-        for side in order:
-            tally, objects = replay(side, arrivals, layout, size, leases[side], options)
+        for side in (*order, COMPRESSING):
+            tally = replay(side, arrivals, layout, Setting(size, lease_s, pace), options)
             if tally.failed_blocks:
                 options.say(f"    {side}: loads of {tally.failed_blocks:,} blocks failed; is the machine busy?")
-            if possible:
-                hits.add(side, 100 * tally.hits / possible)
-            stored.add(side, 100 * objects / distinct)
-            seconds.add(side, tally.seconds)
-            scheduler.add(side, tally.scheduler_cpu_s)
-            setting = {"side": side, "layout": layout.name, "store_blocks": size, "lease_s": leases[side]}
-            found.notes["replays"].append(setting | asdict(tally))
+            share = 100 * tally.hits / max(1, possible)
+            if side != KVLEDGER:
+                compressed.add(KVLEDGER if side == COMPRESSING else side, share)
+            if side != COMPRESSING:
+                hits.add(side, share)
+                refused.add(side, 100 * tally.refused / max(1, tally.stored))
+            found.notes["replays"].append({"side": side, "store_blocks": size} | asdict(tally))
         found.measures.extend(row.measure() for row in rows)
-        curve.add(100 * size / distinct, hits.medians() | ideal)
-    if layout == BLOCKS_FIRST and possible:
+        curve.add(100 * size / distinct, hits.medians() | {COMPRESSING: compressed.medians()[KVLEDGER]} | ideal)
+    if possible:
         found.curves.append(curve)
 
 
-def lease_for(arrivals: Sequence[Arrival], sample_s: float) -> float:
-    """Mooncake's lease in the time of a replay that needs `sample_s` for `SAMPLE_BLOCKS` blocks."""
+def pace_for(arrivals: Sequence[Arrival], sample_s: float) -> float:
+    """How many times faster than the trace an engine can run that needs `sample_s` for `SAMPLE_BLOCKS` blocks."""
     replay_s = sample_s * max(1, sum(len(arrival.blocks) for arrival in arrivals) / SAMPLE_BLOCKS)
-    speed = max(1, (arrivals[-1].at_s - arrivals[0].at_s) / replay_s)
-    return max(SHORTEST_LEASE_S, store.DEFAULT_LEASE_S / speed)
+    return max(1, (arrivals[-1].at_s - arrivals[0].at_s) / replay_s)
 
 
-def replay(
-    side: str, arrivals: Sequence[Arrival], layout: Layout, store_blocks: int, lease_s: float, options: Options
-) -> tuple[Tally, int]:
-    """One connector on a store of its own. Also returns how many different objects were stored."""
+class Setting(NamedTuple):
+    """What is the same for each side."""
+
+    store_blocks: int
+    lease_s: float
+    pace: float
+
+
+def replay(side: str, arrivals: Sequence[Arrival], layout: Layout, setting: Setting, options: Options) -> Tally:
+    """One connector on a store of its own."""
     stored: set[str] = set()
-    tally, done = Tally(), 0
+    tally, done, codes = Tally(), 0, Counter[int]()
     with (
-        store.running(store_blocks * layout.block_bytes, lease_s) as address,
-        installed(counted(import_store().MooncakeDistributedStore, stored)),
+        store.running(setting.store_blocks * layout.block_bytes, setting.lease_s) as address,
+        installed(counted(import_store().MooncakeDistributedStore, stored, codes)),
         _engines([side], arrivals, layout, address) as [engine],
     ):
-        told_at = time.monotonic()
+        begin = told_at = time.monotonic()
         for group in _groups(arrivals):
+            early_s = begin + (group[0].at_s - arrivals[0].at_s) / setting.pace - time.monotonic()
+            tally.late_s = max(tally.late_s, -early_s)
+            time.sleep(max(0.0, early_s))
             engine.serve(group, tally)
             done += len(group)
             if done == len(arrivals) or time.monotonic() > told_at + PROGRESS_S:
                 told_at = time.monotonic()
                 options.say(f"    {side}: {done:,} of {len(arrivals):,} requests, {tally.hits:,} blocks hit")
-    return tally, sum(MARK not in key for key in stored)
+    tally.stored = sum(MARK not in key for key in stored)
+    tally.refused = sum(count for code, count in codes.items() if is_no_space(code))
+    return tally
 
 
 def _cost(arrivals: Sequence[Arrival], options: Options, found: Findings) -> None:
@@ -124,16 +139,6 @@ def _cost(arrivals: Sequence[Arrival], options: Options, found: Findings) -> Non
             seconds.add(side, tallies[side].answer_s)
             longer.add(side, 100 * (tallies[EMPTY if side == RAW else side].answer_s / tallies[RAW].answer_s - 1))
     found.measures.extend([seconds.measure(), longer.measure()])
-
-
-def _real_size(arrivals: Sequence[Arrival], options: Options, found: Findings) -> None:
-    """Shows how much of the ratio with layers first comes from the small blocks."""
-    layout = replace(LAYERS_FIRST, block_bytes=REAL_BLOCK_BYTES)
-    seconds = Samples(Row(f"{layout.name}, no hits, blocks of {layout.block_bytes >> 20} MiB: time", "s"))
-    for tallies in without_hits(arrivals, layout, 3, options):
-        for side in SIDES:
-            seconds.add(side, tallies[side].seconds)
-    found.measures.append(seconds.measure())
 
 
 def without_hits(

@@ -17,8 +17,8 @@ from scripts.selection import changed_files
 JOBS = 2
 TIMEOUT_S, DEEP_TIMEOUT_S = 420.0, 5400.0
 SHORT_STATES = 30_000
-CORE = "MC"
-"""CI runs this model and its mutants every time."""
+CORE = ("MC", "MCFaults", "MCStaged", "MCLoadRanks", "Canary")
+"""CI runs these models every time, with their mutants and reachability checks."""
 EXPECTED = {
     "pass": ({"pass"}, "no error"),
     "violated": ({"invariant", "property"}, "{} to fail"),
@@ -86,7 +86,7 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
 def runs(check: Check, changed: Collection[str]) -> bool:
     """Whether CI runs a check. All checks share the modules, but a change there does not start the long ones."""
     spec = {Path(file).name for file in changed if file.startswith("spec/") and not file.endswith(".md")}
-    fixed = check.name == CORE or check.base == "Canary" or (check.kind == "mutant" and check.base == CORE)
+    fixed = check.name in CORE or (check.kind != "model" and check.base in CORE)
     if check.deep:
         return f"{check.name}.cfg" in spec
     return fixed or f"{check.base}.cfg" in spec or any(not name.endswith(".cfg") for name in spec)

@@ -4,7 +4,6 @@
 """
 
 import logging
-import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -16,7 +15,7 @@ from vllm.device_allocator.alloc_conf import expandable_segments_enabled_from_en
 from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
-from kvledger.keys import KeySpace
+from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.embedded import EmbeddedStore
 from kvledger.local_store.rejoin import RejoiningClient
 from kvledger.local_store.shared_memory import SharedMemory
@@ -25,10 +24,13 @@ from kvledger.lookup.service import LookupService
 from kvledger.mooncake.addresses import master_answers
 from kvledger.mooncake.client import MooncakeClient, StoreClient
 from kvledger.mooncake.devices import without_transfers
+from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.old_store import OldStore
+from kvledger.mooncake.placement import UNPLACED, Placement
 from kvledger.mooncake.selftest import self_test
 from kvledger.mooncake.two_stores import TwoStoreLookups, TwoStores
 from kvledger.observe.meter import Meter
+from kvledger.observe.store_size import say_store_size
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Breaker, Ledger, PinTable
 from kvledger.scheduler.side import SchedulerSide
@@ -65,8 +67,8 @@ class Parts:
     scheduler_side: type[SchedulerSide] = SchedulerSide
     self_tests: bool = True
     """Whether ranks test the store at start. A harness that builds thousands of engines turns this off."""
-    connect_for_memory: Callable[[], socket.socket | None] | None = None
-    """Reaches the daemon of the local store, if the engine uses that store."""
+    local_store: EmbeddedStore | None = None
+    """The lease, if the engine uses the local store."""
 
 
 def on_embedded(parts: Parts, lease: EmbeddedStore, own: Settings) -> Parts:
@@ -82,7 +84,7 @@ def on_embedded(parts: Parts, lease: EmbeddedStore, own: Settings) -> Parts:
 
         return RejoiningClient(lease, own, join, name)
 
-    return replace(parts, connect_store=connect, connect_for_memory=lease.connect_for_memory)
+    return replace(parts, connect_store=connect, local_store=lease)
 
 
 def join_old_store(parts: Parts, settings: Settings, *, buffer_bytes: int, wait_s: float, name: str) -> OldStore:
@@ -229,6 +231,8 @@ def make_scheduler_side(
         StoreError: the lookup client cannot join the store.
     """
     recompute_failed_loads(config)
+    say_compression(settings, keys)
+    say_store_size(settings, plan, parts.local_store.segment_bytes if parts.local_store else None)
     if settings.trace_dir is not None:
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
     loads = settings.enable_lookup and may_load(consumer=config.is_kv_consumer, steps_in_flight=steps_in_flight)
@@ -270,15 +274,43 @@ def share_memory(parts: Parts, settings: Settings, client: StoreClient, rank: in
     """The rank's fast path. Without it, one line says why."""
     if not settings.shared_memory:
         return None
-    if parts.connect_for_memory is None:
+    if parts.local_store is None:
         obstacle = "this engine does not use the local store"
     elif settings.is_direct or settings.integrity == "off":
         obstacle = "that needs staged transfers with checksums"
     else:
-        return SharedMemory(client, parts.connect_for_memory, f"rank {rank}")
+        return SharedMemory(client, parts.local_store.connect_for_memory, f"rank {rank}")
     if rank == 0:
         logger.info("kvledger: transfers use %s and no shared memory, because %s", settings.protocol, obstacle)
     return None
+
+
+def make_placement(parts: Parts, settings: Settings, client: StoreClient, shard: int) -> Placement | None:
+    """None where there is nothing to choose: the owners of the local store end together."""
+    if parts.local_store is not None or settings.preferred_segment or settings.master_http == "off":
+        return None
+    if address := http_address(settings):
+        return Placement(address, client, shard)
+    if shard == 0:
+        logger.info(UNPLACED, "the master is not at its default port, so the port of its metrics is unknown")
+    return None
+
+
+def say_compression(settings: Settings, keys: KeySpace) -> None:
+    """Name what `compression` cannot do in this engine."""
+    if settings.compression == "off":
+        return
+    if keys.format != COMPRESSED:
+        logger.warning(
+            "kvledger: compression = %r has no effect, because it needs staged transfers with checksums; "
+            "set transfer_mode to staged and integrity to on",
+            settings.compression,
+        )
+        return
+    logger.info(
+        "kvledger: new objects are compressed (format 3); only engines with compression and the same tensor parallel size "
+        "load them"
+    )
 
 
 def make_rank_side(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpace, rank: int) -> RankSide:
@@ -307,6 +339,7 @@ def make_rank_side(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeyS
             clock=parts.clock,
             record_fence=parts.record_fence,
             shared=share_memory(parts, settings, client, rank),
+            placement=make_placement(parts, settings, client, rank // plan.replicas),
             load_lanes=load_lanes(settings, plan.num_ranks),
         )
     except BaseException:

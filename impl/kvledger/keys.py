@@ -17,13 +17,19 @@ from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
 
-UNCHECKED, RETIRED, CHECKED = 0, 1, 2
-"""The formats of objects. Only format 2 has a trailer that binds an object to its key (`worker/checksum.py`).
+UNCHECKED, RETIRED, CHECKED, COMPRESSED = 0, 1, 2, 3
+"""The formats of objects. Formats 2 and 3 have a trailer that binds an object to its key (`worker/checksum.py`).
 
-`integrity: off` writes format 0. No engine writes format 1 any more, and a loaded block of format 1 is stored again.
+`compression: zstd` writes format 3 (`worker/compression.py`), and `integrity: off` writes format 0.
+No engine writes format 1 any more, and a loaded block of format 1 is stored again.
 """
 
-READS = {UNCHECKED: (UNCHECKED, RETIRED), RETIRED: (RETIRED,), CHECKED: (CHECKED, RETIRED)}
+READS = {
+    UNCHECKED: (UNCHECKED, RETIRED),
+    RETIRED: (RETIRED,),
+    CHECKED: (CHECKED, RETIRED),
+    COMPRESSED: (COMPRESSED, CHECKED, RETIRED),
+}
 """For each format: the formats that an engine which writes this format can read. Its own format comes first."""
 
 FORMATS = {f"kvl{number}": number for number in READS}
@@ -143,7 +149,8 @@ class KeySpace:
             stages = shards // self.heads.shards
             sizes |= {of: range(of * stages) for of in self.heads.others()}
         formats = [one for one in READS[self.format] if one != RETIRED or one == self.format or self.reads_old]
-        return {Form(one, of): its_shards for one in formats for of, its_shards in sizes.items()}
+        # A head has no fixed place in a compressed object.
+        return {Form(one, of): held for one in formats for of, held in sizes.items() if one != COMPRESSED or not of}
 
     def name(self, epoch: str = "") -> str:
         """The part of a key between the format and the shard."""

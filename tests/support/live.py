@@ -154,7 +154,7 @@ class LiveEngine(Engine):
             group = list(self.shape.groups.values())[parsed.group]
             layers = [layer for layer in self.shape.layers_of(stage) if layer in group]
             size = width * (len(layers) * self.shape.slots * 8 or PLACE_BYTES)
-            size += 0 if key.startswith("kvl1") else 16 * (width if parsed.shards else 1)
+            size += 0 if key.startswith(("kvl0", "kvl1")) else 16 * (width if parsed.shards else 1)
             place = shard // divided
             read = reader.get([key], [[buffer.data_ptr()]], [[size]])
             mine = range(place * width, (place + 1) * width)
@@ -210,7 +210,7 @@ def live_engine(
     with running(target, shape, store.master_address, kind=LiveEngine) as engine:
         assert isinstance(engine, LiveEngine)
         engine.store, engine.clients, engine.cache_prefix = store, clients, cache_prefix
-        engine.format = 1 if settings.get("integrity") == "off" else 2
+        engine.format = engine.connector.scheduler_side.keys.format
         engine.direct = settings.get("transfer_mode") == "direct" or "protocol" in settings
         yield engine
 

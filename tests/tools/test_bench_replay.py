@@ -32,23 +32,23 @@ def test_only_blocks_that_arrived_count_as_hits(side):
 
     gets = {name: losing(name) for name in ("batch_get_into", "batch_get_into_multi_buffers")}
     with installed(type("Losing", (real,), gets)):
-        tally, stored = runs.replay(side, ARRIVALS, runs.LAYERS_FIRST, 256, 10.0, QUIET)
-    assert (tally.hits, stored) == (LONG + 1, LONG + 3)
+        tally = runs.replay(side, ARRIVALS, runs.LAYERS_FIRST, runs.Setting(256, 10.0, 1.0), QUIET)
+    assert (tally.hits, tally.stored) == (LONG + 1, LONG + 3)
     assert tally.failed_blocks
 
 
 @pytest.mark.deep
 def test_a_store_with_room_for_all_blocks_reaches_all_possible_hits():
     found = runs.run(Trace("three", ARRIVALS), QUIET)
-    assert found.curves[0].series == {name: [100] for name in (*SIDES, *runs.IDEAL)}
-    assert [one["hits"] for one in found.notes["replays"]] == [LONG + 3] * 4
+    assert found.curves[0].series == {name: [100] for name in (*SIDES, runs.COMPRESSING, *runs.IDEAL)}
+    assert [one["hits"] for one in found.notes["replays"]] == [LONG + 3] * 3
     assert all(None not in (one.in_tree, one.kvledger) for one in found.measures)
 
 
-@pytest.mark.parametrize(("trace_s", "lease_s"), [(0, 10), (1, 10), (20, 1), (2000, runs.SHORTEST_LEASE_S)])
-def test_the_lease_shrinks_as_the_time_does(trace_s, lease_s):
+@pytest.mark.parametrize(("trace_s", "pace"), [(0, 1), (1, 1), (20, 10)])
+def test_the_pace_follows_the_trial_and_is_never_slower_than_the_trace(trace_s, pace):
     arrivals = [Arrival(5 + at_s, range(runs.SAMPLE_BLOCKS), 0) for at_s in (0, trace_s)]
-    assert runs.lease_for(arrivals, 1.0) == pytest.approx(lease_s)
+    assert runs.pace_for(arrivals, 1.0) == pytest.approx(pace)
 
 
 def test_runs_without_hits_share_no_block():

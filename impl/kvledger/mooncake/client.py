@@ -41,7 +41,7 @@ from kvledger.mooncake.leader import await_leader
 from kvledger.mooncake.loopback import private_if_loopback
 from kvledger.mooncake.native_log import LEVEL, quiet_start
 from kvledger.mooncake.ssd_folder import claim_ssd_folder
-from kvledger.mooncake.transport import DISCOVERY, ONLY_BY_DISCOVERY, PEERMEM_REMEDY, check_transport
+from kvledger.mooncake.transport import DISCOVERY, ONLY_BY_DISCOVERY, PEERMEM_REMEDY, prepare_transport
 
 logger = logging.getLogger(__name__)
 
@@ -57,6 +57,7 @@ class Location(NamedTuple):
 
     address: int
     size: int
+    endpoint: str = ""
 
 
 NOWHERE = Location(0, 0)
@@ -171,7 +172,7 @@ class MooncakeClient:
         os.environ.setdefault(REFRESH, "10")
         module = import_store()
         check_protocol(settings.protocol, installed_distribution())
-        check_transport(settings, os.environ)
+        prepare_transport(settings, os.environ)
         check_master(master, connect_timeout_s)
         await_leader(master)
         hostname = own_address(settings, master, gives_memory=segment_bytes > 0)
@@ -495,7 +496,7 @@ def _in_memory(copies: Sequence[Any]) -> Location:
     for copy in copies:
         if copy.is_memory_replica():
             buffer = copy.get_memory_descriptor().buffer_descriptor
-            return Location(int(buffer.buffer_address), int(buffer.size))
+            return Location(int(buffer.buffer_address), int(buffer.size), str(buffer.transport_endpoint))
     return NOWHERE
 
 

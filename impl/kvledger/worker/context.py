@@ -1,17 +1,18 @@
 """What every transfer of a rank works with: the store's client, the rank's memory, its ledger, and how calls are made."""
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import starmap
 
 import torch
 
-from kvledger.keys import RETIRED, Form, Heads, KeySpace, Piece, by_form
+from kvledger.keys import COMPRESSED, RETIRED, Form, Heads, KeySpace, Piece, by_form
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.faults import Faults, answer_name
+from kvledger.mooncake.placement import Placement
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Job, Kind
@@ -58,8 +59,17 @@ class Part:
 
     @property
     def object_bytes(self) -> int:
-        """The size of one object in the store."""
+        """The size of one object, before compression."""
         return self.layout.object_bytes + self.checksum.trailer_bytes
+
+    @property
+    def is_compressed(self) -> bool:
+        return self.form.format == COMPRESSED
+
+    @property
+    def stored_sizes(self) -> range:
+        """The sizes that an object can have in the store."""
+        return range(1 if self.is_compressed else self.object_bytes, self.object_bytes + 1)
 
     def segments(self, block_ids: Sequence[int], trailers: Slot) -> tuple[list[list[int]], list[list[int]]]:
         """Direct transfers: the addresses and sizes of each block's object."""
@@ -95,6 +105,7 @@ class RankContext:
     """Longest wait for staging memory: shorter than a job may be without progress, and than vLLM waits for its blocks."""
     shared: SharedMemory | None = None
     """The fast path to the local store."""
+    placement: Placement | None = None
     parts_per_call: int = PARTS_PER_CALL
 
     @property
@@ -183,7 +194,7 @@ class RankContext:
             yield key, piece, self.heads.total // of
 
     def call(
-        self, operation: str, good: tuple[int, ...], call: Callable[[], list[int]], sizes: Sequence[list[int]] = ()
+        self, operation: str, good: Container[int], call: Callable[[], list[int]], sizes: Sequence[list[int]] = ()
     ) -> list[int]:
         """The store's answer, one entry per key. Counts bad answers, and the `sizes` of what was moved.
 
@@ -203,22 +214,43 @@ class RankContext:
             self._measure(operation, good, answers, sizes)
         return answers
 
-    def _measure(self, operation: str, good: tuple[int, ...], answers: list[int], sizes: Sequence[list[int]]) -> None:
+    def _measure(self, operation: str, good: Container[int], answers: list[int], sizes: Sequence[list[int]]) -> None:
         rank, codes = str(self.rank), Counter("OK" if a in good else answer_name(a) for a in answers)
         for code, count in codes.items():
             self.meter.add(metrics.OBJECTS, count, rank, operation, code)
         if sizes:
-            moved = sum(sum(size) for answer, size in zip(answers, sizes, strict=True) if answer in good)
+            moved = sum(answer or sum(size) for answer, size in zip(answers, sizes, strict=True) if answer in good)
             self.meter.add(metrics.BYTES, moved, rank, operation)
 
     def exists(self, names: list[str]) -> list[int]:
         """For each key 1, 0 or a code; a probe moves no bytes."""
         return self.call("exists", (0, 1), lambda: self.client.exists(names))
 
-    def put(self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], *, keep: bool) -> list[int]:
+    def owners_for(self, job: Job) -> tuple[str, ...]:
+        """The memory owners that the job's puts prefer. Every rank follows shard 0, so that the ranks agree."""
+        if self.placement is None:
+            return ()
+        beside = job.beside and self.keys.object_key(shard=0, name=job.beside, epoch=job.epoch)
+        try:
+            return self.placement.owners(job.home, beside or "")
+        except Exception as error:  # noqa: BLE001 - a preference is only a hint
+            self.faults.raised("locate", error)
+            return ()
+
+    def put(
+        self,
+        names: list[str],
+        pointers: list[list[int]],
+        sizes: Sequence[list[int]],
+        *,
+        keep: bool,
+        owners: Sequence[str] = (),
+    ) -> list[int]:
         """For each key 0 or a code."""
 
         def call() -> list[int]:
+            if owners:
+                return self.client.put_near(owners, names, pointers, list(sizes), keep=keep)
             codes = self._put_shared(names, pointers, sizes, keep=keep)
             return self.client.put(names, pointers, list(sizes), keep=keep) if codes is None else codes
 
@@ -244,9 +276,9 @@ class RankContext:
         self.meter.add(metrics.BYTES, sum(sizes), rank, "get")
         self.meter.add(metrics.SHARED_BYTES, sum(sizes), rank, "get")
 
-    def get(self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], whole: int) -> list[int]:
-        """For each key the bytes that were read, `whole` of them if all is well, or a code."""
-        return self.call("get", (whole,), lambda: self.client.get(names, pointers, list(sizes)), sizes)
+    def get(self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], right: range) -> list[int]:
+        """For each key the bytes that were read, which should be in `right`, or a code."""
+        return self.call("get", right, lambda: self.client.get(names, pointers, list(sizes)), sizes)
 
     def get_parts(self, names: list[str], pointers: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
         """For each key 0 if its `size` bytes from `offset` on were read, or a code."""

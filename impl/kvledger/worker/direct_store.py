@@ -26,8 +26,9 @@ class DirectStore(Transfer):
     def _move_batch(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> None:
         part.checksum.write(slot.rows, self.context.block_keys(run.job, batch))
         pointers, sizes = part.segments([run.job.block_ids[p] for p in batch], slot)
+        owners = self.context.owners_for(run.job)
         run.moving = True
-        codes = self.context.put([run.names[p] for p in batch], pointers, sizes, keep=run.job.keep)
+        codes = self.context.put([run.names[p] for p in batch], pointers, sizes, keep=run.job.keep, owners=owners)
         run.moving = any(is_indeterminate(c) for c in codes)
         for position, code in zip(batch, codes, strict=True):
             run.note(position, classify_put(code), code)

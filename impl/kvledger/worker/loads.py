@@ -9,6 +9,7 @@ from kvledger.keys import Piece
 from kvledger.mooncake.codes import Code, is_indeterminate
 from kvledger.protocol import Breaker, Result
 from kvledger.worker.checksum import ENTRY_BYTES
+from kvledger.worker.compression import unpack
 from kvledger.worker.context import Part, RankContext
 from kvledger.worker.gpudirect import no_flush
 from kvledger.worker.head_layouts import HeadsByLayer
@@ -27,15 +28,17 @@ Range = tuple[int, str, int, int, int]
 class Load(Transfer):
     """The calls and checks of both modes. Row i of a slot belongs to position `batch[i]` of the job."""
 
-    def _get(
-        self, run: Run, part: Part, batch: Sequence[int], pointers: list[list[int]], sizes: Sequence[list[int]]
-    ) -> Sequence[int]:
+    def _get(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> Sequence[int]:
         """Read whole objects. Returns the positions that arrived."""
         whole = part.object_bytes
+        if self.touches_blocks:
+            pointers, sizes = part.segments([run.job.block_ids[p] for p in batch], slot)
+        else:
+            pointers, sizes = [slot.pointer(row) for row in range(len(batch))], [[whole]] * len(batch)
         run.moving = True
-        codes = self.context.get([run.names[p] for p in batch], pointers, sizes, whole)
+        codes = self.context.get([run.names[p] for p in batch], pointers, sizes, part.stored_sizes)
         run.moving = any(is_indeterminate(c) for c in codes)
-        failed = {position: code for position, code in zip(batch, codes, strict=True) if code != whole}
+        failed = {p: code for p, code in zip(batch, _unpacked(part, slot, codes), strict=True) if code != whole}
         wrong = [p for p, code in failed.items() if code > 0 or code == Code.CHECKSUM_MISMATCH]
         self._reject(run, part, wrong + self._of_wrong_size(run, part, failed))
         return _arrived(run, batch, failed, whole)
@@ -44,7 +47,7 @@ class Load(Transfer):
         """Mooncake answers a get of such an object with codes that also have other causes, so the master is asked."""
         suspects = [p for p, code in failed.items() if code in (Code.INVALID_PARAMS, Code.TRANSFER_FAIL)]
         sizes = self.context.stored_sizes([run.names[p] for p in suspects])
-        return [p for p, size in zip(suspects, sizes, strict=True) if size not in (0, part.object_bytes)]
+        return [p for p, size in zip(suspects, sizes, strict=True) if size and size not in part.stored_sizes]
 
     def _head_ranges(self, run: Run, part: Part, batch: Sequence[int], slot: Slot, place: Place) -> list[Range]:
         """Where this rank's heads lie in objects of other tensor parallel sizes."""
@@ -110,7 +113,7 @@ class DirectLoad(Load):
         blocks, layout = [run.job.block_ids[p] for p in batch], part.layout
         slot.rows.zero_()  # the trailer of an earlier load must not pass for this load
         if not part.form.of:
-            arrived = self._get(run, part, batch, *part.segments(blocks, slot))
+            arrived = self._get(run, part, batch, slot)
         elif isinstance(layout, HeadsByLayer):
             arrived = self._get_heads(
                 run, part, batch, slot, lambda row, piece, n: layout.ranges(blocks[row], piece, n)
@@ -138,11 +141,7 @@ class StagedLoad(Load):
         if self._copy_shared(run, part, batch, slot, place):
             self._fill(run, part, batch, batch, slot)
             return
-        if part.form.of:
-            arrived = self._get_heads(run, part, batch, slot, place)
-        else:
-            pointers = [slot.pointer(row) for row in range(len(batch))]
-            arrived = self._get(run, part, batch, pointers, [[part.object_bytes]] * len(batch))
+        arrived = self._get_heads(run, part, batch, slot, place) if part.form.of else self._get(run, part, batch, slot)
         if verified := self._verified(run, part, batch, arrived, slot):
             self._fill(run, part, batch, verified, slot)
 
@@ -158,11 +157,11 @@ class StagedLoad(Load):
             whole = ((p, run.names[p], *slot.pointer(row), part.object_bytes, 0) for row, p in enumerate(batch))
             ranges = self._head_ranges(run, part, batch, slot, place) if part.form.of else whole
             _, keys, pointers, sizes, offsets = map(list, zip(*ranges, strict=True))
-            if shared.read(keys, pointers, sizes, offsets) != sizes:
+            copied, seconds = shared.read(keys, pointers, sizes, offsets), self.context.clock() - begin
+            if _unpacked(part, slot, copied) != sizes:
                 return False
-            seconds = self.context.clock() - begin
             if part.checksum.proves(slot.rows[:, : part.object_bytes], self.context.block_keys(run.job, batch)):
-                self.context.count_shared_get(sizes, seconds)
+                self.context.count_shared_get(copied, seconds)
                 return True
         shared.say_once("objects without a matching checksum of their bytes are read over TCP")
         return False
@@ -175,6 +174,14 @@ class StagedLoad(Load):
         part.layout.scatter([run.job.block_ids[p] for p in verified], rows)
         self.context.go_on(run.job)
         run.outcome.prove(verified)
+
+
+def _unpacked(part: Part, slot: Slot, codes: list[int]) -> list[int]:
+    """Unpack what has arrived. The codes again, with the full size for each object that could be unpacked."""
+    if not part.is_compressed:
+        return codes
+    rows = zip(slot.rows[:, : part.object_bytes].numpy(), codes, strict=True)
+    return [part.object_bytes if unpack(row, code) else code for row, code in rows]
 
 
 def _rows(batch: Sequence[int], positions: Sequence[int]) -> list[int]:

@@ -19,6 +19,7 @@ from kvledger.keys import KeySpace
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.faults import Faults
+from kvledger.mooncake.placement import Placement
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Figures, Meter
 from kvledger.protocol import Abandoned, Copied, Job, Kind, RankLedger, RankSnapshot, RankView, Report, StepPlan
@@ -81,8 +82,10 @@ class RankSide:
         clock: Callable[[], float] | None = None,
         record_fence: Callable[[torch.device], Fence] = record_fence,
         shared: SharedMemory | None = None,
+        placement: Placement | None = None,
         load_lanes: int = LOAD_LANES,
     ) -> None:
+        self._placement = placement
         self._shared = shared
         self._load_lanes = load_lanes
         self._settings = settings
@@ -151,6 +154,7 @@ class RankSide:
             fence_timeout_s=0.9 * self._settings.transfer_timeout_s,
             slot_timeout_s=min(self._settings.transfer_timeout_s / 2, self._settings.stall_timeout_s),
             shared=self._shared,
+            placement=self._placement,
             parts_per_call=PARTS_PER_CALL * LOAD_LANES // max(LOAD_LANES, self._load_lanes),
         )
         self._device, self._layouts = context.device, list(layouts.values())

@@ -64,6 +64,10 @@ class SlotBatch:
     object_bytes: int
     rows: list[int] = field(default_factory=list)
     """Rows that still have to be sent."""
+    packed: dict[int, int] = field(default_factory=dict)
+    """The size of each row that is compressed already."""
+    owners: tuple[str, ...] = ()
+    """The memory owners that the put prefers."""
     probed: bool = False
     """Whether the store has been asked which of them it holds already."""
     due: float = 0.0

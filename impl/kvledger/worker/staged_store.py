@@ -6,11 +6,13 @@ the store has no room for waits in its slot, not in a KV block.
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from kvledger.errors import ProtocolError
+from kvledger.keys import COMPRESSED
 from kvledger.mooncake.codes import is_indeterminate
 from kvledger.protocol import Breaker, Job, Kind, Result
+from kvledger.worker.compression import pack
 from kvledger.worker.context import GivenUpError, NoSlotError, Part, RankContext, StoreCallError
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.outcome import classify_probe, classify_put, says_store_down
@@ -134,12 +136,14 @@ class StagedStore:
         size = sum(len(batch.names) for batch in mine)
         try:
             codes = self._probe([p for p in mine if not p.probed])
-            codes += self._put([(p, row) for p in mine for row in p.rows])
+            for objects in self._by_owners(mine):
+                codes += self._put(objects)
         except StoreCallError:
             self._last_call_failed = True
             faults.failed(NAME, self.breaker, self.context.clock())
             for batch in mine:
-                self._end(batch, Result.INDETERMINATE if batch.moving else Result.UNAVAILABLE)
+                failed = Result.INDETERMINATE if batch.moving else Result.UNAVAILABLE
+                self._end(batch, failed if batch.rows else Result.DONE)
             return
         self._last_call_failed = any(says_store_down(c) for c in codes)
         if self._last_call_failed:
@@ -169,15 +173,23 @@ class StagedStore:
             batch.probed = True
         return answers
 
+    def _by_owners(self, batches: list[SlotBatch]) -> Iterable[list[tuple[SlotBatch, int]]]:
+        """The objects for each call: a call has one preference of memory owners."""
+        calls: dict[tuple[str, ...], list[tuple[SlotBatch, int]]] = {}
+        for batch in batches:
+            if batch.rows:
+                batch.owners = self.context.owners_for(batch.job)
+                calls.setdefault(batch.owners[:1], []).extend((batch, row) for row in batch.rows)
+        return calls.values()
+
     def _put(self, objects: list[tuple[SlotBatch, int]]) -> list[int]:
         """Send each object out of its slot. What is refused stays in its batch."""
-        if not objects:
-            return []
+        sizes = [[self._pack(batch, row)] for batch, row in objects]
         for batch, _ in objects:
             batch.moving = True
         names = [p.names[row] for p, row in objects]
-        pointers, sizes = [p.slot.pointer(row) for p, row in objects], [[p.object_bytes] for p, _ in objects]
-        codes = self.context.put(names, pointers, sizes, keep=objects[0][0].job.keep)
+        pointers = [p.slot.pointer(row) for p, row in objects]
+        codes = self.context.put(names, pointers, sizes, keep=objects[0][0].job.keep, owners=objects[0][0].owners)
         for batch, _ in objects:
             batch.moving = False
         for (batch, row), code in zip(objects, codes, strict=True):
@@ -186,6 +198,12 @@ class StagedStore:
             if result is not Result.REFUSED:
                 batch.note(row, result)
         return codes
+
+    def _pack(self, batch: SlotBatch, row: int) -> int:
+        """The size to send. Compression runs in this lane, because here it holds up no KV block."""
+        if self.context.keys.format == COMPRESSED and row not in batch.packed:
+            batch.packed[row] = pack(batch.slot.rows[row, : batch.object_bytes].numpy())
+        return batch.packed.get(row, batch.object_bytes)
 
     def _settle(self, batches: list[SlotBatch], *, makes_room: bool) -> None:
         """After a call each batch is over, or refused in part and tried again a little later, while the budget lasts.
