@@ -7,6 +7,7 @@ connector's ``snapshot()`` can be read; with ``--tp N`` the ranks are processes 
 import dataclasses
 import functools
 import gc
+import os
 import statistics
 import time
 from collections import Counter
@@ -38,9 +39,14 @@ def build(order: Order, **options: Any) -> Any:
     # Importing vLLM makes a million objects that stay. Searching them for garbage would take a quarter of the time.
     gc.disable()
     from vllm import LLM
+    from vllm.platforms import current_platform
 
     gc.freeze()
     gc.enable()
+
+    if on_gpu := current_platform.is_cuda():
+        os.environ.setdefault("VLLM_KV_CACHE_LAYOUT", "LBHNC")  # the audit reads one head after the other, as on a CPU
+        os.environ.setdefault("TRITON_F32_DEFAULT", "ieee")  # Triton's default rounds more than the audit tolerates
 
     plan = order.plan
     usual = functools.partial(
@@ -54,7 +60,7 @@ def build(order: Order, **options: Any) -> Any:
         # vLLM 0.32 gives a draft model the wrong next token where a step ends within a prompt (found.md, T12): whole prompts.
         max_num_batched_tokens=MAX_NUM_SEQS * MAX_MODEL_LEN if plan.speculative else MAX_BATCHED_TOKENS,
         tensor_parallel_size=plan.tensor_parallel,
-        enforce_eager=True,
+        enforce_eager=not on_gpu,  # on a GPU, transfers must work beside CUDA graphs
         enable_prefix_caching=True,
         disable_log_stats=False,
         seed=0,

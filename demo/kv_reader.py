@@ -23,7 +23,7 @@ class KVReader:
         parts = {tensor.data_ptr(): tensor for tensor in tensors}.values()  # layers may share one cache
         with open(Path(folder) / f"kv_rank{self.rank}_group{group}.bin", "wb") as file:
             for block_id in block_ids:
-                rows = [part[block_id].contiguous().view(torch.uint8) for part in parts]
+                rows = [part[block_id].contiguous().view(torch.uint8).cpu() for part in parts]
                 file.write(b"".join(row.numpy().tobytes() for row in rows))
         heads_dims = 4  # blocks, heads, tokens, content
         return [

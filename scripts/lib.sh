@@ -91,5 +91,10 @@ use_releases() {
         exports=$(cd "$ROOT" && "$VENV/bin/python" -m scripts.mooncake_release "$mooncake") || exit "$EXIT_SETUP"
         eval "$exports"
     fi
+    if [ -n "$WITH_CUDA" ]; then
+        # Mooncake does not find pip's CUDA runtime, and the demo's audit uses Mooncake without PyTorch and kvledger.
+        LD_LIBRARY_PATH=$(echo "$VENV"/lib/python*/site-packages/nvidia/cu13/lib)${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}
+        export LD_LIBRARY_PATH
+    fi
     python="$folder/bin/python"
 }

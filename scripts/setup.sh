@@ -111,8 +111,11 @@ install_for_cpu() {
 install_for_cuda() {
     step 2 "vLLM, PyTorch and Mooncake for CUDA 13" uv_install -e "${ROOT}[cuda13]" ||
         fail "$EXIT_SETUP" "kvledger[cuda13] could not be installed" "see above, or all of it in $LOG" "./dev setup --cuda again"
-    step 3 "test tools" uv_install -e "${ROOT}[cuda13,test]" ||
-        fail "$EXIT_SETUP" "kvledger[test] could not be installed" "see above, or all of it in $LOG" "./dev setup --cuda again"
+    # Not the whole extra "test": vLLM for CUDA needs another z3 than the proofs.
+    local -a tools
+    mapfile -t tools < <(grep -oE '(pytest[a-z-]*|hypothesis|crc32c)==[^"]+' "$ROOT/pyproject.toml")
+    step 3 "test tools" uv_install "${tools[@]}" ||
+        fail "$EXIT_SETUP" "the test tools could not be installed" "see above, or all of it in $LOG" "./dev setup --cuda again"
 }
 
 set_up() {

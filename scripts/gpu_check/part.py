@@ -31,7 +31,7 @@ class Outcomes:
 def run_tests(device: torch.device, arguments: list[str]) -> None:
     import pytest  # the other parts work without pytest
 
-    choice = ["-k", "not (cuda and direct)"] if why_not("direct", device) else []
+    choice = ["-k", "not ((cuda or gpu) and direct)"] if why_not("direct", device) else []
     outcomes = Outcomes()
     with contextlib.redirect_stdout(sys.stderr):
         code = pytest.main(["-q", "--timeout=120", *TESTS, *choice, *arguments], [outcomes])

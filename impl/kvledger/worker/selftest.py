@@ -18,7 +18,7 @@ from kvledger.background import call_in_thread
 from kvledger.config import Settings
 from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code, describe, is_final, is_missing, is_no_space
-from kvledger.mooncake.selftest import DEAD_OWNER_S, MARK, RETRY_PAUSE_S, UNREACHABLE, remedy_for
+from kvledger.mooncake.selftest import DEAD_OWNER_S, MARK, UNREACHABLE, remedy_for
 from kvledger.worker.context import Part
 from kvledger.worker.gpudirect import choose_flush
 from kvledger.worker.layout import CacheLayout
@@ -31,6 +31,8 @@ TIMEOUT_S = 40.0
 """For all calls to the store together. Mooncake itself gives up a call after 60 s."""
 GOOD_PUTS = 16
 """After a failed put, so many objects in a row must arrive. Fewer could all miss an unreachable owner by chance."""
+PAUSE_S = 1.0
+"""Before a failed batch is repeated. Mooncake logs a line for each failed object."""
 MOST_BYTES = 8 << 20
 STORE_FRACTION = 1 / 64
 
@@ -135,7 +137,7 @@ class _RoundTrip:
         owed, reached = GOOD_PUTS if Code.TRANSFER_FAIL in codes else 0, 0 in codes
         while owed > 0 and time.monotonic() < retry_until:
             if Code.TRANSFER_FAIL in codes:
-                time.sleep(RETRY_PAUSE_S)
+                time.sleep(PAUSE_S)
             self._remove()
             self._choose_keys()
             codes = self._put(slot)
