@@ -237,7 +237,7 @@ class Settings:
     max_segments_in_flight: int = _setting(
         1536,
         config_values.count(at_least=1),
-        "most address ranges in a rank's calls to the store",
+        "most address ranges in a rank's calls to the store; over tcp at most 2048 count",
     )
     load_threads: int | None = _setting(
         None,
@@ -247,7 +247,7 @@ class Settings:
     refused_retry_s: float = _setting(
         1.0,
         config_values.seconds(may_be_0=True),
-        "how long to retry refused puts; raise it for a master that evicts slowly",
+        "a rank's budget for retrying refused puts, which stored objects refill; raise it for a master that evicts slowly",
     )
     lookup_timeout_s: float = _setting(2.0, config_values.seconds(), "a lookup that takes longer is a miss")
     lookup_wait_s: float = _setting(
@@ -339,7 +339,7 @@ class Settings:
     master_http: str = _setting(
         "auto",
         config_values.master_http,
-        "host:port of the master's metrics, or off; auto: the local store's, or 9003 beside port 50051",
+        "host:port of the master's HTTP port, or off; auto: the local store's, or 9003 beside port 50051",
     )
     trace_dir: str | None = _setting(
         None,

@@ -427,7 +427,7 @@ STRICT = {"networkPolicy.enabled": True}
         (STRICT, "engines", 8000, set(PEERS)),
         (STRICT, "engines", 15000, {"engine", "owner"}),
         (STRICT | {"networkPolicy.clients": [TOOLS]}, "master", 50051, {"engine", "owner", "tools"}),
-        (STRICT | {"networkPolicy.clients": [TOOLS]}, "master", 9003, {"engine"}),
+        (STRICT | {"networkPolicy.clients": [TOOLS]}, "master", 9003, {"engine", "tools"}),
         (
             STRICT | {"networkPolicy.admins": [TOOLS], "monitoring.podMonitors": True},
             "master",

@@ -13,8 +13,8 @@
   {{- $_ := set $engines "namespaceSelector" dict }}
 {{- end }}
 {{- $clients := prepend ($own.clients | default list) $ours }}
-{{- /* Engines read the master's metrics, which share their port with its administration. */}}
-{{- $admins := prepend ($own.admins | default list) $engines }}
+{{- /* Engines need the master's metrics and its list of owners, which share their port with its administration. */}}
+{{- $admins := concat (list $engines) ($own.clients | default list) ($own.admins | default list) }}
 {{- if and .Values.monitoring.podMonitors (not $own.admins) }}
   {{- $prometheus := dict "key" "app.kubernetes.io/name" "operator" "In" "values" (list "prometheus" "prometheus-agent") }}
   {{- $admins = append $admins (dict "namespaceSelector" dict "podSelector" (dict "matchExpressions" (list $prometheus))) }}

@@ -26,10 +26,11 @@ from kvledger.cli.doctor import examine
 from kvledger.cli.probe import probe
 from kvledger.config import Settings
 from kvledger.errors import KvledgerError
-from kvledger.local_store.embedded import find_embedded, list_keys
+from kvledger.local_store.embedded import find_embedded
 from kvledger.mooncake import addresses
 from kvledger.mooncake.client import MooncakeClient, split_address
 from kvledger.mooncake.devices import without_transfers
+from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.master_metrics import http_address
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)

@@ -15,8 +15,9 @@ from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, t
 from kvledger.cli.probe import write_status
 from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store.embedded import ensure_embedded, find_embedded, resize_embedded, show_embedded, used_bytes
+from kvledger.local_store.embedded import ensure_embedded, find_embedded, resize_embedded, show_embedded
 from kvledger.local_store.owners import NO_GPUS, Host, Owners, standalone_owners
+from kvledger.mooncake.master_http import used_bytes
 
 LOOK_S = 1.0
 """Between two looks whether the store is still there."""

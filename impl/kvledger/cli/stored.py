@@ -1,7 +1,6 @@
 """What lies in the store: objects by namespace, read from the master's HTTP interface; samples read back; removal."""
 
 import ctypes
-import http.client
 import json
 import random
 import time
@@ -12,8 +11,8 @@ from dataclasses import dataclass, field
 
 from kvledger.errors import StoreError
 from kvledger.keys import FORMATS, parse_key
-from kvledger.local_store.embedded import HTTP_TIMEOUT_S
 from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.master_http import join_address, read_page
 
 CLEAR_PAUSE_S = 1.0
 
@@ -67,14 +66,11 @@ def sizes(host: str, port: int, keys: list[str]) -> dict[str, int]:
         StoreError: it does not answer.
     """
     query = urllib.parse.quote(",".join(keys), safe=",")
-    connection = http.client.HTTPConnection(host, port, timeout=HTTP_TIMEOUT_S)
+    address = join_address(host, port)
     try:
-        connection.request("GET", f"/batch_query_keys?keys={query}")
-        answer = json.loads(connection.getresponse().read())
-    except (OSError, http.client.HTTPException, ValueError) as error:
-        raise StoreError("batch_query_keys", None, f"no answer from the master at {host}:{port} ({error})") from error
-    finally:
-        connection.close()
+        answer = json.loads(read_page(address, f"batch_query_keys?keys={query}"))
+    except ValueError as error:
+        raise StoreError("batch_query_keys", None, f"{address} is no Mooncake master ({error})") from error
     return {key: sum(v["size_"] for v in one["values"] or ()) for key, one in answer["data"].items() if one["ok"]}
 
 

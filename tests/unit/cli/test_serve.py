@@ -72,7 +72,11 @@ def served(tmp_path, monkeypatch):
         json.dumps({"model_type": "llama", "architectures": ["LlamaForCausalLM"], **shape})
     )
     started: list[object] = []
-    monkeypatch.setattr(importlib.import_module(serve.SERVER).ServeSubcommand, "cmd", staticmethod(started.append))
+    server = importlib.import_module(serve.SERVER)
+    monkeypatch.setattr(
+        server.FlexibleArgumentParser, "load_config_file", server.FlexibleArgumentParser.load_config_file
+    )
+    monkeypatch.setattr(server.ServeSubcommand, "cmd", staticmethod(started.append))
     monkeypatch.setattr("vllm.logger.configure_logging_from_args", lambda _: None)  # the other tests keep their logging
     monkeypatch.setattr(os, "environ", os.environ.copy())
     monkeypatch.setattr(sys, "argv", sys.argv)
@@ -85,6 +89,7 @@ def served(tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.vllm_interface
 def test_vllms_sub_command_gets_what_a_file_with_dotted_keys_says(served, tmp_path):
     start = "kv-transfer-config.kv_connector_extra_config"
     (tmp_path / "a.yaml").write_text(f"{start}.cache_prefix: a\n{start}.save_decode_cache: true\nport: 8001\n")
