@@ -19,12 +19,14 @@ from scripts.mooncake_release import add_mlx5
 LIMIT_BYTES = 64 << 20
 TIMEOUT_S = 600
 PINNED = ("pytest", "pytest-timeout")
-UNPINNED = ("iniconfig", "msgspec", "numpy", "packaging", "pluggy", "pygments", "xxhash")
+UNPINNED = ("iniconfig", "msgspec", "numpy", "packaging", "pluggy", "pygments", "xxhash", "zstandard")
 SOURCES = ("impl/kvledger", "scripts", "tests", "demo")
 STORE_FILES = re.compile(
     r"\.py$|/METADATA$|LICENSE|\.libs/.|/(store\.so|libasio\.so|libetcd_wrapper\.so|mooncake_master)$"
 )
 """What the store needs of a Mooncake wheel. The whole wheel for CUDA is larger than a pack may be."""
+UNUSED = re.compile(r"^numpy/.*/tests/|^zstandard/_cffi\.|\.pyi$")
+"""Files of the other wheels that a run never reads."""
 NOT_PACKED = re.compile(r"lib(c|m|dl|rt|pthread|resolv|gcc_s|stdc\+\+|cuda|cudart)\.so")
 """These libraries must fit the other machine's loader, torch and driver."""
 
@@ -38,6 +40,14 @@ def download(folder: Path, python: str, *requirements: str) -> None:
     target = [f"--python-version={python}", "--platform=manylinux_2_28_x86_64", "--platform=manylinux2014_x86_64"]
     if subprocess.run([*pip, *target, *requirements], check=False, timeout=TIMEOUT_S).returncode:
         sys.exit(f"pip found no {', '.join(requirements)} for Python {python}; check the version and the network")
+
+
+def remove_unused(wheel: Path) -> None:
+    with zipfile.ZipFile(wheel) as whole:
+        kept = [(member, whole.read(member)) for member in whole.infolist() if not UNUSED.search(member.filename)]
+    with zipfile.ZipFile(wheel, "w") as smaller:
+        for member, content in kept:
+            smaller.writestr(member, content)
 
 
 def add_project(pack: Path) -> None:
@@ -113,6 +123,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as work:
         pack = Path(work, "pack")
         download(pack, options.python, *UNPINNED, *(f"{name}=={pinned(name)}" for name in PINNED))
+        for wheel in pack.glob("*.whl"):
+            remove_unused(wheel)
         add_project(pack)
         add_native(pack, options.python, Path(work))
         manifest = {"python": options.python, "wheels": sorted(path.name for path in pack.glob("*.whl"))}

@@ -47,7 +47,7 @@ def test_staged_copies_run_beside_the_forward(make_rank, simulated):
     scenarios.copies_beside_the_forward(make_rank(device="cuda"))
 
 
-@pytest.mark.parametrize("mode", ["staged"])
+@MODES
 def test_a_rank_that_was_built_in_inference_mode_stores_and_loads(make_rank, mode):
     with torch.inference_mode():
         scenarios.jobs_between_forwards(make_rank(device="cuda", transfer_mode=mode))

@@ -216,7 +216,7 @@ def _install() -> list[Any]:
         _lazy_init=lambda: None,
         _sleep=lambda _cycles: None,  # all work is late anyway
         cudart=_Runtime,
-        current_device=_tensors.get_device,
+        current_device=lambda: _index(None),
         current_stream=current_stream,
         default_stream=default_stream,
         device_count=lambda: DEVICES,
