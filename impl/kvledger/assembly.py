@@ -19,7 +19,6 @@ from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.embedded import EmbeddedStore
 from kvledger.local_store.rejoin import RejoiningClient
 from kvledger.local_store.shared_memory import SharedMemory
-from kvledger.lookup.old_hits import OldHits
 from kvledger.lookup.service import LookupService
 from kvledger.mooncake.addresses import master_answers
 from kvledger.mooncake.client import MooncakeClient, StoreClient
@@ -195,14 +194,14 @@ def recompute_failed_loads(config: "KVTransferConfig", core: "KVTransferConfig |
 
 
 def make_lookups(
-    parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpace, meter: Meter, old_hits: OldHits | None
+    parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpace, meter: Meter
 ) -> LookupService:
     """The lookup thread with a store client of its own."""
     client = parts.connect_store(without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup")
-    if old_hits is not None:
+    if settings.old_master_address:
         wait_s = OLD_STORE_SHARE * settings.lookup_timeout_s
         old = join_old_store(parts, without_transfers(settings), buffer_bytes=0, wait_s=wait_s, name="lookup")
-        client = TwoStoreLookups(client, old, old_hits.found)
+        client = TwoStoreLookups(client, old)
     return LookupService(
         client=client,
         keys=keys,
@@ -240,14 +239,12 @@ def make_scheduler_side(
         logger.warning("kvledger: kv_role kv_producer does not load with asynchronous scheduling; use kv_both")
     meter = Meter(parts.clock or time.monotonic)
     writes_back = config.kv_role == "kv_consumer" and settings.save_decode_cache
-    old_hits = OldHits(keys, meter, parts.clock or time.monotonic) if settings.old_master_address else None
     return parts.scheduler_side(
         settings=settings,
         plan=plan,
         keys=keys,
         ledger=make_ledger(settings, plan),
-        lookups=make_lookups(parts, settings, plan, keys, meter, old_hits) if loads else None,
-        from_old_store=old_hits.loaded if old_hits else None,
+        lookups=make_lookups(parts, settings, plan, keys, meter) if loads else None,
         may_save=config.kv_role in ("kv_producer", "kv_both") or writes_back,
         decoded_only=writes_back,
         recorder=make_recorder(settings, plan),

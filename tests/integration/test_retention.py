@@ -3,6 +3,7 @@
 import ctypes
 import dataclasses
 import itertools
+import math
 import time
 from types import SimpleNamespace
 
@@ -178,14 +179,27 @@ def test_a_reset_ends_the_keeping_and_an_outage_does_not(engines, evict):
     assert stored(engine) == new
 
 
-def test_kept_blocks_give_way_if_the_store_stays_full(engines, evict, skipped):
-    engine = engines(refused_retry_s=0)
+def test_an_idle_engine_gives_way_if_leases_fill_the_store(engines, evict, skipped):
+    engine, content, others = engines(), ctypes.create_string_buffer(1 << 20), []
     first, second = serve(engine, PROMPT, "1h"), serve(engine, [1, *PROMPT], "1h")
-    engine.clients["rank0"].add(Fault(operation="put", code=Code.NO_AVAILABLE_HANDLE))
-    serve(engine, [2, *PROMPT])
+    client, thread = engine.clients["rank0"], engine.connector.scheduler_side._retention._keeper
+    wait_until(lambda: len(thread._leases.found) == 10)
+
+    def fill_and_lease() -> bool:
+        """As other engines do that keep their blocks."""
+        for size in (1 << bits for bits in range(20, 5, -1)):
+            while client.put([key := f"other{next(NUMBERS)}"], [[ctypes.addressof(content)]], [[size]]) == [0]:
+                others.append(key)
+                client.exists(others)
+        client.exists(others)
+        return thread._full_since < math.inf
+
+    wait_until(fill_and_lease)
     assert "keep cut short" not in faults(engine)
-    skipped.s = keeper.STARVED_S
-    serve(engine, [3, *PROMPT])
+
+    skipped.s += keeper.STARVED_S
+    wait_until(lambda: fill_and_lease() and "keep cut short" in faults(engine))
+    client.remove(others)
     evict(first)
     assert stored(engine) == second
 

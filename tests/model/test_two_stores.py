@@ -10,7 +10,7 @@ import pytest
 
 from conformance.tla import graph, tlc
 from kvledger.mooncake import two_stores
-from kvledger.mooncake.codes import Code, is_indeterminate, is_missing
+from kvledger.mooncake.codes import IN_OLD_STORE, Code, is_indeterminate, is_missing
 from kvledger.mooncake.old_store import OldStore
 from kvledger.mooncake.two_stores import TwoStoreLookups, TwoStores
 from tests.support.two_stores import KEYS, SIZE, TARGET, OneKey, old_store
@@ -48,9 +48,9 @@ def take(state: State, step: str, *, variant: bool) -> State:
     if step.endswith("TimesOut"):
         (new if "New" in step else old).get_code = Code.REPLICA_IS_GONE if variant else Code.RPC_TIMEOUT
     if step == "Lookup":
-        lookups = TwoStoreLookups(new, client.old, lambda _: None)
+        lookups = TwoStoreLookups(new, client.old)
         (answer,) = lookups.probe(KEYS) if variant else lookups.exists(KEYS)
-        seen["pc"] = {1: "found", 0: "absent"}.get(answer, "error")
+        seen["pc"] = {1: "found", IN_OLD_STORE: "found", 0: "absent"}.get(answer, "error")
     elif step.startswith("Get"):
         (code,) = client.get_parts(KEYS, [TARGET], [SIZE], [0]) if variant else client.get(KEYS, [[TARGET]], [[SIZE]])
         ended = "arrived" if code == SIZE else "failed" if is_missing(code) else "error"
@@ -87,7 +87,7 @@ WRONG = {
     "removal-forgotten": (OldStore, "remove", lambda self, keys: self.ask(lambda store: store.remove(keys)) or [0]),
     "read-before-removal": (OldStore, "ask", OldStore._ask),
     "put-skipped-for-old": (
-        TwoStores, "exists", lambda self, keys: TwoStoreLookups(self.new, self.old, lambda _: None).exists(keys)
+        TwoStores, "exists", lambda self, keys: TwoStoreLookups(self.new, self.old).exists(keys)
     ),
     "old-outage-fails-lookup": (
         TwoStoreLookups, "_add_old", lambda self, keys, new: new if new == [1] else self.old._client.exists(keys)

@@ -4,32 +4,26 @@ Spec: `ExternalHit` is what `match` answers; `Relearned` is what a missed hash c
 at any time is the model's `MayIdle`.
 """
 
-import logging
 from collections.abc import Callable, Sequence
+from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.errors import ProtocolError
-from kvledger.keys import RETIRED, Form
+from kvledger.keys import Form
 from kvledger.lookup.loads_in_flight import LoadsInFlight
 from kvledger.lookup.pace import Pace, Stopwatch, Way
 from kvledger.lookup.questions import TailLookup
 from kvledger.lookup.request_lookups import Asked, RequestLookups
+from kvledger.lookup.stored_again import StoredAgain
 from kvledger.lookup.tiers import tokens_on_disk
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
-from kvledger.protocol import NO_BLOCK, Ledger, Settled
+from kvledger.protocol import NO_BLOCK, Job, Ledger, Settled
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
-
-logger = logging.getLogger(__name__)
-
-FORMAT_1_IN_USE = (
-    "kvledger: a request loaded blocks of format 1. kvledger cannot check them, and stores them again with a checksum. "
-    "Set read_format_1 to false when %s no longer grows, or at once if you doubt these objects"
-)
 
 
 class AcceptedLoad(NamedTuple):
@@ -45,6 +39,7 @@ class AcceptedLoad(NamedTuple):
     forms: tuple[Form, ...]
     on_disk: int | None = 0
     """How many of the tokens come from the store's disk tier. None if the store did not say."""
+    in_old_store: AbstractSet[bytes] = frozenset()
 
 
 class Hits:
@@ -61,12 +56,9 @@ class Hits:
         meter: Meter,
         forget: Callable[[Sequence[bytes], float, Sequence[bytes]], None],
         form: Form,
-        from_old_store: Callable[[Sequence[bytes]], Sequence[bytes]] | None = None,
     ) -> None:
         self._form = form
-        self._from_old_store = from_old_store
-        """During an upgrade of the store: `OldHits.loaded`."""
-        self._warns_of_format_1 = settings.integrity != "off"
+        self._again = StoredAgain(settings, meter, clock())
         self._settings = settings
         self._plan = plan
         self._ledger = ledger
@@ -180,7 +172,14 @@ class Hits:
         forms = tuple(others.get(name, self._form) for name in names) if others else ()
         whole = first + self._plan.count(tokens)
         disk = tokens_on_disk(asked.lookup, names, tokens)
-        return AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, names, forms, disk)
+        in_old_store = asked.lookup.in_old_store
+        return AcceptedLoad(
+            request, tokens, first, [i for i in indices if i < whole], blocks, names, forms, disk, in_old_store
+        )
+
+    def emitted(self, load: AcceptedLoad, job: Job) -> None:
+        """The load has become this job."""
+        self._again.begin(job, load.in_old_store)
 
     def loaded(self, settled: Settled) -> None:
         """A load is over."""
@@ -192,19 +191,8 @@ class Hits:
                 self._asked.forget()  # earlier answers may promise the same missing blocks
         elif load is not None:
             self.pace.took(Way.LOAD, len(load.names), now - load.begun, now)
-        if again := self._to_store_again(settled):
+        if again := self._again.end(settled, now):
             self._forget(again, now, ())
-
-    def _to_store_again(self, settled: Settled) -> list[bytes]:
-        """The blocks of a load that the store has only in format 1, or only in the old store of an upgrade."""
-        job, bad = settled.job, set(settled.bad)
-        again = [job.hashes[p] for p, form in enumerate(job.forms) if Form(*form).format == RETIRED and p not in bad]
-        if again:
-            self._meter.add(metrics.FORMAT_1_BLOCKS, len(again))
-            if self._warns_of_format_1:
-                self._warns_of_format_1 = False
-                logger.warning(FORMAT_1_IN_USE, metrics.FORMAT_1_BLOCKS.full_name)
-        return again if self._from_old_store is None else [*again, *self._from_old_store(job.hashes)]
 
     def ended(self, request: "Request") -> None:
         """The request is over, so no other request can share what its load still brings."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from kvledger.keys import Form, KeySpace, by_form
 from kvledger.lookup.questions import Lookup, leading
+from kvledger.mooncake.codes import IN_OLD_STORE, STORED
 
 Forms = Mapping[Form, range]
 """See `KeySpace.forms`."""
@@ -23,6 +24,7 @@ class Stretch:
     shards: Sequence[int]
     found: list[int] = field(default_factory=list)
     """For each name 1 if every shard is there, 0 if one is not, or a code."""
+    in_old_store: set[bytes] = field(default_factory=set)
 
     def keys(self, space: KeySpace) -> list[str]:
         """What to ask the store, shard by shard."""
@@ -31,7 +33,18 @@ class Stretch:
 
     def hear(self, answers: Sequence[Sequence[int]]) -> None:
         """The store's answer for each shard and name."""
-        self.found = [1 if each.count(1) == len(each) else min(0, *each) for each in zip(*answers, strict=True)]
+        blocks = list(zip(*answers, strict=True))
+        self.found = [1 if STORED.issuperset(each) else min(0, *each) for each in blocks]
+        if any(IN_OLD_STORE in shard for shard in answers):
+            each_name = zip(self.names, blocks, self.found, strict=True)
+            self.in_old_store = {name for name, each, found in each_name if found == 1 and IN_OLD_STORE in each}
+
+    def note(self, name: bytes) -> None:
+        """The hit gets this block as it was found here."""
+        self.lookup.forms[name] = self.form
+        self.lookup.in_old_store.discard(name)
+        if name in self.in_old_store:
+            self.lookup.in_old_store.add(name)
 
     @property
     def leading(self) -> int:
@@ -88,5 +101,5 @@ def _add(one: Stretch, writers: Sequence[Stretch]) -> bool:
         for i, found in enumerate(there.found, first):
             if found == 1 and one.found[i] != 1:
                 one.found[i] = 1
-                one.lookup.forms[one.names[i]] = there.form
+                there.note(one.names[i])
     return one.leading > first

@@ -32,6 +32,8 @@ class Lookup:
     failed: bool = False
     forms: dict[bytes, Form] = field(default_factory=dict)
     """The names that the store has only in another form than this engine writes."""
+    in_old_store: set[bytes] = field(default_factory=set)
+    """During an upgrade of the store: the names of which the new store lacks a shard."""
     begun: bool = False
     """Whether the store has been asked about any of the hashes."""
     done: bool = False

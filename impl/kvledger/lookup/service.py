@@ -22,7 +22,7 @@ from kvledger.lookup.other_writers import Stretch, as_found, find_elsewhere
 from kvledger.lookup.questions import Lookup, MakeLookup
 from kvledger.lookup.tiers import note_tiers
 from kvledger.mooncake.client import StoreClient
-from kvledger.mooncake.codes import Code
+from kvledger.mooncake.codes import STORED, Code
 from kvledger.observe import metrics, readings
 from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Meter
@@ -284,6 +284,8 @@ class LookupService:
         """What the store has of each part, for every shard."""
         asked = [Stretch(lookup, hashes, self._keys.form, range(self._shards)) for lookup, hashes in parts]
         self._ask(asked)
+        for one in asked:
+            one.lookup.in_old_store |= one.in_old_store
         find_elsewhere(asked, self._forms, self._ask)
         if self._has_disks and self._meter.on:
             note_tiers(self._client, self._keys, asked, self._forms)
@@ -300,13 +302,13 @@ class LookupService:
             one.hear([list(islice(answers, len(one.names))) for _ in one.shards])
 
     def _exists(self, names: list[str], *, lease: bool) -> list[int]:
-        """For each name 1, 0 or a code; whatever goes wrong is a code."""
+        """The store's answer for each name; whatever goes wrong is a code."""
         try:
             answers = self._client.exists(names) if lease else self._client.probe(names)
         except Exception as e:  # noqa: BLE001 - a lookup must never end the thread: it is a miss
             self._faults.raised("exists", e)
             return [int(Code.TRANSFER_FAIL)] * len(names)
-        self._faults.answers("exists", [a for a in answers if a not in (0, 1)])
+        self._faults.answers("exists", [a for a in answers if a != 0 and a not in STORED])
         return answers
 
     def _failure(self, *, silent: bool = False) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kvledger.mooncake.client import StoreClient
-from kvledger.mooncake.codes import Code, is_final, is_missing, is_store_down
+from kvledger.mooncake.codes import IN_OLD_STORE, Code, is_final, is_missing, is_store_down
 from kvledger.mooncake.faults import Faults
 from kvledger.mooncake.forwarding import ForwardingClient
 from kvledger.mooncake.old_store import OldStore
@@ -83,11 +83,7 @@ class TwoStores(ForwardingClient):
 
 
 class TwoStoreLookups(TwoStores):
-    """The client of the lookups: an object of either store is a hit. `found_in_old` hears the keys that must still move."""
-
-    def __init__(self, new: StoreClient, old: OldStore, found_in_old: Callable[[list[str]], None]) -> None:
-        super().__init__(new, old)
-        self._found_in_old = found_in_old
+    """The client of the lookups: an object that only the old store has gets the answer `IN_OLD_STORE`."""
 
     def exists(self, keys: list[str]) -> list[int]:
         return self._add_old(keys, self.new.exists(keys))
@@ -102,5 +98,4 @@ class TwoStoreLookups(TwoStores):
         found = {key for key, answer in zip(missing, there or (), strict=False) if answer == 1}
         if not found:
             return answers
-        self._found_in_old(list(found))
-        return [1 if key in found else answer for key, answer in zip(keys, answers, strict=True)]
+        return [IN_OLD_STORE if key in found else answer for key, answer in zip(keys, answers, strict=True)]

@@ -61,7 +61,7 @@ def _metric(kind: Type, name: str, text: str, *labels: str) -> Metric:
 
 # -- scheduler side: what the engine holds and waits for -------------------------
 
-INFO = _metric(Type.GAUGE, "info", "1. Engines of one namespace share what they store", "namespace", "version")
+INFO = _metric(Type.GAUGE, "info", "1. Engines with the same namespace and PYTHONHASHSEED share hits", "namespace", "version")
 PINNED = _metric(Type.GAUGE, "pinned_blocks", "KV blocks that saves keep from being reused")
 PINNED_LIMIT = _metric(Type.GAUGE, "pinned_blocks_limit", "Most KV blocks that saves may keep")
 OPEN_JOBS = _metric(Type.GAUGE, "open_jobs", "Store and load jobs that some rank has not reported", "kind")
@@ -70,18 +70,18 @@ RETRY = _metric(Type.GAUGE, "retry_blocks", "KV blocks that wait for another att
 MUTED = _metric(
     Type.GAUGE,
     "muted",
-    "1 while vLLM may hold KV that kvledger cannot vouch for: nothing is stored until a reset succeeds",
+    "1 while vLLM may hold wrong KV: nothing is stored until a reset succeeds",
 )
 JOBS = _metric(Type.COUNTER, "jobs_total", "Jobs that every rank has reported, by the worst result", "kind", "result")
 JOB_TIME = _metric(Type.HISTOGRAM, "job_seconds", "Time from a job's step to the report of its last rank", "kind")
-DECLINED = _metric(Type.COUNTER, "declined_total", "How often blocks were not issued to be stored, and why", "reason")
+DECLINED = _metric(Type.COUNTER, "declined_total", "Blocks that were not stored, or not yet", "reason")
 LOOKUPS = _metric(
     Type.COUNTER, "lookups_total", "Lookups by how they ended; all but answered count as misses", "result"
 )
 UPGRADE_BLOCKS = _metric(
     Type.COUNTER,
     "upgrade_blocks_total",
-    "Only during an upgrade of the store: blocks of loads, from the old or new store",
+    "During a store upgrade: loaded blocks, from the old or new store",
     "source",
 )
 FORMAT_1_BLOCKS = _metric(
@@ -129,7 +129,7 @@ STORE_READ_AT = _metric(
 RANK_JOBS = _metric(
     Type.GAUGE,
     "rank_jobs",
-    "Jobs on a rank: queued, running, copied (its blocks are free, the store is not done) or quarantined",
+    "Jobs on a rank: queued, running, copied (the blocks are free) or quarantined",
     "rank",
     "kind",
     "state",
@@ -137,7 +137,7 @@ RANK_JOBS = _metric(
 QUARANTINED = _metric(
     Type.GAUGE,
     "quarantined_blocks",
-    "Blocks held because a transfer that was given up may still move bytes: of the KV cache, or of staging memory",
+    "Blocks held because a failed transfer may still move bytes",
     "rank",
     "memory",
 )
@@ -147,7 +147,7 @@ BYTES = _metric(Type.COUNTER, "bytes_total", "Bytes that the store took or gave"
 SHARED_BYTES = _metric(
     Type.COUNTER,
     "shared_memory_bytes_total",
-    "The part of the moved bytes that went through shared memory with the local store",
+    "The part of the moved bytes that went through shared memory",
     "rank",
     "operation",
 )
@@ -159,7 +159,7 @@ BREAKER_OPEN = _metric(Type.GAUGE, "breaker_open", "1 while the store is left al
 FAULTS = _metric(
     Type.COUNTER,
     "faults_total",
-    "Everything that went wrong, by the words that begin its line in the log",
+    "Every failure, by the first words of its log line",
     "rank",
     "fault",
 )

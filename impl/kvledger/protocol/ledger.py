@@ -513,7 +513,7 @@ class Ledger:
         """`SiblingLoads`: another connector loads within the step that is being planned.
 
         Core counts its blocks as computed at once, for every request. It hears later that they did not arrive, and may
-        keep them even then. Following them was tried, and was wrong twice (K12 and K19 in docs/found.md).
+        keep them even then. Following them was tried, and was wrong twice.
         """
         self._mute = True
 

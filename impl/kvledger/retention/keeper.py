@@ -1,6 +1,7 @@
 """The thread that keeps blocks. It must be a thread, because an engine makes no steps while an agent's tool runs."""
 
 import math
+import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -9,6 +10,8 @@ from functools import partial
 from kvledger.errors import StoreError
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.codes import is_no_space
+from kvledger.mooncake.selftest import MARK
 from kvledger.observe.faults import Faults
 from kvledger.retention.holds import Hold, Holds
 from kvledger.retention.leases import Leases
@@ -16,7 +19,7 @@ from kvledger.retention.leases import Leases
 RENEW_S = 3.0
 """A lease lasts 10 s by default, so two renewals in a row may fail."""
 STARVED_S = 30.0
-"""If the master answers but all saves fail for so long, the kept blocks of many engines may fill the store."""
+"""If the store has no room for so long, the kept blocks of many engines fill it. Otherwise it would have evicted something."""
 
 
 class Keeper:
@@ -29,6 +32,7 @@ class Keeper:
         *,
         shards: int,
         max_blocks: int,
+        object_bytes: int,
         give_way: Callable[[], None],
         faults: Faults,
         clock: Callable[[], float],
@@ -40,7 +44,9 @@ class Keeper:
         self._leases_of = partial(Leases, self._exists, keys, shards)
         self._leases = self._leases_of("")
         self._to_search: set[bytes] = set()
-        self._saves_fail_since = math.inf
+        self._full_since = math.inf
+        self._room_key = f"{keys.prefix()}{MARK}{secrets.token_hex(8)}"
+        self._room_bytes = 2 * max(1, object_bytes)  # a gap that fits no object with its trailer is no room
         self._changed = threading.Condition()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._loop, name="kvledger-keep", daemon=True)
@@ -68,16 +74,11 @@ class Keeper:
         found = self._leases.found
         return [name for name in names if name not in found]
 
-    def saved(self, names: Sequence[bytes], *, failed: bool) -> None:
+    def saved(self, names: Sequence[bytes]) -> None:
         """A store job is over. A new object has no lease, so the thread asks for it at once."""
         if self._thread.ident is None:
             return
         with self._changed:
-            now = self._clock()
-            self._saves_fail_since = min(self._saves_fail_since, now) if failed else math.inf
-            if now - self._saves_fail_since >= STARVED_S:
-                self._holds.shrink(len(self._holds.blocks) // 2)
-                self._saves_fail_since = now
             self._search(names)
 
     def reset(self, epoch: str) -> None:
@@ -111,14 +112,25 @@ class Keeper:
                 if time.monotonic() >= due:
                     due = time.monotonic() + RENEW_S
                     leases.renew(self._still_kept())
+                    self._give_way_if_starved(leases)
                 leases.search(names)
             except Exception as error:  # noqa: BLE001 - no failure of the store may end the thread
                 if not self._closed.is_set():
                     self._faults.record("keep not renewed", f"{error!s:.300}")
+                self._full_since = math.inf
                 with self._changed:
-                    self._saves_fail_since = math.inf
                     self._search(names)
                 self._closed.wait(due - time.monotonic())
+
+    def _give_way_if_starved(self, leases: Leases) -> None:
+        """The thread asks for room itself, because an engine whose agents all wait saves nothing."""
+        now = self._clock()
+        is_full = bool(leases.found) and is_no_space(self._client.try_room(self._room_key, self._room_bytes))
+        self._full_since = min(self._full_since, now) if is_full else math.inf
+        if now - self._full_since >= STARVED_S:
+            self._full_since = now
+            with self._changed:
+                self._holds.shrink(len(self._holds.blocks) // 2)
 
     def _still_kept(self) -> set[bytes]:
         with self._changed:

@@ -58,6 +58,7 @@ class Retention:
                 self.keys,
                 shards=shards,
                 max_blocks=self._max_blocks,
+                object_bytes=self.plan.shard_bytes,
                 give_way=self._give_way,
                 faults=self.faults,
                 clock=self.clock,
@@ -119,7 +120,7 @@ class Retention:
 
     def settled(self, settled: Settled) -> None:
         if self._keeper is not None and settled.job.kind is Kind.STORE:
-            self._keeper.saved(settled.job.hashes, failed=bool(settled.bad))
+            self._keeper.saved(settled.job.hashes)
 
     def reset(self, epoch: str) -> None:
         if self._keeper is not None:

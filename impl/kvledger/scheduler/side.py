@@ -55,7 +55,6 @@ class SchedulerSide:
         clock: Callable[[], float],
         meter: Meter | None = None,
         recheck_s: float = EVERY_S,
-        from_old_store: Callable[[Sequence[bytes]], Sequence[bytes]] | None = None,
     ) -> None:
         self._settings = settings
         self._plan = plan
@@ -119,7 +118,6 @@ class SchedulerSide:
             meter=self.meter,
             forget=self._forget,
             form=keys.form,
-            from_old_store=from_old_store,
         )
         self._accepted: list[AcceptedLoad] = []
         self._cancelled: list[int] = []
@@ -206,6 +204,7 @@ class SchedulerSide:
         accepted, self._accepted, jobs = self._accepted, [], []
         for load in accepted:
             job = self._ledger.emit_load(load.request.request_id, load.blocks, load.names, now=now, forms=load.forms)
+            self._hits.emitted(load, job)
             self.observer.emit_load(load.request, job, load.indices, load.tokens)
             jobs.append(job)
         return jobs

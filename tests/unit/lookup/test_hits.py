@@ -191,7 +191,7 @@ def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, found, forms):
     e = make()
     e.lookups.result(e.a, HASHES, 1, 20).lookup.forms = {HASHES[i]: form for i, form in found.items()}
     accepted = e.accept(e.a, 12, (11, 0, 13, 14, 15))
-    assert accepted == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms, 0)
+    assert accepted == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms, 0, set())
 
 
 def test_a_tail_is_loaded_and_is_no_whole_block(make):
@@ -230,26 +230,13 @@ def test_each_wait_for_another_load_has_its_own_limit(make, leave):
 
 
 @pytest.mark.parametrize(("current", "waiting"), [(True, set()), (False, {"b"})])
-def test_failed_blocks_and_blocks_of_format_1_are_stored_again(make, current, waiting):
+def test_after_a_failed_load_no_earlier_answer_counts(make, current, waiting):
     e = make()
     e.match(e.b)
-    e.end_load(1, current=current, forms=(Form(1), Form()))
-    assert e.forgotten == [([b"b"], 100.0, [b"b"]), ([b"a"], 100.0, ())]
+    e.end_load(1, current=current)
     assert e.hits.waiting() == waiting
     e.hits.reset()
     assert not e.hits.waiting()
-
-
-@pytest.mark.parametrize(("integrity", "warnings"), [("on", 1), ("off", 0)])
-def test_each_loaded_block_of_format_1_is_counted_and_the_first_gives_a_warning(make, monkeypatch, integrity, warnings):
-    e, lines = make(integrity=integrity), []
-    monkeypatch.setattr("kvledger.lookup.hits.logger.warning", lambda text, *values: lines.append(text % values))
-    e.end_load(forms=(Form(2, 4), Form()))
-    assert (e.meter.take({}), lines) == ({}, [])
-    e.end_load(forms=(Form(1), Form(1, 4)))
-    e.end_load(1, forms=(Form(1), Form(1)))
-    assert e.meter.take({}) == {metrics.FORMAT_1_BLOCKS.series(): 3}
-    assert ["read_format_1" in line for line in lines] == [True] * warnings
 
 
 def test_a_slow_recheck_is_asked_once_and_its_answer_counts_in_a_later_step(make):

@@ -1,11 +1,9 @@
-"""Blocks that the store has from engines of other tensor parallel sizes, or in format 1."""
+"""What the search for other forms costs. `test_mixtures.py` checks what it finds."""
 
 from collections.abc import Sequence
 from dataclasses import replace
 
-import pytest
-
-from kvledger.keys import Form, Heads, KeySpace
+from kvledger.keys import Heads, KeySpace
 from kvledger.lookup.other_writers import Stretch, find_elsewhere
 from kvledger.lookup.questions import Lookup
 
@@ -13,8 +11,8 @@ KEYS = KeySpace(namespace="n", heads=Heads(4, 2), reads_old=True)
 NAMES = [bytes([i]) for i in range(4)]
 
 
-def stored(*blocks: int, of: int = 2, old: bool = False, answer: int = 1) -> dict[str, int]:
-    return {f"kvl{2 - old}@n.e@r{shard}of{of}@g0@{block:02}": answer for block in blocks for shard in range(of)}
+def stored(*blocks: int, of: int = 2, answer: int = 1) -> dict[str, int]:
+    return {f"kvl2@n.e@r{shard}of{of}@g0@{block:02}": answer for block in blocks for shard in range(of)}
 
 
 def find(store: dict[str, int], keys: KeySpace = KEYS) -> tuple[Stretch, list[list[str]]]:
@@ -34,29 +32,8 @@ def find(store: dict[str, int], keys: KeySpace = KEYS) -> tuple[Stretch, list[li
     return own, calls[1:]
 
 
-@pytest.mark.parametrize(
-    ("store", "found", "elsewhere"),
-    [
-        (stored(0, 2) | stored(0, 1, 2, 3, of=4), [1, 1, 1, 1], {1: (2, 4), 3: (2, 4)}),
-        (stored(0, of=1) | stored(0, 1, old=True), [1, 1, 0, 0], {0: (2, 1), 1: (1, 0)}),
-        (stored(0, of=4) | {"kvl2@n.e@r1of4@g0@00": 0}, [0, 0, 0, 0], {}),
-        ({"kvl2@n.e@r3of4@g0@00": 1} | stored(0, old=True), [1, 0, 0, 0], {0: (1, 0)}),
-        (stored(0) | stored(1, answer=-900) | stored(1, of=1), [1, -900, 0, 0], {}),
-        (stored(0, answer=7), [0, 0, 0, 0], {}),
-    ],
-    ids=[
-        "own blocks first",
-        "two writers",
-        "a shard is missing",
-        "only the second writer is complete",
-        "the store fails",
-        "an odd answer",
-    ],
-)
-def test_a_block_is_found_if_one_writer_has_all_its_shards(store, found, elsewhere):
-    own, _ = find(store)
-    assert (own.found, own.failed) == (found, -900 in found)
-    assert own.lookup.forms == {NAMES[i]: Form(*form) for i, form in elsewhere.items()}
+def test_an_odd_answer_is_no_hit():
+    assert find(stored(0, answer=7))[0].found == [0] * 4
 
 
 def test_a_miss_costs_one_key_for_each_other_writer():

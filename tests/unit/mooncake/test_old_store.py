@@ -1,18 +1,13 @@
 """The old store of an upgrade: its setting, how it is joined, and what the operator is told."""
 
-import logging
 from typing import Any
 
 import pytest
 
 from kvledger.config import load_settings
 from kvledger.errors import ConfigError, StoreError
-from kvledger.keys import KeySpace
-from kvledger.lookup.old_hits import LOG_EVERY_S, OldHits
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.two_stores import TwoStores
-from kvledger.observe.meter import Meter
-from kvledger.observe.metrics import UPGRADE_BLOCKS
 from kvledger.place import decided, settings_here
 from tests.support.two_stores import KEYS, SIZE, TARGET, OneKey, old_store
 
@@ -79,19 +74,3 @@ def test_a_master_that_dies_after_the_trial_read_is_a_miss():
     new: Any = OneKey("none", [])
     client = TwoStores(new, old_store(store))
     assert (client.get(KEYS, [[TARGET]], [[SIZE]]), client.old.usable) == ([Code.OBJECT_NOT_FOUND], False)
-
-
-@pytest.mark.parametrize("group", [0, None])
-def test_loads_are_counted_by_their_store(group, caplog):
-    keys, meter, times = KeySpace(namespace="ns", group=group), Meter(), [0.0, 1.0, LOG_EVERY_S]
-    meter.on = True
-    hits = OldHits(keys, meter, iter(times).__next__)
-    hits.found(keys.object_keys(shard=1, names=[b"a\1"]))
-    logger = logging.getLogger(OldHits.__module__)
-    logger.addHandler(caplog.handler)  # kvledger's lines do not reach the root logger once vLLM's logging is shared
-    with caplog.at_level(logging.INFO, logger.name):
-        loaded = [hits.loaded([b"a\1", b"a\2"]) for _ in range(2)]
-    logger.removeHandler(caplog.handler)
-    assert loaded == [[b"a\1"], []]
-    assert meter.take({}) == {UPGRADE_BLOCKS.series("old"): 1, UPGRADE_BLOCKS.series("new"): 3}
-    assert {record.args for record in caplog.records} == {(1, 4, LOG_EVERY_S)}
