@@ -125,6 +125,7 @@ class CoreRequest:
     num_preemptions: int = 0
     max_tokens: int = 1
     num_output_tokens: int = 0
+    shared_prefix_boundary: int = 0
     skip_reading_prefix_cache: bool = False
     resumable: bool = False
     kv_transfer_params: None = None

@@ -193,9 +193,7 @@ def recompute_failed_loads(config: "KVTransferConfig", core: "KVTransferConfig |
         config.kv_load_failure_policy = "recompute"
 
 
-def make_lookups(
-    parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpace, meter: Meter
-) -> LookupService:
+def make_lookups(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpace, meter: Meter) -> LookupService:
     """The lookup thread with a store client of its own."""
     client = parts.connect_store(without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup")
     if settings.old_master_address:

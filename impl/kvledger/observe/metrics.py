@@ -61,7 +61,9 @@ def _metric(kind: Type, name: str, text: str, *labels: str) -> Metric:
 
 # -- scheduler side: what the engine holds and waits for -------------------------
 
-INFO = _metric(Type.GAUGE, "info", "1. Engines with the same namespace and PYTHONHASHSEED share hits", "namespace", "version")
+INFO = _metric(
+    Type.GAUGE, "info", "1. Engines with the same namespace and PYTHONHASHSEED share hits", "namespace", "version"
+)
 PINNED = _metric(Type.GAUGE, "pinned_blocks", "KV blocks that saves keep from being reused")
 PINNED_LIMIT = _metric(Type.GAUGE, "pinned_blocks_limit", "Most KV blocks that saves may keep")
 OPEN_JOBS = _metric(Type.GAUGE, "open_jobs", "Store and load jobs that some rank has not reported", "kind")
