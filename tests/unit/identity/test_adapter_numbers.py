@@ -1,5 +1,6 @@
 """Generated histories of adapters and requests, against the code with which vLLM's ranks choose an adapter (contract G26)."""
 
+import copy
 from types import SimpleNamespace
 
 import pytest
@@ -76,34 +77,41 @@ class Engine:
             lora = self.requests.pop(name)
             self.numbers.ended(name, lora, ran_alone=name in self.computed and lora.lora_path not in self.given_up)
 
+    def check_next_requests(self):
+        """Whatever request came now for a loaded number, it would have the rank's adapter or be given up."""
+        for number, held in self.rank._adapter_manager.list_adapters().items():
+            for path in {"v1", "v2"} - {held.path} - self.given_up:
+                assert path in copy.deepcopy(self.numbers).arrived("next", lora(path, number))
+
     def serve(self, lora):
         self.arrive(lora)
-        self.step(-1)
-        self.end(-1)
+        self.finish(-1)
+
+    def finish(self, chosen):
+        self.step(chosen)
+        self.end(chosen)
 
 
 def lora(path, number=1, *, inplace=False):
     return LoRARequest("style", number, path, load_inplace=inplace)
 
 
-LORAS = st.builds(lora, st.sampled_from(["v1", "v2", "v3"]), st.sampled_from([1, 1, 1, 2, 3]), inplace=st.booleans())
+V1, V2, UPDATE, OTHER = lora("v1"), lora("v2"), lora("v2", inplace=True), lora("other", 2)
+BEGINNINGS = [[], [("add", V1)], [("add", V1), ("arrive", V1), ("add", UPDATE)]]
+LORAS = st.builds(lora, st.sampled_from(["v1", "v2"]), st.integers(1, 3), inplace=st.booleans())
 EVENTS = st.one_of(
-    st.tuples(st.sampled_from(["add", "add", "arrive", "arrive", "serve", "remove"]), LORAS),
-    st.tuples(st.sampled_from(["step", "step", "end"]), st.integers(1, 7)),
+    st.tuples(st.sampled_from(["add", "arrive", "serve", "remove"]), LORAS),
+    st.tuples(st.sampled_from(["step", "end", "finish"]), st.integers(1, 7)),
 )
 
 
 @settings(derandomize=True, database=None, max_examples=600)
-@given(st.integers(1, 2), st.lists(EVENTS, min_size=4, max_size=14))
-def test_a_path_is_given_up_before_its_request_is_computed_with_another_adapter(capacity, events):
+@given(st.integers(1, 2), st.sampled_from(BEGINNINGS), st.lists(EVENTS, min_size=4, max_size=10))
+def test_a_path_is_given_up_before_its_request_is_computed_with_another_adapter(capacity, beginning, events):
     engine = Engine(capacity)
-    for name, argument in events:
+    for name, argument in beginning + events:
         getattr(engine, name)(argument)
-    for place in range(len(engine.requests)):
-        engine.step(1 << place)
-
-
-V1, V2, UPDATE, OTHER = lora("v1"), lora("v2"), lora("v2", inplace=True), lora("other", 2)
+        engine.check_next_requests()
 
 
 @pytest.mark.parametrize(

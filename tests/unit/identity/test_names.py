@@ -114,25 +114,32 @@ def places(plan, request):
     return [(plan.groups[group], (block + 1) * plan.groups[group].block_size) for group, block in found]
 
 
-PARTS = st.builds(
-    Part, st.sampled_from(["token"] * 5 + ["embedding", "embedding", "hashed", "hashed", "named"]), st.integers(0, 1)
-)
+def parts_of(kinds):
+    return st.builds(Part, st.sampled_from(["token", *kinds]), st.integers(0, 1))
+
+
+KINDS = st.sampled_from([(), ("embedding",), ("hashed",), ("hashed", "named"), ("embedding", "hashed", "named")])
+"""What a prompt has beside tokens. With all kinds in every prompt, few prompts would have names."""
 REST = {
     "adapter": st.integers(0, 2),
     "salt": st.sampled_from([None, "a", "b"]),
     "delta": st.sampled_from([None, 0, 0, -3, 2]),
 }
-ASKED = st.builds(Asked, st.lists(PARTS, min_size=1, max_size=10).map(tuple), **REST)
+
+
+def asked_with(kinds):
+    return st.builds(Asked, st.lists(parts_of(kinds), min_size=3, max_size=8).map(tuple), **REST)
 
 
 @st.composite
 def similar_requests(draw):
     """Each differs from the one before it in one thing, so that they have names in common."""
-    found = [draw(ASKED)]
+    kinds = draw(KINDS)
+    found = [draw(asked_with(kinds))]
     for _ in range(draw(st.integers(1, 3))):
         parts, at = found[-1].parts, draw(st.integers(0, len(found[-1].parts)))
-        changes = REST | {"parts": PARTS.map(lambda new, old=parts, at=at: (*old[:at], new, *old[at + 1 :]))}
-        name = draw(st.sampled_from(["parts", "parts", "parts", *REST]))
+        changes = REST | {"parts": parts_of(kinds).map(lambda new, old=parts, at=at: (*old[:at], new, *old[at + 1 :]))}
+        name = draw(st.sampled_from(["parts", "parts", "delta", *REST]))
         found.append(replace(found[-1], **{name: draw(changes[name])}))
     return found
 
@@ -147,6 +154,7 @@ def plans(draw):
 
 
 TOKEN, EMBEDDING = Part("token", 0), Part("embedding", 1)
+DRAFT = replace(make_plan(replace(full(0, STEP), reads_ahead=True)), ahead=1)
 
 
 @seeded
@@ -175,7 +183,8 @@ def test_a_request_with_names_never_hits_other_kv_in_the_cache_of_vllm(requests)
 
 
 @seeded
-@given(plans(), ASKED, st.booleans(), st.slices(12))
+@given(plans(), KINDS.flatmap(asked_with), st.booleans(), st.slices(12))
+@example(DRAFT, Asked((TOKEN, TOKEN, EMBEDDING)), False, slice(None))
 def test_usual_requests_have_the_names_of_earlier_releases_and_others_have_none(plan, asked, trusts_names, part):
     engine = Engine(plan, trusts_names=trusts_names)
     request, hashes = engine.add(asked), list(request_of(asked).block_hashes)
