@@ -19,7 +19,7 @@ from kvledger.cache.layout_choice import layout_in_namespace
 from kvledger.config import Settings
 from kvledger.identity import hash_seed
 from kvledger.identity.model import config_facts, model_facts
-from kvledger.keys import CHECKED, UNCHECKED, Heads, KeySpace, fingerprint
+from kvledger.keys import CHECKED, COMPRESSED, UNCHECKED, Heads, KeySpace, fingerprint
 from kvledger.vllm_glue.compat import cache_groups, draft_has_kv, newer_facts
 
 if TYPE_CHECKING:
@@ -223,11 +223,12 @@ def build_keys(
     logger.debug("kvledger: facts of namespace %s: %s", namespace, json.dumps(facts, default=str))
     group = plan.groups[0].index if len(plan.groups) == 1 else None
     checked = settings.integrity != "off"
+    compresses = settings.compression == "zstd" and not settings.is_direct
     return KeySpace(
         namespace=namespace,
         cache_prefix=settings.cache_prefix,
         group=group,
         heads=heads,
-        format=CHECKED if checked else UNCHECKED,
+        format=(COMPRESSED if compresses else CHECKED) if checked else UNCHECKED,
         reads_old=settings.read_format_1 or not checked,  # with integrity: off, the engine stored format 1 before
     )

@@ -24,7 +24,7 @@ from vllm.v1.core import kv_cache_utils
 from kvledger.config import Settings
 from kvledger.identity.model import model_facts
 from kvledger.identity.namespace import build_keys, facts_of_worker, namespace_facts
-from kvledger.keys import Heads, KeySpace, fingerprint
+from kvledger.keys import COMPRESSED, Heads, KeySpace, fingerprint
 from tests.support.plans import full, make_plan
 from tests.unit.identity.engines import make_model
 
@@ -153,6 +153,8 @@ def test_facts_of_a_draft_model(own):
     [
         ((1,), {"cache_prefix": "p", "read_format_1": True}, {"group": 1, "cache_prefix": "p", "reads_old": True}),
         ((0, 1), {"read_format_1": False}, {"group": None}),
+        ((0,), {"compression": "zstd", "read_format_1": False}, {"format": COMPRESSED}),
+        ((0,), {"compression": "zstd", "read_format_1": False} | DIRECT, {}),
         ((0,), {"integrity": "off", "read_format_1": False}, {"format": 0, "reads_old": True}),
     ],
 )
