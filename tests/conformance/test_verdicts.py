@@ -2,8 +2,10 @@
 
 import dataclasses
 import json
+import sys
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import zmq
@@ -172,6 +174,13 @@ def test_a_wait_with_a_timeout_ends_under_the_watch_for_hangs():
         socket.RCVTIMEO = 700
         with driver.bounded(5), pytest.raises(zmq.Again):
             socket.recv()
+
+
+def test_the_watch_for_hangs_reads_no_frames_of_a_running_thread(monkeypatch):
+    """In Python 3.11 that corrupts the heap, once in some thousand steps."""
+    monkeypatch.setattr(sys, "_current_frames", frames := Mock(return_value={}))
+    assert judged(strangers.of(strangers.JoinsItsThread), RECALL).holds
+    frames.assert_not_called()
 
 
 def test_a_hang_names_the_line_of_the_connector(monkeypatch):

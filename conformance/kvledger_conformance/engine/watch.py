@@ -11,6 +11,8 @@ import time
 
 PAUSE_S = 0.0003
 TIMEOUT_S = 60.0
+last_rest = 0.0
+"""When `settle` has last looked. It runs in every step, so a thread that is stuck in a hook does not get here."""
 
 
 def _read(path: str) -> bytes:
@@ -49,10 +51,12 @@ def is_still(pause_s: float) -> bool:
 
 def settle(timeout_s: float = TIMEOUT_S, pause_s: float = PAUSE_S) -> None:
     """Return when no other thread runs. Raises TimeoutError if one never rests."""
+    global last_rest  # noqa: PLW0603 - of the process, as its threads are
     own = str(threading.get_native_id())
     deadline = time.monotonic() + timeout_s
     before = _look(own)
     while True:
+        last_rest = time.monotonic()
         time.sleep(pause_s)
         after = _look(own)
         if after is not None and after == before:
