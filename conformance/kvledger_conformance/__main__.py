@@ -206,6 +206,8 @@ def _run(arguments: argparse.Namespace) -> int:
             "\nwrong-objects-refused needs a checksum. If the connector is meant to trust its store, use --damage none."
         )
     print("", *report.verdict_lines(result), sep="\n")
+    if result.control != "holds":
+        print(f"Control: {result.control}. VLLM_LOGGING_LEVEL=INFO shows the connector's log.")
     broken, unknown = ", ".join(sorted(best)) or "none", len(result.not_checked)
     print(f"\n{target.version()}: {len(best)} of {len(PROPERTIES)} properties broken: {broken}; {unknown} not checked")
     return EXIT_USAGE if not best and (result.errors or result.control != "holds") else status(not best)

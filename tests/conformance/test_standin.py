@@ -60,6 +60,13 @@ SCRIPT: list[tuple[str, Call]] = [
     ("put one", lambda s, r, p, q: (s.put_from("f", p, 8, r), s.put("g", b"abc"), s.put_parts("h", b"de", b"f"))),
     ("get one", lambda s, r, p, q: (s.get("h"), s.get("nowhere"), s.get_into("f", q + 2000, 8))),
     ("sizes", lambda s, r, p, q: (s.get_size("g"), s.get_size("nowhere"))),
+    (
+        "copies",
+        lambda s, r, p, q: {
+            key: [(c.is_memory_replica(), c.get_memory_descriptor().buffer_descriptor.size) for c in copies]
+            for key, copies in s.batch_get_replica_desc(["g", "nowhere"]).items()
+        },
+    ),
     ("get buffers", lambda s, r, p, q: [b and bytes(b) for b in s.batch_get_buffer(["g", "nowhere", "f"])]),
     ("remove by prefix, what is read stays", lambda s, r, p, q: s.remove_by_regex("^[ab]$")),
     ("remove by prefix, nothing matches", lambda s, r, p, q: s.remove_by_regex("^zz")),

@@ -4,8 +4,9 @@ The compute stream is the rank's `Stream`. Work on any other stream is done at o
 """
 
 import contextlib
+import threading
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Self
 from unittest import mock
 
 import torch
@@ -22,6 +23,15 @@ class CudaStream:
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         del args, kwargs
+        self._entered: dict[int, contextlib.ExitStack] = {}
+
+    def __enter__(self) -> Self:
+        stack = self._entered.setdefault(threading.get_ident(), contextlib.ExitStack())
+        stack.enter_context(stream.on(self.compute))
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self._entered[threading.get_ident()].close()
 
     @staticmethod
     def priority_range() -> tuple[int, int]:

@@ -52,6 +52,24 @@ class ReplicateConfig:
         self.group_ids: list[str] = []
 
 
+class _Replica:
+    """Mooncake's description of one copy of an object."""
+
+    def __init__(self, size: int) -> None:
+        self._buffer = types.SimpleNamespace(buffer_address=0, size=size, transport_endpoint="127.0.0.1:0")
+
+    def is_memory_replica(self) -> bool:
+        return True
+
+    def is_disk_replica(self) -> bool:
+        return False
+
+    is_local_disk_replica = is_disk_replica
+
+    def get_memory_descriptor(self) -> types.SimpleNamespace:
+        return types.SimpleNamespace(buffer_descriptor=self._buffer)
+
+
 class MooncakeDistributedStore:
     """One client handle. Method names, arguments and answers are Mooncake's."""
 
@@ -221,8 +239,9 @@ class MooncakeDistributedStore:
         return size
 
     def batch_get_replica_desc(self, keys: list[str]) -> dict[str, list[Any]]:
-        """Where objects lie; this store says nothing about that."""
-        return {k: [] for k in keys}
+        """The copies of each object that exists: one in memory, at an address that nobody can read."""
+        with self._world.changed:
+            return {k: [_Replica(len(self._world.objects[k].data))] for k in keys if k in self._world.objects}
 
     def remove(self, key: str, force: bool = False) -> int:
         """Remove one object; -706 while a reader holds it."""
