@@ -1,4 +1,4 @@
-"""An upgrade keeps the cache: today's engines hit the objects that the code of b7d0c5a stored (format 1)."""
+"""An upgrade keeps the cache: engines hit the objects that b7d0c5a (format 1) and 3b29f12 (format 2) have stored."""
 
 import json
 import os
@@ -11,9 +11,10 @@ import pytest
 
 from tests.support.formats import writing_format_1
 from tests.support.live import live_engine
+from tests.support.programs import missing
 from tests.support.releases import until
 
-FORMAT_1 = "b7d0c5a"
+FORMAT_1, FORMAT_2 = "b7d0c5a", "3b29f12"
 PROMPT = list(range(100, 117))
 ENGINES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {  # the old engine, and what differs in the new engine
     "defaults": ({}, {}),
@@ -24,6 +25,14 @@ ENGINES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {  # the old engine,
     "other size, direct": ({"ranks": 1, "heads": 4, "transfer_mode": "direct"}, {"ranks": 2}),
     # With rdma, auto meant direct.
     "rdma": ({"heads": 4, "transfer_mode": "direct"}, {"transfer_mode": "auto", "protocol": "rdma"}),
+}
+LATER_ENGINES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
+    "later": ({"heads": 4}, {}),
+    "later, direct": ({"transfer_mode": "direct"}, {}),
+    "later, no checksums": ({"integrity": "off"}, {}),
+    "later, window": ({"windows": (None, 6)}, {}),
+    "later, other size": ({"ranks": 2, "heads": 4}, {"ranks": 1}),
+    "later, read with compression": ({"heads": 4}, {"compression": "zstd"}),
 }
 OLD_ENGINES = """
 import ast, sys, types
@@ -36,19 +45,45 @@ for name, (facts, _) in ast.literal_eval(sys.argv[2]).items():
 """
 
 
-@pytest.fixture(scope="module")
-def old_store(store, tmp_path_factory):
-    """The store, filled by the code of that commit."""
-    old = tmp_path_factory.mktemp("old")
+def fill(store, commit, engines, old):
+    """Let the code of that commit store the prompt."""
     archive = subprocess.run(
-        ["git", "archive", FORMAT_1], cwd=Path(__file__).parents[2], capture_output=True, check=False
+        ["git", "archive", commit], cwd=Path(__file__).parents[2], capture_output=True, check=False
     )
     if archive.returncode:
-        pytest.skip(f"this checkout does not have commit {FORMAT_1}")
+        missing(f"this checkout does not have commit {commit}")
     subprocess.run(["tar", "-x", "-C", old], input=archive.stdout, check=True)
-    command = [sys.executable, "-c", OLD_ENGINES, store.master_address, repr(ENGINES), json.dumps(PROMPT)]
+    command = [sys.executable, "-c", OLD_ENGINES, store.master_address, repr(engines), json.dumps(PROMPT)]
     subprocess.run(command, cwd=old, env=os.environ | {"PYTHONPATH": "impl:conformance:."}, check=True, timeout=600)
     return store
+
+
+@pytest.fixture(scope="module")
+def old_store(store, tmp_path_factory):
+    return fill(store, FORMAT_1, ENGINES, tmp_path_factory.mktemp("old"))
+
+
+@pytest.fixture(scope="module")
+def later_store(store, tmp_path_factory):
+    return fill(store, FORMAT_2, LATER_ENGINES, tmp_path_factory.mktemp("later"))
+
+
+@pytest.mark.parametrize("name", LATER_ENGINES)
+def test_objects_of_the_later_commit_are_hit(later_store, name):
+    with live_engine(later_store, cache_prefix=name, **LATER_ENGINES[name][0] | LATER_ENGINES[name][1]) as engine:
+        assert engine.serve("b", PROMPT) == 16
+        engine.assert_outputs()
+        assert engine.connector.snapshot()["load_jobs"]["done"] == 1
+
+
+def test_compressed_objects_are_hit_by_their_own_kind_and_disturb_no_other_engine(engines):
+    writer, reader, plain = engines(compression="zstd"), engines(compression="zstd"), engines()
+    assert [engine.serve("a", PROMPT) for engine in (writer, plain, reader)] == [0, 0, 16]
+    assert {key[:4] for key in writer.stored_keys()} == {"kvl3"}
+    assert len(writer.stored_keys()) == len(plain.stored_keys())
+    assert reader.connector.snapshot()["load_jobs"]["done"] == 1
+    reader.assert_outputs()
+    plain.assert_right()
 
 
 @until(33)  # that commit runs on no later release

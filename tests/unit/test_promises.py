@@ -1,4 +1,6 @@
-"""Everything that b7d0c5a offered still works. `promises-b7d0c5a.json` lists it, taken from that commit's own code.
+"""Everything that b7d0c5a and 3b29f12 offered still works.
+
+`promises-b7d0c5a.json` lists it, taken from that commit's own code, and `promises-3b29f12.json` lists what the later commit adds.
 
 A setting that has lost its meaning may cost a line in the log, and a name may lead to other code. Nothing may disappear.
 """
@@ -24,13 +26,27 @@ from kvledger.observe.metrics import METRICS
 from kvledger.request_options import what_is_wrong
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-PROMISED: dict[str, Any] = json.loads((Path(__file__).parent / "promises-b7d0c5a.json").read_text(encoding="utf-8"))
+
+
+def merged(first: Any, later: Any) -> Any:
+    if isinstance(first, dict):
+        return first | {key: merged(first[key], value) if key in first else value for key, value in later.items()}
+    return first + later if isinstance(first, list) else later
+
+
+FIRST, LATER = (
+    json.loads(Path(__file__).with_name(f"promises-{commit}.json").read_bytes()) for commit in ("b7d0c5a", "3b29f12")
+)
+PROMISED = merged(FIRST, LATER)
 MASTER = {"master_server_address": "10.0.0.7:50051"}
 
 
 def kept(settings: Settings, name: str) -> bool:
     """Whether a setting has the promised value, or a line says why that has no effect."""
-    return getattr(settings, name, None) == PROMISED["settings"][name] or any(name in line for line in settings.ignored)
+    value = PROMISED["settings"][name]
+    return getattr(settings, name, None) == (tuple(value) if isinstance(value, list) else value) or any(
+        name in line for line in settings.ignored
+    )
 
 
 @pytest.mark.parametrize("name", PROMISED["settings"])
@@ -38,7 +54,12 @@ def test_a_setting_is_accepted_from_each_source(name: str, tmp_path: Path) -> No
     value = PROMISED["settings"][name]
     assert kept(load_settings({**MASTER, name: value}, {}), name)
     others = {"KVLEDGER_MASTER_SERVER_ADDRESS": "10.0.0.7:50051"}
-    assert kept(load_settings({}, {**others, f"KVLEDGER_{name.upper()}": str(value)}), name)
+    assert kept(
+        load_settings(
+            {}, {**others, f"KVLEDGER_{name.upper()}": json.dumps(value) if isinstance(value, list) else str(value)}
+        ),
+        name,
+    )
     (tmp_path / "mooncake.json").write_text(json.dumps({**MASTER, name: value}), encoding="utf-8")
     assert kept(load_settings({}, {"MOONCAKE_CONFIG_PATH": str(tmp_path / "mooncake.json")}), name)
 
@@ -73,8 +94,15 @@ def test_what_others_import_is_there(export: str) -> None:
     assert hasattr(importlib.import_module(module), name)
 
 
-def test_a_request_may_ask_the_same() -> None:
-    assert what_is_wrong(PROMISED["request_options"]) == ""
+def test_each_public_function_and_class_is_in_its_module() -> None:
+    modules = {name: importlib.import_module(name) for name in PROMISED["public_names"]}
+    names = [(module, name) for module, names in PROMISED["public_names"].items() for name in names.split()]
+    assert [f"{module}.{name}" for module, name in names if not callable(getattr(modules[module], name, None))] == []
+
+
+@pytest.mark.parametrize("promised", [FIRST, LATER])
+def test_a_request_may_ask_the_same(promised) -> None:
+    assert what_is_wrong(promised["request_options"]) == ""
 
 
 def test_each_metric_has_its_name_and_labels() -> None:

@@ -14,6 +14,7 @@ from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Breaker, Job, Kind, Result
 from kvledger.worker.checksum import Checksum, make_checksum
+from kvledger.worker.compression import pack
 from kvledger.worker.context import RankContext
 from kvledger.worker.fence import Fence
 from kvledger.worker.head_layouts import HeadsByLayer, HeadsFirst
@@ -22,8 +23,9 @@ from kvledger.worker.locked_ledger import LockedRankLedger
 from kvledger.worker.staging import StagingArea
 from tests.support.ledgers import make_job, make_rank
 
-KV = torch.randint(1, 256, (8, 4, 1, 24), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
-"""Eight blocks of four heads."""
+KV = torch.randint(1, 256, (8, 4, 1, 96), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+"""Eight blocks of four heads. The even blocks compress."""
+KV[::2, ..., 1::2] = 63
 PASSED, HUNG = Fence(SimpleNamespace(query=lambda: True)), Fence(SimpleNamespace(query=lambda: False))
 
 
@@ -71,12 +73,17 @@ class Store:
 
     def get(self, *columns):
         def one(key, addresses, sizes):
+            if key not in self.objects:
+                return Code.OBJECT_NOT_FOUND
             return sum(self._read(key, address, sizes[i], sum(sizes[:i])) for i, address in enumerate(addresses))
 
         return self._call("get", one, *columns)
 
     def get_parts(self, *columns):
         return self._call("get", self._read, *columns)
+
+    def register(self, address, size):
+        pass
 
     def locate(self, keys):
         return [Location(0, len(self.objects.get(key, b""))) for key in keys]
@@ -87,14 +94,15 @@ class Store:
         return [0] * len(keys)
 
 
-def objects(*blocks: int, shards: int = 1, old: bool = False) -> dict[str, bytes]:
+def objects(*blocks: int, shards: int = 1, old: bool = False, number: int = 2) -> dict[str, bytes]:
     """What an engine with so many shards stores of these blocks of `KV`."""
-    keys, found = KeySpace(namespace="n", heads=Heads(4, shards), format=2 - old), {}
+    keys, found = KeySpace(namespace="n", heads=Heads(4, shards), format=1 if old else number), {}
     for shard, cache in enumerate(KV.chunk(shards, dim=1)):
         checksum = make_checksum(keys, shard, "on")
         for block in blocks:
             row = torch.cat([cache[block].flatten(), torch.zeros(checksum.trailer_bytes, dtype=torch.uint8)])
-            checksum.write(row[None], [f"kvl2@n.e@r0of1@g0@{block:02x}"])
+            checksum.write(row[None], [f"kvl{number}@n.e@r0of1@g0@{block:02x}"])
+            row = row[: pack(row.numpy())] if number == 3 else row
             found[keys.object_key(shard=shard, name=bytes([block]), epoch="e")] = bytes(row.tolist())
     return found
 

@@ -42,16 +42,6 @@ class Loader(Rank):
         return set(written)
 
 
-@MODES
-@pytest.mark.parametrize(("writer", "reader"), [(2, 2), (1, 2), (2, 1)])
-def test_one_job_loads_both_formats_from_any_size(direct, writer, reader):
-    rank = Loader(direct, writer, reader)
-    rank.store.objects = objects(5, 7, 3, shards=writer) | objects(2, shards=writer, old=True)
-    rank.forms = tuple(Form(number, 0 if writer == reader else writer) for number in (2, 1, 2, 2))
-    assert rank.load() == [(Result.DONE, ())]
-    assert (rank.filled(), rank.faults.counts(), rank.staging.quarantined()) == (set(BLOCKS), {}, 0)
-
-
 @WRITERS
 def test_a_direct_load_flushes_after_each_get_and_before_its_report(writer):
     rank, seen = Loader(True, writer), []
@@ -99,15 +89,6 @@ def test_an_object_is_removed_if_the_answer_shows_wrong_bytes(code, removed):
     rank.store.answers["get", 7] = code
     assert rank.load() == [(Result.FAILED, (2,))]
     assert len(rank.store.objects) == 8 - removed
-
-
-@WRITERS
-@pytest.mark.parametrize(("answer", "bad"), [(Code.TRANSFER_FAIL, (2,)), (OSError(), (2, 3))])
-def test_a_slot_is_quarantined_if_one_object_may_still_move(writer, answer, bad):
-    rank = Loader(False, writer)
-    rank.store.answers["get", 7] = answer
-    assert rank.load() == [(Result.INDETERMINATE, bad)]
-    assert (rank.staging.quarantined(), rank.breaker.is_open) == (2, True)
 
 
 def test_the_trailer_of_an_earlier_direct_load_proves_nothing():

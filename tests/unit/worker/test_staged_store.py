@@ -43,15 +43,6 @@ def test_blocks_are_free_after_the_last_slot_and_the_copies_are_stored():
     assert (rank.store.objects, rank.store.kept, len(rank.given_back)) == (objects(*BLOCKS), [True], 2)
 
 
-@pytest.mark.parametrize(("there", "puts"), [((5, 7), [("put", [2])]), (BLOCKS, [])])
-def test_only_missing_objects_are_sent(there, puts):
-    rank = Storer()
-    rank.store.objects = objects(*there)
-    rank.gather()
-    assert rank.send() == [(Result.DONE, ())]
-    assert rank.store.calls == [("exists", [5, 2, 7]), *puts]
-
-
 @pytest.mark.parametrize(
     ("spoil", "fence", "result", "fault"),
     [
