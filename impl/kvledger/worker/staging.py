@@ -104,10 +104,10 @@ class StagingArea:
         with self._changed:
             deadline = time.monotonic() + (0.0 if self._waited_in_vain else timeout_s)
             while not self._closed:
-                stretch, usable = self._free()
-                count = min(most, len(stretch), -(-usable // 2))
-                if count:
-                    return self._take(stretch.start, count)
+                stretches, usable = self._free()
+                count = min(most, max(map(len, stretches)), -(-usable // 2))
+                if count:  # the first rows that fit were used last, so the processor's cache may still have them
+                    return self._take(next(one.start for one in stretches if len(one) >= count), count)
                 left = deadline - time.monotonic()
                 if left <= 0 or not usable:
                     self._waited_in_vain = True
@@ -115,16 +115,16 @@ class StagingArea:
                 self._changed.wait(left)
             return None
 
-    def _free(self) -> tuple[range, int]:
-        """The longest free stretch, and how many rows are not in quarantine."""
+    def _free(self) -> tuple[list[range], int]:
+        """The free stretches, and how many rows are not in quarantine."""
         now = self._clock()
         self._held = {first: held for first, held in self._held.items() if held[1] > now}
         usable = self._count - sum(end - first for first, (end, until) in self._held.items() if until < math.inf)
-        longest, start = range(0), 0
+        stretches, start = [], 0
         for first, (end, _) in [*sorted(self._held.items()), (self._count, (self._count, now))]:
-            longest = max(longest, range(start, first), key=len)
+            stretches.append(range(start, first))
             start = end
-        return longest, usable
+        return stretches, usable
 
     def quarantined(self) -> int:
         """Rows that nobody gets because bytes may still move there."""
