@@ -247,7 +247,15 @@ def test_a_store_that_evicts_to_its_ssd_tier(tmp_path, monkeypatch):
         store.await_eviction(cold.stored_keys())
         await_reading(warm)
         writer: Any = cold.clients["rank0"]._inner
-        writer._replicate.with_hard_pin = True  # this master would evict the next blocks at once, too
+        placement = writer._placement
+
+        def with_hard_pin(*arguments, **named):
+            """This master would evict the next blocks at once, too."""
+            config = placement(*arguments, **named)
+            config.with_hard_pin = True
+            return config
+
+        writer._placement = with_hard_pin
         cold.serve("in memory", PROMPT)
         warm.serve("a", PROMPT)
         warm.assert_outputs()

@@ -3,9 +3,11 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from kvledger.keys import Heads, KeySpace
-from kvledger.lookup.other_writers import Stretch, find_elsewhere
+from kvledger.keys import Form, Heads, KeySpace
+from kvledger.lookup.old_hits import OldHits
+from kvledger.lookup.other_writers import Stretch, find_elsewhere, needed_by_writer, other_writers
 from kvledger.lookup.questions import Lookup
+from kvledger.observe.meter import Meter
 
 KEYS = KeySpace(namespace="n", heads=Heads(4, 2), reads_old=True)
 NAMES = [bytes([i]) for i in range(4)]
@@ -40,3 +42,12 @@ def test_a_miss_costs_one_key_for_each_other_writer():
     calls = find(stored(0), replace(KEYS, reads_old=False))[1]
     assert [call for call in calls if call] == [["kvl2@n.e@r0of1@g0@01", "kvl2@n.e@r3of4@g0@01"]]
     assert find({}, KeySpace(namespace="n"))[1] == []
+
+
+def test_the_names_of_an_earlier_release_still_work():
+    lookup = Lookup(NAMES, "e", 0.0, found=2, forms={NAMES[1]: Form(1, 1)})
+    keys = [key for one in needed_by_writer(lookup, 2, other_writers(KEYS, 2)) for key in one.keys(KEYS)]
+    assert keys == [*stored(0), "kvl1@n.e@r0of1@g0@01"]
+    old = OldHits(KEYS, Meter(), float)
+    old.found(keys[:1])
+    assert [old.loaded(NAMES) for _ in range(2)] == [NAMES[:1], []]
