@@ -9,8 +9,10 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
 
+from vllm.v1.request import Request
+
 from conformance.refinement import world
-from conformance.refinement.world import BLOCK_SIZE, NO_STORE, Bounds, CoreRequest, Divergence, State
+from conformance.refinement.world import BLOCK_SIZE, NO_STORE, Bounds, Divergence, State
 from kvledger.errors import ProtocolError
 from kvledger.protocol import Job, Ledger, LedgerView, PinTable, Report, Result, StepPlan
 from kvledger.protocol.views import SideView
@@ -64,7 +66,7 @@ class Adapter(abc.ABC):
         """Back to the initial state."""
         self.now = 1.0
         self.pool = world.Pool(self.blocks)
-        self.requests: dict[str, CoreRequest] = {}
+        self.requests: dict[str, Request] = {}
         self.tables: dict[str, list[int]] = {}
         self.pipe: list[tuple[Job, ...]] = []
         """The jobs of each step in flight, the oldest step first."""
@@ -124,7 +126,7 @@ class Adapter(abc.ABC):
     def do_Arrive(self, before: State, after: State) -> None:  # noqa: N802 - the model's name
         r = changed(before["rst"], after["rst"])
         name = str(r + 1)
-        self.requests[name] = CoreRequest(name, [name_of(h) for h in after["rp"][r]])
+        self.requests[name] = world.new_request(name, [name_of(h) for h in after["rp"][r]])
 
     def do_Compute(self, before: State, after: State) -> None:  # noqa: N802
         name = _scheduled(before, after)

@@ -5,6 +5,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from vllm import SamplingParams
+from vllm.v1.request import Request
+
 from conformance.tla import cfg
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.config import Settings
@@ -23,6 +26,7 @@ NO_STORE = 0
 Named = tuple[int, bytes, str]
 """Rank shard, block hash, key epoch."""
 KEYS = KeySpace(namespace="model")
+_ONE_TOKEN = SamplingParams(max_tokens=1)
 
 State = dict[str, Any]
 
@@ -115,38 +119,11 @@ class Pool:
             block.ref_cnt -= 1
 
 
-@dataclass(slots=True, eq=False)
-class CoreRequest:
-    """The fields of vLLM's `Request` that kvledger reads."""
-
-    request_id: str
-    block_hashes: list[bytes]
-    num_computed_tokens: int = 0
-    num_preemptions: int = 0
-    max_tokens: int = 1
-    num_output_tokens: int = 0
-    shared_prefix_boundary: int = 0
-    skip_reading_prefix_cache: bool = False
-    resumable: bool = False
-    kv_transfer_params: None = None
-    kv_hints: None = None
-    lora_request: None = None
-    sampling_params: None = None
-    prompt_embeds: None = None
-    prompt_is_token_ids: None = None
-    cache_salt: None = None
-    prefill_stats: None = None
-    mm_features: tuple[()] = ()
-
-    @property
-    def num_tokens(self) -> int:
-        """All of them are the prompt's."""
-        return len(self.block_hashes) * BLOCK_SIZE
-
-    @property
-    def num_prompt_tokens(self) -> int:
-        """The same."""
-        return self.num_tokens
+def new_request(request_id: str, block_hashes: list[bytes]) -> Request:
+    """vLLM's own request, with a prompt of full blocks that have these hashes."""
+    request = Request(request_id, [0] * (len(block_hashes) * BLOCK_SIZE), _ONE_TOKEN, None)
+    request.block_hashes = block_hashes
+    return request
 
 
 @dataclass(slots=True)
