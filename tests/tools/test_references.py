@@ -137,7 +137,7 @@ def test_each_test_that_a_page_names_exists() -> None:
 @pytest.mark.parametrize(
     ("file", "text", "numbers"),
     [
-        ("a.md", "contract G7, W-25 kind (K2): see M8.", ["G7", "W-25", "K2", "M8"]),
+        ("a.md", "contract G7, W-25 kind (K2): see T1.", ["G7", "W-25", "K2", "T1"]),
         ("a.md", "an H200, #F00, P2P, G7x, xG7, S-1, AB-12", []),
         ("a.py", "K1 = 2  # noqa: F401, G004\n", []),
         ("a.py", 'K1 = "found K3"  # by T4\n', ["K3", "T4"]),
