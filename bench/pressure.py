@@ -14,7 +14,7 @@ from bench.engine import BenchEngine
 from bench.harness import Curve, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
 from bench.stores import counted, installed
-from kvledger.mooncake.embedded import EmbeddedStore, list_keys
+from kvledger.local_store.embedded import EmbeddedStore, list_keys
 from kvledger.mooncake.selftest import MARK
 from kvledger_conformance.engine import compat
 

@@ -84,7 +84,7 @@ class Trouble(threading.Thread):
 def run(driver: Driver, seed: int, seconds: float, requests: int) -> dict[str, Any]:
     """One run's figures, `faults` among them."""
     from demo.cluster import running_cluster  # not before: --help needs no environment
-    from kvledger.mooncake.embedded import list_keys
+    from kvledger.local_store.embedded import list_keys
 
     reference = driver.reference()
     with running_cluster(driver.folder, SEGMENT_BYTES) as cluster:

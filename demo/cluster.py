@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from demo.children import end_session, start_session
+from kvledger.local_store.daemon import master_command
+from kvledger.local_store.ports import free_ports
 from kvledger.mooncake.client import master_answers
-from kvledger.mooncake.daemon import master_command
-from kvledger.mooncake.ports import free_ports
 
 START_TIMEOUT_S = 60.0
 

@@ -40,7 +40,7 @@ class Driver:
     started: float = dataclasses.field(default_factory=time.monotonic)
 
     def run(self) -> dict[str, Any]:
-        from kvledger.mooncake.embedded import list_keys, running_embedded
+        from kvledger.local_store.embedded import list_keys, running_embedded
 
         runs, plan = {"reference": self.reference()}, self.plan
         # Delays and faults are put into the calls over TCP, and a local store would come back after its master's death.

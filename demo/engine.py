@@ -76,7 +76,7 @@ class Run:
     """One engine and what is measured on it. ``order`` has the fields of an `Order`; ``options``: see `build`."""
 
     def __init__(self, order: dict[str, Any], progress: Progress, **options: Any) -> None:
-        from kvledger.vllm_compat import hashed_ahead  # --help works before kvledger is installed
+        from kvledger.vllm_glue.compat import hashed_ahead  # --help works before kvledger is installed
 
         started = time.monotonic()
         self.order = Order(**order | {"plan": Plan(**order["plan"])})
@@ -142,7 +142,7 @@ class Run:
 
     def behind(self, block_id: int) -> str:
         """The tokens behind the block that a draft model has read, as they stand in the object's key."""
-        from kvledger.vllm_compat import cache_groups
+        from kvledger.vllm_glue.compat import cache_groups
 
         if block_id not in self.makers:
             return ""

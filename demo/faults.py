@@ -14,9 +14,9 @@ from typing import Literal, cast
 
 from kvledger.mooncake.client import StoreClient, one_per_key
 from kvledger.mooncake.codes import Code
+from kvledger.mooncake.faults import Faults
 from kvledger.mooncake.forwarding import ForwardingClient
 from kvledger.mooncake.selftest import MARK
-from kvledger.observe.faults import Faults
 
 logger = logging.getLogger(__name__)
 

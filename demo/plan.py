@@ -18,7 +18,7 @@ DUMP = "heads, types"  # the form of what a reference engine keeps: another word
 TOLERANCE = 1e-3  # of the audit, with float32
 DELAY_MS = "DEMO_STORE_DELAY_MS"  # environment: how long each store operation of a rank waits first
 FAULT_SEED = "DEMO_FAULT_SEED"  # environment: what the faults of ChaoticConnector are drawn from
-SEGMENT_BYTES = 2 << 30  # the embedded store's memory: room for everything, so nothing is evicted there either
+SEGMENT_BYTES = 2 << 30  # the local store's memory: room for everything, so nothing is evicted there either
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

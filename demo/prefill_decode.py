@@ -13,7 +13,7 @@ from typing import Any
 
 from demo.command import say
 from demo.serving import Served, ledger, serving
-from kvledger.mooncake.embedded import running_embedded
+from kvledger.local_store.embedded import running_embedded
 
 DOCUMENT = Path(__file__).parent / "texts" / "declaration.txt"
 QUESTIONS = ("In short, this text is about", "Its most important word is", "It was written by")

@@ -14,7 +14,7 @@ import requests
 from prometheus_client.parser import text_string_to_metric_families
 
 from demo.children import end_session, start_session
-from kvledger.mooncake.ports import free_ports
+from kvledger.local_store.ports import free_ports
 
 ROOT = Path(__file__).resolve().parent.parent
 START_TIMEOUT_S = 400.0

@@ -14,7 +14,7 @@ from demo.command import say
 from demo.plan import BLOCK_SIZE
 from demo.prefill_decode import DOCUMENT, given
 from demo.serving import NAME, Served, free_port, ledger, running
-from kvledger.mooncake.embedded import list_keys, used_bytes
+from kvledger.local_store.embedded import list_keys, used_bytes
 
 HIT_TOKENS = 4 * BLOCK_SIZE
 OLD_BYTES = 512 << 20

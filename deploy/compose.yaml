@@ -17,6 +17,7 @@ services:
       - --metrics_port=9003
       - --enable_metric_reporting=false
       - --eviction_high_watermark_ratio=0.85  # with Mooncake's default, the store refuses puts before it starts to evict
+      - --eviction_ratio=0.01
     environment:
       NVIDIA_VISIBLE_DEVICES: void  # where NVIDIA's runtime is the default, a CUDA image sees all GPUs
     healthcheck:

@@ -14,7 +14,13 @@ permissions:
 jobs:
   check:
     runs-on: ubuntu-24.04
+    container:
+      image: python:3.11-bookworm # the RDMA guest and the browser come from Debian's packages
+      options: --privileged --init --shm-size 4g # tests make network and mount namespaces
     timeout-minutes: 360
+    defaults:
+      run:
+        shell: bash
     env:
       DEEP: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
     steps:
@@ -22,12 +28,12 @@ jobs:
         with:
           fetch-depth: 0 # the choice of checks and the tests of earlier releases read the history
           persist-credentials: false
-      - uses: actions/setup-python@v5
-        with:
-          python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
-      - name: Put micromamba on PATH
-        run: dirname "$MAMBA_EXE" >>"$GITHUB_PATH"
+      - name: Prepare the container
+        run: |
+          dirname "$MAMBA_EXE" >>"$GITHUB_PATH"
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          apt-get update -q && apt-get install -y -q --no-install-recommends gh iproute2
       - name: The fixed set, and what has changed
         if: env.DEEP != 'true'
         timeout-minutes: 90

@@ -69,7 +69,7 @@ def plan_for(scenario: Scenario, model: Path, trace_dir: Path) -> Plan:
 
 def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
     """One engine process, its events in ``target``; what the workload and the connector counted."""
-    from kvledger.mooncake.embedded import running_embedded
+    from kvledger.local_store.embedded import running_embedded
 
     with (
         tempfile.TemporaryDirectory(prefix="kvledger-record-") as name,

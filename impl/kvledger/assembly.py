@@ -33,7 +33,7 @@ from kvledger.observe.store_size import say_store_size
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Breaker, Ledger, PinTable
 from kvledger.scheduler.side import SchedulerSide
-from kvledger.shutdown import shutdown_budget_s
+from kvledger.vllm_glue.shutdown import shutdown_budget_s
 from kvledger.worker.fence import Fence, record_fence
 from kvledger.worker.rank_side import RankSide
 from kvledger.worker.threads import load_lanes
@@ -71,7 +71,7 @@ class Parts:
 
 
 def on_embedded(parts: Parts, lease: EmbeddedStore, own: Settings) -> Parts:
-    """The same parts; store clients go to the next embedded store when the one that `lease` is for has ended.
+    """The same parts; store clients go to the next local store when the one that `lease` is for has ended.
 
     `own` are the settings as they were before there was a store.
     """

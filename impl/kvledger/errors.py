@@ -40,7 +40,7 @@ class ConfigError(KvledgerError):
 
 
 class StoreError(KvledgerError):
-    """Mooncake, or the embedded store, refused an operation. Names the operation, the code if any, and what to do."""
+    """Mooncake, or the local store, refused an operation. Names the operation, the code if any, and what to do."""
 
     def __init__(self, operation: str, code: int | None, remedy: str) -> None:
         self.operation = operation

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from kvledger.observe.faults import Faults
+from kvledger.mooncake.faults import Faults
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

@@ -12,8 +12,8 @@ import torch
 from kvledger.config import load_settings
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
+from kvledger.local_store.embedded import EmbeddedStore, running_embedded
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.embedded import EmbeddedStore, running_embedded
 from kvledger.mooncake.installed import check_direct, installed_distribution
 from kvledger.protocol import Job, Kind, Result, StepPlan
 from kvledger.worker.fence import Fence, record_fence

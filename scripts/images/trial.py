@@ -15,7 +15,7 @@ import requests
 from demo.children import end_session, start_session
 from demo.model import download
 from demo.serving import NAME, Served
-from kvledger.mooncake.ports import free_ports
+from kvledger.local_store.ports import free_ports
 from scripts.images.buildah import ROOT, VLLM, Buildah
 
 USER = "--user=54321:54321"

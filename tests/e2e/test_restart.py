@@ -18,7 +18,7 @@ KVLEDGER = [sys.executable, "-m", "kvledger"]
 
 @pytest.fixture
 def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
-    """Variables for an embedded store that only this test uses."""
+    """Variables for a local store that only this test uses."""
     values = ONE_THREAD_PER_RANK | {
         "KVLEDGER_EMBEDDED_DIR": str(tmp_path / "store"),
         "KVLEDGER_GLOBAL_SEGMENT_SIZE": str(256 << 20),

@@ -1,4 +1,4 @@
-"""Today's code joins, shows and stops an embedded store that the code of b7d0c5a started."""
+"""Today's code joins, shows and stops a local store that the code of b7d0c5a started."""
 
 import json
 import subprocess

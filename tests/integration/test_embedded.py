@@ -1,4 +1,4 @@
-"""The embedded store: one per user, network and folder, found by later engines, outlives them, ends by itself and cleanly."""
+"""The local store: one per user, network and folder, found by later engines, outlives them, ends by itself and cleanly."""
 
 import ctypes
 import json

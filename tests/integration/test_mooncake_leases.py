@@ -27,7 +27,7 @@ PROBES = hasattr(import_store().MooncakeDistributedStore, "batch_probe_key")
 
 
 class World:
-    """A lookup service for two shards on the embedded store."""
+    """A lookup service for two shards on the local store."""
 
     def __init__(self, store, keys: KeySpace) -> None:
         def connect(address: str) -> MooncakeClient:

@@ -1,4 +1,4 @@
-"""Several memory owners on real Mooncake: in the embedded store, and in `kvledger store` with a master's address."""
+"""Several memory owners on real Mooncake: in the local store, and in `kvledger store` with a master's address."""
 
 import contextlib
 import ctypes

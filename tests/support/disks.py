@@ -8,9 +8,9 @@ from typing import Any
 
 from demo.audit import store_client
 from demo.children import end_session, start_session
+from kvledger.local_store.daemon import master_command
+from kvledger.local_store.ports import free_ports
 from kvledger.mooncake.client import master_answers
-from kvledger.mooncake.daemon import master_command
-from kvledger.mooncake.ports import free_ports
 
 QUICK_TIER = {
     "MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": "1",

@@ -19,8 +19,8 @@ from kvledger.cache.layers import PLACE_BYTES
 from kvledger.config import Settings
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.keys import KeySpace, parse_key
+from kvledger.local_store.embedded import EmbeddedStore, list_keys
 from kvledger.mooncake.client import MooncakeClient, StoreClient
-from kvledger.mooncake.embedded import EmbeddedStore, list_keys
 from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.engine import Engine

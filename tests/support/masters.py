@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from demo.children import end_session
-from kvledger.mooncake.daemon import master_command
-from kvledger.mooncake.ports import free_ports
+from kvledger.local_store.daemon import master_command
+from kvledger.local_store.ports import free_ports
 from tests.support.processes import environment, wait_until
 from tests.support.programs import program
 
@@ -26,7 +26,7 @@ def running(command: Sequence[str], log: Path) -> Iterator[subprocess.Popen[byte
 
 @dataclass
 class Master:
-    """`live_engine` accepts this in place of an embedded store."""
+    """`live_engine` accepts this in place of a local store."""
 
     master_address: str
     metrics_port: int

@@ -9,8 +9,8 @@ import torch
 
 from demo.faults import Fault, FaultyStore, Gate, Operation
 from kvledger.config import Settings, load_settings
+from kvledger.local_store.embedded import EmbeddedStore
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.embedded import EmbeddedStore
 from kvledger.protocol import Job, Kind, Report, StepPlan
 from kvledger.worker.rank_side import RankSide
 

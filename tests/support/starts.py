@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvledger.mooncake.embedded import running_embedded
+from kvledger.local_store.embedded import running_embedded
 from tests.support.live import PROMPT, live_engine, on_embedded
 
 PER_STORE = 10

@@ -15,6 +15,7 @@ import pytest
 import yaml
 
 from kvledger.config import Settings, load_settings
+from kvledger.local_store.daemon import EVICTION_FLAGS, master_command
 from tests.support.charts import (
     CHART,
     DEPLOY,
@@ -442,9 +443,10 @@ def test_the_network_policy_admits_only_those_who_need_a_port(values, role, port
 
 
 def test_every_master_that_is_shipped_or_documented_evicts_before_it_refuses(default):
-    flag = f"--eviction_high_watermark_ratio={WATERMARK}"
-    assert flag in container(default, "master")["args"]
-    assert flag in compose()["master"]["command"]
+    flag = " ".join(EVICTION_FLAGS)
+    assert f"={WATERMARK} " in flag
+    for command in (container(default, "master")["args"], compose()["master"]["command"], master_command(1, 2)):
+        assert flag in " ".join(command)
     files = [DEPLOY / "mooncake-master.service", *(DEPLOY.parent / "docs").glob("*.md")]
     lines = [line for file in files for line in file.read_text().replace("\\\n", "").splitlines()]
     commands = [

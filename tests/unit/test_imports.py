@@ -124,3 +124,15 @@ def test_the_check_sees_a_forbidden_import() -> None:
     run = subprocess.run([sys.executable, "-c", BLOCK_AND_IMPORT, "vllm"], check=False, capture_output=True, text=True)
     assert run.returncode != 0
     assert "must not be imported here" in run.stderr
+
+
+def test_no_two_folders_import_each_other() -> None:
+    """Modules that only forward an earlier name do not count."""
+    folders: dict[str, set[str]] = {path.parent.name: set() for path in PACKAGE.glob("*/__init__.py")}
+    for folder, uses in folders.items():
+        for path in (PACKAGE / folder).glob("*.py"):
+            if "sys.modules[__name__]" not in (text := path.read_text(encoding="utf-8")):
+                names = {name.split(".")[1] for name in imported_names(ast.parse(text)) if name.startswith("kvledger.")}
+                uses.update(names & folders.keys() - {folder})
+    assert "mooncake" in folders["local_store"]
+    assert {folder: folders[folder] for folder in cycles(folders)} == {}

@@ -8,7 +8,7 @@ From vLLM 0.34 on, vLLM's own hash covers these tokens, and kvledger adds nothin
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from kvledger.vllm_compat import CacheGroup, draft_has_kv
+from kvledger.vllm_glue.compat import CacheGroup, draft_has_kv
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig

@@ -7,7 +7,7 @@ from kvledger.cache.drafts import drafting_groups
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.ranks import check_launcher, num_ranks, replicas
 from kvledger.errors import ConfigError
-from kvledger.vllm_compat import CacheGroup, block_bytes, cache_groups, hashed_ahead
+from kvledger.vllm_glue.compat import CacheGroup, block_bytes, cache_groups, hashed_ahead
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig

@@ -14,7 +14,7 @@ from kvledger.cache.ranks import stage_ranks
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.keys import Heads
-from kvledger.vllm_compat import cache_groups
+from kvledger.vllm_glue.compat import cache_groups
 
 HEAD_MAJOR = ("LBHNC", "BLHNC")
 """Layouts of vLLM's in which a block keeps each head in one piece, and a layer's heads side by side."""

@@ -1,4 +1,4 @@
-"""The embedded store's daemon: runs `mooncake_master` on loopback, owns the memory, serves leases, ends when nobody is left.
+"""The local store's daemon: runs `mooncake_master` on loopback, owns the memory, serves leases, ends when nobody is left.
 
 What may live here: the daemon process, started by `embedded.py` (`python -m kvledger.local_store.daemon`). Invariants: the socket's
 name is its own from before the master starts until the process has ended, so there is never a second daemon; it takes its
@@ -53,6 +53,8 @@ MASTER_START_TIMEOUT_S = 20.0
 RESIZE_TIMEOUT_S = 60.0
 STARTER_TIMEOUT_S = 5.0  # whoever has started the daemon asks it at once
 FIRST_LEASE_S = 30.0  # how long a fresh daemon waits for its first engine, whatever the linger time
+EVICTION_FLAGS = ("--eviction_high_watermark_ratio=0.85", "--eviction_ratio=0.01")
+"""Objects with a trailer can fill the store at 89 %, below Mooncake's default watermark. Small evictions keep it nearly full."""
 _PORT_ATTEMPTS = 5
 _POLL_S = 0.02
 _LONGEST_WAIT_S = 3600.0  # epoll overflows at 25 days
@@ -132,7 +134,7 @@ def _start_master() -> tuple["subprocess.Popen[bytes]", int, int]:
             return master, rpc_port, metrics_port
         _end_master(master)
     raise StoreError(
-        "embedded store",
+        "local store",
         None,
         f"mooncake_master did not start in {_PORT_ATTEMPTS} attempts; it ended with status {master.returncode}",
     )
@@ -146,6 +148,7 @@ def master_command(rpc_port: int, metrics_port: int) -> list[str]:
         "--metrics_host=127.0.0.1",
         f"--metrics_port={metrics_port}",
         "--enable_metric_reporting=false",  # else a long line in the log every few seconds; /metrics stays
+        *EVICTION_FLAGS,
     ]
 
 
@@ -198,7 +201,7 @@ class _Daemon:
         self._keep_until = time.monotonic() + FIRST_LEASE_S
         self._fresh = True
         self._told_to_end = ""
-        self._faults = Faults("embedded store")
+        self._faults = Faults("local store")
 
     def run(self) -> str:
         """Serve; answers the reason to end."""
@@ -291,7 +294,7 @@ class _Daemon:
             return refusal(error)
         except (ValueError, TypeError, AttributeError) as error:
             self._faults.raised("request", error)
-            return refusal(StoreError("embedded store", None, f"its daemon does not understand the request ({error})"))
+            return refusal(StoreError("local store", None, f"its daemon does not understand the request ({error})"))
         return b"" if self._told_to_end else to_line(self._info())  # the end of the connection tells of the end
 
     def _obey(self, guest: _Guest, request: Request) -> None:
@@ -365,20 +368,20 @@ def _serve(listener: socket.socket, log: str, segment_bytes: int, owners: int | 
     try:
         with _bounded(start_timeout_s):
             store = _Store(segment_bytes, owners)
-        logger.info("embedded store is up: %s", store.address)
-        logger.info("embedded store ends: %s", _Daemon(listener=listener, store=store, log=log).run())
+        logger.info("local store is up: %s", store.address)
+        logger.info("local store ends: %s", _Daemon(listener=listener, store=store, log=log).run())
         status = 0
     except (ConfigError, StoreError) as error:
-        logger.error("embedded store did not start: %s", error)
+        logger.error("local store did not start: %s", error)
         if isinstance(error, StoreError) and log:
             error = StoreError(error.operation, error.code, f"{error.remedy}; what Mooncake says is in {log}")
         _refuse_all(listener, refusal(error))
     except Exception:
-        logger.exception("embedded store failed")
+        logger.exception("local store failed")
     finally:
         if store is not None:
             store.end()
-        logger.info("embedded store has ended")
+        logger.info("local store has ended")
         logging.shutdown()
         # Mooncake's own teardown would wait up to 15 s for the master that has just ended, to unmount what ends anyway.
         os._exit(status)

@@ -1,4 +1,4 @@
-"""Finds an embedded store whose daemon listens on a socket file, so that its objects are still hit after an upgrade.
+"""Finds a local store whose daemon listens on a socket file, so that its objects are still hit after an upgrade.
 
 The first release had such a daemon. It takes no requests: each connection is a lease and gets one line. A signal stops it.
 """
@@ -46,7 +46,7 @@ def stop(connection: socket.socket) -> None:
     """Tell the daemon of this lease to end. Raises StoreError if it is in another PID namespace."""
     pid, _ = peer(connection)
     if not pid:
-        raise StoreError("embedded store", None, "an earlier release started it in another container; stop it there")
+        raise StoreError("local store", None, "an earlier release started it in another container; stop it there")
     os.kill(pid, signal.SIGTERM)
 
 

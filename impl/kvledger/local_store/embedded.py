@@ -1,4 +1,4 @@
-"""The embedded store: a Mooncake master and its memory on this host, without configuration.
+"""The local store: a Mooncake master and its memory on this host, without configuration.
 
 A daemon, one per user, network namespace and folder, runs `mooncake_master` on loopback and owns the memory, so that objects
 outlive the engine that stored them. An engine holds a lease: an open connection to the daemon's socket, which ends with the
@@ -61,7 +61,7 @@ _DEFAULT_DIRECTORY = "/tmp/kvledger-{}"
 
 
 class EmbeddedStore:
-    """A lease on the running embedded store. Ends with `release`, or with the process; `renew` gets over the store's end."""
+    """A lease on the running local store. Ends with `release`, or with the process; `renew` gets over the store's end."""
 
     def __init__(self, info: DaemonInfo, connection: socket.socket, directory: Path) -> None:
         self.info = info
@@ -114,7 +114,7 @@ class EmbeddedStore:
         with self._lock:
             if self._connection.fileno() < 0:
                 following.release()
-                raise StoreError("embedded store", None, "nobody needs it any more: the lease has been given back")
+                raise StoreError("local store", None, "nobody needs it any more: the lease has been given back")
             self._connection.close()
             self.info, self._connection = following.hand_over()
 
@@ -152,7 +152,7 @@ class EmbeddedStore:
         self.release()
         if not ended:
             raise StoreError(
-                "embedded store", None, f"its daemon (pid {self.pid}) did not end in {timeout_s:g} s; kill it"
+                "local store", None, f"its daemon (pid {self.pid}) did not end in {timeout_s:g} s; kill it"
             )
 
     def survive_exec(self) -> None:
@@ -161,7 +161,7 @@ class EmbeddedStore:
 
 
 def ensure_embedded(settings: Settings) -> EmbeddedStore:
-    """A lease on this user's embedded store on this host, which is started if it does not run.
+    """A lease on this user's local store on this host, which is started if it does not run.
 
     Raises ConfigError for a setting that cannot be, StoreError if no daemon starts or answers: with what it has said.
     """
@@ -174,7 +174,7 @@ def ensure_embedded(settings: Settings) -> EmbeddedStore:
             raise _start_error(directory, "the daemon ended as it started")
         if time.monotonic() > deadline:
             raise StoreError(
-                "embedded store", None, f"one after the other has ended for {JOIN_TIMEOUT_S:g} s; look into {directory}"
+                "local store", None, f"one after the other has ended for {JOIN_TIMEOUT_S:g} s; look into {directory}"
             )
         started = _start_daemon(directory, settings)
     store = EmbeddedStore(*found, directory)
@@ -194,7 +194,7 @@ def inherit_lease(settings: Settings) -> EmbeddedStore:
 
 
 def find_embedded(settings: Settings) -> EmbeddedStore | None:
-    """A lease on this user's embedded store on this host, if it runs. It does not make the store stay longer.
+    """A lease on this user's local store on this host, if it runs. It does not make the store stay longer.
 
     Raises ConfigError for a folder that cannot be, StoreError for a daemon that does not answer.
     """
@@ -204,7 +204,7 @@ def find_embedded(settings: Settings) -> EmbeddedStore | None:
 
 
 def keep_alive(settings: Settings) -> None:
-    """If the embedded store runs, it stays for the linger time from now on. Returns at once, and starts nothing.
+    """If the local store runs, it stays for the linger time from now on. Returns at once, and starts nothing.
 
     An engine says so first of all: it takes its lease only when its model is loaded. Raises ConfigError for a folder that
     cannot be, and nothing else.
@@ -220,12 +220,12 @@ def keep_alive(settings: Settings) -> None:
 
 
 def show_embedded(settings: Settings) -> DaemonInfo | None:
-    """How the embedded store is; None if none runs. Raises as `find_embedded`."""
+    """How the local store is; None if none runs. Raises as `find_embedded`."""
     return _answer_of(settings, Request(ask="show"), ANSWER_TIMEOUT_S)
 
 
 def resize_embedded(settings: Settings, segment_bytes: int, *, may_empty: bool = False) -> DaemonInfo | None:
-    """Give the embedded store more memory, or less: then it begins empty, which `may_empty` has to allow. None if none runs.
+    """Give the local store more memory, or less: then it begins empty, which `may_empty` has to allow. None if none runs.
 
     Raises ConfigError for a size that this host cannot hold, and as `find_embedded`.
     """
@@ -254,7 +254,7 @@ def _answer_of(settings: Settings, request: Request, timeout_s: float) -> Daemon
 def running_embedded(
     directory: str | os.PathLike[str], segment_bytes: int, *, linger_s: float = 0.0
 ) -> Iterator[EmbeddedStore]:
-    """An embedded store of its own folder for the time of the `with` block, then ended."""
+    """A local store of its own folder for the time of the `with` block, then ended."""
     settings = load_settings(
         {"embedded_dir": os.fspath(directory), "global_segment_size": segment_bytes, "embedded_linger_s": linger_s}, {}
     )
@@ -266,7 +266,7 @@ def running_embedded(
 
 
 def store_directory(settings: Settings) -> Path:
-    """The folder of the embedded store: its path tells stores apart, and the log is in it, if it can be written.
+    """The folder of the local store: its path tells stores apart, and the log is in it, if it can be written.
 
     Raises:
         ConfigError: `embedded_dir` is no folder, or not this user's alone.
@@ -299,12 +299,12 @@ def _ask(directory: Path, request: Request, deadline: float) -> tuple[DaemonInfo
             connection.settimeout(None)
             return info, connection
     except (BrokenPipeError, ConnectionResetError) as error:
-        logger.debug("kvledger: the embedded store ended as it was asked: %s", error)
+        logger.debug("kvledger: the local store ended as it was asked: %s", error)
     except OSError as error:
         pid, _ = peer(connection)
         connection.close()
         raise StoreError(
-            "embedded store",
+            "local store",
             None,
             f"its daemon does not answer ({error}); end process {pid}, or use another embedded_dir",
         ) from error
@@ -324,13 +324,13 @@ def _connect(directory: Path, timeout_s: float) -> socket.socket | None:
         if error == errno.ECONNREFUSED:
             return None
         raise StoreError(
-            "embedded store", None, f"its daemon cannot be reached ({os.strerror(error)}); use another embedded_dir"
+            "local store", None, f"its daemon cannot be reached ({os.strerror(error)}); use another embedded_dir"
         )
     owner = peer(connection)[1]
     if owner != os.geteuid():
         connection.close()
         raise StoreError(
-            "embedded store",
+            "local store",
             None,
             f"its socket is held by another user ({owner}); set embedded_dir to a folder of your own",
         )
@@ -363,7 +363,7 @@ def _at_end(connection: socket.socket, timeout_s: float) -> bool:
 def _note_differences(store: EmbeddedStore, settings: Settings) -> None:
     if store.segment_bytes < settings.global_segment_size:
         logger.warning(
-            "kvledger: the embedded store runs with %d bytes, less than the %d asked for (global_segment_size); to give it more: "
+            "kvledger: the local store runs with %d bytes, less than the %d asked for (global_segment_size); to give it more: "
             "kvledger store resize %d",
             store.segment_bytes,
             settings.global_segment_size,
@@ -371,12 +371,12 @@ def _note_differences(store: EmbeddedStore, settings: Settings) -> None:
         )
     if (store.info.owners or 1) < (settings.store_owners or 1):
         logger.warning(
-            "kvledger: store_owners = %d has no effect, because the embedded store already runs with fewer memory owners; "
+            "kvledger: store_owners = %d has no effect, because the local store already runs with fewer memory owners; "
             "`kvledger store stop` ends that store and its objects, and the next store uses the settings of whoever starts it",
             settings.store_owners,
         )
     logger.info(
-        "kvledger: embedded store at %s, %d bytes, daemon pid %d, log %s",
+        "kvledger: local store at %s, %d bytes, daemon pid %d, log %s",
         store.master_address,
         store.segment_bytes,
         store.pid,
@@ -427,10 +427,10 @@ def _start_daemon(directory: Path, settings: Settings) -> bool:
             _, said = launcher.communicate(timeout=LAUNCH_TIMEOUT_S)
         except subprocess.TimeoutExpired as error:
             launcher.kill()
-            raise StoreError("embedded store", None, f"no daemon in {LAUNCH_TIMEOUT_S:g} s; try again") from error
+            raise StoreError("local store", None, f"no daemon in {LAUNCH_TIMEOUT_S:g} s; try again") from error
     if launcher.returncode not in (0, NAME_IS_TAKEN):
         raise StoreError(
-            "embedded store", None, f"its daemon could not be started: {said.decode('utf-8', 'replace')[-2000:]}"
+            "local store", None, f"its daemon could not be started: {said.decode('utf-8', 'replace')[-2000:]}"
         )
     return launcher.returncode == 0
 
@@ -450,4 +450,4 @@ def _start_error(directory: Path, reason: str) -> StoreError:
     except OSError:
         lines = []
     shown = "".join(f"\n  {line:.300}" for line in lines)
-    return StoreError("embedded store", None, f"{reason}; the end of {path}:{shown or ' (empty)'}")
+    return StoreError("local store", None, f"{reason}; the end of {path}:{shown or ' (empty)'}")

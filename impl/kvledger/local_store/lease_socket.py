@@ -1,4 +1,4 @@
-"""What the embedded store's daemon and its guests agree on: the socket's name, who may speak there, and the messages.
+"""What the local store's daemon and its guests agree on: the socket's name, who may speak there, and the messages.
 
 The socket is an abstract one. Its name lives in a network namespace, as the master's address on 127.0.0.1 does: whoever
 finds the socket reaches the master, whatever folders the two processes see. The name is free when its daemon has ended,

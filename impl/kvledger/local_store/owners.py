@@ -72,7 +72,7 @@ def check_owners(settings: Settings, segment_bytes: int) -> None:
 
 
 def embedded_owners(wanted: int | None, segment_bytes: int, host: Host) -> int:
-    """The number of owners for new memory of the embedded store. `wanted` is `store_owners`."""
+    """The number of owners for new memory of the local store. `wanted` is `store_owners`."""
     if wanted is not None:
         return max(1, min(wanted, segment_bytes // SMALLEST_SEGMENT))  # a store may grow by a small amount
     return _bounded(host.gpus, segment_bytes, host)

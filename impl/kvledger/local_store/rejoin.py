@@ -1,7 +1,7 @@
-"""A client of the embedded store that outlives it: when the store has ended, the next call joins its successor.
+"""A client of the local store that outlives it: when the store has ended, the next call joins its successor.
 
 What may live here: when to join again, and what the new handle must know. Mooncake's own client finds a master again that
-has come back to its address, and gets over a silent network by itself; only the embedded store comes back elsewhere.
+has come back to its address, and gets over a silent network by itself; only the local store comes back elsewhere.
 Invariants: a handle that is replaced gets no new call; while one caller joins, the others are answered at once that the
 store is not there; memory is registered with a new handle before anybody uses it.
 """
@@ -69,7 +69,7 @@ class RejoiningClient(ForwardingClient):
                 self._lease.renew(self._settings)
             self._client = self._joined()
             logger.warning(
-                "kvledger %s: the embedded store had ended, with all that was in it; joined the next one at %s",
+                "kvledger %s: the local store had ended, with all that was in it; joined the next one at %s",
                 self._name,
                 self._lease.master_address,
             )

@@ -19,7 +19,7 @@ from kvledger.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.lookup.service import LookupService
 from kvledger.protocol import Ledger
 from kvledger.request_options import Options
-from kvledger.vllm_compat import skips_hits
+from kvledger.vllm_glue.compat import skips_hits
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

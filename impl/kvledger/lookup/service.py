@@ -23,11 +23,11 @@ from kvledger.lookup.questions import Lookup, MakeLookup
 from kvledger.lookup.tiers import note_tiers
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import STORED, Code
+from kvledger.mooncake.faults import Faults
 from kvledger.observe import metrics, readings
-from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Breaker
-from kvledger.shutdown import shutdown_budget_s
+from kvledger.vllm_glue.shutdown import shutdown_budget_s
 
 BURST = 16
 """If more lookups wait, each lookup first asks for one block. Misses then end without a question for their other blocks."""

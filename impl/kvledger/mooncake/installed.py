@@ -113,13 +113,13 @@ def master_binary() -> Path:
     binary = package / "mooncake_master"
     if not binary.is_file():
         raise StoreError(
-            "embedded store", None, f"{package} has no mooncake_master; reinstall the package {_ANY_BUILD} (any build)"
+            "local store", None, f"{package} has no mooncake_master; reinstall the package {_ANY_BUILD} (any build)"
         )
     if not os.access(binary, os.X_OK):
         try:
             binary.chmod(binary.stat().st_mode | 0o111)
         except OSError as error:
-            raise StoreError("embedded store", None, f"{binary} is not executable; run chmod +x {binary}") from error
+            raise StoreError("local store", None, f"{binary} is not executable; run chmod +x {binary}") from error
     return binary
 
 

@@ -52,8 +52,9 @@ def _wildcard_listeners() -> Iterator[tuple[int, socket.socket]]:
             copy = os.dup(int(name))
         except OSError:  # closed meanwhile
             continue
-        # With this flag Python does not apply its default timeout, which would also make the original non-blocking.
-        with socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, copy) as found:
+        # -1 asks for the family: with a wrong one, an IPv6 address ends in garbage.
+        # With the flag Python does not apply its default timeout, which would also make the original non-blocking.
+        with socket.socket(-1, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, copy) as found:
             if _listens_everywhere(found):
                 yield os.fstat(copy).st_ino, found
 

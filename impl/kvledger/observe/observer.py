@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from kvledger.mooncake.faults import Faults
 from kvledger.observe import metrics, readings
-from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Figures, Meter
 from kvledger.observe.trace import TraceRecorder, short
 from kvledger.protocol import Abandoned, Copied, Emission, Job, Kind, Ledger, Released, Report, Settled

@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from kvledger import __version__
+from kvledger.mooncake.faults import Faults
 from kvledger.observe import metrics
-from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Job, Kind, LedgerSnapshot, Life
 

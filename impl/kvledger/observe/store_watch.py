@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from kvledger.config import Settings
 from kvledger.config_values import is_locator
 from kvledger.errors import StoreError
-from kvledger.mooncake.embedded import EmbeddedStore
+from kvledger.local_store.embedded import EmbeddedStore
 from kvledger.mooncake.master_metrics import http_address, read_space
 from kvledger.observe import metrics
 
@@ -26,7 +26,7 @@ _UNKNOWN = (
 
 
 class StoreWatch:
-    """`store` is a name that all engines of a store agree on. `address` may change: an embedded store comes back elsewhere."""
+    """`store` is a name that all engines of a store agree on. `address` may change: a local store comes back elsewhere."""
 
     def __init__(self, store: str, address: Callable[[], str | None]) -> None:
         self.readings: Mapping[str, float] = {}

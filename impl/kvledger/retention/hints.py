@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from kvledger.observe.faults import Faults
+from kvledger.mooncake.faults import Faults
 from kvledger.request_options import seconds
 
 if TYPE_CHECKING:

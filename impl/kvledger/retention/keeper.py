@@ -11,8 +11,8 @@ from kvledger.errors import StoreError
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import is_no_space
+from kvledger.mooncake.faults import Faults
 from kvledger.mooncake.selftest import MARK
-from kvledger.observe.faults import Faults
 from kvledger.retention.holds import Hold, Holds
 from kvledger.retention.leases import Leases
 

@@ -10,7 +10,7 @@ from kvledger.config import Settings
 from kvledger.identity.names import BlockNames
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
-from kvledger.observe.faults import Faults
+from kvledger.mooncake.faults import Faults
 from kvledger.protocol import Job, Kind, Settled
 from kvledger.request_options import Options
 from kvledger.retention.hints import Hints, read_hints

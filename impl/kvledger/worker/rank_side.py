@@ -23,7 +23,7 @@ from kvledger.mooncake.placement import Placement
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Figures, Meter
 from kvledger.protocol import Abandoned, Copied, Job, Kind, RankLedger, RankSnapshot, RankView, Report, StepPlan
-from kvledger.shutdown import shutdown_budget_s
+from kvledger.vllm_glue.shutdown import shutdown_budget_s
 from kvledger.worker.checksum import make_checksum
 from kvledger.worker.clock import RunningClock
 from kvledger.worker.context import PARTS_PER_CALL, RankContext

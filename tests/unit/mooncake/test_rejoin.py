@@ -1,4 +1,4 @@
-"""A client of the embedded store when that has ended: who joins the next one, who waits, what the new handle knows."""
+"""A client of the local store when that has ended: who joins the next one, who waits, what the new handle knows."""
 
 import threading
 from typing import Any, ClassVar
@@ -37,7 +37,7 @@ class Lease:
         self.starting.set()
         assert self.held.wait(BOUND_S)
         if self.none_starts:
-            raise StoreError("embedded store", None, "none starts")
+            raise StoreError("local store", None, "none starts")
         self.number, self.ended = self.number + 1, False
 
 
