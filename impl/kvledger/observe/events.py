@@ -19,7 +19,8 @@ from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.protocol import Job, Settled
-from kvledger.vllm_glue.compat import event_fields, on_reset
+from kvledger.vllm_glue.compat import event_fields
+from kvledger.vllm_glue.reach import on_reset
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
