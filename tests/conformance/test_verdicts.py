@@ -22,10 +22,7 @@ from tests.conformance import strangers
 RECALL = "a prompt is computed, forgotten and asked for again"
 NEVER_RESUMES = "a preempted request never resumes"
 LATE_FORWARD = "two steps in flight: a store is told while"
-KVLEDGER_AS_CLASS = (
-    "kvledger.connector:MooncakeLedgerConnector",
-    '{"master_server_address": "{address}", "mode": "standalone-store", "staging_bytes": "1MiB", "max_batch_bytes": "64KiB"}',
-)
+KVLEDGER_AS_CLASS = "kvledger.connector:MooncakeLedgerConnector"
 
 
 def named(*starts):
@@ -140,14 +137,14 @@ def test_a_right_connector_breaks_nothing_in_a_whole_run(run, name):
 
 
 def test_kvledger_named_as_a_class_breaks_nothing(run):
-    status, text, result = run(KVLEDGER_AS_CLASS[0], "--extra", KVLEDGER_AS_CLASS[1])
+    status, text, result = run(KVLEDGER_AS_CLASS)
     assert status == cli.EXIT_HOLDS, text
     assert set(result["not_checked"]) == {"wrong-objects-refused", "refines-the-model"}
 
 
 def test_any_target_can_have_late_forwards():
     """On CPU tensors kvledger waits for no event, which is wrong if a forward is late."""
-    target = dataclasses.replace(loading.target_for(*KVLEDGER_AS_CLASS), late_forwards=True)
+    target = dataclasses.replace(loading.target_for(KVLEDGER_AS_CLASS, None), late_forwards=True)
     assert broken(judged(target, LATE_FORWARD)) == "stored-bytes-right"
 
 

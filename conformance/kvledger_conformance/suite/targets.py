@@ -92,6 +92,8 @@ def running(
     with contextlib.ExitStack() as stack:
         world, address = stack.enter_context(_serving(store))
         setup = Setup(shape, address, time.monotonic if real else clock, stack)
+        if not real:  # a connector without an address must neither reach a real master nor start a store
+            setup.environment(MOONCAKE_MASTER=address)
         prepared = target.prepare(setup)
         # here: its module may say `from mooncake.store import ...`
         connector_class = getattr(importlib.import_module(target.module), target.class_name)
