@@ -4,7 +4,7 @@
 def mine(setup: Setup) -> dict[str, Any]:
     return {"path": str(setup.folder)}
 
-test_conformance = scenario_tests(mine)
+test_scenarios = scenario_tests(mine)
 """
 
 import functools

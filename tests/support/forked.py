@@ -1,6 +1,6 @@
 """Runs scripts of docs/upstream/, each in a process of its own that need not import vLLM again, and prints how they end.
 
-A name followed by `:fixed` runs on a vLLM with the fix that k2.md suggests.
+A name followed by `:fixed` runs on a vLLM with the fix that failed-load-stays-cached.md suggests.
 """
 
 import os

@@ -1,7 +1,7 @@
 """Every reference in the repository leads somewhere: G7, W-25, K2 and their like, links, paths of files, names of tests.
 
 A number is looked for where people write it: in the comments and strings of Python, the comments of TLA+, and the whole
-text of everything else. So a variable K1 is no reference, and a string "K1" is one.
+text of everything else. So a variable K2 is no reference, and a string "K2" is one.
 """
 
 import functools
@@ -108,7 +108,7 @@ def broken_links(page: Path, text: str) -> list[str]:
 
 def test_each_number_is_defined_once() -> None:
     assert {n: where for n, where in defined().items() if len(where) > 1} == {}
-    assert {"G1", "W-01", "K1", "M1", "T1"} <= set(defined())
+    assert {"G1", "W-01", "K2", "T1"} <= set(defined())
 
 
 def test_each_number_that_is_referred_to_is_defined() -> None:
@@ -139,9 +139,9 @@ def test_each_test_that_a_page_names_exists() -> None:
     [
         ("a.md", "contract G7, W-25 kind (K2): see T1.", ["G7", "W-25", "K2", "T1"]),
         ("a.md", "an H200, #F00, P2P, G7x, xG7, S-1, AB-12", []),
-        ("a.py", "K1 = 2  # noqa: F401, G004\n", []),
-        ("a.py", 'K1 = "found K3"  # by T4\n', ["K3", "T4"]),
-        ("a.tla", "T1 == K1 \\* see K3\n(* G3 and\n G4 *) M1", ["K3", "G3", "G4"]),
+        ("a.py", "K2 = 2  # noqa: F401, G004\n", []),
+        ("a.py", 'K2 = "found K3"  # by T4\n', ["K3", "T4"]),
+        ("a.tla", "T1 == K2 \\* see K3\n(* G3 and\n G4 *) T2", ["K3", "G3", "G4"]),
     ],
 )
 def test_what_counts_as_a_reference(file: str, text: str, numbers: list[str]) -> None:

@@ -9,15 +9,17 @@ from pathlib import Path
 
 import pytest
 
+from kvledger_conformance.engine.compat import RELEASE
 from kvledger_conformance.suite import driver, loading
 from kvledger_conformance.suite.scenarios import SCENARIOS
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "docs" / "upstream"
-SCRIPTS = sorted(p.stem for p in FOLDER.glob("[kt]*.py"))
-PAGES = {p.stem: p.read_text() for p in sorted(FOLDER.glob("[kt]*.md"))}
+PAGES = {p.stem: p.read_text() for p in sorted(FOLDER.glob("*-*.md"))}
+SCRIPTS = sorted(p.stem for p in FOLDER.glob("*-*.py"))
+ON_A_REAL_ENGINE = [name for name in PAGES if name.startswith("hf3fs-")]
 COMMAND = re.compile(r"""--target (\S+) .* scenario "(.+)" breaks `(\S+)`""")
-ON_A_FIXED_VLLM = ["k2:fixed", "k11:fixed", "k18:fixed"]
+ON_A_FIXED_VLLM = [f"{name}:fixed" for name in SCRIPTS if name != "wrong-token-after-failed-load"]
 
 
 @pytest.fixture(scope="module")
@@ -41,13 +43,24 @@ def broken_by(target: str, title: str) -> str | None:
 
 def test_the_scenario_of_a_page_shows_its_bug():
     with multiprocessing.get_context("spawn").Pool(1) as process:  # these bugs leave threads that never end
-        for name in sorted(PAGES.keys() - SCRIPTS):
+        for name in sorted(PAGES.keys() - {*SCRIPTS, *ON_A_REAL_ENGINE}):
             ((*scenario, breaks),) = COMMAND.findall(PAGES[name])
             assert process.apply_async(broken_by, scenario).get(300) == breaks, name
+
+
+@pytest.mark.deep
+def test_a_real_engine_shows_the_bugs_of_hf3fs():
+    environment = {**os.environ, "PYTHONPATH": f"{ROOT}/conformance:{ROOT}/conformance/examples"}
+    command = [sys.executable, str(FOLDER / "hf3fs.py")]
+    said = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True, timeout=600).stdout
+    for name in ON_A_REAL_ENGINE:
+        (line,) = re.findall(r'prints "(.+)"', PAGES[name])
+        assert (line in said) == (RELEASE < (0, 34) or "preemption" not in name), said
 
 
 @pytest.mark.parametrize("name", PAGES)
 def test_a_page_says_what_a_report_needs(name):
     command = f"`python {name}.py`" if name in SCRIPTS else "`kvledger-conformance "
+    command = "`python hf3fs.py`" if name in ON_A_REAL_ENGINE else command
     for part in ("**Symptom.**", command, "**Cause.**", "**Suggested fix.**"):
         assert part in PAGES[name]
