@@ -11,6 +11,7 @@ import pytest
 
 from demo.model import default_model
 from demo.serving import NAME, free_port, running
+from kvledger.observe import metrics
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, ROOT
 
 KVLEDGER = [sys.executable, "-m", "kvledger"]
@@ -36,7 +37,14 @@ def serve_and_ask(model: str, log: Path, environment: dict[str, str]) -> tuple[s
     command += ["--host", "127.0.0.1", "--port", str(port), "--served-model-name", NAME]
     with running(command, port, log, **environment) as served:
         answer = served.complete(**request)
-        return answer, sum(served.scrape()["vllm:external_prefix_cache_hits_total"].values())
+        scraped = served.scrape()
+        hits = sum(scraped["vllm:external_prefix_cache_hits_total"].values())
+        moved, shared = (
+            sum(value for labels, value in scraped.get(metric.full_name, {}).items() if ("operation", "get") in labels)
+            for metric in (metrics.BYTES, metrics.SHARED_BYTES)
+        )
+        assert (shared, bool(shared)) == (moved, bool(hits)), "no byte of a hit crosses a socket"
+        return answer, hits
 
 
 def test_a_restarted_server_finds_the_prompt_in_the_store(tmp_path: Path, environment: dict[str, str]) -> None:
