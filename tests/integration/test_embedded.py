@@ -522,3 +522,19 @@ def test_the_helper_ends_what_it_started(tmp_path: Path, caplog: pytest.LogCaptu
     assert exits.wait(5)
     with pytest.raises(StoreError, match="no answer from the master"):
         list_keys(store.metrics_port)
+
+
+def test_a_guest_that_asks_after_a_failed_daemon_has_ended_hears_why(tmp_path, fake_mooncake, monkeypatch) -> None:
+    fake_mooncake("raise ImportError('libibverbs.so.1: cannot open shared object file')")
+    connect = embedded._connect
+
+    def connect_slowly(*arguments):
+        if (connection := connect(*arguments)) is not None:
+            ended = select.poll()
+            ended.register(connection, select.POLLRDHUP)
+            assert ended.poll(60_000)
+        return connection
+
+    monkeypatch.setattr(embedded, "_connect", connect_slowly)
+    with pytest.raises(StoreError, match=r"libibverbs1.*what Mooncake says is in"):
+        ensure_embedded(settings_for(tmp_path / "store"))

@@ -152,7 +152,7 @@ def test_removing_by_prefix_takes_exactly_the_prefix(
 def test_a_preferred_segment_is_passed_on(settings: Settings, store: EmbeddedStore) -> None:
     connected = connect(external(store.master_address, preferred_segment="here:1"), segment_bytes=MIB * 16)
     try:
-        assert connected._replicate.preferred_segment == "here:1"
+        assert connected._placement(["elsewhere:1"], keep=False).preferred_segment == "here:1"
     finally:
         connected.close(5)
 

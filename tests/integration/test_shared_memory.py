@@ -199,15 +199,14 @@ def test_a_put_to_a_frozen_daemon_keeps_its_staging_memory(local, monkeypatch):
 
 
 RANK = """
-import sys
+import ctypes, sys
 from kvledger.config import load_settings
 from kvledger.local_store.embedded import find_embedded
 from kvledger.local_store.shared_memory import SharedMemory
 shared = SharedMemory(None, find_embedded(load_settings({"embedded_dir": sys.argv[1]}, {})).connect_for_memory, "child")
 staging = shared.allocate(96 << 20)
-staging[:] = 7
 shared.start()
-print(shared.put(["key"], [staging.ctypes.data + (80 << 20)], [1 << 20], keep=False), flush=True)
+print(shared.put(["key"], [ctypes.addressof(staging) + (80 << 20)], [1 << 20], keep=False), flush=True)
 sys.stdin.read()
 """
 

@@ -292,13 +292,14 @@ def _ask(directory: Path, request: Request, deadline: float) -> tuple[DaemonInfo
         is_default = directory == Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
         return earlier_daemon.join(None if is_default else directory)
     try:
-        connection.sendall(to_line(request))
+        with contextlib.suppress(BrokenPipeError):  # a daemon that did not start has told why, and may be gone already
+            connection.sendall(to_line(request))
         line = _read_line(connection, deadline)
         if line:
             info = read_answer(line)
             connection.settimeout(None)
             return info, connection
-    except (BrokenPipeError, ConnectionResetError) as error:
+    except ConnectionResetError as error:
         logger.debug("kvledger: the local store ended as it was asked: %s", error)
     except OSError as error:
         pid, _ = peer(connection)

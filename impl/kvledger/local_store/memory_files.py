@@ -7,12 +7,17 @@ import ctypes
 import fcntl
 import mmap
 import os
+import weakref
 from pathlib import Path
 from typing import NamedTuple
 
-import numpy as np
-
 _MADV_POPULATE_WRITE = 23
+# Python's mmap tells no address of read-only memory, and keeps a copy of the descriptor that a forked child would inherit.
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.mmap.restype = ctypes.c_ssize_t
+_libc.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long)
+_libc.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
+_libc.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
 
 class Span(NamedTuple):
@@ -44,15 +49,23 @@ def read_only(descriptor: int) -> int:
 
 
 class Mapping:
-    """A whole file in this process. The mapping lasts as long as this object or a view of `array`."""
+    """A whole file in this process. The mapping lasts as long as this object or a `buffer` of it."""
 
     def __init__(self, descriptor: int, *, writable: bool = False) -> None:
-        mapped = mmap.mmap(descriptor, 0, prot=mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0))
+        self.size = os.fstat(descriptor).st_size
+        access = mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0)
+        self.address: int = _libc.mmap(None, self.size, access, mmap.MAP_SHARED, descriptor, 0)
+        if self.address == -1:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        weakref.finalize(self, _libc.munmap, self.address, self.size).atexit = False
         for advice in (mmap.MADV_DONTFORK, mmap.MADV_DONTDUMP):
-            mapped.madvise(advice)
-        self.array = np.frombuffer(mapped, np.uint8)
-        self.address: int = self.array.ctypes.data
-        self.size = len(mapped)
+            _libc.madvise(self.address, self.size, advice)
+
+    def buffer(self) -> "ctypes.Array[ctypes.c_uint8]":
+        """The bytes of a writable mapping."""
+        array = (ctypes.c_uint8 * self.size).from_address(self.address)
+        array.__dict__["mapping"] = self
+        return array
 
     def holds(self, offset: int, size: int) -> bool:
         return 0 <= offset <= offset + size <= self.size
@@ -71,4 +84,4 @@ def spans_of(descriptor: int) -> list[Span]:
 
 def touch(address: int, size: int) -> bool:
     """Give these mapped bytes their pages now, without changing a byte. False before Linux 5.14, or without memory."""
-    return bool(ctypes.CDLL(None).madvise(ctypes.c_void_p(address), ctypes.c_size_t(size), _MADV_POPULATE_WRITE) == 0)
+    return bool(_libc.madvise(address, size, _MADV_POPULATE_WRITE) == 0)

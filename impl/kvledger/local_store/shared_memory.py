@@ -14,19 +14,17 @@ import os
 import select
 import socket
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 import msgspec
-import numpy as np
-from numpy.typing import NDArray
 
 from kvledger.errors import StoreError
 from kvledger.local_store import memory_files
 from kvledger.local_store.lease_socket import LONGEST_LINE, MEMORY_REQUEST
 from kvledger.local_store.memory_files import Mapping, Span
 from kvledger.local_store.memory_server import LONGEST_PUT, MOST_FILES, Put
-from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.client import Location, StoreClient
 from kvledger.mooncake.codes import Code
 
 logger = logging.getLogger(__name__)
@@ -65,11 +63,12 @@ class SharedMemory:
         self._view: _View | None = None
         self._staging: Mapping | None = None
         self._staging_file: int | None = None
+        self._putting = threading.Lock()
         self._tried = threading.Event()
         self._closed = threading.Event()
         self._said: set[str] = set()
 
-    def allocate(self, size: int) -> NDArray[np.uint8] | None:
+    def allocate(self, size: int) -> "ctypes.Array[ctypes.c_uint8] | None":
         """The staging memory for `put`. Call it once, before `start`. None if this host cannot share memory."""
         try:
             self._staging_file = memory_files.create("staging", size)
@@ -77,7 +76,7 @@ class SharedMemory:
         except OSError as error:
             self.say_once(f"puts use TCP, because staging memory cannot be shared ({error})")
             return None
-        return self._staging.array
+        return self._staging.buffer()
 
     def start(self) -> None:
         """Follow the daemon from now on, also through its restarts. Waits for the first attempt."""
@@ -96,16 +95,20 @@ class SharedMemory:
 
     # -- transfers -----------------------------------------------------------
 
-    def read(self, keys: list[str], pointers: Sequence[int], sizes: Sequence[int], offsets: Sequence[int]) -> list[int]:
-        """Copy of each object at most `size` bytes from `offset` on. For each key the bytes copied, or NOT_COPIED."""
+    def locate(self, keys: Iterable[str]) -> dict[str, Location]:
+        """Where the objects lie now. The master is not asked while there is no mapping."""
+        different = list(dict.fromkeys(keys)) if self._view is not None else []
+        return dict(zip(different, self._client.locate(different), strict=True)) if different else {}
+
+    def read(
+        self, objects: Sequence[Location], pointers: Sequence[int], sizes: Sequence[int], offsets: Sequence[int]
+    ) -> list[int]:
+        """Copy of each object at most `size` bytes from `offset` on. For each object the bytes copied, or NOT_COPIED."""
         view = self._view  # this reference keeps the memory mapped
         if view is None:
-            return [NOT_COPIED] * len(keys)
-        different = list(dict.fromkeys(keys))
-        locations = dict(zip(different, self._client.locate(different), strict=True))
+            return [NOT_COPIED] * len(objects)
         copied = []
-        for key, pointer, most, offset in zip(keys, pointers, sizes, offsets, strict=True):
-            location = locations[key]
+        for location, pointer, most, offset in zip(objects, pointers, sizes, offsets, strict=True):
             size = min(most, location.size - offset)
             source = view.find(location.address + offset, size) if size > 0 else 0
             if source:
@@ -124,8 +127,9 @@ class SharedMemory:
         if not all(map(staging.holds, offsets, sizes)):
             return None
         try:
-            view.connection.sendall(msgspec.json.encode(Put(keys, offsets, sizes, keep)) + b"\n")
-            line = _read_line(view.connection, b"", LONGEST_PUT)
+            with self._putting:
+                view.connection.sendall(msgspec.json.encode(Put(keys, offsets, sizes, keep)) + b"\n")
+                line = _read_line(view.connection, b"", LONGEST_PUT)
         except TimeoutError:
             _hang_up(view.connection)  # a late answer must not pass for the answer to the next put
             return [int(Code.TRANSFER_FAIL)] * len(keys)
@@ -149,9 +153,8 @@ class SharedMemory:
             os.close(self._staging_file)
 
     def _use(self, connection: socket.socket) -> None:
-        # A put may still wait on this connection, so the last reference closes it.
-        self._view = _View(connection, self._greet(connection))
         try:
+            self._view = _View(connection, self._greet(connection))
             self.say_once("transfers to and from the local store use shared memory")
             self._tried.set()
             ended = select.poll()
@@ -160,6 +163,8 @@ class SharedMemory:
                 pass
         finally:
             self._view = None
+            with self._putting:
+                connection.close()
 
     def _greet(self, connection: socket.socket) -> list[tuple[Span, Mapping]]:
         connection.settimeout(ANSWER_TIMEOUT_S)

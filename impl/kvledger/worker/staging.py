@@ -57,7 +57,7 @@ class StagingArea:
         clock: Callable[[], float] = time.monotonic,
         allocate_shared: Callable[[int], Any] | None = None,
     ) -> None:
-        """`allocate_shared` gives memory that the local store can read, as a NumPy array, or None."""
+        """`allocate_shared` gives memory that the local store can read, as a buffer, or None."""
         self.batch_objects = batch_bytes // object_bytes
         if min(batch_bytes, total_bytes) < object_bytes:
             raise ConfigError(
@@ -84,7 +84,7 @@ class StagingArea:
         if size > (available := memory_available()):
             raise ConfigError("staging_bytes", 2 * size, f"this host has only {available} bytes left; use less")
         if allocate_shared is not None and (shared := allocate_shared(size)) is not None:
-            buffer = torch.from_numpy(shared)
+            buffer = torch.frombuffer(shared, dtype=torch.uint8)
             if not pin_memory or _page_lock(buffer, self):
                 return buffer
         try:

@@ -36,7 +36,7 @@ LOAD_LANES = 2
 """The fewest lanes for loads: one copies into blocks or prepares its call while the other waits for the store."""
 MOST_LOAD_LANES = 8
 PIECE_BYTES = 16 << 20
-"""Of a staged load. A piece this small stays in the processor's cache between the fetch, the check and the copy."""
+"""Of a staged load. Smaller pieces spread better over the lanes, but each piece costs a call to the master."""
 TCP_QUEUE = 2048
 """Address ranges that Mooncake's TCP transport can queue."""
 

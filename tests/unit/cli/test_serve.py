@@ -101,7 +101,8 @@ def test_vllms_sub_command_gets_what_a_file_with_dotted_keys_says(served, tmp_pa
 @pytest.mark.parametrize(
     ("argument", "said"), [("--kv-offloading-size=1", "MultiConnector"), ("--max-model-len=32k", "max_model_len")]
 )
-def test_an_argument_that_cannot_work_is_refused_with_its_own_cause(served, capsys, argument, said):
+def test_an_argument_that_cannot_work_is_refused_with_its_own_cause(served, capsys, monkeypatch, argument, said):
+    monkeypatch.delenv("VLLM_ALLOW_LONG_MAX_MODEL_LEN", raising=False)  # the benchmarks set it when they are imported
     with pytest.raises(SystemExit):
         served(argument)
     [line] = [line for line in capsys.readouterr().err.splitlines() if line.startswith("wrong")]
