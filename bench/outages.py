@@ -59,7 +59,7 @@ def run(options: Options) -> Findings:
     torch.set_num_threads(1)
     numbers = itertools.count()
     arrivals = (Arrival(0, list(itertools.islice(numbers, PROMPT_BLOCKS)), 0) for _ in itertools.count())
-    found, windows = Findings(), options.repetitions(8, 1)
+    found, windows = Findings(), options.repetitions(4, 1)
     with on_store():
         plain = ReplayEngine(RAW, [next(arrivals)], LAYOUT).steady(arrivals, WINDOW_S, FORWARD_S, TOGETHER)
     for name, trouble in itertools.islice(TROUBLES.items(), 2 if options.quick else None):

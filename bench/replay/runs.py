@@ -24,7 +24,7 @@ from kvledger.mooncake.installed import import_store
 from kvledger.mooncake.selftest import MARK
 
 LAYERS_FIRST, BLOCKS_FIRST = Layout(), Layout(blocks_first=True)
-STORES = (6, 3)
+STORES = (6,)
 """A store has the bytes of the trace's different blocks, divided by this."""
 SAMPLE_BLOCKS = 500
 """The length of a run without hits. kvledger may pin so many blocks, so it skips no block if the store is slow."""

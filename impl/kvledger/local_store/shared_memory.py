@@ -14,7 +14,7 @@ import os
 import select
 import socket
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -24,7 +24,7 @@ from kvledger.local_store import memory_files
 from kvledger.local_store.lease_socket import LONGEST_LINE, MEMORY_REQUEST
 from kvledger.local_store.memory_files import Mapping, Span
 from kvledger.local_store.memory_server import LONGEST_PUT, MOST_FILES, Put
-from kvledger.mooncake.client import Location, StoreClient
+from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 
 logger = logging.getLogger(__name__)
@@ -95,20 +95,16 @@ class SharedMemory:
 
     # -- transfers -----------------------------------------------------------
 
-    def locate(self, keys: Iterable[str]) -> dict[str, Location]:
-        """Where the objects lie now. The master is not asked while there is no mapping."""
-        different = list(dict.fromkeys(keys)) if self._view is not None else []
-        return dict(zip(different, self._client.locate(different), strict=True)) if different else {}
-
-    def read(
-        self, objects: Sequence[Location], pointers: Sequence[int], sizes: Sequence[int], offsets: Sequence[int]
-    ) -> list[int]:
-        """Copy of each object at most `size` bytes from `offset` on. For each object the bytes copied, or NOT_COPIED."""
+    def read(self, keys: list[str], pointers: Sequence[int], sizes: Sequence[int], offsets: Sequence[int]) -> list[int]:
+        """Copy of each object at most `size` bytes from `offset` on. For each key the bytes copied, or NOT_COPIED."""
         view = self._view  # this reference keeps the memory mapped
         if view is None:
-            return [NOT_COPIED] * len(objects)
+            return [NOT_COPIED] * len(keys)
+        different = list(dict.fromkeys(keys))
+        locations = dict(zip(different, self._client.locate(different), strict=True))
         copied = []
-        for location, pointer, most, offset in zip(objects, pointers, sizes, offsets, strict=True):
+        for key, pointer, most, offset in zip(keys, pointers, sizes, offsets, strict=True):
+            location = locations[key]
             size = min(most, location.size - offset)
             source = view.find(location.address + offset, size) if size > 0 else 0
             if source:

@@ -6,7 +6,6 @@ A block counts as loaded only after its trailer was checked. A wrong object is c
 from collections.abc import Callable, Sequence
 
 from kvledger.keys import Piece
-from kvledger.mooncake.client import NOWHERE
 from kvledger.mooncake.codes import Code, is_indeterminate
 from kvledger.protocol import Breaker, Result
 from kvledger.worker.checksum import ENTRY_BYTES
@@ -18,9 +17,6 @@ from kvledger.worker.outcome import classify_get
 from kvledger.worker.staging import Slot, StagingArea
 from kvledger.worker.transfer import Run, Transfer
 from kvledger.worker.upgrade import store_again
-
-CACHED_BYTES = 4 << 20
-"""So many bytes stay in the processor's cache from their fetch to their check and their copy into blocks."""
 
 Place = Callable[[int, Piece, int], Sequence[tuple[int, int, int]]]
 """Where heads go. Takes a row of the batch, some heads, and the number of heads in their object. Returns address, size and offset
@@ -135,24 +131,6 @@ class StagedLoad(Load):
 
     touches_blocks = False
 
-    def _move(self, run: Run) -> None:
-        if (shared := self.context.shared) is not None:
-            run.locations = shared.locate(key for part in run.parts for key in self._provable_keys(run, part))
-        super()._move(run)
-
-    def _provable_keys(self, run: Run, part: Part) -> list[str]:
-        if not part.checksum.can_prove:
-            return []
-        if part.form.of:
-            return [key for p in part.positions for key, _, _ in self.context.sources(run.job, p)]
-        return [run.names[p] for p in part.positions]
-
-    def _batch_objects(self, run: Run, part: Part) -> int:
-        """A batch from shared memory costs no call, and on a CPU no launch, so it can be small."""
-        if not run.locations or part.layout.via_buffer:
-            return self.staging.batch_objects
-        return max(1, min(self.staging.batch_objects, CACHED_BYTES // part.layout.object_bytes))
-
     def _move_batch(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> None:
         def place(row: int, piece: Piece, width: int) -> list[tuple[int, int, int]]:
             if isinstance(part.layout, HeadsByLayer):
@@ -179,8 +157,7 @@ class StagedLoad(Load):
             whole = ((p, run.names[p], *slot.pointer(row), part.object_bytes, 0) for row, p in enumerate(batch))
             ranges = self._head_ranges(run, part, batch, slot, place) if part.form.of else whole
             _, keys, pointers, sizes, offsets = map(list, zip(*ranges, strict=True))
-            objects = [run.locations.get(key, NOWHERE) for key in keys]
-            copied, seconds = shared.read(objects, pointers, sizes, offsets), self.context.clock() - begin
+            copied, seconds = shared.read(keys, pointers, sizes, offsets), self.context.clock() - begin
             if _unpacked(part, slot, copied) != sizes:
                 return False
             if part.checksum.proves(slot.rows[:, : part.object_bytes], self.context.block_keys(run.job, batch)):

@@ -35,9 +35,9 @@ from kvledger.worker.threads import LOAD_LANES, TransferThreads, running_jobs
 
 logger = logging.getLogger(__name__)
 
-IDLE_WAIT_S = 2e-3
-"""Longest wait for a report in a step without a forward. Core makes such steps back to back while a transfer is all that
-it waits for, and each takes the interpreter away from the transfer's thread."""
+IDLE_WAIT_S = 5e-3
+"""Longest wait for a report in a step without a forward. vLLM makes such steps back to back while a transfer is all that
+it waits for, and each takes the interpreter away from the transfer's thread. A new request may wait so long."""
 
 
 @dataclass(slots=True)

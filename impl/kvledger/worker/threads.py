@@ -35,7 +35,7 @@ TRAILER_AREA_BYTES = 4 << 20
 LOAD_LANES = 2
 """The fewest lanes for loads: one copies into blocks or prepares its call while the other waits for the store."""
 MOST_LOAD_LANES = 8
-PIECE_BYTES = 16 << 20
+PIECE_BYTES = 32 << 20
 """Of a staged load. Smaller pieces spread better over the lanes, but each piece costs a call to the master."""
 TCP_QUEUE = 2048
 """Address ranges that Mooncake's TCP transport can queue."""

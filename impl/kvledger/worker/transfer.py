@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import ClassVar
 
-from kvledger.mooncake.client import Location
 from kvledger.protocol import Breaker, Job, Result
 from kvledger.worker.context import GivenUpError, NoSlotError, Part, RankContext, StoreCallError
 from kvledger.worker.fence import Fence, FenceTimeoutError
@@ -34,8 +33,6 @@ class Run:
     """A transfer call is out, or ended without saying that its bytes have stopped moving."""
     store_down: bool = False
     given_up: bool = False
-    locations: dict[str, Location] = field(default_factory=dict)
-    """Where objects lay in the local store when the run began."""
 
     def __post_init__(self) -> None:
         self.outcome = Outcome({position for part in self.parts for position in part.positions})
@@ -127,13 +124,9 @@ class Transfer(abc.ABC):
             left = [p for p in part.positions if p in run.outcome.unproven]
             while left and run.outcome.result is Result.DONE:
                 self.context.go_on(run.job)
-                with self._slot(run, min(len(left), self._batch_objects(run, part))) as slot:
+                with self._slot(run, min(len(left), self.staging.batch_objects)) as slot:
                     batch, left = left[: len(slot.rows)], left[len(slot.rows) :]
                     self._move_batch(run, part, batch, slot)
-
-    def _batch_objects(self, run: Run, part: Part) -> int:
-        del run, part
-        return self.staging.batch_objects
 
     @contextmanager
     def _slot(self, run: Run, count: int) -> Iterator[Slot]:
