@@ -312,7 +312,15 @@ def test_an_address_where_nobody_listens() -> None:
         connect(external(f"127.0.0.1:{port}"))
 
 
-def test_a_name_that_does_not_resolve() -> None:
+@pytest.fixture
+def no_resolver(monkeypatch):
+    def unknown(*_arguments, **_options):
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)
+
+
+def test_a_name_that_does_not_resolve(no_resolver) -> None:
     with pytest.raises(StoreError, match=r"nowhere\.invalid"):
         connect(external("nowhere.invalid:1"))
 
@@ -466,13 +474,13 @@ def test_a_client_whose_masters_are_gone_is_not_closed_natively(caplog: pytest.L
     assert "does not answer" in caplog.text
 
 
-def test_a_masters_name_that_nobody_knows_is_told_as_such() -> None:
+def test_a_masters_name_that_nobody_knows_is_told_as_such(no_resolver) -> None:
     with pytest.raises(StoreError, match=r"nobody knows nohost\.invalid .*; correct master_server_address"):
         local_address_towards("nohost.invalid:50051")
 
 
 def test_the_local_address_towards_a_locator() -> None:
-    assert local_address_towards("etcd://127.0.0.1:2379;10.0.0.8:2379") == "127.0.0.1"
+    assert local_address_towards("etcd://127.0.0.1:2379;127.0.0.2:2379") == "127.0.0.1"
 
 
 # -- faults ----------------------------------------------------------------

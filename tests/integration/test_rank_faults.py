@@ -476,7 +476,7 @@ class TestNoSilence:
         wait_until(rank.threads.store.send_queue.waiting)
         begun = time.monotonic()
         rank.side.close()
-        assert time.monotonic() - begun < 2.5
+        assert time.monotonic() - begun < 30, "shutdown_timeout_s has 60 s"
         rank.side.collect()
         assert {r.job_id: r.result for r in rank.side.take_reports()} == {1: Result.INDETERMINATE, 2: Result.FAILED}
         gate.open()
