@@ -105,9 +105,11 @@ class TestDeclining:
         engine = engines(decline_slow_loads=declines, num_blocks=65)
         prompts = [[first] * 20 for first in range(300, 310)]
         for again in (False, True):
+            engine.clients["rank0"]._delay_s = 0.3 * again  # on a busy machine a step can be slower than a plain load
             for i, prompt in enumerate(prompts):
                 engine.serve(f"{again}{i}", prompt)
             assert engine.scheduler.reset_prefix_cache()
+        engine.clients["rank0"]._delay_s = 0.0
         snapshot = engine.connector.snapshot()
         assert (snapshot["loads_accepted"], snapshot["loads_declined"]) == ((3, 7) if declines else (10, 0))
         engine.assert_right()
