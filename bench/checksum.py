@@ -21,7 +21,7 @@ def run(options: Options) -> Findings:
     torch.set_num_threads(1)
     rows = {
         work: Samples(Row(f"remote store: {work}, with checksums (raw: without)", "GB/s", better="higher"))
-        for work in (transfer.SHORT, transfer.USED)
+        for work in (transfer.SHORT, transfer.USED_SHORT)
     }
     with contextlib.ExitStack() as stack:
         sites = {

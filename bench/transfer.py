@@ -26,7 +26,9 @@ MANY = 16
 START_S = 5.0
 """From the start of a store to its first save. A real engine needs longer to start."""
 DEPLOYMENTS = {"defaults": by_default, "remote store": remote}
-NEW, USED, LONG, SHORT = "save into a new store", "save into a used store", "one long hit", f"{MANY} hits at once"
+LONG, SHORT = "one long hit", f"{MANY} hits at once"
+NEW, USED = "one long save into a new store", "one long save into a used store"
+USED_SHORT = f"{MANY} saves at once into a used store"
 
 _numbers = itertools.count()
 
@@ -75,7 +77,7 @@ def run(options: Options) -> Findings:
                 Samples(Row(f"{title}: {work}", "GB/s", better="higher")),
                 Samples(Row(f"{title}: {work}", "CPU s/GB")),
             )
-            for work in (LONG, SHORT, NEW, USED)
+            for work in (LONG, SHORT, NEW, USED, USED_SHORT)
         }
         with contextlib.ExitStack() as stack:
             sites = {side: start(stack, side, DEPLOYMENTS[name], block_bytes) for side in SIDES}
@@ -115,12 +117,12 @@ def start(
 def measure(sites: dict[str, Site], repetitions: int) -> Iterable[tuple[str, str, tuple[float, float]]]:
     """Yields work, side and figures. Each hit reads its objects for the first time, as after a restart."""
     copy = _plain_copy()
-    for save, hit, count in ((NEW, LONG, 1), (USED, SHORT, MANY)):
+    for works, count in (((NEW, LONG), 1), ((USED_SHORT, SHORT), MANY), ((USED,), 1)):
         for order in alternating(repetitions):
             prompts = {side: sites[side].prompts(count) for side in order}
-            for work in (save, hit):
+            for work in works:
                 for side in order:
-                    yield work, side, sites[side].serve(prompts[side], hit=work == hit)
+                    yield work, side, sites[side].serve(prompts[side], hit=work in (LONG, SHORT))
                 yield work, RAW, timed(copy, ())
         for site in sites.values():
             site.empty_store()  # the next saves get the same memory again

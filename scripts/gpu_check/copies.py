@@ -23,7 +23,7 @@ COUNTS = {"cuda": (1, 25, 102, 512), "cpu": (1, 25)}
 REPEATS = 7
 CU_MEMCPY_SRC_ACCESS_ORDER_STREAM = 1
 
-Copy = Callable[[Sequence[int], torch.Tensor], None]
+Copy = Callable[[Sequence[int], torch.Tensor], object]
 
 
 class Case:

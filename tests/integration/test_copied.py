@@ -17,10 +17,10 @@ def hold_copies(rank: Rank, block: int) -> Gate:
     gate, layout = Gate(), rank.threads.store.context.layouts[0]
     gather = layout.gather
 
-    def held(blocks: list[int], rows: Any) -> None:
+    def held(blocks: list[int], *rest: Any) -> None:
         if block in blocks:
             gate.pass_through()
-        gather(blocks, rows)
+        gather(blocks, *rest)
 
     layout.gather = held
     return gate

@@ -105,7 +105,7 @@ def test_a_poll_neither_waits_nor_loses_the_report_of_a_store(engines, monkeypat
     engine.run(gate.reached.is_set)
     assert not engine.step().num_scheduled_tokens
     waits: list[float] = []
-    monkeypatch.setattr(side._ledger, "wait_report", waits.append)
+    monkeypatch.setattr(side._ledger, "wait_report", lambda timeout_s, **_: waits.append(timeout_s))
     gate.open()
     assert side.wait_idle(30.0)
     runner.poll()

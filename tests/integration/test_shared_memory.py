@@ -1,9 +1,11 @@
 """Shared memory between ranks and the local store: bytes cross no socket, and every accident costs hits at most."""
 
 import contextlib
+import ctypes
 import logging
 import mmap
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -19,8 +21,10 @@ import torch
 from kvledger.assembly import Parts, on_embedded, share_memory
 from kvledger.config import load_settings
 from kvledger.keys import Form, Heads, KeySpace
+from kvledger.local_store import memory_files
 from kvledger.local_store.embedded import ensure_embedded, find_embedded, resize_embedded
 from kvledger.local_store.lease_socket import MEMORY_REQUEST, socket_name
+from kvledger.local_store.owners import has_spare_core
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.worker import threads
@@ -154,6 +158,27 @@ def test_an_object_that_is_evicted_and_overwritten_during_its_read_is_a_miss(loc
     assert list(reader.side.snapshot().faults) == ["get OBJECT_NOT_FOUND"]
 
 
+@pytest.mark.parametrize("device_path", [False, True])
+@pytest.mark.parametrize("lost", range(4))
+def test_a_piece_goes_on_over_tcp_from_the_first_object_that_has_changed(local, monkeypatch, lost, device_path):
+    monkeypatch.setattr(threads, "PIECE_BYTES", 4 * OBJECT_BYTES)
+    writer, reader, blocks = local(seed=1), local(staging_bytes="2MiB"), [5, 2, 7, 1]
+    reader.side.threads.store.context.layouts[0].via_buffer = device_path
+    writer.move(Kind.STORE)
+    locate = reader.client.locate
+
+    def locate_another(keys):
+        found = locate(keys)
+        found[lost] = found[lost - 1]
+        return found
+
+    reader.client.locate = locate_another
+    assert reader.move(Kind.LOAD, blocks).result is Result.DONE
+    assert equal(writer, reader, blocks)
+    assert not any(cache[[b for b in ALL if b not in blocks]].any() for cache in reader.caches.values())
+    assert reader.shared_bytes("get") == lost * (OBJECT_BYTES + 16)
+
+
 @pytest.mark.parametrize("accident", ["killed", "shrunk", "grown"])
 def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no_memory(local, accident):
     writer, reader = local(seed=1), local()
@@ -285,6 +310,52 @@ def test_the_daemon_of_an_earlier_release_serves_over_tcp_and_one_line_says_so(l
 def test_the_daemon_takes_its_pages_before_the_first_put(local):
     daemon = psutil.Process(local(global_segment_size="256MiB").lease.pid)
     wait_until(lambda: daemon.memory_info().shared >= 256 << 20)
+
+
+@pytest.mark.parametrize(("text", "spare"), [("9 9 9 4/80 7", True), ("0 0 0 5/80 7", False), ("", True)])
+def test_pages_are_touched_at_full_speed_only_on_a_spare_core(tmp_path, monkeypatch, text, spare):
+    monkeypatch.setattr(os, "cpu_count", lambda: 4)
+    (tmp_path / "loadavg").write_text(text)
+    assert has_spare_core(tmp_path / "loadavg") is spare
+
+
+def test_a_rank_maps_the_store_in_huge_pages(local):
+    probe = memory_files.Mapping(descriptor := memory_files.create("probe", memory_files.HUGE_PAGE), writable=True)
+    os.close(descriptor)
+    memory_files.touch(probe.address, probe.size)
+    if ctypes.CDLL(None).madvise(ctypes.c_void_p(probe.address), probe.size, 25):  # MADV_COLLAPSE
+        pytest.skip("this kernel makes no huge pages of shared memory")
+    del probe
+    before, rank = kilobytes("ShmemPmdMapped"), local(seed=1)
+    wait_until(lambda: psutil.Process(rank.lease.pid).memory_info().shared >= 32 << 20)
+    assert (rank.move(Kind.STORE).result, rank.move(Kind.LOAD).result) == (Result.DONE, Result.DONE)
+    assert kilobytes("ShmemPmdMapped") > before
+
+
+def kilobytes(field):
+    return int(re.search(rf"^{field}: +(\d+)", Path("/proc/self/smaps_rollup").read_text(), re.MULTILINE)[1])
+
+
+PRIVATE_MEMORY = """
+import sys, torch
+from tests.integration.test_shared_memory import ALL, Kind, LocalRank, Result, job, kilobytes
+caches = {f"layer{i}": torch.ones(len(ALL), 8, 16, 128) for i in range(32)}
+rank = LocalRank(sys.argv[1], caches=caches, global_segment_size="512MiB", staging_bytes="32MiB", max_batch_bytes="8MiB")
+before = kilobytes("Anonymous")
+for kind in (Kind.STORE, Kind.LOAD):
+    jobs = [job(next(rank.ids), kind, ALL, [100 * number + block for block in ALL]) for number in range(12)]
+    assert {report.result for report in rank.run(*jobs)} == {Result.DONE}
+print(kilobytes("Anonymous") - before, rank.shared._staging.size >> 10, int(rank.shared_bytes("get")) >> 20)
+rank.close()
+"""
+
+
+def test_a_rank_needs_no_more_memory_than_staging_bytes(tmp_path):
+    command, root = [sys.executable, "-c", PRIVATE_MEMORY, tmp_path], Path(__file__).parents[2]
+    output = subprocess.run(command, cwd=root, capture_output=True, timeout=180, check=True).stdout
+    private_kb, shared_with_daemon_kb, loaded_mb = map(int, output.split())
+    assert loaded_mb == 288
+    assert private_kb + shared_with_daemon_kb <= 32 << 10
 
 
 @pytest.mark.parametrize("mode", ["staged", "direct"])

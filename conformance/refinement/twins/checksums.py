@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
-from kvledger.worker.checksum import KeyedChecksum
+from kvledger.worker.checksum import ALL_BITS, KeyedChecksum
 from kvledger.worker.context import Part, RankContext
 from kvledger.worker.loads import StagedLoad
 from kvledger.worker.staging import Slot
@@ -38,7 +38,7 @@ def checksum_without_heads() -> Iterator[Swap]:
 @named_patch(CHECKSUM_PATCHES, "checksum-without-bytes")
 def checksum_without_bytes() -> Iterator[Swap]:
     """A staged transfer checks only the key, as a direct transfer does."""
-    yield KeyedChecksum, "_sums", lambda _self, _kv, tags: ~tags
+    yield KeyedChecksum, "_sums", lambda _self, _kv, tags: [tag ^ ALL_BITS for tag in tags]
 
 
 @named_patch(CHECKSUM_PATCHES, "checked-after-use")

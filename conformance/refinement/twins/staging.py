@@ -68,8 +68,8 @@ def given_up_copy_is_sent() -> Iterator[Swap]:
     """Nobody looks, after a copy out of blocks, whether the job still had them. (Before it is sent, or either alone is enough.)"""
     gather, go_on, copied = CacheLayout.gather, RankContext.go_on, threading.local()
 
-    def noted(self: CacheLayout, block_ids: Sequence[int], out: Any) -> None:
-        gather(self, block_ids, out)
+    def noted(self: CacheLayout, block_ids: Sequence[int], *rest: Any) -> None:
+        gather(self, block_ids, *rest)
         copied.just = True
 
     def without_a_look(self: RankContext, job: Job, *, guarded: bool = False) -> None:

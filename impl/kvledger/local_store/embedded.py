@@ -38,7 +38,7 @@ from kvledger.local_store.lease_socket import (
     to_line,
     why_not_private,
 )
-from kvledger.local_store.owners import CLOSE_S, NO_GPUS, check_owners
+from kvledger.local_store.owners import CLOSE_S, NO_GPUS, UNCACHED_COPIES, check_owners
 from kvledger.memory import SMALLEST_SEGMENT, check_segment, memory_available
 from kvledger.mooncake.master_http import list_keys as list_keys
 from kvledger.mooncake.master_http import used_bytes as used_bytes
@@ -441,7 +441,7 @@ def _daemon_environment() -> dict[str, str]:
     package_root = str(Path(__file__).resolve().parents[2])
     inherited = [part for part in os.environ.get("PYTHONPATH", "").split(os.pathsep) if part]
     absolute = [os.path.abspath(part) for part in inherited]
-    return {**os.environ, **NO_GPUS, "PYTHONPATH": os.pathsep.join([package_root, *absolute])}
+    return {**UNCACHED_COPIES, **os.environ, **NO_GPUS, "PYTHONPATH": os.pathsep.join([package_root, *absolute])}
 
 
 def _start_error(directory: Path, reason: str) -> StoreError:

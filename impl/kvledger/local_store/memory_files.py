@@ -11,7 +11,8 @@ import weakref
 from pathlib import Path
 from typing import NamedTuple
 
-_MADV_POPULATE_WRITE = 23
+HUGE_PAGE = 2 << 20
+_MADV_POPULATE_WRITE, _MADV_COLLAPSE, _MAP_FIXED = 23, 25, 0x10
 # Python's mmap tells no address of read-only memory, and keeps a copy of the descriptor that a forked child would inherit.
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_ssize_t
@@ -54,10 +55,10 @@ class Mapping:
     def __init__(self, descriptor: int, *, writable: bool = False) -> None:
         self.size = os.fstat(descriptor).st_size
         access = mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0)
-        self.address: int = _libc.mmap(None, self.size, access, mmap.MAP_SHARED, descriptor, 0)
-        if self.address == -1:
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-        weakref.finalize(self, _libc.munmap, self.address, self.size).atexit = False
+        # The kernel maps a huge page only at a multiple of its size, so the file goes into a larger, empty mapping.
+        room = _map(None, self.size + HUGE_PAGE, 0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1)
+        weakref.finalize(self, _libc.munmap, room, self.size + HUGE_PAGE).atexit = False
+        self.address = _map(room + -room % HUGE_PAGE, self.size, access, mmap.MAP_SHARED | _MAP_FIXED, descriptor)
         for advice in (mmap.MADV_DONTFORK, mmap.MADV_DONTDUMP):
             _libc.madvise(self.address, self.size, advice)
 
@@ -67,8 +68,23 @@ class Mapping:
         array.__dict__["mapping"] = self
         return array
 
+    def make_huge(self, offset: int) -> None:
+        """Ask for one huge page at `offset`, without changing a byte. Needs Linux 6.1; small pages work too.
+
+        A rank then reads the page after one page fault instead of 32, and needs no page table for it.
+        """
+        touch(self.address + offset, mmap.PAGESIZE)  # the kernel skips a range that has no page at all
+        _libc.madvise(self.address + offset, HUGE_PAGE, _MADV_COLLAPSE)
+
     def holds(self, offset: int, size: int) -> bool:
         return 0 <= offset <= offset + size <= self.size
+
+
+def _map(address: int | None, size: int, access: int, flags: int, descriptor: int) -> int:
+    mapped: int = _libc.mmap(address, size, access, flags, descriptor, 0)
+    if mapped == -1:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return mapped
 
 
 def spans_of(descriptor: int) -> list[Span]:

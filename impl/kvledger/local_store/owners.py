@@ -25,7 +25,8 @@ from kvledger.mooncake.client import HEALTHY, MooncakeClient
 
 logger = logging.getLogger(__name__)
 
-TOUCH_BYTES = 8 << 20
+BUSY_PAUSE_S = 0.05
+"""Before each page that is touched on a busy host. A low priority would not do: Linux ranks sessions first."""
 HUGE_PAGES = "MC_STORE_USE_HUGEPAGE"
 """Whoever sets this variable wants Mooncake's own memory."""
 MOST_BY_DEFAULT = 8
@@ -37,6 +38,8 @@ CLOSE_S = 3.0
 """The time to allow for each owner that is closed. Mooncake needs up to 2 s."""
 NO_GPUS = {"CUDA_VISIBLE_DEVICES": ""}
 """Mooncake's builds for CUDA ask CUDA about every address, which can open a context on GPU 0. An owner needs no GPU."""
+UNCACHED_COPIES = {"GLIBC_TUNABLES": f"glibc.cpu.x86_non_temporal_threshold={128 << 10}"}
+"""Nobody reads an object right after its put. So its copy goes past the processor's cache, which is also faster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +53,14 @@ class Host:
     def here(cls, devices: Path = Path("/dev")) -> "Host":
         """Counts device files, so CUDA stays closed. CUDA_VISIBLE_DEVICES is ignored: a store serves all engines of the host."""
         return cls(gpus=len(list(devices.glob("nvidia[0-9]*"))), cores=len(os.sched_getaffinity(0)))
+
+
+def has_spare_core(load: Path = Path("/proc/loadavg")) -> bool:
+    """Whether each thread that wants to run now has a core, the caller included."""
+    try:
+        return int(load.read_text(encoding="ascii").split()[3].partition("/")[0]) <= (os.cpu_count() or 1)
+    except (OSError, ValueError, IndexError):
+        return True
 
 
 def check_owners(settings: Settings, segment_bytes: int) -> None:
@@ -172,9 +183,15 @@ class Owners:
 
     def _touch(self, file: int) -> None:
         """The first write to a page costs many times as much as the copy. This pays that cost while the engine starts."""
-        for address, size, _ in memory_files.spans_of(file):
-            for start in range(0, size, TOUCH_BYTES):
-                if self._closing.is_set() or not memory_files.touch(address + start, min(TOUCH_BYTES, size - start)):
+        spans, step = memory_files.spans_of(file), memory_files.HUGE_PAGE
+        aligned = memory_files.Mapping(file, writable=True)
+        for address, size, offset in spans:
+            for start in range(0, size, step):
+                if self._closing.wait(0 if has_spare_core() else BUSY_PAUSE_S):
+                    return
+                if start + step <= size:
+                    aligned.make_huge(offset + start)
+                if not memory_files.touch(address + start, min(step, size - start)):
                     return
 
     def joined(self) -> bool:

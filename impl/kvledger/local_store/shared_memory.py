@@ -32,7 +32,6 @@ logger = logging.getLogger(__name__)
 ANSWER_TIMEOUT_S = 5.0
 PUT_TIMEOUT_S = 65.0  # Mooncake gives a transfer up after 60 s
 RETRY_S = 0.2
-NOT_COPIED = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +50,23 @@ class _View:
         within = address - span.address
         fits = within + size <= span.size and mapping.holds(span.offset + within, size)
         return mapping.address + span.offset + within if fits else 0
+
+
+@dataclass(frozen=True, slots=True)
+class Located:
+    """The address and size of objects in this process. `view` keeps their memory mapped."""
+
+    view: _View
+    objects: dict[str, tuple[int, int]]
+
+    def read(self, key: str, pointer: int, most: int, offset: int = 0) -> int:
+        """Copy at most so many bytes of the object, from `offset` on. Returns how many bytes were copied."""
+        address, whole = self.objects.get(key, (0, 0))
+        size = min(most, whole - offset)
+        if size <= 0:
+            return 0
+        ctypes.memmove(pointer, address + offset, size)
+        return size
 
 
 class SharedMemory:
@@ -95,24 +111,17 @@ class SharedMemory:
 
     # -- transfers -----------------------------------------------------------
 
-    def read(self, keys: list[str], pointers: Sequence[int], sizes: Sequence[int], offsets: Sequence[int]) -> list[int]:
-        """Copy of each object at most `size` bytes from `offset` on. For each key the bytes copied, or NOT_COPIED."""
-        view = self._view  # this reference keeps the memory mapped
-        if view is None:
-            return [NOT_COPIED] * len(keys)
-        different = list(dict.fromkeys(keys))
-        locations = dict(zip(different, self._client.locate(different), strict=True))
-        copied = []
-        for key, pointer, most, offset in zip(keys, pointers, sizes, offsets, strict=True):
-            location = locations[key]
-            size = min(most, location.size - offset)
-            source = view.find(location.address + offset, size) if size > 0 else 0
-            if source:
-                ctypes.memmove(pointer, source, size)
-            elif size > 0:
+    def locate(self, keys: list[str]) -> Located | None:
+        """Ask the master where these objects lie. None if this process sees none of them."""
+        if (view := self._view) is None:
+            return None
+        different, objects = list(dict.fromkeys(keys)), {}
+        for key, location in zip(different, self._client.locate(different), strict=True):
+            if address := view.find(location.address, location.size):
+                objects[key] = address, location.size
+            elif location.size:
                 self.say_once("some objects lie outside the local store's own memory, and are read over TCP")
-            copied.append(size if source else NOT_COPIED)
-        return copied
+        return Located(view, objects) if objects else None
 
     def put(self, keys: list[str], pointers: Sequence[int], sizes: list[int], *, keep: bool) -> list[int] | None:
         """Like `StoreClient.put`. None if the daemon reads none of this memory any more, and the caller must put it itself."""

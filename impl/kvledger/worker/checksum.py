@@ -9,16 +9,19 @@ Format 0 has no trailer. Format 1 has no trailer, or with `integrity: crc32c` a 
 
 import copy
 import importlib
+import struct
 from collections.abc import Callable, Sequence
+from itertools import chain, repeat
 from typing import Any
 
-import numpy as np
 import torch
 from xxhash import xxh3_64_intdigest as xxh3
 
 from kvledger.errors import ConfigError
 from kvledger.keys import RETIRED, UNCHECKED, KeySpace
+from kvledger.worker.compression import Row
 
+ALL_BITS = (1 << 64) - 1
 ENTRY_BYTES = 16
 """Of a trailer, for one part. This size also keeps staging rows aligned for copies in wide words."""
 
@@ -39,16 +42,25 @@ class Checksum:
 
     def write(self, rows: torch.Tensor, keys: Sequence[str]) -> None:
         """Fill in the trailer of each row."""
+        for row, key in zip(rows.numpy(), keys, strict=True):
+            self.sign(row, key)
 
     def wrong(self, rows: torch.Tensor, keys: Sequence[str]) -> list[int]:
         """`DmaAnything`: the rows that do not hold what was stored under their key."""
-        del rows, keys
-        return []
+        pairs = zip(rows.numpy(), keys, strict=True)
+        return [index for index, (row, key) in enumerate(pairs) if not self._accepts(row, key)]
 
-    def proves(self, rows: torch.Tensor, keys: Sequence[str]) -> bool:
-        """Whether each row has the right sum of its bytes. The tag alone, as a direct transfer writes it, is not enough."""
-        del rows, keys
+    def sign(self, row: Row, key: str) -> None:
+        """Fill in the trailer of one row."""
+
+    def proves(self, row: Row, key: str) -> bool:
+        """Whether the row has the right sum of its bytes. The tag alone, as a direct transfer writes it, is not enough."""
+        del row, key
         return False
+
+    def _accepts(self, row: Row, key: str) -> bool:
+        del row, key
+        return True
 
 
 class KeyedChecksum(Checksum):
@@ -58,39 +70,34 @@ class KeyedChecksum(Checksum):
 
     def __init__(self, parts: range) -> None:
         self._parts = parts
+        self._entries = struct.Struct(f"<{2 * len(parts)}Q")
         self.trailer_bytes = ENTRY_BYTES * len(parts)
 
-    def write(self, rows: torch.Tensor, keys: Sequence[str]) -> None:
-        kv, trailers = self._split(rows)
-        tags = trailers[:, 0::2] = self._tags(keys)
-        trailers[:, 1::2] = self._sums(kv, tags) if kv.size else ~tags
+    def sign(self, row: Row, key: str) -> None:
+        kv, tags = row[: -self.trailer_bytes], self._tags(key)
+        sums = self._sums(kv, tags) if len(kv) else [tag ^ ALL_BITS for tag in tags]
+        self._entries.pack_into(row.data, len(kv), *chain.from_iterable(zip(tags, sums, strict=True)))
 
-    def wrong(self, rows: torch.Tensor, keys: Sequence[str]) -> list[int]:
-        if not keys:
-            return []
-        kv, trailers = self._split(rows)
-        tags, sums = self._tags(keys), trailers[:, 1::2]
-        right = trailers[:, 0::2] == tags
-        if kv.size:
-            right &= (sums == self._sums(kv, tags)) | (sums == ~tags)
-        return [int(row) for row in np.flatnonzero(~right.all(axis=1))]
+    def proves(self, row: Row, key: str) -> bool:
+        kv, tags, (found_tags, found_sums) = row[: -self.trailer_bytes], self._tags(key), self._found(row)
+        return len(kv) > 0 and found_tags == tags and found_sums == self._sums(kv, tags)
 
-    def proves(self, rows: torch.Tensor, keys: Sequence[str]) -> bool:
-        kv, trailers = self._split(rows)
-        tags = self._tags(keys)
-        return bool(kv.size and (trailers[:, 0::2] == tags).all() and (trailers[:, 1::2] == self._sums(kv, tags)).all())
+    def _accepts(self, row: Row, key: str) -> bool:
+        kv, tags, (found_tags, found_sums) = row[: -self.trailer_bytes], self._tags(key), self._found(row)
+        if found_tags != tags or not len(kv):
+            return found_tags == tags
+        entries = zip(found_sums, self._sums(kv, tags), tags, strict=True)
+        return all(found in (right, tag ^ ALL_BITS) for found, right, tag in entries)
 
-    def _split(self, rows: torch.Tensor) -> tuple[Any, Any]:
-        array = rows.numpy()
-        return array[:, : -self.trailer_bytes], array[:, -self.trailer_bytes :].view("<u8")
+    def _found(self, row: Row) -> tuple[list[int], list[int]]:
+        entries = list(self._entries.unpack_from(row.data, len(row) - self.trailer_bytes))
+        return entries[0::2], entries[1::2]
 
-    def _tags(self, keys: Sequence[str]) -> Any:
-        return np.array([[xxh3(key, part) for part in self._parts] for key in map(str.encode, keys)], dtype=np.uint64)
+    def _tags(self, key: str) -> list[int]:
+        return list(map(xxh3, repeat(key.encode()), self._parts))
 
-    def _sums(self, kv: Any, tags: Any) -> Any:
-        heads = map(self.heads_of, kv) if self.heads_of else kv.reshape(*tags.shape, -1)
-        rows = zip(heads, tags.tolist(), strict=True)
-        return np.array([list(map(xxh3, parts, seeds)) for parts, seeds in rows], dtype=np.uint64)
+    def _sums(self, kv: Row, tags: list[int]) -> list[int]:
+        return list(map(xxh3, self.heads_of(kv) if self.heads_of else kv.reshape(len(tags), -1), tags))
 
 
 class Crc32c(Checksum):
@@ -105,10 +112,9 @@ class Crc32c(Checksum):
             remedy = "pip install 'kvledger[integrity]', or remove this setting: checksums are on by default"
             raise ConfigError(field="integrity", value="crc32c", remedy=remedy) from e
 
-    def wrong(self, rows: torch.Tensor, keys: Sequence[str]) -> list[int]:
-        del keys
-        pairs = ((row[:-ENTRY_BYTES], row[-ENTRY_BYTES:].view("<u4")[0]) for row in rows.numpy())
-        return [i for i, (kv, crc) in enumerate(pairs) if self._crc32c(kv.data) != crc]
+    def _accepts(self, row: Row, key: str) -> bool:
+        del key
+        return bool(self._crc32c(row[:-ENTRY_BYTES].data) == row[-ENTRY_BYTES:].view("<u4")[0])
 
 
 def make_checksum(keys: KeySpace, shard: int, integrity: str) -> Checksum:

@@ -5,12 +5,12 @@ several layers in one storage, kernel blocks smaller than the logical block. One
 list of dense byte runs at a fixed distance from the block's start, so a block is `base + block_id * stride + offset`.
 
 Object bytes = for each layer in order, its runs in ascending address order. Direct and staged transfers give the same
-bytes. vLLM puts all layers into one allocation, at equal distances, so one operator copies a batch of blocks in all layers.
+bytes. vLLM puts all layers into one allocation, at equal distances, so one operator copies blocks in all layers.
 """
 
 import dataclasses
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -24,6 +24,8 @@ DEVICE_BYTES = 16 << 20
 """Most bytes of blocks that lie on a device a second time while they are copied. vLLM has planned with none of it."""
 _PLAIN_ADDRESSES = ("cpu", "cuda")
 """Devices on which a storage is only an address and a size, and which have kernels for every word."""
+Fetch = Callable[[int, int], bool]
+"""Takes the index of a block and a row, and puts the block's object into that row. False ends the copy before this block."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,24 +232,60 @@ class CacheLayout:
         storages = {s.data_ptr(): s.nbytes() for s in (layer.tensor.untyped_storage() for layer in self.layers)}
         return sorted(storages.items())
 
-    def gather(self, block_ids: Sequence[int], out: torch.Tensor) -> None:
+    def gather(self, block_ids: Sequence[int], out: torch.Tensor, then: Callable[[int], None] = lambda _: None) -> None:
         """Copy the blocks into `out`, a uint8 host tensor of shape (blocks, object_bytes). Returns when the copy is done.
 
-        Gaps between the rows of `out` may be overwritten.
+        `then` is called with each row that is complete. Gaps between the rows of `out` may be overwritten before that.
         """
+        self._check(block_ids)
+        if self.via_buffer:
+            self._gather_on_device(block_ids, out)
+            for row in range(len(block_ids)):
+                then(row)
+            return
+        with torch.inference_mode():
+            pairs = self._as_bytes(out)
+            for row, block_id in enumerate(block_ids):
+                for view, column in pairs:
+                    column[row].copy_(view[block_id])
+                then(row)  # while the processor's cache still has the row
+
+    def scatter(self, block_ids: Sequence[int], source: torch.Tensor, fetch: Fetch | None = None) -> int:
+        """Copy `source`, a uint8 host tensor of shape (blocks, object_bytes), into the blocks. Returns when the copy is done.
+
+        With `fetch`, a row is filled only when it is needed. The result is the number of blocks that were written.
+        """
+        self._check(block_ids)
+        if self.via_buffer:
+            count = next((i for i in range(len(block_ids)) if fetch and not fetch(i, i)), len(block_ids))
+            if count:
+                self._scatter_on_device(block_ids[:count], source[:count])
+            return count
+        with torch.inference_mode():
+            pairs = self._as_bytes(source)
+            for index, block_id in enumerate(block_ids):
+                if fetch and not fetch(index, 0):  # the same row for each object stays in the processor's cache
+                    return index
+                for view, column in pairs:
+                    view[block_id].copy_(column[0 if fetch else index])
+        return len(block_ids)
+
+    def _as_bytes(self, objects: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Each view and its part of the objects. A processor copies bytes in vectors, but wide words one by one."""
+        pairs = zip(self._views, self._columns(objects), strict=True)
+        return [(view.view(torch.uint8), column.view(torch.uint8)) for view, column in pairs]
+
+    def _gather_on_device(self, block_ids: Sequence[int], out: torch.Tensor) -> None:
         with self._copying():
             for ids, on_host, on_device in self._pieces(block_ids, out):
                 for view, column in zip(self._views, self._columns(on_device), strict=True):
                     torch.index_select(view, 0, ids, out=column)
-                if self.via_buffer:
-                    _span(on_host).copy_(_span(on_device), non_blocking=True)
+                _span(on_host).copy_(_span(on_device), non_blocking=True)
 
-    def scatter(self, block_ids: Sequence[int], source: torch.Tensor) -> None:
-        """Copy `source`, a uint8 host tensor of shape (blocks, object_bytes), into the blocks. Returns when the copy is done."""
+    def _scatter_on_device(self, block_ids: Sequence[int], source: torch.Tensor) -> None:
         with self._copying():
             for ids, on_host, on_device in self._pieces(block_ids, source):
-                if self.via_buffer:
-                    _span(on_device).copy_(_span(on_host), non_blocking=True)
+                _span(on_device).copy_(_span(on_host), non_blocking=True)
                 for view, column in zip(self._views, self._columns(on_device), strict=True):
                     view.index_copy_(0, ids, column)
 
@@ -265,11 +303,7 @@ class CacheLayout:
 
     def _pieces(self, block_ids: Sequence[int], objects: torch.Tensor) -> Iterator[tuple[torch.Tensor, ...]]:
         """Block ids, their objects on the host, and room for these objects on the device; `DEVICE_BYTES` at a time."""
-        self._check(block_ids)
         ids = torch.tensor(block_ids, dtype=torch.int64, device=self.device)
-        if not self.via_buffer:
-            yield ids, objects, objects
-            return
         most = max(1, min(len(ids), DEVICE_BYTES // objects.stride(0)))
         # One buffer serves all pieces, because a stream runs its work in order.
         buffer = torch.empty((most, objects.stride(0)), dtype=torch.uint8, device=self.device)

@@ -4,8 +4,12 @@ A block counts as loaded only after its trailer was checked. A wrong object is c
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
+
+import torch
 
 from kvledger.keys import Piece
+from kvledger.local_store.shared_memory import Located
 from kvledger.mooncake.codes import Code, is_indeterminate
 from kvledger.protocol import Breaker, Result
 from kvledger.worker.checksum import ENTRY_BYTES
@@ -13,6 +17,7 @@ from kvledger.worker.compression import unpack
 from kvledger.worker.context import Part, RankContext
 from kvledger.worker.gpudirect import no_flush
 from kvledger.worker.head_layouts import HeadsByLayer
+from kvledger.worker.layout import Fetch
 from kvledger.worker.outcome import classify_get
 from kvledger.worker.staging import Slot, StagingArea
 from kvledger.worker.transfer import Run, Transfer
@@ -23,6 +28,7 @@ Place = Callable[[int, Piece, int], Sequence[tuple[int, int, int]]]
 in the object for each range of their bytes."""
 Range = tuple[int, str, int, int, int]
 """Bytes to read: position in the job, key, target address, size, and offset in the object."""
+NO_PROOF = "objects without a matching checksum of their bytes are read over TCP"
 
 
 class Load(Transfer):
@@ -88,10 +94,13 @@ class Load(Transfer):
         meaning = "the store returned a changed object, or the object of another key; it is removed and computed again"
         self.context.faults.record("get wrong checksum", meaning, count=len(positions))
         run.outcome.worsen(Result.FAILED)
+        self.context.remove(self._keys(run, part, positions))
+
+    def _keys(self, run: Run, part: Part, positions: Sequence[int]) -> list[str]:
+        """The objects from which these positions are read."""
         if part.form.of:
-            self.context.remove([key for p in positions for key, _, _ in self.context.sources(run.job, p)])
-        else:
-            self.context.remove([run.names[p] for p in positions])
+            return [key for p in positions for key, _, _ in self.context.sources(run.job, p)]
+        return [run.names[p] for p in positions]
 
 
 class DirectLoad(Load):
@@ -132,48 +141,76 @@ class StagedLoad(Load):
     touches_blocks = False
 
     def _move_batch(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> None:
-        def place(row: int, piece: Piece, width: int) -> list[tuple[int, int, int]]:
-            if isinstance(part.layout, HeadsByLayer):
-                return part.layout.staged_ranges(slot.pointer(row)[0], piece, width)
-            size = part.layout.object_bytes // self.context.heads.per_shard
-            return [(slot.pointer(row)[0] + piece.at * size, piece.heads * size, piece.skip * size)]
-
-        if self._copy_shared(run, part, batch, slot, place):
-            self._fill(run, part, batch, batch, slot)
+        if not (batch := batch[self._load_shared(run, part, batch, slot) :]):
             return
-        arrived = self._get_heads(run, part, batch, slot, place) if part.form.of else self._get(run, part, batch, slot)
+        slot = slot.part(0, len(batch))
+        if part.form.of:
+            arrived = self._get_heads(run, part, batch, slot, partial(self._place, part, slot))
+        else:
+            arrived = self._get(run, part, batch, slot)
         if verified := self._verified(run, part, batch, arrived, slot):
             self._fill(run, part, batch, verified, slot)
 
-    def _copy_shared(self, run: Run, part: Part, batch: Sequence[int], slot: Slot, place: Place) -> bool:
-        """Try shared memory. True if the slot, which only this process can write, proves to hold every object.
+    def _place(self, part: Part, slot: Slot, row: int, piece: Piece, width: int) -> list[tuple[int, int, int]]:
+        if isinstance(part.layout, HeadsByLayer):
+            return part.layout.staged_ranges(slot.pointer(row)[0], piece, width)
+        size = part.layout.object_bytes // self.context.heads.per_shard
+        return [(slot.pointer(row)[0] + piece.at * size, piece.heads * size, piece.skip * size)]
 
-        A mismatch is no fault of the store, which may have evicted the object meanwhile. The get that follows decides that.
+    def _load_shared(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> int:
+        """Load through shared memory until an object fails to prove itself. Returns how many objects were loaded.
+
+        The proof is taken of the slot, which only this process can write. A mismatch is no fault of the store, which may have
+        evicted the object meanwhile. The get that follows decides that.
         """
         shared, begin = self.context.shared, self.context.clock()
         if shared is None:
-            return False
-        if part.checksum.can_prove:
-            whole = ((p, run.names[p], *slot.pointer(row), part.object_bytes, 0) for row, p in enumerate(batch))
-            ranges = self._head_ranges(run, part, batch, slot, place) if part.form.of else whole
-            _, keys, pointers, sizes, offsets = map(list, zip(*ranges, strict=True))
-            copied, seconds = shared.read(keys, pointers, sizes, offsets), self.context.clock() - begin
-            if _unpacked(part, slot, copied) != sizes:
+            return 0
+        if not part.checksum.can_prove:
+            shared.say_once(NO_PROOF)
+            return 0
+        if (located := shared.locate(self._keys(run, part, batch))) is None:
+            return 0
+        objects, keys = slot.rows[:, : part.object_bytes].numpy(), self.context.block_keys(run.job, batch)
+        sizes: list[int] = []
+
+        def fetch(index: int, row: int) -> bool:
+            if part.form.of:
+                size = self._read_heads(located, run, part, batch[index], slot.part(row, 1))
+            else:
+                size = located.read(run.names[batch[index]], slot.pointer(row)[0], part.object_bytes)
+            if not (unpack(objects[row], size) if part.is_compressed else size == part.object_bytes):
                 return False
-            if part.checksum.proves(slot.rows[:, : part.object_bytes], self.context.block_keys(run.job, batch)):
-                self.context.count_shared_get(copied, seconds)
-                return True
-        shared.say_once("objects without a matching checksum of their bytes are read over TCP")
-        return False
+            if not part.checksum.proves(objects[row], keys[index]):
+                shared.say_once(NO_PROOF)
+                return False
+            sizes.append(size)
+            return True
+
+        loaded = self._scatter(run, part, batch, slot.rows, fetch)
+        if loaded:
+            self.context.count_shared_get(sizes, self.context.clock() - begin)
+        return loaded
+
+    def _read_heads(self, located: Located, run: Run, part: Part, position: int, row: Slot) -> int:
+        """The bytes that were copied into the row."""
+        ranges = self._head_ranges(run, part, [position], row, partial(self._place, part, row))
+        return sum(located.read(key, address, size, offset) for _, key, address, size, offset in ranges)
 
     def _fill(self, run: Run, part: Part, batch: Sequence[int], verified: Sequence[int], slot: Slot) -> None:
-        """Copy from the slot into the blocks. The job is not given up during this copy."""
-        rows = slot.some(_rows(batch, verified))[:, : part.layout.object_bytes]
+        self._scatter(run, part, verified, slot.some(_rows(batch, verified)))
+
+    def _scatter(
+        self, run: Run, part: Part, positions: Sequence[int], rows: torch.Tensor, fetch: Fetch | None = None
+    ) -> int:
+        """Copy from the rows into the blocks. The job is not given up meanwhile, so `fetch` must never wait for the store."""
         run.fence.wait(self.context.fence_timeout_s)  # an earlier step may still write the target blocks
         self.context.go_on(run.job, guarded=True)
-        part.layout.scatter([run.job.block_ids[p] for p in verified], rows)
+        block_ids = [run.job.block_ids[p] for p in positions]
+        written = part.layout.scatter(block_ids, rows[:, : part.layout.object_bytes], fetch)
         self.context.go_on(run.job)
-        run.outcome.prove(verified)
+        run.outcome.prove(positions[:written])
+        return written
 
 
 def _unpacked(part: Part, slot: Slot, codes: list[int]) -> list[int]:

@@ -124,10 +124,17 @@ class LockedRankLedger:
             self._quarantined.difference_update(over)
             return stuck
 
-    def wait_report(self, timeout_s: float) -> None:
-        """Wait until there is something to hand out or no job is open, at most `timeout_s`."""
+    def wait_report(self, timeout_s: float, *, only_stores: bool = False) -> None:
+        """Wait until there is something to hand out or no job is open, at most `timeout_s`.
+
+        With `only_stores`, news also wait while further stores are queued. A step for each of them would slow their copies down.
+        """
+
+        def is_due() -> bool:
+            return self._ledger.has_news() and not (only_stores and self.queued_blocks(Kind.STORE))
+
         with self._changed:
-            self._changed.wait_for(lambda: self._ledger.has_news() or self._ledger.is_idle(), timeout_s)
+            self._changed.wait_for(lambda: is_due() or self._ledger.is_idle(), timeout_s)
 
     def take_reports(self) -> list[Report]:
         with self._changed:

@@ -307,7 +307,7 @@ class RankSide:
         """
         if not self._forward:
             self._forward = True  # once per step: a poll between steps must not wait
-            self._ledger.wait_report(IDLE_WAIT_S)
+            self._ledger.wait_report(IDLE_WAIT_S, only_stores=not self._loads)
         stuck = self._ledger.expire()
         self._stuck(len(stuck))
         self._given_up.update(stuck)

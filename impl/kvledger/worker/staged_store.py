@@ -104,9 +104,13 @@ class StagedStore:
         try:
             self.context.go_on(job)
             self.context.ledger.check_pinned(job.job_id)
-            part.layout.gather([job.block_ids[p] for p in positions], slot.rows[:, : part.layout.object_bytes])
+            objects, keys = slot.rows[:, : part.object_bytes].numpy(), self.context.block_keys(job, positions)
+            part.layout.gather(
+                [job.block_ids[p] for p in positions],
+                slot.rows[:, : part.layout.object_bytes],
+                lambda row: part.checksum.sign(objects[row], keys[row]),
+            )
             self.context.ledger.check_pinned(job.job_id)
-            part.checksum.write(slot.rows[:, : part.object_bytes], self.context.block_keys(job, positions))
             self.context.go_on(job)  # given up meanwhile: the copied bytes may be another request's
         except BaseException:
             self.staging.give_back(slot)

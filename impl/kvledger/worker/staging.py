@@ -37,6 +37,10 @@ class Slot:
         """These rows; all of them are not copied."""
         return self.rows if len(rows) == len(self.rows) else self.rows[list(rows)]
 
+    def part(self, first: int, count: int) -> "Slot":
+        """Some of the rows. Only the whole slot is given back."""
+        return Slot(self.first + first, self.address + first * self.pitch, self.rows[first : first + count], self.pitch)
+
     def pointer(self, row: int) -> list[int]:
         """The one address where an object lies, as the store's client takes it."""
         return [self.address + row * self.pitch]

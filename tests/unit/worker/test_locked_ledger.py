@@ -86,6 +86,15 @@ def test_a_wait_for_a_report_is_bounded_and_none_without_a_job(running_load):
     assert time.monotonic() - begun < 10
 
 
+@pytest.mark.parametrize(("queued", "only_stores", "due"), [(1, True, False), (0, True, True), (1, False, True)])
+def test_news_of_a_store_wait_only_while_more_stores_are_queued(monkeypatch, queued, only_stores, due):
+    ledger, answers = LockedRankLedger(make_rank(*range(1, 2 + queued), running=False)), []
+    ledger.copied(ledger.start(Kind.STORE).job_id)
+    monkeypatch.setattr(ledger._changed, "wait_for", lambda is_due, _timeout_s: answers.append(bool(is_due())))
+    ledger.wait_report(30, only_stores=only_stores)
+    assert answers == [due]
+
+
 def test_only_a_copied_job_is_refused_its_blocks():
     ledger = LockedRankLedger(make_rank(1, 2, running=True))
     ledger.copied(1)
