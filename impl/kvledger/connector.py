@@ -163,16 +163,12 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         return self.scheduler_side.match(request, num_computed_tokens)
 
     def update_state_after_alloc(self, request: "Request", blocks: "KVCacheBlocks", num_external_tokens: int) -> None:
-        load = self.scheduler_side.admitted(request, num_external_tokens)
+        self.scheduler_side.admitted(request, num_external_tokens)
         self._sides.changes.admitted(request)
         reach.count_only_loaded_tokens(request)
-        if load is not None and self._sides.savings is not None:
-            store = self.scheduler_side.observer.store
-            unasked = store is not None and store.uses_disks and not self._sides.settings.enable_offload
-            self._sides.savings.accept(request.request_id, load.tokens, None if unasked else load.on_disk)
 
     def get_external_cache_hit_sources(self, request: "Request", num_external_tokens: int) -> dict[CacheHitSource, int]:
-        sources = self._sides.savings.sources(request.request_id) if self._sides.savings is not None else {}
+        sources = self.scheduler_side.observer.hit_sources(request.request_id)
         known = {theirs: sources[ours] for ours, theirs in _HIT_SOURCES.items() if sources.get(ours)}
         if sum(known.values()) != num_external_tokens:
             known = super().get_external_cache_hit_sources(request, num_external_tokens)
@@ -180,10 +176,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     def build_connector_meta(self, scheduler_output: "SchedulerOutput") -> KVConnectorMetadata:
         side = self.scheduler_side
-        plan = side.build_step(scheduler_output)
-        if self._sides.savings is not None:
-            self._sides.savings.begin_step(scheduler_output)
-        return LedgerMetadata(plan, stats=side.meter.on)
+        return LedgerMetadata(side.build_step(scheduler_output), stats=side.meter.on)
 
     def update_connector_output(self, connector_output: "KVConnectorOutput") -> None:
         meta = connector_output.kv_connector_worker_meta
@@ -290,8 +283,6 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     # -- what others see ---------------------------------------------------
 
     def get_kv_connector_stats(self) -> KVConnectorStats | None:
-        if self._sides.savings is not None:
-            self._sides.savings.end_step()
         side = self._sides.scheduler or self._sides.rank
         figures = side.telemetry() if side is not None else None
         return LedgerStats(figures) if figures else None

@@ -33,7 +33,6 @@ from kvledger.local_store.embedded import EmbeddedStore, ensure_embedded
 from kvledger.mooncake.devices import for_current_gpu
 from kvledger.mooncake.installed import check_direct, installed_distribution
 from kvledger.observe.events import StoreEvents
-from kvledger.observe.savings import Savings
 from kvledger.observe.store_watch import watch_store
 from kvledger.place import Joined, Place, settings_here
 from kvledger.scheduler.side import SchedulerSide
@@ -64,7 +63,6 @@ class Sides:
     ) -> None:
         self.scheduler: SchedulerSide | None = None
         self.rank: RankSide | None = None
-        self.savings: Savings | None = None
         self.lease: EmbeddedStore | None = None
         self._parts, self._vllm_config = parts, vllm_config
         transfer = vllm_config.kv_transfer_config
@@ -139,9 +137,9 @@ class Sides:
         """The last step of the scheduler's start: vLLM has made its KV cache manager."""
         meter, observer = side.meter, side.observer
         meter.on = compat.collects_stats(manager)
-        if meter.on and self.savings is None:
+        if meter.on and observer.store is None:
             steps, clock = self._vllm_config.max_concurrent_batches, self._parts.clock or time.monotonic
-            observer.savings = self.savings = Savings(meter, manager, steps, clock)
+            observer.count_savings(manager, steps, clock, asks_for_disks=self.settings.enable_offload)
             observer.store = watch_store(self.settings, self.lease)
         if manager.block_pool.enable_kv_cache_events:
             observer.events = StoreEvents(manager, self._plan)

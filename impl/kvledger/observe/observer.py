@@ -1,19 +1,21 @@
 """The one observer of the scheduler side: feeds the recording, KV events and metrics. It decides nothing."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from kvledger.mooncake.faults import Faults
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Figures, Meter
+from kvledger.observe.savings import Savings
 from kvledger.observe.trace import TraceRecorder, short
 from kvledger.protocol import Abandoned, Copied, Emission, Job, Kind, Ledger, Released, Report, Settled
 
 if TYPE_CHECKING:
+    from vllm.v1.core.kv_cache_manager import KVCacheManager
+    from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.request import Request
 
     from kvledger.observe.events import StoreEvents
-    from kvledger.observe.savings import Savings
     from kvledger.observe.store_watch import StoreWatch
 
 
@@ -31,14 +33,22 @@ class Observer:
         self.faults = Faults("scheduler")
         self.events: StoreEvents | None = None
         """None if vLLM publishes no KV events."""
-        self.savings: Savings | None = None
         self.store: StoreWatch | None = None
+        self._savings: Savings | None = None
+        self._asks_for_disks = False
         self._ledger = ledger
         self._recorder = recorder
         self._names = names
         self._job_times = readings.JobTimes(meter)
         self._copied: dict[int, set[int]] = {}  # job -> ranks that have copied its blocks
         self._hit_tokens = self._loads = 0
+
+    def count_savings(
+        self, cache: "KVCacheManager", steps_in_flight: int, clock: Callable[[], float], *, asks_for_disks: bool
+    ) -> None:
+        """vLLM collects statistics: count where hits come from, and what time they save."""
+        self._savings = self._savings or Savings(self.meter, cache, steps_in_flight, clock)
+        self._asks_for_disks = asks_for_disks
 
     def _record(self, action: str, **fields: Any) -> None:
         if self._recorder is not None:
@@ -61,11 +71,20 @@ class Observer:
         """The request ended without a generation."""
         self._record("EndRequest", req=request_id)
 
+    def accept_load(self, request_id: str, tokens: int, on_disk: int | None) -> None:
+        if self._savings is not None:
+            unasked = self.store is not None and self.store.uses_disks and not self._asks_for_disks
+            self._savings.accept(request_id, tokens, None if unasked else on_disk)
+
+    def hit_sources(self, request_id: str) -> dict[str, int]:
+        """Tokens by source of the load that was just accepted; empty without statistics."""
+        return self._savings.sources(request_id) if self._savings is not None else {}
+
     def emit_load(self, request: "Request", job: Job, indices: Sequence[int], tokens: int) -> None:
         self._hit_tokens += tokens
         self._loads += 1
-        if self.savings is not None:
-            self.savings.emit_load(request.request_id, job.job_id)
+        if self._savings is not None:
+            self._savings.emit_load(request.request_id, job.job_id)
         if self.events is not None:
             self.events.begin(job, request, indices)
         if self._recorder is not None:
@@ -79,9 +98,16 @@ class Observer:
             fields = self._table(request, emission.table) | _fields(emission.job)
             self._record("EmitStore", storable=storable, frontier=frontier, retry=retry, **fields)
 
-    def step(self, jobs: Iterable[Job], now: float) -> None:
-        """These jobs go to the ranks."""
-        self._job_times.begin(jobs, now)
+    def begin_step(self, output: "SchedulerOutput", jobs: Sequence[Job], now: float) -> None:
+        """A step is built, and these jobs go to the ranks."""
+        if jobs:
+            self._job_times.begin(jobs, now)
+        if self._savings is not None:
+            self._savings.begin_step(output)
+
+    def end_step(self) -> None:
+        if self._savings is not None:
+            self._savings.end_step()
 
     def apply_copied(self, copied: Copied) -> None:
         if self._recorder is not None:
@@ -96,8 +122,8 @@ class Observer:
     def apply_report(self, report: Report, settled: Settled | None, now: float) -> None:
         if settled is not None:
             self._job_times.end(settled.job, now)
-            if self.savings is not None:
-                self.savings.settle(settled)
+            if self._savings is not None:
+                self._savings.settle(settled)
             if self.events is not None:
                 self.events.end(settled, self._ledger.epoch, now)
         if self._recorder is None:

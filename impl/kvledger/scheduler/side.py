@@ -167,6 +167,7 @@ class SchedulerSide:
         if load is not None:
             self._saves.owns_from(request.request_id, load.first)
             self._accepted.append(load)
+            self.observer.accept_load(request.request_id, load.tokens, load.on_disk)
         return load
 
     def build_step(self, output: "SchedulerOutput") -> StepPlan:
@@ -191,8 +192,7 @@ class SchedulerSide:
         else:
             jobs += self._saves.emit(output, now)
         jobs += self._saves.take_tails()
-        if jobs:
-            self.observer.step(jobs, now)
+        self.observer.begin_step(output, jobs, now)
         cancelled, self._cancelled = tuple(self._cancelled), []
         discard, self._saves.discard = tuple(self._saves.discard), []
         forward = bool(output.num_scheduled_tokens)
@@ -325,7 +325,8 @@ class SchedulerSide:
         return self.observer.snapshot() | own | {"lookups": lookups}
 
     def telemetry(self) -> Figures:
-        """News for vLLM's stats; empty in most steps."""
+        """News for vLLM's stats; empty in most steps. vLLM asks once at the end of each step."""
+        self.observer.end_step()
         if not self.meter.is_due(busy=self._ledger.has_open_jobs() or len(self._admissions) > 0):
             return {}
         of_lookups = self._lookups.readings() if self._lookups is not None else {}
