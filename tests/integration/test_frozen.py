@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import psutil
 import pytest
 import torch
 
@@ -116,6 +117,20 @@ def changed_objects(owner: Rank, keys: list[str]) -> set[int]:
     return {block for block in BLOCKS if not torch.equal(rows[block, :BLOCK_BYTES], stored[block])}
 
 
+def wait_until_sockets_are_full(pid: int) -> None:
+    """Mooncake has no event for "all transfers are queued". But by then its sockets have unsent bytes, and take no more."""
+    ports, seen = {one.laddr.port for one in psutil.Process(pid).net_connections("tcp")}, [0]
+
+    def are_full() -> bool:
+        lines = [
+            line.split() for name in ("tcp", "tcp6") for line in Path("/proc/net", name).read_text().splitlines()[1:]
+        ]
+        seen.append(sum(int(line[4].split(":")[0], 16) for line in lines if int(line[1].split(":")[1], 16) in ports))
+        return seen[-1] == seen[-2] > 0
+
+    wait_until(are_full, pause_s=0.2)
+
+
 @pytest.mark.deep
 def test_objects_that_a_late_write_has_changed_are_refused(tmp_path):
     """In production the late write is a race. Here short stops of the store and of the writer fix the order."""
@@ -131,7 +146,7 @@ def test_objects_that_a_late_write_has_changed_are_refused(tmp_path):
         with frozen(store.pid):  # the master grants the space, but the bytes stay in the writer's queue
             pipe.send("put")
             wait_until(lambda: used_bytes(store.metrics_port) > len(BLOCKS) * BLOCK_BYTES)
-            time.sleep(2.0)  # Mooncake has no event for "all transfers are queued"
+            wait_until_sockets_are_full(writer)
             freeze(writer)
         time.sleep(PAUSE_S)
         with frozen(store.pid):  # the writer revokes its put, and its queue is still full

@@ -3,17 +3,26 @@
 import contextlib
 import itertools
 import os
+import subprocess
 import sys
 import time
 from pathlib import Path
 
 from demo.cluster import Cluster
 from kvledger.mooncake.client import master_answers
+from kvledger.mooncake.master_http import list_keys
 from tests.support.live import PROMPT, live_engine
 from tests.support.masters import running_etcd, running_master
 from tests.support.processes import wait_until
+from tests.support.programs import program
 
 RECOVERED_S = 120.0
+
+
+def has_logged(etcd: str, keys: list[str]) -> bool:
+    command = [program("etcdctl"), f"--endpoints={etcd}", "get", "--prefix", ""]
+    log = subprocess.run(command, capture_output=True, timeout=30, check=True).stdout
+    return all(key.encode() in log for key in keys)
 
 
 def main(folder: Path, *, oplog: bool) -> None:
@@ -45,7 +54,9 @@ def main(folder: Path, *, oplog: bool) -> None:
             return not hits(prompt) and hits(prompt)
 
         assert (hits(PROMPT), hits(PROMPT), saves_and_hits()) == (False, True, True)
-        time.sleep(1.0)  # the leader writes its log in the background, and tells no client
+        if oplog:  # the leader writes its log in the background, and tells no client
+            stored = list_keys(first.metrics_port)
+            wait_until(lambda: has_logged(etcd, stored), pause_s=0.1)
         first.process.kill()
         killed = time.monotonic()
         assert not saves_and_hits()
