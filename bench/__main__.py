@@ -25,6 +25,7 @@ BENCHMARKS = {
     "serving": "real engines: first token of a hit, computing while storing, decoding beside stores; TP 1 and 2",
     "checksum": "kvledger with and (column raw) without checksums, on a remote store",
     "compression": "ratio and speed of `compression: zstd` on one core, with a real model's KV",
+    "owners": "four memory owners: speed of many hits, and the hits that stay when one owner stops",
     "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector",
     "replay": "a published request trace (--trace): hits by store size, time, cost when nothing hits",
 }

@@ -47,18 +47,20 @@ class Site:
 
     def serve(self, prompts: list[list[int]], *, hit: bool) -> tuple[float, float]:
         """GB/s, and CPU seconds per GB. Raises RuntimeError if other tokens hit than were meant to."""
-
-        def work() -> None:
-            for prompt in prompts:
-                self.engine.add(prompt)
-            self.engine.run()
-
-        before = self.engine.external_tokens
-        figures = timed(work, self.deployment.pids)
+        shares: list[float] = []
         self.engine.forget()
-        if (loaded := self.engine.external_tokens - before) != hit * self.blocks * BLOCK:
-            raise RuntimeError(f"{self.engine.side} loaded {loaded} of {self.blocks * BLOCK} tokens")
+        figures = timed(lambda: shares.append(self.hit_share(prompts)), self.deployment.pids)
+        if shares != [hit]:
+            raise RuntimeError(f"{self.engine.side} loaded {shares[0]:.1%} of the tokens, and not {hit:.0%}")
         return figures
+
+    def hit_share(self, prompts: list[list[int]]) -> float:
+        """Serve the prompts. Returns the share of their blocks that came from the store."""
+        before = self.engine.external_tokens
+        for prompt in prompts:
+            self.engine.add(prompt)
+        self.engine.run()
+        return (self.engine.external_tokens - before) / (self.blocks * BLOCK)
 
     def empty_store(self) -> None:
         with contextlib.closing(store_client(self.deployment.master_address)) as client:

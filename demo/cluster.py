@@ -84,6 +84,12 @@ class Cluster:
         finally:
             os.killpg(process.pid, signal.SIGCONT)
 
+    def stop_owner(self) -> None:
+        """End the oldest in order: it leaves the master at once."""
+        self._owners[0].terminate()
+        self._owners[0].wait(START_TIMEOUT_S)
+        self.kill_owner()
+
     def end(self) -> None:
         """End all of it."""
         while self._owners:
