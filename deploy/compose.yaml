@@ -16,8 +16,8 @@ services:
       - --rpc_port=50051
       - --metrics_port=9003
       - --enable_metric_reporting=false
-      - --eviction_high_watermark_ratio=0.85  # with Mooncake's default, the store refuses puts before it starts to evict
-      - --eviction_ratio=0.01
+      - --eviction_high_watermark_ratio=0.865  # with Mooncake's default, the store refuses puts before it starts to evict
+      - --eviction_ratio=0.003
     environment:
       NVIDIA_VISIBLE_DEVICES: void  # where NVIDIA's runtime is the default, a CUDA image sees all GPUs
     healthcheck:

@@ -25,6 +25,7 @@ from kvledger.local_store import memory_files
 from kvledger.local_store.embedded import ensure_embedded, find_embedded, resize_embedded
 from kvledger.local_store.lease_socket import MEMORY_REQUEST, socket_name
 from kvledger.local_store.owners import has_spare_core
+from kvledger.mooncake.master_http import list_keys
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.worker import threads
@@ -317,6 +318,14 @@ def test_pages_are_touched_at_full_speed_only_on_a_spare_core(tmp_path, monkeypa
     monkeypatch.setattr(os, "cpu_count", lambda: 4)
     (tmp_path / "loadavg").write_text(text)
     assert has_spare_core(tmp_path / "loadavg") is spare
+
+
+def test_evictions_do_not_fill_the_log_of_the_store(local, tmp_path):
+    rank = local(seed=1, global_segment_size="16MiB", refused_retry_s=1)
+    for number in range(80):
+        rank.run(job(1000 + number, Kind.STORE, ALL, [100 * number + block for block in ALL]))
+    assert len(list_keys(rank.lease.metrics_port)) < 40 * len(ALL)
+    assert "EVICT" not in (tmp_path / "daemon.log").read_text()
 
 
 def test_a_rank_maps_the_store_in_huge_pages(local):

@@ -34,7 +34,7 @@ from tests.support.processes import python
 OLDEST, NEWEST = "1.27", "1.37"
 ROLES = ("master", "owners", "engines")
 GIB = 1 << 30
-WATERMARK = 0.85
+WATERMARK = 0.865
 TEXTS = [
     "1.10",
     "no",

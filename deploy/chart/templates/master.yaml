@@ -8,7 +8,7 @@
 {{- end }}
 {{- $args := list "mooncake_master" "--rpc_port=50051" "--metrics_port=9003" "--enable_metric_reporting=false" }}
 {{- /* With Mooncake's default, the store refuses puts before it starts to evict. */}}
-{{- $args = concat $args (list "--eviction_high_watermark_ratio=0.85" "--eviction_ratio=0.01") }}
+{{- $args = concat $args (list "--eviction_high_watermark_ratio=0.865" "--eviction_ratio=0.003") }}
 {{- $part = dict "top" . "role" "master" "args" (concat $args $ownArgs) "stopSeconds" 30 }}
 apiVersion: apps/v1
 kind: Deployment

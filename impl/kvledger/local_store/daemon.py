@@ -53,7 +53,7 @@ MASTER_START_TIMEOUT_S = 20.0
 RESIZE_TIMEOUT_S = 60.0
 STARTER_TIMEOUT_S = 5.0  # whoever has started the daemon asks it at once
 FIRST_LEASE_S = 30.0  # how long a fresh daemon waits for its first engine, whatever the linger time
-EVICTION_FLAGS = ("--eviction_high_watermark_ratio=0.85", "--eviction_ratio=0.01")
+EVICTION_FLAGS = ("--eviction_high_watermark_ratio=0.865", "--eviction_ratio=0.003")
 """Objects with a trailer can fill the store at 89 %, below Mooncake's default watermark. Small evictions keep it nearly full."""
 _PORT_ATTEMPTS = 5
 _POLL_S = 0.02
@@ -126,7 +126,7 @@ def _start_master() -> tuple["subprocess.Popen[bytes]", int, int]:
     for _ in range(_PORT_ATTEMPTS):
         rpc_port, metrics_port = free_ports(2)
         master = subprocess.Popen(
-            master_command(rpc_port, metrics_port),
+            [*master_command(rpc_port, metrics_port), "--minloglevel=1"],  # else three lines for each eviction
             stdin=subprocess.DEVNULL,
             preexec_fn=_die_with_parent,  # noqa: PLW1509  no other Python thread runs at this point
         )

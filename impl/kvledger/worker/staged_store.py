@@ -6,11 +6,11 @@ the store has no room for waits in its slot, not in a KV block.
 
 import logging
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator, Sequence
 
 from kvledger.errors import ProtocolError
 from kvledger.keys import COMPRESSED
-from kvledger.mooncake.codes import is_indeterminate
+from kvledger.mooncake.codes import is_indeterminate, is_no_space
 from kvledger.protocol import Breaker, Job, Kind, Result
 from kvledger.worker.compression import pack
 from kvledger.worker.context import GivenUpError, NoSlotError, Part, RankContext, StoreCallError
@@ -22,6 +22,9 @@ from kvledger.worker.staging import StagingArea
 FIRST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.1
 FAILING_STORE_WAIT_S = 0.5
+CAREFUL_OBJECTS, CAREFUL_S = 32, 60.0
+"""After a refusal, puts have at most so many objects for so long. The master reserves the room for a whole call at once, and
+starts to evict only 10 ms later. Small calls leave it the time to keep room free."""
 
 NAME = Kind.STORE.value
 
@@ -46,6 +49,7 @@ class StagedStore:
         self._retry_budget_s = refused_retry_s
         """How long all refused batches together may still wait. Each stored object gives a part back."""
         self._last_call_failed = False
+        self._careful_until = -math.inf
 
     # -- blocks to slots -----------------------------------------------------
 
@@ -140,8 +144,11 @@ class StagedStore:
         size = sum(len(batch.names) for batch in mine)
         try:
             codes = self._probe([p for p in mine if not p.probed])
-            for objects in self._by_owners(mine):
-                codes += self._put(objects)
+            for objects in self._calls(mine):
+                codes += (answers := self._put(objects))
+                if any(map(is_no_space, answers)):
+                    self._careful_until = self.context.clock() + CAREFUL_S
+                    break  # the next call would be refused, too
         except StoreCallError:
             self._last_call_failed = True
             faults.failed(NAME, self.breaker, self.context.clock())
@@ -177,14 +184,16 @@ class StagedStore:
             batch.probed = True
         return answers
 
-    def _by_owners(self, batches: list[SlotBatch]) -> Iterable[list[tuple[SlotBatch, int]]]:
-        """The objects for each call: a call has one preference of memory owners."""
+    def _calls(self, batches: list[SlotBatch]) -> Iterator[list[tuple[SlotBatch, int]]]:
+        """The objects for each call. A call has one preference of memory owners."""
         calls: dict[tuple[str, ...], list[tuple[SlotBatch, int]]] = {}
         for batch in batches:
             if batch.rows:
                 batch.owners = self.context.owners_for(batch.job)
                 calls.setdefault(batch.owners[:1], []).extend((batch, row) for row in batch.rows)
-        return calls.values()
+        for objects in calls.values():
+            most = CAREFUL_OBJECTS if self.context.clock() < self._careful_until else len(objects)
+            yield from (objects[first : first + most] for first in range(0, len(objects), most))
 
     def _put(self, objects: list[tuple[SlotBatch, int]]) -> list[int]:
         """Send each object out of its slot. What is refused stays in its batch."""

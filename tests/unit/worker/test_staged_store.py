@@ -8,6 +8,7 @@ import pytest
 
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Breaker, Kind, Result
+from kvledger.worker import staged_store
 from kvledger.worker.fence import Fence
 from kvledger.worker.send_queue import SendQueue
 from kvledger.worker.staged_store import StagedStore
@@ -125,6 +126,20 @@ def test_refused_objects_wait_as_long_as_the_store_makes_room():
         rank.now += 1.0
         del rank.store.answers["put", block]
     assert rank.send() == [(Result.DONE, ())]
+
+
+def test_after_a_refusal_calls_are_small_for_a_while_and_end_at_the_next_refusal(monkeypatch):
+    monkeypatch.setattr(staged_store, "CAREFUL_OBJECTS", 1)
+    rank = Storer()
+    rank.store.answers = {("put", 2): FULL, ("put", 7): FULL}
+    rank.gather()
+    assert rank.send() == rank.send() == []
+    rank.store.answers = {}
+    assert rank.send() == [(Result.DONE, ())]
+    rank.now, rank.store.objects = staged_store.CAREFUL_S, {}
+    rank.gather(job_id=2)
+    rank.send()
+    assert [blocks for call, blocks in rank.store.calls if call == "put"] == [[5, 2, 7], [2], [2], [7], [5, 2, 7]]
 
 
 def refused_for_s(rank, job_id):
