@@ -133,8 +133,8 @@ def a_load_waits_for_the_forward_of_its_step(patch):
 
 
 def kernels_get_host_memory(patch):
-    pieces = CacheLayout._pieces
-    patch(CacheLayout, "_pieces", lambda *arguments: ((ids, host, host) for ids, host, _ in pieces(*arguments)))
+    build = CacheLayout.__init__
+    patch(CacheLayout, "__init__", lambda layout, layers: build(layout, layers) or setattr(layout, "via_buffer", False))
 
 
 def block_ids_stay_on_the_host(patch):

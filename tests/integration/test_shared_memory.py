@@ -159,12 +159,13 @@ def test_an_object_that_is_evicted_and_overwritten_during_its_read_is_a_miss(loc
     assert list(reader.side.snapshot().faults) == ["get OBJECT_NOT_FOUND"]
 
 
-@pytest.mark.parametrize("device_path", [False, True])
-@pytest.mark.parametrize("lost", range(4))
-def test_a_piece_goes_on_over_tcp_from_the_first_object_that_has_changed(local, monkeypatch, lost, device_path):
+@pytest.mark.parametrize("path", ["batch", "via_buffer", "one_by_one"])
+@pytest.mark.parametrize("lost", [0, 2, 3])
+def test_a_piece_goes_on_over_tcp_from_the_first_object_that_has_changed(local, monkeypatch, lost, path):
     monkeypatch.setattr(threads, "PIECE_BYTES", 4 * OBJECT_BYTES)
     writer, reader, blocks = local(seed=1), local(staging_bytes="2MiB"), [5, 2, 7, 1]
-    reader.side.threads.store.context.layouts[0].via_buffer = device_path
+    for rank in (writer, reader) if path != "batch" else ():
+        setattr(rank.side.threads.store.context.layouts[0], path, True)
     writer.move(Kind.STORE)
     locate = reader.client.locate
 

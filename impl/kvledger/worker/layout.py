@@ -22,6 +22,8 @@ from kvledger.errors import ConfigError
 WORDS = (torch.complex128, torch.int64, torch.int32, torch.int16, torch.uint8)
 DEVICE_BYTES = 16 << 20
 """Most bytes of blocks that lie on a device a second time while they are copied. vLLM has planned with none of it."""
+LARGE_OBJECT = 512 << 10
+"""For smaller objects, an operator for each would cost more than the processor's cache saves."""
 _PLAIN_ADDRESSES = ("cpu", "cuda")
 """Devices on which a storage is only an address and a size, and which have kernels for every word."""
 Fetch = Callable[[int, int], bool]
@@ -196,6 +198,8 @@ class CacheLayout:
         self._views = stacked([run.view(self.num_blocks, self._word) for run in runs], dim=1)
         self.via_buffer = self.device.type != "cpu"
         """Whether objects are put together in a buffer on the device, and cross to the host in one copy."""
+        self.one_by_one = not self.via_buffer and self.object_bytes >= LARGE_OBJECT
+        """Whether each object has its own copy, so that its checksum finds it in the processor's cache."""
 
     @classmethod
     def from_tensors(cls, kv_caches: Mapping[str, torch.Tensor], num_blocks: int) -> "CacheLayout":
@@ -238,8 +242,8 @@ class CacheLayout:
         `then` is called with each row that is complete. Gaps between the rows of `out` may be overwritten before that.
         """
         self._check(block_ids)
-        if self.via_buffer:
-            self._gather_on_device(block_ids, out)
+        if not self.one_by_one:
+            self._gather_batch(block_ids, out)
             for row in range(len(block_ids)):
                 then(row)
             return
@@ -256,10 +260,10 @@ class CacheLayout:
         With `fetch`, a row is filled only when it is needed. The result is the number of blocks that were written.
         """
         self._check(block_ids)
-        if self.via_buffer:
+        if not self.one_by_one:
             count = next((i for i in range(len(block_ids)) if fetch and not fetch(i, i)), len(block_ids))
             if count:
-                self._scatter_on_device(block_ids[:count], source[:count])
+                self._scatter_batch(block_ids[:count], source[:count])
             return count
         with torch.inference_mode():
             pairs = self._as_bytes(source)
@@ -275,17 +279,19 @@ class CacheLayout:
         pairs = zip(self._views, self._columns(objects), strict=True)
         return [(view.view(torch.uint8), column.view(torch.uint8)) for view, column in pairs]
 
-    def _gather_on_device(self, block_ids: Sequence[int], out: torch.Tensor) -> None:
+    def _gather_batch(self, block_ids: Sequence[int], out: torch.Tensor) -> None:
         with self._copying():
             for ids, on_host, on_device in self._pieces(block_ids, out):
                 for view, column in zip(self._views, self._columns(on_device), strict=True):
                     torch.index_select(view, 0, ids, out=column)
-                _span(on_host).copy_(_span(on_device), non_blocking=True)
+                if self.via_buffer:
+                    _span(on_host).copy_(_span(on_device), non_blocking=True)
 
-    def _scatter_on_device(self, block_ids: Sequence[int], source: torch.Tensor) -> None:
+    def _scatter_batch(self, block_ids: Sequence[int], source: torch.Tensor) -> None:
         with self._copying():
             for ids, on_host, on_device in self._pieces(block_ids, source):
-                _span(on_device).copy_(_span(on_host), non_blocking=True)
+                if self.via_buffer:
+                    _span(on_device).copy_(_span(on_host), non_blocking=True)
                 for view, column in zip(self._views, self._columns(on_device), strict=True):
                     view.index_copy_(0, ids, column)
 
@@ -304,6 +310,9 @@ class CacheLayout:
     def _pieces(self, block_ids: Sequence[int], objects: torch.Tensor) -> Iterator[tuple[torch.Tensor, ...]]:
         """Block ids, their objects on the host, and room for these objects on the device; `DEVICE_BYTES` at a time."""
         ids = torch.tensor(block_ids, dtype=torch.int64, device=self.device)
+        if not self.via_buffer:
+            yield ids, objects, objects
+            return
         most = max(1, min(len(ids), DEVICE_BYTES // objects.stride(0)))
         # One buffer serves all pieces, because a stream runs its work in order.
         buffer = torch.empty((most, objects.stride(0)), dtype=torch.uint8, device=self.device)
