@@ -21,9 +21,12 @@ import pytest
 from kvledger import plugin
 from kvledger.cli import recorded
 from kvledger.config import Settings, load_settings
+from kvledger.keys import RETIRED, Form
 from kvledger.observe import events
 from kvledger.observe.metrics import METRICS
+from kvledger.protocol import Job, Kind
 from kvledger.request_options import what_is_wrong
+from tests.support.ledgers import make_ledger
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -98,6 +101,17 @@ def test_each_public_function_and_class_is_in_its_module() -> None:
     modules = {name: importlib.import_module(name) for name in PROMISED["public_names"]}
     names = [(module, name) for module, names in PROMISED["public_names"].items() for name in names.split()]
     assert [f"{module}.{name}" for module, name in names if not callable(getattr(modules[module], name, None))] == []
+
+
+def test_the_ledger_takes_the_arguments_of_3b29f12() -> None:
+    ledger = make_ledger()
+    for request_id in "abc":
+        ledger.begin_generation(request_id)
+    load = ledger.emit_load("a", [1, 2], [b"1", b"2"], now=0.0, shards=(0, 4), old=frozenset({0}))
+    assert (load.shards, load.old, load.forms) == ((0, 4), {0}, (Form(RETIRED), Form(of=4)))
+    assert Job(1, Kind.LOAD, 1, (1, 2), (b"1", b"2"), "", "a", (), frozenset({1})).forms == (Form(), Form(RETIRED))
+    assert ledger.emit_store("b", 1, [3], [b"3"], now=0.0, keep=True).keep
+    assert ledger.offer("c", 1, 1, lambda _: ([4], [b"4"]), now=0.0, keep=True).job.keep
 
 
 @pytest.mark.parametrize("promised", [FIRST, LATER])

@@ -160,10 +160,10 @@ def keys(
     kv_transfer_config: TransferConfig = DEFAULT,
     master_http: MasterHttp = None,
     sample: Annotated[int, typer.Option(min=0, help="Objects of each namespace to read back.")] = 0,
+    as_json: AsJson = False,
     engine: Annotated[
         list[str] | None, typer.Option(metavar="URL", help="A vLLM server that says which model a namespace is for.")
     ] = None,
-    as_json: AsJson = False,
 ) -> None:
     """List namespaces: blocks, objects and bytes. With --sample N, read some back, and exit with 1 if one is not whole."""
     with told(), _master(settings_of(kv_transfer_config), master_http) as (settings, host, port):

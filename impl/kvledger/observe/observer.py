@@ -1,6 +1,6 @@
 """The one observer of the scheduler side: feeds the recording, KV events and metrics. It decides nothing."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from kvledger.mooncake.faults import Faults
@@ -98,10 +98,11 @@ class Observer:
             fields = self._table(request, emission.table) | _fields(emission.job)
             self._record("EmitStore", storable=storable, frontier=frontier, retry=retry, **fields)
 
-    def begin_step(self, output: "SchedulerOutput", jobs: Sequence[Job], now: float) -> None:
-        """A step is built, and these jobs go to the ranks."""
-        if jobs:
-            self._job_times.begin(jobs, now)
+    def step(self, jobs: Iterable[Job], now: float) -> None:
+        """These jobs go to the ranks."""
+        self._job_times.begin(jobs, now)
+
+    def begin_step(self, output: "SchedulerOutput") -> None:
         if self._savings is not None:
             self._savings.begin_step(output)
 

@@ -11,6 +11,7 @@ be part of a reference cycle, so `gc=False` hides them from the garbage collecto
 import enum
 
 from msgspec import Struct
+from msgspec.structs import force_setattr
 
 from kvledger.errors import ProtocolError
 
@@ -81,14 +82,17 @@ class Job(Struct, frozen=True, gc=False):
     """Key epoch at emission (changed by a cache reset)."""
     reply_to: str = ""
     """Loads: the request id that vLLM wants to hear back (`get_finished`). Used for the answer only."""
-    forms: tuple[tuple[int, int], ...] = ()
-    """Loads: the `keys.Form` in which the store has each block. Empty if all blocks have the form that this engine writes."""
+    shards: tuple[int, ...] = ()
+    old: frozenset[int] = frozenset()
+    """`forms` as programs for 0.1 give it: the shards of each block, and the positions in format 1."""
     keep: bool = False
     """Stores: the store is asked to evict other objects first. This and the next two fields are hints: no rule depends on them."""
     home: bytes = b""
     """Stores: jobs with equal values should go to the same memory owner, on every rank. Empty: any owner."""
     beside: bytes = b""
     """Stores: the name of an earlier block of this conversation. If the store has that block, its owner is better than `home`."""
+    forms: tuple[tuple[int, int], ...] = ()
+    """Loads: the `keys.Form` in which the store has each block. Empty if all blocks have the form that this engine writes."""
 
     def __post_init__(self) -> None:
         if not self.block_ids or len(self.block_ids) != len(self.hashes):
@@ -98,6 +102,9 @@ class Job(Struct, frozen=True, gc=False):
                 job_id=self.job_id,
                 action="Emit",
             )
+        if self.shards or self.old:
+            shards = self.shards or (0,) * len(self.hashes)
+            force_setattr(self, "forms", tuple((1 if p in self.old else 2, of) for p, of in enumerate(shards)))
 
 
 class Copied(Struct, frozen=True, gc=False):

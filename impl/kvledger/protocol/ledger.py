@@ -12,6 +12,7 @@ rank reads its blocks any more, and only then; a result of an older generation c
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from msgspec import Struct
 
@@ -191,6 +192,8 @@ class Ledger:
         *,
         now: float,
         forms: tuple[tuple[int, int], ...] = (),
+        shards: tuple[int, ...] = (),
+        old: frozenset[int] = frozenset(),
     ) -> Job:
         """`EmitLoad`: a job on exactly the target blocks, which vLLM holds for the request meanwhile.
 
@@ -198,13 +201,17 @@ class Ledger:
             ProtocolError: no current generation, or its load is already pending or loaded.
         """
         tracker = self._tracker(request_id, "EmitLoad")
-        job = self._make_job(Kind.LOAD, tracker, block_ids, hashes, reply_to=request_id, forms=forms)
+        job = self._make_job(
+            Kind.LOAD, tracker, block_ids, hashes, reply_to=request_id, forms=forms, shards=shards, old=old
+        )
         tracker.move_load("EmitLoad")
         tracker.load_job = job.job_id
         self._admit(job, request_id, (), now)
         return job
 
-    def offer(self, request_id: str, storable: int, limit: int, read: ReadBlocks, *, now: float) -> Emission:
+    def offer(
+        self, request_id: str, storable: int, limit: int, read: ReadBlocks, *, now: float, keep: bool = False
+    ) -> Emission:
         """`EmitStore` if there is work. `storable` blocks of the request are complete, and it may store `limit` in all."""
         if not self.wants_store(request_id, storable, now):
             return Emission(self.is_through(request_id, limit))
@@ -214,7 +221,7 @@ class Ledger:
         if blocks is None:
             return Emission(through=True)
         table, names = blocks
-        job = self.emit_store(request_id, storable, table, names, now=now)
+        job = self.emit_store(request_id, storable, table, names, now=now, keep=keep)
         changed = tracker.frontier != frontier or tracker.retry.keys() != retry.keys()
         indices = () if job is None else self._open[job.job_id].indices
         return Emission(self.is_through(request_id, limit), changed, job, indices, table)
@@ -253,6 +260,7 @@ class Ledger:
         hashes: Sequence[bytes],
         *,
         now: float,
+        keep: bool = False,
     ) -> Job | None:
         """`EmitStore`: pin and issue what is complete, within the budget; None if nothing is to be issued now.
 
@@ -276,7 +284,7 @@ class Ledger:
         chosen, blocks, names = self._selection.choose(tracker, storable, block_ids, hashes, now)
         if not chosen:
             return None
-        job = self._make_job(Kind.STORE, tracker, blocks, names)
+        job = self._make_job(Kind.STORE, tracker, blocks, names, keep=keep)
         self._pins.pin(job.job_id, job.block_ids)
         self._selection.storing.update(job.hashes)
         self._admit(job, request_id, chosen, now)
@@ -302,9 +310,7 @@ class Ledger:
         tracker: Tracker,
         block_ids: Sequence[int],
         hashes: Sequence[bytes],
-        *,
-        reply_to: str = "",
-        forms: tuple[tuple[int, int], ...] = (),
+        **fields: Any,
     ) -> Job:
         """The next job. Its id is spent only when it is admitted, so that a refusal changes nothing."""
         return Job(
@@ -314,8 +320,7 @@ class Ledger:
             block_ids=tuple(block_ids),
             hashes=tuple(hashes),
             epoch=self._epoch,
-            reply_to=reply_to,
-            forms=forms,
+            **fields,
         )
 
     def _admit(self, job: Job, request_id: str, indices: Sequence[int], now: float) -> None:

@@ -192,7 +192,9 @@ class SchedulerSide:
         else:
             jobs += self._saves.emit(output, now)
         jobs += self._saves.take_tails()
-        self.observer.begin_step(output, jobs, now)
+        if jobs:
+            self.observer.step(jobs, now)
+        self.observer.begin_step(output)
         cancelled, self._cancelled = tuple(self._cancelled), []
         discard, self._saves.discard = tuple(self._saves.discard), []
         forward = bool(output.num_scheduled_tokens)
