@@ -121,7 +121,7 @@ class Settings:
         None,
         config_values.optional(config_values.master_addresses),
         "the master, as host:port, etcd://…, k8s://… or redis://…; `OLD to NEW` also reads an old store; not set: the local "
-        "or 1 GiB with standalone-store",
+        "store",
     )
     metadata_server: str = _setting(
         config_values.P2P_HANDSHAKE, config_values.metadata_server, "P2PHANDSHAKE, or a metadata server's address"

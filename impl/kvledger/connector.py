@@ -131,7 +131,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         """No. With CUDA graphs vLLM asks this within seconds, in the process that starts the engine.
 
         So a wrong setting is refused here, before weights are loaded, and the settings of all processes are decided here.
-        The store of this host waits for the engine from now on.
+        The local store waits for the engine from now on.
         """
         decide_in(extra_config, os.environ)
         keep_alive(settings_here(extra_config, os.environ))

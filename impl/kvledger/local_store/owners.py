@@ -33,7 +33,7 @@ MOST_BY_DEFAULT = 8
 MOST = 32
 """Each owner takes about 20 threads and two ports, and Mooncake closes one owner after the other."""
 SMALLEST_DEFAULT_SHARE = 512 << 20
-"""An object must fit into one owner. With this share, the default store of 4 GiB can have eight owners."""
+"""An object must fit into one owner. With this share, a store of 4 GiB can have eight owners."""
 CLOSE_S = 3.0
 """The time to allow for each owner that is closed. Mooncake needs up to 2 s."""
 NO_GPUS = {"CUDA_VISIBLE_DEVICES": ""}
