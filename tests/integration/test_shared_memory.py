@@ -329,21 +329,31 @@ def test_evictions_do_not_fill_the_log_of_the_store(local, tmp_path):
     assert "EVICT" not in (tmp_path / "daemon.log").read_text()
 
 
+def test_a_huge_page_does_not_count_twice_in_the_memory_of_the_daemon():
+    mapping = memory_files.Mapping(descriptor := memory_files.create("probe", 4 << 20), writable=True)
+    os.close(descriptor)
+    mapping.buffer()[5] = 7
+    mapping.make_huge(0)
+    assert (kilobytes("Rss", mapping), mapping.buffer()[5]) == (0, 7)
+
+
 def test_a_rank_maps_the_store_in_huge_pages(local):
     probe = memory_files.Mapping(descriptor := memory_files.create("probe", memory_files.HUGE_PAGE), writable=True)
     os.close(descriptor)
     memory_files.touch(probe.address, probe.size)
     if ctypes.CDLL(None).madvise(ctypes.c_void_p(probe.address), probe.size, 25):  # MADV_COLLAPSE
         pytest.skip("this kernel makes no huge pages of shared memory")
-    del probe
-    before, rank = kilobytes("ShmemPmdMapped"), local(seed=1)
-    wait_until(lambda: psutil.Process(rank.lease.pid).memory_info().shared >= 32 << 20)
+    rank = local(seed=1)
+    wait_until(lambda: kilobytes("RssShmem", file=f"/proc/{rank.lease.pid}/status") >= 32 << 10)
     assert (rank.move(Kind.STORE).result, rank.move(Kind.LOAD).result) == (Result.DONE, Result.DONE)
-    assert kilobytes("ShmemPmdMapped") > before
+    assert kilobytes("ShmemPmdMapped", rank.shared._view.spans[0][1]) > 0
 
 
-def kilobytes(field):
-    return int(re.search(rf"^{field}: +(\d+)", Path("/proc/self/smaps_rollup").read_text(), re.MULTILINE)[1])
+def kilobytes(field, mapping=None, file="/proc/self/smaps_rollup"):
+    """A figure of the whole process, or of one mapping."""
+    text = Path("/proc/self/smaps" if mapping else file).read_text()
+    text = text.partition(f"\n{mapping.address:x}-")[2] if mapping else text
+    return int(re.search(rf"^{field}:\s+(\d+)", text, re.MULTILINE)[1])
 
 
 PRIVATE_MEMORY = """

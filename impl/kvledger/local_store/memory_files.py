@@ -75,6 +75,9 @@ class Mapping:
         """
         touch(self.address + offset, mmap.PAGESIZE)  # the kernel skips a range that has no page at all
         _libc.madvise(self.address + offset, HUGE_PAGE, _MADV_COLLAPSE)
+        _libc.madvise(
+            self.address + offset, HUGE_PAGE, mmap.MADV_DONTNEED
+        )  # the file keeps the page, and it counts only once
 
     def holds(self, offset: int, size: int) -> bool:
         return 0 <= offset <= offset + size <= self.size
