@@ -82,6 +82,7 @@ def test_a_browser_draws_the_page_without_a_complaint(tmp_path):
 def ask(line: Timeline, folder: Path, question: str) -> Any:
     """What a piece of JavaScript returns in the drawn page. `texts` has what was written into the chart."""
     early = """<script>
+      requestAnimationFrame = draw => setTimeout(draw, 16) // the browser's time waits for timers, but not for frames
       const texts = new Set(), write = CanvasRenderingContext2D.prototype.fillText
       CanvasRenderingContext2D.prototype.fillText = function (...what) { texts.add(String(what[0])); write.apply(this, what) }
     </script>"""
