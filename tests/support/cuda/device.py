@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from torch import library
 from torch.utils._pytree import tree_leaves, tree_map
 
 from tests.support.cuda.build import RUNTIME, TENSORS
@@ -201,7 +202,7 @@ def _install() -> list[Any]:
     for index in range(DEVICES):
         Stream(index)  # the default streams
     torch.empty, torch.Tensor.numpy = empty, numpy
-    others, operators = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
+    others, operators = library.Library("_", "IMPL"), library.Library("aten", "IMPL")
     others.fallback(_launch, "CUDA")
     operators.impl("copy_", _copy, "CUDA")
     # PyTorch would build these two from other operators, which touch the whole tensor.
