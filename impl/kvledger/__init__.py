@@ -1,3 +1,7 @@
 """kvledger: a Mooncake store connector for vLLM whose lifecycle is a TLA+ model first."""
 
+from kvledger import _moved
+
 __version__ = "0.2.0"
+
+_moved.install()

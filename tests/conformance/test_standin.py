@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from kvledger.mooncake.embedded import running_embedded
+from kvledger.local_store.embedded import running_embedded
 from kvledger_conformance.store import standin
 from kvledger_conformance.store.transfer import Fault
 from kvledger_conformance.store.world import World

@@ -13,7 +13,7 @@ from packaging.version import Version
 
 from demo.model import default_model
 from kvledger.cli.doctor import vllm_version
-from kvledger.mooncake.embedded import running_embedded
+from kvledger.local_store.embedded import running_embedded
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, assert_all_holds, run_demo
 from tests.support.families import FAMILIES, make_draft, make_family
 

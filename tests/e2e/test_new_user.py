@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from kvledger.mooncake.ports import free_ports
+from kvledger.local_store.ports import free_ports
 from tests.support.processes import processes_with, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -7,7 +7,7 @@ import pytest
 
 from demo.children import end_session, start_session
 from demo.plan import Plan
-from kvledger.mooncake.embedded import running_embedded
+from kvledger.local_store.embedded import running_embedded
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK
 from tests.support.pictures import make_idefics
 

@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 from demo import log_lines
 from demo.serving import ANSWER_TIMEOUT_S, NAME, Served, ledger, serving
 from kvledger.cli.app import app
-from kvledger.mooncake.embedded import EmbeddedStore, running_embedded
+from kvledger.local_store.embedded import EmbeddedStore, running_embedded
 from kvledger.observe import metrics
 from kvledger.observe.metrics import METRICS, PREFIX, Type
 from tests.support.demos import ONE_THREAD_PER_RANK, ROOT

@@ -8,8 +8,8 @@ from demo.driver import Driver
 from demo.model import default_model
 from demo.plan import Plan
 from kvledger.config import load_settings
+from kvledger.local_store.embedded import list_keys
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.embedded import list_keys
 from tests.support.demos import ONE_THREAD_PER_RANK
 from tests.support.disks import QUICK_TIER, disk_store
 from tests.support.families import make_family

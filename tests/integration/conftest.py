@@ -6,8 +6,8 @@ from collections.abc import Iterator
 import pytest
 
 from kvledger.keys import KeySpace
-from kvledger.mooncake import daemon
-from kvledger.mooncake.embedded import EmbeddedStore, running_embedded
+from kvledger.local_store import daemon
+from kvledger.local_store.embedded import EmbeddedStore, running_embedded
 from tests.support.ranks import Rank
 
 

@@ -10,8 +10,8 @@ import torch
 
 from kvledger.config import load_settings
 from kvledger.errors import StoreError
+from kvledger.local_store.embedded import list_keys, running_embedded
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.embedded import list_keys, running_embedded
 from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
 from kvledger.worker import selftest
 from kvledger.worker.selftest import MOST_BYTES, batch_bytes, check_round_trip

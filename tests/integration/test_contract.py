@@ -5,8 +5,8 @@ import threading
 import pytest
 
 from demo.faults import Fault
+from kvledger import background
 from kvledger.protocol import Kind
-from kvledger.worker import lanes
 from tests.support.ranks import hold
 
 PROMPT_A = list(range(100, 120))
@@ -93,7 +93,7 @@ class TestFailedLoads:
     @pytest.mark.parametrize("kind", list(Kind))
     def test_what_one_rank_will_never_do_again_is_not_asked_of_any(self, engines, kind, monkeypatch, caplog):
         """Its lanes have died for good. The first requests learn it; later ones compute, and nothing is pinned for them."""
-        monkeypatch.setattr(lanes, "RESTART_PAUSE_S", 0.01)
+        monkeypatch.setattr(background, "RESTART_PAUSE_S", 0.01)
         engines(ranks=2).serve("a", PROMPT_A)
         engine = engines(ranks=2, retry_backoff_s=0.01)
         stage = engine.ranks[1].connector.rank_side._threads.stages[kind][0]

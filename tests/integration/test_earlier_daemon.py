@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from kvledger.cli.app import app
 from kvledger.config import load_settings
 from kvledger.errors import StoreError
-from kvledger.mooncake import embedded
+from kvledger.local_store import embedded
 from kvledger.mooncake.installed import import_store
 from tests.support.processes import environment
 

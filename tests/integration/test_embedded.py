@@ -20,9 +20,8 @@ import pytest
 
 from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError, StoreError
-from kvledger.mooncake import embedded
-from kvledger.mooncake.client import MooncakeClient, check_master
-from kvledger.mooncake.embedded import (
+from kvledger.local_store import embedded
+from kvledger.local_store.embedded import (
     EmbeddedStore,
     ensure_embedded,
     find_embedded,
@@ -33,7 +32,8 @@ from kvledger.mooncake.embedded import (
     show_embedded,
     used_bytes,
 )
-from kvledger.mooncake.lease_socket import peer, socket_name
+from kvledger.local_store.lease_socket import peer, socket_name
+from kvledger.mooncake.client import MooncakeClient, check_master
 from tests.support.processes import environment
 
 MIB = 1 << 20
@@ -98,7 +98,7 @@ class EngineProcess(subprocess.Popen[str]):
 LEASE = f"""
 import sys
 from kvledger.config import load_settings
-from kvledger.mooncake.embedded import ensure_embedded
+from kvledger.local_store.embedded import ensure_embedded
 values = {{"embedded_dir": sys.argv[1], "embedded_linger_s": 0.0, "global_segment_size": {16 * MIB}}}
 store = ensure_embedded(load_settings(values, {{}}))
 print(store.pid, flush=True)
@@ -328,7 +328,7 @@ with socket.socket() as any_socket:
 JOIN = """
 import os
 from kvledger.config import load_settings
-from kvledger.mooncake.embedded import ensure_embedded
+from kvledger.local_store.embedded import ensure_embedded
 print(ensure_embedded(load_settings({"global_segment_size": "16MiB"}, os.environ)).pid, flush=True)
 """
 
@@ -347,7 +347,7 @@ for before, environment in ways:
     environment |= {{"PYTHONPATH": os.environ["PYTHONPATH"], "PATH": os.environ["PATH"]}}
     subprocess.run([*before, sys.executable, "-c", {JOIN!r}], env=environment, check=True, timeout=100)
 from kvledger.config import load_settings
-from kvledger.mooncake.embedded import find_embedded
+from kvledger.local_store.embedded import find_embedded
 find_embedded(load_settings({{}}, {{}})).stop()
 """
 )

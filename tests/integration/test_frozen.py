@@ -17,8 +17,8 @@ import torch
 
 from demo.faults import Fault
 from kvledger.keys import KeySpace
+from kvledger.local_store.embedded import running_embedded, used_bytes
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.embedded import running_embedded, used_bytes
 from kvledger.protocol import Kind, Result
 from tests.support.processes import wait_until
 from tests.support.ranks import Rank, job, same_block

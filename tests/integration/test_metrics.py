@@ -14,8 +14,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorLogg
 from vllm.v1.metrics.prometheus import unregister_vllm_metrics
 
 from demo.faults import Fault
+from kvledger.local_store.embedded import running_embedded, used_bytes
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.embedded import running_embedded, used_bytes
 from kvledger.observe import metrics, store_watch
 from kvledger.observe.metrics import PREFIX
 from kvledger.plugin import NAME, register

@@ -15,6 +15,8 @@ import pytest
 from demo.faults import Fault, FaultyStore, Gate
 from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError, StoreError
+from kvledger.local_store.embedded import EmbeddedStore, list_keys, running_embedded
+from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import client as client_module
 from kvledger.mooncake.client import (
     MooncakeClient,
@@ -22,9 +24,7 @@ from kvledger.mooncake.client import (
     local_address_towards,
 )
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.embedded import EmbeddedStore, list_keys, running_embedded
 from kvledger.mooncake.installed import import_store
-from kvledger.mooncake.ports import free_ports
 from tests.support.processes import python
 
 MIB = 1 << 20

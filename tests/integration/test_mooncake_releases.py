@@ -17,7 +17,7 @@ import sys
 from kvledger.config import load_settings
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.embedded import ensure_embedded
+from kvledger.local_store.embedded import ensure_embedded
 from kvledger.mooncake.installed import installed_distribution
 from kvledger.mooncake.selftest import self_test
 

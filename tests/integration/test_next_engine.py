@@ -4,7 +4,7 @@ import dataclasses
 from pathlib import Path
 
 from kvledger.config import load_settings
-from kvledger.mooncake.embedded import ensure_embedded, find_embedded, show_embedded
+from kvledger.local_store.embedded import ensure_embedded, find_embedded, show_embedded
 from tests.support.live import PROMPT, live_engine, on_embedded
 
 SLOWEST_START_S = 20 * 60

@@ -11,8 +11,8 @@ import pytest
 from conformance.recordings import check
 from demo.cluster import Cluster, running_cluster
 from demo.faults import Fault
+from kvledger.local_store.embedded import running_embedded
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.embedded import running_embedded
 from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.processes import wait_until
 from tests.support.relay import relay_to

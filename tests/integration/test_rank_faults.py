@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from demo.faults import Fault, Gate
+from kvledger import background
 from kvledger.protocol import Kind, Result, StepPlan
-from kvledger.worker import lanes
 from kvledger.worker.fence import Fence
 from tests.support.processes import wait_until
 from tests.support.ranks import BLOCKS, OBJECT_BYTES, Rank, hold, job, same_block
@@ -337,7 +337,7 @@ UNFINISHED = {
 class TestNoSilence:
     @pytest.fixture(autouse=True)
     def quick_restarts(self, monkeypatch):
-        monkeypatch.setattr(lanes, "RESTART_PAUSE_S", 0.01)
+        monkeypatch.setattr(background, "RESTART_PAUSE_S", 0.01)
 
     @pytest.mark.parametrize("path", PATHS)
     def test_every_failure_is_one_report_and_raises_one_counter(self, make_rank, path):

@@ -5,9 +5,9 @@ import time
 import pytest
 import torch
 
+from kvledger.local_store.embedded import running_embedded
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.embedded import running_embedded
 from tests.support.live import PROMPT, LiveEngine, live_engine
 
 BLOCKS = 5

@@ -14,10 +14,10 @@ from vllm.v1.request import Request
 
 from demo.faults import Fault
 from kvledger.config import load_settings
+from kvledger.local_store.embedded import list_keys
 from kvledger.mooncake.client import MooncakeClient, master_answers
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.embedded import list_keys
-from kvledger.observe.faults import Faults
+from kvledger.mooncake.faults import Faults
 from kvledger.retention import keeper
 from kvledger.retention.hints import RELEASE, RETAIN, read_hints
 from kvledger.retention.soft_pins import SOFT_PIN_S

@@ -19,9 +19,9 @@ from typer.testing import CliRunner
 from kvledger.cli.app import app
 from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError
+from kvledger.local_store.embedded import EmbeddedStore, ensure_embedded, resize_embedded
+from kvledger.local_store.lease_socket import read_answer, to_line
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.embedded import EmbeddedStore, ensure_embedded, resize_embedded
-from kvledger.mooncake.lease_socket import read_answer, to_line
 from kvledger.mooncake.master_http import read_page
 from tests.support.processes import environment, processes_with, wait_until
 

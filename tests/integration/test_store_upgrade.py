@@ -14,8 +14,8 @@ from demo.faults import Fault
 from kvledger.cli import doctor, stored
 from kvledger.cli.app import app
 from kvledger.config import load_settings
+from kvledger.local_store.embedded import list_keys
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.embedded import list_keys
 from kvledger.mooncake.installed import import_store
 from kvledger.mooncake.old_store import UNAVAILABLE
 from kvledger_conformance.engine.compat import STATE

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import torch
 
-from kvledger.mooncake.embedded import list_keys
+from kvledger.local_store.embedded import list_keys
 from kvledger.worker.fence import Fence
 from kvledger.worker.gpudirect import Gpu
 from scripts.gpu_check import copies, decode, fence, pack, ranks, run, unpack

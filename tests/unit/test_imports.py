@@ -127,12 +127,11 @@ def test_the_check_sees_a_forbidden_import() -> None:
 
 
 def test_no_two_folders_import_each_other() -> None:
-    """Modules that only forward an earlier name do not count."""
     folders: dict[str, set[str]] = {path.parent.name: set() for path in PACKAGE.glob("*/__init__.py")}
     for folder, uses in folders.items():
         for path in (PACKAGE / folder).glob("*.py"):
-            if "sys.modules[__name__]" not in (text := path.read_text(encoding="utf-8")):
-                names = {name.split(".")[1] for name in imported_names(ast.parse(text)) if name.startswith("kvledger.")}
-                uses.update(names & folders.keys() - {folder})
+            imported = imported_names(ast.parse(path.read_text(encoding="utf-8")))
+            names = {name.split(".")[1] for name in imported if name.startswith("kvledger.")}
+            uses.update(names & folders.keys() - {folder})
     assert "mooncake" in folders["local_store"]
     assert {folder: folders[folder] for folder in cycles(folders)} == {}

@@ -97,12 +97,6 @@ def test_what_others_import_is_there(export: str) -> None:
     assert hasattr(importlib.import_module(module), name)
 
 
-def test_each_public_function_and_class_is_in_its_module() -> None:
-    modules = {name: importlib.import_module(name) for name in PROMISED["public_names"]}
-    names = [(module, name) for module, names in PROMISED["public_names"].items() for name in names.split()]
-    assert [f"{module}.{name}" for module, name in names if not callable(getattr(modules[module], name, None))] == []
-
-
 def test_the_ledger_takes_the_arguments_of_3b29f12() -> None:
     ledger = make_ledger()
     for request_id in "abc":

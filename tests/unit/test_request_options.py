@@ -4,7 +4,7 @@ import pytest
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
-from kvledger.observe.faults import Faults
+from kvledger.mooncake.faults import Faults
 from kvledger.request_options import NOTHING, USUAL, Options, RequestOptions
 
 

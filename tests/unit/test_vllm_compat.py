@@ -8,9 +8,9 @@ import pytest
 from vllm import config as configs
 from vllm.v1.core import single_type_kv_cache_manager as managers
 
-from kvledger import vllm_compat
 from kvledger.cache.plan import plan_groups
-from kvledger.vllm_compat import CacheGroup, cache_groups, newer_facts
+from kvledger.vllm_glue import compat
+from kvledger.vllm_glue.compat import CacheGroup, cache_groups, newer_facts
 from kvledger_conformance.engine.compat import RELEASE, Shape, make_config
 from tests.support.releases import MANAGED, Layer, cache_of, group_of, since, state, until
 from tests.unit.identity.engines import engine_facts, make_model
@@ -81,7 +81,7 @@ def test_every_layer_of_a_group_counts(second, known):
 
 
 def test_a_release_that_moves_the_window_elsewhere_is_refused(monkeypatch):
-    monkeypatch.setitem(vllm_compat.KINDS, Layer().name, "window")
+    monkeypatch.setitem(compat.KINDS, Layer().name, "window")
     with refuses("vllm", naming="sliding_window" if MANAGED else "extra_retained_tokens"):
         translated(Layer().group())
 

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
+from kvledger_conformance.stream import HOLD_TIMEOUT_S as HOLD_TIMEOUT_S
+
 PHASES = ("before", "during", "after")
 COPIES = ("copy_in", "copy_out")
 """What a connector copies by itself: into KV blocks, and out of them."""

@@ -22,7 +22,9 @@ from kvledger_conformance.properties import Impossible, SuiteError, Violation, r
 from kvledger_conformance.store.transfer import COPIES, COPY_OF, Fault
 from kvledger_conformance.store.world import World
 from kvledger_conformance.suite import blame, targets
+from kvledger_conformance.suite.blame import STANDARD_LIBRARY as STANDARD_LIBRARY
 from kvledger_conformance.suite.damage import damage
+from kvledger_conformance.suite.hangs import LOOK_S as LOOK_S
 from kvledger_conformance.suite.hangs import HangError as HangError
 from kvledger_conformance.suite.hangs import bounded as bounded
 from kvledger_conformance.suite.timeline import Watch

@@ -6,7 +6,7 @@ Spec: `InStore` (whoever stored it). A block counts as found if one engine's sha
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from kvledger.keys import CHECKED, RETIRED, Form, KeySpace, by_form
+from kvledger.keys import Form, KeySpace, by_form
 from kvledger.lookup.questions import Lookup, leading
 from kvledger.mooncake.codes import IN_OLD_STORE, STORED
 
@@ -103,14 +103,3 @@ def _add(one: Stretch, writers: Sequence[Stretch]) -> bool:
                 one.found[i] = 1
                 there.note(one.names[i])
     return one.leading > first
-
-
-def other_writers(keys: KeySpace, shards: int) -> list[tuple[range, int, bool]]:
-    """Kept for programs that import it: `KeySpace.forms` without the engine's own form, as shards, `of` and "is format 1"."""
-    return [(held, form.of, form.format == RETIRED) for form, held in keys.forms(shards).items() if form != keys.form]
-
-
-def needed_by_writer(lookup: Lookup, shards: int, others: Sequence[tuple[range, int, bool]]) -> list[Stretch]:
-    """Kept for programs that import it: `as_found` for the result of `other_writers`."""
-    forms = {Form(): range(shards)} | {Form(RETIRED if old else CHECKED, of): held for held, of, old in others}
-    return as_found(lookup, lookup.needed(), forms)

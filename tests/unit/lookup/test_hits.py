@@ -17,8 +17,8 @@ from kvledger.keys import Form
 from kvledger.lookup.hits import Hits
 from kvledger.lookup.pace import ENOUGH
 from kvledger.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
+from kvledger.mooncake.faults import Faults
 from kvledger.observe import metrics
-from kvledger.observe.faults import Faults
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled
 from kvledger.request_options import Options

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from kvledger._legacy import OldHits, needed_by_writer, other_writers
 from kvledger.keys import Form, Heads, KeySpace
-from kvledger.lookup.old_hits import OldHits
-from kvledger.lookup.other_writers import Stretch, find_elsewhere, needed_by_writer, other_writers
+from kvledger.lookup.other_writers import Stretch, find_elsewhere
 from kvledger.lookup.questions import Lookup
 from kvledger.observe.meter import Meter
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError
-from kvledger.mooncake.owners import MOST, Host, embedded_owners, shares, standalone_owners
+from kvledger.local_store.owners import MOST, Host, embedded_owners, shares, standalone_owners
 
 MIB, GIB = 1 << 20, 1 << 30
 MEMORY_HOST = Host(gpus=0, cores=64)

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from kvledger.mooncake.ports import free_ports
+from kvledger.local_store.ports import free_ports
 
 
 @pytest.mark.parametrize("reuse", [0, 1])

@@ -7,10 +7,10 @@ import pytest
 
 from kvledger.config import load_settings
 from kvledger.errors import StoreError
+from kvledger.local_store.rejoin import RejoiningClient
 from kvledger.mooncake.client import UNREACHABLE
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.rejoin import RejoiningClient
-from kvledger.observe.faults import Faults
+from kvledger.mooncake.faults import Faults
 
 BOUND_S = 30.0
 

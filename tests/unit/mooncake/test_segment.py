@@ -3,7 +3,7 @@
 import pytest
 
 from kvledger.config import load_settings
-from kvledger.mooncake import embedded
+from kvledger.local_store import embedded
 from tests.unit.refusals import refuses
 
 GIB = 1 << 30

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from kvledger.observe.faults import Faults
+from kvledger.mooncake.faults import Faults
 from kvledger.protocol import Breaker
 
 

@@ -10,7 +10,7 @@ import torch
 from kvledger.keys import Heads, KeySpace
 from kvledger.mooncake.client import Location
 from kvledger.mooncake.codes import Code
-from kvledger.observe.faults import Faults
+from kvledger.mooncake.faults import Faults
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Breaker, Job, Kind, Result
 from kvledger.worker.checksum import Checksum, make_checksum

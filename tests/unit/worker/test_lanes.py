@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from kvledger import background
+from kvledger.background import WorkerThread
 from kvledger.protocol import Job, Kind, RankLedger, Result
-from kvledger.worker import lanes
-from kvledger.worker.lanes import WorkerThread
 from kvledger.worker.locked_ledger import LockedRankLedger
 
 BOUND_S = 30.0
@@ -55,7 +55,7 @@ class Owner:
 
 @pytest.fixture
 def owner(monkeypatch) -> Iterator[Owner]:
-    monkeypatch.setattr(lanes, "RESTART_PAUSE_S", 0.01)
+    monkeypatch.setattr(background, "RESTART_PAUSE_S", 0.01)
     made = Owner()
     yield made
     made.lane.ask_to_stop()
@@ -78,16 +78,16 @@ def test_a_lane_that_cannot_be_prepared_is_not_alive_and_over_after_a_few_attemp
     empty: dict[str, object] = {}
     owner.prepare = lambda: empty["x"]
     assert not owner.lane.start()
-    for _ in range(lanes.RESTARTS + 1):
+    for _ in range(background.RESTARTS + 1):
         assert owner.heard.acquire(timeout=BOUND_S)
     owner.lane._thread.join(BOUND_S)
     assert not owner.lane.alive
-    assert owner.deaths == [(None, "KeyError", False)] * lanes.RESTARTS + [(None, "KeyError", True)]
+    assert owner.deaths == [(None, "KeyError", False)] * background.RESTARTS + [(None, "KeyError", True)]
 
 
 def test_a_job_that_runs_to_its_end_begins_a_new_row_of_restarts(owner):
     assert owner.lane.start()
-    for job_id in range(1, 4 * lanes.RESTARTS, 2):
+    for job_id in range(1, 4 * background.RESTARTS, 2):
         owner.errors[job_id] = RuntimeError("broke")
         assert owner.do(job_id) is Result.FAILED
         assert owner.do(job_id + 1) is Result.DONE
@@ -95,7 +95,7 @@ def test_a_job_that_runs_to_its_end_begins_a_new_row_of_restarts(owner):
 
 
 def test_a_preparation_that_hangs_holds_the_start_no_longer_than_its_bound(owner, monkeypatch):
-    monkeypatch.setattr(lanes, "START_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(background, "START_TIMEOUT_S", 0.05)
     gate = threading.Event()
     owner.prepare = lambda: None if gate.wait(BOUND_S) else pytest.fail("the gate stayed closed")
     assert not owner.lane.start()

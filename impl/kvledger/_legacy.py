@@ -1,13 +1,20 @@
-"""Kept for programs that import `OldHits`. kvledger itself uses `lookup/stored_again.py`."""
+"""Code that only programs for earlier releases call. They find it through `_moved.py`, and kvledger itself never does."""
 
+import inspect
 import threading
+import traceback
 from collections.abc import Callable, Sequence
 
-from kvledger.keys import KeySpace, mark, parse_key
+from kvledger.keys import CHECKED, RETIRED, Form, KeySpace, mark, parse_key
+from kvledger.lookup.other_writers import Stretch, as_found
+from kvledger.lookup.questions import Lookup
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol.known import KnownHashes
 
+BREAKER_OPEN_MAX_S = 60.0
+FORMAT = "kvl1"
+MINIMUM_VERSION = (0, 3, 13)
 CAPACITY = 1 << 20
 """Blocks between their lookup and their load. A forgotten block moves with its next hit."""
 
@@ -36,3 +43,22 @@ class OldHits:
         self._meter.add(metrics.UPGRADE_BLOCKS, len(old), "old")
         self._meter.add(metrics.UPGRADE_BLOCKS, len(names) - len(old), "new")
         return old
+
+
+def other_writers(keys: KeySpace, shards: int) -> list[tuple[range, int, bool]]:
+    """`KeySpace.forms` without the engine's own form, as shards, `of` and "is format 1"."""
+    return [(held, form.of, form.format == RETIRED) for form, held in keys.forms(shards).items() if form != keys.form]
+
+
+def needed_by_writer(lookup: Lookup, shards: int, others: Sequence[tuple[range, int, bool]]) -> list[Stretch]:
+    """`as_found` for the result of `other_writers`."""
+    forms = {Form(): range(shards)} | {Form(RETIRED if old else CHECKED, of): held for held, of, old in others}
+    return as_found(lookup, lookup.needed(), forms)
+
+
+def called_by_multi_connector() -> bool:
+    """Whether MultiConnector is among the callers."""
+    return any(
+        frame.f_globals.get("__name__", "").endswith(".multi_connector")
+        for frame, _ in traceback.walk_stack(inspect.currentframe())
+    )
