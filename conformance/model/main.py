@@ -139,7 +139,7 @@ def side_by_side(todo: Iterable[Check], kept: Figures, jobs: int) -> Iterator[tu
 def show(check: Check, run: tlc.Run, wrong: str, *, told: bool) -> None:
     """One line of the table, and below it what is wrong; with `told`, the story of a counterexample that is meant, too."""
     expected = f"violates {check.property}" if check.expected == "violated" else check.expected
-    result = run.result if run.result in {"pass", "timeout"} else f"violates {run.property or check.property}"
+    result = f"violates {run.property or check.property}" if run.result in tlc.VERDICTS else run.result
     print(
         f"{'WRONG' if wrong else 'ok':5} {check.name:30} {check.bounds:50} {expected:31} "
         f"{result if wrong else 'as expected':12} {run.distinct or run.generated:>8} "
@@ -150,9 +150,9 @@ def show(check: Check, run: tlc.Run, wrong: str, *, told: bool) -> None:
         print(f"      {wrong}")
     elif check.expected == "either":
         print(f"      this TLC {'is without' if run.result == 'pass' else 'has'} the {check.mechanism}")
-    if run.trace and (wrong or told):
+    if run.result in tlc.VERDICTS and (wrong or told):
         print(story.tell(run.trace, run.property or check.property))
-    elif wrong and run.result not in {"pass", "timeout", "invariant", "property"}:
+    elif wrong and run.result not in {"pass", "timeout", *tlc.VERDICTS}:
         print("\n".join(run.output.splitlines()[-15:]))
 
 
@@ -171,7 +171,7 @@ def as_json(done: Done) -> dict[str, object]:
     return {
         "models": [
             {
-                "name": c.name, "kind": c.kind, "expected": c.expected, "result": "violated" if r.trace else r.result, "ok": not w,
+                "name": c.name, "kind": c.kind, "expected": c.expected, "result": "violated" if r.result in tlc.VERDICTS else r.result, "ok": not w,
                 "property": c.property, "distinct_states": r.distinct, "depth": r.depth or len(r.trace),
                 "seconds": round(r.seconds, 1), "remark": w,
             }
@@ -180,7 +180,7 @@ def as_json(done: Done) -> dict[str, object]:
         "mutants": [
             {
                 "id": c.name, "source": c.source, "mechanism": c.mechanism, "expected_property": c.property,
-                "killed_by": (r.property or c.property) if r.result in {"invariant", "property"} else None,
+                "killed_by": (r.property or c.property) if r.result in tlc.VERDICTS else None,
                 "trace_length": len(r.trace), "ok": not w, "seconds": round(r.seconds, 1),
             }
             for c, r, w in done if c.kind == "mutant"

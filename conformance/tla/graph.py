@@ -17,8 +17,11 @@ from typing import Any, TypeVar
 from conformance.tla import cfg, tlc, value
 
 TLC_TIMEOUT_S = 300
-_NODE = re.compile(r'^(-?\d+) \[label="(.*?)"(,style = filled)?\];?$', re.DOTALL)
-_EDGE = re.compile(r'^(-?\d+) -> (-?\d+) \[label="(\w+)"')
+_TEXT = r'(?:[^"\\]|\\.)*'
+_NODE = re.compile(rf'(-?\d+) \[label="({_TEXT})"(?:,tooltip="{_TEXT}")?(,style = filled)?\];?')
+_EDGE = re.compile(r'(-?\d+) -> (-?\d+) \[label="(\w+)(?:\(.*\))?"(?:,\w+="\w+")*\];?')
+"""TLC 1.8 adds a tooltip to a state, and the arguments to an action."""
+_LAYOUT = re.compile(r'(?:strict digraph|subgraph) \w+ \{|node \[.*\]|nodesep=.*|color="white";|\{rank = same;.*\}|\}|')
 
 
 Node = TypeVar("Node")
@@ -87,16 +90,21 @@ def load(name: str, text: str, names: dict[str, str] | None = None) -> Graph:
     """Read TLC's dot file. An action that leads to one state in two ways is one edge.
 
     `names` gives the model's name of an action that another stands in for.
+
+    Raises:
+        GraphError: a line has an unknown form. Skipping it would lose states or edges.
     """
     graph = Graph(name)
     names = names or {}
     for line in map(str.rstrip, text.splitlines()):
-        if edge := _EDGE.match(line):
+        if edge := _EDGE.fullmatch(line):
             graph.edges.append((edge[1], names.get(edge[3], edge[3]), edge[2]))
-        elif node := _NODE.match(line):
+        elif node := _NODE.fullmatch(line):
             graph.states[node[1]] = node[2]
             if node[3]:
                 graph.initial.append(node[1])
+        elif not _LAYOUT.fullmatch(line):
+            raise GraphError(f"the graph of {name} has a line of an unknown form; is this a new TLC? {line[:200]}")
     graph.edges = list(dict.fromkeys(graph.edges))
     return graph
 

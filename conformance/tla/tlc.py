@@ -30,6 +30,18 @@ OUT_OF_TIME = {-signal.SIGKILL, -signal.SIGXCPU}
 WALL_PER_CPU = 8
 TRACE_STEPS = 150
 """The length of a simulated behaviour."""
+VERDICTS = ("invariant", "property")
+"""The results that come with a counterexample."""
+_STATE = re.compile(
+    r"^(?:State )?(\d+): (?:<(\w+)(?:\((?s:.*?)\))? (?:predicate|line [^\n]*)>|(Stuttering)|(Back to state[^\n]*))$",
+    re.M,
+)
+"""TLC 1.8 adds the arguments to an action, and a long argument takes several lines."""
+_ENDED = re.compile(r"\d states (?:generated|checked)")
+
+
+class UnreadableOutputError(RuntimeError):
+    """TLC has printed something that the readers do not know."""
 
 
 @dataclass(slots=True)
@@ -52,10 +64,16 @@ def _number(pattern: str, text: str) -> int:
 
 
 def read_trace(output: str) -> list[tuple[str, str]]:
-    """The states of the counterexample in TLC's output, each with the action that led to it."""
-    heads = list(
-        re.finditer(r"^(?:State )?(\d+): (?:<(\w+)[^\n]*>|(Stuttering)|(Back to state[^\n]*))[^\n]*$", output, re.M)
-    )
+    """The states of the counterexample in TLC's output, each with the action that led to it.
+
+    Raises:
+        UnreadableOutputError: the head of a state has an unknown form.
+    """
+    heads = list(_STATE.finditer(output))
+    understood = {head.start() for head in heads}
+    for line in re.finditer(r"^(?:State )?\d+: .*", output, re.M):
+        if line.start() not in understood:
+            raise UnreadableOutputError(f"a counterexample has a line of an unknown form: {line[0][:200]}")
     trace: list[tuple[str, str]] = []
     if not heads:
         alone = re.search(r"violated by the initial state:\n(.*?)\n\n", output, re.S)
@@ -68,15 +86,19 @@ def read_trace(output: str) -> list[tuple[str, str]]:
 
 
 def read(output: str, code: int) -> Run:
-    """What TLC's output and exit code say."""
+    """What TLC's output and exit code say. An exit code is a verdict only together with the output that belongs to it."""
     run = Run(RESULTS.get(code, f"exit {code}"), output=output)
     named = re.search(r"(?:Invariant|Action property|Temporal property|property) (\w+) (?:is|was) violated", output)
     run.property = named[1] if named else ""
     run.generated = _number(r"([\d,]+) states (?:generated|checked)", output)
     run.distinct = _number(r"([\d,]+) distinct states found", output)
     run.depth = _number(r"depth of the complete state graph search is (\d+)", output)
-    if code not in (0, 1):
-        run.trace = read_trace(output)
+    try:
+        run.trace = read_trace(output) if code not in (0, 1) else []
+    except UnreadableOutputError as error:
+        return Run("unreadable output", output=f"{output}\n{error}")
+    if (run.result in VERDICTS and not run.trace) or (run.result == "pass" and not _ENDED.search(output)):
+        return Run("unreadable output", output=output)
     return run
 
 
