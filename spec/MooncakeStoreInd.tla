@@ -185,11 +185,23 @@ Get(t) ==
   /\ \A k \in Ranks, b \in Blocks : mem'[k][b] = mem[k][b] \/ (k = t[1] /\ (b = t[3] \/ t[3] \in busy[t[1]]))
   /\ t[3] \in bad'[t[2]] \/ Passes(t[1], t[4], mem'[t[1]][t[3]])
 
-(* The same out of a slot: a copy is not given up halfway. *)
+(* The end of a copy out of a checked slot. *)
 Scatter(t, s) ==
   /\ UNCHANGED <<own, ref, full, reads, fills, bad, life, put, send, fetch, due, busy, slot, poison, reserved>>
   /\ get' = get \ {t} /\ <<t[1], s, t[4]>> \in send
   /\ mem' = [mem EXCEPT ![t[1]][t[3]] = slot[t[1]][s]]
+
+(* A load writes unchecked bytes into a target, or clears the target.  The block is still on its way. *)
+Write(t) ==
+  /\ UNCHANGED <<own, ref, full, reads, fills, bad, life, put, get, send, fetch, due, busy, slot, poison, reserved>>
+  /\ \E x \in Bytes : mem' = [mem EXCEPT ![t[1]][t[3]] = x]
+
+(* A staged load ends, and writes no more.  Each block that was still on its way is bad. *)
+Stop(k, j) ==
+  /\ UNCHANGED <<own, ref, full, reads, fills, put, send, fetch, due, busy, mem, slot, poison, reserved>>
+  /\ Become(k, j, "running", "ready") /\ reads[j] = {} /\ Worse
+  /\ get' = {t \in get : t[1] # k \/ t[2] # j}
+  /\ \A t \in get \ get' : t[3] \in bad'[j]
 
 (* UpdateFromOutput: reports are applied.  When every rank is through with a job's blocks, its pins are given back.  The request
    of a load goes on with what has arrived, or loses its blocks (aborted, or nothing arrived).  Before its load is over, a
@@ -225,6 +237,8 @@ INext ==
   \/ \E t \in get : Get(t)
   \/ Fetch
   \/ \E t \in get, s \in Slots : Scatter(t, s)
+  \/ \E t \in get : Write(t)
+  \/ \E k \in Ranks, j \in JobIds : Stop(k, j)
   \/ Report
 ISpec == IInit /\ [][INext]_ivars
 

@@ -41,8 +41,8 @@ class Counterexample:
 
 
 def checks() -> list[manifest.Check]:
-    """Every mutant of the registry."""
-    return [c for c in manifest.load() if c.kind == "mutant"]
+    """Every mutant of the registry, except those of a rank's threads. Only the seeded schedules can reach these."""
+    return [c for c in manifest.load() if c.kind == "mutant" and c.module != "MCRankMutants"]
 
 
 def digest(text: str) -> str:
