@@ -171,7 +171,8 @@ def as_json(done: Done) -> dict[str, object]:
     return {
         "models": [
             {
-                "name": c.name, "kind": c.kind, "expected": c.expected, "result": "violated" if r.result in tlc.VERDICTS else r.result, "ok": not w,
+                "name": c.name, "kind": c.kind, "expected": c.expected,
+                "result": "violated" if r.result in tlc.VERDICTS else r.result, "ok": not w,
                 "property": c.property, "distinct_states": r.distinct, "depth": r.depth or len(r.trace),
                 "seconds": round(r.seconds, 1), "remark": w,
             }
