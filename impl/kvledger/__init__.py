@@ -2,6 +2,7 @@
 
 from kvledger import _moved
 
+__all__ = ["__version__"]
 __version__ = "0.2.0"
 
 _moved.install()

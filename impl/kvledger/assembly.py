@@ -3,11 +3,12 @@
 `Parts` is the one seam: what kvledger takes from the outside world. Tests, demo and the conformance suite give others.
 """
 
+import inspect
 import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 from vllm.device_allocator.alloc_conf import expandable_segments_enabled_from_env
@@ -23,6 +24,7 @@ from kvledger.lookup.service import LookupService
 from kvledger.mooncake.addresses import master_answers
 from kvledger.mooncake.client import MooncakeClient, StoreClient
 from kvledger.mooncake.devices import without_transfers
+from kvledger.mooncake.foreign import completed
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.old_store import OldStore
 from kvledger.mooncake.placement import UNPLACED, Placement
@@ -40,6 +42,8 @@ from kvledger.worker.threads import load_lanes
 
 if TYPE_CHECKING:
     from vllm.config import KVTransferConfig, VllmConfig
+
+__all__ = ["ConnectStore", "Parts"]
 
 logger = logging.getLogger(__name__)
 
@@ -70,6 +74,11 @@ class Parts:
     """The lease, if the engine uses the local store."""
 
 
+def join_store(parts: Parts, settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
+    """A new client. `parts.connect_store` may be a program's own, which does not know the newer methods."""
+    return completed(parts.connect_store(settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name))
+
+
 def on_embedded(parts: Parts, lease: EmbeddedStore, own: Settings) -> Parts:
     """The same parts; store clients go to the next local store when the one that `lease` is for has ended.
 
@@ -79,7 +88,7 @@ def on_embedded(parts: Parts, lease: EmbeddedStore, own: Settings) -> Parts:
     def connect(settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
         def join(address: str) -> StoreClient:
             there = settings.attached_to(address)
-            return parts.connect_store(there, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
+            return join_store(parts, there, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
 
         return RejoiningClient(lease, own, join, name)
 
@@ -91,7 +100,7 @@ def join_old_store(parts: Parts, settings: Settings, *, buffer_bytes: int, wait_
     address, there = str(settings.old_master_address), settings.of_old_store()
     old = OldStore(
         address=address,
-        connect=lambda: parts.connect_store(there, segment_bytes=0, buffer_bytes=buffer_bytes, name=f"{name} old"),
+        connect=lambda: join_store(parts, there, segment_bytes=0, buffer_bytes=buffer_bytes, name=f"{name} old"),
         answers=lambda: master_answers(address, settings.lookup_timeout_s),
         wait_s=wait_s,
         name=name,
@@ -195,7 +204,7 @@ def recompute_failed_loads(config: "KVTransferConfig", core: "KVTransferConfig |
 
 def make_lookups(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpace, meter: Meter) -> LookupService:
     """The lookup thread with a store client of its own."""
-    client = parts.connect_store(without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup")
+    client = join_store(parts, without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup")
     if settings.old_master_address:
         wait_s = OLD_STORE_SHARE * settings.lookup_timeout_s
         old = join_old_store(parts, without_transfers(settings), buffer_bytes=0, wait_s=wait_s, name="lookup")
@@ -237,7 +246,11 @@ def make_scheduler_side(
         logger.warning("kvledger: kv_role kv_producer does not load with asynchronous scheduling; use kv_both")
     meter = Meter(parts.clock or time.monotonic)
     writes_back = config.kv_role == "kv_consumer" and settings.save_decode_cache
+    # A program's own scheduler side may require arguments that only earlier releases gave.
+    earlier: dict[str, Any] = {"from_old_store": None, "steps_in_flight": steps_in_flight}
+    named = inspect.signature(parts.scheduler_side).parameters
     return parts.scheduler_side(
+        **{name: value for name, value in earlier.items() if name in named},
         settings=settings,
         plan=plan,
         keys=keys,
@@ -314,8 +327,12 @@ def make_rank_side(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeyS
     Raises:
         StoreError: its client cannot join the store, or the store does not keep what it is given (`self_test`).
     """
-    client = parts.connect_store(
-        settings, segment_bytes=settings.rank_segment_bytes, buffer_bytes=settings.rank_buffer_bytes, name=f"rank{rank}"
+    client = join_store(
+        parts,
+        settings,
+        segment_bytes=settings.rank_segment_bytes,
+        buffer_bytes=settings.rank_buffer_bytes,
+        name=f"rank{rank}",
     )
     try:
         if rank == 0 and parts.self_tests:

@@ -1,5 +1,7 @@
 """Every exception that kvledger raises on purpose. What may live here: exception classes, nothing else."""
 
+__all__ = ["ConfigError", "KvledgerError", "NotATraceError", "ProtocolError", "StoreError", "StuckCopyError"]
+
 
 class KvledgerError(Exception):
     """The base of them all."""

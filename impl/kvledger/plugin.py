@@ -2,6 +2,8 @@
 
 import logging
 
+__all__ = ["NAME", "register"]
+
 NAME = "MooncakeLedgerConnector"
 
 

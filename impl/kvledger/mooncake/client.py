@@ -43,6 +43,8 @@ from kvledger.mooncake.native_log import LEVEL, quiet_start
 from kvledger.mooncake.ssd_folder import claim_ssd_folder
 from kvledger.mooncake.transport import DISCOVERY, ONLY_BY_DISCOVERY, PEERMEM_REMEDY, prepare_transport
 
+__all__ = ["StoreClient"]
+
 logger = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 5.0
@@ -64,16 +66,21 @@ NOWHERE = Location(0, 0)
 
 
 class StoreClient(Protocol):
-    """What ranks and lookups need of a store. Every list has one entry per key; `codes.py` says what entries mean."""
+    """What ranks and lookups need of a store. Every list has one entry per key; `codes.py` says what entries mean.
+
+    A method with a body is optional: `foreign.py` gives that body to a client that lacks the method.
+    """
 
     def count_faults_in(self, faults: Faults) -> None:
         """Count the client's own faults with those of its user, who exports them as metrics."""
+        del faults
 
     def exists(self, keys: list[str]) -> list[int]:
         """1 stored and complete, 0 not, negative: a code. Each object that is found gets a lease, and is evicted later."""
 
     def probe(self, keys: list[str]) -> list[int]:
         """Like `exists`, but without leases if `can_probe`."""
+        return self.exists(keys)
 
     def on_disk(self, keys: list[str]) -> list[int]:
         """1 only on a disk, 0 in memory, negative: unknown. The master counts this question as a read."""
@@ -85,6 +92,7 @@ class StoreClient(Protocol):
 
     def can_probe(self) -> bool:
         """Whether client and master are Mooncake 0.3.14 or later, as far as the last `probe` showed. Does not wait."""
+        return False
 
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
         """Store each object as the concatenation of its segments. 0, or a code; never replaces an object.

@@ -84,7 +84,7 @@ class Job(Struct, frozen=True, gc=False):
     """Loads: the request id that vLLM wants to hear back (`get_finished`). Used for the answer only."""
     shards: tuple[int, ...] = ()
     old: frozenset[int] = frozenset()
-    """`forms` as programs for 0.1 give it: the shards of each block, and the positions in format 1."""
+    """`forms` as programs for 0.1 give and read it: the shards of each block, and the positions in format 1."""
     keep: bool = False
     """Stores: the store is asked to evict other objects first. This and the next two fields are hints: no rule depends on them."""
     home: bytes = b""
@@ -93,6 +93,8 @@ class Job(Struct, frozen=True, gc=False):
     """Stores: the name of an earlier block of this conversation. If the store has that block, its owner is better than `home`."""
     forms: tuple[tuple[int, int], ...] = ()
     """Loads: the `keys.Form` in which the store has each block. Empty if all blocks have the form that this engine writes."""
+    sync: bool = False
+    """Only programs for 0.1 set this: the forward of the same step reads the blocks."""
 
     def __post_init__(self) -> None:
         if not self.block_ids or len(self.block_ids) != len(self.hashes):
@@ -102,7 +104,11 @@ class Job(Struct, frozen=True, gc=False):
                 job_id=self.job_id,
                 action="Emit",
             )
-        if self.shards or self.old:
+        if self.forms:
+            shards = tuple(of for _, of in self.forms)
+            force_setattr(self, "shards", shards if any(shards) else ())
+            force_setattr(self, "old", frozenset(p for p, (number, _) in enumerate(self.forms) if number == 1))
+        elif self.shards or self.old:
             shards = self.shards or (0,) * len(self.hashes)
             force_setattr(self, "forms", tuple((1 if p in self.old else 2, of) for p, of in enumerate(shards)))
 

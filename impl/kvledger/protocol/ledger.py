@@ -17,6 +17,7 @@ from typing import Any
 from msgspec import Struct
 
 from kvledger.errors import ProtocolError
+from kvledger.protocol._legacy import OldLedgerCalls
 from kvledger.protocol.jobs import Abandoned, Copied, Job, Kind, Report, Result
 from kvledger.protocol.pins import PinSnapshot, PinTable
 from kvledger.protocol.selection import Decline, Selection
@@ -71,6 +72,8 @@ class Settled(Struct, frozen=True, gc=False):
     """Whether the job's generation is still the request's current one."""
     abandoned: bool = False
     """Whether this is the end of a load whose failure `apply_abandoned` has returned before."""
+    tainted: tuple[str, ...] = ()
+    """For programs of 0.1: what `sibling_loaded` says of a `sync` load."""
 
 
 class Released(Struct, frozen=True, gc=False):
@@ -110,7 +113,7 @@ def _check_result(report: Report, size: int) -> None:
         raise _refuse(report, "result DONE with bad positions")
 
 
-class Ledger:
+class Ledger(OldLedgerCalls):
     """Who owns what among requests, jobs and pins. One thread only (vLLM's EngineCore loop)."""
 
     def __init__(
@@ -142,6 +145,7 @@ class Ledger:
         self._next_generation = 1
         self._epoch = ""
         self._mute = False
+        self._step_loads = {}
         self._progress_at = 0.0
         self._settled: dict[Kind, Counter[Result]] = {k: Counter() for k in Kind}
 
@@ -194,6 +198,7 @@ class Ledger:
         forms: tuple[tuple[int, int], ...] = (),
         shards: tuple[int, ...] = (),
         old: frozenset[int] = frozenset(),
+        sync: bool = False,
     ) -> Job:
         """`EmitLoad`: a job on exactly the target blocks, which vLLM holds for the request meanwhile.
 
@@ -201,12 +206,15 @@ class Ledger:
             ProtocolError: no current generation, or its load is already pending or loaded.
         """
         tracker = self._tracker(request_id, "EmitLoad")
+        reply_to = "" if sync else request_id
         job = self._make_job(
-            Kind.LOAD, tracker, block_ids, hashes, reply_to=request_id, forms=forms, shards=shards, old=old
+            Kind.LOAD, tracker, block_ids, hashes, reply_to=reply_to, forms=forms, shards=shards, old=old, sync=sync
         )
         tracker.move_load("EmitLoad")
         tracker.load_job = job.job_id
         self._admit(job, request_id, (), now)
+        if sync:
+            self._begin_step_load(job.block_ids, job.job_id)
         return job
 
     def offer(
@@ -481,6 +489,7 @@ class Ledger:
             bad=tuple(sorted(entry.bad)),
             current=current is not None,
             abandoned=bool(entry.abandoned),
+            tainted=self.sibling_loaded(job.job_id, ok=not entry.bad) if job.sync else (),
         )
 
     def _store_settled(self, entry: OpenJob, current: Tracker | None, now: float) -> None:
@@ -514,13 +523,16 @@ class Ledger:
         """The model's `mute`: core's prefix cache may hold wrong bytes, so nothing is stored until a reset succeeds."""
         return self._mute
 
-    def sibling_loads(self) -> None:
+    def sibling_loads(self, request_id: str | None = None, block_ids: Sequence[int] = ()) -> int | None:
         """`SiblingLoads`: another connector loads within the step that is being planned.
 
         Core counts its blocks as computed at once, for every request. It hears later that they did not arrive, and may
-        keep them even then. Following them was tried, and was wrong twice.
+        keep them even then. Following them was tried, and was wrong twice. Only programs for 0.1 give the arguments.
         """
-        self._mute = True
+        if request_id is not None:
+            return self._begin_step_load(block_ids)
+        self._mute, self._unmute = True, False
+        return None
 
     def reset(self, epoch: str, *, refused: bool = False) -> set[str]:
         """`Reset`: nothing stored before is known or addressed any more; open jobs only release.
@@ -532,7 +544,7 @@ class Ledger:
         our knowing. A new epoch alone would let it store them under the new keys; so nothing is stored until a reset
         succeeds.
         """
-        self._mute = refused
+        self._mute, self._unmute = refused or bool(self._step_loads), bool(self._step_loads) and not refused
         self._epoch = epoch
         self._selection.known.clear()
         kept = {

@@ -9,6 +9,8 @@ from typing import Any
 
 import torch
 
+__all__ = ["Fence"]
+
 _FIRST_PAUSE_S = 50e-6
 _LONGEST_PAUSE_S = 1e-3
 
