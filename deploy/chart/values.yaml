@@ -49,7 +49,7 @@ owners:
     requests: {cpu: 2}
 
 engines:
-  replicas: 1
+  replicas: 1  # null: an autoscaler, or `kubectl scale`, chooses the number; the same holds for owners
   model: ""  # a name on Hugging Face, or a folder in a volume
   args: []  # arguments of vllm serve, except --port
   port: 8000

@@ -8,6 +8,7 @@ import math
 import re
 import shutil
 import zipfile
+from pathlib import Path
 from typing import Any
 
 import kubernetes_validate
@@ -221,6 +222,23 @@ def test_a_release_can_be_only_a_store_or_only_engines():
     assert settings(store, "owners").master_server_address == f"{MASTER}:50051"
     assert settings(engines, "engines").master_server_address == "store-master:50051"
     assert "limits" not in container(engines, "engines")["resources"]
+
+
+@pytest.mark.parametrize("role", ["engines", "owners"])
+def test_an_autoscaler_can_choose_the_number_of_pods(default, role):
+    """Kubernetes refuses an upgrade that sets a field which the autoscaler owns."""
+    wanted = copy.deepcopy(default)
+    del wanted[f"Deployment/kv-{role}"]["spec"]["replicas"]
+    assert render({f"{role}.replicas": None}) == render({}, f"--set={role}.replicas=null") == wanted
+
+
+@pytest.mark.parametrize("defaults", sorted(Path(__file__).with_name("chart_values").iterdir()), ids=lambda f: f.stem)
+def test_an_upgrade_that_reuses_the_values_of_an_earlier_chart_is_like_a_new_install(default, tmp_path, defaults):
+    """With `--reuse-values`, helm takes the earlier chart's defaults in place of this chart's."""
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    shutil.copy(defaults, chart / "values.yaml")
+    assert render({}, chart=chart) == default
+    assert render(EVERYTHING, chart=chart) == render(EVERYTHING)
 
 
 def test_engines_move_to_another_store_while_the_old_store_stays_unchanged(default):

@@ -17,10 +17,15 @@ metadata:
 {{ replace "$" "$$" . | quote }}
 {{- end }}
 
+{{/* Whether a role has pods. Takes the role's values. Without `replicas`, an autoscaler chooses the number. */}}
+{{- define "kvledger.runs" -}}
+{{- if or (kindIs "invalid" .replicas) .replicas }}true{{ end }}
+{{- end }}
+
 {{/* Whether the release has this role. Takes `top` and `role`. */}}
 {{- define "kvledger.has" -}}
 {{- $values := .top.Values }}
-{{- $roles := dict "master" (not $values.master.address) "owners" $values.owners.replicas "engines" (or $values.engines.replicas $values.engines.model) }}
+{{- $roles := dict "master" (not $values.master.address) "owners" (include "kvledger.runs" $values.owners) "engines" (or (include "kvledger.runs" $values.engines) $values.engines.model) }}
 {{- if and (ne (toString $values.enabled) "false") (get $roles .role) }}true{{ end }}
 {{- end }}
 

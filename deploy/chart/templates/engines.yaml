@@ -25,7 +25,9 @@ apiVersion: apps/v1
 kind: Deployment
 {{ include "kvledger.metadata" $part }}
 spec:
+  {{- if not (kindIs "invalid" $own.replicas) }}
   replicas: {{ int $own.replicas }}
+  {{- end }}
   progressDeadlineSeconds: {{ add $own.startSeconds 600 }}
   {{- /* A cluster may have no free GPU for an additional pod. */}}
   strategy:

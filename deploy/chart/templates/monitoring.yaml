@@ -11,7 +11,7 @@ spec:
   selector:
     matchLabels: {{ include "kvledger.labels" $part }}
   podMetricsEndpoints:
-    {{- /* An alert reads kvledger's label `namespace`, which the pod's namespace would replace. */}}
+    {{- /* Keeps kvledger's label `namespace`, which would otherwise become `exported_namespace`. */}}
     - {port: http, path: /metrics, honorLabels: true}
 {{- end }}
 {{- end }}

@@ -1,8 +1,10 @@
 {{- /* Mooncake has no passwords, so the network decides who can read and write KV. See docs/security.md. */}}
 {{- $own := .Values.networkPolicy | default dict }}
-{{- $strict := eq (toString $own.enabled) "true" }}
+{{- /* After `helm upgrade --reuse-values` from a chart without this value, the value is missing. */}}
+{{- $enabled := kindIs "invalid" $own.enabled | ternary "auto" (toString $own.enabled) }}
+{{- $strict := eq $enabled "true" }}
 {{- /* Without engines, the store's clients are unknown. With hostNetwork, they come from the nodes' addresses. */}}
-{{- $auto := and (eq (toString $own.enabled) "auto") .Values.engines.replicas (not .Values.master.address) (not .Values.hostNetwork) }}
+{{- $auto := and (eq $enabled "auto") (include "kvledger.runs" .Values.engines) (not .Values.master.address) (not .Values.hostNetwork) }}
 {{- if and $strict .Values.hostNetwork (not $own.clients) }}
   {{- fail "networkPolicy.clients is empty, so pods with hostNetwork would not reach the master; add an ipBlock for the nodes" }}
 {{- end }}

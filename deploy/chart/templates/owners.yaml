@@ -21,7 +21,9 @@ apiVersion: apps/v1
 kind: Deployment
 {{ include "kvledger.metadata" $part }}
 spec:
+  {{- if not (kindIs "invalid" $own.replicas) }}
   replicas: {{ int $own.replicas }}
+  {{- end }}
   strategy:
     rollingUpdate: {maxSurge: 0, maxUnavailable: {{ max 1 $own.maxUnavailable }}}
   {{- include "kvledger.pod" $part | nindent 2 }}
