@@ -128,7 +128,7 @@ def test_a_restarted_engine_tells_what_it_loads_so_that_its_tree_has_a_root(watc
 
 
 @pytest.mark.parametrize("of_the_store", [True, False])
-def test_a_reset_clears_everything_once(watch, of_the_store):
+def test_a_reset_removes_every_block_once(watch, of_the_store):
     one = watch()
     one.serve(PROMPT)
     assert one.engine.scheduler.reset_prefix_cache(reset_connector=of_the_store)
@@ -136,8 +136,7 @@ def test_a_reset_clears_everything_once(watch, of_the_store):
     assert (one.believed(), one.router.cleared) == (set(), 1)
     one.serve([*PROMPT, 7])
     assert one.believed() == one.held()
-    assert len(one.held()) == 5
-    assert one.router.removed == 0
+    assert (len(one.held()), one.router.removed) == (5, 5)
 
 
 def test_a_reset_that_core_refuses_takes_only_the_stores_blocks_away(watch):

@@ -25,7 +25,8 @@ class Publisher(ZmqEventPublisher):
 class Router:
     """A radix tree of what the store holds of the first cache group: each block with its parent's hash and its own tokens.
 
-    To hear of a block twice, or that one is gone which was not there, is an error.
+    To hear of a block twice, or that one is gone which was not there, is an error. As in vllm-router, `AllBlocksCleared`
+    is only about vLLM's own cache.
     """
 
     def __init__(self, endpoint: str) -> None:
@@ -80,7 +81,6 @@ class Router:
 
     def _apply(self, event: Any) -> None:
         if isinstance(event, AllBlocksCleared):
-            self.tree.clear()
             self.cleared += 1
         elif event.medium == OWN or event.group_idx:
             return

@@ -4,10 +4,11 @@ The scheduler side makes them, when every rank has reported a job: a block that 
 A subscriber that believes exactly what it is told knows what this engine believes: a block is told as stored once, and
 as removed once if a lookup or a load does not find it any more. The store itself tells nobody what it evicts.
 
-`AllBlocksCleared` is vLLM's own: it ends everything that was told before, of the store as well. What is still stored is
-told again when it is loaded.
+When vLLM empties its cache, it publishes `AllBlocksCleared`. Some routers then forget the store's blocks too, and others keep
+them. So every block is also told as removed. What is still stored is told again when it is loaded.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
@@ -150,14 +151,12 @@ class StoreEvents:
             self._events.append(BlockRemoved(block_hashes=hashes, group_idx=group, **WHERE))
 
     def reset(self, now: float) -> None:
-        """`Reset`: nothing stored before is looked up any more. If core refused its part, no `AllBlocksCleared` says so."""
+        """`Reset`: nothing stored before is looked up any more."""
         self.gone(list(self._told), now)
 
     def _notice_reset(self) -> None:
-        """Core has emptied its cache, and tells subscribers to forget everything (contract O-03): also what is still to be told,
-        since that comes after it (O-04)."""
-        self._told.clear()
-        self._events.clear()
+        """vLLM has emptied its cache, perhaps without telling the connector (contract O-03)."""
+        self.reset(math.inf)
 
     def take(self) -> list[BlockStored | BlockRemoved]:
         """What happened since the last time (vLLM hook `take_events`, after that of its own cache)."""
