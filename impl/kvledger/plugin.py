@@ -15,14 +15,39 @@ def register() -> None:
         KVConnectorFactory.register_connector(NAME, "kvledger.connector", NAME)
 
 
+class _ToVllm(logging.Handler):
+    """Gives a line to the handlers that vLLM's logger has now, unless a handler of the root logger shows the line."""
+
+    chosen_level = logging.NOTSET
+    """The level that `share_vllm_logging` has given to kvledger's logger. Any other level is the user's."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if not any(record.levelno >= handler.level for handler in _root_handlers()):
+            logging.getLogger("vllm").callHandlers(record)
+
+
+def _root_handlers() -> list[logging.Handler]:
+    """The root logger's handlers that get kvledger's lines and write them somewhere."""
+    handlers = logging.getLogger().handlers if logging.getLogger("kvledger").propagate else []
+    return [handler for handler in handlers if not isinstance(handler, logging.NullHandler)]
+
+
+_TO_VLLM = _ToVllm()
+
+
 def share_vllm_logging() -> None:
-    """Let kvledger's log lines appear where vLLM's do, unless the user has configured logging for them.
+    """Let kvledger's log lines appear where vLLM's do. The user's own level and handlers for `kvledger` stay.
 
     vLLM puts its handler on the logger `vllm` and none on the root, so other packages' INFO lines are lost.
+    A logging file also disables all loggers that exist and that it does not name. So call this after vLLM has read the file.
     """
     ours, theirs = logging.getLogger("kvledger"), logging.getLogger("vllm")
-    if ours.handlers or ours.level != logging.NOTSET or logging.getLogger().handlers:
-        return
-    for handler in theirs.handlers:
-        ours.addHandler(handler)
-    ours.setLevel(theirs.getEffectiveLevel())
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if isinstance(logger, logging.Logger) and name.partition(".")[0] == "kvledger":
+            logger.disabled = False
+    if not ours.handlers:
+        ours.addHandler(_TO_VLLM)
+    if ours.level in (logging.NOTSET, _TO_VLLM.chosen_level):
+        root_shows_faults = any(max(one.level, logging.root.level) <= logging.WARNING for one in _root_handlers())
+        _TO_VLLM.chosen_level = logging.NOTSET if root_shows_faults else theirs.getEffectiveLevel()
+        ours.setLevel(_TO_VLLM.chosen_level)
