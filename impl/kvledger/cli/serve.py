@@ -128,14 +128,20 @@ def _from_file(path: str) -> list[tuple[str, object]]:
     """The options about the connector in a YAML file of arguments."""
     import yaml
 
+    from kvledger.cli.yaml_values import check_as_typed
+
     try:
-        content = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
+        text = Path(path).read_text(encoding="utf-8")
+        content = yaml.safe_load(text)
     except (OSError, ValueError, yaml.YAMLError) as error:
         raise ConfigError(
             _FILE, path, f"vLLM reads its arguments from this file, which cannot be read ({error})"
         ) from error
     if not isinstance(content, dict) or not path.endswith((".yaml", ".yml")):
         raise ConfigError(_FILE, path, "vLLM needs a file named *.yaml or *.yml, with lines like 'port: 8000'")
+    for key, value in yaml.compose(text, yaml.SafeLoader).value:
+        if _is_ours(f"--{key.value}"):
+            check_as_typed(key.value, value, path)
     return [(f"--{name}", value) for name, value in content.items() if _is_ours(f"--{name}") and value is not None]
 
 

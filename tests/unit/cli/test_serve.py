@@ -64,6 +64,51 @@ def test_a_file_that_vllm_would_fail_on_is_named(tmp_path: Path, name: str, text
         split_arguments(["--config", str(tmp_path / name)])
 
 
+def file_with(tmp_path: Path, line: str, *, dotted: bool) -> list[str]:
+    start = (
+        "kv-transfer-config.kv_connector_extra_config."
+        if dotted
+        else "kv-transfer-config:\n kv_connector_extra_config:\n  "
+    )
+    (tmp_path / "a.yaml").write_text(f"seed: 010\n{start}{line}\n")
+    return ["--config", str(tmp_path / "a.yaml")]
+
+
+@pytest.mark.parametrize("dotted", [False, True])
+@pytest.mark.parametrize(
+    ("name", "typed"),
+    [
+        *(
+            ("weights_version", typed)
+            for typed in ("0100", "0x10", "1_0", "+1", "1:30", "1.10", "2026-12-24T10:00:00Z")
+        ),
+        ("cache_prefix", "007"),
+        ("load_timeout_s", "060"),
+        ("load_timeout_s", "1:30"),
+    ],
+)
+def test_a_value_that_yaml_has_changed_is_refused(tmp_path: Path, name: str, typed: str, dotted: bool) -> None:
+    with refuses(name, typed):
+        split_arguments(file_with(tmp_path, f"{name}: {typed}", dotted=dotted))
+
+
+@pytest.mark.parametrize("dotted", [False, True])
+@pytest.mark.parametrize(
+    ("name", "typed", "read"),
+    [
+        ("weights_version", '"0100"', "0100"),
+        ("weights_version", "100", 100),
+        ("weights_version", "2026-12-24", "2026-12-24"),
+        ("staging_bytes", "1_000_000", 1_000_000),
+        ("load_timeout_s", "0.50", 0.5),
+        ("load_timeout_s", "05", 5),
+    ],
+)
+def test_a_value_with_one_meaning_is_read(tmp_path: Path, name: str, typed: str, read: object, dotted: bool) -> None:
+    given, _ = split_arguments(file_with(tmp_path, f"{name}: {typed}", dotted=dotted))
+    assert given == {"kv_connector_extra_config": {name: read}}
+
+
 @pytest.fixture
 def served(tmp_path, monkeypatch):
     """Runs both programs on a tiny model's configuration. Returns the options with which vLLM's sub-command would start."""
