@@ -18,9 +18,6 @@ def register() -> None:
 class _ToVllm(logging.Handler):
     """Gives a line to the handlers that vLLM's logger has now, unless a handler of the root logger shows the line."""
 
-    chosen_level = logging.NOTSET
-    """The level that `share_vllm_logging` has given to kvledger's logger. Any other level is the user's."""
-
     def emit(self, record: logging.LogRecord) -> None:
         if not any(record.levelno >= handler.level for handler in _root_handlers()):
             logging.getLogger("vllm").callHandlers(record)
@@ -32,7 +29,8 @@ def _root_handlers() -> list[logging.Handler]:
     return [handler for handler in handlers if not isinstance(handler, logging.NullHandler)]
 
 
-_TO_VLLM = _ToVllm()
+class _LevelOfVllm(int):
+    """A level that kvledger has taken from vLLM, unlike a level that the user has set."""
 
 
 def share_vllm_logging() -> None:
@@ -46,8 +44,7 @@ def share_vllm_logging() -> None:
         if isinstance(logger, logging.Logger) and name.partition(".")[0] == "kvledger":
             logger.disabled = False
     if not ours.handlers:
-        ours.addHandler(_TO_VLLM)
-    if ours.level in (logging.NOTSET, _TO_VLLM.chosen_level):
+        ours.addHandler(_ToVllm())
+    if ours.level == logging.NOTSET or isinstance(ours.level, _LevelOfVllm):
         root_shows_faults = any(max(one.level, logging.root.level) <= logging.WARNING for one in _root_handlers())
-        _TO_VLLM.chosen_level = logging.NOTSET if root_shows_faults else theirs.getEffectiveLevel()
-        ours.setLevel(_TO_VLLM.chosen_level)
+        ours.setLevel(logging.NOTSET if root_shows_faults else _LevelOfVllm(theirs.getEffectiveLevel()))
