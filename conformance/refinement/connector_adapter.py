@@ -38,15 +38,15 @@ FAILED = Code.INVALID_REPLICA
 """A final code that says nothing about the store."""
 
 
-def can_take(action: str, before: State, after: State, bounds: Bounds) -> bool:
+def can_take(action: str, before: State, after: State) -> bool:
     """Whether real ranks and the real pool can be led along this edge. The model allows more orders than they have."""
     if action in ("RankStart", "RankDrop"):  # one thread takes the jobs of a kind, one after the other
         k, j = changed_job(before, after)
         return not any(_kind(before, x) == _kind(before, j) and (x < j if st == "queued" else st != "quar")
                        for x, st in _open_jobs(before, k) if x != j)  # fmt: skip
     if action == "RankExpire":  # a rank has one clock for all its jobs
-        k, j = changed_job(before, after)
-        return len(_open_jobs(before, k)) == 1 and not (bounds.staged and _kind(before, j) == "load")
+        k, _ = changed_job(before, after)
+        return len(_open_jobs(before, k)) == 1
     if action in ("TakeReports", "Poll"):  # a rank abandons a load in quarantine as soon as it is asked
         k = changed(before["polled"], after["polled"]) if action == "TakeReports" else core.polled(before, after)[0]
         return all(
@@ -140,6 +140,8 @@ class ConnectorAdapter(core.Adapter):
         """Both by rank and job."""
         self._invalid: set[int] = set()
         """Blocks that vLLM was told are bad, of loads that it still waits for."""
+        self._given_up: dict[tuple[int, int], bytes] = {}
+        """By rank and block: what the target of a staged load held when the load was given up."""
 
     def _scheduler_side(self, **given: Any) -> SchedulerSide:
         """The real side, with a pin budget that the model's bound on jobs can close."""
@@ -175,7 +177,10 @@ class ConnectorAdapter(core.Adapter):
         in_slots = {b for j in loads for _, b, _ in items(state["job"][j - 1])}
         for block, content in enumerate(state["mem"][rank.index], 1):
             found = self._contents.get(rank.read(block), JUNK)
-            if content != JUNK and block not in in_slots and rank.read(block) != kv_bytes(content, rank.index):
+            if (kept := self._given_up.get((rank.index, block))) is not None:
+                if rank.read(block) != kept:
+                    raise Divergence(f"rank {rank.index} writes into block {block} after its load was given up")
+            elif content != JUNK and block not in in_slots and rank.read(block) != kv_bytes(content, rank.index):
                 raise Divergence(f"block {block} of rank {rank.index} holds {found}, model {content}")
 
     def _key(self, k: int, name: bytes, epoch: str) -> str | None:
@@ -233,6 +238,7 @@ class ConnectorAdapter(core.Adapter):
         k = changed(before["fwd"], after["fwd"])
         for (block,) in rows(before["pipe"][before["fwd"][k]]["wr"], "block"):
             self.rank[k].write(block, after["mem"][k][block - 1])
+            self._given_up.pop((k, block), None)
 
     def do_TakeReports(self, before: State, after: State) -> None:  # noqa: N802
         k = changed(before["polled"], after["polled"])
@@ -266,7 +272,9 @@ class ConnectorAdapter(core.Adapter):
         if job.kind is Kind.STORE:
             self._gates[k, j].decide(passes=True)
             settle()
-        call = self._calls[k, j] = self.rank[k].take_call(job.kind)
+        pieces = len(job.hashes) if self.bounds.staged and job.kind is Kind.LOAD else 1
+        places = {name: position for position, name in enumerate(job.hashes)}
+        call = self._calls[k, j] = self.rank[k].take_call(job.kind, lambda key: places.get(_named(key)[1], 0), pieces)
         if [*map(_named, call.keys)] != [(k, name, job.epoch) for name in job.hashes]:
             raise Divergence(f"rank {k} names {call.keys} for job {j}, which has the hashes {job.hashes}")
         return call
@@ -279,18 +287,18 @@ class ConnectorAdapter(core.Adapter):
         else:
             call = self._begin_call(k, j)
             call.codes = dict.fromkeys(range(len(call.keys)), FAILED)
-            call.returned.set()
+            call.end()
 
     def do_RankFinish(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
         call = self._calls[k, j]
         if NO_STORE in after["rk"][k][j - 1]["bad"]:
             call.codes |= {position: Code.RPC_FAIL for position, code in call.codes.items() if code < 0}
-        call.returned.set()
+        call.end()
 
     def do_RankQuarantine(self, before: State, after: State) -> None:  # noqa: N802
         """The call returns with a timeout for the objects that still move."""
-        self._calls[changed_job(before, after)].returned.set()
+        self._calls[changed_job(before, after)].end()
 
     def do_RankAbandon(self, before: State, after: State) -> None:  # noqa: N802
         k, j, _ = core.abandoned(before, after)
@@ -300,8 +308,10 @@ class ConnectorAdapter(core.Adapter):
         """The bound passes. Only then the thread comes back from its call or its fence, and must do nothing more."""
         k, j = changed_job(before, after)
         self.rank[k].poll(after_s=gated.TRANSFER_TIMEOUT_S + gated.QUARANTINE_S)
+        if self.bounds.staged and self.job(j).kind is Kind.LOAD:
+            self._given_up.update({(k, block): self.rank[k].read(block) for block in self.job(j).block_ids})
         if (k, j) in self._calls:
-            self._calls[k, j].returned.set()
+            self._calls[k, j].end()
         else:
             self._gates[k, j].decide(passes=True)
 

@@ -63,7 +63,7 @@ class Deployment:
             "weights_version": "model",
             "transfer_mode": "staged" if self.bounds.staged else "direct",
             "staging_bytes": 1 << 16,
-            "max_batch_bytes": 1 << 12,
+            "max_batch_bytes": len(LAYERS) * LAYER_BYTES if self.bounds.staged else 1 << 12,  # a piece for each block
             "max_pinned_blocks": self.bounds.max_pinned,
             "max_store_attempts": self.bounds.max_attempts + 1,
             "stall_timeout_s": STALL_S,
@@ -96,6 +96,16 @@ class Call:
     codes: dict[int, int] = field(default_factory=dict)
     """By position, for the objects whose transfer is over."""
     returned: threading.Event = field(default_factory=threading.Event)
+    pieces: list["Call"] = field(default_factory=list)
+    """The calls that this call stands for, if several threads share a job."""
+
+    def end(self) -> None:
+        """Let the call return with its codes."""
+        for piece in self.pieces:
+            places = enumerate(map(self.keys.index, piece.keys))
+            piece.codes = {own: self.codes[position] for own, position in places if position in self.codes}
+            piece.end()
+        self.returned.set()
 
     def read(self, position: int) -> bytes:
         """What lies in an object's memory now."""
@@ -256,17 +266,18 @@ class Rank:
         self.connector.clear_connector_metadata()
         return news
 
-    def take_call(self, kind: Kind) -> Call:
-        """The put or get that a thread has begun.
+    def take_call(self, kind: Kind, order: Callable[[str], int] = len, pieces: int = 1) -> Call:
+        """The put or get that the threads have begun for one job. `order` gives the position of a key in the job.
 
         Raises:
-            Divergence: there is none, or more than one.
+            Divergence: the threads are in another number of calls than the job has `pieces`.
         """
-        calls = self.new_calls(kind)
-        if len(calls) != 1:
-            raise Divergence(f"rank {self.index} is in {len(calls)} new calls for a {kind.value}, model 1")
-        self._taken.add(calls[0])
-        return calls[0]
+        calls = sorted(self.new_calls(kind), key=lambda call: order(call.keys[0]))
+        if len(calls) != pieces:
+            raise Divergence(f"rank {self.index} is in {len(calls)} new calls for a {kind.value}, model {pieces}")
+        self._taken.update(calls)
+        keys, segments = [key for call in calls for key in call.keys], [one for call in calls for one in call.segments]
+        return Call(kind, keys, segments, pieces=calls)
 
     def new_calls(self, kind: Kind) -> list[Call]:
         """Calls that the trace has not taken yet."""

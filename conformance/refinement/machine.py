@@ -140,11 +140,11 @@ def _trace(graph: Graph) -> Iterator[Trace]:
 
 def for_real_ranks(graph: Graph) -> Graph:
     """The part of a graph that the connector can be led through, the nearest edges first."""
-    bounds, kept = tour.bounds(graph.name), list[tuple[str, str, str]]()
+    kept = list[tuple[str, str, str]]()
 
     def after(state: str) -> list[str]:
         edges = [graph.edges[number] for number in graph.out[state]]
-        edges = [(s, action, t) for s, action, t in edges if can_take(action, graph.state(s), graph.state(t), bounds)]
+        edges = [(s, action, t) for s, action, t in edges if can_take(action, graph.state(s), graph.state(t))]
         kept.extend(edges)
         return [target for _, _, target in edges]
 

@@ -107,6 +107,7 @@ SLICES = (
     "retry",
     "ranks",
     "load",
+    "pieces",
     "sibling",
     "reset",
     "twojobs",

@@ -13,6 +13,8 @@ ArriveTwice(r, p) ==                    \* an id that is used for one prompt, th
   /\ (nextJob = 1 /\ p = <<"a">>) \/ (nextJob = 2 /\ p = <<"c">>)
   /\ rst' = [rst EXCEPT ![r] = "waiting"] /\ rp' = [rp EXCEPT ![r] = p]
   /\ UNCHANGED <<rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch, schedVars, rankVars, store>>
+AdmitsOnceStored(r) ==
+  /\ Room /\ owed = 0 /\ rst[r] = "waiting" /\ \A h \in Hittable : InStore(h)
 AbortLoading(r) ==
   /\ CoreIdle /\ rst[r] = "loading" /\ Gone(r, "zombie") /\ UNCHANGED <<rgen, full, tbl, ref>>
 ForeignPutFirst(k, x) ==

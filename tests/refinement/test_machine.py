@@ -1,5 +1,6 @@
 """Traces of the model that Hypothesis chooses, and those of the wrong models, on kvledger and on kvledger with a bug."""
 
+import contextlib
 import functools
 import json
 from unittest import mock
@@ -9,10 +10,12 @@ import pytest
 from conformance.refinement import counterexamples, machine, pages, tour
 from conformance.refinement.twins.in_adapter import LEDGER_PATCHES, OUT_OF_REACH
 from conformance.refinement.twins.patches import PATCHES
+from conformance.refinement.world import Divergence
 from conformance.tla import graph, module, tlc
 from conformance.tla.tlc import SPEC
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.metadata import LedgerWorkerMetadata
+from kvledger.worker.context import RankContext
 from kvledger.worker.layout import CacheLayout
 
 EXAMPLES = counterexamples.load()
@@ -71,6 +74,21 @@ def test_a_bug_is_found_and_shrunk_to_the_actions_that_it_needs(patch, name, act
     assert sorted(line.split()[1] for line in told if line[:3].strip()) == sorted(actions)
     assert wrong.startswith("  => ")
     assert says in wrong
+
+
+def test_a_load_that_writes_after_it_was_given_up_is_found():
+    made = machine.machine_for(pieces := machine.for_real_ranks(sliced("pieces")))
+    *path, give_up = next(
+        (*made.paths[source], number)
+        for number, (source, action, _) in enumerate(pieces.edges)
+        if action == "RankExpire" and ("a", 0) in pieces.state(source)["mem"][0]
+    )
+    with mock.patch.object(RankContext, "go_on"), contextlib.ExitStack() as stack:
+        stack.callback((walk := made()).teardown)
+        for number in path:
+            walk.take(number)
+        with pytest.raises(Divergence, match="after its load was given up"):
+            walk.take(give_up)
 
 
 def test_a_trace_may_end_where_the_model_can_do_nothing_more():
