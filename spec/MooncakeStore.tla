@@ -1,29 +1,33 @@
 ---------------------------- MODULE MooncakeStore ----------------------------
 (***************************************************************************)
-(* kvledger: a Mooncake store connector inside vLLM.                       *)
+(* MooncakeStore: a KV cache connector for vLLM, on a Mooncake store.      *)
 (*                                                                         *)
-(* Three parties and their world:                                          *)
-(*   core       vLLM's scheduler and block pool (the environment)          *)
-(*   scheduler  kvledger's scheduler side: trackers, jobs, pins, reports   *)
-(*   ranks      one per worker process: a FIFO of jobs, a transfer thread, *)
-(*              KV memory, a GPU stream that runs the forwards in order    *)
-(*   store      one object per rank shard and block hash                   *)
-(* A DMA is a process of its own: a transfer call may give up while its    *)
-(* bytes still move (vllm-contract: Mooncake's -800).                      *)
+(* A GPU holds the KV cache of requests in BLOCKS.  vLLM's scheduler       *)
+(* ("core") hands blocks out and counts their references.  It may take a   *)
+(* request's blocks away at any time and give them to another request.     *)
+(* kvledger copies blocks to a store and back in the background.  So a copy *)
+(* may still read a block that has a new owner, and would then publish     *)
+(* another prompt's bytes under the old key.                               *)
 (*                                                                         *)
-(* What a block, a rank's memory cell or a stored object *contains* is     *)
-(* part of the state, so wrong bytes are seen, not inferred.               *)
+(* The remedy: each copy is a JOB, and a store job holds one reference on  *)
+(* each of its blocks (a PIN) until every rank has reported the job.       *)
 (*                                                                         *)
-(* Block hashes chain, so a hash stands for a whole prefix: the right      *)
-(* bytes of a block are named by its hash and the weights epoch.  A model  *)
-(* step carries the work of one request; a vLLM step that batches n        *)
-(* requests is n model steps with nothing between them.                    *)
+(*   core       vLLM's scheduler and block pool                            *)
+(*   scheduler  kvledger's ledger of jobs and pins, in the same process    *)
+(*   ranks      one per GPU: KV memory, a queue of jobs, transfer threads  *)
+(*   store      one object per rank and block hash                         *)
 (*                                                                         *)
-(* This module has the actions.  MooncakeStoreTypes has the variables,     *)
-(* MooncakeStoreLedger what the scheduler side decides, and                *)
-(* MooncakeStoreProps the properties, first of all PinnedNotFreed.         *)
-(* MC.tla adds small constants.  To check the main case (two ranks, two    *)
-(* jobs, preemption, reuse of ids and blocks), from the repository's root: *)
+(* Part 1 states PinnedNotFreed.  Part 2 has the six steps that matter for *)
+(* it; a first reading may stop there.  The later parts add admission,     *)
+(* loads, faults and resets.  The theorem is at the end.                   *)
+(*                                                                         *)
+(* Bytes are part of the state, so TLC sees wrong bytes directly.  The     *)
+(* right bytes of a block are named by its hash and the weights' epoch.    *)
+(* A model step works on one request: a batch of n requests is n steps.    *)
+(*                                                                         *)
+(* MooncakeStoreTypes declares the variables, MooncakeStoreLedger has what *)
+(* the scheduler decides, and MooncakeStoreProps the other properties.     *)
+(* To check the main case, from the repository's root:                     *)
 (*                                                                         *)
 (*   java -cp tla2tools.jar tlc2.TLC -config spec/MC.cfg spec/MC.tla       *)
 (***************************************************************************)
@@ -41,7 +45,35 @@ ASSUME PartSteps \subseteq BOOLEAN /\ FALSE \in PartSteps
 ASSUME {MaxPinned, MaxAttempts, MaxJob, MaxEpoch} \subseteq Nat
 
 -----------------------------------------------------------------------------
-(* Core: schedule() with build_connector_meta at its end. *)
+(* Part 1.  The property.
+
+   `dma` holds the transfers of single blocks that are in flight, and TouchesBlock those of them that use the block itself
+   and not a copy.  `ref` counts the references of a block, and `tbl[r]` lists the blocks of request r.
+
+   No memory is given away while a transfer uses it.  The target of a load belongs to the load's request alone.
+   A block that a store reads may be shared, but only by requests for which it holds the same bytes.                *)
+
+Shared(b, h) == \A r \in Reqs, i \in Idx : tbl[r][i] = b => rp[r][i] = h /\ i <= full[r]
+PinnedNotFreed ==
+  \A transfer \in TouchesBlock :
+    LET its == job[transfer.job]
+        item == ItemOf(transfer)
+    IN /\ ref[item.block] > 0
+       /\ IF its.kind = "load"
+          THEN \A r \in Reqs : item.block \in Range(tbl[r]) => r = its.req
+          ELSE Shared(item.block, item.hash)
+
+-----------------------------------------------------------------------------
+(* Part 2.  The life of one store job, in six steps.
+
+     Compute           core computes a block; the scheduler emits a job for it and pins the block (ref + 1)
+     Preempt           core takes the request's references away (ref - 1); the pin stays
+     RankStart         a rank begins the transfer, after the forward that fills the block
+     DmaMove           the bytes move
+     RankFinish        the rank's report is ready, but only when nothing moves any more
+     UpdateFromOutput  the last rank's report (TakeReports) arrives, and the pin goes (ref - 1)
+
+   So a transfer implies an unreported job, an unreported job implies a pin, and core hands out only blocks with ref = 0. *)
 
 (* BuildMeta: the common end of every schedule() that gives request r something to do.  Nothing of another thread
    can come between schedule() and build_connector_meta, so both are one step of the model.
@@ -94,6 +126,173 @@ Compute(r, b, part) ==
                   Wr(b, rp[r][i], part), Rd(tbl[r], rp[r], full[r]), {}, FALSE, known)
      /\ cached' = Index(b, IF part THEN NoHash ELSE rp[r][i])
   /\ UNCHANGED <<rst, rgen, nohit>>
+
+FreeableNow(r) == DeferFree => StepsOf(r) = {}            \* core's _request_blocks_can_be_freed / defer_block_free
+CoreIdle == Depth = 1 => InFlight = {}                    \* without a pipeline, core waits for the step it has sent
+Drop(R) == [b \in Blocks |-> ref[b] - Cardinality({r \in R : b \in Range(tbl[r])})]
+Unadmit(r) ==
+  /\ ref' = Drop({r})
+  /\ rgen' = [rgen EXCEPT ![r] = 0] /\ full' = [full EXCEPT ![r] = 0] /\ tbl' = [tbl EXCEPT ![r] = NoTable]
+ToWaiting(r) ==
+  /\ rst[r] = "running" /\ FreeableNow(r)
+  /\ rst' = [rst EXCEPT ![r] = "waiting"] /\ preempted' = preempted \cup {r}
+  /\ Unadmit(r)
+  /\ UNCHANGED <<rp, pipe, calm, epoch, schedVars, rankVars, store>>
+
+(* ACTION  Preempt(r)                     WHO core            CODE reset_prefix_cache(reset_running_requests=True)
+   r loses its blocks at once; the connector hears of it in the next schedule, which may already have re-admitted r.
+   Nothing stops a transfer that reads the blocks.  The prefix cache is emptied if no block is held then, and stays as it
+   is if pins hold one: core refuses (G12).                                                                         *)
+Preempt(r) ==
+  /\ owed = 0 /\ ~calm /\ CoreIdle
+  /\ ToWaiting(r)
+  /\ cached' = IF \A b \in Blocks : ref'[b] = 0 THEN [b \in Blocks |-> NoHash] ELSE cached
+  /\ UNCHANGED owed
+
+rankRest == <<coreVars, schedVars>>
+pipeRest == <<rst, rp, rgen, full, tbl, ref, cached, preempted, owed, calm, epoch, schedVars>>
+Queued(k, kind) == {j \in JobIds : rk[k][j].st = "queued" /\ job[j].kind = kind}
+FencePassed(k, j) == \A s \in Slots : j \in pipe[s].jobs => fwd[k] >= s
+PollOrder(k, s) == TRUE                       \* narrow models: only after the forward
+Mine(k, j) == IF job[j].kind = "store" THEN Share(k, IdxOf(job[j].items)) ELSE IdxOf(job[j].items)
+Refusals(k, j) == IF job[j].kind = "store" THEN SUBSET Mine(k, j) ELSE {{}}
+Set(k, j, st, bad) == rk' = [rk EXCEPT ![k][j].st = st, ![k][j].bad = bad]
+Copies(j) == Staged /\ job[j].kind = "store"
+ReportedBad(bad) == bad                       \* whatever did not provably arrive
+
+(* ACTION  RankStart(k, j, R)             WHO transfer thread CODE rank.start; batch_put/get is called
+   The least queued job of its kind starts, however many of them run: a store behind its compute fence.  R is what the
+   store refuses in the end, with a final code (no space): for that no transfer begins.                              *)
+RankStart(k, j, R) ==
+  /\ rk[k][j].st = "queued" /\ j = Min(Queued(k, job[j].kind))
+  /\ job[j].kind = "store" => FencePassed(k, j)
+  /\ R \in Refusals(k, j)
+  /\ Set(k, j, "running", R)
+  /\ dma' = dma \cup {Transfer(k, j, i) : i \in Mine(k, j) \ R}
+  /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, store>>
+
+Key(j, x) == KeyOf(x.hash, job[j].epoch)        \* the object that item x of job j is about
+MayMove(t) == t \in dma /\ (Copies(t.job) => InSlot(t.rank, t.job, t.idx))     \* a staged store is sent when it is copied
+Moved(k, j, i, bad) ==                        \* the transfer is over; a slot's cell is free then
+  /\ dma' = dma \ {Transfer(k, j, i)}
+  /\ rk' = [rk EXCEPT ![k][j].slot[i] = NoObj, ![k][j].bad = @ \cup bad]
+
+Joined(S, x) ==                               \* a block read out of several objects
+  LET B == {store[s][x] : s \in S} IN IF Cardinality(B) = 1 THEN CHOOSE b \in B : TRUE ELSE Junk
+
+(* ACTION  DmaMove(k, j, i)               WHO transfer engine
+   The bytes of one block move.  A put never replaces an object; a get finds what is there now.
+   SIMPLIFIED one instant per block: a torn read is a read of wrong bytes, and those can be read here too. *)
+DmaMove(k, j, i) ==
+  /\ MayMove(Transfer(k, j, i))
+  /\ \E x \in job[j].items :
+       /\ x.idx = i
+       /\ IF job[j].kind = "store"
+          THEN /\ store' = IF store[ShardOf(k)][Key(j, x)] = NoObj
+                           THEN [store EXCEPT ![ShardOf(k)][Key(j, x)] = IF InSlot(k, j, i) THEN rk[k][j].slot[i] ELSE mem[k][x.block]]
+                           ELSE store
+               /\ Moved(k, j, i, {}) /\ UNCHANGED mem
+          ELSE IF There(k, Key(j, x)) # {}
+               THEN /\ \E S \in There(k, Key(j, x)) : mem' = [mem EXCEPT ![k][x.block] = Joined(S, Key(j, x))]
+                    /\ Moved(k, j, i, {}) /\ UNCHANGED store
+               ELSE Moved(k, j, i, {i}) /\ UNCHANGED <<store, mem>>
+  /\ UNCHANGED <<rankRest, hooked, polled, fwd>>
+
+(* ACTION  RankFinish(k, j)               WHO transfer thread CODE rank.finish; the one exit of a job
+   The transfer call returned and nothing of it moves any more: the report is ready.  Of a staged store, whatever still
+   moves does so out of a slot, and is reported as not stored at once; a copy may end halfway (no slot), and is thrown away.
+   If the store did not answer, or is left alone because it has not, the report of a store says so.                          *)
+MayBeAway(k, j) == Outages /\ job[j].kind = "store" /\ rk[k][j].bad # {}
+LateBytes == TRUE                             \* narrow models: a call to the store returns when its bytes have stopped
+Uncopied(k, j) == IF Copies(j) THEN {t \in TouchesBlock : t.rank = k /\ t.job = j} ELSE {}
+RankFinish(k, j) ==
+  /\ IF Copies(j) THEN rk[k][j].st \in {"running", "copied", "sending"} ELSE rk[k][j].st = "running"
+  /\ Moving(k, j) # {} => Copies(j) /\ LateBytes
+  /\ \E away \in {FALSE, MayBeAway(k, j)} :
+       Set(k, j, "ready", ReportedBad(rk[k][j].bad \cup Moving(k, j)) \cup IF away THEN {NoStore} ELSE {})
+  /\ dma' = dma \ Uncopied(k, j)
+  /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, store>>
+
+JobsIn(k, st) == {j \in JobIds : rk[k][j].st = st}
+Handed(x) == IF x.st = "ready" THEN [x EXCEPT !.st = "sent"] ELSE IF x.st = "copied" THEN [x EXCEPT !.st = "sending"] ELSE x
+Words(k, st) == {Word(k, j) : j \in JobsIn(k, st)}
+WithNews(k, s) == [pipe EXCEPT ![s].rep = @ \cup Words(k, "ready"), ![s].cop = @ \cup Words(k, "copied")]
+HandIn(k, s) == pipe' = WithNews(k, s) /\ rk' = [rk EXCEPT ![k] = [j \in JobIds |-> Handed(rk[k][j])]]
+
+(* ACTION  TakeReports(k)                 WHO rank k          CODE get_transfer_results, build_connector_worker_meta
+                                                                   -> rank.take_reports
+   Every report that is ready leaves with the output of the step, once, and word of each job that is copied.  It may happen
+   before or after the saves of the same step are accepted.                                                           *)
+TakeReports(k) ==
+  LET s == polled[k] + 1 IN
+  /\ s <= Depth /\ pipe[s].on /\ s <= hooked[k] + 1 /\ PollOrder(k, s)
+  /\ polled' = [polled EXCEPT ![k] = s]
+  /\ HandIn(k, s)
+  /\ UNCHANGED <<pipeRest, hooked, fwd, mem, dma, store>>
+
+NoPrompt == CHOOSE p \in Prompts : TRUE       \* prompt of an id that is not in use
+StepOver == pipe[1].on /\ \A k \in Ranks : hooked[k] > 0 /\ polled[k] > 0 /\ fwd[k] > 0
+
+(* ACTION  UpdateFromOutput               WHO core, then kvledger's scheduler side
+   CODE    update_from_output: invalid blocks, update_connector_output -> ledger.apply_report, finished_recving
+   The oldest step is over on every rank.  All reports that its output carries are applied: a job that every rank has
+   reported gives back its pins and returns failed blocks to its generation; a load that is over makes its request run
+   with what arrived (its good prefix), or wait again if nothing did, or frees the blocks of an aborted one.
+   Core does not wait for the report of a rank that has abandoned the load.  The request then loses all its blocks, also its
+   local prefix, and waits again: with any computed token left it would compute into the targets (L-06).
+   SIMPLIFIED policy "recompute" only; promotion to RUNNING happens here, not in the next schedule().                 *)
+Answered(j) == Complete(j) \/ (IsAbandoned(j) /\ Ranks \subseteq ApplyCopied(j) \cup led[j].rep \cup Heard(j))
+LoadsOf(r) == {j \in JobIds : Answered(j) /\ job[j].kind = "load" /\ job[j].gen = rgen[r]}
+LastIdx(j) == Max(IdxOf(job[j].items))
+GoodEnd(j) ==                          \* of several groups core takes all of a load, or nothing
+  IF BadOf(j) = {} THEN LastIdx(j) ELSE IF Sliding # {} THEN 0 ELSE Min(BadOf(j)) - 1
+Usable(j) == IF IsAbandoned(j) THEN 0 ELSE GoodEnd(j)
+Loaded(r) == rst[r] = "loading" /\ LoadsOf(r) # {}
+Arrived(r) == CHOOSE n \in {0} \cup Idx : \E j \in LoadsOf(r) : n = Usable(j)
+Failing(r) == \E j \in LoadsOf(r) : BadOf(j) # {}
+NewFull(r) == IF Loaded(r) THEN Arrived(r) ELSE full[r]
+Restart(r) == Loaded(r) /\ Arrived(r) = 0                  \* nothing arrived and no local prefix: look up again
+Released(r) == Restart(r) \/ (rst[r] = "zombie" /\ LoadsOf(r) # {})
+StoredBy(j) == {x.hash : x \in {x \in job[j].items : x.idx \notin BadOf(j) /\ job[j].epoch = epoch}}
+LostBy(j) ==                           \* an abandoned load forgets at once: by its report the blocks may be stored again
+  IF IsAbandoned(j) THEN {x.hash : x \in {x \in job[j].items : ApplyAbandoned(j)}}
+  ELSE IF job[j].kind = "load" THEN {x.hash : x \in {x \in job[j].items : x.idx \in BadOf(j)}} ELSE {}
+Completed == {j \in JobIds : Complete(j)}
+Releases(j) == Complete(j) \/ SourcesFree(j)   \* a job gives its pins back whatever its result, and when it is copied
+Told(k, j) == Word(k, j) \in pipe[1].rep
+AllGone(j) == \A k \in Ranks : (rk[k][j].st = "gone" \/ Told(k, j)) /\ Moving(k, j) = {}
+Shift(c) == [k \in Ranks |-> c[k] - 1]
+UpdateFromOutput ==
+  /\ StepOver /\ owed = 0
+  /\ led' = [j \in JobIds |-> ApplyReport(j)]
+  /\ job' = [j \in JobIds |-> IF AllGone(j) THEN NoJob ELSE job[j]]          \* a job that is over is forgotten
+  /\ rk' = [k \in Ranks |-> [j \in JobIds |-> IF Told(k, j) THEN [rk[k][j] EXCEPT !.st = "gone", !.bad = {}] ELSE rk[k][j]]]
+  /\ ref' = [b \in Blocks |-> ref[b] + Cardinality({j \in JobIds : b \in Reserves(j)})
+                                     - Cardinality({j \in JobIds : Releases(j) /\ b \in led[j].held \cup Reserves(j)})
+                                     - Cardinality({r \in Reqs : Released(r) /\ b \in Range(tbl[r])})]
+  /\ known' = (known \cup UNION {StoredBy(j) : j \in Completed})
+              \ UNION {LostBy(j) : j \in {j \in JobIds : Complete(j) \/ ApplyAbandoned(j)}}
+  /\ trk' = [r \in Reqs |-> IF LosesLoad(trk[r]) THEN [trk[r] EXCEPT !.load = "tainted"]
+                             ELSE IF LoadsOf(r) # {} /\ trk[r].load = "pending" THEN LoadFinished(trk[r], ~Failing(r))
+                             ELSE AfterReports(trk[r])]
+  /\ nohit' = [r \in Reqs |-> nohit[r] \/ LosesLoad(trk[r]) \/ (Failing(r) /\ rst[r] # "zombie")]
+  /\ full' = [r \in Reqs |-> IF Released(r) THEN 0 ELSE NewFull(r)]
+  /\ tbl' = [r \in Reqs |-> IF Released(r) THEN NoTable ELSE tbl[r]]
+  /\ rgen' = [r \in Reqs |-> IF Released(r) THEN 0 ELSE rgen[r]]
+  /\ rst' = [r \in Reqs |-> IF Restart(r) THEN "waiting" ELSE IF Released(r) THEN "none"
+                            ELSE IF Loaded(r) THEN "running" ELSE rst[r]]
+  /\ rp' = [r \in Reqs |-> IF Released(r) /\ ~Restart(r) THEN NoPrompt ELSE rp[r]]
+  /\ cached' = [b \in Blocks |->
+                 IF \E r \in Reqs : Loaded(r) /\ \E i \in 1..Arrived(r) : tbl[r][i] = b
+                 THEN Indexed(CHOOSE h \in Hashes : \E r \in Reqs : Loaded(r) /\ \E i \in 1..Arrived(r) : tbl[r][i] = b /\ rp[r][i] = h)
+                 ELSE cached[b]]
+  /\ stalled' = (stalled /\ ~\E x \in pipe[1].rep \cup pipe[1].cop : job[x.job].kind = "store")
+  /\ pipe' = [s \in Slots |-> IF s < Depth THEN pipe[s + 1] ELSE NoStep]
+  /\ hooked' = Shift(hooked) /\ polled' = Shift(polled) /\ fwd' = Shift(fwd) /\ mute' = StillMute
+  /\ UNCHANGED <<preempted, owed, calm, epoch, nextJob, mem, dma, store>>
+
+-----------------------------------------------------------------------------
+(* Part 3.  Core admits requests, with or without a load. *)
 
 (* Admission of a waiting request with n blocks computed, by others or by a load: of the local prefix l what its layers will
    look at, whose blocks become shared, then new blocks f.                                                            *)
@@ -186,14 +385,9 @@ EmptyStep ==
                  mute, rankVars, store>>
 
 -----------------------------------------------------------------------------
-(* Core: the life of a request. *)
+(* Part 4.  Requests arrive and end, and the weights change. *)
 
-NoPrompt == CHOOSE p \in Prompts : TRUE       \* prompt of an id that is not in use
-FreeableNow(r) == DeferFree => StepsOf(r) = {}            \* core's _request_blocks_can_be_freed / defer_block_free
-CoreIdle == Depth = 1 => InFlight = {}                    \* without a pipeline, core waits for the step it has sent
 TakesInput == MidStep \/ CoreIdle                         \* arrivals and aborts; resets always wait
-StepOver == pipe[1].on /\ \A k \in Ranks : hooked[k] > 0 /\ polled[k] > 0 /\ fwd[k] > 0
-Drop(R) == [b \in Blocks |-> ref[b] - Cardinality({r \in R : b \in Range(tbl[r])})]
 
 (* ACTION  Arrive(r, p)                   WHO environment     CODE add_request -> on_new_request
    A new request under an id that is not in use: perhaps the id of an earlier one, with another prompt. *)
@@ -201,25 +395,6 @@ Arrive(r, p) ==
   /\ rst[r] = "none" /\ ~calm /\ TakesInput
   /\ rst' = [rst EXCEPT ![r] = "waiting"] /\ rp' = [rp EXCEPT ![r] = p]
   /\ UNCHANGED <<rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch, schedVars, rankVars, store>>
-
-Unadmit(r) ==
-  /\ ref' = Drop({r})
-  /\ rgen' = [rgen EXCEPT ![r] = 0] /\ full' = [full EXCEPT ![r] = 0] /\ tbl' = [tbl EXCEPT ![r] = NoTable]
-ToWaiting(r) ==
-  /\ rst[r] = "running" /\ FreeableNow(r)
-  /\ rst' = [rst EXCEPT ![r] = "waiting"] /\ preempted' = preempted \cup {r}
-  /\ Unadmit(r)
-  /\ UNCHANGED <<rp, pipe, calm, epoch, schedVars, rankVars, store>>
-
-(* ACTION  Preempt(r)                     WHO core            CODE reset_prefix_cache(reset_running_requests=True)
-   r loses its blocks at once; the connector hears of it in the next schedule, which may already have re-admitted r.
-   Nothing stops a transfer that reads the blocks.  The prefix cache is emptied if no block is held then, and stays as it
-   is if pins hold one: core refuses (G12).                                                                         *)
-Preempt(r) ==
-  /\ owed = 0 /\ ~calm /\ CoreIdle
-  /\ ToWaiting(r)
-  /\ cached' = IF \A b \in Blocks : ref'[b] = 0 THEN [b \in Blocks |-> NoHash] ELSE cached
-  /\ UNCHANGED owed
 
 (* ACTION  PreemptForSpace(v, r)          WHO core            CODE schedule(), running loop -> _preempt_request
    r needs a block and none is free.  If has_pending_block_frees says so, core waits; else it preempts the running
@@ -280,77 +455,8 @@ ResetRefused ==
   /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, nextJob, job, led, nohit, stalled,
                  rankVars, store>>
 
-(* ACTION  UpdateFromOutput               WHO core, then kvledger's scheduler side
-   CODE    update_from_output: invalid blocks, update_connector_output -> ledger.apply_report, finished_recving
-   The oldest step is over on every rank.  All reports that its output carries are applied: a job that every rank has
-   reported gives back its pins and returns failed blocks to its generation; a load that is over makes its request run
-   with what arrived (its good prefix), or wait again if nothing did, or frees the blocks of an aborted one.
-   Core does not wait for the report of a rank that has abandoned the load.  The request then loses all its blocks, also its
-   local prefix, and waits again: with any computed token left it would compute into the targets (L-06).
-   SIMPLIFIED policy "recompute" only; promotion to RUNNING happens here, not in the next schedule().                 *)
-Answered(j) == Complete(j) \/ (IsAbandoned(j) /\ Ranks \subseteq ApplyCopied(j) \cup led[j].rep \cup Heard(j))
-LoadsOf(r) == {j \in JobIds : Answered(j) /\ job[j].kind = "load" /\ job[j].gen = rgen[r]}
-LastIdx(j) == Max(IdxOf(job[j].items))
-GoodEnd(j) ==                          \* of several groups core takes all of a load, or nothing
-  IF BadOf(j) = {} THEN LastIdx(j) ELSE IF Sliding # {} THEN 0 ELSE Min(BadOf(j)) - 1
-Usable(j) == IF IsAbandoned(j) THEN 0 ELSE GoodEnd(j)
-Loaded(r) == rst[r] = "loading" /\ LoadsOf(r) # {}
-Arrived(r) == CHOOSE n \in {0} \cup Idx : \E j \in LoadsOf(r) : n = Usable(j)
-Failing(r) == \E j \in LoadsOf(r) : BadOf(j) # {}
-NewFull(r) == IF Loaded(r) THEN Arrived(r) ELSE full[r]
-Restart(r) == Loaded(r) /\ Arrived(r) = 0                  \* nothing arrived and no local prefix: look up again
-Released(r) == Restart(r) \/ (rst[r] = "zombie" /\ LoadsOf(r) # {})
-StoredBy(j) == {x.hash : x \in {x \in job[j].items : x.idx \notin BadOf(j) /\ job[j].epoch = epoch}}
-LostBy(j) ==                           \* an abandoned load forgets at once: by its report the blocks may be stored again
-  IF IsAbandoned(j) THEN {x.hash : x \in {x \in job[j].items : ApplyAbandoned(j)}}
-  ELSE IF job[j].kind = "load" THEN {x.hash : x \in {x \in job[j].items : x.idx \in BadOf(j)}} ELSE {}
-Completed == {j \in JobIds : Complete(j)}
-Releases(j) == Complete(j) \/ SourcesFree(j)   \* a job gives its pins back whatever its result, and when it is copied
-Told(k, j) == Word(k, j) \in pipe[1].rep
-AllGone(j) == \A k \in Ranks : (rk[k][j].st = "gone" \/ Told(k, j)) /\ Moving(k, j) = {}
-Shift(c) == [k \in Ranks |-> c[k] - 1]
-UpdateFromOutput ==
-  /\ StepOver /\ owed = 0
-  /\ led' = [j \in JobIds |-> ApplyReport(j)]
-  /\ job' = [j \in JobIds |-> IF AllGone(j) THEN NoJob ELSE job[j]]          \* a job that is over is forgotten
-  /\ rk' = [k \in Ranks |-> [j \in JobIds |-> IF Told(k, j) THEN [rk[k][j] EXCEPT !.st = "gone", !.bad = {}] ELSE rk[k][j]]]
-  /\ ref' = [b \in Blocks |-> ref[b] + Cardinality({j \in JobIds : b \in Reserves(j)})
-                                     - Cardinality({j \in JobIds : Releases(j) /\ b \in led[j].held \cup Reserves(j)})
-                                     - Cardinality({r \in Reqs : Released(r) /\ b \in Range(tbl[r])})]
-  /\ known' = (known \cup UNION {StoredBy(j) : j \in Completed})
-              \ UNION {LostBy(j) : j \in {j \in JobIds : Complete(j) \/ ApplyAbandoned(j)}}
-  /\ trk' = [r \in Reqs |-> IF LosesLoad(trk[r]) THEN [trk[r] EXCEPT !.load = "tainted"]
-                             ELSE IF LoadsOf(r) # {} /\ trk[r].load = "pending" THEN LoadFinished(trk[r], ~Failing(r))
-                             ELSE AfterReports(trk[r])]
-  /\ nohit' = [r \in Reqs |-> nohit[r] \/ LosesLoad(trk[r]) \/ (Failing(r) /\ rst[r] # "zombie")]
-  /\ full' = [r \in Reqs |-> IF Released(r) THEN 0 ELSE NewFull(r)]
-  /\ tbl' = [r \in Reqs |-> IF Released(r) THEN NoTable ELSE tbl[r]]
-  /\ rgen' = [r \in Reqs |-> IF Released(r) THEN 0 ELSE rgen[r]]
-  /\ rst' = [r \in Reqs |-> IF Restart(r) THEN "waiting" ELSE IF Released(r) THEN "none"
-                            ELSE IF Loaded(r) THEN "running" ELSE rst[r]]
-  /\ rp' = [r \in Reqs |-> IF Released(r) /\ ~Restart(r) THEN NoPrompt ELSE rp[r]]
-  /\ cached' = [b \in Blocks |->
-                 IF \E r \in Reqs : Loaded(r) /\ \E i \in 1..Arrived(r) : tbl[r][i] = b
-                 THEN Indexed(CHOOSE h \in Hashes : \E r \in Reqs : Loaded(r) /\ \E i \in 1..Arrived(r) : tbl[r][i] = b /\ rp[r][i] = h)
-                 ELSE cached[b]]
-  /\ stalled' = (stalled /\ ~\E x \in pipe[1].rep \cup pipe[1].cop : job[x.job].kind = "store")
-  /\ pipe' = [s \in Slots |-> IF s < Depth THEN pipe[s + 1] ELSE NoStep]
-  /\ hooked' = Shift(hooked) /\ polled' = Shift(polled) /\ fwd' = Shift(fwd) /\ mute' = StillMute
-  /\ UNCHANGED <<preempted, owed, calm, epoch, nextJob, mem, dma, store>>
-
 -----------------------------------------------------------------------------
-(* Ranks. *)
-
-rankRest == <<coreVars, schedVars>>
-pipeRest == <<rst, rp, rgen, full, tbl, ref, cached, preempted, owed, calm, epoch, schedVars>>
-Queued(k, kind) == {j \in JobIds : rk[k][j].st = "queued" /\ job[j].kind = kind}
-FencePassed(k, j) == \A s \in Slots : j \in pipe[s].jobs => fwd[k] >= s
-PollOrder(k, s) == TRUE                       \* narrow models: only after the forward
-Mine(k, j) == IF job[j].kind = "store" THEN Share(k, IdxOf(job[j].items)) ELSE IdxOf(job[j].items)
-Refusals(k, j) == IF job[j].kind = "store" THEN SUBSET Mine(k, j) ELSE {{}}
-Set(k, j, st, bad) == rk' = [rk EXCEPT ![k][j].st = st, ![k][j].bad = bad]
-Copies(j) == Staged /\ job[j].kind = "store"
-ReportedBad(bad) == bad                       \* whatever did not provably arrive
+(* Part 5.  Ranks: forwards, staged stores, and transfers that do not end well. *)
 
 (* ACTION  RankAccept(k)                  WHO rank k          CODE start_load_kv, wait_for_save -> rank.accept
    The rank takes the jobs of its next step into its queue; a store with the compute fence of that step.  The forward of
@@ -376,23 +482,6 @@ RankForward(k) ==
                  THEN Right((CHOOSE x \in pipe[s].wr : x.block = b).hash) ELSE Junk]]
   /\ UNCHANGED <<rankRest, hooked, polled, rk, dma, store>>
 
-JobsIn(k, st) == {j \in JobIds : rk[k][j].st = st}
-Handed(x) == IF x.st = "ready" THEN [x EXCEPT !.st = "sent"] ELSE IF x.st = "copied" THEN [x EXCEPT !.st = "sending"] ELSE x
-Words(k, st) == {Word(k, j) : j \in JobsIn(k, st)}
-WithNews(k, s) == [pipe EXCEPT ![s].rep = @ \cup Words(k, "ready"), ![s].cop = @ \cup Words(k, "copied")]
-HandIn(k, s) == pipe' = WithNews(k, s) /\ rk' = [rk EXCEPT ![k] = [j \in JobIds |-> Handed(rk[k][j])]]
-
-(* ACTION  TakeReports(k)                 WHO rank k          CODE get_transfer_results, build_connector_worker_meta
-                                                                   -> rank.take_reports
-   Every report that is ready leaves with the output of the step, once, and word of each job that is copied.  It may happen
-   before or after the saves of the same step are accepted.                                                           *)
-TakeReports(k) ==
-  LET s == polled[k] + 1 IN
-  /\ s <= Depth /\ pipe[s].on /\ s <= hooked[k] + 1 /\ PollOrder(k, s)
-  /\ polled' = [polled EXCEPT ![k] = s]
-  /\ HandIn(k, s)
-  /\ UNCHANGED <<pipeRest, hooked, fwd, mem, dma, store>>
-
 (* ACTION  Poll(k, s)                     WHO rank k          CODE the hooks of TakeReports, between steps
    vLLM holds a rank's reports until the next output leaves that rank.  So a report may leave with any step in flight, also
    with an earlier step than the one that emitted the job.  One output may tell both that a job is copied and its result.
@@ -403,17 +492,6 @@ Poll(k, s) ==
   /\ MayPoll(k, s)
   /\ HandIn(k, s)
   /\ UNCHANGED <<pipeRest, hooked, polled, fwd, mem, dma, store>>
-
-(* ACTION  RankStart(k, j, R)             WHO transfer thread CODE rank.start; batch_put/get is called
-   The least queued job of its kind starts, however many of them run: a store behind its compute fence.  R is what the
-   store refuses in the end, with a final code (no space): for that no transfer begins.                              *)
-RankStart(k, j, R) ==
-  /\ rk[k][j].st = "queued" /\ j = Min(Queued(k, job[j].kind))
-  /\ job[j].kind = "store" => FencePassed(k, j)
-  /\ R \in Refusals(k, j)
-  /\ Set(k, j, "running", R)
-  /\ dma' = dma \cup {Transfer(k, j, i) : i \in Mine(k, j) \ R}
-  /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, store>>
 
 (* ACTION  RankCopySlot(k, j, i)          WHO transfer thread CODE rank.check_pinned, then the copy; staged stores only
    A job of several blocks may need several slots.  One block is copied, and may be sent at once.  The job keeps its pins. *)
@@ -438,21 +516,6 @@ RankDrop(k, j) ==
   /\ rk[k][j].st = "queued"
   /\ Set(k, j, "ready", IdxOf(job[j].items))
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
-
-(* ACTION  RankFinish(k, j)               WHO transfer thread CODE rank.finish; the one exit of a job
-   The transfer call returned and nothing of it moves any more: the report is ready.  Of a staged store, whatever still
-   moves does so out of a slot, and is reported as not stored at once; a copy may end halfway (no slot), and is thrown away.
-   If the store did not answer, or is left alone because it has not, the report of a store says so.                          *)
-MayBeAway(k, j) == Outages /\ job[j].kind = "store" /\ rk[k][j].bad # {}
-LateBytes == TRUE                             \* narrow models: a call to the store returns when its bytes have stopped
-Uncopied(k, j) == IF Copies(j) THEN {t \in TouchesBlock : t.rank = k /\ t.job = j} ELSE {}
-RankFinish(k, j) ==
-  /\ IF Copies(j) THEN rk[k][j].st \in {"running", "copied", "sending"} ELSE rk[k][j].st = "running"
-  /\ Moving(k, j) # {} => Copies(j) /\ LateBytes
-  /\ \E away \in {FALSE, MayBeAway(k, j)} :
-       Set(k, j, "ready", ReportedBad(rk[k][j].bad \cup Moving(k, j)) \cup IF away THEN {NoStore} ELSE {})
-  /\ dma' = dma \ Uncopied(k, j)
-  /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, store>>
 
 (* ACTION  RankQuarantine(k, j)           WHO transfer thread CODE rank.quarantine (-800, exception; direct mode)
    The call gave up, its bytes may still move: no report yet.                                                 *)
@@ -485,34 +548,7 @@ RankExpire(k, j) ==
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, store>>
 
 -----------------------------------------------------------------------------
-(* The transfer engine and the store. *)
-
-Key(j, x) == KeyOf(x.hash, job[j].epoch)        \* the object that item x of job j is about
-MayMove(t) == t \in dma /\ (Copies(t.job) => InSlot(t.rank, t.job, t.idx))     \* a staged store is sent when it is copied
-Moved(k, j, i, bad) ==                        \* the transfer is over; a slot's cell is free then
-  /\ dma' = dma \ {Transfer(k, j, i)}
-  /\ rk' = [rk EXCEPT ![k][j].slot[i] = NoObj, ![k][j].bad = @ \cup bad]
-
-Joined(S, x) ==                               \* a block read out of several objects
-  LET B == {store[s][x] : s \in S} IN IF Cardinality(B) = 1 THEN CHOOSE b \in B : TRUE ELSE Junk
-
-(* ACTION  DmaMove(k, j, i)               WHO transfer engine
-   The bytes of one block move.  A put never replaces an object; a get finds what is there now.
-   SIMPLIFIED one instant per block: a torn read is a read of wrong bytes, and those can be read here too. *)
-DmaMove(k, j, i) ==
-  /\ MayMove(Transfer(k, j, i))
-  /\ \E x \in job[j].items :
-       /\ x.idx = i
-       /\ IF job[j].kind = "store"
-          THEN /\ store' = IF store[ShardOf(k)][Key(j, x)] = NoObj
-                           THEN [store EXCEPT ![ShardOf(k)][Key(j, x)] = IF InSlot(k, j, i) THEN rk[k][j].slot[i] ELSE mem[k][x.block]]
-                           ELSE store
-               /\ Moved(k, j, i, {}) /\ UNCHANGED mem
-          ELSE IF There(k, Key(j, x)) # {}
-               THEN /\ \E S \in There(k, Key(j, x)) : mem' = [mem EXCEPT ![k][x.block] = Joined(S, Key(j, x))]
-                    /\ Moved(k, j, i, {}) /\ UNCHANGED store
-               ELSE Moved(k, j, i, {i}) /\ UNCHANGED <<store, mem>>
-  /\ UNCHANGED <<rankRest, hooked, polled, fwd>>
+(* Part 6.  Faults of the store, and the rest of the world. *)
 
 (* ACTION  DmaFail(k, j, i)               WHO transfer engine
    The transfer of one block ends without success.  A get may have written part of the target (short read). *)
@@ -592,4 +628,9 @@ DmaNext(k) == \E j \in JobIds, i \in Idx : DmaMove(k, j, i) \/ DmaFail(k, j, i) 
 
 Next == SchedulerNext \/ EnvironmentNext \/ \E k \in Ranks : RankNext(k) \/ DmaNext(k)
 Spec == Init /\ [][Next]_vars
+
+-----------------------------------------------------------------------------
+(* TLC checks this theorem within the bounds of MC.cfg and its sisters.  It also checks that Spec refines MooncakeStoreInd,
+   where the property is proved without bounds (PROOF.md).                                                              *)
+THEOREM Spec => []PinnedNotFreed
 =============================================================================

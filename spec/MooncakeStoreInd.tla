@@ -283,4 +283,7 @@ IndArrived ==     \* what is not bad has arrived, or is still on its way
 IndClean == poison = {}
 IndInv == IndTypes /\ IndRefs /\ IndFull /\ IndReads /\ IndFence /\ IndPut /\ IndSend /\ IndFills /\ IndGet
           /\ IndArrived /\ IndClean
+
+-----------------------------------------------------------------------------
+THEOREM ISpec => [](PinnedNotFreed /\ TargetNotFreed /\ NoPoison /\ NoWrongBytesUsed)
 =============================================================================

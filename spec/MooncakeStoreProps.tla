@@ -6,19 +6,7 @@
 EXTENDS MooncakeStore
 
 -----------------------------------------------------------------------------
-(* SAFETY *)
-
-(* No memory is given away while a transfer uses it: a block that is being read by a store, or written by a load,
-   is neither free nor in the block table of a request to which it means something else, nor to be computed by one.  *)
-Shared(b, h) == \A r \in Reqs, i \in Idx : tbl[r][i] = b => rp[r][i] = h /\ i <= full[r]
-PinnedNotFreed ==
-  \A transfer \in TouchesBlock :
-    LET its == job[transfer.job]
-        item == ItemOf(transfer)
-    IN /\ ref[item.block] > 0
-       /\ IF its.kind = "load"
-          THEN \A r \in Reqs : item.block \in Range(tbl[r]) => r = its.req
-          ELSE Shared(item.block, item.hash)
+(* SAFETY.  The first property, PinnedNotFreed, is in MooncakeStore.tla. *)
 
 (* No forward that a rank has still to run writes into a block while a transfer of that rank uses it. *)
 NotOverwritten ==

@@ -16,6 +16,9 @@ CONSTANTS
   MaxJob,      \* jobs in one behaviour (a bound of the model, not of the protocol)
   MaxEpoch     \* resets with new weights in one behaviour
 
+(* This stands before the variable `epoch`. After it, TLC 1.8 would warn about the field of that name. *)
+NoJob == [kind |-> "none", req |-> 0, gen |-> 0, epoch |-> 0, items |-> {}]
+
 VARIABLES
   \* ---- core: vLLM's scheduler, block pool and step pipeline
   rst, rp, rgen, full, tbl,    \* per request: status, prompt, generation, full blocks, block table
@@ -75,7 +78,6 @@ Word(k, j) == [rank |-> k, job |-> j]                       \* rank k says somet
 NoTable == [i \in Idx |-> 0]
 NoTries == [i \in Idx |-> 0]
 NoTrk == [gen |-> 0, front |-> 0, retry |-> {}, load |-> "none", att |-> NoTries]
-NoJob == [kind |-> "none", req |-> 0, gen |-> 0, epoch |-> 0, items |-> {}]
 NoLed == [st |-> "none", held |-> {}, rep |-> {}, cnt |-> 0, cop |-> {}, bad |-> {}]
 NoSlot == [i \in Idx |-> NoObj]
 NoRk == [st |-> "none", bad |-> {}, slot |-> NoSlot]

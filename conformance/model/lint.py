@@ -11,11 +11,10 @@ NEEDS_NO_MUTANT = {"TypeOK"}
 
 
 def properties() -> list[str]:
-    """Names of the properties in MooncakeStoreProps.tla: those with a sentence above them that are not helpers."""
+    """Names of the properties of MooncakeStore and of RankTransfers."""
     text = (SPEC / "MooncakeStoreProps.tla").read_text(encoding="utf-8")
-    return [
-        name for name, _, _ in module.definitions(text) if name[0].isupper() and name not in {"Shared", "Unsettled"}
-    ]
+    text += (SPEC / "RankTransfers.tla").read_text(encoding="utf-8").partition("(* The properties *)")[2]
+    return ["PinnedNotFreed", *(name for name, _, _ in module.definitions(text) if name != "Unsettled")]
 
 
 def actions() -> list[str]:

@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from conformance.model import lint
+
 ROOT = Path(__file__).resolve().parents[2]
 SPEC, CODE = ROOT / "spec", ROOT / "impl" / "kvledger"
 MAP: dict[str, Any] = tomllib.loads((SPEC / "map.toml").read_text(encoding="utf-8"))
@@ -109,6 +111,5 @@ def test_hooks_exist_in_vllm(vllm: Path) -> None:
 
 def test_the_readme_names_every_action_and_property() -> None:
     readme = (SPEC / "README.md").read_text(encoding="utf-8")
-    properties = definitions("MooncakeStoreProps.tla") - {"Shared", "Unsettled"}
-    missing = {n for n in spec_actions() | properties if f"`{n}" not in readme}
+    missing = {n for n in (*spec_actions(), *lint.properties()) if f"`{n}" not in readme}
     assert not missing
