@@ -76,6 +76,16 @@ groups:
           summary: "{{ $labels.instance }}: no answer for {{ $value | humanizePercentage }} of the tokens looked up"
           runbook: docs/alerts.md#kvledgerlookupsunanswered
 
+      - alert: KvledgerHitsDeclined
+        expr: >-
+          sum by (job, instance, engine) (rate(vllm:kvledger_lookup_tokens_total{result="declined"}[10m]))
+          / sum by (job, instance, engine) (rate(vllm:kvledger_lookup_tokens_total{result=~"hit|declined"}[10m])) > 0.2
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the stored tokens are computed, not loaded"
+          runbook: docs/alerts.md#kvledgerhitsdeclined
+
       - alert: KvledgerLoadsFail
         expr: >-
           sum by (job, instance, engine) (rate(vllm:kvledger_jobs_total{kind="load",result!="done"}[10m]))

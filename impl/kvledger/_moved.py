@@ -40,6 +40,7 @@ MOVED = {
     "lookup.old_hits:LOG_EVERY_S": "lookup.stored_again",
     "lookup.old_hits:CAPACITY OldHits": "_legacy",
     "lookup.other_writers:needed_by_writer other_writers": "_legacy",
+    "lookup.pace:WARN_AFTER_S FRESH_S KEPT ENOUGH Pace Stopwatch Way": REMOVED,
     "lookup.service:RESTARTS": "background",
     "mooncake.daemon": "local_store.daemon",
     "mooncake.daemon:try_lock": REMOVED,

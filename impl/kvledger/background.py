@@ -1,5 +1,7 @@
 """Threads in the background: a call that may never return, and a thread that is restarted when it dies."""
 
+import contextlib
+import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -10,6 +12,7 @@ RESTARTS = 3
 RESTART_PAUSE_S = 1.0
 START_TIMEOUT_S = 30.0
 """Longest wait for `prepare` at start; a lane that takes longer is down until it has come back."""
+LOWEST_PRIORITY = 19
 
 Work = TypeVar("Work")
 """What a lane takes and runs: a job, or batches of several."""
@@ -66,6 +69,21 @@ class WorkerThread(Generic[Work]):
         self._thread.start()
         self._settled.wait(START_TIMEOUT_S)
         return self.alive
+
+    def successor(self) -> "WorkerThread[Work]":
+        """A new thread for the same work. It is not started yet."""
+        return WorkerThread(self.name, take=self._take, run=self._run, prepare=self._prepare, lost=self._lost)
+
+    @property
+    def ident(self) -> int | None:
+        """As `threading.get_ident` gives it in the thread."""
+        return self._thread.ident
+
+    def lower_priority(self) -> None:
+        """The thread gets only the processor time that nobody else wants. Linux lets no ordinary user undo that."""
+        if (thread := self._thread.native_id) is not None:
+            with contextlib.suppress(OSError):
+                os.setpriority(os.PRIO_PROCESS, thread, LOWEST_PRIORITY)
 
     def _loop(self) -> None:
         while True:

@@ -288,6 +288,11 @@ class Settings:
         "longest wait for a call to the store (Mooncake gives up at 60 s)",
     )
     load_timeout_s: float = _setting(60.0, config_values.seconds(), "a load that takes longer is computed instead")
+    silence_timeout_s: float = _setting(
+        1.5,
+        config_values.seconds(),
+        "a load is computed instead if one call gets no answer for so long, plus 1 s for each 64 MiB; raise it for a slow disk",
+    )
     max_store_attempts: int = _setting(
         3, config_values.count(at_least=1), "tries to save a block; raise it if saves often fail"
     )
@@ -298,7 +303,7 @@ class Settings:
     decline_slow_loads: bool = _setting(
         True,
         config_values.flag,
-        "compute where that was faster than loading; false: load every hit",
+        "compute hits while the store is slower than computing; false: load every hit",
     )
     shared_load_wait_s: float = _setting(
         10.0,

@@ -181,6 +181,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def update_connector_output(self, connector_output: "KVConnectorOutput") -> None:
         meta = connector_output.kv_connector_worker_meta
         if isinstance(meta, LedgerWorkerMetadata):
+            self.scheduler_side.time_loads(meta.load_seconds)
             self.scheduler_side.apply_reports(meta.reports(), meta.copied(), meta.abandoned)
             self.scheduler_side.lose(meta.over)
 
@@ -278,7 +279,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         reports, copied, abandoned = side.take_reports(), side.take_copied(), side.take_abandoned()
         if not (reports or copied or abandoned):
             return None
-        return LedgerWorkerMetadata.of(reports, copied, side.over(), abandoned)
+        return LedgerWorkerMetadata.of(reports, copied, side.over(), abandoned, side.take_load_seconds())
 
     # -- what others see ---------------------------------------------------
 

@@ -60,6 +60,8 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
     """Kinds of jobs that some rank will never run again."""
     abandoned: tuple[Abandoned, ...] = ()
     """Rare, so each rank's word travels as it is."""
+    load_seconds: tuple[tuple[int, float], ...] = ()
+    """A reported load, and the time that a rank needed for it. No rule of the protocol depends on this."""
 
     @classmethod
     def of(
@@ -68,6 +70,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         copied: Iterable[Copied],
         over: frozenset[Kind] = frozenset(),
         abandoned: Iterable[Abandoned] = (),
+        load_seconds: Iterable[tuple[int, float]] = (),
     ) -> "LedgerWorkerMetadata":
         """What one rank has to say after a step."""
         said, copies = (
@@ -85,6 +88,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             tuple((r, tuple(j)) for r, j in copies.items()),
             over,
             tuple(abandoned),
+            tuple(load_seconds),
         )
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> KVConnectorWorkerMetadata:
@@ -96,7 +100,11 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         if not isinstance(other, LedgerWorkerMetadata):
             raise ProtocolError(f"cannot aggregate with {type(other).__name__}", action="ApplyReport")
         return LedgerWorkerMetadata(
-            self.said + other.said, self.copies + other.copies, self.over | other.over, self.abandoned + other.abandoned
+            self.said + other.said,
+            self.copies + other.copies,
+            self.over | other.over,
+            self.abandoned + other.abandoned,
+            self.load_seconds + other.load_seconds,
         )
 
     def reports(self) -> list[Report]:

@@ -2,7 +2,6 @@
 
 import logging
 import os
-import time
 from typing import TYPE_CHECKING
 
 import torch
@@ -119,6 +118,9 @@ class Sides:
             config=config.kv_transfer_config,
             steps_in_flight=config.max_concurrent_batches,
         )
+        scheduler = config.scheduler_config
+        places = getattr(scheduler, "max_num_active_seqs", None) or scheduler.max_num_seqs
+        side.fit_to(config.max_concurrent_batches, places if scheduler.policy == "priority" else None)
         self.changes = Changes(side.adapters, side.epochs.weights_written, side.observer.faults)
         if core is not None:
             self.changes.started(config)
@@ -138,8 +140,7 @@ class Sides:
         meter, observer = side.meter, side.observer
         meter.on = compat.collects_stats(manager)
         if meter.on and observer.store is None:
-            steps, clock = self._vllm_config.max_concurrent_batches, self._parts.clock or time.monotonic
-            observer.count_savings(manager, steps, clock, asks_for_disks=self.settings.enable_offload)
+            observer.count_savings(manager, asks_for_disks=self.settings.enable_offload)
             observer.store = watch_store(self.settings, self.lease)
         if manager.block_pool.enable_kv_cache_events:
             observer.events = StoreEvents(manager, self._plan)

@@ -70,12 +70,12 @@ def test_machine_finds_nothing_with_sliding_windows(mode, name, depth):
 
 
 def test_a_load_that_fails_in_part_is_taken_back_whole(monkeypatch):
-    """Told by block, as for one group that looks at everything, it ends vLLM 0.32."""
+    """Told by block, as for one group that looks at everything, it ends vLLM 0.32, or a request uses the failed load."""
     monkeypatch.setattr(GroupPlan, "whole_loads", False)
     machine = machines.machine_for("loads", find("kvledger"), shapes=machines.shapes_of(1, windows=True))
     violation = machines.run_machine(machine, "ci", max_examples=40)
     assert violation is not None
-    assert "block-level load failures" in violation.what
+    assert "block-level load failures" in violation.what or "computes on wrong KV" in violation.what
 
 
 def test_blocks_that_are_released_with_the_first_slot_are_found(monkeypatch):

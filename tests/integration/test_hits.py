@@ -101,17 +101,17 @@ class TestSharing:
 class TestDeclining:
     @pytest.mark.parametrize("declines", [True, False])
     def test_a_hit_is_computed_where_that_has_been_faster(self, engines, declines):
-        """This engine computes nothing, which is faster than any load; the first figures need some loads all the same."""
-        engine = engines(decline_slow_loads=declines, num_blocks=65)
-        prompts = [[first] * 20 for first in range(300, 310)]
+        """This engine is too small to be timed, so a load is slow from a second on."""
+        engine = engines(decline_slow_loads=declines, silence_timeout_s=30, num_blocks=65)
+        prompts = [[first] * 20 for first in range(300, 305)]
         for again in (False, True):
-            engine.clients["rank0"]._delay_s = 0.3 * again  # on a busy machine a step can be slower than a plain load
+            engine.clients["rank0"]._delay_s = 1.05 * again
             for i, prompt in enumerate(prompts):
                 engine.serve(f"{again}{i}", prompt)
             assert engine.scheduler.reset_prefix_cache()
         engine.clients["rank0"]._delay_s = 0.0
         snapshot = engine.connector.snapshot()
-        assert (snapshot["loads_accepted"], snapshot["loads_declined"]) == ((3, 7) if declines else (10, 0))
+        assert (snapshot["loads_accepted"], snapshot["loads_declined"]) == ((3, 2) if declines else (5, 0))
         engine.assert_right()
 
 

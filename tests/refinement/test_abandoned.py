@@ -98,8 +98,9 @@ def test_the_request_hits_its_local_prefix_again():
         land_other_bytes(driver)
 
 
-def test_a_call_that_hangs_holds_the_request_until_load_timeout_s():
-    with stored(load_timeout_s=4.0) as driver:
+@pytest.mark.parametrize("limits", [(4.0, 30.0), (30.0, 4.0)])
+def test_a_call_that_hangs_holds_the_request_until_the_first_limit(limits):
+    with stored(load_timeout_s=limits[0], silence_timeout_s=limits[1]) as driver:
         driver.do("hold", rank=0, operation="get")
         ask(driver, "b")
         assert 4 < steps_until_it_runs(driver, "b") <= 4 + AT_ONCE
@@ -109,7 +110,7 @@ def test_a_call_that_hangs_holds_the_request_until_load_timeout_s():
 
 
 def test_the_request_waits_for_a_rank_that_has_not_answered():
-    with stored(dataclasses.replace(ROOMY, ranks=2)) as driver:
+    with stored(dataclasses.replace(ROOMY, ranks=2), silence_timeout_s=30.0) as driver:
         driver.do("hold", rank=1, operation="get")
         late_load(driver)
         driver.do("steps", count=AT_ONCE)

@@ -97,6 +97,7 @@ ILL = {
     "KvledgerTransferDoesNotEnd": {'oldest_job_age_seconds{kind="store"}': "2x170 10+60x10"},
     "KvledgerSavesHoldTheCache": {"pinned_blocks": "40x160 99x20"},
     "KvledgerLookupsUnanswered": {'lookup_tokens_total{result="no_answer"}': "0+100x180"},
+    "KvledgerHitsDeclined": {'lookup_tokens_total{result="declined"}': "0+100x180"},
     "KvledgerLoadsFail": {'jobs_total{kind="load",result="failed"}': "0+100x180"},
     "KvledgerStoreFull": {'objects_total{operation="put",code="NO_AVAILABLE_HANDLE"}': "0+300x180"},
     "KvledgerEnginesDoNotShare": {'info{model_name="m",namespace="b"}': "1x180"},

@@ -115,6 +115,8 @@ class Shape:
     Empty: one group of layers that look at everything."""
     unit: int = 0
     """Tokens that have a hash, where blocks are longer (`--prefix-match-unit`); 0: a block."""
+    policy: str = "fcfs"
+    """`--scheduling-policy`: or "priority"."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "layers", tuple(self.layers))  # a finding's file has lists
@@ -200,6 +202,7 @@ def _base_config(shape: Shape) -> VllmConfig:
             enforce_eager=True,
             enable_prefix_caching=True,
             max_num_seqs=shape.max_num_seqs,
+            scheduling_policy=shape.policy,
             max_num_batched_tokens=shape.max_num_batched_tokens,
         ).create_engine_config()
     config.model_config.model = "tiny"  # connectors name objects after it: engines of several shapes share a store

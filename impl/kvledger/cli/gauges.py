@@ -35,7 +35,8 @@ def _value(metric: Metric, label: str = "") -> Callable[[Samples, Samples, str, 
 
 def _hit_rate(now: Samples, _before: Samples, engine: str, _seconds: float) -> str:
     """Since the engine's start: between two looks there may have been no lookup."""
-    hit, *others = (now.get((engine, metrics.LOOKUP_TOKENS.series(to)), 0.0) for to in ("hit", "miss", "no_answer"))
+    results = "hit", "declined", "miss", "no_answer"
+    hit, *others = (now.get((engine, metrics.LOOKUP_TOKENS.series(result)), 0.0) for result in results)
     asked = hit + sum(others)
     return f"{hit / asked:.1%}" if asked else "-"
 
@@ -77,6 +78,7 @@ ROWS: dict[str, Callable[[Samples, Samples, str, float], str]] = {
     "tokens from the store's disks": _source(metrics.DISK),
     "computing saved by the store (estimate)": _if_known(metrics.COMPUTE_SAVED, "{:,.1f} s".format),
     "tokens/s found in the store": _per_second(metrics.LOOKUP_TOKENS, "hit"),
+    "tokens/s stored, but declined": _per_second(metrics.LOOKUP_TOKENS, "declined"),
     "tokens/s not found": _per_second(metrics.LOOKUP_TOKENS, "miss"),
     "tokens/s without an answer": _per_second(metrics.LOOKUP_TOKENS, "no_answer"),
     "MiB/s loaded": _per_second(metrics.BYTES, "get", MIB),

@@ -12,8 +12,8 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.errors import ProtocolError
 from kvledger.keys import Form
+from kvledger.lookup.load_cost import LoadCost
 from kvledger.lookup.loads_in_flight import LoadsInFlight
-from kvledger.lookup.pace import Pace, Stopwatch, Way
 from kvledger.lookup.questions import TailLookup
 from kvledger.lookup.request_lookups import Asked, RequestLookups
 from kvledger.lookup.stored_again import StoredAgain
@@ -56,6 +56,7 @@ class Hits:
         meter: Meter,
         forget: Callable[[Sequence[bytes], float, Sequence[bytes]], None],
         form: Form,
+        token_s: Callable[[], float | None] = lambda: None,
     ) -> None:
         self._form = form
         self._again = StoredAgain(settings, meter, clock())
@@ -67,9 +68,8 @@ class Hits:
         self._meter = meter
         self._forget = forget
         self._in_flight = LoadsInFlight(settings.shared_load_wait_s)
-        self.pace = Pace()
-        self._stopwatch = Stopwatch(self.pace, plan)
-        self._computing: Request | None = None  # a request that this step admits to compute
+        self._cost = LoadCost(token_s)
+        self._costs: dict[int, tuple[int, float]] = {}  # by job: tokens, and the seconds of the slowest rank so far
         self.declined = 0
         """Requests for which the store had blocks that were not loaded."""
 
@@ -80,12 +80,10 @@ class Hits:
     def may_hit(self, request: "Request") -> bool:
         return self._asked is not None and self._asked.may_hit(request)
 
-    def new_step(self, now: float) -> None:
+    def new_step(self) -> None:
         if self._asked is not None:
             self._asked.new_step()
             self._hear_rechecks(self._asked)
-        self._stopwatch.step(self._computing, now)
-        self._computing = None
 
     def _hear_rechecks(self, lookups: RequestLookups) -> None:
         while gone := lookups.rechecks.gone(self._ledger.epoch):
@@ -125,7 +123,8 @@ class Hits:
             shared = self._plan.end(asked.first + asked.lookup.reach)
             request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
         tokens = asked.tokens(self._plan)
-        return (tokens, True) if self._pays(tokens) else (0, False)
+        asked.declined = not self._pays(tokens)
+        return (0, False) if asked.declined else (tokens, True)
 
     def _note(self, asked: Asked, names: Sequence[bytes]) -> None:
         """What the answer says, told once: it may be stored meanwhile."""
@@ -137,7 +136,6 @@ class Hits:
         if isinstance(lookup, TailLookup) and lookup.gone:
             self._forget(lookup.gone, lookup.asked_at, ())
         rest = "no_answer" if lookup.missed is None else "miss"
-        self._meter.add(metrics.LOOKUP_TOKENS, asked.tokens(self._plan), "hit")
         self._meter.add(metrics.LOOKUP_TOKENS, self._plan.end(len(lookup.hashes) - lookup.found), rest)
 
     def _may_load(self, accepted: int) -> bool:
@@ -148,23 +146,25 @@ class Hits:
         """Whether so many tokens are worth a load."""
         if tokens == 0 or tokens < self._settings.min_load_tokens:
             return False
-        blocks = self._plan.begun(tokens)
-        return not self._settings.decline_slow_loads or not self.pace.is_load_slower(blocks, self._clock())
+        return not self._settings.decline_slow_loads or self._cost.pays(tokens, self._clock())
 
     def accept(self, request: "Request", tokens: int, table: Callable[[str], Sequence[int]]) -> AcceptedLoad | None:
         """vLLM has admitted the request, with so many tokens to load. Raises ProtocolError if no tokens were offered."""
         request_id = request.request_id
         self._in_flight.forget(request_id)
         asked = self._asked.take(request_id) if self._asked is not None else None
+        if asked is not None and asked.noted:
+            self._meter.add(metrics.LOOKUP_TOKENS, tokens, "hit")
+            self._meter.add(metrics.LOOKUP_TOKENS, asked.tokens(self._plan) * asked.declined, "declined")
         if tokens <= 0:
             self.declined += asked is not None and asked.noted and len(asked.found()) > 0
-            self._computing = request
             return None
         if asked is None or not (names := asked.found()[: self._plan.begun(tokens)]):
             raise ProtocolError(
                 f"vLLM accepted {tokens} tokens for {request_id!r}, none were offered", action="EmitLoad"
             )
-        self._in_flight.begin(request_id, names, self._clock())
+        self._in_flight.begin(request_id, names, self._clock(), request.priority)
+        self._cost.begin(tokens, self._clock())
         first, others = asked.local, asked.lookup.forms
         # vLLM allocates no block that lies before a sliding window, and such blocks are not loaded.
         places = enumerate(zip(table(request_id)[first : first + len(names)], names, strict=True), first)
@@ -180,17 +180,30 @@ class Hits:
     def emitted(self, load: AcceptedLoad, job: Job) -> None:
         """The load has become this job."""
         self._again.begin(job, load.in_old_store)
+        self._costs[job.job_id] = load.tokens, 0.0
+
+    def took(self, job_id: int, seconds: float) -> None:
+        """A rank has needed so long for this load. Call it before `loaded`."""
+        if job_id in self._costs:
+            tokens, slowest = self._costs[job_id]
+            self._costs[job_id] = tokens, max(slowest, seconds)
+
+    def is_more_urgent_loading(self, request: "Request") -> bool:
+        """Whether a request with a higher priority waits for its load."""
+        return bool(self._in_flight.most_urgent() < request.priority)
 
     def loaded(self, settled: Settled) -> None:
         """A load is over."""
         now, bad = self._clock(), [settled.job.hashes[p] for p in settled.bad]
-        load = self._in_flight.end(settled.request_id) if settled.current else None
+        if settled.current:
+            self._in_flight.end(settled.request_id)
+        cost = self._costs.pop(settled.job.job_id, None)
         if bad:
             self._forget(bad, now, bad)
             if settled.current and self._asked is not None:
                 self._asked.forget()  # earlier answers may promise the same missing blocks
-        elif load is not None:
-            self.pace.took(Way.LOAD, len(load.names), now - load.begun, now)
+        elif cost is not None:
+            self._cost.took(*cost)
         if again := self._again.end(settled, now):
             self._forget(again, now, ())
 
@@ -198,7 +211,6 @@ class Hits:
         """The request is over, so no other request can share what its load still brings."""
         self._in_flight.forget(request.request_id)
         self._in_flight.end(request.request_id)
-        self._stopwatch.ended(request, self._clock())
         if self._asked is not None:
             self._asked.drop(request.request_id)
 

@@ -4,6 +4,8 @@ Core hashes the blocks of an asynchronous load when it has arrived, so a second 
 same bytes again, into other blocks. In the model an admission may be held back at any time; here it is for a bounded one.
 """
 
+import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -14,6 +16,7 @@ class Load:
 
     names: Sequence[bytes]
     begun: float
+    priority: int = 0
 
 
 class LoadsInFlight:
@@ -24,10 +27,13 @@ class LoadsInFlight:
         self._loads: dict[str, Load] = {}
         self._loader: dict[bytes, str] = {}  # name of a block -> request that loads it
         self._held: dict[str, float] = {}  # request -> when it was held back first
+        self._priorities = Counter[int]()
 
-    def begin(self, request_id: str, names: Sequence[bytes], now: float) -> None:
+    def begin(self, request_id: str, names: Sequence[bytes], now: float, priority: int = 0) -> None:
         """The request loads these blocks."""
-        self._loads[request_id] = Load(names, now)
+        self.end(request_id)
+        self._loads[request_id] = Load(names, now, priority)
+        self._priorities[priority] += 1
         self._loader.update(dict.fromkeys(names, request_id))
 
     def end(self, request_id: str) -> Load | None:
@@ -36,7 +42,13 @@ class LoadsInFlight:
         for name in load.names if load is not None else ():
             if self._loader.get(name) == request_id:  # after the bound somebody else may have begun to load it, too
                 del self._loader[name]
+        if load is not None:
+            self._priorities -= Counter([load.priority])
         return load
+
+    def most_urgent(self) -> float:
+        """The priority of the most urgent request that loads. In vLLM, a lower number is more urgent."""
+        return min(self._priorities, default=math.inf)
 
     def holds_back(self, request_id: str, name: bytes, now: float) -> bool:
         """Whether the request, which needs this block next, should wait for somebody else's load of it."""
@@ -52,3 +64,4 @@ class LoadsInFlight:
         """Cache reset: what these loads bring is of before, and nobody waits for it."""
         self._loads.clear()
         self._loader.clear()
+        self._priorities.clear()

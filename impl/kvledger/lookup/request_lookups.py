@@ -40,6 +40,8 @@ class Asked:
     """Blocks that core has itself, as far as is known."""
     noted: bool = False
     """Whether the ledger has been told what the answer did not find (once: it may be stored meanwhile)."""
+    declined: bool = False
+    """Whether the hit was last judged not to be worth a load."""
 
     def fits(self, request: "Request", local: int, epoch: str, now: float) -> bool:
         """Whether the answer is (or will be) an answer to this question."""

@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 
+from kvledger.errors import ProtocolError
 from kvledger.mooncake.codes import Code, describe
 from kvledger.protocol import Breaker
 
@@ -74,6 +75,10 @@ class Faults:
         name = type(error).__name__
         self.record(f"{operation} {name}", f"the call raised {name}: {str(error)[:ERROR_LENGTH]}")
 
+    def contained(self, what: str) -> "Contained":
+        """For `with` around code that only gives a hint, counts or places: an error there must not end the engine."""
+        return Contained(self, what)
+
     # -- what a breaker does, as the adapters use it ---------------------------
 
     def allowed(self, name: str, breaker: Breaker, now: float) -> bool:
@@ -123,6 +128,26 @@ class Faults:
         for kind, more in left.items():
             if more:
                 logger.info("kvledger %s: %s, %d more since the last line", self._owner, kind, more)
+
+
+class Contained:
+    """Logs and swallows an exception as the fault "bug in `what`". A broken rule of the protocol passes through."""
+
+    __slots__ = ("_faults", "_what")
+
+    def __init__(self, faults: Faults, what: str) -> None:
+        self._faults = faults
+        self._what = what
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        if not isinstance(error, Exception) or isinstance(error, ProtocolError):
+            return False
+        meaning = f"{error!r:.{ERROR_LENGTH}}; this may cost hits or figures, but no answer; report it"
+        self._faults.record(f"bug in {self._what}", meaning, level=logging.ERROR, error=error)
+        return True
 
 
 def answer_name(answer: int) -> str:

@@ -93,7 +93,10 @@ LOOKUP_TIME = _metric(
     Type.HISTOGRAM, "lookup_seconds", "Time from a question to the store's answer, late ones included"
 )
 LOOKUP_TOKENS = _metric(
-    Type.COUNTER, "lookup_tokens_total", "Tokens asked for beyond vLLM's own cache: hit, miss, or no answer", "result"
+    Type.COUNTER,
+    "lookup_tokens_total",
+    "Tokens asked for beyond vLLM's own cache: hit, declined (stored, but computed), miss, or no answer",
+    "result",
 )
 HITS_DECLINED = _metric(
     Type.COUNTER, "hits_declined_total", "Requests for which the store had blocks that were not loaded"

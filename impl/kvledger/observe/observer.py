@@ -1,12 +1,13 @@
 """The one observer of the scheduler side: feeds the recording, KV events and metrics. It decides nothing."""
 
+import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
 from kvledger.mooncake.faults import Faults
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Figures, Meter
-from kvledger.observe.savings import Savings
+from kvledger.observe.savings import Savings, TokenTime
 from kvledger.observe.trace import TraceRecorder, short
 from kvledger.protocol import Abandoned, Copied, Emission, Job, Kind, Ledger, Released, Report, Settled
 
@@ -17,6 +18,19 @@ if TYPE_CHECKING:
 
     from kvledger.observe.events import StoreEvents
     from kvledger.observe.store_watch import StoreWatch
+
+P = ParamSpec("P")
+
+
+def _contained(method: "Callable[Concatenate[Observer, P], None]") -> "Callable[Concatenate[Observer, P], None]":
+    """An error of the observer costs figures, events or a recording, and must not end the engine."""
+
+    @functools.wraps(method)
+    def call(self: "Observer", /, *arguments: P.args, **named: P.kwargs) -> None:
+        with self.faults.contained("metrics, events or recording"):
+            method(self, *arguments, **named)
+
+    return call
 
 
 class Observer:
@@ -34,6 +48,7 @@ class Observer:
         self.events: StoreEvents | None = None
         """None if vLLM publishes no KV events."""
         self.store: StoreWatch | None = None
+        self.token_time = TokenTime(steps_in_flight=1)
         self._savings: Savings | None = None
         self._asks_for_disks = False
         self._ledger = ledger
@@ -43,11 +58,9 @@ class Observer:
         self._copied: dict[int, set[int]] = {}  # job -> ranks that have copied its blocks
         self._hit_tokens = self._loads = 0
 
-    def count_savings(
-        self, cache: "KVCacheManager", steps_in_flight: int, clock: Callable[[], float], *, asks_for_disks: bool
-    ) -> None:
+    def count_savings(self, cache: "KVCacheManager", *, asks_for_disks: bool) -> None:
         """vLLM collects statistics: count where hits come from, and what time they save."""
-        self._savings = self._savings or Savings(self.meter, cache, steps_in_flight, clock)
+        self._savings = self._savings or Savings(self.meter, cache, self.token_time)
         self._asks_for_disks = asks_for_disks
 
     def _record(self, action: str, **fields: Any) -> None:
@@ -59,18 +72,22 @@ class Observer:
         generation = self._ledger.generation(request.request_id)
         return {"req": request.request_id, "gen": generation, "table": list(table), "hashes": list(map(short, names))}
 
+    @_contained
     def begin_generation(self, request: "Request", table: Callable[[str], Sequence[int]], tokens: int) -> None:
         if self._recorder is not None:
             self._record("BeginGeneration", external=tokens, **self._table(request, table(request.request_id)))
 
+    @_contained
     def end_generation(self, request_id: str, why: str) -> None:
         """Call this while the ledger still has the generation."""
         self._record("EndGeneration", req=request_id, gen=self._ledger.generation(request_id), why=why)
 
+    @_contained
     def end_request(self, request_id: str) -> None:
         """The request ended without a generation."""
         self._record("EndRequest", req=request_id)
 
+    @_contained
     def accept_load(self, request_id: str, tokens: int, on_disk: int | None) -> None:
         if self._savings is not None:
             unasked = self.store is not None and self.store.uses_disks and not self._asks_for_disks
@@ -80,6 +97,7 @@ class Observer:
         """Tokens by source of the load that was just accepted; empty without statistics."""
         return self._savings.sources(request_id) if self._savings is not None else {}
 
+    @_contained
     def emit_load(self, request: "Request", job: Job, indices: Sequence[int], tokens: int) -> None:
         self._hit_tokens += tokens
         self._loads += 1
@@ -90,6 +108,7 @@ class Observer:
         if self._recorder is not None:
             self._record("EmitLoad", req=request.request_id, gen=job.generation, **_fields(job))
 
+    @_contained
     def emit_store(self, request: "Request", storable: int, emission: Emission) -> None:
         if self.events is not None and emission.job is not None:
             self.events.begin(emission.job, request, emission.indices)
@@ -98,28 +117,34 @@ class Observer:
             fields = self._table(request, emission.table) | _fields(emission.job)
             self._record("EmitStore", storable=storable, frontier=frontier, retry=retry, **fields)
 
+    @_contained
     def step(self, jobs: Iterable[Job], now: float) -> None:
         """These jobs go to the ranks."""
         self._job_times.begin(jobs, now)
 
-    def begin_step(self, output: "SchedulerOutput") -> None:
-        if self._savings is not None:
-            self._savings.begin_step(output)
+    @_contained
+    def begin_step(self, output: "SchedulerOutput", now: float) -> None:
+        self.token_time.begin(output, now)
 
-    def end_step(self) -> None:
+    @_contained
+    def end_step(self, now: float) -> None:
+        self.token_time.end(now)
         if self._savings is not None:
             self._savings.end_step()
 
+    @_contained
     def apply_copied(self, copied: Copied) -> None:
         if self._recorder is not None:
             self._copied.setdefault(copied.job_id, set()).update(copied.ranks)
             for rank in copied.ranks:
                 self._record("ApplyCopied", job=copied.job_id, rank=rank)
 
+    @_contained
     def apply_abandoned(self, word: Abandoned) -> None:
         """Call this for the first word about a job."""
         self._record("ApplyAbandoned", job=word.job_id, rank=word.ranks[0])
 
+    @_contained
     def apply_report(self, report: Report, settled: Settled | None, now: float) -> None:
         if settled is not None:
             self._job_times.end(settled.job, now)
@@ -138,16 +163,19 @@ class Observer:
                 fields["retry"] = self._ledger.progress(settled.request_id)[1]
             self._record("ApplyReport", job=report.job_id, **fields)
 
+    @_contained
     def release(self, released: Sequence[Released]) -> None:
         for one in released:
             self._record("Release", job=one.job_id, blocks=one.block_ids)
 
+    @_contained
     def forget(self, hashes: Sequence[bytes], asked_at: float, gone: Sequence[bytes]) -> None:
         if self.events is not None:
             self.events.gone(gone, asked_at)
         if self._recorder is not None:
             self._record("Forget", names=list(map(short, hashes)))
 
+    @_contained
     def reset(self, loading: set[str], now: float) -> None:
         if self.events is not None:
             self.events.reset(now)

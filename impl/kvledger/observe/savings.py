@@ -1,7 +1,6 @@
 """Where hits came from, and how much computing time the store's hits saved. Works per step and per load, never per block."""
 
 from collections import deque
-from collections.abc import Callable
 from itertools import accumulate
 from typing import TYPE_CHECKING
 
@@ -59,11 +58,10 @@ class TokenTime:
 class Savings:
     """Exists only while vLLM collects statistics."""
 
-    def __init__(self, meter: Meter, cache: "KVCacheManager", steps_in_flight: int, clock: Callable[[], float]) -> None:
+    def __init__(self, meter: Meter, cache: "KVCacheManager", token_time: TokenTime) -> None:
         self._meter = meter
         self._cache = cache
-        self._clock = clock
-        self._token_time = TokenTime(steps_in_flight)
+        self._token_time = token_time
         self._accepted: dict[str, dict[str, int]] = {}  # by request, until the step is built
         self._loading: dict[int, dict[str, int]] = {}  # by job
         for source in (metrics.OWN_CACHE, metrics.MEMORY, metrics.DISK):
@@ -95,12 +93,8 @@ class Savings:
         if self._token_time.seconds is not None:
             self._meter.add(metrics.COMPUTE_SAVED, sum(sources.values()) * self._token_time.seconds)
 
-    def begin_step(self, output: "SchedulerOutput") -> None:
-        self._token_time.begin(output, self._clock())
-
     def end_step(self) -> None:
         """vLLM asks the connector for statistics once per step, and then resets its own count of hits."""
-        self._token_time.end(self._clock())
         own = self._cache.prefix_cache_stats
         if own is not None and (tokens := own.hits + own.preempted_hits):
             self._meter.add(metrics.HIT_TOKENS, tokens, metrics.OWN_CACHE)

@@ -11,6 +11,7 @@ from kvledger.observe.metrics import METRICS, SECONDS, SEPARATOR, Metric, Type
 
 TOLD: dict[str, tuple[Metric, str, int]] = {
     "hit_tokens": (metrics.LOOKUP_TOKENS, "hit", 1),
+    "declined_tokens": (metrics.LOOKUP_TOKENS, "declined", 1),
     "missed_tokens": (metrics.LOOKUP_TOKENS, "miss", 1),
     "unanswered_tokens": (metrics.LOOKUP_TOKENS, "no_answer", 1),
     "loaded_MiB": (metrics.BYTES, "get", 1 << 20),

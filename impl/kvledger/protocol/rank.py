@@ -9,6 +9,7 @@ reported before its bound; nothing here is kept by request.
 
 from collections import OrderedDict
 from dataclasses import dataclass
+from itertools import islice
 
 from kvledger.errors import ProtocolError
 from kvledger.protocol.jobs import RANK_LIFE, Copied, Job, Kind, Life, Report, Result
@@ -50,6 +51,9 @@ class RankLedger:
         self._stuck_after_s = stuck_after_s
         self._quarantine_s = quarantine_s
         self._jobs: dict[int, RankJob] = {}
+        # Two views of `_jobs`, so that no step of one job looks at all jobs that wait.
+        self._queued: dict[Kind, OrderedDict[int, RankJob]] = {kind: OrderedDict() for kind in Kind}  # by id
+        self._begun: dict[int, RankJob] = {}
         self._reports: list[Report] = []
         self._copied: list[int] = []
         self._retired: OrderedDict[int, None] = OrderedDict()
@@ -62,17 +66,24 @@ class RankLedger:
         """
         if job.job_id in self._jobs or job.job_id in self._retired:
             raise ProtocolError("job told twice", job_id=job.job_id, rank=self._rank, action="RankAccept")
-        self._jobs[job.job_id] = RankJob(job)
+        queue = self._queued[job.kind]
+        in_order = not queue or next(reversed(queue)) < job.job_id
+        self._jobs[job.job_id] = queue[job.job_id] = RankJob(job)
+        if not in_order:
+            self._queued[job.kind] = OrderedDict(sorted(queue.items()))
 
     def start(self, kind: Kind, now: float) -> Job | None:
         """`RankStart`: the lowest queued job of this kind begins to run, or None."""
-        queued = [j for j, e in self._jobs.items() if e.life is Life.QUEUED and e.job.kind is kind]
-        if not queued:
+        entry = next(iter(self._queued[kind].values()), None)
+        if entry is None:
             return None
-        entry = self._jobs[min(queued)]
         self._move(entry, "RankStart")
         entry.until = now + self._stuck_after_s
         return entry.job
+
+    def queued_blocks(self, kind: Kind, most: int) -> list[int]:
+        """The sizes of the next jobs of this kind that will start, at most `most`."""
+        return [len(entry.job.block_ids) for entry in islice(self._queued[kind].values(), most)]
 
     def proceed(self, job_id: int, now: float, *, guarded: bool = False) -> bool:
         """Ask before each stage of a running job; renews its bound. False: it was given up, touch nothing more.
@@ -153,18 +164,14 @@ class RankLedger:
 
     def drop_queued(self, kind: Kind) -> int:
         """`RankDrop` for all jobs of a kind still queued (shutdown, or their lane is stuck); returns how many."""
-        queued = [e.job for e in self._jobs.values() if e.life is Life.QUEUED and e.job.kind is kind]
+        queued = [entry.job for entry in self._queued[kind].values()]
         for job in queued:
             self.drop(job)
         return len(queued)
 
     def expire(self, now: float) -> list[int]:
         """`RankExpire`: quarantines that are over, and jobs whose call never came back, are reported."""
-        over = [
-            e
-            for e in self._jobs.values()
-            if e.life in (*STARTED, Life.QUARANTINED) and not e.guarded and now >= e.until
-        ]
+        over = [e for _, e in sorted(self._begun.items()) if not e.guarded and now >= e.until]
         for entry in over:
             self._report(entry, "RankExpire", Result.INDETERMINATE, entry.bad or _all(entry.job))
         return [e.job.job_id for e in over]
@@ -230,7 +237,12 @@ class RankLedger:
         new = RANK_LIFE.get((entry.life, action))
         if new is None:
             raise ProtocolError(f"job is {entry.life.value}", job_id=entry.job.job_id, rank=self._rank, action=action)
-        entry.life = new
+        entry.life, job = new, entry.job
+        self._queued[job.kind].pop(job.job_id, None)
+        if new is Life.REPORTED:
+            self._begun.pop(job.job_id, None)
+        else:
+            self._begun[job.job_id] = entry
 
     def _report(self, entry: RankJob, action: str, result: Result, bad: tuple[int, ...]) -> None:
         self._move(entry, action)

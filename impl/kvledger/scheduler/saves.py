@@ -113,10 +113,14 @@ class Saves:
                 self.pending[request_id] = self.ledger.idle_until(request_id, limit)
         if emission.job is None:
             return None
-        # With windows or states a request may compute blocks that the store has, up to the end of the shared prefix.
-        first = max(emission.indices[0], min(self.plan.hit(request.shared_prefix_boundary), limit - 1))
-        home, beside = self._homes.choose(request_id, self.names.of(request) or (), first)
-        return replace(emission.job, keep=options.keep and self.soft_pin(emission.job), home=home, beside=beside)
+        # The ledger has emitted the job, so the job must reach the ranks, with or without its hints.
+        with self.observer.faults.contained("placing a save"):
+            names = self.names.of(request) or ()
+            # With windows or states a request may compute blocks that the store has, up to the end of the shared prefix.
+            shared = min(self.plan.hit(request.shared_prefix_boundary), limit - 1, len(names) - 1)
+            home, beside = self._homes.choose(request_id, names, max(emission.indices[0], shared))
+            return replace(emission.job, keep=options.keep and self.soft_pin(emission.job), home=home, beside=beside)
+        return emission.job
 
     def _storable(self, request: "Request", num_scheduled: int, most: int) -> int:
         """`Storable`: leading blocks, within `most` tokens, whose KV is right once this step has run.

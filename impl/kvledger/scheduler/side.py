@@ -22,6 +22,7 @@ from kvledger.lookup.request_lookups import RequestLookups
 from kvledger.lookup.service import LookupService
 from kvledger.observe.meter import Figures, Meter
 from kvledger.observe.observer import Observer
+from kvledger.observe.savings import TokenTime
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Abandoned, Copied, Job, Kind, Ledger, Released, Report, Settled, StepPlan
 from kvledger.protocol.views import SideView
@@ -118,15 +119,24 @@ class SchedulerSide:
             meter=self.meter,
             forget=self._forget,
             form=keys.form,
+            token_s=lambda: self.observer.token_time.seconds,
         )
+        self._contained = self.observer.faults.contained
+        self._places: int | None = None
         self._accepted: list[AcceptedLoad] = []
         self._cancelled: list[int] = []
+
+    def fit_to(self, steps_in_flight: int, places: int | None) -> None:
+        """Facts of vLLM's scheduler. `places`: how many requests run at once; None unless it schedules by priority."""
+        self.observer.token_time = TokenTime(steps_in_flight)
+        self._places = places
 
     def arrived(self, request: "Request") -> None:
         """vLLM has a new request. vLLM does not call this when a streaming-input session grows."""
         self._names.note(request)
-        if unsure := self._retention.arrived(request):  # a store job checks these blocks, and stores what was evicted
-            self._forget(unsure, self._clock(), ())
+        with self._contained("retention"):
+            if unsure := self._retention.arrived(request):  # a save checks these blocks, and stores what was evicted
+                self._forget(unsure, self._clock(), ())
         if Kind.LOAD not in self._never:
             self._hits.arrived(request)
 
@@ -139,11 +149,18 @@ class SchedulerSide:
         self._follow_weights(admitting=True)
         self._siblings.asked(request.request_id, num_computed_tokens)
         reserved = self._ledger.reserved
-        if reserved and self._waits_for_reserved(request):
+        if (reserved and self._waits_for_reserved(request)) or self._waits_for_more_urgent(request):
             return None, False
         if Kind.LOAD in self._never or (reserved and not self._ledger.may_reserve()):
             return 0, False
-        return self._hits.match(request, num_computed_tokens, len(self._accepted))
+        with self._contained("lookups"):
+            return self._hits.match(request, num_computed_tokens, len(self._accepted))
+        return 0, False
+
+    def _waits_for_more_urgent(self, request: "Request") -> bool:
+        """Whether the request would take the place of a more urgent request. vLLM keeps no place for a request that loads."""
+        is_full = self._places is not None and len(self._admissions) >= self._places
+        return is_full and self._hits.is_more_urgent_loading(request)
 
     def _waits_for_reserved(self, request: "Request") -> bool:
         """Whether a request whose load failed does not fit beside the reserved blocks.
@@ -178,7 +195,8 @@ class SchedulerSide:
         """
         now = self._clock()
         self._follow_weights(admitting=False)
-        self._hits.new_step(now)
+        with self._contained("lookups"):
+            self._hits.new_step()
         for request_id in output.preempted_req_ids or ():
             if self._admissions.end_if_preempted(request_id):
                 self._end_generation(request_id, "preempted")
@@ -194,7 +212,7 @@ class SchedulerSide:
         jobs += self._saves.take_tails()
         if jobs:
             self.observer.step(jobs, now)
-        self.observer.begin_step(output)
+        self.observer.begin_step(output, now)
         cancelled, self._cancelled = tuple(self._cancelled), []
         discard, self._saves.discard = tuple(self._saves.discard), []
         forward = bool(output.num_scheduled_tokens)
@@ -210,6 +228,11 @@ class SchedulerSide:
             self.observer.emit_load(load.request, job, load.indices, load.tokens)
             jobs.append(job)
         return jobs
+
+    def time_loads(self, load_seconds: Iterable[tuple[int, float]]) -> None:
+        """The time that ranks have needed for the loads which they report with this step."""
+        for job_id, seconds in load_seconds:
+            self._hits.took(job_id, seconds)
 
     def apply_reports(
         self, reports: Iterable[Report], copied: Iterable[Copied] = (), abandoned: Iterable[Abandoned] = ()
@@ -247,7 +270,8 @@ class SchedulerSide:
         return released
 
     def _settle(self, settled: Settled) -> None:
-        self._retention.settled(settled)
+        with self._contained("retention"):
+            self._retention.settled(settled)
         if settled.job.kind is Kind.LOAD:
             self._hits.loaded(settled)
         elif not self._saves.settle(settled):
@@ -273,7 +297,8 @@ class SchedulerSide:
     def finished(self, request: "Request") -> None:
         """`Finish` and `Abort`. The request's jobs run on and keep their pins; only a queued load is cancelled."""
         self._saves.finished(request)
-        self._retention.finished(request)
+        with self._contained("retention"):
+            self._retention.finished(request)
         if self._admissions.end(request):
             if (load := self._ledger.open_load(request.request_id)) is not None:
                 self._cancelled.append(load)
@@ -328,11 +353,13 @@ class SchedulerSide:
 
     def telemetry(self) -> Figures:
         """News for vLLM's stats; empty in most steps. vLLM asks once at the end of each step."""
-        self.observer.end_step()
+        self.observer.end_step(self._clock())
         if not self.meter.is_due(busy=self._ledger.has_open_jobs() or len(self._admissions) > 0):
             return {}
-        of_lookups = self._lookups.readings() if self._lookups is not None else {}
-        return self.observer.telemetry(of_lookups, self.keys.namespace, self._hits.declined, self._clock())
+        with self._contained("metrics, events or recording"):
+            of_lookups = self._lookups.readings() if self._lookups is not None else {}
+            return self.observer.telemetry(of_lookups, self.keys.namespace, self._hits.declined, self._clock())
+        return {}
 
     def close(self) -> None:
         """End the lookup thread and its client, within a time limit."""

@@ -1,15 +1,17 @@
 """What every transfer of a rank works with: the store's client, the rank's memory, its ledger, and how calls are made."""
 
+import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import starmap
+from typing import Any
 
 import torch
 
 from kvledger.keys import COMPRESSED, RETIRED, Form, Heads, KeySpace, Piece, by_form
 from kvledger.local_store.shared_memory import SharedMemory
-from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.client import NOWHERE, Location, StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.faults import Faults, answer_name
 from kvledger.mooncake.placement import Placement
@@ -19,11 +21,15 @@ from kvledger.protocol import Job, Kind
 from kvledger.worker.checksum import Checksum
 from kvledger.worker.head_layouts import HeadsByLayer
 from kvledger.worker.layout import CacheLayout
+from kvledger.worker.load_times import LoadTimes
 from kvledger.worker.locked_ledger import LockedRankLedger
+from kvledger.worker.silence import Silence
 from kvledger.worker.staging import Slot
 
 PARTS_PER_CALL = 512
 """Over TCP a client that queues some 2,048 ranges for one peer is stuck (contract S-11)."""
+NOT_IN_MEMORY = "a disk or an unknown owner"
+"""Stands for the owner of each object for which the master names no memory."""
 
 
 class GivenUpError(Exception):
@@ -107,6 +113,8 @@ class RankContext:
     """The fast path to the local store."""
     placement: Placement | None = None
     parts_per_call: int = PARTS_PER_CALL
+    silence: Silence = field(default_factory=lambda: Silence(time.monotonic, float("inf")))
+    load_times: LoadTimes = field(default_factory=lambda: LoadTimes(time.monotonic))
 
     @property
     def heads(self) -> Heads:
@@ -194,7 +202,12 @@ class RankContext:
             yield key, piece, self.heads.total // of
 
     def call(
-        self, operation: str, good: Container[int], call: Callable[[], list[int]], sizes: Sequence[list[int]] = ()
+        self,
+        operation: str,
+        good: Container[int],
+        call: Callable[[], list[int]],
+        sizes: Sequence[list[int]] = (),
+        owner: str = "",
     ) -> list[int]:
         """The store's answer, one entry per key. Counts bad answers, and the `sizes` of what was moved.
 
@@ -203,7 +216,8 @@ class RankContext:
         """
         begin = self.clock()
         try:
-            answers = call()
+            with self.silence.call(sum(map(sum, sizes)), owner):
+                answers = call()
         except Exception as e:
             self.faults.raised(operation, e)
             raise StoreCallError from e
@@ -232,10 +246,13 @@ class RankContext:
             return ()
         beside = job.beside and self.keys.object_key(shard=0, name=job.beside, epoch=job.epoch)
         try:
-            return self.placement.owners(job.home, beside or "")
+            with self.silence.call():
+                owners = self.placement.owners(job.home, beside or "")
         except Exception as error:  # noqa: BLE001 - a preference is only a hint
             self.faults.raised("locate", error)
             return ()
+        silent = self.silence.owners()
+        return tuple(owner for owner in owners if owner not in silent)
 
     def put(
         self,
@@ -254,7 +271,7 @@ class RankContext:
             codes = self._put_shared(names, pointers, sizes, keep=keep)
             return self.client.put(names, pointers, list(sizes), keep=keep) if codes is None else codes
 
-        return self.call("put", (0,), call, sizes)
+        return self.call("put", (0,), call, sizes, owners[0] if owners else "")
 
     def _put_shared(
         self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], *, keep: bool
@@ -278,14 +295,39 @@ class RankContext:
 
     def get(self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], right: range) -> list[int]:
         """For each key the bytes that were read, which should be in `right`, or a code."""
-        return self.call("get", right, lambda: self.client.get(names, pointers, list(sizes)), sizes)
+
+        def read(names: list[str], pointers: list[list[int]], sizes: list[list[int]]) -> list[int]:
+            return self.call("get", right, lambda: self.client.get(names, pointers, sizes), sizes)
+
+        return self._around_silent_owners(read, names, pointers, list(sizes))
+
+    def _around_silent_owners(self, read: Callable[..., list[int]], *columns: list[Any]) -> list[int]:
+        """The codes of `read`, whose first column has the keys. While some call is silent, each owner gets its own call."""
+        if not self.silence.threads():
+            return read(*columns)
+        by_owner: defaultdict[str, list[int]] = defaultdict(list)
+        for index, location in enumerate(self._locate(columns[0])):
+            by_owner[location.endpoint].append(index)
+        codes = [int(Code.OBJECT_NOT_FOUND)] * len(columns[0])
+        for owner, indices in by_owner.items():
+            with self.silence.turn(owner or NOT_IN_MEMORY) as allowed:
+                if not allowed:
+                    meaning = f"{owner or NOT_IN_MEMORY} does not answer, so its blocks are computed; check that host"
+                    self.faults.record("owner silent", meaning, count=len(indices))
+                    continue
+                answers = read(*([column[i] for i in indices] for column in columns))
+            for index, code in zip(indices, answers, strict=True):
+                codes[index] = code
+        return codes
 
     def get_parts(self, names: list[str], pointers: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
         """For each key 0 if its `size` bytes from `offset` on were read, or a code."""
         codes: list[int] = []
         for start in range(0, len(names), self.parts_per_call):
             some = slice(start, start + self.parts_per_call)
-            codes += self._get_parts(names[some], pointers[some], sizes[some], offsets[some])
+            codes += self._around_silent_owners(
+                self._get_parts, names[some], pointers[some], sizes[some], offsets[some]
+            )
         return codes
 
     def _get_parts(self, names: list[str], pointers: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
@@ -297,11 +339,15 @@ class RankContext:
 
     def stored_sizes(self, names: list[str]) -> list[int]:
         """The size of each object in the store's memory; 0 if it is unknown."""
+        return [location.size for location in self._locate(names)] if names else []
+
+    def _locate(self, names: list[str]) -> list[Location]:
         try:
-            return [location.size for location in self.client.locate(names)] if names else []
-        except Exception as error:  # noqa: BLE001 - the load has failed anyway, and its own codes must count
+            with self.silence.call():
+                return self.client.locate(names)
+        except Exception as error:  # noqa: BLE001 - the codes of the load's own calls must count
             self.faults.raised("locate", error)
-            return [0] * len(names)
+            return [NOWHERE] * len(names)
 
     def remove(self, names: list[str]) -> None:
         """Take objects that must not be read again out of the store; a store that does not do it has been counted."""

@@ -49,7 +49,7 @@ class LoadQueue:
         self._load = load
         self._ledger = load.context.ledger
         self._fence_of = fence_of
-        self._lanes_per_job = max(2, lanes - 1)  # a job whose memory owner hangs leaves a lane to the others
+        self._lanes_per_job = max(2, lanes - 1)  # a job on a slow memory owner leaves a lane to the others
         self._piece_objects = piece_objects
         self._piece_bytes = piece_bytes
         self._lock = threading.Lock()
@@ -84,7 +84,7 @@ class LoadQueue:
                 self._report_if_over(load)
 
     def _next(self) -> LoadPiece | None:
-        queued = self._ledger.queued_blocks(Kind.LOAD)[: max(1, LOOK_AHEAD - len(self._started))]
+        queued = self._ledger.queued_blocks(Kind.LOAD, max(1, LOOK_AHEAD - len(self._started)))
         if queued and all(min(queued) < load.blocks for load in self._ready()):
             for _ in range(queued.index(min(queued)) + 1):  # `RankStart` takes the jobs in their order
                 if (job := self._ledger.start(Kind.LOAD)) is not None:

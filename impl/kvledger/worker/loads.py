@@ -34,6 +34,11 @@ NO_PROOF = "objects without a matching checksum of their bytes are read over TCP
 class Load(Transfer):
     """The calls and checks of both modes. Row i of a slot belongs to position `batch[i]` of the job."""
 
+    def _await_blocks(self, run: Run) -> None:
+        """An earlier step may still write the target blocks. That wait is the GPU's time, not the load's."""
+        with self.context.load_times.counting(run.job.job_id, -1):
+            run.fence.wait(self.context.fence_timeout_s)
+
     def _get(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> Sequence[int]:
         """Read whole objects. Returns the positions that arrived."""
         whole = part.object_bytes
@@ -115,7 +120,7 @@ class DirectLoad(Load):
         self._flush = flush
 
     def _move(self, run: Run) -> None:
-        run.fence.wait(self.context.fence_timeout_s)  # an earlier step may still write the target blocks
+        self._await_blocks(run)
         super()._move(run)
 
     def _move_batch(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> None:
@@ -169,7 +174,9 @@ class StagedLoad(Load):
         if not part.checksum.can_prove:
             shared.say_once(NO_PROOF)
             return 0
-        if (located := shared.locate(self._keys(run, part, batch))) is None:
+        with self.context.silence.call():
+            located = shared.locate(self._keys(run, part, batch))
+        if located is None:
             return 0
         objects, keys = slot.rows[:, : part.object_bytes].numpy(), self.context.block_keys(run.job, batch)
         sizes: list[int] = []
@@ -204,7 +211,7 @@ class StagedLoad(Load):
         self, run: Run, part: Part, positions: Sequence[int], rows: torch.Tensor, fetch: Fetch | None = None
     ) -> int:
         """Copy from the rows into the blocks. The job is not given up meanwhile, so `fetch` must never wait for the store."""
-        run.fence.wait(self.context.fence_timeout_s)  # an earlier step may still write the target blocks
+        self._await_blocks(run)
         self.context.go_on(run.job, guarded=True)
         block_ids = [run.job.block_ids[p] for p in positions]
         written = part.layout.scatter(block_ids, rows[:, : part.layout.object_bytes], fetch)

@@ -40,9 +40,9 @@ class LockedRankLedger:
         with self._changed:
             return self._ledger.start(kind, self._clock())
 
-    def queued_blocks(self, kind: Kind) -> list[int]:
-        """The size of each queued job of this kind, in the order in which the jobs start."""
-        return [blocks for its_kind, life, blocks in self.census() if its_kind is kind and life is Life.QUEUED]
+    def queued_blocks(self, kind: Kind, most: int = 1) -> list[int]:
+        with self._changed:
+            return self._ledger.queued_blocks(kind, most)
 
     def wait_queued(self, kind: Kind, or_else: Callable[[], bool]) -> None:
         """Wait up to a second for a queued job of this kind, or for `or_else()`. `wake` makes the thread look again."""
@@ -88,9 +88,9 @@ class LockedRankLedger:
                 self._quarantined.add(job_id)
             return held
 
-    def is_quarantined(self, job_id: int) -> bool:
+    def quarantined(self) -> set[int]:
         with self._changed:
-            return job_id in self._quarantined
+            return set(self._quarantined)
 
     def abandon(self, job_id: int) -> bool:
         with self._changed:

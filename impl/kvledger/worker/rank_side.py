@@ -6,8 +6,10 @@ Hook → action: `bind` (jobs told; leftovers of a step whose saves were never s
 
 import logging
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
+from itertools import takewhile
 from typing import Any
 
 import torch
@@ -30,7 +32,9 @@ from kvledger.worker.context import PARTS_PER_CALL, RankContext
 from kvledger.worker.fence import Fence, record_fence
 from kvledger.worker.head_layouts import HeadsByLayer, HeadsFirst
 from kvledger.worker.layout import CacheLayout
+from kvledger.worker.load_times import LoadTimes
 from kvledger.worker.locked_ledger import LockedRankLedger
+from kvledger.worker.silence import Silence
 from kvledger.worker.threads import LOAD_LANES, TransferThreads, running_jobs
 
 logger = logging.getLogger(__name__)
@@ -51,6 +55,7 @@ class StepResults:
     failed_loads: set[str] = field(default_factory=set)
     """Finished loads of which vLLM must take nothing: abandoned loads, and failures with `GroupPlan.whole_loads`."""
     bad_blocks: set[int] = field(default_factory=set)
+    load_seconds: list[tuple[int, float]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,7 +116,9 @@ class RankSide:
         self._before_forward = Fence(None)
         self._told: dict[int, Job] = {}
         self._forward = True
-        self._loads: dict[int, tuple[Job, float]] = {}  # loads that vLLM waits for, and when each is given up
+        self._loads = OrderedDict[int, tuple[Job, float]]()
+        """Loads that vLLM waits for, and when each is given up; the earliest first."""
+        self._load_times = LoadTimes(clock)
         self._given_up: set[int] = set()
         self._results = StepResults()
         self._closed = False
@@ -156,6 +163,8 @@ class RankSide:
             shared=self._shared,
             placement=self._placement,
             parts_per_call=PARTS_PER_CALL * LOAD_LANES // max(LOAD_LANES, self._load_lanes),
+            silence=Silence(self._clock, self._settings.silence_timeout_s),
+            load_times=self._load_times,
         )
         self._device, self._layouts = context.device, list(layouts.values())
         self._threads = TransferThreads(
@@ -227,7 +236,9 @@ class RankSide:
             # vLLM asks for loads when it has launched the forward, which their blocks have no part in.
             self._before_forward = self._record_fence(self._device)
         late = self._clock() + self._settings.load_timeout_s
-        self._loads.update((job.job_id, (job, late)) for job in plan.jobs if job.kind is Kind.LOAD)
+        for job in (job for job in plan.jobs if job.kind is Kind.LOAD):
+            self._loads[job.job_id] = job, late
+            self._load_times.open(job.job_id)
         for job_id in plan.cancelled:
             self._ledger.cancel(job_id)  # no fault: a client has hung up
         if plan.discard and self._threads is not None:
@@ -322,6 +333,7 @@ class RankSide:
             self._fences.pop(report.job_id, None)
             job, _ = self._loads.pop(report.job_id, (None, 0.0))
             if job is not None:
+                self._results.load_seconds.append((job.job_id, self._load_times.close(job.job_id)))
                 if not self._whole_loads:
                     self._results.bad_blocks.update(job.block_ids[p] for p in report.bad)
                 elif report.bad:
@@ -330,14 +342,18 @@ class RankSide:
         self._results.reports.extend(reports)
 
     def _end_late_loads(self) -> None:
-        """A load that takes longer than its request should wait is failed, and so is a load in quarantine."""
+        """Fail each load that is in quarantine, in a silent call, or older than `load_timeout_s`."""
+        for job_id in sorted(self._ledger.quarantined() & self._loads.keys()):
+            self._give_up(self._loads[job_id][0])
+        for job_id in sorted(self._threads.silent_loads()) if self._threads is not None else ():
+            if job_id in self._loads:
+                self._give_up(self._loads[job_id][0])
+            self._given_up.add(job_id)
         now = self._clock()
-        for job, late in list(self._loads.values()):
-            if self._direct and self._ledger.is_quarantined(job.job_id):
-                self._give_up(job)
-            elif now >= late and self._ledger.cancel(job.job_id):
+        for job, _ in list(takewhile(lambda load: now >= load[1], self._loads.values())):
+            if self._ledger.cancel(job.job_id):
                 self._late_load()
-            elif now >= late and self._give_up(job):
+            elif self._give_up(job):
                 self._late_load()
                 self._given_up.add(job.job_id)
 
@@ -353,6 +369,7 @@ class RankSide:
     def _tell_abandoned(self, load: Job) -> None:
         """Name the request, not its blocks: only then vLLM computes into other blocks (contract L-06)."""
         del self._loads[load.job_id]
+        self._load_times.close(load.job_id)
         self._results.abandoned.append(Abandoned(job_id=load.job_id, ranks=(self._rank,)))
         self._results.failed_loads.add(load.reply_to)
         self._results.finished_loads.add(load.reply_to)
@@ -375,6 +392,11 @@ class RankSide:
     def take_reports(self) -> list[Report]:
         """`TakeReports`: reports for the scheduler side, each once."""
         out, self._results.reports = self._results.reports, []
+        return out
+
+    def take_load_seconds(self) -> list[tuple[int, float]]:
+        """Job id and transfer time of each reported load, once."""
+        out, self._results.load_seconds = self._results.load_seconds, []
         return out
 
     def take_copied(self) -> list[Copied]:
@@ -414,6 +436,11 @@ class RankSide:
         """What vLLM's stats have not heard yet (vLLM hook `get_kv_connector_stats`, after `collect`); mostly nothing."""
         if not self.meter.is_due(busy=not self._ledger.is_idle()):
             return {}
+        with self._faults.contained("metrics"):
+            return self._figures()
+        return {}
+
+    def _figures(self) -> Figures:
         rank, threads = str(self._rank), self._threads
         figures = readings.of_jobs(rank, self._ledger.census())
         figures |= readings.of_threads(
@@ -440,7 +467,7 @@ class RankSide:
             self._dropped("shutdown", self._ledger.drop_queued(kind))
         if self._threads is not None:
             self._threads.ask_to_stop()
-            for lane in self._threads.lanes():
+            for lane in self._threads.threads():
                 if not lane.join(max(0.1, deadline - time.monotonic())):
                     self._leave(lane)
             self._threads.end_waiting()

@@ -149,6 +149,8 @@ class StagedStore:
                 if any(map(is_no_space, answers)):
                     self._careful_until = self.context.clock() + CAREFUL_S
                     break  # the next call would be refused, too
+                if any(map(is_indeterminate, answers)):
+                    break  # the next call might wait for its timeout, too
         except StoreCallError:
             self._last_call_failed = True
             faults.failed(NAME, self.breaker, self.context.clock())
@@ -198,13 +200,14 @@ class StagedStore:
     def _put(self, objects: list[tuple[SlotBatch, int]]) -> list[int]:
         """Send each object out of its slot. What is refused stays in its batch."""
         sizes = [[self._pack(batch, row)] for batch, row in objects]
-        for batch, _ in objects:
+        before = {batch: batch.moving for batch, _ in objects}
+        for batch in before:
             batch.moving = True
         names = [p.names[row] for p, row in objects]
         pointers = [p.slot.pointer(row) for p, row in objects]
         codes = self.context.put(names, pointers, sizes, keep=objects[0][0].job.keep, owners=objects[0][0].owners)
-        for batch, _ in objects:
-            batch.moving = False
+        for batch, moved in before.items():
+            batch.moving = moved
         for (batch, row), code in zip(objects, codes, strict=True):
             batch.moving = batch.moving or is_indeterminate(code)
             result = classify_put(code)

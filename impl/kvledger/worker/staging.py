@@ -1,9 +1,9 @@
 """Registered staging memory of a rank's stores or loads: transfers touch it, never a KV block.
 
 Rows whose transfer ended indeterminate stay out of use until the quarantine bound has passed: a late put may still read
-them, a late get may still write them. A transfer may take half of the rows that are not in quarantine at most, so that a
-store that keeps failing leaves ever smaller batches instead of none, and the next batch can be copied under this one's
-transfer.
+them, a late get may still write them. The transfers that run at once take about half of the rows that are not in quarantine.
+So transfers that hang leave rows for healthy memory owners, and a store that keeps failing leaves ever smaller batches instead of
+none.
 """
 
 import contextlib
@@ -60,8 +60,10 @@ class StagingArea:
         quarantine_s: float,
         clock: Callable[[], float] = time.monotonic,
         allocate_shared: Callable[[int], Any] | None = None,
+        threads: int = 1,
     ) -> None:
-        """`allocate_shared` gives memory that the local store can read, as a buffer, or None."""
+        """`allocate_shared` gives memory that the local store can read, as a buffer, or None. `threads` take rows at once."""
+        self._threads = threads
         self.batch_objects = batch_bytes // object_bytes
         if min(batch_bytes, total_bytes) < object_bytes:
             raise ConfigError(
@@ -109,7 +111,9 @@ class StagingArea:
             deadline = time.monotonic() + (0.0 if self._waited_in_vain else timeout_s)
             while not self._closed:
                 stretches, usable = self._free()
-                count = min(most, max(map(len, stretches)), -(-usable // 2))
+                # Of the free rows, because the rows of a call that hangs are not in quarantine yet.
+                share = usable if self._threads == 1 else sum(map(len, stretches))
+                count = min(most, max(map(len, stretches)), -(-share // (self._threads + 1)))
                 if count:  # the first rows that fit were used last, so the processor's cache may still have them
                     return self._take(next(one.start for one in stretches if len(one) >= count), count)
                 left = deadline - time.monotonic()

@@ -2,7 +2,7 @@
 
 Staged: `store` copies blocks into slots, `put` sends slots, and two or more lanes load pieces of jobs
 (`load_queue.py`). Direct: one lane for stores, and two for loads (over TCP one).
-Loads never wait for stores, nor stores for loads.
+Loads never wait for stores, nor stores for loads. A staged lane whose call has gone silent gets a new thread (`silence.py`).
 """
 
 import logging
@@ -39,6 +39,8 @@ PIECE_BYTES = 32 << 20
 """Of a staged load. Smaller pieces spread better over the lanes, but each piece costs a call to the master."""
 TCP_QUEUE = 2048
 """Address ranges that Mooncake's TCP transport can queue."""
+SPARES_PER_LANE = {Kind.LOAD: 3, Kind.STORE: 1}
+"""So many threads may hang in the place of one lane. More puts could overflow the TCP queue of the silent owner."""
 
 Stage = list[WorkerThread[Any]]
 """Lanes that do the same."""
@@ -59,6 +61,10 @@ class TransferThreads:
         self._areas: list[StagingArea] = []
         self._send_queue = SendQueue(context.clock)
         self._registered: set[int] = set()
+        self._silent: dict[WorkerThread[Any], Kind] = {}
+        """Threads in a silent call, replaced or not."""
+        self._replaced: dict[Kind, Stage] = {kind: [] for kind in Kind}
+        """Threads that end when their present work does."""
         self.store: StagedStore | DirectStore
         self.loads: list[Transfer]
         self.stages: dict[Kind, list[Stage]] = self._direct_stages() if self._direct else self._staged_stages()
@@ -86,9 +92,10 @@ class TransferThreads:
             self._send_queue,
             refused_retry_s=self._settings.refused_retry_s,
         )
-        load, lanes = StagedLoad(self._context, self._breaker(), self._staging()), self._load_lanes
+        lanes = self._load_lanes
+        load = StagedLoad(self._context, self._breaker(), self._staging(threads=lanes))
         self.loads = [load]
-        most = min(load.staging.batch_objects, len(load.staging) // lanes, 2 * _ranges(self._settings) // 3 // lanes)
+        most = min(load.staging.batch_objects, len(load.staging) // (2 * lanes), _ranges(self._settings) // 3 // lanes)
         queue = self._load_queue = LoadQueue(
             load, self._fence_of, lanes=lanes, piece_objects=most, piece_bytes=PIECE_BYTES
         )
@@ -144,7 +151,7 @@ class TransferThreads:
     def _breaker(self) -> Breaker:
         return Breaker(threshold=self._settings.breaker_failures, initial_s=self._settings.breaker_open_s)
 
-    def _staging(self, allocate_shared: Callable[[int], Any] | None = None) -> StagingArea:
+    def _staging(self, allocate_shared: Callable[[int], Any] | None = None, threads: int = 1) -> StagingArea:
         ranges = max(1, _ranges(self._settings) // (1 + LOAD_LANES))  # a staged object is one range
         area = StagingArea(
             total_bytes=self._settings.staging_bytes // len(Kind),
@@ -155,6 +162,7 @@ class TransferThreads:
             quarantine_s=self._settings.quarantine_s,
             clock=self._context.clock,
             allocate_shared=allocate_shared,
+            threads=threads,
         )
         area.register(self._context.client.register)
         self._areas.append(area)
@@ -230,6 +238,39 @@ class TransferThreads:
         keys = [key for job in jobs for key in self._context.names(job)]
         threading.Thread(target=self._context.remove, args=(keys,), name="kvledger-discard", daemon=True).start()
 
+    def silent_loads(self) -> set[int]:
+        """Ids of the loads that are in a silent call. Also gives each staged lane in such a call a new thread, if it may."""
+        for thread in self._context.silence.newly_silent():
+            self._note_silent(thread)
+        if not self._silent:
+            return set()
+        still = self._context.silence.threads()
+        self._silent = {lane: kind for lane, kind in self._silent.items() if lane.ident in still}
+        for kind, stages in self.stages.items() if not self._direct else ():
+            self._replace_silent(kind, stages[-1])
+        return {job for lane, kind in self._silent.items() if kind is Kind.LOAD for job in running_jobs(lane)}
+
+    def _note_silent(self, thread: int) -> None:
+        for kind, stages in self.stages.items():
+            for lane in (lane for lane in stages[-1] if lane.ident == thread):
+                self._silent[lane] = kind
+                then = "its request is computed" if kind is Kind.LOAD else "the save goes on waiting"
+                meaning = f"no answer within {self._settings.silence_timeout_s:g} s (silence_timeout_s); {then}"
+                self._context.faults.record(f"{kind.value} call silent", meaning)
+
+    def _replace_silent(self, kind: Kind, stage: Stage) -> None:
+        self._replaced[kind] = replaced = [lane for lane in self._replaced[kind] if lane.running is not None]
+        for index, lane in enumerate(stage):
+            if lane in self._silent and len(replaced) < SPARES_PER_LANE[kind] * len(stage):
+                lane.ask_to_stop()
+                replaced.append(lane)
+                lane.lower_priority()  # a thread that waits in Mooncake spins, and would take a core from the engine
+                spare = lane.successor()
+                spare.start()
+                stage[index] = spare
+        if kind is Kind.LOAD and self._load_queue is not None and all(lane in self._silent for lane in stage):
+            self._load_queue.give_up_waiting()
+
     def obstacle(self, kind: Kind, given_up: Collection[int]) -> str:
         """Why no job of this kind can be run now; empty if it can."""
         for stage in self.stages[kind]:
@@ -250,9 +291,13 @@ class TransferThreads:
         running = running_jobs(lane)
         return bool(running) and running <= set(given_up)
 
+    def threads(self) -> list[WorkerThread[Any]]:
+        """Every lane, and the threads that lanes have left behind in silent calls."""
+        return [*self.lanes(), *(lane for replaced in self._replaced.values() for lane in replaced)]
+
     def running(self) -> set[int]:
         """Ids of the jobs that some lane is in, given up or not."""
-        return {job_id for lane in self.lanes() for job_id in running_jobs(lane)}
+        return {job_id for lane in self.threads() for job_id in running_jobs(lane)}
 
     def ask_to_stop(self) -> None:
         """Each lane ends after its current work."""
@@ -289,7 +334,8 @@ class TransferThreads:
 
     def _died(self, kind: Kind, lane: WorkerThread[Any], error: BaseException, over: bool) -> None:
         """Runs in the lane."""
-        others = any(other.alive for stage in self.stages[kind] if lane in stage for other in stage)
+        stage = next((stage for stage in self.stages[kind] if lane in stage), self.stages[kind][-1])
+        others = any(other.alive for other in stage)
         ends, then = "died", f"it starts again in {RESTART_PAUSE_S:g} s; if this comes again, report it"
         if over and others:
             ends, then = "ended", f"it died too often; another goes on with every {kind.value}; report it"

@@ -88,7 +88,8 @@ class Transfer(abc.ABC):
         try:
             self.context.go_on(run.job)
             if run.outcome.result is Result.DONE:
-                self._move(run)
+                with self.context.load_times.counting(run.job.job_id):
+                    self._move(run)
         except GivenUpError:  # counted where it was given up
             run.given_up = True
         except StoreCallError:
@@ -106,7 +107,8 @@ class Transfer(abc.ABC):
         A call that gave up is not a transfer that is over: reported now, the block would be given away under it.
         """
         job = run.job
-        if run.given_up and not run.store_down and not self.context.ledger.is_open(job.job_id):
+        # The late timeouts of one silent owner must not open the breaker for all owners.
+        if run.given_up and not self.context.ledger.is_open(job.job_id):
             return  # an abandoned load is still open, and owes its report
         result, bad = run.outcome.close()
         if run.store_down:

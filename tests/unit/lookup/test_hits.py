@@ -15,7 +15,7 @@ from kvledger.identity.adapters import Adapters
 from kvledger.identity.names import BlockNames, group_names
 from kvledger.keys import Form
 from kvledger.lookup.hits import Hits
-from kvledger.lookup.pace import ENOUGH
+from kvledger.lookup.load_cost import SLOW_IN_A_ROW
 from kvledger.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
 from kvledger.mooncake.faults import Faults
 from kvledger.observe import metrics
@@ -120,7 +120,9 @@ def test_an_answer_is_counted_once(make, answer, rest):
     e = make()
     e.store.answers[HASHES[2], 0] = answer
     assert e.match(e.a) == e.match(e.a) == (8, True)
-    assert e.meter.take({}) == {metrics.LOOKUP_TOKENS.series("hit"): 8, metrics.LOOKUP_TOKENS.series(rest): 12}
+    e.accept(e.a, 8)
+    counts = {"hit": 8, "declined": 0, rest: 12}
+    assert e.meter.take({}) == {metrics.LOOKUP_TOKENS.series(result): count for result, count in counts.items()}
 
 
 def test_a_stored_block_that_the_store_lost_is_forgotten_although_vllm_has_the_block(make):
@@ -135,7 +137,7 @@ def test_a_lookup_begins_with_the_next_step_and_the_request_waits_for_the_answer
     e = make(lookup_wait_s=0.0)
     e.store.works.clear()
     e.hits.arrived(e.a)
-    e.hits.new_step(e.now)
+    e.hits.new_step()
     assert e.hits.waiting() == {"a"}
     assert e.match(e.a) == LATER
     e.hits.ended(e.a)
@@ -166,21 +168,24 @@ def test_the_limit_counts_open_loads_and_the_loads_of_this_step(make):
     assert [e.hits.match(e.a, 0, accepted) for accepted in (0, 1)] == [HIT, NO_HIT]
 
 
-@pytest.mark.parametrize(("load_s", "declines", "answer"), [(1, True, HIT), (3, True, NO_HIT), (3, False, HIT)])
-def test_a_hit_is_declined_if_computing_was_faster(make, load_s, declines, answer):
+@pytest.mark.parametrize(
+    ("rank_s", "declines", "answer"), [((0.1, 0.1), True, HIT), ((3, 0.1), True, NO_HIT), ((3, 3), False, HIT)]
+)
+def test_a_hit_is_declined_by_the_time_of_the_slowest_rank_and_not_by_the_wait(make, rank_s, declines, answer):
     e = make(decline_slow_loads=declines)
-    for _ in range(ENOUGH):
-        e.begin_load()
-        e.now += load_s
-        e.end_load()
-        e.accept(computed := make_request("c"), 0)
-        e.hits.new_step(e.now)
-        e.now += 2
-        computed.append_output_token_ids(1)
-        e.hits.ended(computed)
-        e.now += 5  # an idle engine makes no step
-        e.hits.new_step(e.now)
+    for job_id in range(1, SLOW_IN_A_ROW + 1):
+        assert e.match(e.a) == HIT
+        job = make_job(job_id, Kind.LOAD)
+        e.hits.emitted(e.accept(e.a, 20), job)
+        e.now += 9  # the steps of other requests
+        for seconds in rank_s:
+            e.hits.took(job_id, seconds)
+        e.hits.loaded(Settled(job=job, request_id="a", current=True, result=Result.DONE, bad=()))
     assert e.match(e.b) == answer
+    e.accept(e.b, answer[0])
+    counted = e.meter.take({})
+    assert counted[metrics.LOOKUP_TOKENS.series("hit")] == 20 * SLOW_IN_A_ROW + answer[0]
+    assert counted[metrics.LOOKUP_TOKENS.series("declined")] == 20 - answer[0]
 
 
 @pytest.mark.parametrize(
@@ -246,11 +251,11 @@ def test_a_slow_recheck_is_asked_once_and_its_answer_counts_in_a_later_step(make
     e.store.works.clear()
     for _ in range(3):
         assert e.match(e.a, 20) == NO_HIT
-        e.hits.new_step(e.now)
+        e.hits.new_step()
     assert (e.service.counters.asked, e.forgotten) == (1, [])
     e.store.works.set()
     e.await_answers()
-    e.hits.new_step(e.now)
+    e.hits.new_step()
     assert e.forgotten == [(HASHES[2:], 100.0, [HASHES[2]])]
 
 
@@ -282,11 +287,11 @@ def test_after_the_first_timeout_no_request_waits_for_a_frozen_store(make, looku
     e = make(lookup_wait_s=0.0, lookup_async=lookup_async)
     e.store.works.clear()
     e.hits.arrived(e.a)
-    e.hits.new_step(e.now)
+    e.hits.new_step()
     assert e.store.entered.wait(BOUND_S)
     e.now += TIMEOUT_S
     e.hits.arrived(e.b)
-    e.hits.new_step(e.now)
+    e.hits.new_step()
     assert (e.match(e.a), e.match(e.b)) == (NO_HIT, NO_HIT)
     for name in "cde":
         assert e.match(make_request(name)) == NO_HIT

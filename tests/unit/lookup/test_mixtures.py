@@ -204,7 +204,7 @@ class World:
         assert new.entered.wait(BOUND_S)
         for request in self.requests:
             hits.arrived(request)
-        hits.new_step(0.0)
+        hits.new_step()
         new.works.set()
         try:
             yield hits

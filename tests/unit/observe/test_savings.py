@@ -57,10 +57,7 @@ def test_a_step_in_flight_is_not_timed_while_it_waits():
 def test_only_a_load_that_is_used_saves_time(end, saved):
     meter = Meter()
     meter.on = True
-    savings = Savings(meter, Plain(prefix_cache_stats=None), 1, iter(range(6)).__next__)
-    for _ in range(3):
-        savings.begin_step(step(1000))
-        savings.end_step()
+    savings = Savings(meter, Plain(prefix_cache_stats=None), Plain(seconds=0.001))
     savings.accept("a", 500, 100)
     savings.emit_load("a", 7)
     savings.settle(Plain(job=Plain(job_id=7), **{"result": Result.DONE, "current": True, "abandoned": False} | end))
@@ -70,7 +67,7 @@ def test_only_a_load_that_is_used_saves_time(end, saved):
 def test_a_hit_of_a_request_that_ends_in_its_first_step_is_told_before_the_engine_rests():
     meter = Meter(lambda: 0.0)
     meter.on = True
-    savings = Savings(meter, Plain(prefix_cache_stats=Plain(hits=32, preempted_hits=0)), 1, lambda: 0.0)
+    savings = Savings(meter, Plain(prefix_cache_stats=Plain(hits=32, preempted_hits=0)), TokenTime(1))
     assert meter.is_due(busy=False)
     savings.end_step()
     assert meter.is_due(busy=False)

@@ -126,9 +126,9 @@ def test_an_abandoned_load_stays_open_and_in_quarantine():
     ledger = LockedRankLedger(make_rank())
     ledger.accept(make_job(1, Kind.LOAD))
     ledger.next_job(Kind.LOAD, lambda: False)
-    assert not ledger.is_quarantined(1)
+    assert not ledger.quarantined()
     ledger.quarantine(1, (0,))
-    assert (ledger.abandon(1), ledger.is_open(1), ledger.is_quarantined(1)) == (True, True, True)
+    assert (ledger.abandon(1), ledger.is_open(1), ledger.quarantined()) == (True, True, {1})
 
 
 def test_store_jobs_do_not_wake_a_thread_that_waits_for_loads():

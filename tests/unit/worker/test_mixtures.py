@@ -133,7 +133,7 @@ def test_a_mixed_load(case, order):
     run_load(rank, direct, blocks, order)
 
     if direct and late:
-        assert (rank.reports(), rank.ledger.is_quarantined(1)) == ([], True)
+        assert (rank.reports(), rank.ledger.quarantined()) == ([], {1})
         rank.now = 1e6
         rank.ledger.expire()
     assert not any(is_free(rank, address) for address in late)

@@ -142,6 +142,18 @@ def test_after_a_refusal_calls_are_small_for_a_while_and_end_at_the_next_refusal
     assert [blocks for call, blocks in rank.store.calls if call == "put"] == [[5, 2, 7], [2], [2], [7], [5, 2, 7]]
 
 
+def test_a_put_that_timed_out_keeps_its_quarantine_and_ends_the_calls(monkeypatch):
+    monkeypatch.setattr(staged_store, "CAREFUL_OBJECTS", 1)
+    rank = Storer()
+    rank.store.answers = {("put", block): FULL for block in BLOCKS}
+    rank.gather()
+    rank.send()
+    rank.store.answers, rank.store.calls = {("put", 5): Code.TRANSFER_FAIL}, []
+    rank.send()
+    assert rank.staging.quarantined() == 2
+    assert rank.store.calls == [("put", [5])]
+
+
 def refused_for_s(rank, job_id):
     """How long one job waits until it is reported."""
     begin = rank.now

@@ -1,0 +1,72 @@
+"""Decides whether a hit is worth loading.
+
+A load pays if the ranks move its tokens faster than the engine computes them. Only the ranks' own transfer time counts. The
+time that a request waits for the steps of other requests says nothing, because the engine does useful work meanwhile.
+"""
+
+import logging
+import math
+from collections import defaultdict, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+logger = logging.getLogger(__name__)
+
+SLOW_IN_A_ROW = 3
+"""So many slow loads in a row end the loads of their size. One load that pays starts them again."""
+TOLERANCE_S = 0.01
+"""A load that takes only so much longer than computing still pays, because it leaves the GPU to other requests."""
+UNMEASURED_S, UNMEASURED_TOKEN_S = 1.0, 0.001
+"""The assumed time to compute a prompt, and each token, while the engine has computed too little to be timed."""
+TRIAL_SHARE, LONGEST_PAUSE_S = 0.05, 300.0
+"""While hits are declined, single trial loads take this share of the time. They show when the store is fast again."""
+WARN_EVERY_S = 600.0
+_SLOW_LOADS = (
+    "kvledger: hits of about %d tokens are declined, because loading took %.3f s and computing takes %.3f s. The store or "
+    "the network is too slow: add memory owners (store_owners), or use rdma. To load every hit, set decline_slow_loads to false"
+)
+
+
+@dataclass(slots=True)
+class _Recent:
+    """The last loads of one size, as tokens and seconds."""
+
+    loads: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=SLOW_IN_A_ROW))
+    begun: float = -math.inf
+
+
+class LoadCost:
+    """Sizes are powers of two, because a distant store may be too slow for short hits and still pay for long hits.
+
+    `token_s` gives the seconds that the engine needs for a prompt token, or None if that is unknown.
+    """
+
+    def __init__(self, token_s: Callable[[], float | None]) -> None:
+        self._token_s = token_s
+        self._by_size: defaultdict[int, _Recent] = defaultdict(_Recent)
+        self._warned = -math.inf
+
+    def begin(self, tokens: int, now: float) -> None:
+        """A load of so many tokens begins."""
+        self._by_size[tokens.bit_length()].begun = now
+
+    def took(self, tokens: int, seconds: float) -> None:
+        """The slowest rank has needed so long for a load that brought all its tokens."""
+        self._by_size[tokens.bit_length()].loads.append((tokens, seconds))
+
+    def pays(self, tokens: int, now: float) -> bool:
+        """Whether a hit of so many tokens should be loaded now."""
+        recent = self._by_size[tokens.bit_length()]
+        if sum(seconds > self._compute_s(size) for size, seconds in recent.loads) < SLOW_IN_A_ROW:
+            return True
+        size, seconds = recent.loads[-1]
+        if now >= recent.begun + min(seconds / TRIAL_SHARE, LONGEST_PAUSE_S):
+            return True
+        if now >= self._warned + WARN_EVERY_S:
+            self._warned = now
+            logger.warning(_SLOW_LOADS, size, seconds, self._compute_s(size))
+        return False
+
+    def _compute_s(self, tokens: int) -> float:
+        token_s = self._token_s()
+        return UNMEASURED_S + tokens * UNMEASURED_TOKEN_S if token_s is None else TOLERANCE_S + tokens * token_s
