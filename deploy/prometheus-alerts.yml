@@ -106,10 +106,35 @@ groups:
           summary: "{{ $labels.instance }}: the store has no room for {{ $value | humanizePercentage }} of what is offered"
           runbook: docs/alerts.md#kvledgerstorefull
 
+      - alert: KvledgerStoreLostCapacity
+        # An idle engine repeats its last reading, so only new readings count.
+        expr: >-
+          min by (job, store, tier, exported_tier) (
+          vllm:kvledger_store_capacity_bytes / max_over_time(vllm:kvledger_store_capacity_bytes[6h])
+          and on (job, instance, engine, store) time() - vllm:kvledger_store_read_timestamp_seconds < 120) < 0.9
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.store }}: the store has only {{ $value | humanizePercentage }} of its earlier capacity"
+          runbook: docs/alerts.md#kvledgerstorelostcapacity
+
+      - alert: KvledgerEngineAlone
+        expr: vllm:kvledger_alone == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: the engine shares with nobody; its log says why"
+          runbook: docs/alerts.md#kvledgerenginealone
+
       - alert: KvledgerEnginesDoNotShare
-        expr: count by (job, model_name) (count by (job, model_name, namespace) (vllm:kvledger_info)) > 1
+        # Engines of 0.2 have only `namespace`. A scrape job with its own label of that name calls it exported_namespace.
+        expr: >-
+          count by (job, model_name) (count by (job, model_name, key_prefix, hash_seed) (
+          vllm:kvledger_info{key_prefix!=""} == 1)) > 1
+          or count by (job, model_name) (count by (job, model_name, namespace) (
+          label_replace(vllm:kvledger_info == 1, "namespace", "$1", "exported_namespace", "(.+)"))) > 1
         for: 1h
         labels: { severity: info }
         annotations:
-          summary: "{{ $labels.model_name }}: its engines are in {{ $value }} namespaces and do not share what they store"
+          summary: "{{ $labels.model_name }}: its engines form {{ $value }} groups that do not share what they store"
           runbook: docs/alerts.md#kvledgerenginesdonotshare

@@ -36,6 +36,8 @@ MOVED = {
     "groups:layer_specs": REMOVED,
     "groups:plan_groups plan_nothing": "cache.plan",
     "heads": "cache.shared_heads",
+    "identity.changes:WEIGHT_CALLS": "identity.rank_calls",
+    "identity.model:state_of_weights": REMOVED,
     "keys:FORMAT": "_legacy",
     "lookup.old_hits:LOG_EVERY_S": "lookup.stored_again",
     "lookup.old_hits:CAPACITY OldHits": "_legacy",

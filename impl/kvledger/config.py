@@ -190,6 +190,11 @@ class Settings:
         config_values.text,
         "engines of one run share again after new weights",
     )
+    fixed_weights: bool = _setting(
+        False,
+        config_values.flag,
+        "the weights never change, so the engine goes on sharing after a pause, sleep or reset",
+    )
     weights_digest: Literal["sampled", "full"] = _setting(
         "sampled",
         config_values.choice("sampled", "full"),

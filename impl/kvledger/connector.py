@@ -133,6 +133,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         So a wrong setting is refused here, before weights are loaded, and the settings of all processes are decided here.
         The local store waits for the engine from now on.
         """
+        share_vllm_logging()
         decide_in(extra_config, os.environ)
         keep_alive(settings_here(extra_config, os.environ))
         return False

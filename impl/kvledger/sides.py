@@ -25,6 +25,7 @@ from kvledger.cache.ranks import rank_number
 from kvledger.cache.shared_heads import share_heads
 from kvledger.cache.tables import BlockIds
 from kvledger.cache.token_data import without_unsafe_loads
+from kvledger.identity import hash_seed
 from kvledger.identity.changes import Changes
 from kvledger.identity.namespace import build_keys, facts_of_worker
 from kvledger.keys import KeySpace
@@ -121,8 +122,10 @@ class Sides:
         scheduler = config.scheduler_config
         places = getattr(scheduler, "max_num_active_seqs", None) or scheduler.max_num_seqs
         side.fit_to(config.max_concurrent_batches, places if scheduler.policy == "priority" else None)
-        self.changes = Changes(side.adapters, side.epochs.weights_written, side.observer.faults)
+        self.changes = Changes(side.adapters, side.epochs, side.observer.faults)
+        side.sharing.hash_seed = hash_seed.label(str(config.cache_config.prefix_caching_hash_algo), os.environ)
         if core is not None:
+            side.version.follow(core)
             self.changes.started(config)
             reach.on_rank_call(core, self.changes.ranks_called)
 

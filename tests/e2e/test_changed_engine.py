@@ -78,6 +78,8 @@ def change(folder, master, _):
     from vllm import SamplingParams
     from vllm.lora.request import LoRARequest
 
+    from kvledger_conformance.engine.compat import RELEASE
+
     llm = engine(folder, master, enable_lora=True, max_lora_rank=8)
     params, prompt = (
         SamplingParams(temperature=0, max_tokens=2, detokenize=False),
@@ -96,9 +98,9 @@ def change(folder, master, _):
     llm.llm_engine.add_request("waits", prompt, params, lora_request=old)
     llm.llm_engine.add_lora(LoRARequest("style", 1, new.lora_path, load_inplace=True))
     assert [from_the_store(lora) for lora in (old, new, new, None, None)] == [0, 0, 96, 0, 96]
+    if RELEASE >= (0, 35):  # earlier releases refuse another model here
+        llm.collective_rpc("update_config", args=({"model_config": {"model": str(folder / "retrained")}},))
     llm.collective_rpc("reload_weights")
-    assert from_the_store(None) == 96
-    llm.collective_rpc("reload_weights", kwargs={"weights_path": str(folder / "retrained")})
     assert from_the_store(None) == 0
     llm.llm_engine.engine_core.shutdown()
 
@@ -119,7 +121,9 @@ def test_an_engine_stops_sharing_what_a_new_adapter_or_new_weights_have_changed(
         save_file(tensors, tmp_path / version / "adapter_model.safetensors")
         about = {"r": 8, "lora_alpha": 8, "target_modules": ["k_proj"], "peft_type": "LORA"}
         (tmp_path / version / "adapter_config.json").write_text(json.dumps(about))
-    assert "another adapter that has the same number" in run(change, "")
+    log = run(change, "")
+    assert "another adapter that has the same number" in log
+    assert log.count("this engine now shares with nobody") == 1
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
 """An engine that sleeps and wakes: its KV memory is another one then, at the same addresses.
 
-vLLM's own `EngineCore.sleep` and `wake_up` pause and reset; the executor here does to memory and connectors what a worker of
-vLLM 0.33 does on a GPU (contract G17, R-07).
+vLLM's own `EngineCore.sleep` and `wake_up` pause and reset. The executor of `support/calls.py` does the workers' part.
 """
 
 from types import SimpleNamespace
@@ -14,57 +13,17 @@ from kvledger.assembly import check_sleep_mode
 from kvledger.config import load_settings
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.errors import ConfigError, StoreError
+from tests.support.calls import with_calls
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
 
 BLOCKS = 5
 
 
-class Executor:
-    """The ranks, as `EngineCore` puts them to sleep; whatever else it asks goes to those that step."""
-
-    def __init__(self, engine: LiveEngine) -> None:
-        self._engine = engine
-        self._steps = engine.core.model_executor
-        self.is_sleeping = False
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._steps, name)
-
-    def collective_rpc(self, method: str) -> None:
-        assert method == "synchronize_device"
-        self._engine.catch_up()
-
-    def reset_mm_cache(self) -> None:
-        """There is none."""
-
-    reset_encoder_cache = reset_mm_cache
-
-    def sleep(self, _level: int) -> None:
-        for rank in self._engine.ranks:
-            for _ in range(2):  # vLLM may say it twice
-                rank.connector.unregister_kv_caches()
-            rank.spoil(range(self._engine.shape.num_blocks))
-        self.is_sleeping = True
-
-    def wake_up(self, _tags: list[str] | None) -> None:
-        for rank in self._engine.ranks:
-            for _ in range(2):
-                rank.connector.restore_kv_caches()
-        self.is_sleeping = False
-
-
 @pytest.fixture
 def make(engines):
     """Makes engines that can sleep."""
-
-    def made(**settings: Any) -> LiveEngine:
-        engine: LiveEngine = engines(depth=2, **settings)
-        engine.core.model_executor = Executor(engine)
-        engine.core.mm_receiver_cache = None
-        return engine
-
-    return made
+    return lambda **settings: with_calls(engines(depth=2, **settings))
 
 
 def registered(engine: LiveEngine) -> bool:

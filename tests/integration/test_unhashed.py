@@ -16,7 +16,7 @@ from demo.faults import Fault
 from kvledger.mooncake.codes import Code
 from kvledger.vllm_glue import reach
 from tests.support.live import PROMPT
-from tests.unit.identity.engines import make_adapter, make_model, save_tensors
+from tests.unit.identity.engines import make_adapter
 
 SHIFTED = {"kv_transfer_params": {"mrope_position_delta": -18}}
 
@@ -92,20 +92,18 @@ class NoRanks:
         return [True]
 
 
-def core_of(engine, folder):
-    """vLLM's EngineCore, watched as at a real start. The model's files are in `folder`."""
+def core_of(engine):
+    """vLLM's EngineCore, watched as at a real start."""
     core, changes = object.__new__(EngineCore), engine.connector._sides.changes
-    core.model_executor = NoRanks()
-    model = SimpleNamespace(model=str(make_model(folder)), model_weights="")
-    load, lora = SimpleNamespace(load_format="auto"), SimpleNamespace(max_cpu_loras=2)
-    changes.started(SimpleNamespace(model_config=model, load_config=load, lora_config=lora))
+    core.model_executor, core._weight_version = NoRanks(), "default"
+    changes.started(SimpleNamespace(lora_config=SimpleNamespace(max_cpu_loras=2)))
     reach.on_rank_call(core, changes.ranks_called)
     return core
 
 
 def test_an_adapter_that_is_replaced_under_a_waiting_request_is_stored_no_more(engines, tmp_path):
     engine, old, new = engines(), make_adapter(tmp_path / "v1"), make_adapter(tmp_path / "v2", scale=2)
-    core = core_of(engine, tmp_path)
+    core = core_of(engine)
     core.add_lora(LoRARequest("style", 1, str(old)))
     engine.submit(request(engine, "waits", lora_request=LoRARequest("style", 1, str(old))))
     core.add_lora(LoRARequest("style", 1, str(new), load_inplace=True))
@@ -121,36 +119,36 @@ def test_an_adapter_that_is_replaced_under_a_waiting_request_is_stored_no_more(e
 
 def test_an_adapter_whose_files_change_before_its_first_request_is_not_stored(engines, tmp_path):
     engine, adapter = engines(), make_adapter(tmp_path / "a")
-    core_of(engine, tmp_path).add_lora(LoRARequest("style", 1, str(adapter)))
+    core_of(engine).add_lora(LoRARequest("style", 1, str(adapter)))
     engine.serve_with("a", PROMPT, adapter=make_adapter(adapter, scale=2))
     assert engine.stored_keys() == []
 
 
+def test_an_adapter_that_takes_the_number_of_one_that_new_weights_have_dropped_is_not_taken_for_it(engines, tmp_path):
+    engine, old, new = engines(), make_adapter(tmp_path / "v1"), make_adapter(tmp_path / "v2", scale=2)
+    core = core_of(engine)
+    core.add_lora(LoRARequest("style", 1, str(old)))
+    core.collective_rpc("reload_weights")
+    engine.serve_with("loads its path under the free number", PROMPT, adapter=new)
+    engine.serve_with("is computed with the other adapter", PROMPT, adapter=old)
+    assert engine.stored_keys() == []
+
+
 @pytest.mark.parametrize(
-    ("method", "arguments", "files_change", "hit"),
-    [
-        ("update_weights", {"update_info": {}}, False, 0),
-        ("update_weights", {"fails": True}, False, 0),
-        ("reload_weights", {"weights_path": "elsewhere"}, False, 0),
-        ("reload_weights", {}, True, 0),
-        ("reload_weights", {"is_checkpoint_format": True}, False, 16),
-        ("compute_weight_checksums", {}, False, 16),
-    ],
+    ("method", "arguments", "hit"),
+    [("update_weights", {"fails": True}, 0), ("reload_weights", {}, 0), ("sleep", {"level": 1}, 16)],
 )
-def test_new_weights_without_a_version_end_the_sharing(engines, tmp_path, method, arguments, files_change, hit):
+def test_new_weights_without_a_version_end_the_sharing(engines, method, arguments, hit):
     engines().serve("a", PROMPT)
     engine = engines()
-    core = core_of(engine, tmp_path)
-    if files_change:
-        save_tensors(tmp_path / "model.safetensors", 1)
     with pytest.raises(RuntimeError) if "fails" in arguments else contextlib.nullcontext():
-        core.collective_rpc(method, kwargs=arguments)
+        core_of(engine).collective_rpc(method, kwargs=arguments)
     assert engine.serve("a", PROMPT) == hit
 
 
-def test_new_weights_under_a_cache_in_use_stop_the_stores(engines, tmp_path):
+def test_new_weights_under_a_cache_in_use_stop_the_stores(engines):
     engine = engines()
-    core = core_of(engine, tmp_path)
+    core = core_of(engine)
     engine.serve("a", PROMPT)
     core.collective_rpc("update_weights")
     engine.serve("b", [*PROMPT, *range(300, 308)])

@@ -78,7 +78,14 @@ WELL = {
     'oldest_job_age_seconds{kind="store"}': "2x180",
     "pinned_blocks": "40x180",
     "pinned_blocks_limit": "100x180",
-    'info{model_name="m",namespace="a"}': "1x180",
+    'info{model_name="m",namespace="a",key_prefix="a"}': "1x180",
+    'info{model_name="m",namespace="a",key_prefix="a.earlier"}': "0x180",
+    'info{model_name="m",namespace="a",version="0.2.0"}': "1x180",
+    "alone": "0x170 1x5 0x5",
+    'store_capacity_bytes{store="s",tier="memory"}': "100x100 50x5 95x75",
+    'store_read_timestamp_seconds{store="s"}': "0+60x180",
+    'store_capacity_bytes{store="read long ago",tier="memory"}': "100x100 50x80",
+    'store_read_timestamp_seconds{store="read long ago"}': "0+60x101 6060x80",
     'lookup_tokens_total{result="hit"}': "0+100x180",
     'lookup_tokens_total{result="no_answer"}': "0+1x180",
     'jobs_total{kind="load",result="done"}': "0+100x180",
@@ -100,8 +107,18 @@ ILL = {
     "KvledgerHitsDeclined": {'lookup_tokens_total{result="declined"}': "0+100x180"},
     "KvledgerLoadsFail": {'jobs_total{kind="load",result="failed"}': "0+100x180"},
     "KvledgerStoreFull": {'objects_total{operation="put",code="NO_AVAILABLE_HANDLE"}': "0+300x180"},
-    "KvledgerEnginesDoNotShare": {'info{model_name="m",namespace="b"}': "1x180"},
+    "KvledgerStoreLostCapacity": {'store_capacity_bytes{store="s",tier="memory"}': "100x160 87x20"},
+    "KvledgerEngineAlone": {"alone": "0x160 1x20"},
+    "KvledgerEnginesDoNotShare": {'info{model_name="m",namespace="b",version="0.2.0"}': "1x180"},
 }
+OTHER_KEYS = ['key_prefix="a.private"', 'key_prefix="a",hash_seed="other"']
+
+
+def in_kubernetes(series: str) -> str:
+    """An ordinary scrape job adds the pod's labels. A metric's own label of the same name gets the prefix `exported_`."""
+    name, _, labels = series.removesuffix("}").partition("{")
+    labels = re.sub(r"\b(namespace|tier|version)=", r"exported_\1=", labels)
+    return f'{name}{{job="pods",instance="10.0.0.7:8000",namespace="llm",tier="backend",version="v1",{labels}}}'
 
 
 def promtool(*arguments: str | Path) -> str:
@@ -124,10 +141,15 @@ def situation(name: str, series: dict[str, str], firing: dict[str, int]) -> dict
     }
 
 
-def test_each_alert_fires_when_it_should_and_only_then(tmp_path):
-    assert {rule["alert"] for rule in ALERTS} == set(ILL)
-    tests = [situation("well", WELL, {})]
-    tests += [situation(alert, {**WELL, **ill}, {alert: 1}) for alert, ill in ILL.items()]
+@pytest.mark.parametrize("scraped", [str, in_kubernetes], ids=["static target", "Kubernetes job"])
+def test_each_alert_fires_when_it_should_and_only_then(tmp_path, scraped):
+    assert {rule["alert"] for rule in ALERTS} == set(ILL), "each alert needs series that make it fire"
+    apart = [{f'info{{model_name="m",namespace="a",{labels}}}': "1x180"} for labels in OTHER_KEYS]
+    cases = [("well", {}), *ILL.items(), *(("KvledgerEnginesDoNotShare", ill) for ill in apart)]
+    tests = [
+        situation(name, {scraped(one): values for one, values in (WELL | ill).items()}, {name: 1} if ill else {})
+        for name, ill in cases
+    ]
     file = tmp_path / "tests.yml"
     file.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests}))
     assert "SUCCESS" in promtool("test", "rules", file)

@@ -7,6 +7,7 @@ import urllib.request
 from collections.abc import Callable
 
 from prometheus_client.parser import text_string_to_metric_families
+from rich.markup import escape
 from rich.table import Table
 
 from kvledger.errors import StoreError
@@ -71,7 +72,18 @@ def _fullness(tier: str) -> Callable[[Samples, Samples, str, float], str]:
     return shown
 
 
+def _shares_with(now: Samples, _before: Samples, engine: str, _seconds: float) -> str:
+    if now.get((engine, metrics.ALONE.series(""))):
+        return "nobody (the log says why)"
+    info = metrics.INFO.series("")
+    prefixes = (
+        name.removeprefix(info) for (of, name), on in now.items() if on and of == engine and name.startswith(info)
+    )
+    return escape(next(prefixes, "")) or "-"
+
+
 ROWS: dict[str, Callable[[Samples, Samples, str, float], str]] = {
+    "shares with": _shares_with,
     "hit rate": _hit_rate,
     "tokens from vLLM's own cache": _source(metrics.OWN_CACHE),
     "tokens from the store's memory": _source(metrics.MEMORY),
@@ -108,7 +120,7 @@ def scrape(url: str) -> Samples:
             if metric is None or not sample.name.startswith(metrics.PREFIX):
                 continue
             last = metric.labels[-1] if metric.labels else None
-            label = "" if last is None or last in ("fault", "store") else sample.labels[last]
+            label = "" if last is None or last in ("fault", "store") else sample.labels.get(last, "")
             key = sample.labels.get("engine", ""), metric.series(label)
             found[key] = found.get(key, 0.0) + sample.value
     if not found:

@@ -46,6 +46,11 @@ class AdapterNumbers:
             return set()
         return self._review(self._numbers.setdefault(lora_int_id, _Number(requests=old.requests)))
 
+    def may_be_dropped(self) -> None:
+        """The ranks may have dropped all adapters, as they do after new weights. The next request then loads its own path."""
+        for number in self._numbers.values():
+            number.loaded = False
+
     def arrived(self, request_id: str, lora: "LoRARequest") -> set[str]:
         """A request for the adapter has arrived."""
         number = self._numbers.setdefault(lora.lora_int_id, _Number())

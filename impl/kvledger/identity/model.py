@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
-from kvledger.identity.kept import state_of_file
 from kvledger.identity.weights import FILE_FORMATS, served_files, weights_digest
 
 if TYPE_CHECKING:
@@ -140,17 +139,6 @@ def _of_hub(model: "ModelConfig", load: "LoadConfig", full: bool) -> dict[str, A
 def _of_path(path: Path, load_format: str, full: bool) -> dict[str, Any]:
     files = [path] if path.is_file() else served_files(path, load_format)
     return {"content": weights_digest(files, full=full)} if files else {}
-
-
-def state_of_weights(model: "ModelConfig", load: "LoadConfig") -> object:
-    """Equal as long as vLLM would read the same weights again. None if no file and no commit shows that."""
-    path = Path(model.model)
-    try:
-        files = [path] if path.is_file() else served_files(path, str(load.load_format))
-        state = [*map(state_of_file, files)] or hub_commit(model, load.download_dir)
-    except (OSError, ValueError):
-        return None
-    return state if state and not model.model_weights and str(load.load_format) in FILE_FORMATS else None
 
 
 def _loader_facts(load: "LoadConfig", *, full: bool) -> dict[str, Any]:

@@ -62,8 +62,15 @@ def _metric(kind: Type, name: str, text: str, *labels: str) -> Metric:
 # -- scheduler side: what the engine holds and waits for -------------------------
 
 INFO = _metric(
-    Type.GAUGE, "info", "1. Engines with the same namespace and PYTHONHASHSEED share hits", "namespace", "version"
+    Type.GAUGE,
+    "info",
+    "1. Engines on one store share hits if key_prefix and hash_seed are equal",
+    "namespace",
+    "version",
+    "hash_seed",
+    "key_prefix",
 )
+ALONE = _metric(Type.GAUGE, "alone", "1 while the engine shares with nobody; its log says why")
 PINNED = _metric(Type.GAUGE, "pinned_blocks", "KV blocks that saves keep from being reused")
 PINNED_LIMIT = _metric(Type.GAUGE, "pinned_blocks_limit", "Most KV blocks that saves may keep")
 OPEN_JOBS = _metric(Type.GAUGE, "open_jobs", "Store and load jobs that some rank has not reported", "kind")

@@ -199,9 +199,9 @@ class Observer:
             "faults": self.faults.counts(),
         }
 
-    def telemetry(self, of_lookups: Mapping[str, float], namespace: str, hits_declined: int, now: float) -> Figures:
+    def telemetry(self, of_lookups: Mapping[str, float], hits_declined: int, now: float) -> Figures:
         """The figures that have changed since the last call."""
-        figures = readings.of_ledger(self._ledger.snapshot(), namespace, mute=self._ledger.mute)
+        figures = readings.of_ledger(self._ledger.snapshot(), mute=self._ledger.mute)
         figures[metrics.HITS_DECLINED.series()] = hits_declined
         figures |= self._job_times.readings(now) | readings.of_threads(metrics.SCHEDULER, self.faults, {}, {})
         news = self.meter.take({**figures, **of_lookups})

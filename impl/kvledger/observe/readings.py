@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from kvledger import __version__
 from kvledger.mooncake.faults import Faults
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
@@ -41,10 +40,9 @@ class JobTimes:
         }
 
 
-def of_ledger(ledger: LedgerSnapshot, namespace: str, *, mute: bool) -> dict[str, float]:
+def of_ledger(ledger: LedgerSnapshot, *, mute: bool) -> dict[str, float]:
     """What the scheduler side's ledger says."""
     return {
-        metrics.INFO.series(namespace, __version__): 1,
         metrics.PINNED.series(): ledger.pins.blocks,
         metrics.PINNED_LIMIT.series(): ledger.pins.max_blocks,
         metrics.RETRY.series(): ledger.retries,

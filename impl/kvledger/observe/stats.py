@@ -1,5 +1,6 @@
 """kvledger's figures in vLLM's own classes: how they travel to the front end, what Prometheus and the log make of them."""
 
+import os
 import time
 from typing import Any
 
@@ -104,11 +105,20 @@ class LedgerPromMetrics(KVConnectorPromMetrics):
             match METRICS[name.partition(SEPARATOR)[0]].type:
                 case Type.GAUGE:
                     series.set(value)
+                    if not value and name.startswith(metrics.INFO.series("")):
+                        self._drop_info(engine_idx, name)
                 case Type.COUNTER:
                     series.inc(value)
                 case Type.HISTOGRAM:
                     for one in value:
                         series.observe(one)
+
+    def _drop_info(self, engine_idx: int, name: str) -> None:
+        """A training loop has a new series for each update. Under Ray, or with several API servers, old series stay at 0."""
+        del self._series[engine_idx, name]
+        family, *labels = name.split(SEPARATOR)
+        if hasattr(self._families[family], "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
+            self._families[family].remove(*self.per_engine_labelvalues[engine_idx], *labels)
 
     def _make_series(self, engine_idx: int, name: str) -> Any:
         family, *labels = name.split(SEPARATOR)

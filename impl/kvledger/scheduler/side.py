@@ -23,6 +23,7 @@ from kvledger.lookup.service import LookupService
 from kvledger.observe.meter import Figures, Meter
 from kvledger.observe.observer import Observer
 from kvledger.observe.savings import TokenTime
+from kvledger.observe.sharing import Sharing
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Abandoned, Copied, Job, Kind, Ledger, Released, Report, Settled, StepPlan
 from kvledger.protocol.views import SideView
@@ -72,7 +73,9 @@ class SchedulerSide:
         self._names = names = BlockNames(plan, self.adapters, media)
         self.blocks = Blocks(plan)
         options = Options(self.observer.faults)
-        self.epochs = Epochs(settings.training_run, ToldVersion(), self.observer.faults)
+        self.version = ToldVersion()
+        self.epochs = Epochs(settings.training_run, self.version, self.observer.faults, fixed=settings.fixed_weights)
+        self.sharing = Sharing(keys)
         self._admissions = Admissions()
         self._siblings = Siblings(plan)
         self._retention = Retention(
@@ -325,7 +328,10 @@ class SchedulerSide:
 
     def reset(self, *, refused: bool) -> bool:
         """`Reset`, or `ResetRefused` if vLLM kept its prefix cache. False if any request may go on with the old KV."""
-        loading = self._begin_epoch(self.epochs.reset(refused=refused))
+        epoch = self.epochs.reset(refused=refused, mute=self._ledger.mute)
+        if epoch == (self._ledger.epoch, self._ledger.mute):  # fixed weights: like a reset that spares the connector
+            return not refused
+        loading = self._begin_epoch(epoch)
         return not loading and not refused
 
     def _follow_weights(self, *, admitting: bool) -> None:
@@ -358,7 +364,8 @@ class SchedulerSide:
             return {}
         with self._contained("metrics, events or recording"):
             of_lookups = self._lookups.readings() if self._lookups is not None else {}
-            return self.observer.telemetry(of_lookups, self.keys.namespace, self._hits.declined, self._clock())
+            figures = self.observer.telemetry(of_lookups, self._hits.declined, self._clock())
+            return figures | self.sharing.news(self._ledger.epoch, private=self.epochs.alone)
         return {}
 
     def close(self) -> None:

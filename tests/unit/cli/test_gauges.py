@@ -87,3 +87,16 @@ def test_sources_and_the_store_are_shown_and_an_unknown_figure_is_not(port: int)
     assert rows["whole store: memory used"] == "25.0% of 4.00 GiB"
     assert rows["whole store: MiB/s evicted"] == "3.0"
     assert rows["whole store: disks used"] == rows["computing saved by the store (estimate)"] == "-"
+
+
+@pytest.mark.parametrize(("alone", "shown"), [(0, r"kvl2@\[bold]@7f"), (1, "nobody (the log says why)")])
+def test_it_says_with_whom_an_engine_shares(monkeypatch: pytest.MonkeyPatch, alone: int, shown: str) -> None:
+    page = f"""\
+vllm:kvledger_info{{engine="0",key_prefix="earlier"}} 0
+vllm:kvledger_info{{engine="0",key_prefix="kvl2@[bold]@7f"}} 1
+vllm:kvledger_alone{{engine="0"}} {alone}
+vllm:kvledger_info{{engine="of 0.2",namespace="7f"}} 1
+"""
+    monkeypatch.setattr(gauges, "_page", lambda _: page)
+    found = gauges.scrape("")
+    assert [gauges.ROWS["shares with"](found, found, engine, 1.0) for engine in ("0", "of 0.2")] == [shown, "-"]

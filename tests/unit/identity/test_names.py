@@ -25,6 +25,7 @@ from kvledger.identity.media import HEADER, Media
 from kvledger.identity.names import BlockNames
 from kvledger.keys import mark
 from kvledger.mooncake.faults import Faults
+from kvledger.scheduler.epochs import Epochs
 from tests.support.plans import full, make_plan
 from tests.unit.identity.engines import make_adapter
 
@@ -98,7 +99,7 @@ class Engine:
     def __init__(self, plan, *, trusts_names=False):
         self.adapters, faults = Adapters(), Faults("test")
         self.names = BlockNames(plan, self.adapters, None if trusts_names else Media(faults))
-        self._changes = Changes(self.adapters, lambda: None, faults)
+        self._changes = Changes(self.adapters, Epochs("", str, faults), faults)
 
     def add(self, asked):
         request = request_of(asked)

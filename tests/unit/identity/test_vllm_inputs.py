@@ -8,7 +8,7 @@ import pytest
 
 from kvledger.cache import layout_choice
 from kvledger.identity import model, namespace
-from kvledger.identity.changes import WEIGHT_CALLS
+from kvledger.identity.rank_calls import HARMLESS_CALLS, WEIGHT_CALLS
 from kvledger.vllm_glue.compat import _NEWER_FACTS
 from tests.support import vllm_source as source
 
@@ -36,9 +36,6 @@ FOUND = {
     "media": fields("multimodal/inputs.py:MultiModalFeatureSpec"),
     "keys": source.keys,
     "engine_calls": methods(*(f"v1/engine/core.py:{c}" for c in ("EngineCore", "EngineCoreProc", "DPEngineCoreProc"))),
-    "rank_calls": methods(
-        "v1/worker/worker_base.py:WorkerBase", "v1/worker/gpu_worker.py:Worker", "v1/worker/cpu_worker.py:CPUWorker"
-    ),
     "rewritten": rewritten_facts,
 }
 
@@ -52,8 +49,12 @@ def test_every_input_is_classified_once(kind):
     assert len(found) > len(classified) / 2, "the search no longer understands vLLM's source"
 
 
-def test_every_call_that_writes_weights_is_watched():
-    assert set(CLASSES["rank_calls"]["writes weights"].split()) == set(WEIGHT_CALLS)
+def test_every_call_to_the_ranks_is_classified():
+    """An engine stops sharing after an unknown call, so an ordinary call must be known."""
+    workers = ("worker_base.py:WorkerBase", "gpu_worker.py:Worker", "cpu_worker.py:CPUWorker")
+    found = methods(*(f"v1/worker/{worker}" for worker in workers))(source.VLLM)
+    assert found - HARMLESS_CALLS - set(WEIGHT_CALLS) == {"apply_model"}, "classify these in identity/rank_calls.py"
+    assert HARMLESS_CALLS.isdisjoint(WEIGHT_CALLS)
 
 
 def test_the_search_finds_new_inputs_in_the_ways_that_vllm_writes_them(tmp_path):

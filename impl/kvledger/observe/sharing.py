@@ -1,0 +1,25 @@
+"""The metrics that say with whom an engine shares."""
+
+from kvledger import __version__
+from kvledger.identity.hash_seed import RANDOM, UNSET
+from kvledger.keys import KeySpace
+from kvledger.observe import metrics
+from kvledger.observe.meter import Figures
+
+
+class Sharing:
+    """`hash_seed` is the label of the seed of vLLM's block hashes."""
+
+    def __init__(self, keys: KeySpace) -> None:
+        self.hash_seed = UNSET
+        self._keys = keys
+        self._told = ""
+
+    def news(self, epoch: str, *, private: bool) -> Figures:
+        """Nothing while the epoch stays. A new epoch has a new series of `info`, and the old series becomes 0."""
+        prefix = self._keys.prefix(epoch).removesuffix("@").replace(metrics.SEPARATOR, r"\t")
+        before, self._told = self._told, metrics.INFO.series(self._keys.namespace, __version__, self.hash_seed, prefix)
+        if before == self._told:
+            return {}
+        news: Figures = {self._told: 1, metrics.ALONE.series(): int(private or self.hash_seed.startswith(RANDOM))}
+        return news | {before: 0} if before else news

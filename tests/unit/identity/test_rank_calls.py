@@ -1,0 +1,45 @@
+"""Which calls to the ranks end an engine's sharing."""
+
+import functools
+
+import pytest
+
+from kvledger.identity.adapters import Adapters
+from kvledger.identity.changes import Changes
+from kvledger.identity.namespace import facts_of_worker
+from kvledger.mooncake.faults import Faults
+from kvledger.scheduler.epochs import UNTOLD, Epochs
+from tests.support.ledgers import make_ledger
+
+
+def shutdown(worker):
+    """A user's function with the name of a harmless method."""
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments", "alone", "alone_if_fixed"),
+    [
+        ("update_weights", ({},), True, True),
+        ("reload_weights", (), True, True),
+        ("update_config", ({},), True, True),
+        ("sleep", (2,), True, True),
+        ("discard", (("kv_cache", "weights"),), True, True),
+        ("apply_model", (print,), True, False),
+        ("of_a_worker_extension", (), True, False),
+        (shutdown, (), True, False),
+        (functools.partial(shutdown), (), True, False),
+        (b"a pickled function", (), True, False),
+        ("sleep", (1,), False, False),
+        ("discard", (("kv_cache",),), False, False),
+        ("compute_weight_checksums", (), False, False),
+        (facts_of_worker, (), False, False),
+    ],
+)
+@pytest.mark.parametrize("worked", [True, False])
+def test_a_call_that_may_write_weights_ends_the_sharing(method, arguments, alone, alone_if_fixed, worked):
+    for fixed, wanted in ((False, alone), (True, alone_if_fixed)):
+        faults = Faults("test")
+        epochs = Epochs("", lambda: UNTOLD, faults, fixed=fixed)
+        Changes(Adapters(), epochs, faults).ranks_called(method, arguments, worked)
+        assert (epochs.follow(make_ledger(), admitting=True) is not None) == epochs.alone == wanted
+        assert faults.counts() == ({"weights changed": 1} if wanted else {})
