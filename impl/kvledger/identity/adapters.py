@@ -49,14 +49,16 @@ class Adapters:
     def __init__(self) -> None:
         self.numbers = AdapterNumbers()
         self._seen: dict[str, Seen] = {}
-        self._when_added: dict[str, tuple[object, ...]] = {}
+        self._when_added: dict[str, dict[int, tuple[object, ...]]] = {}
+        """By path and number: the files that the ranks have read. They keep one copy for each number."""
         self._paths_of_name: dict[str, set[str]] = {}
 
     def added(self, lora: "LoRARequest") -> None:
         """vLLM's `add_lora` has succeeded."""
-        if lora.load_inplace or lora.lora_path not in self._when_added:
+        states = self._when_added.setdefault(lora.lora_path, {})
+        if lora.load_inplace or lora.lora_int_id not in states:
             with contextlib.suppress(OSError, RuntimeError):  # the first request reports it
-                self._when_added[lora.lora_path] = _state(lora)
+                states[lora.lora_int_id] = _state(lora)
         self._give_up(self.numbers.added(lora), _OTHER_ADAPTER)
 
     def removed(self, lora_int_id: int) -> None:
@@ -107,7 +109,7 @@ class Adapters:
         seen = self._seen.get(path)
         if not state:
             self._give_up([path], "its files are not in a folder on this host; give its path instead of a name")
-        elif state != (seen.state if seen else self._when_added.get(path, state)):
+        elif any(state != earlier for earlier in ([seen.state] if seen else self._when_added.get(path, {}).values())):
             self._give_up([path], "its files or their form changed; load the new ones under another path")
         elif seen is None:
             self._seen[path] = Seen(state, _content(Path(path).expanduser(), lora))
