@@ -1,9 +1,10 @@
-"""Code that only programs for earlier releases call. They find it through `_moved.py`, and kvledger itself never does."""
+"""Code that only programs for earlier releases call. `_moved.py` leads their imports here."""
 
 import inspect
 import threading
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from typing import TYPE_CHECKING
 
 from kvledger.keys import CHECKED, RETIRED, Form, KeySpace, mark, parse_key
 from kvledger.lookup.other_writers import Stretch, as_found
@@ -12,11 +13,45 @@ from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol.known import KnownHashes
 
+if TYPE_CHECKING:
+    from vllm.v1.core.block_pool import BlockPool
+
+    from kvledger.protocol import Ledger
+    from kvledger.scheduler.blocks import Blocks
+
 BREAKER_OPEN_MAX_S = 60.0
 FORMAT = "kvl1"
 MINIMUM_VERSION = (0, 3, 13)
 CAPACITY = 1 << 20
 """Blocks between their lookup and their load. A forgotten block moves with its next hit."""
+
+
+class OldSchedulerCalls:
+    """A base class of `SchedulerSide`: the methods that it had in early 0.1.0."""
+
+    blocks: "Blocks"
+    _ledger: "Ledger"
+
+    @property
+    def pool(self) -> "BlockPool":
+        return self.blocks.pool
+
+    def bind_pool(self, pool: "BlockPool") -> None:
+        self.blocks.bind(pool)
+
+    def bind_tables(self, tables: Callable[[str], Sequence[Sequence[int]]]) -> None:
+        self.blocks.tables = tables
+
+    def block_table(self, request_id: str) -> Sequence[int]:
+        return self.blocks.table(request_id)
+
+    def core_has_forgotten(self) -> bool:
+        return self.blocks.is_empty()
+
+    def lost(self, block_ids: Collection[int]) -> None:
+        """Another connector has not filled these blocks. Nothing is stored until a reset."""
+        if block_ids:
+            self._ledger.sibling_loads()
 
 
 class OldHits:

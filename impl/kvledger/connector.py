@@ -50,6 +50,8 @@ if TYPE_CHECKING:
     from vllm.v1.outputs import KVConnectorOutput
     from vllm.v1.request import Request
 
+__all__ = ["MooncakeLedgerConnector"]
+
 _HIT_SOURCES = {metrics.MEMORY: CacheHitSource.HOST, metrics.DISK: CacheHitSource.DISK}
 
 # The front end never builds a connector. It imports this module while it checks its configuration.

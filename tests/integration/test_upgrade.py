@@ -4,14 +4,13 @@ import json
 import os
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support.earlier import unpack
 from tests.support.formats import writing_format_1
 from tests.support.live import live_engine
-from tests.support.programs import missing
 from tests.support.releases import until
 
 FORMAT_1, FORMAT_2 = "b7d0c5a", "3b29f12"
@@ -47,12 +46,7 @@ for name, (facts, _) in ast.literal_eval(sys.argv[2]).items():
 
 def fill(store, commit, engines, old):
     """Let the code of that commit store the prompt."""
-    archive = subprocess.run(
-        ["git", "archive", commit], cwd=Path(__file__).parents[2], capture_output=True, check=False
-    )
-    if archive.returncode:
-        missing(f"this checkout does not have commit {commit}")
-    subprocess.run(["tar", "-x", "-C", old], input=archive.stdout, check=True)
+    unpack(commit, old)
     command = [sys.executable, "-c", OLD_ENGINES, store.master_address, repr(engines), json.dumps(PROMPT)]
     subprocess.run(command, cwd=old, env=os.environ | {"PYTHONPATH": "impl:conformance:."}, check=True, timeout=600)
     return store

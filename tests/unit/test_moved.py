@@ -75,7 +75,7 @@ def test_a_moved_module_still_runs_as_a_program():
 
 
 def test_kvledger_itself_uses_no_old_name():
-    old = {f"kvledger.{module}" for module in _moved.MOVED if ":" not in module} | {"kvledger._legacy"}
+    old = {f"kvledger.{module}" for module in _moved.MOVED if ":" not in module}
     for line in _moved.MOVED:
         module, _, names = line.partition(":")
         old |= {f"kvledger.{module}.{name}" for name in names.split()}

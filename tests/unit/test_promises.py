@@ -1,14 +1,18 @@
-"""Everything that b7d0c5a and 3b29f12 offered still works.
+"""Everything that an earlier release offered still works.
 
-`promises-b7d0c5a.json` lists it, taken from that commit's own code, and `promises-3b29f12.json` lists what the later commit adds.
-
-A setting that has lost its meaning may cost a line in the log, and a name may lead to other code. Nothing may disappear.
+Each `promises-COMMIT.json` was taken from that commit's own code, and lists what the commit adds to the releases before it.
+A setting that has lost its meaning may cost a line in the log. Nothing may disappear.
+`test_moved.py` checks the internal names, and `integration/test_old_programs.py` runs programs of each release.
 """
 
+import ast
 import contextlib
+import functools
 import importlib
+import inspect
 import json
 import os
+import pickle
 import re
 import subprocess
 import sys
@@ -22,10 +26,12 @@ from kvledger import plugin
 from kvledger.cli import recorded
 from kvledger.config import Settings, load_settings
 from kvledger.keys import RETIRED, Form
+from kvledger.mooncake.client import StoreClient
 from kvledger.observe import events
 from kvledger.observe.metrics import METRICS
 from kvledger.protocol import Job, Kind
 from kvledger.request_options import what_is_wrong
+from tests.support.earlier import PUBLIC_MODULES, RELEASES, accepts, interface
 from tests.support.ledgers import make_ledger
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -37,10 +43,11 @@ def merged(first: Any, later: Any) -> Any:
     return first + later if isinstance(first, list) else later
 
 
-FIRST, LATER = (
-    json.loads(Path(__file__).with_name(f"promises-{commit}.json").read_bytes()) for commit in ("b7d0c5a", "3b29f12")
-)
-PROMISED = merged(FIRST, LATER)
+BY_RELEASE = {
+    commit: json.loads(Path(__file__).with_name(f"promises-{commit}.json").read_bytes()) for commit in RELEASES
+}
+PROMISED = functools.reduce(merged, BY_RELEASE.values())
+IMPLEMENTED_BY_PROGRAMS = ("StoreClient", "ConnectStore", "Fence")
 MASTER = {"master_server_address": "10.0.0.7:50051"}
 
 
@@ -97,6 +104,59 @@ def test_what_others_import_is_there(export: str) -> None:
     assert hasattr(importlib.import_module(module), name)
 
 
+@pytest.mark.parametrize("commit", RELEASES)
+def test_each_public_call_takes_the_arguments_of_a_release(commit) -> None:
+    """kvledger calls the methods that programs implement, so those must not even get a new optional parameter."""
+    today, broken = interface(), []
+    for name, members in BY_RELEASE[commit]["calls"].items():
+        for member, earlier in members.items():
+            now = today.get(name, {}).get(member, "gone")
+            exact = member and name.endswith(IMPLEMENTED_BY_PROGRAMS)
+            if now == "gone" or not (now == earlier if exact else accepts(now, earlier)):
+                broken.append(f"{name}.{member}: was ({earlier}), is ({now})")
+    assert broken == []
+
+
+@pytest.mark.parametrize(
+    ("today", "fits"),
+    [
+        ("a, b=, *, c", True),
+        ("a=, b=, c=, *, d=", True),
+        ("a, b, *, c", False),
+        ("a, b=, *, c, d", False),
+        ("b=, a=, *, c", False),
+        ("a, *, b=, c", False),
+        ("a, b=", False),
+        (None, False),
+    ],
+)
+def test_the_comparison_of_parameters(today, fits) -> None:
+    assert accepts(today, "a, b=, *, c") == fits
+
+
+def test_a_newer_method_of_the_store_client_has_a_body() -> None:
+    """Clients that were written before the method get that body."""
+    first = BY_RELEASE[RELEASES[0]]["calls"]["kvledger.mooncake.client:StoreClient"]
+    methods = ast.parse(inspect.getsource(StoreClient)).body[0].body
+    empty = {one.name for one in methods if isinstance(one, ast.FunctionDef) and len(one.body) == 1}
+    assert "get" in empty
+    assert empty <= first.keys()
+
+
+def test_the_page_lists_what_all_lists() -> None:
+    page = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+    rows = dict(re.findall(r"^\| `([\w.]+)` \| (.*?) \|", page, re.MULTILINE))
+    assert rows.keys() == set(PUBLIC_MODULES)
+    for module, names in rows.items():
+        listed = set(re.findall(r"`(\w+)`", names))
+        assert listed in ({"__all__"}, set(importlib.import_module(module).__all__)), module
+
+
+def test_a_job_keeps_its_forms_on_the_way_to_a_rank() -> None:
+    job = pickle.loads(pickle.dumps(Job(1, Kind.LOAD, 1, (1, 2), (b"1", b"2"), forms=(Form(3), Form(RETIRED, 4)))))
+    assert (job.forms, job.shards, job.old) == ((Form(3), Form(RETIRED, 4)), (0, 4), {1})
+
+
 def test_the_ledger_takes_the_arguments_of_3b29f12() -> None:
     ledger = make_ledger()
     for request_id in "abc":
@@ -108,9 +168,9 @@ def test_the_ledger_takes_the_arguments_of_3b29f12() -> None:
     assert ledger.offer("c", 1, 1, lambda _: ([4], [b"4"]), now=0.0, keep=True).job.keep
 
 
-@pytest.mark.parametrize("promised", [FIRST, LATER])
-def test_a_request_may_ask_the_same(promised) -> None:
-    assert what_is_wrong(promised["request_options"]) == ""
+@pytest.mark.parametrize("commit", RELEASES)
+def test_a_request_may_ask_the_same(commit) -> None:
+    assert what_is_wrong(BY_RELEASE[commit].get("request_options", {})) == ""
 
 
 def test_each_metric_has_its_name_and_labels() -> None:

@@ -77,9 +77,17 @@ class RankLedger:
         entry = next(iter(self._queued[kind].values()), None)
         if entry is None:
             return None
+        self.start_job(entry.job.job_id, now)
+        return entry.job
+
+    def start_job(self, job_id: int, now: float) -> bool:
+        """`RankStart` of this job. False if the job is not queued."""
+        entry = self._jobs.get(job_id)
+        if entry is None or entry.life is not Life.QUEUED:
+            return False
         self._move(entry, "RankStart")
         entry.until = now + self._stuck_after_s
-        return entry.job
+        return True
 
     def queued_blocks(self, kind: Kind, most: int) -> list[int]:
         """The sizes of the next jobs of this kind that will start, at most `most`."""

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from kvledger._legacy import OldSchedulerCalls
 from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.identity.adapters import Adapters
@@ -39,8 +40,10 @@ if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.request import Request
 
+__all__ = ["SchedulerSide"]
 
-class SchedulerSide:
+
+class SchedulerSide(OldSchedulerCalls):
     """Everything that runs in vLLM's EngineCore process."""
 
     def __init__(
@@ -57,7 +60,11 @@ class SchedulerSide:
         clock: Callable[[], float],
         meter: Meter | None = None,
         recheck_s: float = EVERY_S,
+        from_old_store: Callable[[Sequence[bytes]], Sequence[bytes] | None] | None = None,
+        steps_in_flight: int = 1,  # noqa: ARG002 - programs for 0.1 give it
     ) -> None:
+        self._from_old_store = from_old_store
+        """Only programs for 0.1 give this. It names the loaded blocks that shall be stored again."""
         self._settings = settings
         self._plan = plan
         self.keys = keys
@@ -277,6 +284,8 @@ class SchedulerSide:
             self._retention.settled(settled)
         if settled.job.kind is Kind.LOAD:
             self._hits.loaded(settled)
+            if self._from_old_store is not None and (old := self._from_old_store(settled.job.hashes)):
+                self._forget(old, self._clock(), ())
         elif not self._saves.settle(settled):
             self._forget(settled.job.hashes, self._clock(), settled.job.hashes)
 
