@@ -2,12 +2,20 @@
 
 import contextlib
 import importlib.util
+import itertools
+import threading
 
 import pytest
 
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.observe.metrics import SHARED_BYTES
+from kvledger.protocol import Result
 from kvledger.worker import threads
+from kvledger.worker.checksum import KeyedChecksum
+from kvledger.worker.fence import Fence
+from kvledger.worker.layout import CacheLayout
+from kvledger.worker.loads import StagedLoad
+from kvledger.worker.one_pass import OnePass
 from tests.gpu import scenarios
 from tests.support.ranks import LAYERS, OBJECT_BYTES, SHAPE, make_caches
 
@@ -32,3 +40,40 @@ def test_jobs_wait_for_the_forwards_before_them(rank):
 
 def test_copies_run_beside_the_forward(rank, simulated):
     scenarios.copies_beside_the_forward(rank)
+
+
+def test_the_store_is_read_before_the_wait_for_the_previous_step(rank, simulated, monkeypatch):
+    """Each lane has its piece checked in staging memory when the blocks become free."""
+    assert scenarios.store(rank, 1) == [Result.DONE]
+    order = {}
+
+    def noting(name, call):
+        return lambda *arguments: order.setdefault(threading.get_ident(), []).append(name) or call(*arguments)
+
+    monkeypatch.setattr(Fence, "wait", noting("wait", Fence.wait))
+    monkeypatch.setattr(OnePass, "load_rows", noting("check", OnePass.load_rows))
+    monkeypatch.setattr(KeyedChecksum, "proves", noting("check", KeyedChecksum.proves))
+    assert scenarios.load(rank, 1) == [Result.DONE]
+    assert scenarios.holds(rank, scenarios.TARGETS, 1)
+    assert [event for lane in order.values() for event in lane] == ["check", "wait"] * len(scenarios.TARGETS)
+
+
+def test_the_next_piece_is_read_while_the_device_copies_the_last_piece(rank, simulated, monkeypatch):
+    assert scenarios.store(rank, 1) == [Result.DONE]
+    synchronize, fill = CacheLayout._synchronize, StagedLoad._fill
+    pieces, next_is_ready, first, overlapped = itertools.count(1), threading.Event(), threading.Lock(), []
+
+    def counted_fill(*arguments):
+        if next(pieces) == 3:  # one more than the lanes that may have begun at once
+            next_is_ready.set()
+        fill(*arguments)
+
+    def slow_first_copy(layout):
+        if first.acquire(blocking=False):
+            overlapped.append(next_is_ready.wait(20))
+        synchronize(layout)
+
+    monkeypatch.setattr(StagedLoad, "_fill", counted_fill)
+    monkeypatch.setattr(CacheLayout, "_synchronize", slow_first_copy)
+    assert scenarios.load(rank, 1) == [Result.DONE]
+    assert overlapped == [True]

@@ -14,15 +14,15 @@ BLOCKS = [0, 1, 2, 3]
 
 def hold_copies(rank: Rank, block: int) -> Gate:
     """Hold the rank's copy of this block before the copy begins."""
-    gate, layout = Gate(), rank.threads.store.context.layouts[0]
-    gather = layout.gather
+    gate, (one_pass,) = Gate(), rank.threads.store.context.one_pass.values()
+    save = one_pass.save
 
     def held(blocks: list[int], *rest: Any) -> None:
         if block in blocks:
             gate.pass_through()
-        gather(blocks, *rest)
+        save(blocks, *rest)
 
-    layout.gather = held
+    one_pass.save = held
     return gate
 
 

@@ -122,6 +122,17 @@ def test_a_save_and_a_hit_cross_no_socket(local):
     assert [one for one in connections if one.raddr and one.laddr.port in listening] == []
 
 
+def test_a_rank_collects_its_heads_from_the_objects_of_a_larger_engine_through_shared_memory(local):
+    whole = ranks.make_caches("cpu", 1, ranks.LAYERS, ranks.SHAPE)
+    for rank in range(2):
+        caches = {name: cache[:, rank : rank + 1].contiguous() for name, cache in whole.items()}
+        local(keys=replace(KEYS, heads=Heads(2, 2)), rank=rank, caches=caches).move(Kind.STORE)
+    reader = local(keys=replace(KEYS, heads=Heads(2, 1)))
+    assert reader.move(Kind.LOAD, forms=(Form(of=2),) * len(ALL)).result is Result.DONE
+    assert all(torch.equal(reader.caches[name], cache) for name, cache in whole.items())
+    assert reader.shared_bytes("get") == len(ALL) * (OBJECT_BYTES + 32)
+
+
 def test_heads_of_another_tensor_parallel_size_come_through_shared_memory(local):
     writer = local(seed=1, keys=replace(KEYS, heads=Heads(2, 1)))
     caches = {name: torch.zeros_like(cache[:, 1:]) for name, cache in writer.caches.items()}
@@ -159,13 +170,16 @@ def test_an_object_that_is_evicted_and_overwritten_during_its_read_is_a_miss(loc
     assert list(reader.side.snapshot().faults) == ["get OBJECT_NOT_FOUND"]
 
 
-@pytest.mark.parametrize("path", ["batch", "via_buffer", "one_by_one"])
+@pytest.mark.parametrize("path", ["one pass", "as on a GPU", "without the loop"])
 @pytest.mark.parametrize("lost", [0, 2, 3])
-def test_a_piece_goes_on_over_tcp_from_the_first_object_that_has_changed(local, monkeypatch, lost, path):
+def test_only_an_object_that_has_changed_comes_over_tcp(local, monkeypatch, lost, path):
     monkeypatch.setattr(threads, "PIECE_BYTES", 4 * OBJECT_BYTES)
     writer, reader, blocks = local(seed=1), local(staging_bytes="2MiB"), [5, 2, 7, 1]
-    for rank in (writer, reader) if path != "batch" else ():
-        setattr(rank.side.threads.store.context.layouts[0], path, True)
+    for context in (rank.side.threads.store.context for rank in (writer, reader)):
+        context.layouts[0].via_buffer = path == "as on a GPU"
+        assert context.one_pass
+        if path == "without the loop":
+            context.one_pass.clear()
     writer.move(Kind.STORE)
     locate = reader.client.locate
 
@@ -178,7 +192,7 @@ def test_a_piece_goes_on_over_tcp_from_the_first_object_that_has_changed(local, 
     assert reader.move(Kind.LOAD, blocks).result is Result.DONE
     assert equal(writer, reader, blocks)
     assert not any(cache[[b for b in ALL if b not in blocks]].any() for cache in reader.caches.values())
-    assert reader.shared_bytes("get") == lost * (OBJECT_BYTES + 16)
+    assert reader.shared_bytes("get") == 3 * (OBJECT_BYTES + 16)
 
 
 @pytest.mark.parametrize("accident", ["killed", "shrunk", "grown"])

@@ -53,6 +53,11 @@ class Checksum:
     def sign(self, row: Row, key: str) -> None:
         """Fill in the trailer of one row."""
 
+    def tags(self, key: str) -> list[int]:
+        """The tag of each part. Empty for a format without tags."""
+        del key
+        return []
+
     def proves(self, row: Row, key: str) -> bool:
         """Whether the row has the right sum of its bytes. The tag alone, as a direct transfer writes it, is not enough."""
         del row, key
@@ -74,16 +79,16 @@ class KeyedChecksum(Checksum):
         self.trailer_bytes = ENTRY_BYTES * len(parts)
 
     def sign(self, row: Row, key: str) -> None:
-        kv, tags = row[: -self.trailer_bytes], self._tags(key)
+        kv, tags = row[: -self.trailer_bytes], self.tags(key)
         sums = self._sums(kv, tags) if len(kv) else [tag ^ ALL_BITS for tag in tags]
         self._entries.pack_into(row.data, len(kv), *chain.from_iterable(zip(tags, sums, strict=True)))
 
     def proves(self, row: Row, key: str) -> bool:
-        kv, tags, (found_tags, found_sums) = row[: -self.trailer_bytes], self._tags(key), self._found(row)
+        kv, tags, (found_tags, found_sums) = row[: -self.trailer_bytes], self.tags(key), self._found(row)
         return len(kv) > 0 and found_tags == tags and found_sums == self._sums(kv, tags)
 
     def _accepts(self, row: Row, key: str) -> bool:
-        kv, tags, (found_tags, found_sums) = row[: -self.trailer_bytes], self._tags(key), self._found(row)
+        kv, tags, (found_tags, found_sums) = row[: -self.trailer_bytes], self.tags(key), self._found(row)
         if found_tags != tags or not len(kv):
             return found_tags == tags
         entries = zip(found_sums, self._sums(kv, tags), tags, strict=True)
@@ -93,7 +98,7 @@ class KeyedChecksum(Checksum):
         entries = list(self._entries.unpack_from(row.data, len(row) - self.trailer_bytes))
         return entries[0::2], entries[1::2]
 
-    def _tags(self, key: str) -> list[int]:
+    def tags(self, key: str) -> list[int]:
         return list(map(xxh3, repeat(key.encode()), self._parts))
 
     def _sums(self, kv: Row, tags: list[int]) -> list[int]:

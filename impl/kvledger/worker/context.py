@@ -18,11 +18,12 @@ from kvledger.mooncake.placement import Placement
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Job, Kind
-from kvledger.worker.checksum import Checksum
+from kvledger.worker.checksum import Checksum, Crc32c
 from kvledger.worker.head_layouts import HeadsByLayer
 from kvledger.worker.layout import CacheLayout
 from kvledger.worker.load_times import LoadTimes
 from kvledger.worker.locked_ledger import LockedRankLedger
+from kvledger.worker.one_pass import OnePass
 from kvledger.worker.silence import Silence
 from kvledger.worker.staging import Slot
 
@@ -58,8 +59,12 @@ class Part:
     layout: CacheLayout
     checksum: Checksum
     form: Form = field(default_factory=Form)
+    one_pass: OnePass | None = None
+    """None: the objects are copied by PyTorch, and summed by the xxhash library."""
 
     def __post_init__(self) -> None:
+        if isinstance(self.checksum, Crc32c):
+            self.one_pass = None
         if isinstance(self.layout, HeadsByLayer):
             self.checksum = self.checksum.of_scattered_heads(self.layout.heads_of)
 
@@ -113,6 +118,8 @@ class RankContext:
     """The fast path to the local store."""
     placement: Placement | None = None
     parts_per_call: int = PARTS_PER_CALL
+    one_pass: Mapping[CacheLayout, OnePass] = field(default_factory=dict)
+    """For each layout that the copy loop fits."""
     silence: Silence = field(default_factory=lambda: Silence(time.monotonic, float("inf")))
     load_times: LoadTimes = field(default_factory=lambda: LoadTimes(time.monotonic))
 
@@ -148,7 +155,13 @@ class RankContext:
         share = self.share(job)
         forms = by_form(share, (self.form_of(job, p) for p in share)) if job.forms else {self.keys.form: share}
         return [
-            Part(positions, layout, self.old_checksum if form.format == RETIRED else self.checksum, form)
+            Part(
+                positions,
+                layout,
+                self.old_checksum if form.format == RETIRED else self.checksum,
+                form,
+                self.one_pass.get(layout),
+            )
             for form, alike in forms.items()
             for layout, positions in self._by_group(job, alike)
         ]

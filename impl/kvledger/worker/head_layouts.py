@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from kvledger.errors import ConfigError
 from kvledger.keys import Piece
@@ -34,7 +35,7 @@ class HeadsFirst(CacheLayout):
                     value=tuple(layer.tensor.shape),
                     remedy=f"expected {self.num_blocks} blocks, then {parts} heads or a multiple; set share_tp to off",
                 )
-        self._parts = parts
+        self.parts = parts
         self._word = next(word for word in WORDS if all(_fits(layer.tensor, word) for layer in layers))
         self._views = stacked([self._by_head(layer.tensor) for layer in layers], dim=2)
 
@@ -42,13 +43,31 @@ class HeadsFirst(CacheLayout):
         """`tensor` as words of shape (blocks, parts, heads of a part, kernel blocks, tokens, content)."""
         words = tensor.view(self._word)
         blocks = words.unflatten(0, (self.num_blocks, -1)).transpose(1, 2)
-        return blocks.unflatten(1, (self._parts, -1))
+        return blocks.unflatten(1, (self.parts, -1))
+
+    def spans(self) -> NDArray[np.int64]:
+        by_view = [_dense_stretches(view) for view in self._views]
+        addresses, strides, sizes = np.concatenate(by_view, axis=1).reshape(-1, 3).T
+        return np.stack([addresses, strides, np.cumsum(sizes) - sizes, sizes], axis=1)
 
     def _columns(self, objects: torch.Tensor) -> Sequence[torch.Tensor]:
-        by_head = objects.view(self._word).unflatten(1, (self._parts, -1))
+        by_head = objects.view(self._word).unflatten(1, (self.parts, -1))
         shapes = [view.shape[2:] for view in self._views]
         columns = by_head.split([shape.numel() for shape in shapes], dim=2)
         return [column.unflatten(2, shape) for column, shape in zip(columns, shapes, strict=True)]
+
+
+def _dense_stretches(view: torch.Tensor) -> NDArray[np.int64]:
+    """For each part of a view (blocks, parts, ...), its dense stretches: address in block 0, bytes between blocks, size."""
+    item, outer, size = view.element_size(), view.dim(), 1
+    while outer > 2 and (view.shape[outer - 1] == 1 or view.stride(outer - 1) == size):
+        outer -= 1
+        size *= view.shape[outer]
+    addresses = np.array(view.data_ptr(), np.int64)
+    for dim in range(1, outer):
+        addresses = addresses[..., None] + np.arange(view.shape[dim]) * view.stride(dim) * item
+    columns = np.broadcast_arrays(addresses.reshape(view.shape[1], -1), view.stride(0) * item, size * item)
+    return np.stack(columns, axis=2)
 
 
 def _fits(tensor: torch.Tensor, word: torch.dtype) -> bool:
@@ -71,17 +90,22 @@ class HeadsByLayer(CacheLayout):
         planes = [plane for layer in layers for plane in _planes(layer, parts)]
         self._starts, self._steps, self._head_bytes = np.array(planes, dtype=np.int64).T
         self._before = np.cumsum(self._head_bytes) - self._head_bytes
-        self._parts = parts
+        self.parts = parts
+
+    def spans(self) -> NDArray[np.int64]:
+        skip = np.arange(self.parts)[:, None] * self._head_bytes
+        columns = self._starts + skip, self._steps, self.parts * self._before + skip, self._head_bytes
+        return np.stack(np.broadcast_arrays(*columns), axis=2).reshape(-1, 4)
 
     def heads_of(self, row: Any) -> Any:
         """A copy of one object (a NumPy array of bytes), with one row for each head."""
         if (self._head_bytes == self._head_bytes[0]).all():
-            return row.reshape(len(self._before), self._parts, -1).swapaxes(0, 1).reshape(self._parts, -1)
-        return np.hstack([plane.reshape(self._parts, -1) for plane in np.split(row, self._parts * self._before[1:])])
+            return row.reshape(len(self._before), self.parts, -1).swapaxes(0, 1).reshape(self.parts, -1)
+        return np.hstack([plane.reshape(self.parts, -1) for plane in np.split(row, self.parts * self._before[1:])])
 
     def staged_ranges(self, address: int, piece: Piece, width: int) -> list[tuple[int, int, int]]:
         """Like `ranges`, for the copy of a block that lies at `address`."""
-        return self._ranges(address + self._parts * self._before, piece, width)
+        return self._ranges(address + self.parts * self._before, piece, width)
 
     def ranges(self, block_id: int, piece: Piece, width: int) -> list[tuple[int, int, int]]:
         """Where the heads of `piece` lie in a block, and in an object that holds `width` heads: layer by layer address, size
@@ -90,7 +114,7 @@ class HeadsByLayer(CacheLayout):
         Raises:
             IndexError: no such block.
         """
-        self._check([block_id])
+        self.check([block_id])
         return self._ranges(self._starts + block_id * self._steps, piece, width)
 
     def _ranges(self, planes: Any, piece: Piece, width: int) -> list[tuple[int, int, int]]:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from kvledger.errors import ConfigError
 
@@ -23,11 +24,10 @@ WORDS = (torch.complex128, torch.int64, torch.int32, torch.int16, torch.uint8)
 DEVICE_BYTES = 16 << 20
 """Most bytes of blocks that lie on a device a second time while they are copied. vLLM has planned with none of it."""
 LARGE_OBJECT = 512 << 10
-"""For smaller objects, an operator for each would cost more than the processor's cache saves."""
+Fetch = Callable[[int, int], bool]
+"""Only for programs that import these two names."""
 _PLAIN_ADDRESSES = ("cpu", "cuda")
 """Devices on which a storage is only an address and a size, and which have kernels for every word."""
-Fetch = Callable[[int, int], bool]
-"""Takes the index of a block and a row, and puts the block's object into that row. False ends the copy before this block."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +182,9 @@ class CacheLayout:
     in this object, has its own buffer, and waits only for the stream of its thread. PyTorch releases the GIL while it copies.
     """
 
+    parts = 1
+    """Heads, or equal shares of the heads, that each have a sum of their own."""
+
     def __init__(self, layers: Sequence[LayerLayout]) -> None:
         if not layers:
             raise ConfigError(field="kv_caches", value={}, remedy="a rank needs at least one layer")
@@ -198,8 +201,6 @@ class CacheLayout:
         self._views = stacked([run.view(self.num_blocks, self._word) for run in runs], dim=1)
         self.via_buffer = self.device.type != "cpu"
         """Whether objects are put together in a buffer on the device, and cross to the host in one copy."""
-        self.one_by_one = not self.via_buffer and self.object_bytes >= LARGE_OBJECT
-        """Whether each object has its own copy, so that its checksum finds it in the processor's cache."""
 
     @classmethod
     def from_tensors(cls, kv_caches: Mapping[str, torch.Tensor], num_blocks: int) -> "CacheLayout":
@@ -226,7 +227,7 @@ class CacheLayout:
         Raises:
             IndexError: no such block; an address outside the pool is never computed.
         """
-        self._check(block_ids)
+        self.check(block_ids)
         ids = np.array(block_ids, dtype=np.int64)
         starts: list[list[int]] = (self._bases + ids[:, None] * self._strides).tolist()
         return starts, [self._sizes] * len(starts)
@@ -236,50 +237,20 @@ class CacheLayout:
         storages = {s.data_ptr(): s.nbytes() for s in (layer.tensor.untyped_storage() for layer in self.layers)}
         return sorted(storages.items())
 
-    def gather(self, block_ids: Sequence[int], out: torch.Tensor, then: Callable[[int], None] = lambda _: None) -> None:
+    def spans(self) -> NDArray[np.int64]:
+        """The dense stretches of a block, in the order in which the checksums of its `parts` read them.
+
+        Each row has the address in block 0, the bytes from block to block, the offset in the object, and the size.
+        """
+        sizes = np.array(self._sizes, np.int64)
+        return np.stack([self._bases, self._strides, np.cumsum(sizes) - sizes, sizes], axis=1)
+
+    def gather(self, block_ids: Sequence[int], out: torch.Tensor) -> None:
         """Copy the blocks into `out`, a uint8 host tensor of shape (blocks, object_bytes). Returns when the copy is done.
 
-        `then` is called with each row that is complete. Gaps between the rows of `out` may be overwritten before that.
+        Gaps between the rows of `out` may be overwritten.
         """
-        self._check(block_ids)
-        if not self.one_by_one:
-            self._gather_batch(block_ids, out)
-            for row in range(len(block_ids)):
-                then(row)
-            return
-        with torch.inference_mode():
-            pairs = self._as_bytes(out)
-            for row, block_id in enumerate(block_ids):
-                for view, column in pairs:
-                    column[row].copy_(view[block_id])
-                then(row)  # while the processor's cache still has the row
-
-    def scatter(self, block_ids: Sequence[int], source: torch.Tensor, fetch: Fetch | None = None) -> int:
-        """Copy `source`, a uint8 host tensor of shape (blocks, object_bytes), into the blocks. Returns when the copy is done.
-
-        With `fetch`, a row is filled only when it is needed. The result is the number of blocks that were written.
-        """
-        self._check(block_ids)
-        if not self.one_by_one:
-            count = next((i for i in range(len(block_ids)) if fetch and not fetch(i, i)), len(block_ids))
-            if count:
-                self._scatter_batch(block_ids[:count], source[:count])
-            return count
-        with torch.inference_mode():
-            pairs = self._as_bytes(source)
-            for index, block_id in enumerate(block_ids):
-                if fetch and not fetch(index, 0):  # the same row for each object stays in the processor's cache
-                    return index
-                for view, column in pairs:
-                    view[block_id].copy_(column[0 if fetch else index])
-        return len(block_ids)
-
-    def _as_bytes(self, objects: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """Each view and its part of the objects. A processor copies bytes in vectors, but wide words one by one."""
-        pairs = zip(self._views, self._columns(objects), strict=True)
-        return [(view.view(torch.uint8), column.view(torch.uint8)) for view, column in pairs]
-
-    def _gather_batch(self, block_ids: Sequence[int], out: torch.Tensor) -> None:
+        self.check(block_ids)
         with self._copying():
             for ids, on_host, on_device in self._pieces(block_ids, out):
                 for view, column in zip(self._views, self._columns(on_device), strict=True):
@@ -287,13 +258,20 @@ class CacheLayout:
                 if self.via_buffer:
                     _span(on_host).copy_(_span(on_device), non_blocking=True)
 
-    def _scatter_batch(self, block_ids: Sequence[int], source: torch.Tensor) -> None:
+    def scatter(self, block_ids: Sequence[int], source: torch.Tensor) -> None:
+        """Copy `source`, a uint8 host tensor of shape (blocks, object_bytes), into the blocks. Returns when the copy is done."""
+        self.check(block_ids)
         with self._copying():
             for ids, on_host, on_device in self._pieces(block_ids, source):
                 if self.via_buffer:
                     _span(on_device).copy_(_span(on_host), non_blocking=True)
                 for view, column in zip(self._views, self._columns(on_device), strict=True):
                     view.index_copy_(0, ids, column)
+
+    def clear(self, block_ids: Sequence[int]) -> None:
+        """Fill the blocks with zeros."""
+        for block_id in block_ids:
+            self.scatter([block_id], torch.zeros((1, self.object_bytes), dtype=torch.uint8))
 
     @contextmanager
     def _copying(self) -> Iterator[None]:
@@ -329,7 +307,8 @@ class CacheLayout:
         if self.device.type != "cpu":
             torch.get_device_module(self.device).current_stream(self.device).synchronize()
 
-    def _check(self, block_ids: Sequence[int]) -> None:
+    def check(self, block_ids: Sequence[int]) -> None:
+        """Raise IndexError if the pool lacks one of these blocks."""
         wrong = [b for b in block_ids if not 0 <= b < self.num_blocks]
         if wrong:
             raise IndexError(f"block ids {wrong[:8]} outside the pool of {self.num_blocks} blocks")

@@ -1,12 +1,15 @@
-"""Loads: the store's bytes go into KV blocks directly, or into a staging slot and from there into blocks.
+"""Loads: the store writes into KV blocks directly, or the rank copies from shared memory or a staging slot into the blocks.
 
 A block counts as loaded only after its trailer was checked. A wrong object is counted and removed, and vLLM computes the block.
 """
 
-from collections.abc import Callable, Sequence
+import ctypes
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
+from itertools import compress
 
-import torch
+import numpy as np
 
 from kvledger.keys import Piece
 from kvledger.local_store.shared_memory import Located
@@ -17,7 +20,7 @@ from kvledger.worker.compression import unpack
 from kvledger.worker.context import Part, RankContext
 from kvledger.worker.gpudirect import no_flush
 from kvledger.worker.head_layouts import HeadsByLayer
-from kvledger.worker.layout import Fetch
+from kvledger.worker.one_pass import Objects, OnePass
 from kvledger.worker.outcome import classify_get
 from kvledger.worker.staging import Slot, StagingArea
 from kvledger.worker.transfer import Run, Transfer
@@ -141,19 +144,28 @@ class DirectLoad(Load):
 
 
 class StagedLoad(Load):
-    """Gets into a slot, checks the slot, then copies into the blocks. Several lanes may use one object."""
+    """Reads objects from shared memory, or gets them into a slot, and copies them into blocks. Several lanes may use one object.
+
+    On a CPU the copy into the blocks also takes the sum (`one_pass.py`). Otherwise a row is checked before it is copied.
+    """
 
     touches_blocks = False
 
     def _move_batch(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> None:
-        if not (batch := batch[self._load_shared(run, part, batch, slot) :]):
+        self._load_shared(run, part, batch, slot)
+        if not (batch := [p for p in batch if p in run.outcome.unproven]):
             return
         slot = slot.part(0, len(batch))
         if part.form.of:
             arrived = self._get_heads(run, part, batch, slot, partial(self._place, part, slot))
         else:
             arrived = self._get(run, part, batch, slot)
-        if verified := self._verified(run, part, batch, arrived, slot):
+        if part.one_pass is not None and part.one_pass.reaches_blocks:
+            objects = _in_rows(part, slot, _rows(batch, arrived))
+            right = self._copy_and_check(run, part.one_pass, part, arrived, objects, settled=True)
+            self._reject(run, part, sorted(set(arrived) - set(right)))
+            run.outcome.prove(store_again(self, run, part, batch, right, slot))
+        elif verified := self._verified(run, part, batch, arrived, slot):
             self._fill(run, part, batch, verified, slot)
 
     def _place(self, part: Part, slot: Slot, row: int, piece: Piece, width: int) -> list[tuple[int, int, int]]:
@@ -162,62 +174,126 @@ class StagedLoad(Load):
         size = part.layout.object_bytes // self.context.heads.per_shard
         return [(slot.pointer(row)[0] + piece.at * size, piece.heads * size, piece.skip * size)]
 
-    def _load_shared(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> int:
-        """Load through shared memory until an object fails to prove itself. Returns how many objects were loaded.
+    # -- shared memory ---------------------------------------------------------
 
-        The proof is taken of the slot, which only this process can write. A mismatch is no fault of the store, which may have
-        evicted the object meanwhile. The get that follows decides that.
+    def _load_shared(self, run: Run, part: Part, batch: Sequence[int], slot: Slot) -> None:
+        """Load the objects that lie in shared memory and prove themselves.
+
+        The store may give that memory to another object at any time, so the sum is taken of this rank's own copy. A mismatch is
+        no fault of the store, which may have evicted the object meanwhile. The get that follows decides that.
         """
         shared, begin = self.context.shared, self.context.clock()
         if shared is None:
-            return 0
+            return
         if not part.checksum.can_prove:
             shared.say_once(NO_PROOF)
-            return 0
+            return
         with self.context.silence.call():
             located = shared.locate(self._keys(run, part, batch))
         if located is None:
-            return 0
-        objects, keys = slot.rows[:, : part.object_bytes].numpy(), self.context.block_keys(run.job, batch)
-        sizes: list[int] = []
-
-        def fetch(index: int, row: int) -> bool:
-            if part.form.of:
-                size = self._read_heads(located, run, part, batch[index], slot.part(row, 1))
-            else:
-                size = located.read(run.names[batch[index]], slot.pointer(row)[0], part.object_bytes)
-            if not (unpack(objects[row], size) if part.is_compressed else size == part.object_bytes):
-                return False
-            if not part.checksum.proves(objects[row], keys[index]):
-                shared.say_once(NO_PROOF)
-                return False
-            sizes.append(size)
-            return True
-
-        loaded = self._scatter(run, part, batch, slot.rows, fetch)
+            return
+        is_scattered = part.form.of and isinstance(part.layout, HeadsByLayer)
+        if part.one_pass is not None and part.one_pass.reaches(slot) and not (part.is_compressed or is_scattered):
+            sizes = self._load_in_place(run, part.one_pass, part, batch, slot, located)
+        else:
+            sizes = self._load_through_rows(run, part, batch, slot, located)
+        loaded = [size for position, size in sizes.items() if position not in run.outcome.unproven]
         if loaded:
-            self.context.count_shared_get(sizes, self.context.clock() - begin)
-        return loaded
+            self.context.count_shared_get(loaded, self.context.clock() - begin)
+        if len(loaded) < len(sizes):
+            shared.say_once(NO_PROOF)
 
-    def _read_heads(self, located: Located, run: Run, part: Part, position: int, row: Slot) -> int:
-        """The bytes that were copied into the row."""
-        ranges = self._head_ranges(run, part, [position], row, partial(self._place, part, row))
-        return sum(located.read(key, address, size, offset) for _, key, address, size, offset in ranges)
+    def _load_in_place(
+        self, run: Run, one_pass: OnePass, part: Part, batch: Sequence[int], slot: Slot, located: Located
+    ) -> dict[int, int]:
+        """The loop reads the store's memory itself. Returns the size of each position that it has tried."""
+        found, objects = (self._find_heads if part.form.of else self._find)(run, part, batch, located)
+        if one_pass.reaches_blocks:
+            run.outcome.prove(self._copy_and_check(run, one_pass, part, found, objects, settled=False))
+        elif found:
+            right = one_pass.load_rows(objects, slot, part.checksum, self.context.block_keys(run.job, found))
+            self._fill(run, part, found, list(compress(found, right)), slot.part(0, len(found)))
+        return dict.fromkeys(found, part.object_bytes)
 
-    def _fill(self, run: Run, part: Part, batch: Sequence[int], verified: Sequence[int], slot: Slot) -> None:
-        self._scatter(run, part, verified, slot.some(_rows(batch, verified)))
+    def _find(self, run: Run, part: Part, batch: Sequence[int], located: Located) -> tuple[list[int], Objects]:
+        """The positions whose objects are in shared memory. The loop must never read an object of another size."""
+        places = {p: located.objects.get(run.names[p], (0, 0)) for p in batch}
+        addresses = {p: address for p, (address, size) in places.items() if size == part.object_bytes}
+        return [*addresses], Objects.at([*addresses.values()], part.layout.object_bytes, part.checksum.trailer_bytes)
 
-    def _scatter(
-        self, run: Run, part: Part, positions: Sequence[int], rows: torch.Tensor, fetch: Fetch | None = None
-    ) -> int:
-        """Copy from the rows into the blocks. The job is not given up meanwhile, so `fetch` must never wait for the store."""
+    def _find_heads(self, run: Run, part: Part, batch: Sequence[int], located: Located) -> tuple[list[int], Objects]:
+        """The same for heads that lie in the objects of another tensor parallel size."""
+        head_bytes, found, bases, trailers = part.layout.object_bytes // part.layout.parts, [], [], []
+        for position in batch:
+            sources = [
+                (located.objects.get(key, (0, 0)), piece, width)
+                for key, piece, width in self.context.sources(run.job, position)
+            ]
+            if all(size == width * (head_bytes + ENTRY_BYTES) for (_, size), _, width in sources):
+                found.append(position)
+                for (address, _), piece, width in sources:
+                    bases += [address + (piece.skip - piece.at) * head_bytes] * piece.heads
+                    entries = address + width * head_bytes + piece.skip * ENTRY_BYTES
+                    trailers.append(ctypes.string_at(entries, piece.heads * ENTRY_BYTES))
+        return found, Objects(np.array(bases, np.int64).reshape(len(found), part.layout.parts), b"".join(trailers))
+
+    def _load_through_rows(
+        self, run: Run, part: Part, batch: Sequence[int], slot: Slot, located: Located
+    ) -> dict[int, int]:
+        """Copy each object into its row first, and unpack it there. Returns the size of each position that was read."""
+        rows, sizes = slot.rows[:, : part.object_bytes].numpy(), {}
+        for row, position in enumerate(batch):
+            if part.form.of:
+                ranges = self._head_ranges(
+                    run, part, [position], slot.part(row, 1), partial(self._place, part, slot.part(row, 1))
+                )
+                size = sum(located.read(key, address, size, offset) for _, key, address, size, offset in ranges)
+            else:
+                size = located.read(run.names[position], slot.pointer(row)[0], part.object_bytes)
+            if unpack(rows[row], size) if part.is_compressed else size == part.object_bytes:
+                sizes[position] = size
+        read, their_rows = [*sizes], _rows(batch, [*sizes])
+        if part.one_pass is not None and part.one_pass.reaches_blocks:
+            objects = _in_rows(part, slot, their_rows)
+            run.outcome.prove(self._copy_and_check(run, part.one_pass, part, read, objects, settled=False))
+        else:
+            right = map(part.checksum.proves, (rows[row] for row in their_rows), self.context.block_keys(run.job, read))
+            self._fill(run, part, batch, list(compress(read, right)), slot)
+        return sizes
+
+    # -- into the blocks -------------------------------------------------------
+
+    @contextmanager
+    def _guarded(self, run: Run) -> Iterator[None]:
+        """The blocks may be written. The job is not given up meanwhile, so nothing in here may wait for the store."""
         self._await_blocks(run)
         self.context.go_on(run.job, guarded=True)
-        block_ids = [run.job.block_ids[p] for p in positions]
-        written = part.layout.scatter(block_ids, rows[:, : part.layout.object_bytes], fetch)
+        yield
         self.context.go_on(run.job)
-        run.outcome.prove(positions[:written])
-        return written
+
+    def _copy_and_check(
+        self, run: Run, one_pass: OnePass, part: Part, positions: Sequence[int], objects: Objects, *, settled: bool
+    ) -> list[int]:
+        """Returns the positions whose blocks are right now."""
+        if not positions:
+            return []
+        block_ids, keys = [run.job.block_ids[p] for p in positions], self.context.block_keys(run.job, positions)
+        with self._guarded(run):
+            right = one_pass.load(objects, block_ids, part.checksum, keys, settled=settled)
+        return list(compress(positions, right))
+
+    def _fill(self, run: Run, part: Part, batch: Sequence[int], verified: Sequence[int], slot: Slot) -> None:
+        """Copy checked rows into the blocks."""
+        if not verified:
+            return
+        rows = slot.some(_rows(batch, verified))[:, : part.layout.object_bytes]
+        with self._guarded(run):
+            part.layout.scatter([run.job.block_ids[p] for p in verified], rows)
+        run.outcome.prove(verified)
+
+
+def _in_rows(part: Part, slot: Slot, rows: Sequence[int]) -> Objects:
+    return Objects.at([slot.pointer(row)[0] for row in rows], part.layout.object_bytes, part.checksum.trailer_bytes)
 
 
 def _unpacked(part: Part, slot: Slot, codes: list[int]) -> list[int]:

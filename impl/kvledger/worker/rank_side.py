@@ -29,11 +29,13 @@ from kvledger.vllm_glue.shutdown import shutdown_budget_s
 from kvledger.worker.checksum import make_checksum
 from kvledger.worker.clock import RunningClock
 from kvledger.worker.context import PARTS_PER_CALL, RankContext
+from kvledger.worker.copy_loop import Unusable
 from kvledger.worker.fence import Fence, record_fence
 from kvledger.worker.head_layouts import HeadsByLayer, HeadsFirst
 from kvledger.worker.layout import CacheLayout
 from kvledger.worker.load_times import LoadTimes
 from kvledger.worker.locked_ledger import LockedRankLedger
+from kvledger.worker.one_pass import OnePass
 from kvledger.worker.silence import Silence
 from kvledger.worker.threads import LOAD_LANES, TransferThreads, running_jobs
 
@@ -163,6 +165,7 @@ class RankSide:
             shared=self._shared,
             placement=self._placement,
             parts_per_call=PARTS_PER_CALL * LOAD_LANES // max(LOAD_LANES, self._load_lanes),
+            one_pass={} if self._direct else self._one_pass(layouts),
             silence=Silence(self._clock, self._settings.silence_timeout_s),
             load_times=self._load_times,
         )
@@ -184,6 +187,15 @@ class RankSide:
                 self._settings.resolved_transfer_mode,
             )
         self._threads.start(self._rank)
+
+    def _one_pass(self, layouts: Mapping[int, CacheLayout]) -> dict[CacheLayout, OnePass]:
+        found = {}
+        for group, layout in layouts.items():
+            if isinstance(made := OnePass.of(layout), Unusable):
+                logger.info("rank %d, cache group %d: copies are slower, because %s", self._rank, group, made.why)
+            else:
+                found[layout] = made
+        return found
 
     @property
     def threads(self) -> TransferThreads | None:

@@ -17,7 +17,7 @@ from kvledger.worker.context import GivenUpError, NoSlotError, Part, RankContext
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.outcome import classify_probe, classify_put, says_store_down
 from kvledger.worker.send_queue import SendQueue, SlotBatch, StoreProgress
-from kvledger.worker.staging import StagingArea
+from kvledger.worker.staging import Slot, StagingArea
 
 FIRST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.1
@@ -25,6 +25,8 @@ FAILING_STORE_WAIT_S = 0.5
 CAREFUL_OBJECTS, CAREFUL_S = 32, 60.0
 """After a refusal, puts have at most so many objects for so long. The master reserves the room for a whole call at once, and
 starts to evict only 10 ms later. Small calls leave it the time to keep room free."""
+PIECE_BYTES = 16 << 20
+"""Of one slot. The store takes one slot while the rank fills the next, so only the last slot adds to the time of a save."""
 
 NAME = Kind.STORE.value
 
@@ -101,19 +103,15 @@ class StagedStore:
         self.context.go_on(job)
         # The job holds KV blocks while it waits, so it waits long only for a store that works.
         timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if self._last_call_failed else math.inf)
-        slot = self.staging.take(min(len(left), self.staging.batch_objects), timeout_s)
+        most = min(len(left), self.staging.batch_objects, max(1, PIECE_BYTES // part.layout.object_bytes))
+        slot = self.staging.take(most, timeout_s)
         if slot is None:
             raise NoSlotError(timeout_s)
         positions = left[: len(slot.rows)]
         try:
             self.context.go_on(job)
             self.context.ledger.check_pinned(job.job_id)
-            objects, keys = slot.rows[:, : part.object_bytes].numpy(), self.context.block_keys(job, positions)
-            part.layout.gather(
-                [job.block_ids[p] for p in positions],
-                slot.rows[:, : part.layout.object_bytes],
-                lambda row: part.checksum.sign(objects[row], keys[row]),
-            )
+            _fill(part, [job.block_ids[p] for p in positions], self.context.block_keys(job, positions), slot)
             self.context.ledger.check_pinned(job.job_id)
             self.context.go_on(job)  # given up meanwhile: the copied bytes may be another request's
         except BaseException:
@@ -271,3 +269,12 @@ class StagedStore:
         end = progress.end_part()
         if end is not None and self.context.ledger.proceed(progress.job.job_id):
             self.context.ledger.finish(progress.job.job_id, *end)
+
+
+def _fill(part: Part, block_ids: Sequence[int], keys: Sequence[str], slot: Slot) -> None:
+    """Copy the blocks into the slot's rows, each with its trailer."""
+    if part.one_pass is not None and part.one_pass.reaches_blocks and part.one_pass.reaches(slot):
+        part.one_pass.save(block_ids, slot, part.checksum, keys)
+    else:
+        part.layout.gather(block_ids, slot.rows[:, : part.layout.object_bytes])
+        part.checksum.write(slot.rows[:, : part.object_bytes], keys)

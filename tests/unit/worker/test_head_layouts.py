@@ -33,17 +33,15 @@ def expected_object(caches: dict[str, torch.Tensor], block: int) -> torch.Tensor
     return torch.cat([t[block, head].flatten() for head in range(HEADS) for t in caches.values()])
 
 
-@pytest.mark.parametrize("large", [1, 1 << 30], ids=["one by one", "in batches"])
 @pytest.mark.parametrize("form", [heads_outermost, tokens_outermost])
-def test_a_device_copies_in_bounded_parts_the_same_bytes_as_a_host(form, large, monkeypatch):
-    monkeypatch.setattr("kvledger.worker.layout.LARGE_OBJECT", large)
+def test_a_device_copies_in_bounded_parts_the_same_bytes_as_a_host(form, monkeypatch):
     caches, target = form(1), form(9)
     layout = laid_out(caches)
     monkeypatch.setattr("kvledger.worker.layout.DEVICE_BYTES", 2 * layout.object_bytes + 1)
     wanted = [4, 0, 3, 1, 2]
     out = torch.empty((5, layout.object_bytes), dtype=torch.uint8)
 
-    layout.via_buffer, layout.one_by_one = True, False
+    layout.via_buffer = True
     layout.gather(wanted, out)
 
     assert all(torch.equal(row, expected_object(caches, b)) for row, b in zip(out, wanted, strict=True))

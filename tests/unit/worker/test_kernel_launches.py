@@ -47,7 +47,7 @@ def allocated(layout: str, heads_first: bool, blocks: int = BLOCKS, extensible: 
         assert len({layer.untyped_storage().data_ptr() for layer in layers.values()}) == len(LAYERS)
     made = CacheLayout.from_tensors(layers, blocks)
     made = HeadsFirst(made.layers, 2) if heads_first else made
-    made.via_buffer, made.one_by_one = True, False
+    made.via_buffer = True
     return made
 
 

@@ -61,12 +61,6 @@ def expected_object(caches: dict[str, torch.Tensor], block: int) -> torch.Tensor
     return torch.cat([block_of(t, block) for t in caches.values()])
 
 
-@pytest.fixture(params=[1, 1 << 30], ids=["one by one", "in batches"])
-def both_ways(request, monkeypatch):
-    monkeypatch.setattr("kvledger.worker.layout.LARGE_OBJECT", request.param)
-
-
-@pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("form", FORMS)
 def test_gather_reads_exactly_the_blocks_bytes(form, device):
@@ -81,7 +75,6 @@ def test_gather_reads_exactly_the_blocks_bytes(form, device):
         assert torch.equal(row, expected_object(caches, block))
 
 
-@pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("form", FORMS)
 def test_scatter_writes_the_blocks_and_not_a_byte_beside_them(form, device):
@@ -105,7 +98,6 @@ def test_scatter_writes_the_blocks_and_not_a_byte_beside_them(form, device):
     assert touched == 2 * layout.object_bytes
 
 
-@pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize("device", DEVICES)
 def test_threads_copy_different_blocks_at_once(device):
     cache = torch.zeros((4, BLOCKS, 1 << 14), dtype=torch.uint8, device=device)
