@@ -21,12 +21,13 @@ BENCHMARKS = {
     "burst": "scheduler CPU and metadata of 10 to 1,000 requests that arrive in one step",
     "scale": "scheduler CPU with 10,000 requests, a million tokens, 64 ranks",
     "transfer": "speed and CPU time of hits and saves: each connector with its defaults, and both on a remote store",
+    "busy": "16 clients with hits: requests per second and first token; also with a store that is too slow",
     "pressure": "a full store that evicts: blocks stored, youngest prompts hit, time",
     "serving": "real engines: first token of a hit, computing while storing, decoding beside stores; TP 1 and 2",
     "checksum": "kvledger with and (column raw) without checksums, on a remote store",
     "compression": "ratio and speed of `compression: zstd` on one core, with a real model's KV",
     "owners": "four memory owners: speed of many hits, and the hits that stay when one owner stops",
-    "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector",
+    "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector; a hung owner",
     "replay": "a published request trace (--trace): hits by store size, time, cost when nothing hits",
 }
 REQUESTS, QUICK_REQUESTS = 2000, 50

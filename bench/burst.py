@@ -65,9 +65,9 @@ def _with_lookups(options: Options) -> list[Samples]:
                     engine = engines[side]
                     misses.add(side, 1e3 * _seconds_to_schedule(engine, prompts))
                     engine.forget()
-                    before = engine.external_tokens
+                    engine.hit_tokens.clear()
                     hits.add(side, 1e3 * _seconds_to_schedule(engine, prompts))
-                    loaded.add(side, 100 * (engine.external_tokens - before) / (number * PROMPT_TOKENS))
+                    loaded.add(side, 100 * sum(engine.hit_tokens.values()) / (number * PROMPT_TOKENS))
     return rows
 
 

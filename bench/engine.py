@@ -5,17 +5,21 @@ Nothing is computed; what the connector moves is real memory of the right shape.
 
 import importlib
 import time
+from collections import deque
 from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
-from vllm.v1.request import Request
+from vllm.v1.outputs import KVConnectorOutput
 
 from bench.connectors import CONNECTORS, extra_config
-from bench.harness import IN_TREE, KVLEDGER
+from bench.harness import IN_TREE, KVLEDGER, RAW
 from bench.scheduler import WithoutModel
+from kvledger.assembly import Parts
+from kvledger.connector import MooncakeLedgerConnector
 from kvledger_conformance.engine import compat
 from kvledger_conformance.suite import targets
 
@@ -24,51 +28,78 @@ IDLE_STEP_S = 0.001
 BOUND_S = 120.0
 
 
+class SkippingClock:
+    """Real time, plus the time that steps have claimed without sleeping."""
+
+    def __init__(self) -> None:
+        self.skipped_s = 0.0
+
+    def __call__(self) -> float:
+        return time.monotonic() + self.skipped_s
+
+
+SCHEDULER_CLOCK = SkippingClock()
+"""A benchmark that times transfers adds the time of a model here. Without that, computing would beat every load."""
+
+
+class TimedConnector(MooncakeLedgerConnector):
+    """kvledger's scheduler side on `SCHEDULER_CLOCK`."""
+
+    parts = Parts(clock=SCHEDULER_CLOCK)
+
+
 class BenchEngine(WithoutModel):
-    """Uses the store of `connectors.on_store`. `forward`: what a step that computes something does."""
+    """Uses the store of `connectors.on_store`. The side `RAW` has no connector. `forward` takes the tokens of a step."""
 
     def __init__(
-        self, side: str, shape: compat.Shape, forward: Callable[[], None] = lambda: None, **settings: Any
+        self, side: str, shape: compat.Shape, forward: Callable[[int], None] = lambda _: None, **settings: Any
     ) -> None:
         self.side = side
         self._forward = forward
-        self.external_tokens = 0
-        """Tokens whose load vLLM has accepted."""
-        # Nothing is computed here, which is faster than any load.
-        own = extra_config(side, **({"decline_slow_loads": False} if side == KVLEDGER else {}), **settings)
+        self._in_flight: deque[tuple[Any, Any]] = deque()
+        self.hit_tokens: dict[str, int] = {}
+        """By request, the tokens that it did not compute."""
+        self.released_at = 0.0
+        """The end of the last step that began with KV blocks in use."""
+        self.rank: Any = None
+        if side == RAW:
+            super().__init__(side, shape, {})
+            return
+        own = extra_config(side, **settings)
         module, name = CONNECTORS[side]
         connector_class = getattr(importlib.import_module(module), name)
         heads = (shape.heads,) if shape.heads else ()
         size = (shape.num_blocks, *heads, shape.block_size, 2 * shape.cell_floats)
-        self.caches = dict(
-            zip(shape.layers, torch.ones(len(shape.layers), *size), strict=True)
-        )  # one allocation, as in vLLM
+        memory = torch.ones(len(shape.layers), *size)  # one allocation, as in vLLM
+        self.caches = dict(zip(shape.layers, memory, strict=True))
         with compat.as_rank(0, shape), compat.cpu_worker():
             config = compat.make_config(shape, name, module, own)
             self.rank = connector_class(config, KVConnectorRole.WORKER, compat.make_cache_config(shape))
             self.rank.register_kv_caches(self.caches)
-            super().__init__(side, shape, own)
-        self._count_external_tokens()
-
-    def _count_external_tokens(self) -> None:
-        accept = self.connector.update_state_after_alloc
-
-        def update_state_after_alloc(request: Request, blocks: Any, num_external_tokens: int) -> None:
-            self.external_tokens += num_external_tokens
-            accept(request, blocks, num_external_tokens)
-
-        self.connector.update_state_after_alloc = update_state_after_alloc
+            super().__init__(side, shape, own, (__name__, TimedConnector.__name__) if side == KVLEDGER else None)
 
     def step(self) -> None:
-        """One turn of vLLM's engine loop."""
+        """One turn of vLLM's engine loop. With asynchronous scheduling, a step is answered after the next one is built."""
+        pool = self.scheduler.kv_cache_manager.block_pool
         output = self.scheduler.schedule()
-        computes = bool(output.num_scheduled_tokens)
-        forward = self._forward if computes else lambda: None
-        with compat.as_rank(0, self.shape), compat.cpu_worker():
-            told = compat.run_hooks(self.rank, output, output.kv_connector_metadata, forward, lambda: None)
-        self.answer(output, told)
-        if not computes and self.scheduler.has_requests():
-            time.sleep(IDLE_STEP_S)
+        holds_blocks = pool.get_num_free_blocks() < self.shape.num_blocks - 1
+        for new in output.scheduled_new_reqs:  # vLLM begins to compute at the first block that did not arrive
+            self.hit_tokens.setdefault(new.req_id, new.num_computed_tokens)
+        tokens, sampled = output.total_num_scheduled_tokens, self.sample(output)
+        forward: Callable[[], None] = partial(self._forward, tokens) if tokens else lambda: None
+        if self.rank is None:
+            forward()
+            told = KVConnectorOutput()
+        else:
+            with compat.as_rank(0, self.shape), compat.cpu_worker():
+                told = compat.run_hooks(self.rank, output, output.kv_connector_metadata, forward, lambda: None)
+        self._in_flight.append((output, compat.runner_output(sampled, told)))
+        while len(self._in_flight) >= (self.shape.depth if tokens else 1):
+            self.scheduler.update_from_output(*self._in_flight.popleft())
+        if holds_blocks:
+            self.released_at = time.perf_counter()
+        if not tokens:
+            time.sleep(IDLE_STEP_S * self.scheduler.has_requests())
 
     def run(self) -> None:
         """Step until vLLM's loop would stop.
@@ -77,7 +108,7 @@ class BenchEngine(WithoutModel):
             TimeoutError: that took too long.
         """
         deadline = time.perf_counter() + BOUND_S
-        while self.scheduler.has_requests():
+        while self.scheduler.has_requests() or self._in_flight:
             if time.perf_counter() > deadline:
                 raise TimeoutError(f"{self.side}: still busy after {BOUND_S:g} s")
             self.step()

@@ -114,7 +114,7 @@ def fill(side: str, scale: Scale, together: int, forward_s: float = FORWARD_S) -
     with (
         on_new_store(scale.store_bytes) as store,
         installed(counted(MooncakeDistributedStore, stored)),
-        closing(BenchEngine(side, shape, forward=lambda: time.sleep(forward_s))) as engine,
+        closing(BenchEngine(side, shape, forward=lambda _: time.sleep(forward_s))) as engine,
     ):
         requests: list[Request] = []
         for end in _groups(scale.prompts, together):

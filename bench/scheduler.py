@@ -20,6 +20,7 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
 from bench.connectors import CONNECTORS, extra_config
+from bench.harness import KVLEDGER, RAW
 from bench.prompts import prompt_of
 from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata
 from kvledger.protocol import Kind, Report, Result
@@ -57,12 +58,19 @@ class StepCost:
 
 
 class WithoutModel:
-    """vLLM's scheduler with one side's connector. `extra` is the connector's configuration."""
+    """vLLM's scheduler with one side's connector. `extra` is the connector's configuration.
 
-    def __init__(self, side: str, shape: compat.Shape, extra: dict[str, Any]) -> None:
-        module, name = CONNECTORS[side]
-        self.shape = shape
-        self.scheduler = compat.make_scheduler(shape, compat.make_config(shape, name, module, extra))
+    `connector` names the module and class of a subclass to use instead. The side `RAW` has no connector.
+    """
+
+    def __init__(
+        self, side: str, shape: compat.Shape, extra: dict[str, Any], connector: tuple[str, str] | None = None
+    ) -> None:
+        module, name = connector or CONNECTORS[KVLEDGER if side == RAW else side]
+        self.shape, config = shape, compat.make_config(shape, name, module, extra)
+        if side == RAW:
+            config.kv_transfer_config = None
+        self.scheduler = compat.make_scheduler(shape, config)
         self.connector = self.scheduler.connector
         self._hasher = compat.make_hasher(shape.block_size)
         self._ids = map(str, itertools.count())
@@ -74,10 +82,13 @@ class WithoutModel:
         self.scheduler.add_request(request)
         return request
 
+    def sample(self, output: Any) -> dict[str, list[int]]:
+        """The answer to the step that was just built: each request that is due a token gets one."""
+        return {r: [7] if compat.samples(self.scheduler.requests[r]) else [] for r in output.num_scheduled_tokens}
+
     def answer(self, output: Any, told: KVConnectorOutput | None) -> None:
-        """End a step: each request that is due a token gets one."""
-        sampled = {r: [7] if compat.samples(self.scheduler.requests[r]) else [] for r in output.num_scheduled_tokens}
-        self.scheduler.update_from_output(output, compat.runner_output(sampled, told))
+        """End the step that was just built."""
+        self.scheduler.update_from_output(output, compat.runner_output(self.sample(output), told))
 
 
 class BenchScheduler(WithoutModel):

@@ -5,13 +5,13 @@ import ctypes
 import itertools
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, cast
 
 import torch
 
 from bench.connectors import Deployment, by_default, remote
-from bench.engine import BenchEngine
+from bench.engine import SCHEDULER_CLOCK, BenchEngine
 from bench.harness import RAW, SIDES, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
 from demo.audit import store_client
@@ -22,6 +22,8 @@ BLOCK_BYTES = (2 << 20, 256 << 10)
 """Llama 3.1 8B on one rank. A block of 256 KiB is one head of that model, as a rank of eight has it."""
 ROUND_BYTES = 256 << 20
 """A prompt of 2,048 tokens for that model."""
+COMPUTED_BYTES_PER_S = 400e6
+"""What the scheduler is told about the missing model: 3,000 tokens/s for that model on one rank."""
 MANY = 16
 START_S = 5.0
 """From the start of a store to its first save. A real engine needs longer to start."""
@@ -33,13 +35,15 @@ USED_SHORT = f"{MANY} saves at once into a used store"
 _numbers = itertools.count()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Site:
     """One connector's engine and store."""
 
     engine: BenchEngine
     deployment: Deployment
     blocks: int
+    held_s: float = 0.0
+    """From the arrival of the last prompts until all their blocks were free."""
 
     def prompts(self, count: int) -> list[list[int]]:
         """New prompts that have `ROUND_BYTES` of KV together."""
@@ -49,18 +53,18 @@ class Site:
         """GB/s, and CPU seconds per GB. Raises RuntimeError if other tokens hit than were meant to."""
         shares: list[float] = []
         self.engine.forget()
+        begin = time.perf_counter()
         figures = timed(lambda: shares.append(self.hit_share(prompts)), self.deployment.pids)
+        self.held_s = self.engine.released_at - begin
         if shares != [hit]:
             raise RuntimeError(f"{self.engine.side} loaded {shares[0]:.1%} of the tokens, and not {hit:.0%}")
         return figures
 
     def hit_share(self, prompts: list[list[int]]) -> float:
         """Serve the prompts. Returns the share of their blocks that came from the store."""
-        before = self.engine.external_tokens
-        for prompt in prompts:
-            self.engine.add(prompt)
+        requests = [self.engine.add(prompt) for prompt in prompts]
         self.engine.run()
-        return (self.engine.external_tokens - before) / (self.blocks * BLOCK)
+        return sum(self.engine.hit_tokens[request.request_id] for request in requests) / (self.blocks * BLOCK)
 
     def empty_store(self) -> None:
         with contextlib.closing(store_client(self.deployment.master_address)) as client:
@@ -81,13 +85,16 @@ def run(options: Options) -> Findings:
             )
             for work in (LONG, SHORT, NEW, USED, USED_SHORT)
         }
+        held = Samples(Row(f"{title}: {USED} holds its blocks", "ms"))
         with contextlib.ExitStack() as stack:
             sites = {side: start(stack, side, DEPLOYMENTS[name], block_bytes) for side in SIDES}
             time.sleep(0 if options.quick else START_S)
-            for work, side, figures in measure(sites, options.repetitions(7, 1)):
+            for work, side, figures in measure(sites, options.repetitions(9 if name == "defaults" else 5, 1)):
                 for samples, figure in zip(rows[work], figures, strict=True):
                     samples.add(side, figure)
-        found.measures.extend(samples.measure() for pair in rows.values() for samples in pair)
+                if work == USED and side != RAW:
+                    held.add(side, 1000 * sites[side].held_s)
+        found.measures.extend(samples.measure() for pair in (*rows.values(), [held]) for samples in pair)
     return found
 
 
@@ -99,21 +106,37 @@ def start(
     **settings: Any,
 ) -> Site:
     """An engine and a new store, which end with the stack."""
-    blocks, heads = ROUND_BYTES // block_bytes, max(1, HEADS * block_bytes // BLOCK_BYTES[0])
-    shape = compat.Shape(
+    blocks = ROUND_BYTES // block_bytes
+    shape = shape_of(
+        block_bytes,
         num_blocks=2 * (blocks + MANY) + 8,
-        block_size=BLOCK,
         max_model_len=(blocks + 1) * BLOCK,
         max_num_seqs=MANY,
         max_num_batched_tokens=2 * blocks * BLOCK,
-        layers=tuple(f"layer{i}" for i in range(LAYERS)),
-        heads=heads,
-        cell_floats=block_bytes // (LAYERS * heads * BLOCK * 2 * torch.float32.itemsize),
     )
+
+    def forward(tokens: int) -> None:
+        SCHEDULER_CLOCK.skipped_s += tokens / BLOCK * block_bytes / COMPUTED_BYTES_PER_S
+
     deployment = stack.enter_context(deploy(side))
     with deployment.environment():
-        engine = stack.enter_context(contextlib.closing(BenchEngine(side, shape, **deployment.settings, **settings)))
+        engine = BenchEngine(side, shape, forward, **deployment.settings, **settings)
+        stack.enter_context(contextlib.closing(engine))
+        engine.add(
+            prompt_of(next(_numbers), BLOCK + 1)
+        )  # in-tree's first lookup hangs once its socket's folder is gone
+        engine.run()
     return Site(engine, deployment, blocks)
+
+
+def shape_of(block_bytes: int, **sizes: int) -> compat.Shape:
+    """An engine whose blocks have so many bytes, in 32 layers."""
+    heads = max(1, HEADS * block_bytes // BLOCK_BYTES[0])
+    floats = block_bytes // (LAYERS * heads * BLOCK * 2 * torch.float32.itemsize)
+    shape = compat.Shape(
+        block_size=BLOCK, layers=tuple(f"layer{i}" for i in range(LAYERS)), heads=heads, cell_floats=floats
+    )
+    return replace(shape, **cast("Any", sizes))
 
 
 def measure(sites: dict[str, Site], repetitions: int) -> Iterable[tuple[str, str, tuple[float, float]]]:

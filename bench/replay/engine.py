@@ -29,6 +29,8 @@ LAYERS, HEADS, REAL_BLOCK_BYTES = 32, 8, 2 << 20
 POOL_BLOCKS = 1024
 """Stands for 64 GiB of KV on a GPU."""
 STEP_TOKENS = 8192 // SHRINK
+FORWARD_S = 0.010
+"""A full step sleeps so long in place of a model. A smaller step sleeps its share."""
 COMPRESSING = "kvledger with compression"
 """One more side. Its blocks hold the KV of a real model."""
 
@@ -94,9 +96,7 @@ class ReplayEngine:
         self._not_begun: set[str] = set()
         compresses, side = side == COMPRESSING, KVLEDGER if side == COMPRESSING else side
         module, name = CONNECTORS.get(side, (EmptyConnector.__module__, EmptyConnector.__name__))
-        # Nothing is computed here, which is faster than any load.
-        extra = extra_config(side, **({"decline_slow_loads": False} if side == KVLEDGER else {}))
-        extra |= {"compression": "zstd"} if compresses else {}
+        extra = extra_config(side, **({"compression": "zstd"} if compresses else {}))
         config = compat.make_config(shape, name, module, extra)
         with compat.as_rank(0, shape), compat.cpu_worker():
             if side == RAW:
@@ -110,7 +110,7 @@ class ReplayEngine:
                 self._hooks = hooks.attach(self._rank, config, self._caches)
             self._scheduler = compat.make_scheduler(shape, config)
 
-    def serve(self, arrivals: Sequence[Arrival], tally: Tally, forward_s: float = 0.0) -> None:
+    def serve(self, arrivals: Sequence[Arrival], tally: Tally, forward_s: float = FORWARD_S) -> None:
         """The requests arrive together at an empty prefix cache. Returns when the engine is idle.
 
         Raises:
@@ -169,7 +169,7 @@ class ReplayEngine:
 
         def forward() -> None:
             if computing and forward_s:
-                time.sleep(forward_s)
+                time.sleep(forward_s * output.total_num_scheduled_tokens / STEP_TOKENS)
 
         told: Any = None
         if self.side == RAW:

@@ -14,7 +14,7 @@ from bench.connectors import on_store
 from bench.harness import KVLEDGER, RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
 from bench.replay import caches, store
 from bench.replay.empty import EMPTY
-from bench.replay.engine import COMPRESSING, Layout, ReplayEngine, Tally
+from bench.replay.engine import COMPRESSING, FORWARD_S, Layout, ReplayEngine, Tally
 from bench.replay.trace import Arrival, Trace
 from bench.stores import counted, installed
 from demo.audit import store_client
@@ -28,7 +28,6 @@ STORES = (6,)
 """A store has the bytes of the trace's different blocks, divided by this."""
 SAMPLE_BLOCKS = 500
 """The length of a run without hits. kvledger may pin so many blocks, so it skips no block if the store is slow."""
-FORWARD_S = 0.010
 SHORTEST_LEASE_S = 0.25
 """A read fails if it takes longer than the lease."""
 PROGRESS_S = 10.0
@@ -134,7 +133,7 @@ def _cost(arrivals: Sequence[Arrival], options: Options, found: Findings) -> Non
     title = f"{BLOCKS_FIRST.name}, no hits, steps of {1000 * FORWARD_S:g} ms"
     longer = Samples(Row(f"{title}: longer than without a connector (raw: an empty connector)", "%"))
     seconds = Samples(Row(f"{title}: time", "s"))
-    for tallies in without_hits(arrivals, BLOCKS_FIRST, options.repetitions(5, 1), options, FORWARD_S):
+    for tallies in without_hits(arrivals, BLOCKS_FIRST, options.repetitions(5, 1), options):
         for side in (*SIDES, RAW):
             seconds.add(side, tallies[side].answer_s)
             longer.add(side, 100 * (tallies[EMPTY if side == RAW else side].answer_s / tallies[RAW].answer_s - 1))
@@ -142,10 +141,10 @@ def _cost(arrivals: Sequence[Arrival], options: Options, found: Findings) -> Non
 
 
 def without_hits(
-    arrivals: Sequence[Arrival], layout: Layout, repetitions: int, options: Options, forward_s: float = 0.0
+    arrivals: Sequence[Arrival], layout: Layout, repetitions: int, options: Options
 ) -> list[dict[str, Tally]]:
     """Both connectors, an empty connector and no connector, in turn, on a store that has room for all blocks."""
-    options.say(f"  {layout.name}, no hits, blocks of {layout.block_bytes >> 10} KiB, steps of {1000 * forward_s:g} ms")
+    options.say(f"  {layout.name}, no hits, blocks of {layout.block_bytes >> 10} KiB, steps of {1000 * FORWARD_S:g} ms")
     numbers, results = itertools.count(), []
     with (
         store.running(SAMPLE_BLOCKS * layout.block_bytes * 5 // 4) as address,
@@ -156,7 +155,7 @@ def without_hits(
             sample, tallies = unshared(arrivals, numbers), {engine.side: Tally() for engine in engines}
             for engine in engines:
                 for group in _groups(sample):
-                    engine.serve(group, tallies[engine.side], forward_s)
+                    engine.serve(group, tallies[engine.side])
                 client.remove_all(True)
             results.append(tallies)
             engines.reverse()
