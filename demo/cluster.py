@@ -47,8 +47,10 @@ class Cluster:
                 raise TimeoutError(f"no answer from the master at {self.master_address}")
             time.sleep(0.02)
 
-    def start_owner(self) -> None:
+    def start_owner(self, *, shared: bool = False) -> None:
         """Start an owner of empty memory beside those that run, and wait until it has joined the master.
+
+        Unless it is `shared`, engines reach it over TCP, like an owner on another host.
 
         Raises:
             RuntimeError: it has ended instead.
@@ -57,6 +59,7 @@ class Cluster:
             "master_server_address": self.master_address,
             "local_hostname": "127.0.0.1",
             "global_segment_size": self._segment_bytes,
+            "shared_memory": shared,
         }
         config = json.dumps({"kv_connector_extra_config": extra})
         command = [sys.executable, "-m", "kvledger", "store", "--kv-transfer-config", config]

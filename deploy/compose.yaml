@@ -18,6 +18,7 @@ services:
       - --enable_metric_reporting=false
       - --eviction_high_watermark_ratio=0.865  # with Mooncake's default, the store refuses puts before it starts to evict
       - --eviction_ratio=0.003
+      - --enable_offload=true  # owners may have a disk
     environment:
       NVIDIA_VISIBLE_DEVICES: void  # where NVIDIA's runtime is the default, a CUDA image sees all GPUs
     healthcheck:
@@ -30,7 +31,11 @@ services:
     environment:
       KVLEDGER_MASTER_SERVER_ADDRESS: master:50051
       KVLEDGER_GLOBAL_SEGMENT_SIZE: ${STORE_SIZE:-16GiB}
+      KVLEDGER_DISK_DIR: ${DISK_SIZE:+/var/cache/kvledger}
+      KVLEDGER_DISK_SIZE: ${DISK_SIZE:-}
+      KVLEDGER_EMBEDDED_DIR: /run/kvledger
       NVIDIA_VISIBLE_DEVICES: void
+    volumes: ["socket:/run/kvledger", "disk:/var/cache/kvledger"]
     depends_on:
       master: {condition: service_healthy}
     healthcheck:
@@ -45,6 +50,7 @@ services:
     environment:
       KVLEDGER_MASTER_SERVER_ADDRESS: master:50051
       KVLEDGER_MODE: standalone-store
+      KVLEDGER_EMBEDDED_DIR: /run/kvledger
       HF_TOKEN:
     depends_on:
       owner: {condition: service_healthy}
@@ -54,7 +60,7 @@ services:
     stop_grace_period: 90s
     ports: ["${LISTEN:-127.0.0.1:8000}:8000"]
     shm_size: 16g
-    volumes: ["models:/root/.cache/huggingface"]
+    volumes: ["models:/root/.cache/huggingface", "socket:/run/kvledger"]
     deploy:
       resources:
         reservations:
@@ -62,3 +68,5 @@ services:
 
 volumes:
   models:
+  disk:
+  socket:  # through it the engine maps the owner's memory

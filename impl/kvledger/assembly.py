@@ -17,7 +17,7 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.keys import COMPRESSED, KeySpace
-from kvledger.local_store.embedded import EmbeddedStore
+from kvledger.local_store.embedded import EmbeddedStore, connect_to_host
 from kvledger.local_store.rejoin import RejoiningClient
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.lookup.service import LookupService
@@ -214,7 +214,7 @@ def make_lookups(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeySpa
         keys=keys,
         shards=plan.num_shards,
         chunk_blocks=settings.lookup_chunk_blocks,
-        has_disks=settings.enable_offload,
+        has_disks=settings.has_disks,
         timeout_s=settings.lookup_timeout_s,
         breaker=Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s),
         clock=parts.clock or time.monotonic,
@@ -238,7 +238,8 @@ def make_scheduler_side(
     """
     recompute_failed_loads(config)
     say_compression(settings, keys)
-    say_store_size(settings, plan, parts.local_store.segment_bytes if parts.local_store else None)
+    local = parts.local_store and parts.local_store.info
+    say_store_size(settings, plan, local.segment_bytes if local else None, local.disk_bytes if local else 0)
     if settings.trace_dir is not None:
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
     loads = settings.enable_lookup and may_load(consumer=config.is_kv_consumer, steps_in_flight=steps_in_flight)
@@ -282,23 +283,29 @@ def share_memory(parts: Parts, settings: Settings, client: StoreClient, rank: in
     """The rank's fast path. Without it, one line says why."""
     if not settings.shared_memory:
         return None
-    if parts.local_store is None:
-        obstacle = "this engine does not use the local store"
+    if settings.protocol != "tcp":
+        obstacle = "that is only for tcp"
     elif settings.is_direct or settings.integrity == "off":
         obstacle = "that needs staged transfers with checksums"
-    else:
+    elif parts.local_store is not None:
         return SharedMemory(client, parts.local_store.connect_for_memory, f"rank {rank}")
+    elif settings.preferred_segment:
+        obstacle = "preferred_segment chooses the memory owner"
+    else:
+        return SharedMemory(client, lambda: connect_to_host(settings), f"rank {rank}")
     if rank == 0:
         logger.info("kvledger: transfers use %s and no shared memory, because %s", settings.protocol, obstacle)
     return None
 
 
-def make_placement(parts: Parts, settings: Settings, client: StoreClient, shard: int) -> Placement | None:
+def make_placement(
+    parts: Parts, settings: Settings, client: StoreClient, shard: int, shared: SharedMemory | None = None
+) -> Placement | None:
     """None where there is nothing to choose: the owners of the local store end together."""
     if parts.local_store is not None or settings.preferred_segment or settings.master_http == "off":
         return None
     if address := http_address(settings):
-        return Placement(address, client, shard)
+        return Placement(address, client, shard, shared.owners if shared else frozenset)
     if shard == 0:
         logger.info(UNPLACED, "the master is not at its default port, so the port of its metrics is unknown")
     return None
@@ -341,6 +348,7 @@ def make_rank_side(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeyS
             buffer, wait_s = settings.rank_buffer_bytes, settings.lookup_timeout_s
             old = join_old_store(parts, settings, buffer_bytes=buffer, wait_s=wait_s, name=f"rank{rank}")
             client = TwoStores(client, old, loads_store=plan.recurrent)
+        shared = share_memory(parts, settings, client, rank)
         return RankSide(
             settings=settings,
             rank=rank,
@@ -350,8 +358,8 @@ def make_rank_side(parts: Parts, settings: Settings, plan: GroupPlan, keys: KeyS
             client=client,
             clock=parts.clock,
             record_fence=parts.record_fence,
-            shared=share_memory(parts, settings, client, rank),
-            placement=make_placement(parts, settings, client, rank // plan.replicas),
+            shared=shared,
+            placement=make_placement(parts, settings, client, rank // plan.replicas, shared),
             load_lanes=load_lanes(settings, plan.num_ranks),
         )
     except BaseException:

@@ -74,7 +74,7 @@ _WITHOUT_EFFECT: Mapping[str, str] = {
     "reuse_pd_transfer_engine": "kvledger's store clients have transfer engines of their own",
     # Mooncake's own configuration file, and SGLang's
     "enable_ssd_offload": "this setting is called enable_offload here, as in the in-tree connector",
-    "ssd_offload_path": "Mooncake reads MOONCAKE_OFFLOAD_FILE_STORAGE_PATH",
+    "ssd_offload_path": "this setting is called disk_dir here",
     "enable_client_http_server": "kvledger's store clients serve no HTTP",
     "client_http_port": "kvledger's store clients serve no HTTP",
     "client_server_address": "kvledger starts its own store clients",
@@ -150,13 +150,19 @@ class Settings:
     local_buffer_size: int = _setting(
         512 * _MIB,
         config_values.size(),
-        "a rank's buffer for objects on disk; allocated only if this or enable_offload is set",
+        "a rank's buffer for objects on disk; allocated only if this is set or the store has a disk",
     )
-    enable_offload: bool = _setting(
-        False,
-        config_values.flag,
-        "use Mooncake's SSD tier",
+    disk_dir: str | None = _setting(
+        None,
+        config_values.optional(config_values.text),
+        "folder for the disk of the local store, or of `kvledger store`",
     )
+    disk_size: int | None = _setting(
+        None,
+        config_values.optional(config_values.size(at_least=16 * _MIB)),
+        "the limit of that disk; not set: half of the free space, and at most 256 GiB",
+    )
+    enable_offload: bool = _setting(False, config_values.flag, "use Mooncake's SSD tier, as its own variables say")
     tenant_id: str = _setting(
         "default",
         config_values.tenant,
@@ -233,7 +239,7 @@ class Settings:
         "unless over tcp",
     )
     shared_memory: bool = _setting(
-        True, config_values.flag, "read and write the local store through shared memory instead of TCP"
+        True, config_values.flag, "use shared memory instead of TCP between ranks and the store of their host"
     )
     staging_bytes: int = _setting(
         256 * _MIB, config_values.size(), "each rank's staging memory: half for saves, half for loads"
@@ -344,7 +350,7 @@ class Settings:
     embedded_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "folder of the local store's log; another folder is another store",
+        "folder of the local store's log (another folder is another store), or of the socket of `kvledger store`",
     )
     master_http: str = _setting(
         "auto",
@@ -358,6 +364,8 @@ class Settings:
     )
     old_master_address: str | None = None
     """The first address of "OLD to NEW". `master_server_address` then holds only the second address."""
+    found_disks: bool = False
+    """Whether the store has said at the engine's start that it has a disk."""
     sources: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False, compare=False)
     ignored: tuple[str, ...] = dataclasses.field(default=(), repr=False, compare=False)
     """One line for each thing that was given and has no effect."""
@@ -393,9 +401,14 @@ class Settings:
         return self.global_segment_size
 
     @property
+    def has_disks(self) -> bool:
+        """Whether the store has a disk, or is asked to have one."""
+        return self.enable_offload or self.disk_dir is not None or self.found_disks
+
+    @property
     def rank_buffer_bytes(self) -> int:
         """Mooncake's client buffer in one rank. Only reads from disk need it, and RDMA locks its memory."""
-        wanted = self.enable_offload or "local_buffer_size" in self.sources
+        wanted = self.has_disks or "local_buffer_size" in self.sources
         return self.local_buffer_size if wanted else 0
 
     @property
@@ -411,7 +424,7 @@ class Settings:
             mode="standalone-store",
             global_segment_size=0,
             max_kept_bytes=self.kept_bytes,
-            local_hostname=self.local_hostname or "127.0.0.1",
+            local_hostname="127.0.0.1",  # any other name would open the ports to other hosts
             sources={**self.sources, "master_server_address": "local store"},
         )
 
@@ -606,7 +619,6 @@ def _check_embedded(settings: Settings) -> None:
         "mode": settings.mode == "standalone-store",
         "protocol": settings.protocol != "tcp",
         "metadata_server": settings.metadata_server != config_values.P2P_HANDSHAKE,
-        "enable_offload": settings.enable_offload,
     }
     for field, wrong in only_external.items():
         if wrong:

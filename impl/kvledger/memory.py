@@ -7,6 +7,7 @@ from kvledger.errors import ConfigError
 
 SMALLEST_SEGMENT = 16 << 20
 """Mooncake has no smaller ones."""
+FOR_ENGINE = 16 << 30
 _CGROUPS = Path("/sys/fs/cgroup")
 _VERSIONS = (
     # limit, usage, and what of the usage is cache that the kernel gives back
@@ -21,10 +22,27 @@ def memory_available(proc: Path = Path("/proc"), cgroups: Path = _CGROUPS) -> in
     return min([host, *_left_by_limits(proc, cgroups)])
 
 
-def check_segment(segment_bytes: int, *, has: int = 0, source: str | None = None) -> None:
-    """Mooncake takes memory as objects come, so that a store may start that the host cannot fill.
+def readable(size: float) -> str:
+    return f"{size / (1 << 30):.2f} GiB" if size >= 1 << 30 else f"{size / (1 << 20):.1f} MiB"
 
-    `has` is what the store's process has taken already, `source` where `segment_bytes` was set.
+
+def shared_in_use(proc: Path = Path("/proc")) -> int:
+    """All shared memory of this host that has its pages. A store takes its pages one after the other."""
+    return _numbers(proc / "meminfo").get("Shmem:", 0) * 1024
+
+
+def room_for_store(*, has: int = 0, beside_engine: bool = False) -> int:
+    """The largest store that fits. `has` is what the store has taken already. An engine keeps a quarter, up to FOR_ENGINE."""
+    there = memory_available() + has
+    return there - min(there // 4, FOR_ENGINE) * beside_engine
+
+
+def check_segment(
+    segment_bytes: int, *, has: int = 0, source: str | None = None, beside_engine: bool = False, times: int = 1
+) -> None:
+    """Memory is taken page by page, so that a store may start that the host cannot fill.
+
+    `source` is where `segment_bytes` was set. So many `times` this host gives that size. See also `room_for_store`.
 
     Raises:
         ConfigError: this host cannot hold a segment of that size, or Mooncake has none so small.
@@ -32,14 +50,11 @@ def check_segment(segment_bytes: int, *, has: int = 0, source: str | None = None
     if 0 < segment_bytes < SMALLEST_SEGMENT:
         remedy = f"a segment of Mooncake's has at least {SMALLEST_SEGMENT} bytes; use that or more"
         raise ConfigError("global_segment_size", segment_bytes, remedy, source)
-    there = memory_available() + has
-    if segment_bytes > there:
-        raise ConfigError(
-            "global_segment_size",
-            segment_bytes,
-            f"this host, or this container's limit, can give {there} bytes ({there / (1 << 30):.1f} GiB); use less",
-            source,
-        )
+    most = room_for_store(has=has, beside_engine=beside_engine) // times
+    if segment_bytes > most:
+        to_whom = (f" for each of {times} ranks" if times > 1 else "") + " beside an engine" * beside_engine
+        remedy = f"this host, or this container's limit, can give {most} bytes ({readable(most)}){to_whom}; use less"
+        raise ConfigError("global_segment_size", segment_bytes, remedy, source)
 
 
 def _left_by_limits(proc: Path, cgroups: Path) -> Iterator[int]:

@@ -1,5 +1,6 @@
 """Builds one process's side of the connector from vLLM's configuration, and ends it. `assembly.py` makes the parts."""
 
+import dataclasses
 import logging
 import os
 from typing import TYPE_CHECKING
@@ -33,6 +34,7 @@ from kvledger.local_store.embedded import EmbeddedStore, ensure_embedded
 from kvledger.mooncake.devices import for_current_gpu
 from kvledger.mooncake.installed import check_direct, installed_distribution
 from kvledger.observe.events import StoreEvents
+from kvledger.observe.store_size import capacities
 from kvledger.observe.store_watch import watch_store
 from kvledger.place import Joined, Place, settings_here
 from kvledger.scheduler.side import SchedulerSide
@@ -80,6 +82,8 @@ class Sides:
                 self.lease = ensure_embedded(settings)
                 self.settings = settings.attached_to(self.lease.master_address)
                 self._parts = on_embedded(parts, self.lease, settings)
+            found_disks = bool(self.lease.info.disk) if self.lease else "disk" in capacities(settings)
+            self.settings = dataclasses.replace(self.settings, found_disks=found_disks)
             self.joined = Joined(self.settings.master_server_address, settings.embedded_store, Place.here())
             check_sleep_mode(self.settings, vllm_config, tells=compat.tells_of_sleep())
             core = reach.engine_core() if is_scheduler else None
@@ -143,7 +147,7 @@ class Sides:
         meter, observer = side.meter, side.observer
         meter.on = compat.collects_stats(manager)
         if meter.on and observer.store is None:
-            observer.count_savings(manager, asks_for_disks=self.settings.enable_offload)
+            observer.count_savings(manager, asks_for_disks=self.settings.has_disks)
             observer.store = watch_store(self.settings, self.lease)
         if manager.block_pool.enable_kv_cache_events:
             observer.events = StoreEvents(manager, self._plan)

@@ -2,6 +2,7 @@
 
 import ctypes
 import mmap
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -39,6 +40,26 @@ def test_the_probes_follow_the_store_through_the_death_of_its_master(source, tmp
         owner.terminate()
         assert owner.wait(90) == 0
         assert fleet.failing("owner") == set(containers["owner"].probes)
+
+
+SHARE = """
+import os
+from kvledger.config import load_settings
+from kvledger.local_store.embedded import connect_to_host
+from kvledger.local_store.shared_memory import SharedMemory
+shared = SharedMemory(None, lambda: connect_to_host(load_settings({}, os.environ)), "rank")
+shared.start()
+print(len(shared._view.spans))
+"""
+
+
+def test_the_engine_of_the_compose_file_maps_the_memory_of_its_owner_from_another_network(tmp_path):
+    apart = ["unshare", "--net", "--pid", "--fork", "--mount-proc"]
+    apart *= subprocess.run([*apart, "true"], check=False, capture_output=True).returncode == 0
+    with Fleet(of_compose("org/model"), tmp_path) as fleet:
+        fleet.start("master")
+        fleet.start("owner")
+        assert fleet.execute("engine", *apart, "python", "-c", SHARE).stdout == "1\n"
 
 
 def test_an_owner_refuses_a_status_file_that_it_cannot_write(tmp_path):

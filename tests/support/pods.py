@@ -1,6 +1,6 @@
 """Runs the containers of the chart or of the compose file as processes on loopback, through the image's entry point.
 
-Commands, variables and probes are the rendered ones. Only the master's name, the ports and /dev/shm are replaced.
+Commands, variables and probes are the rendered ones. Only the master's name, the ports and the folders are replaced.
 """
 
 import contextlib
@@ -71,6 +71,7 @@ class Fleet(contextlib.ExitStack):
 
     def local(self, text: str) -> str:
         text = re.sub(rf"^({charts.MASTER}|master):", "127.0.0.1:", text).replace("/dev/shm", str(self._folder))
+        text = re.sub(r"^/(run|var/cache)/kvledger$", lambda path: f"{self._folder}/{Path(path[1]).name}", text)
         return re.sub(r"(?<=[:=])(50051|9003|8000)\b", lambda port: self._ports[port[0]], text)
 
     def _environment(self, name: str) -> dict[str, str]:

@@ -410,8 +410,7 @@ def test_who_gives_memory() -> None:
 
 @pytest.mark.parametrize(
     ("field", "value"),
-    [("mode", "standalone-store"), ("protocol", "rdma"), ("enable_offload", True)]
-    + [("metadata_server", server) for server in METADATA_SERVERS],
+    [("mode", "standalone-store"), ("protocol", "rdma")] + [("metadata_server", server) for server in METADATA_SERVERS],
 )
 def test_what_needs_a_cluster(field: str, value: object) -> None:
     error = refused({field: value})

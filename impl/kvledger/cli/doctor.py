@@ -361,17 +361,18 @@ def _check_integrity(settings: Settings) -> None:
 
 def host(settings: Settings, environ: Mapping[str, str]) -> Findings:
     """Memory, devices, addresses and folders."""
-    problems = [*_memory(settings), *_transport(settings, environ), *_address(settings), *_folders(settings)]
+    problems = [*memory_fits(settings), *_transport(settings, environ), *_address(settings), *_folders(settings)]
     yield from problems or [Finding(True, "this host has the memory, devices and folders that are asked for")]
     if lacks_peermem(settings, environ):  # no refusal: another build of Mooncake may use dma-buf by default
         yield Finding(True, f"but direct transfers will probably not start: {PEERMEM_REMEDY}")
 
 
-def _memory(settings: Settings) -> Findings:
-    """For a master's store. The local store checks its memory itself, and has it already if it runs."""
+def memory_fits(settings: Settings, ranks: int = 1) -> Findings:
+    """For so many ranks that give memory to a master. The local store checks its memory itself, and has it already if it runs."""
     if not settings.embedded_store:
         try:
-            check_segment(settings.rank_segment_bytes, source=settings.sources.get("global_segment_size"))
+            source = settings.sources.get("global_segment_size")
+            check_segment(settings.rank_segment_bytes, source=source, beside_engine=True, times=ranks)
         except ConfigError as error:
             yield _wrong(str(error))
 
@@ -417,6 +418,9 @@ def kept(settings: Settings) -> Findings:
                 dataclasses.replace(settings, embedded_linger_s=0.0)
             )  # a question leaves no store behind
             settings = settings.attached_to(lease.master_address)
+            if lease.info.scanning:
+                yield Finding(True, f"the store at {lease.master_address} still reads its disk; engines do not wait")
+                return
         # Memory only as a last resort: the master would put other engines' objects there, and they would leave with it.
         stored = _tested(settings, 0)
         if not stored and settings.rank_segment_bytes:

@@ -25,6 +25,7 @@ from kvledger.cli.doctor import (
     Finding,
     arguments_fit,
     kept,
+    memory_fits,
     model_is_known,
     ours,
     read_config,
@@ -36,7 +37,7 @@ from kvledger.cli.doctor import (
 from kvledger.errors import ConfigError, KvledgerError
 from kvledger.local_store.embedded import EmbeddedStore, inherit_lease
 from kvledger.memory import memory_available
-from kvledger.place import decided
+from kvledger.place import decided, settings_here
 from kvledger.plugin import NAME
 
 OPTION = "--kv-transfer-config"
@@ -177,7 +178,8 @@ def _put(config: dict[str, Any], path: str, value: object) -> None:
 
 def _serve(arguments: list[str]) -> None:
     """Go on as `vllm serve` with these arguments. The last one is the connector's configuration."""
-    _refuse_if_wrong(with_vllm(json.loads(arguments[-1])))
+    config = json.loads(arguments[-1])
+    _refuse_if_wrong(with_vllm(config))
     from vllm import AsyncEngineArgs
 
     server = importlib.import_module(SERVER)
@@ -189,6 +191,11 @@ def _serve(arguments: list[str]) -> None:
     options.model = options.model_tag or options.model
     engine_args = AsyncEngineArgs.from_cli_args(options)
     _refuse_if_wrong(arguments_fit(engine_args, os.environ), shown=True)
+    ranks = engine_args.tensor_parallel_size * engine_args.pipeline_parallel_size // engine_args.nnodes
+    if engine_args.distributed_executor_backend != "ray":  # Ray chooses the hosts later
+        _refuse_if_wrong(
+            memory_fits(settings_here(ours(config).get("kv_connector_extra_config") or {}, os.environ), max(1, ranks))
+        )
     _refuse_if_wrong(model_is_known(options.model, engine_args))
     arguments = [*arguments, *_needed_on_cpu(engine_args)]
     sys.argv = ["vllm", "serve", *arguments]

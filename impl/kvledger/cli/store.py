@@ -2,7 +2,7 @@
 
 import contextlib
 import json
-import os
+import logging
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -15,11 +15,15 @@ from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, t
 from kvledger.cli.probe import write_status
 from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store.embedded import ensure_embedded, find_embedded, resize_embedded, show_embedded
-from kvledger.local_store.owners import NO_GPUS, Host, Owners, standalone_owners
-from kvledger.mooncake.master_http import used_bytes
+from kvledger.local_store import daemon, disk, owners
+from kvledger.local_store.daemon import ENDS
+from kvledger.local_store.embedded import differences, ensure_embedded, find_embedded, resize_embedded, show_embedded
+from kvledger.local_store.lease_socket import DaemonInfo
+from kvledger.memory import SMALLEST_SEGMENT, readable
+from kvledger.mooncake import ssd_folder
+from kvledger.mooncake.master_http import read_metrics
 
-LOOK_S = 1.0
+LOOK_S = 0.5
 """Between two looks whether the store is still there."""
 _UNKNOWN = "unknown: an earlier release started this store"
 
@@ -43,51 +47,55 @@ def run(
 
     Without a master's address in the configuration it is the local store, which engines here find by
     themselves. With one, this process joins that master and gives the store global_segment_size bytes of its memory,
-    which then outlives the engines; they run in mode standalone-store.
+    which then outlives the engines; they run in mode standalone-store. With disk_dir, either store also has a disk.
     """
     if context.invoked_subcommand is not None:
         if kv_transfer_config != DEFAULT:
             raise typer.BadParameter(f"write it after {context.invoked_subcommand}", param_hint="--kv-transfer-config")
         return
-    ends = {signal.SIGINT, signal.SIGTERM}
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, ends)  # first: Mooncake's threads must not take them either
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, ENDS)  # first: Mooncake's threads must not take them either
     try:
         with told():
             settings = settings_of(kv_transfer_config)
-            lasts = f"lets it go: it ends {settings.embedded_linger_s:g} s after the last engine that uses it"
-            with _owner(settings) as (address, owners, joined), _status(status_file, joined) as renew_status:
-                ending = "ends it" if settings.master_server_address else lasts
-                up = f"the store is up; its master is at {address}. Ctrl-C {ending}"
-                # One write, because a script may close the pipe after the first line.
-                console.print(f"{up}\nmemory owners: {owners or _UNKNOWN}", markup=False)
-                while signal.sigtimedwait(ends, LOOK_S) is None:
-                    renew_status()
-                    # Mooncake's client finds a master again that comes back, but the local store never comes back.
-                    if settings.embedded_store and not joined():
-                        raise StoreError("local store", None, "somebody has ended it; start it again if it is needed")
+            (_hold if settings.embedded_store else _join)(settings, status_file)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)  # what is started later could not be ended else
 
 
-@contextlib.contextmanager
-def _owner(settings: Settings) -> Iterator[tuple[str, int | None, Callable[[], bool]]]:
-    """Gives the store memory as long as the block lasts.
+def _join(settings: Settings, status_file: Path | None) -> None:
+    for part in (daemon, disk, owners, ssd_folder):
+        part.logger.setLevel(logging.WARNING)
+    with daemon.joined(settings) as (own, guests), _status(status_file, own.owners.joined) as renew_status:
+        _say_up(own.info(), "ends it")
+        guests.run(renew_status)
 
-    Yields the master's address, the number of owners, and a function that says whether the store answers.
-    """
-    if settings.master_server_address is None:
-        lease = ensure_embedded(settings)
-        try:
-            yield lease.master_address, lease.info.owners, lease.alive
-        finally:
-            lease.release()
-        return
-    count = standalone_owners(settings, Host.here(), os.environ)
-    if settings.protocol in ("tcp", "rdma"):  # other transports may need a GPU to start
-        os.environ.update(NO_GPUS)
-    with contextlib.closing(Owners(settings)) as owners:
-        owners.add(settings.global_segment_size, count)
-        yield settings.master_server_address, count, owners.joined
+
+def _hold(settings: Settings, status_file: Path | None) -> None:
+    """The local store is a daemon, because it outlives this command."""
+    lease = ensure_embedded(settings)
+    try:
+        info = lease.info
+        grows = info.segment_bytes + SMALLEST_SEGMENT <= settings.global_segment_size
+        if grows and "global_segment_size" in settings.sources and info.takes_requests and not info.scanning:
+            info = resize_embedded(settings, settings.global_segment_size) or info
+        with _status(status_file, lease.alive) as renew_status:
+            ending = f"lets it go: it ends {settings.embedded_linger_s:g} s after the last engine that uses it"
+            _say_up(info, ending, *differences(info, settings))
+            while signal.sigpending().isdisjoint(ENDS):  # `sigtimedwait` invents a signal when a paused process goes on
+                time.sleep(LOOK_S)
+                renew_status()
+                if not lease.alive():
+                    raise StoreError("local store", None, "somebody has ended it; start it again if it is needed")
+            signal.sigwait(ENDS)
+    finally:
+        lease.release()
+
+
+def _say_up(info: DaemonInfo, ending: str, *remarks: str) -> None:
+    """One write, because a script may close the pipe after the first line."""
+    up = f"the store is up; its master is at {info.master_address}. Ctrl-C {ending}"
+    owners_line = [] if info.scanning else [f"memory owners: {info.owners or _UNKNOWN}"]
+    console.print("\n".join([up, info.describe(), *remarks, *owners_line]), markup=False)
 
 
 @contextlib.contextmanager
@@ -137,50 +145,62 @@ def show(
     kv_transfer_config: TransferConfig = DEFAULT,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object, for programs.")] = False,
 ) -> None:
-    """Show the local store. Exit code 1 if none runs."""
+    """Show the store of this host. Exit code 1 if none runs."""
     with told():
-        found = show_embedded(_embedded(kv_transfer_config))
+        settings = settings_of(kv_transfer_config)
+        found = show_embedded(settings)
         if found is None and not as_json:
             raise _none_runs()
         if found is None:
             console.print(json.dumps({"running": False}), markup=False)
             raise typer.Exit(1)
-        used = used_bytes(found.metrics_port)
+        # The figures of somebody else's master are those of all hosts.
+        metrics = read_metrics(f"127.0.0.1:{found.metrics_port}") if settings.embedded_store else None
+    used, on_disk = (
+        None if metrics is None else int(metrics.get(name, 0))
+        for name in ("allocated_bytes", "allocated_file_size_bytes")
+    )
+    has_leases = found.takes_requests and settings.embedded_store
     if as_json:
         values = {
             "running": True,
             "address": found.master_address,
-            "metrics_port": found.metrics_port,
+            "metrics_port": found.metrics_port or None,
             "memory_bytes": found.segment_bytes,
             "used_bytes": used,
+            "disk": found.disk or None,
+            "disk_bytes": found.disk_bytes or None,
+            "disk_used_bytes": on_disk,
+            "disk_problem": found.disk_problem or None,
+            "scanning": found.scanning,
             "owners": found.owners,
-            "processes": found.users if found.takes_requests else None,
-            "stays_s": found.stays_s if found.takes_requests else None,
+            "processes": found.users if has_leases else None,
+            "stays_s": found.stays_s if has_leases else None,
             "log": found.log or None,
         }
         console.print(json.dumps(values), markup=False)
         return
-    users = ", ".join(str(pid) if pid else "one in another container" for pid in found.users)
-    used_by = f"processes {users}" if users else "nobody"
-    after = "after the last of them" if users else "from now on"
-    for name, value in {
+    lines: dict[str, object] = {
         "address": found.master_address,
-        "memory": f"{_readable(found.segment_bytes)}, {_readable(used)} used",
-        "owners": found.owners or _UNKNOWN,
-        "used by": used_by if found.takes_requests else _UNKNOWN,
-        "stays": f"{found.stays_s / 60:.0f} min {after}" if found.takes_requests else _UNKNOWN,
-        "log": found.log or "none: its folder cannot be written",
-    }.items():
+        "memory": readable(found.segment_bytes) + ("" if used is None else f", {readable(used)} used"),
+        "disk": found.describe_disk() + (f", {readable(on_disk)} used" if on_disk and not found.disk_problem else ""),
+    }
+    if not found.scanning:
+        lines["owners"] = found.owners or _UNKNOWN
+    if settings.embedded_store and not found.scanning:
+        users = ", ".join(str(pid) if pid else "one in another container" for pid in found.users)
+        stays = f"{found.stays_s / 60:.0f} min {'after the last of them' if users else 'from now on'}"
+        lines["used by"] = (f"processes {users}" if users else "nobody") if has_leases else _UNKNOWN
+        lines["stays"] = stays if has_leases else _UNKNOWN
+    if settings.embedded_store:
+        lines["log"] = found.log or "none: its folder cannot be written"
+    for name, value in lines.items():
         console.print(f"{name:8} {value}", markup=False)
-
-
-def _readable(size: int) -> str:
-    return f"{size / (1 << 30):.2f} GiB" if size >= 1 << 30 else f"{size / (1 << 20):.1f} MiB"
 
 
 @store.command()
 def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
-    """End the local store now, with all that is in it. An engine that still runs will start the next one."""
+    """End the local store now, with all that is not on its disk. An engine that still runs will start the next one."""
     with told():
         lease = find_embedded(_embedded(kv_transfer_config))
         if lease is not None:
@@ -194,16 +214,16 @@ def resize(
     kv_transfer_config: TransferConfig = DEFAULT,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask before it is emptied.")] = False,
 ) -> None:
-    """Give the local store more memory, and it keeps everything; or less, and it begins empty."""
+    """Give the local store more memory, and it keeps everything; or less, and its memory begins empty."""
     with told():
         settings = _embedded(kv_transfer_config)
         wanted = load_settings({"global_segment_size": size}, {}).global_segment_size
         found = show_embedded(settings)
         if found is not None and wanted < found.segment_bytes and not yes:
             yes = typer.confirm(
-                f"the store has {_readable(found.segment_bytes)}; a smaller one begins empty. Go on?", abort=True
+                f"the store has {readable(found.segment_bytes)}; a smaller one begins empty. Go on?", abort=True
             )
         found = resize_embedded(settings, wanted, may_empty=yes)
         if found is None:
             raise _none_runs()
-    console.print(f"the store has {_readable(found.segment_bytes)}")
+    console.print(f"the store has {readable(found.segment_bytes)}")

@@ -1,15 +1,19 @@
-"""The local store's daemon: runs `mooncake_master` on loopback, owns the memory, serves leases, ends when nobody is left.
+"""The store of a host: the process that keeps the host's memory and disk, and shares the memory with the host's ranks.
 
-What may live here: the daemon process, started by `embedded.py` (`python -m kvledger.local_store.daemon`). Invariants: the socket's
-name is its own from before the master starts until the process has ended, so there is never a second daemon; it takes its
-master along however it ends; every wait has a bound.
+Without a master's address it is the local store. `embedded.py` then starts this module as a daemon, which runs `mooncake_master`
+on loopback and ends when nobody is left. With an address, `kvledger store` runs it (`joined`).
+
+Invariants: the socket's name is the daemon's from before the master starts until the process has ended, so there is never a
+second daemon; it takes its master along however it ends; every wait has a bound.
 """
 
 import argparse
 import contextlib
 import ctypes
+import errno
 import faulthandler
 import functools
+import json
 import logging
 import os
 import selectors
@@ -18,31 +22,39 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import wait
+from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 
-from kvledger.config import load_settings
+from kvledger.background import call_in_thread
+from kvledger.config import Settings
 from kvledger.errors import ConfigError, StoreError
+from kvledger.local_store.disk import FLUSH_S, Disk, disk_root
 from kvledger.local_store.lease_socket import (
     LONGEST_LINE,
     MEMORY_REQUEST,
+    SCAN_NOTICE,
     DaemonInfo,
     Request,
+    host_socket,
     peer,
     read_request,
     refusal,
+    short,
     socket_name,
     to_line,
-    why_not_private,
 )
 from kvledger.local_store.memory_server import MemoryServer
-from kvledger.local_store.owners import CLOSE_S, Host, Owners, embedded_owners
+from kvledger.local_store.owners import CLOSE_S, NO_GPUS, Host, Owners, embedded_owners, standalone_owners
 from kvledger.local_store.ports import free_ports
+from kvledger.local_store.process import bound_log, drop_inherited_limits, end_first_without_memory, open_log
 from kvledger.memory import SMALLEST_SEGMENT, check_segment
 from kvledger.mooncake.addresses import master_answers
 from kvledger.mooncake.faults import Faults
 from kvledger.mooncake.installed import master_binary
+from kvledger.mooncake.ssd_folder import NOBODY, VARIABLE
 
 logger = logging.getLogger(__name__)
 
@@ -55,33 +67,82 @@ STARTER_TIMEOUT_S = 5.0  # whoever has started the daemon asks it at once
 FIRST_LEASE_S = 30.0  # how long a fresh daemon waits for its first engine, whatever the linger time
 EVICTION_FLAGS = ("--eviction_high_watermark_ratio=0.865", "--eviction_ratio=0.003")
 """Objects with a trailer can fill the store at 89 %, below Mooncake's default watermark. Small evictions keep it nearly full."""
+DISK_FLAGS = ("--enable_offload=true", "--default_kv_lease_ttl=4s")
+"""To write an object, its owner leases it. The memory must hold all saves of one lease time, which is 10 s by default."""
+SHORT_SCAN_S, SCAN_TIMEOUT_S = 20.0, 1800.0
+TICK_S = 1.0
+ENDS = (signal.SIGTERM, signal.SIGINT)
 _PORT_ATTEMPTS = 5
 _POLL_S = 0.02
-_LONGEST_WAIT_S = 3600.0  # epoll overflows at 25 days
 _ACCEPT_PAUSE_S = 0.1
-_WAITING = 128  # guests that have not been accepted yet
+_WAITING = 1024  # guests that have not been accepted yet
 
 
 # -- the master and its memory ---------------------------------------------
 
 
-class _Store:
-    """A master on loopback, and the memory of this process that it hands out."""
+class Store:
+    """The memory and the disk of this process, at the master that `settings` name, or else at a master of its own."""
 
-    def __init__(self, segment_bytes: int, wanted_owners: int | None) -> None:
-        self.master, rpc_port, self.metrics_port = _start_master()
-        self.address = f"127.0.0.1:{rpc_port}"
-        self.owners = Owners(load_settings({}, {}).attached_to(self.address), shared=True)
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self.master: subprocess.Popen[bytes] | None = None
+        self.metrics_port = 0
+        root = disk_root(settings, os.environ)
+        self.disk = None if root is None else Disk(root)
+        if settings.embedded_store:
+            self.master, rpc_port, self.metrics_port = _start_master(*DISK_FLAGS if root else ())
+            settings = settings.attached_to(f"127.0.0.1:{rpc_port}")
+        self.address = str(settings.master_server_address)
+        # A network card moves the bytes without the processor, and needs memory that Mooncake has registered itself.
+        self.shares_memory = settings.shared_memory and settings.protocol == "tcp"
+        self.owners = Owners(settings, shared=self.shares_memory)
         self.memory = MemoryServer()
-        self._wanted_owners = wanted_owners
+        self.inherited = ""
+
+    def open_disk(self) -> None:
+        """Call it before `give_memory`. Raises StoreError only if `enable_offload` alone has asked for the disk."""
+        if self.disk is None:
+            return
         try:
-            self._mount(segment_bytes)
-        except BaseException:
-            self.end()
-            raise
+            self.disk.open(self._settings, self._count(self._settings.global_segment_size), os.environ)
+        except OSError as error:
+            remedy = f"{VARIABLE} = {self.disk.root} must name a folder that exists, can be written and has file locks"
+            self._lose_disk(self.disk, str(error), StoreError("setup", None, f"{remedy} ({error})"))
+        for folder in self.disk.folders if self.master is not None else ():
+            folder.served_by(NOBODY)  # the master is new
+
+    def _lose_disk(self, disk: Disk, cause: str, error: StoreError) -> None:
+        if self._settings.disk_dir is None:
+            raise error
+        disk.give_up(cause)
+
+    def give_memory(self, segment_bytes: int) -> None:
+        """Raises as `Owners.add`. With a disk it takes as long as Mooncake reads the disk, and no Python thread runs."""
+        disk = self.disk
+        if disk is not None and not disk.is_gone:
+            if self.owners:
+                self.owners.grow(segment_bytes)
+                return
+            try:
+                self.owners.add(segment_bytes, min(len(disk.folders), self._count(segment_bytes)), disk.folders)
+            except StoreError as error:
+                self.owners.close()
+                self.owners.add(
+                    segment_bytes, self._count(segment_bytes)
+                )  # if this fails too, the disk is not to blame
+                self._lose_disk(disk, error.remedy, error)
+            return
+        self.owners.add(segment_bytes, self._count(segment_bytes))
+
+    def _count(self, segment_bytes: int) -> int:
+        settings = self._settings
+        if not settings.embedded_store:
+            return standalone_owners(settings, Host.here(), os.environ)
+        return embedded_owners(settings.store_owners or (1 if self.disk else None), segment_bytes, Host.here())
 
     def resize(self, segment_bytes: int, *, may_empty: bool) -> None:
-        """Growing keeps every object. A smaller store begins empty: Mooncake cannot make a segment smaller.
+        """Growing keeps every object. A smaller store begins with empty memory: Mooncake cannot make a segment smaller.
 
         Raises:
             ConfigError: this host has no memory for it, or the store would be emptied, and may not be; or the difference is
@@ -95,7 +156,7 @@ class _Store:
                 segment_bytes,
                 f"the store has {self.owners.segment_bytes} bytes, and a smaller one begins empty; say that it may",
             )
-        check_segment(segment_bytes, has=_resident_bytes())
+        check_segment(segment_bytes, has=_resident_bytes(), beside_engine=more > 0)
         if 0 < more < SMALLEST_SEGMENT:
             least = self.owners.segment_bytes + SMALLEST_SEGMENT
             raise ConfigError(
@@ -103,17 +164,52 @@ class _Store:
             )
         self.memory.end_connections()
         if more < 0:
+            self._flush()
             self.owners.close()
             more = segment_bytes
         if more:
-            self._mount(more)
+            self.give_memory(more)
 
-    def _mount(self, segment_bytes: int) -> None:
-        self.owners.add(segment_bytes, embedded_owners(self._wanted_owners, segment_bytes, Host.here()))
+    def watch_disk(self) -> None:
+        """Call it about once a second. The master must not offer objects whose files are gone."""
+        if self.disk is not None:
+            self.disk.watch(time.monotonic())
+            for owner in self.owners.members if self.disk.is_gone else ():
+                owner.client.leave_disk()
+
+    def info(self, log: str = "") -> DaemonInfo:
+        """The store without its guests."""
+        disk = self.disk
+        return DaemonInfo(
+            pid=os.getpid(),
+            master_pid=self.master.pid if self.master else 0,
+            master_address=self.address,
+            metrics_port=self.metrics_port,
+            segment_bytes=self.owners.segment_bytes,
+            owners=len(self.owners),
+            log=log,
+            users=[],
+            stays_s=0.0,
+            shares_memory=self.shares_memory,
+            endpoints=self.owners.endpoints(),
+            disk=str(disk.root) if disk else "",
+            disk_bytes=disk.size if disk else 0,
+            disk_problem=disk.problem if disk else "",
+            inherited=self.inherited,
+        )
+
+    def _flush(self) -> None:
+        if self.disk is not None and self.owners:
+            wait([call_in_thread("flush", self.disk.flush)], FLUSH_S)
 
     def end(self) -> None:
-        """End the master. The memory goes with this process."""
-        _end_master(self.master)
+        """End the own master, and the memory then goes with this process; or leave the master of others."""
+        self._flush()
+        if self.master is not None:
+            _end_master(self.master)
+        else:
+            self.memory.end_connections()
+            self.owners.close()
 
 
 def _resident_bytes() -> int:
@@ -121,12 +217,12 @@ def _resident_bytes() -> int:
     return pages * os.sysconf("SC_PAGE_SIZE")
 
 
-def _start_master() -> tuple["subprocess.Popen[bytes]", int, int]:
+def _start_master(*flags: str) -> tuple["subprocess.Popen[bytes]", int, int]:
     """Start a master; answers it, its RPC port and its HTTP port. Tries again if somebody was faster at a port."""
     for _ in range(_PORT_ATTEMPTS):
         rpc_port, metrics_port = free_ports(2)
         master = subprocess.Popen(
-            [*master_command(rpc_port, metrics_port), "--minloglevel=1"],  # else three lines for each eviction
+            [*master_command(rpc_port, metrics_port), *flags, "--minloglevel=1"],  # else each eviction is logged
             stdin=subprocess.DEVNULL,
             preexec_fn=_die_with_parent,  # noqa: PLW1509  no other Python thread runs at this point
         )
@@ -189,10 +285,10 @@ class _Guest:
         """How long the store stays after this lease; None: this is no lease."""
 
 
-class _Daemon:
+class Daemon:
     """Serves guests until there is a reason to end."""
 
-    def __init__(self, *, listener: socket.socket, store: _Store, log: str) -> None:
+    def __init__(self, *, listener: socket.socket | None, store: Store, log: str = "") -> None:
         self._listener = listener
         self._store = store
         self._log = log
@@ -200,22 +296,28 @@ class _Daemon:
         self._guests: set[_Guest] = set()
         self._keep_until = time.monotonic() + FIRST_LEASE_S
         self._fresh = True
+        self._was_used = False
         self._told_to_end = ""
         self._faults = Faults("local store")
 
-    def run(self) -> str:
-        """Serve; answers the reason to end."""
+    def run(self, tick: Callable[[], None]) -> str:
+        """Serve, and call `tick` about once a second. Answers the reason to end."""
         wake_read, self._wake = socket.socketpair()  # kept: signals come until the very end
-        for end in (wake_read, self._wake, self._listener):
+        for end in (wake_read, self._wake):
             end.setblocking(False)
         signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD):
+        for number in (*ENDS, signal.SIGCHLD):
             signal.signal(number, self._on_signal)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDS)
         self._selector.register(wake_read, selectors.EVENT_READ, functools.partial(wake_read.recv, 4096))
-        self._selector.register(self._listener, selectors.EVENT_READ, self._accept_all)
+        if (listener := self._listener) is not None:
+            listener.setblocking(False)
+            self._selector.register(listener, selectors.EVENT_READ, functools.partial(self._accept_all, listener))
         while not (reason := self._reason_to_end()):
-            for key, _ in self._selector.select(None if self._leases() else min(self._stays_s(), _LONGEST_WAIT_S)):
+            for key, _ in self._selector.select(min(self._stays_s() or TICK_S, TICK_S)):
                 key.data()
+            self._store.watch_disk()
+            tick()
         return reason
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
@@ -233,15 +335,17 @@ class _Daemon:
     def _reason_to_end(self) -> str:
         if self._told_to_end:
             return self._told_to_end
+        if self._store.master is None:
+            return ""
         status = self._store.master.poll()
         if status is not None:
             return f"mooncake_master ended by itself (status {status})"
         return "" if self._leases() or self._stays_s() else "no engine has used the store for its linger time"
 
-    def _accept_all(self) -> None:
+    def _accept_all(self, listener: socket.socket) -> None:
         while True:
             try:
-                connection, _ = self._listener.accept()
+                connection, _ = listener.accept()
             except BlockingIOError:
                 return
             except OSError as error:
@@ -301,13 +405,16 @@ class _Daemon:
         if request.ask == "lease":
             if self._fresh:
                 self._fresh, self._keep_until = False, 0.0
-            guest.linger_s = float(request.linger_s)
+            guest.linger_s = float(request.linger_s) if self._was_used or not request.only_renews else 0.0
+            self._was_used |= guest.linger_s > 0
             self._watch(guest)
             logger.info("process %d has taken a lease; %d now", guest.pid, len(self._leases()))
         elif request.ask == "stop":
             self._told_to_end = f"process {guest.pid} asked for it"
         elif request.ask == "resize":
-            with _bounded(RESIZE_TIMEOUT_S + CLOSE_S * len(self._store.owners)):
+            with _bounded(
+                RESIZE_TIMEOUT_S + CLOSE_S * len(self._store.owners) + SCAN_TIMEOUT_S * bool(self._store.disk)
+            ):
                 self._store.resize(request.segment_bytes, may_empty=request.may_empty)
             logger.info("the store has %d bytes now", self._store.owners.segment_bytes)
         elif request.ask != "show":
@@ -321,18 +428,8 @@ class _Daemon:
                 self._selector.register(guest.process, selectors.EVENT_READ, functools.partial(self._part_from, guest))
 
     def _info(self) -> DaemonInfo:
-        return DaemonInfo(
-            pid=os.getpid(),
-            master_pid=self._store.master.pid,
-            master_address=self._store.address,
-            metrics_port=self._store.metrics_port,
-            segment_bytes=self._store.owners.segment_bytes,
-            owners=len(self._store.owners),
-            log=self._log,
-            users=sorted({guest.pid for guest in self._leases()}),
-            stays_s=self._stays_s(),
-            shares_memory=True,
-        )
+        users = sorted({guest.pid for guest in self._leases()})
+        return replace(self._store.info(self._log), users=users, stays_s=self._stays_s())
 
     def _part_from(self, guest: _Guest) -> None:
         if guest not in self._guests:  # both its process and its connection have just ended
@@ -361,15 +458,65 @@ def _bounded(seconds: float) -> Iterator[None]:
         faulthandler.cancel_dump_traceback_later()
 
 
-def _serve(listener: socket.socket, log: str, segment_bytes: int, owners: int | None, start_timeout_s: float) -> None:
+@contextlib.contextmanager
+def joined(settings: Settings) -> Iterator[tuple[Store, Daemon]]:
+    """This process gives its memory to the master of `settings` as long as the block lasts.
+
+    Raises:
+        ConfigError, StoreError: it cannot.
+    """
+    check_segment(settings.global_segment_size, source=settings.sources.get("global_segment_size"))
+    name = host_socket(settings)
+    end_first_without_memory()
+    if settings.protocol in ("tcp", "rdma"):  # other transports may need a GPU to start
+        os.environ.update(NO_GPUS)
+    with contextlib.ExitStack() as stack:
+        store = Store(settings)
+        stack.callback(store.end)
+        store.open_disk()
+        store.give_memory(settings.global_segment_size)
+        listener = _take_name(name)
+        if listener is None:
+            logger.warning("kvledger: engines reach this memory over the network, because another store has its socket")
+        else:
+            stack.enter_context(listener).listen(_WAITING)
+        yield store, Daemon(listener=listener, store=store)
+
+
+@contextlib.contextmanager
+def _scan_notice(directory: Path, info: DaemonInfo, disk: Disk) -> Iterator[None]:
+    """See SCAN_NOTICE. Engines wait for a short scan, and for any scan if the file cannot be written."""
+    with contextlib.suppress(OSError):
+        (directory / SCAN_NOTICE).write_bytes(to_line(replace(info, scanning=True)))
+        os.utime(directory / SCAN_NOTICE, (0, time.time() + SHORT_SCAN_S))  # first, because the disk may hang
+        if disk.has_many_files():
+            os.utime(directory / SCAN_NOTICE)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(OSError):
+            (directory / SCAN_NOTICE).unlink()
+
+
+def _serve(listener: socket.socket, log: str, settings: Settings, start_timeout_s: float) -> None:
     """The daemon's life, from its own process on. Does not return."""
-    store: _Store | None = None
+    store: Store | None = None
     status = 1
     try:
+        inherited = drop_inherited_limits()
         with _bounded(start_timeout_s):
-            store = _Store(segment_bytes, owners)
-        logger.info("local store is up: %s", store.address)
-        logger.info("local store ends: %s", _Daemon(listener=listener, store=store, log=log).run())
+            store = Store(settings)
+        store.inherited = inherited
+        end_first_without_memory()
+        with _bounded(start_timeout_s + SCAN_TIMEOUT_S * bool(store.disk)), contextlib.ExitStack() as scan:
+            if store.disk is not None and log:
+                expected = replace(store.info(log), segment_bytes=settings.global_segment_size, owners=None)
+                scan.enter_context(_scan_notice(Path(log).parent, expected, store.disk))
+            store.open_disk()
+            store.give_memory(settings.global_segment_size)
+        logger.info("local store is up: %s, %s", store.address, store.info().describe())
+        reason = Daemon(listener=listener, store=store, log=log).run(lambda: bound_log(log))
+        logger.info("local store ends: %s", reason)
         status = 0
     except (ConfigError, StoreError) as error:
         logger.error("local store did not start: %s", error)
@@ -402,29 +549,22 @@ def _refuse_all(listener: socket.socket, line: bytes) -> None:
                 connection.sendall(line)
 
 
-def _take_name(directory: Path) -> socket.socket | None:
-    """The socket under its name; None if another daemon has it."""
+def _take_name(name: str) -> socket.socket | None:
+    """The socket under its name; None if another store has it, or its folder cannot be written."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        listener.bind(socket_name(directory))
+        if is_file := not name.startswith("\0"):
+            Path(name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with short(name) as address, socket.socket(socket.AF_UNIX) as guest:
+            guest.setblocking(False)
+            if is_file and guest.connect_ex(address) == errno.ECONNREFUSED:  # its store has ended
+                os.unlink(address)
+            listener.bind(address)
     except OSError as error:
-        logger.info("another daemon is there (%s)", error)
+        logger.info("no socket: %s", error)
+        listener.close()
         return None
     return listener
-
-
-def _open_log(directory: Path) -> tuple[int, str]:
-    """A new daemon.log, and its path. Without a folder for it there is no log: the store matters more."""
-    path = directory / "daemon.log"
-    try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if wrong := why_not_private(directory):
-            raise PermissionError(wrong)
-        path.unlink(missing_ok=True)  # a daemon in another network namespace may still write to the old one
-        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o600), str(path)
-    except OSError as error:
-        logger.warning("no log in %s: %s", directory, error)
-        return os.open(os.devnull, os.O_WRONLY), ""
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -433,14 +573,15 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--directory", type=Path, required=True)
     parser.add_argument("--segment-bytes", type=int, required=True)
     parser.add_argument("--owners", type=int)
+    parser.add_argument("--disk", type=json.loads, default={}, help="the settings of the disk, as JSON")
     parser.add_argument("--start-timeout-s", type=float, required=True)
     options = parser.parse_args(arguments)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     os.umask(0o077)
-    listener = _take_name(options.directory)
+    listener = _take_name(socket_name(options.directory))
     if listener is None:
         sys.exit(NAME_IS_TAKEN)
-    log, path = _open_log(options.directory)
+    log, path = open_log(options.directory)
     for stream in (1, 2):
         os.dup2(log, stream)
     os.close(log)
@@ -453,7 +594,8 @@ def main(arguments: list[str] | None = None) -> None:
     os.close(told)
     os.close(listening)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # whoever started it may have blocked some, `kvledger store` for one
-    _serve(listener, path, options.segment_bytes, options.owners, options.start_timeout_s)
+    settings = Settings(global_segment_size=options.segment_bytes, store_owners=options.owners, **options.disk)
+    _serve(listener, path, settings, options.start_timeout_s)
 
 
 if __name__ == "__main__":

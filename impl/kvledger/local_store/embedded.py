@@ -13,9 +13,12 @@ In the folder: `daemon.log` (of the last start; kept), open to this user only.
 """
 
 import contextlib
+import dataclasses
 import errno
+import json
 import logging
 import os
+import select
 import socket
 import subprocess
 import sys
@@ -25,23 +28,29 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kvledger.config import Settings, load_settings
-from kvledger.errors import ConfigError, StoreError
+from kvledger.errors import StoreError
 from kvledger.local_store import earlier_daemon
 from kvledger.local_store.daemon import NAME_IS_TAKEN
+from kvledger.local_store.disk import disk_root
 from kvledger.local_store.lease_socket import (
     LONGEST_LINE,
+    SCAN_NOTICE,
     DaemonInfo,
     Request,
+    host_socket,
+    named_directory,
     peer,
     read_answer,
+    short,
     socket_name,
     to_line,
     why_not_private,
 )
 from kvledger.local_store.owners import CLOSE_S, NO_GPUS, UNCACHED_COPIES, check_owners
-from kvledger.memory import SMALLEST_SEGMENT, check_segment, memory_available
+from kvledger.memory import SMALLEST_SEGMENT, check_segment, memory_available, readable
 from kvledger.mooncake.master_http import list_keys as list_keys
 from kvledger.mooncake.master_http import used_bytes as used_bytes
+from kvledger.mooncake.ssd_folder import VARIABLE
 
 logger = logging.getLogger(__name__)
 
@@ -119,7 +128,7 @@ class EmbeddedStore:
             self.info, self._connection = following.hand_over()
 
     def connect_for_memory(self) -> socket.socket | None:
-        """A new connection to the daemon, for `SharedMemory`. None if the daemon has ended.
+        """A new connection to the daemon, for `SharedMemory`. None if the daemon has ended, or still reads its disk.
 
         Raises:
             StoreError: the daemon shares no memory.
@@ -128,7 +137,9 @@ class EmbeddedStore:
             raise StoreError(
                 "shared memory", None, "an earlier release started this store; `kvledger store stop` ends it"
             )
-        return _connect(self.directory, ANSWER_TIMEOUT_S)
+        if self.info.scanning and (self.directory / SCAN_NOTICE).exists():
+            return None
+        return _connect(socket_name(self.directory), ANSWER_TIMEOUT_S)
 
     def hand_over(self) -> tuple[DaemonInfo, socket.socket]:
         """What the lease consists of; whoever takes it has to end it."""
@@ -178,7 +189,7 @@ def ensure_embedded(settings: Settings) -> EmbeddedStore:
             )
         started = _start_daemon(directory, settings)
     store = EmbeddedStore(*found, directory)
-    _note_differences(store, settings)
+    _say_state(store, settings)
     return store
 
 
@@ -186,9 +197,10 @@ def inherit_lease(settings: Settings) -> EmbeddedStore:
     """A lease for a program that this process is about to become: it has the lease until it ends, and need not know.
 
     Keep what this returns until `os.exec...`: without a reference the lease ends. It ends with the new program, too, whatever
-    children that leaves behind. Raises as `ensure_embedded`.
+    children that leaves behind. Only an engine's own lease makes the store stay longer, so a start that fails leaves no
+    new store behind. Raises as `ensure_embedded`.
     """
-    store = ensure_embedded(settings)
+    store = ensure_embedded(dataclasses.replace(settings, embedded_linger_s=0.0))
     store.survive_exec()
     return store
 
@@ -213,14 +225,14 @@ def keep_alive(settings: Settings) -> None:
         return
     directory = store_directory(settings)
     with contextlib.suppress(StoreError, OSError):
-        connection = _connect(directory, 0.1)
+        connection = _connect(socket_name(directory), 0.1)
         if connection is not None:
             with connection:
-                connection.sendall(to_line(Request(ask="lease", linger_s=settings.embedded_linger_s)))
+                connection.sendall(to_line(Request(ask="lease", linger_s=settings.embedded_linger_s, only_renews=True)))
 
 
 def show_embedded(settings: Settings) -> DaemonInfo | None:
-    """How the local store is; None if none runs. Raises as `find_embedded`."""
+    """How the store of this host is; None if none runs. Raises as `find_embedded`."""
     return _answer_of(settings, Request(ask="show"), ANSWER_TIMEOUT_S)
 
 
@@ -242,7 +254,12 @@ def resize_embedded(settings: Settings, segment_bytes: int, *, may_empty: bool =
 
 
 def _answer_of(settings: Settings, request: Request, timeout_s: float) -> DaemonInfo | None:
-    found = _ask(store_directory(settings), request, time.monotonic() + timeout_s)
+    directory, deadline = store_directory(settings), time.monotonic() + timeout_s
+    if settings.embedded_store:
+        found = _ask(directory, request, deadline)
+    else:
+        connection = connect_to_host(settings)
+        found = None if connection is None else _talk(connection, directory, request, deadline)
     if found is None:
         return None
     info, connection = found
@@ -271,15 +288,15 @@ def store_directory(settings: Settings) -> Path:
     Raises:
         ConfigError: `embedded_dir` is no folder, or not this user's alone.
     """
-    if settings.embedded_dir is None:
-        return Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
-    directory = Path(settings.embedded_dir).expanduser().resolve()
-    if wrong := why_not_private(directory):
-        source = settings.sources.get("embedded_dir", "default")
-        raise ConfigError(
-            "embedded_dir", str(directory), f"{wrong}; name another folder, which may be a new one", source
-        )
-    return directory
+    return named_directory(settings) or Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
+
+
+# -- the store of this host at somebody else's master ----------------------
+
+
+def connect_to_host(settings: Settings) -> socket.socket | None:
+    """A new connection to `kvledger store` with the same master, for `SharedMemory`. None if none runs on this host."""
+    return _connect(host_socket(settings), ANSWER_TIMEOUT_S)
 
 
 # -- talking to the daemon -------------------------------------------------
@@ -287,14 +304,21 @@ def store_directory(settings: Settings) -> Path:
 
 def _ask(directory: Path, request: Request, deadline: float) -> tuple[DaemonInfo, socket.socket] | None:
     """The daemon's answer, and the connection; None if none runs, or it ended meanwhile. Raises what it refuses with."""
-    connection = _connect(directory, max(0.1, deadline - time.monotonic()))
+    connection = _connect(socket_name(directory), max(0.1, deadline - time.monotonic()))
     if connection is None:
         is_default = directory == Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
         return earlier_daemon.join(None if is_default else directory)
+    return _talk(connection, directory, request, deadline)
+
+
+def _talk(
+    connection: socket.socket, directory: Path, request: Request, deadline: float
+) -> tuple[DaemonInfo, socket.socket] | None:
     try:
         with contextlib.suppress(BrokenPipeError):  # a daemon that did not start has told why, and may be gone already
             connection.sendall(to_line(request))
-        line = _read_line(connection, deadline)
+        notice = _await_answer(connection, directory, deadline) if request.ask in ("lease", "show") else b""
+        line = notice or _read_line(connection, deadline)
         if line:
             info = read_answer(line)
             connection.settimeout(None)
@@ -316,13 +340,36 @@ def _ask(directory: Path, request: Request, deadline: float) -> tuple[DaemonInfo
     return None
 
 
-def _connect(directory: Path, timeout_s: float) -> socket.socket | None:
+def _await_answer(connection: socket.socket, directory: Path, deadline: float) -> bytes:
+    """Wait until the daemon says something. If it reads its disk for long, the answer in its SCAN_NOTICE instead."""
+    notice = directory / SCAN_NOTICE
+    while not _happens(connection, select.POLLIN, 0.1) and time.monotonic() < deadline:
+        with contextlib.suppress(OSError, ValueError):
+            if not why_not_private(directory) and time.time() > notice.stat().st_mtime:
+                line = notice.read_bytes()
+                if read_answer(line).pid == peer(connection)[0]:  # a killed daemon leaves its notice
+                    return line
+    return b""
+
+
+def _happens(connection: socket.socket, event: int, timeout_s: float) -> bool:
+    events = select.poll()
+    events.register(connection, event)
+    return bool(events.poll(1000 * timeout_s))
+
+
+def _connect(name: str, timeout_s: float) -> socket.socket | None:
     """A connection to this user's daemon; None if none runs."""
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     connection.settimeout(timeout_s)
-    if error := connection.connect_ex(socket_name(directory)):
+    try:
+        with short(name) as address:
+            error = connection.connect_ex(address)
+    except OSError as failure:
+        error = failure.errno or errno.EIO
+    if error:
         connection.close()
-        if error == errno.ECONNREFUSED:
+        if error in (errno.ECONNREFUSED, errno.ENOENT):
             return None
         raise StoreError(
             "local store", None, f"its daemon cannot be reached ({os.strerror(error)}); use another embedded_dir"
@@ -351,35 +398,38 @@ def _read_line(connection: socket.socket, deadline: float) -> bytes:
 
 
 def _at_end(connection: socket.socket, timeout_s: float) -> bool:
-    """Whether the peer has closed the connection, or does so within the time. A lease gets no second line."""
-    connection.settimeout(timeout_s)
-    try:
-        return connection.recv(1, socket.MSG_PEEK) == b""
-    except (BlockingIOError, TimeoutError):
-        return False
-    except OSError:
-        return True
+    """Whether the peer has closed the connection, or does so within the time."""
+    return _happens(connection, select.POLLRDHUP, timeout_s)
 
 
-def _note_differences(store: EmbeddedStore, settings: Settings) -> None:
-    if store.segment_bytes < settings.global_segment_size:
-        logger.warning(
-            "kvledger: the local store runs with %d bytes, less than the %d asked for (global_segment_size); to give it more: "
-            "kvledger store resize %d",
-            store.segment_bytes,
-            settings.global_segment_size,
-            settings.global_segment_size,
+def differences(info: DaemonInfo, settings: Settings) -> Iterator[str]:
+    """What a running local store does not have of what `settings` ask for, each with its remedy."""
+    wanted, root = settings.global_segment_size, disk_root(settings, os.environ)
+    anew = "`kvledger store stop` ends that store, and the next store uses the settings of whoever starts it"
+    if info.segment_bytes < wanted or (info.segment_bytes > wanted and "global_segment_size" in settings.sources):
+        yield (
+            f"the local store runs with {info.segment_bytes} bytes, {'less' if info.segment_bytes < wanted else 'more'} than "
+            f"the {wanted} asked for (global_segment_size); to change that: kvledger store resize {wanted}"
         )
-    if (store.info.owners or 1) < (settings.store_owners or 1):
-        logger.warning(
-            "kvledger: store_owners = %d has no effect, because the local store already runs with fewer memory owners; "
-            "`kvledger store stop` ends that store and its objects, and the next store uses the settings of whoever starts it",
-            settings.store_owners,
-        )
+    if (info.owners or 1) < (settings.store_owners or 1) and not info.scanning:
+        yield f"store_owners = {settings.store_owners} has no effect: the local store already runs with fewer; {anew}"
+    if root is not None and str(root) != info.disk:
+        yield f"the disk in {root} is not used: the local store already runs with {info.disk or 'no disk'}; {anew}"
+    elif info.disk_bytes and settings.disk_size not in (None, info.disk_bytes):
+        yield f"disk_size has no effect: the local store already runs with {readable(info.disk_bytes)}; {anew}"
+    if info.disk_problem:
+        yield f"the disk at {info.disk} costs hits: {info.disk_problem}"
+    if info.inherited:
+        yield f"the local store has the {info.inherited} of its first engine; to avoid that, run `kvledger store` first"
+
+
+def _say_state(store: EmbeddedStore, settings: Settings) -> None:
+    for line in differences(store.info, settings):
+        logger.warning("kvledger: %s", line)
     logger.info(
-        "kvledger: local store at %s, %d bytes, daemon pid %d, log %s",
+        "kvledger: local store at %s, %s, daemon pid %d, log %s",
         store.master_address,
-        store.segment_bytes,
+        store.info.describe(),
         store.pid,
         store.info.log or f"none ({store.directory} cannot be written)",
     )
@@ -400,7 +450,7 @@ def _segment_bytes(settings: Settings) -> int:
         logger.warning(
             "kvledger: this host has little memory left: its store gets %d bytes (global_segment_size)", wanted
         )
-    check_segment(wanted, source=settings.sources.get("global_segment_size", "default"))
+    check_segment(wanted, source=settings.sources.get("global_segment_size", "default"), beside_engine=True)
     return wanted
 
 
@@ -408,18 +458,23 @@ def _start_daemon(directory: Path, settings: Settings) -> bool:
     """Start a daemon, which answers when it is ready. False if another one was faster."""
     segment_bytes = _segment_bytes(settings)
     check_owners(settings, segment_bytes)
+    disk = {name: getattr(settings, name) for name in ("disk_dir", "disk_size", "enable_offload")}
+    environment = _daemon_environment()
+    if (root := disk_root(settings, os.environ)) is not None:  # the daemon has another working folder
+        environment[VARIABLE] = str(root)
     launcher = subprocess.Popen(
         [
             sys.executable, "-m", "kvledger.local_store.daemon",
             "--directory", str(directory),
             "--segment-bytes", str(segment_bytes),
             *(["--owners", str(settings.store_owners)] if settings.store_owners else []),
+            "--disk", json.dumps(disk),
             "--start-timeout-s", repr(START_TIMEOUT_S),
         ],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
-        env=_daemon_environment(),
+        env=environment,
         cwd="/",
         start_new_session=True,
     )  # fmt: skip

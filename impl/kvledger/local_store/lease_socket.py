@@ -4,9 +4,13 @@ The socket is an abstract one. Its name lives in a network namespace, as the mas
 finds the socket reaches the master, whatever folders the two processes see. The name is free when its daemon has ended,
 however that ends. Such a socket has no file permissions, so both sides ask the kernel for the other's user.
 
+A store that has joined somebody else's master has a name of its own (`host_socket`). With `embedded_dir` that socket is a
+file, so that containers with separate networks can share it through a volume.
+
 A guest sends a `Request` as a line of JSON, and gets one line: `DaemonInfo`, or an error.
 """
 
+import contextlib
 import dataclasses
 import hashlib
 import json
@@ -14,21 +18,60 @@ import os
 import socket
 import stat
 import struct
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from kvledger.config import Settings
 from kvledger.errors import ConfigError, StoreError
+from kvledger.memory import readable
 
 LONGEST_LINE = 65536
 MEMORY_REQUEST = b'{"ask": "memory"}\n'
 """After this line the connection goes on as `memory_server.py` says."""
+SCAN_NOTICE = "scanning.json"
+"""Mooncake keeps Python's interpreter lock while it reads a disk, so the daemon cannot answer. This file in the store's folder
+has the answer meanwhile. Guests use the file from its time of modification on."""
 
 
 def socket_name(directory: Path) -> str:
     """The name of this user's store of that folder."""
     digest = hashlib.sha256(os.fsencode(directory)).hexdigest()[:16]
     return f"\0kvledger-{os.geteuid()}-{digest}"
+
+
+def named_directory(settings: Settings) -> Path | None:
+    """`embedded_dir`. Raises ConfigError if it is no folder, or not this user's alone."""
+    if settings.embedded_dir is None:
+        return None
+    directory = Path(settings.embedded_dir).expanduser().resolve()
+    if wrong := why_not_private(directory):
+        source = settings.sources.get("embedded_dir", "default")
+        raise ConfigError(
+            "embedded_dir", str(directory), f"{wrong}; name another folder, which may be a new one", source
+        )
+    return directory
+
+
+def host_socket(settings: Settings) -> str:
+    """The name of this user's store at the master of `settings`. Raises as `named_directory`."""
+    store = repr((settings.master_server_address, settings.tenant_id))
+    name = f"kvledger-{os.geteuid()}-{hashlib.sha256(store.encode()).hexdigest()[:16]}.sock"
+    return f"\0{name}" if (directory := named_directory(settings)) is None else str(directory / name)
+
+
+@contextlib.contextmanager
+def short(name: str) -> Iterator[str]:
+    """The same socket, by a name that fits into the 108 bytes that Linux allows. Raises OSError."""
+    if name.startswith("\0"):
+        yield name
+        return
+    folder = os.open(os.path.dirname(name), os.O_PATH | os.O_DIRECTORY)
+    try:
+        yield f"/proc/self/fd/{folder}/{os.path.basename(name)}"
+    finally:
+        os.close(folder)
 
 
 def peer(connection: socket.socket) -> tuple[int, int]:
@@ -54,13 +97,15 @@ class Request:
     """What a guest wants.
 
     "lease": the store stays as long as this connection, and `linger_s` after it. "resize": to `segment_bytes`; a smaller
-    store begins empty, which `may_empty` has to allow.
+    store begins empty, which `may_empty` has to allow. A lease that `only_renews` has no effect on a store that no
+    engine has used yet, so a start that fails leaves no store behind.
     """
 
     ask: Literal["lease", "show", "stop", "resize"]
     linger_s: float = 0.0
     segment_bytes: int = 0
     may_empty: bool = False
+    only_renews: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,6 +114,7 @@ class DaemonInfo:
 
     pid: int
     master_pid: int
+    """0, like `metrics_port`, if the master is somebody else's."""
     master_address: str
     metrics_port: int
     segment_bytes: int
@@ -84,6 +130,27 @@ class DaemonInfo:
     """False for the daemon of `earlier_daemon.py`. Then `users` and `stays_s` are unknown."""
     shares_memory: bool = False
     """Whether the daemon takes MEMORY_REQUEST."""
+    endpoints: Sequence[str] = ()
+    """How the master names the memory owners of this process."""
+    disk: str = ""
+    """The folder of the disk; empty if the store has none."""
+    disk_bytes: int = 0
+    disk_problem: str = ""
+    scanning: bool = False
+    """Whether the store still reads its disk. It has no memory until then."""
+    inherited: str = ""
+    """Limits of the first engine that the daemon could not undo."""
+
+    def describe(self) -> str:
+        """Memory and disk, for a line that people read."""
+        return f"memory {readable(self.segment_bytes)}, disk {self.describe_disk()}"
+
+    def describe_disk(self) -> str:
+        if not self.disk:
+            return "none (disk_dir)"
+        size = f"{readable(self.disk_bytes)} " if self.disk_bytes else ""
+        state = "the store still reads it, and has no hits until then" if self.scanning else self.disk_problem
+        return f"{size}in {self.disk}" + (f": {state}" if state else "")
 
 
 def to_line(message: Request | DaemonInfo) -> bytes:

@@ -31,12 +31,13 @@ END_TIMEOUT_S = 70.0  # Mooncake gives a transfer up after 60 s
 
 
 class Put(msgspec.Struct):
-    """Objects at `offsets` of the rank's staging memory."""
+    """Objects at `offsets` of the rank's staging memory. `owners` is the rank's preference, if it has one."""
 
     keys: list[str]
     offsets: list[int]
     sizes: list[int]
     keep: bool
+    owners: tuple[str, ...] = ()
 
 
 class MemoryServer:
@@ -65,7 +66,7 @@ class MemoryServer:
         try:
             with connection:
                 connection.setblocking(True)
-                _send_files(connection, [owner.file for owner in owners if owner.file is not None][:MOST_FILES])
+                _send_files(connection, [file for owner in owners for file in owner.files][:MOST_FILES])
                 staging = _receive_staging(connection)
                 with connection.makefile("rb") as lines:
                     while line := lines.readline(LONGEST_PUT):
@@ -79,9 +80,10 @@ class MemoryServer:
         if not owners or staging is None or not all(itertools.starmap(staging.holds, places)):
             return [int(Code.INVALID_PARAMS)] * len(put.keys)
         # An owner reaches its own memory by a plain copy. The owners take turns, so that they fill evenly.
-        client = owners[next(self._turn) % len(owners)].client
+        preferred = [owner for owner in owners if owner.client.address in put.owners[:1]] or owners
+        client = preferred[next(self._turn) % len(preferred)].client
         pointers, sizes = [[staging.address + offset] for offset in put.offsets], [[size] for size in put.sizes]
-        return client.put_near([client.address], put.keys, pointers, sizes, keep=put.keep)
+        return client.put_near(put.owners or [client.address], put.keys, pointers, sizes, keep=put.keep)
 
 
 def _send_files(connection: socket.socket, files: list[int]) -> None:

@@ -5,30 +5,32 @@ too slow for several GPUs. The owners share a process.
 """
 
 import contextlib
+import functools
+import itertools
 import logging
 import mmap
 import os
 import re
 import resource
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kvledger.background import call_in_thread
 from kvledger.config import Settings
-from kvledger.errors import ConfigError
+from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import memory_files
 from kvledger.memory import SMALLEST_SEGMENT
-from kvledger.mooncake.client import HEALTHY, MooncakeClient
+from kvledger.mooncake.client import HEALTHY, HUGE_PAGES, MooncakeClient
+from kvledger.mooncake.loopback import listening_ports
+from kvledger.mooncake.ssd_folder import SsdFolder
 
 logger = logging.getLogger(__name__)
 
 BUSY_PAUSE_S = 0.05
 """Before each page that is touched on a busy host. A low priority would not do: Linux ranks sessions first."""
-HUGE_PAGES = "MC_STORE_USE_HUGEPAGE"
-"""Whoever sets this variable wants Mooncake's own memory."""
 MOST_BY_DEFAULT = 8
 MOST = 32
 """Each owner takes about 20 threads and two ports, and Mooncake closes one owner after the other."""
@@ -100,7 +102,7 @@ def standalone_owners(settings: Settings, host: Host, environ: Mapping[str, str]
         return settings.store_owners
     if (
         settings.protocol != "tcp"  # the network card moves the bytes
-        or settings.enable_offload  # Mooncake's disk limits apply to each owner
+        or settings.has_disks  # each owner has its own folder, and the next start must find them all
         or _has_fixed_name(settings)
         or environ.keys() & {"MC_MIN_RPC_PORT", "MC_MAX_RPC_PORT"}  # the range may have room for only one owner
     ):
@@ -128,28 +130,30 @@ def shares(segment_bytes: int, count: int) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """`file` is the descriptor of the owner's memory, if ranks can map that memory."""
+    """`files` are the descriptors of the owner's memory, if ranks can map that memory."""
 
     client: MooncakeClient
-    file: int | None = None
+    files: list[int] = field(default_factory=list)
 
 
 class Owners:
     """The memory owners of this process, at the master that `settings` names. With `shared`, their memory lies in files."""
 
     def __init__(self, settings: Settings, *, shared: bool = False) -> None:
-        self._settings = settings
+        self._settings = replace(settings, enable_offload=False)  # `add` names the folders
         self._shared = shared and HUGE_PAGES not in os.environ
         self._touching: list[Future[None]] = []
         self._closing = threading.Event()
         self.members: tuple[Owner, ...] = ()
         self.segment_bytes = 0
+        if shared and not self._shared:
+            logger.warning("kvledger: %s is set, so ranks use TCP instead of shared memory", HUGE_PAGES)
 
     def __len__(self) -> int:
         return len(self.members)
 
-    def add(self, segment_bytes: int, count: int) -> None:
-        """Give the store more memory through `count` new owners.
+    def add(self, segment_bytes: int, count: int, folders: Sequence[SsdFolder] = ()) -> None:
+        """Give the store more memory through `count` new owners, each with one of the `folders` if there are any.
 
         Raises as `MooncakeClient.connect`. Owners that have joined by then stay, because they may already have objects.
         """
@@ -157,22 +161,49 @@ class Owners:
         _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
         with contextlib.suppress(ValueError, OSError):  # a sandbox may forbid this, and a small store does not need it
             resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
-        for size in shares(segment_bytes, count):
-            self.members += (self._join(size, f"memory owner {len(self) + 1}"),)
+        for size, folder in itertools.zip_longest(shares(segment_bytes, count), folders[:count]):
+            self.members += (self._join(size, folder),)
             self.segment_bytes += size
 
-    def _join(self, size: int, name: str) -> Owner:
+    def grow(self, segment_bytes: int) -> None:
+        """Give the present owners more memory, so that its objects reach their folders. Raises StoreError."""
+        count = min(len(self), segment_bytes // SMALLEST_SEGMENT)
+        for owner, size in zip(self.members, shares(segment_bytes, count), strict=False):
+            if (file := self._create_file(size)) is None:
+                raise StoreError("resize", None, "a store with a disk grows only in shared memory; restart it instead")
+            self._mount(owner, file, size)
+            self.segment_bytes += size
+
+    def _join(self, size: int, folder: SsdFolder | None) -> Owner:
+        connect = functools.partial(
+            MooncakeClient.connect, self._settings, buffer_bytes=0, name=f"memory owner {len(self) + 1}", folder=folder
+        )
         file = self._create_file(size)
         if file is None:
-            return Owner(MooncakeClient.connect(self._settings, segment_bytes=size, buffer_bytes=0, name=name))
+            return Owner(connect(segment_bytes=size))
         with contextlib.ExitStack() as undo:
             undo.callback(os.close, file)
-            client = MooncakeClient.connect(self._settings, segment_bytes=0, buffer_bytes=0, name=name)
-            undo.callback(client.close, CLOSE_S)
-            client.mount(file, size - size % mmap.PAGESIZE)
+            owner = Owner(connect(segment_bytes=0, mounts=True))
             undo.pop_all()
+            undo.callback(owner.client.close, CLOSE_S)
+            self._mount(owner, file, size)
+            undo.pop_all()
+        return owner
+
+    def _mount(self, owner: Owner, file: int, size: int) -> None:
+        try:
+            owner.client.mount(file, size - size % mmap.PAGESIZE)
+        except BaseException:
+            os.close(file)
+            raise
+        owner.files.append(file)
         self._touching.append(call_in_thread("touch", lambda: self._touch(file)))
-        return Owner(client, file)
+
+    def endpoints(self) -> list[str]:
+        """Each way in which the master may name these owners. Mooncake does not say which port is an owner's endpoint."""
+        names = {owner.client.address for owner in self.members}
+        hosts = {name.rpartition(":")[0] for name in names}
+        return sorted(names | {f"{host}:{port}" for host in hosts for port in listening_ports()})
 
     def _create_file(self, size: int) -> int | None:
         try:
@@ -206,5 +237,5 @@ class Owners:
         members, self.members, self.segment_bytes = self.members, (), 0
         for owner in reversed(members):
             owner.client.close(CLOSE_S)
-            if owner.file is not None:
-                os.close(owner.file)
+            for file in owner.files:
+                os.close(file)

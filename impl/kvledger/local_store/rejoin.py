@@ -69,7 +69,7 @@ class RejoiningClient(ForwardingClient):
                 self._lease.renew(self._settings)
             self._client = self._joined()
             logger.warning(
-                "kvledger %s: the local store had ended, with all that was in it; joined the next one at %s",
+                "kvledger %s: the local store had ended, with all that was only in its memory; joined the next one at %s",
                 self._name,
                 self._lease.master_address,
             )

@@ -1,4 +1,4 @@
-"""A rank's side of shared memory with the local store. `memory_server.py` has the messages.
+"""A rank's side of shared memory with the store of its host. `memory_server.py` has the messages.
 
 A read asks the master where an object lies, and copies the object out of a read-only mapping. The master may give that memory
 to another object meanwhile. So the caller must verify a checksum of its own copy, and use the store client if that fails.
@@ -19,9 +19,9 @@ from dataclasses import dataclass
 
 import msgspec
 
-from kvledger.errors import StoreError
+from kvledger.errors import KvledgerError, StoreError
 from kvledger.local_store import memory_files
-from kvledger.local_store.lease_socket import LONGEST_LINE, MEMORY_REQUEST
+from kvledger.local_store.lease_socket import LONGEST_LINE, MEMORY_REQUEST, Request, read_answer, to_line
 from kvledger.local_store.memory_files import Mapping, Span
 from kvledger.local_store.memory_server import LONGEST_PUT, MOST_FILES, Put
 from kvledger.mooncake.client import StoreClient
@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 ANSWER_TIMEOUT_S = 5.0
 PUT_TIMEOUT_S = 65.0  # Mooncake gives a transfer up after 60 s
-RETRY_S = 0.2
+RETRY_S, LONGEST_RETRY_S = 0.2, 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +40,11 @@ class _View:
 
     connection: socket.socket
     spans: list[tuple[Span, Mapping]]
+    endpoints: frozenset[str] = frozenset()
+    """How the master names the daemon's memory owners. The daemon of an earlier release does not say."""
+
+    def has(self, owner: str) -> bool:
+        return owner in self.endpoints or not self.endpoints
 
     def find(self, address: int, size: int) -> int:
         """Where this process sees these bytes of the daemon; 0 if it does not."""
@@ -117,23 +122,29 @@ class SharedMemory:
             return None
         different, objects = list(dict.fromkeys(keys)), {}
         for key, location in zip(different, self._client.locate(different), strict=True):
-            if address := view.find(location.address, location.size):
+            if view.has(location.endpoint) and (address := view.find(location.address, location.size)):
                 objects[key] = address, location.size
             elif location.size:
-                self.say_once("some objects lie outside the local store's own memory, and are read over TCP")
+                self.say_once("some objects lie outside this host's shared memory, and are read over TCP")
         return Located(view, objects) if objects else None
 
-    def put(self, keys: list[str], pointers: Sequence[int], sizes: list[int], *, keep: bool) -> list[int] | None:
-        """Like `StoreClient.put`. None if the daemon reads none of this memory any more, and the caller must put it itself."""
+    def owners(self) -> frozenset[str]:
+        """The memory owners whose memory this process sees now."""
+        return view.endpoints if (view := self._view) is not None else frozenset()
+
+    def put(
+        self, keys: list[str], pointers: Sequence[int], sizes: list[int], *, keep: bool, owners: Sequence[str] = ()
+    ) -> list[int] | None:
+        """Like `StoreClient.put_near`. None if the caller must put the objects itself, as for an owner on another host."""
         view, staging = self._view, self._staging
-        if view is None or staging is None:
+        if view is None or staging is None or not all(map(view.has, owners[:1])):
             return None
         offsets = [pointer - staging.address for pointer in pointers]
         if not all(map(staging.holds, offsets, sizes)):
             return None
         try:
             with self._putting:
-                view.connection.sendall(msgspec.json.encode(Put(keys, offsets, sizes, keep)) + b"\n")
+                view.connection.sendall(msgspec.json.encode(Put(keys, offsets, sizes, keep, tuple(owners))) + b"\n")
                 line = _read_line(view.connection, b"", LONGEST_PUT)
         except TimeoutError:
             _hang_up(view.connection)  # a late answer must not pass for the answer to the next put
@@ -146,21 +157,26 @@ class SharedMemory:
 
     def _follow(self) -> None:
         """A mapping keeps the memory of an ended store alive, so this thread drops the mapping at once."""
+        pause_s = RETRY_S
         while not self._closed.is_set():
             try:
                 if (connection := self._connect()) is not None:
                     self._use(connection)
-            except (OSError, ValueError, StoreError) as error:
-                self.say_once(f"transfers use TCP for now, because the local store shares no memory ({error})")
+                else:
+                    self.say_once("transfers use TCP until a store on this host shares its memory")
+                pause_s = RETRY_S
+            except (OSError, ValueError, KvledgerError) as error:
+                self.say_once(f"transfers use TCP for now, because this host's store shares no memory ({error})")
+                pause_s = min(2 * pause_s, LONGEST_RETRY_S)  # each attempt costs the store a line in its log
             self._tried.set()
-            self._closed.wait(RETRY_S)
+            self._closed.wait(pause_s)
         if self._staging_file is not None:
             os.close(self._staging_file)
 
     def _use(self, connection: socket.socket) -> None:
         try:
-            self._view = _View(connection, self._greet(connection))
-            self.say_once("transfers to and from the local store use shared memory")
+            self._view = self._greet(connection)
+            self.say_once("transfers to and from this host's store use shared memory")
             self._tried.set()
             ended = select.poll()
             ended.register(connection, select.POLLRDHUP)
@@ -171,8 +187,14 @@ class SharedMemory:
             with self._putting:
                 connection.close()
 
-    def _greet(self, connection: socket.socket) -> list[tuple[Span, Mapping]]:
+    def _greet(self, connection: socket.socket) -> _View:
         connection.settimeout(ANSWER_TIMEOUT_S)
+        connection.sendall(to_line(Request(ask="show")))
+        info = read_answer(_read_line(connection, b"", LONGEST_LINE))
+        if not info.shares_memory:
+            raise StoreError(
+                "shared memory", None, "it runs with shared_memory: false, or with another protocol than tcp"
+            )
         connection.sendall(MEMORY_REQUEST)
         with contextlib.ExitStack() as opened:
             begin, descriptors, _, _ = socket.recv_fds(connection, LONGEST_LINE, MOST_FILES, socket.MSG_CMSG_CLOEXEC)
@@ -185,7 +207,7 @@ class SharedMemory:
                 opened.callback(os.close, descriptor)
             socket.send_fds(connection, [b"\n"], staging)
         connection.settimeout(PUT_TIMEOUT_S)
-        return sorted(spans, key=lambda entry: entry[0])
+        return _View(connection, sorted(spans, key=lambda entry: entry[0]), frozenset(info.endpoints))
 
 
 def _read_line(connection: socket.socket, line: bytes, most: int) -> bytes:

@@ -11,7 +11,7 @@ connections without being a master holds `setup` for ten minutes) and before `cl
 about 15 s for a master that is gone). An interpreter that ends while a thread is in a native call is aborted when that
 call returns. Removal skips objects that were read or asked for within the key lease (10 s by default). A tenant is
 ignored by a master without --enable_multi_tenants. Memory of the same process is reached by memcpy, of another one over
-TCP. Of Mooncake's environment variables kvledger sets REFRESH, and MC_USE_IPV6 for a master without an IPv4 address.
+TCP. Of Mooncake's environment variables this module sets REFRESH, WRITE_SOON, and MC_USE_IPV6 for a master without IPv4.
 """
 
 import atexit
@@ -34,13 +34,14 @@ from kvledger.mooncake.addresses import local_address_towards as local_address_t
 from kvledger.mooncake.addresses import master_answers as master_answers
 from kvledger.mooncake.addresses import own_address, settle_family
 from kvledger.mooncake.addresses import split_address as split_address
-from kvledger.mooncake.codes import Code, describe
+from kvledger.mooncake.codes import BAD_FILE, Code, describe
 from kvledger.mooncake.faults import Faults
 from kvledger.mooncake.installed import check_protocol, import_store, installed_distribution
 from kvledger.mooncake.leader import await_leader
 from kvledger.mooncake.loopback import private_if_loopback
+from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.native_log import LEVEL, quiet_start
-from kvledger.mooncake.ssd_folder import claim_ssd_folder
+from kvledger.mooncake.ssd_folder import NOBODY, WRITE_SOON, SsdFolder, claim_ssd_folder
 from kvledger.mooncake.transport import DISCOVERY, ONLY_BY_DISCOVERY, PEERMEM_REMEDY, prepare_transport
 
 __all__ = ["StoreClient"]
@@ -52,6 +53,8 @@ EXIT_TIMEOUT_S = 5.0  # with a dead master a call returns after about 4.3 s
 HEALTHY, CLOSED, UNREACHABLE = 0, 1, 2  # what `health` answers, as Mooncake does
 REFRESH = "MC_TE_METADATA_REFRESH_INTERVAL_SECONDS"
 """Without it a client keeps an owner's data port for ever, and never reaches a new owner with the same handshake port."""
+HUGE_PAGES = "MC_STORE_USE_HUGEPAGE"
+"""Whoever sets this variable wants Mooncake's own memory."""
 
 
 class Location(NamedTuple):
@@ -150,6 +153,7 @@ class MooncakeClient:
         self._preferred_segment: str | None = None
         self._master = ""
         self._segment_bytes = 0
+        self._folder: SsdFolder | None = None
         self._cuts_parts = False
         self._can_probe = False
         self._in_flight = 0
@@ -166,10 +170,13 @@ class MooncakeClient:
         name: str,
         buffer_bytes: int | None = None,
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
+        folder: SsdFolder | None = None,
+        mounts: bool = False,
     ) -> "MooncakeClient":
         """Join the store at `settings.master_server_address`, giving it `segment_bytes` of this process's memory.
 
         `name` is for logs. `buffer_bytes` overrides `local_buffer_size`; 0 suits a client that only looks up.
+        With a `folder`, the client serves its files, and writes the objects in its own memory there. `mounts` announces `mount`.
         Raises StoreError, within about `connect_timeout_s` if the master cannot be reached; an election gets longer.
         Raises ConfigError if this host cannot use the protocol.
         """
@@ -183,25 +190,38 @@ class MooncakeClient:
         prepare_transport(settings, os.environ)
         check_master(master, connect_timeout_s)
         await_leader(master)
-        hostname = own_address(settings, master, gives_memory=segment_bytes > 0)
+        hostname = own_address(settings, master, gives_memory=segment_bytes > 0 or mounts)
         client = cls(name=name)
         buffer = settings.local_buffer_size if buffer_bytes is None else buffer_bytes
-        client._setup(module, settings, hostname, segment_bytes, buffer)
+        client._setup(module, settings, hostname, segment_bytes, buffer, folder)
         return client
 
-    def _setup(self, module: Any, settings: Settings, hostname: str, segment_bytes: int, buffer_bytes: int) -> None:
+    def _setup(
+        self,
+        module: Any,
+        settings: Settings,
+        hostname: str,
+        segment_bytes: int,
+        buffer_bytes: int,
+        folder: SsdFolder | None = None,
+    ) -> None:
         master = str(settings.master_server_address)
         extra: dict[str, object] = {}
         if settings.tenant_id != "default":
             extra["tenant_id"] = settings.tenant_id
-        folder = claim_ssd_folder(os.environ) if settings.enable_offload and segment_bytes else None
+        claims = folder is None and settings.enable_offload and segment_bytes > 0
+        folder = claim_ssd_folder(os.environ) if claims else folder
+        if folder is not None:
+            os.environ.update(WRITE_SOON | dict(os.environ))
+            folder.await_forgotten(http_address(settings))
+            folder.served_by("")
         try:
             with quiet_start(module.MooncakeDistributedStore), private_if_loopback(hostname):
                 native = module.MooncakeDistributedStore()
                 if folder is not None:
                     extra |= {"enable_ssd_offload": True, "ssd_offload_path": str(folder.path)}
-                    # Mooncake may write to the folder as long as the handle exists, also if `close` leaves it open.
-                    weakref.finalize(native, folder.release).atexit = False
+                    if claims:  # Mooncake may write there as long as the handle exists, also after `close`
+                        weakref.finalize(native, folder.release).atexit = False
                 code = int(
                     native.setup(
                         local_hostname=hostname,
@@ -218,10 +238,12 @@ class MooncakeClient:
             remedy = f"local_buffer_size: Mooncake got no memory for a buffer of {buffer_bytes} bytes; use less"
             raise StoreError("setup", None, remedy) from error
         except Exception as error:
-            raise StoreError("setup", None, f"{error}; {_setup_remedy(settings, segment_bytes)}") from error
+            raise StoreError(
+                "setup", None, f"{error}; {_setup_remedy(settings, segment_bytes, None, folder)}"
+            ) from error
         if code != 0:
             _end_quietly(native)
-            raise StoreError("setup", code, _setup_remedy(settings, segment_bytes, code))
+            raise StoreError("setup", code, _setup_remedy(settings, segment_bytes, code, folder))
         if is_locator(master) and (health := int(native.health_check())) != HEALTHY:
             _end_quietly(native)
             raise StoreError("health_check", health, f"no master is found through {master}; start one, or correct it")
@@ -231,6 +253,9 @@ class MooncakeClient:
         self._can_probe = hasattr(native, "batch_probe_key")
         self.address = str(native.get_hostname())
         self._closing = False
+        self._folder = folder
+        if folder is not None:
+            folder.served_by(self.address)
         logger.info(
             "kvledger %s joined the Mooncake store at %s as %s: %s, segment %d bytes, buffer %d bytes",
             self.name, master, self.address, settings.protocol, segment_bytes, buffer_bytes,
@@ -244,6 +269,12 @@ class MooncakeClient:
                 "mount_segment", code, f"global_segment_size: Mooncake does not take {size} bytes; use less"
             )
         self._segment_bytes += size
+
+    def leave_disk(self) -> None:
+        """The master forgets the objects in this client's folder, and no new object goes there. The files stay."""
+        if self._folder is not None and self.health() == HEALTHY and self._native.unmount_local_disk_segment() == 0:
+            self._folder.served_by(NOBODY)
+        self._folder = None
 
     # -- operations --------------------------------------------------------
 
@@ -332,6 +363,18 @@ class MooncakeClient:
 
     def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
         _check_shape("get", keys, ptrs, sizes)
+        codes = self._get(keys, ptrs, sizes)
+        suspects = [i for i, code in enumerate(codes) if code in BAD_FILE]
+        for i in suspects if len(suspects) > 1 else ():
+            (codes[i],) = self._get([keys[i]], [ptrs[i]], [sizes[i]])
+        self._remove_bad_files(keys, codes)
+        return codes
+
+    def _remove_bad_files(self, keys: list[str], codes: list[int]) -> None:
+        """The master would offer these objects for ever, and no rank would store them again."""
+        self.remove(list({key for key, code in zip(keys, codes, strict=True) if code in BAD_FILE}))
+
+    def _get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
         if any(len(one) > 1 for one in ptrs):
             return self._call("get", keys, lambda native: native.batch_get_into_multi_buffers(keys, ptrs, sizes))
         starts, lengths = [p[0] for p in ptrs], [s[0] for s in sizes]
@@ -345,6 +388,7 @@ class MooncakeClient:
             again = self._call("get", [keys[i] for i in refused], lambda native: _cut_parts(native, parts))
             for i, code in zip(refused, again, strict=True):
                 read[i] = code
+        self._remove_bad_files(keys, read)
         return read
 
     def try_room(self, key: str, size: int) -> int:
@@ -406,6 +450,8 @@ class MooncakeClient:
 
     def close(self, timeout_s: float) -> None:
         """See StoreClient. The native close itself takes 1 to 2 s more, and up to 30 s with an etcd:// address."""
+        if self._folder is not None and _reaches_master(self._native, self._master, 1.0):
+            self.leave_disk()
         with self._changed:
             self._closing = True
             native, self._native = self._native, None
@@ -508,7 +554,7 @@ def _in_memory(copies: Sequence[Any]) -> Location:
     return NOWHERE
 
 
-def _setup_remedy(settings: Settings, segment_bytes: int, code: int | None = None) -> str:
+def _setup_remedy(settings: Settings, segment_bytes: int, code: int | None, folder: SsdFolder | None) -> str:
     """The likely cause, by the code; None: Mooncake has raised."""
     build = " ".join(installed_distribution() or ("Mooncake",))
     master = settings.master_server_address or ""
@@ -521,14 +567,11 @@ def _setup_remedy(settings: Settings, segment_bytes: int, code: int | None = Non
             f"may be built without {settings.protocol}: set the variable, or use tcp or rdma"
         )
     elif code == Code.INVALID_PARAMS and segment_bytes:
-        cause = (
-            f"global_segment_size: Mooncake got no memory for a segment of {segment_bytes} bytes, and {memory_available()} "
-            "bytes are free here; use less"
-        )
-        if settings.protocol != "tcp":
-            cause += f", or let {settings.protocol} lock that much (ulimit -l)"
-    elif code is None and settings.enable_offload:
-        cause = "enable_offload: Mooncake could not start its SSD tier; check the variables MOONCAKE_OFFLOAD_*"
+        cause = _no_memory(settings, segment_bytes)
+    elif code == Code.UNABLE_OFFLOAD:
+        cause = "the master keeps no objects on disks; start it with --enable_offload=true"
+    elif code is None and folder is not None:
+        cause = f"Mooncake could not start its SSD tier; check {folder.path}, and the variables MOONCAKE_OFFLOAD_*"
     elif unusual:
         cause = f"the installed {build} may be built without {' or '.join(unusual)}: use another build or value"
     elif code == Code.RPC_FAIL:  # it did answer `check_master`
@@ -543,6 +586,16 @@ def _setup_remedy(settings: Settings, segment_bytes: int, code: int | None = Non
     else:
         cause = "Mooncake could not start its transport"
     return f"{cause} ({LEVEL}=INFO shows what Mooncake itself says)"
+
+
+def _no_memory(settings: Settings, segment_bytes: int) -> str:
+    if HUGE_PAGES in os.environ:
+        return f"{HUGE_PAGES} is set, and this host has too few free huge pages; reserve them, or unset the variable"
+    locked = f", or let {settings.protocol} lock that much (ulimit -l)" if settings.protocol != "tcp" else ""
+    return (
+        f"global_segment_size: Mooncake got no memory for a segment of {segment_bytes} bytes, and {memory_available()} "
+        f"bytes are free here; use less{locked}"
+    )
 
 
 def _end_quietly(native: Any) -> None:

@@ -42,6 +42,10 @@ class Code(IntEnum):
     RPC_TIMEOUT = -901
     UNAVAILABLE_IN_CURRENT_STATUS = -1010
     UNAVAILABLE_IN_CURRENT_MODE = -1011
+    FILE_NOT_FOUND = -1100
+    FILE_OPEN_FAIL = -1101
+    FILE_READ_FAIL = -1102
+    UNABLE_OFFLOAD = -1300
     TENANT_QUOTA_EXCEEDED = -1700
     TENANT_NOT_REGISTERED = -1701
     CLIENT_CLOSED = -10_001
@@ -75,10 +79,17 @@ MEANING: dict[Code, str] = {
     Code.RPC_TIMEOUT: "the master did not answer in time",
     Code.UNAVAILABLE_IN_CURRENT_STATUS: "the master is not serving now",
     Code.UNAVAILABLE_IN_CURRENT_MODE: "the master does not offer this operation",
+    Code.FILE_NOT_FOUND: "the object's file is gone from its owner's disk; the object is removed and computed again",
+    Code.FILE_OPEN_FAIL: "the object's file on its owner's disk cannot be opened; it is removed and computed again",
+    Code.FILE_READ_FAIL: "the object's file on its owner's disk is cut off or unreadable; it is removed and computed again",
+    Code.UNABLE_OFFLOAD: "the master keeps no objects on disks",
     Code.TENANT_QUOTA_EXCEEDED: "the tenant's quota is used up",
     Code.TENANT_NOT_REGISTERED: "the master does not know the tenant",
     Code.CLIENT_CLOSED: "kvledger's client is closed; nothing was sent",
 }
+
+BAD_FILE = frozenset({Code.FILE_NOT_FOUND, Code.FILE_OPEN_FAIL, Code.FILE_READ_FAIL})
+"""An owner reads all files of a get before it sends a byte, so one bad file fails the whole get."""
 
 # Decided before any transfer starts, or after it has ended for good: the master's own answers, argument checks, the
 # checks that follow a read. RPC_TIMEOUT is not here: an SSD read between two stores can answer it half way.
@@ -97,6 +108,7 @@ _FINAL = frozenset(
         Code.TENANT_QUOTA_EXCEEDED,
         Code.TENANT_NOT_REGISTERED,
         Code.CLIENT_CLOSED,
+        *BAD_FILE,
     }
 )
 _NO_SPACE = frozenset({Code.NO_AVAILABLE_HANDLE, Code.TENANT_QUOTA_EXCEEDED})

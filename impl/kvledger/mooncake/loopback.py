@@ -35,6 +35,11 @@ def private_if_loopback(address: str) -> Iterator[None]:
             )  # fmt: skip
 
 
+def listening_ports() -> set[int]:
+    """The ports of this process that listen on all interfaces, as Mooncake's do."""
+    return {listener.getsockname()[1] for _, listener in _wildcard_listeners()}
+
+
 def _is_loopback(address: str) -> bool:
     for host in (address, address.rpartition(":")[0]):
         with contextlib.suppress(ValueError):

@@ -2,22 +2,38 @@
 
 Clients that share a folder overwrite each other's files (contract S-19). A client takes the first numbered folder that no other
 client has locked. So a restarted process serves the objects of an ended process, and restarts leave no unused folders behind.
+
+The lock file also says which memory owner has served the folder last. A master that still knows that owner ignores the same
+objects from a new owner, and later forgets them together with the old owner (contract S-22).
 """
 
+import contextlib
 import fcntl
 import itertools
 import logging
 import os
+import re
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from kvledger.errors import StoreError
+from kvledger.mooncake.master_http import read_page
 
 logger = logging.getLogger(__name__)
 
 VARIABLE = "MOONCAKE_OFFLOAD_FILE_STORAGE_PATH"
 MOONCAKE_DEFAULT = "/data/file_storage"
+WRITE_SOON = {"MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": "1", "MOONCAKE_OFFLOAD_BUCKET_KEYS_LIMIT": "1"}
+"""By default Mooncake writes only full files of 500 objects, and evicts objects that still wait for their file."""
+NOBODY = "nobody"
+"""In the lock file: no master knows the folder's objects."""
+FORGOTTEN_S = 13.0
+"""A master forgets a silent owner after 10 s, unless it has another --client_ttl."""
+LONGEST_WAIT_S = 300.0
+_POLL_S = 1.0
+_OWN_FILE = re.compile(r"\d+\.(bucket|meta)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +46,42 @@ class SsdFolder:
     def release(self) -> None:
         os.close(self.lock)
 
+    def served_by(self, owner: str) -> None:
+        """Note the owner's name, NOBODY, or "" for an owner without a name. A lost note costs the next start some seconds."""
+        with contextlib.suppress(OSError):
+            os.ftruncate(self.lock, 0)
+            os.pwrite(self.lock, owner.encode(), 0)
+
+    def await_forgotten(self, master_http: str | None) -> None:
+        """Wait until the master has forgotten the folder's last owner."""
+        last = ""
+        with contextlib.suppress(OSError):
+            last = os.pread(self.lock, 1024, 0).decode(errors="replace")
+        with os.scandir(self.path) as files:
+            if last == NOBODY or not any(files):
+                return
+        begin = time.monotonic()
+        for turn in itertools.count():
+            knows, waited_s = _knows(master_http, last), time.monotonic() - begin
+            if not turn and knows is not False:
+                logger.warning("kvledger: waiting until the master has forgotten the last owner of %s", self.path)
+            time.sleep(_POLL_S)  # also after the last answer: the master drops an owner's objects after its memory
+            if knows is False or waited_s > (LONGEST_WAIT_S if knows else FORGOTTEN_S):
+                return
+
+
+def _knows(master_http: str | None, owner: str) -> bool | None:
+    """None if the master cannot be asked."""
+    try:
+        return f'"{owner}"'.encode() in read_page(master_http, "get_segments_detail") if master_http and owner else None
+    except StoreError:
+        return None
+
+
+def named_root(environ: Mapping[str, str]) -> Path:
+    """The folder that Mooncake's variable names."""
+    return Path(environ.get(VARIABLE) or MOONCAKE_DEFAULT).resolve()
+
 
 def claim_ssd_folder(environ: Mapping[str, str]) -> SsdFolder:
     """A free folder within the folder that Mooncake's variable names.
@@ -37,12 +89,17 @@ def claim_ssd_folder(environ: Mapping[str, str]) -> SsdFolder:
     Raises:
         StoreError: that folder is missing, cannot be written, or has no file locks.
     """
-    root = Path(environ.get(VARIABLE) or MOONCAKE_DEFAULT).resolve()
+    root = named_root(environ)
     try:
-        folder = next(filter(None, (_claim(root / f"kvledger-{number}") for number in itertools.count())))
+        return claim_in(root)
     except OSError as error:
         remedy = f"{VARIABLE} = {root} must name a folder that exists, can be written and has file locks ({error})"
         raise StoreError("setup", None, remedy) from error
+
+
+def claim_in(root: Path) -> SsdFolder:
+    """A free folder within `root`. Raises OSError."""
+    folder = next(filter(None, (_claim(root / f"kvledger-{number}") for number in itertools.count())))
     if any(root.glob("*.bucket")):
         logger.warning(
             "kvledger: the bucket files directly in %s are not served. If one process alone wrote them, stop this process and "
@@ -53,9 +110,12 @@ def claim_ssd_folder(environ: Mapping[str, str]) -> SsdFolder:
 
 
 def _claim(path: Path) -> SsdFolder | None:
-    path.mkdir(exist_ok=True)
     # The lock file is beside the folder, because Mooncake removes files in the folder.
-    lock = os.open(path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT, 0o666)
+    lock_path = path.with_suffix(".lock")
+    if _is_foreign(path, lock_path):
+        return None
+    path.mkdir(mode=0o700, exist_ok=True)
+    lock = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
@@ -64,3 +124,12 @@ def _claim(path: Path) -> SsdFolder | None:
             return None
         raise
     return SsdFolder(path, lock)
+
+
+def _is_foreign(path: Path, lock_path: Path) -> bool:
+    """Whether the name belongs to something else, such as a clone of kvledger, or to a user whose files are closed."""
+    if not os.path.lexists(path):
+        return False
+    if path.is_symlink() or not path.is_dir() or not os.access(path, os.R_OK):
+        return True
+    return not lock_path.exists() and not all(map(_OWN_FILE.fullmatch, os.listdir(path)))

@@ -6,26 +6,32 @@ import math
 from kvledger.cache.groups import GroupPlan
 from kvledger.config import Settings
 from kvledger.errors import StoreError
+from kvledger.memory import room_for_store, shared_in_use
 from kvledger.mooncake.master_metrics import http_address, read_space
 
 logger = logging.getLogger(__name__)
 
 USABLE = 0.78
 """Mooncake rounds an object with a trailer up by as much as an eighth, and evicts before its memory is full."""
+USABLE_ON_DISK = 0.93
+SPARE = 0.9
+"""The advice must still fit when somebody follows it."""
 ENOUGH = 3
 """A smaller store holds mostly the blocks that the engine still has itself."""
 GIB = 1 << 30
 
 
-def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None) -> None:
-    """`local_bytes` is the size of the local store, if the engine uses that store. Waits at most a few seconds."""
-    capacity, block_bytes = local_bytes or _capacity(settings), plan.shard_bytes * plan.num_shards
+def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None, disk_bytes: float = 0) -> None:
+    """The two sizes are those of the local store, if the engine uses that store. Waits at most a few seconds."""
+    tiers = {"memory": local_bytes, "disk": disk_bytes} if local_bytes else capacities(settings)
+    capacity, disk_bytes = tiers.get("memory", 0), tiers.get("disk", 0)
+    block_bytes = plan.shard_bytes * plan.num_shards
     if not block_bytes or not plan.groups:
         return
     own = plan.end(plan.num_blocks)
     wanted = math.ceil(ENOUGH * plan.num_blocks * block_bytes / USABLE / GIB)
     remedy = (
-        f"run `kvledger store resize {wanted}GiB`, or set global_segment_size to {wanted}GiB before the store starts"
+        _local_remedy(wanted, local_bytes, has_disk=settings.has_disks)
         if local_bytes
         else f"give the store {wanted} GiB for each such engine (global_segment_size of its memory owners)"
     )
@@ -36,14 +42,28 @@ def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None)
         return
     held = plan.end(int(USABLE * capacity / block_bytes))
     line = f"the store of {capacity / GIB:.3g} GiB holds about {held:,} tokens, and this engine's cache {own:,}"
-    if held >= ENOUGH * own:
+    if disk_bytes:  # the disk also has what is in memory
+        held = max(held, on_disk := plan.end(int(USABLE_ON_DISK * disk_bytes / block_bytes)))
+        line += f"; the store's disk of {disk_bytes / GIB:.4g} GiB holds about {on_disk:,}"
+    if held >= ENOUGH * own or (settings.has_disks and not disk_bytes):
         logger.info("kvledger: %s", line)
     else:
         logger.warning("kvledger: %s, so the store adds few hits between restarts; %s", line, remedy)
 
 
-def _capacity(settings: Settings) -> float:
+def _local_remedy(wanted: int, local_bytes: int, *, has_disk: bool) -> str:
+    """Advises only memory that this host has left beside the engine."""
+    room = room_for_store(has=min(local_bytes, shared_in_use()), beside_engine=True)
+    size = min(wanted, int(SPARE * room / GIB))
+    disk = f"set disk_size to {wanted}GiB" if has_disk else "give the store a disk (disk_dir)"
+    if size * GIB <= local_bytes:
+        return f"this host has no memory for a larger store, so {disk}"
+    return f"run `kvledger store resize {size}GiB`, set global_segment_size to {size}GiB before the store starts, or {disk}"
+
+
+def capacities(settings: Settings) -> dict[str, float]:
+    """The bytes of each tier of a cluster; empty if its master does not say."""
     try:
-        return sum(read_space(address).capacity.values()) if (address := http_address(settings)) else 0
+        return read_space(address).capacity if (address := http_address(settings)) else {}
     except StoreError:  # `StoreWatch` says why
-        return 0
+        return {}

@@ -115,7 +115,7 @@ class RankContext:
     slot_timeout_s: float
     """Longest wait for staging memory: shorter than a job may be without progress, and than vLLM waits for its blocks."""
     shared: SharedMemory | None = None
-    """The fast path to the local store."""
+    """The fast path to the store of this host."""
     placement: Placement | None = None
     parts_per_call: int = PARTS_PER_CALL
     one_pass: Mapping[CacheLayout, OnePass] = field(default_factory=dict)
@@ -279,20 +279,27 @@ class RankContext:
         """For each key 0 or a code."""
 
         def call() -> list[int]:
+            if (codes := self._put_shared(names, pointers, sizes, owners, keep=keep)) is not None:
+                return codes
             if owners:
                 return self.client.put_near(owners, names, pointers, list(sizes), keep=keep)
-            codes = self._put_shared(names, pointers, sizes, keep=keep)
-            return self.client.put(names, pointers, list(sizes), keep=keep) if codes is None else codes
+            return self.client.put(names, pointers, list(sizes), keep=keep)
 
         return self.call("put", (0,), call, sizes, owners[0] if owners else "")
 
     def _put_shared(
-        self, names: list[str], pointers: list[list[int]], sizes: Sequence[list[int]], *, keep: bool
+        self,
+        names: list[str],
+        pointers: list[list[int]],
+        sizes: Sequence[list[int]],
+        owners: Sequence[str],
+        *,
+        keep: bool,
     ) -> list[int] | None:
         if self.shared is None:
             return None
         lengths = [size for (size,) in sizes]
-        codes = self.shared.put(names, [pointer for (pointer,) in pointers], lengths, keep=keep)
+        codes = self.shared.put(names, [pointer for (pointer,) in pointers], lengths, keep=keep, owners=owners)
         if codes is not None:
             stored = sum(size for size, code in zip(lengths, codes, strict=True) if code == 0)
             self.meter.add(metrics.SHARED_BYTES, stored, str(self.rank), "put")

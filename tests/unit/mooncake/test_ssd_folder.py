@@ -22,3 +22,14 @@ def test_a_missing_folder_is_not_created(tmp_path):
         claim_ssd_folder({VARIABLE: str(tmp_path / "missing")})
     assert str(tmp_path / "missing") in caught.value.remedy
     assert list(tmp_path.iterdir()) == []
+
+
+def test_what_belongs_to_others_is_skipped_and_stays(tmp_path):
+    (tmp_path / "kvledger-0").mkdir()
+    (tmp_path / "kvledger-0" / "README.md").write_text("a clone")
+    (tmp_path / "kvledger-1").symlink_to(tmp_path / "kvledger-0")
+    (tmp_path / "kvledger-2").write_text("a file")
+    folder = claim_ssd_folder({VARIABLE: str(tmp_path)})
+    folder.release()
+    assert folder.path == tmp_path / "kvledger-3"
+    assert [file.name for file in (tmp_path / "kvledger-0").iterdir()] == ["README.md"]

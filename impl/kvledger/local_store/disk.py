@@ -1,0 +1,142 @@
+"""The disk behind a host's memory: its folders, its size, and whether it still works.
+
+Mooncake's SSD tier writes each object about a second after its put, and removes the oldest files when the disk is full.
+A disk that does not work costs hits: the store then goes on with its memory, and `problem` says why.
+"""
+
+import contextlib
+import itertools
+import logging
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import MutableMapping
+from concurrent.futures import Future
+from pathlib import Path
+
+from kvledger.background import call_in_thread
+from kvledger.config import Settings
+from kvledger.memory import readable
+from kvledger.mooncake.ssd_folder import VARIABLE, SsdFolder, claim_in, named_root
+
+logger = logging.getLogger(__name__)
+
+MOST_BY_DEFAULT = 256 << 30
+"""The master keeps a record of each object in its memory, and a start reads a file for each object."""
+KEPT_FREE = 256 << 20
+"""Mooncake removes its own files to leave so much of the file system free."""
+MANY_FILES = 10_000
+CHECK_S = 5.0
+SLOW_S = 10.0
+QUIET_S, FLUSH_S = 1.5, 10.0
+_REPORTED = "MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES"
+_LIMITS = ("MOONCAKE_OFFLOAD_BUCKET_MAX_TOTAL_SIZE", "MOONCAKE_BUCKET_MAX_TOTAL_SIZE", _REPORTED)
+_WATERMARKS = {"DISK_EVICTION_HIGH_WATERMARK_RATIO": "0.99", "DISK_EVICTION_LOW_WATERMARK_RATIO": "0.98"}
+_FOR_BYTES = 0.95
+"""Mooncake counts bytes, but files take whole blocks: about 8 KiB more for each object."""
+
+
+def disk_root(settings: Settings, environ: MutableMapping[str, str]) -> Path | None:
+    """The folder that these settings ask for. Mooncake's variable wins."""
+    if settings.disk_dir is not None and not environ.get(VARIABLE):
+        return Path(settings.disk_dir).expanduser().resolve()
+    return named_root(environ) if settings.disk_dir is not None or settings.enable_offload else None
+
+
+class Disk:
+    """One folder for each memory owner. The store's main thread calls the methods."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.folders: list[SsdFolder] = []
+        self.size = 0
+        """The limit for all folders together; 0 if Mooncake chooses it."""
+        self.problem = ""
+        self.is_gone = False
+        self._check: Future[None] | None = None
+        self._checked_at = time.monotonic()
+
+    def has_many_files(self) -> bool:
+        """Whether Mooncake may need more than a second to read them."""
+        for folder in self.root.glob("kvledger-*/"):
+            with contextlib.suppress(OSError), os.scandir(folder) as files:
+                if any(itertools.islice(files, MANY_FILES, None)):
+                    return True
+        return False
+
+    def open(self, settings: Settings, owners: int, environ: MutableMapping[str, str]) -> None:
+        """Claim the folders, and set those variables of Mooncake that the user has not set. Raises OSError."""
+        if settings.disk_dir is not None:
+            self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.folders = [claim_in(self.root) for _ in range(owners)]
+        if settings.disk_dir is not None:
+            for folder in self.folders:
+                folder.path.chmod(0o700)
+        elif settings.disk_size is None:
+            return  # only `enable_offload`: a smaller limit than Mooncake's would remove objects
+        given = next((int(environ[name]) for name in _LIMITS if environ.get(name, "").isdecimal()), 0)
+        self.size = given * owners or self._size(settings.disk_size)
+        environ.setdefault(_REPORTED, str(self.size // owners))
+        if _LIMITS[1] not in environ:
+            environ.setdefault(_LIMITS[0], str(given or int(_FOR_BYTES * self.size / owners) or 1))
+        if not any(name.endswith(tuple(_WATERMARKS)) for name in environ):
+            environ.update({f"MOONCAKE_OFFLOAD_{name}": ratio for name, ratio in _WATERMARKS.items()})
+
+    def _size(self, wanted: int | None) -> int:
+        """Without `disk_size`, half of the room. The store's own files count as room, or each restart would shrink it."""
+        room = shutil.disk_usage(self.root).free
+        if room < (wanted or 2 * MOST_BY_DEFAULT):
+            room += sum(file.stat().st_blocks * 512 for folder in self.folders for file in os.scandir(folder.path))
+        if wanted is not None and wanted > room:
+            logger.warning(
+                "kvledger: disk_size is %s, but %s has room for only %s", readable(wanted), self.root, readable(room)
+            )
+        return wanted or min(MOST_BY_DEFAULT, room // 2)
+
+    def give_up(self, cause: str) -> None:
+        """The store goes on without this disk until its next start."""
+        self.is_gone = True
+        self._say(f"{cause}; the store goes on with its memory alone. Repair that, and restart the store")
+
+    def watch(self, now: float) -> None:
+        """Renew `problem` and `is_gone`. Never waits for the disk."""
+        if self.is_gone:
+            return
+        if self._check is None:
+            if now > self._checked_at + CHECK_S:
+                self._check, self._checked_at = call_in_thread("disk", self._try_writing), now
+        elif self._check.done():
+            error, self._check = self._check.exception(), None
+            if isinstance(error, FileNotFoundError):
+                self.give_up("its folder is gone")
+            elif error is not None:
+                self._say(f"it takes no new objects ({getattr(error, 'strerror', error)}); free or repair it")
+            elif now < self._checked_at + SLOW_S:
+                self._say("")
+        elif now > self._checked_at + SLOW_S:
+            self._say(f"a write takes more than {SLOW_S:g} s, so saves may be refused; use a faster disk")
+
+    def _try_writing(self) -> None:
+        for folder in self.folders:
+            with tempfile.TemporaryFile(dir=folder.path, buffering=0) as file:
+                file.write(b"\n")
+                os.fdatasync(file.fileno())
+        if shutil.disk_usage(self.root).free < KEPT_FREE // 2:
+            raise OSError(0, "its file system is full")
+
+    def _say(self, problem: str) -> None:
+        if problem and problem != self.problem:
+            logger.warning("kvledger: the disk at %s costs hits: %s", self.root, problem)
+        elif self.problem and not problem:
+            logger.warning("kvledger: the disk at %s works again", self.root)
+        self.problem = problem
+
+    def flush(self) -> None:
+        """Give Mooncake the time to write the last objects. It has no call for that."""
+        deadline, before = time.monotonic() + FLUSH_S, None
+        with contextlib.suppress(OSError):
+            while not self.problem and time.monotonic() < deadline:
+                if before == (before := [folder.path.stat().st_mtime_ns for folder in self.folders]):
+                    return
+                time.sleep(QUIET_S)

@@ -1,0 +1,70 @@
+"""The size of a store's disk, Mooncake's variables, and what is said when the disk does not work."""
+
+import shutil
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from kvledger.config import load_settings
+from kvledger.local_store.disk import CHECK_S, MOST_BY_DEFAULT, SLOW_S, Disk, disk_root
+from kvledger.mooncake.ssd_folder import VARIABLE
+
+GIB = 1 << 30
+LIMIT = "MOONCAKE_OFFLOAD_BUCKET_MAX_TOTAL_SIZE"
+
+
+@pytest.fixture
+def opened(tmp_path):
+    disks = []
+
+    def open_disk(environ, owners=1, **values):
+        disks.append(Disk(tmp_path))
+        disks[-1].open(load_settings({"disk_dir": str(tmp_path), **values}, {}), owners, environ)
+        return disks[-1]
+
+    yield open_disk
+    for folder in (folder for disk in disks for folder in disk.folders):
+        folder.release()
+
+
+@pytest.mark.parametrize(("free", "size"), [(10 * GIB, 5 * GIB + 4096), (4096 * GIB, MOST_BY_DEFAULT)])
+def test_the_default_is_half_of_the_room_and_own_files_are_room(opened, tmp_path, monkeypatch, free, size):
+    (tmp_path / "kvledger-0").mkdir()
+    (tmp_path / "kvledger-0" / "1.bucket").write_bytes(b"x" * 8192)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
+    assert opened({}).size == size
+
+
+def test_the_owners_share_the_size(opened):
+    disk = opened(environ := {}, owners=4, disk_size="4GiB")
+    assert (disk.size, len(disk.folders)) == (4 * GIB, 4)
+    assert 0.9 * GIB < int(environ[LIMIT]) < GIB
+
+
+def test_the_variables_of_mooncake_win(opened, tmp_path):
+    given = {LIMIT: str(GIB), "MOONCAKE_DISK_EVICTION_HIGH_WATERMARK_RATIO": "0.85"}
+    assert opened(environ := dict(given), disk_size="4GiB").size == GIB
+    assert environ == given | {"MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES": str(GIB)}
+    assert disk_root(load_settings({"disk_dir": "/ours"}, {}), {VARIABLE: str(tmp_path)}) == tmp_path
+    assert disk_root(load_settings({}, {}), {VARIABLE: str(tmp_path)}) is None
+
+
+def test_a_folder_of_enable_offload_keeps_the_limit_of_mooncake(opened):
+    assert (opened(environ := {}, disk_dir=None, enable_offload=True).size, environ) == (0, {})
+
+
+def test_a_slow_disk_is_said_once_and_so_is_its_recovery(opened, monkeypatch, caplog):
+    disk, written = opened({}), threading.Event()
+    monkeypatch.setattr("os.fdatasync", lambda _: written.wait(30))
+    now = disk._checked_at + CHECK_S + 1
+    for seconds in (0, SLOW_S + 1, SLOW_S + 2):
+        disk.watch(now + seconds)
+    assert caplog.text.count("a write takes more than 10 s") == 1
+    written.set()
+    for seconds in (20, 40):
+        disk._check.result(30)
+        disk.watch(now + seconds)
+        if disk.problem:
+            disk.watch(now + 40)
+    assert (disk.problem, caplog.text.count("works again")) == ("", 1)
