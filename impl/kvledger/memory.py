@@ -32,8 +32,11 @@ def shared_in_use(proc: Path = Path("/proc")) -> int:
 
 
 def room_for_store(*, has: int = 0, beside_engine: bool = False) -> int:
-    """The largest store that fits. `has` is what the store has taken already. An engine keeps a quarter, up to FOR_ENGINE."""
-    there = memory_available() + has
+    """The largest store that fits. An engine keeps a quarter, up to FOR_ENGINE.
+
+    `has` is what the store has taken already; below 0, what it needs besides.
+    """
+    there = max(0, memory_available() + has)
     return there - min(there // 4, FOR_ENGINE) * beside_engine
 
 

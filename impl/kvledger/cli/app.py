@@ -32,6 +32,7 @@ from kvledger.mooncake.client import MooncakeClient, split_address
 from kvledger.mooncake.devices import without_transfers
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.master_metrics import http_address
+from kvledger.observe.store_size import capacities
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
 traces = typer.Typer(help="Look at recordings (trace_dir), and at what checks have found.", no_args_is_help=True)
@@ -276,6 +277,7 @@ def _clear(
                 # Counting removals would not do: meanwhile the master evicts objects, and engines store new objects.
                 left += len(set(space.keys).intersection(list_keys(port, host=host)))
     console.print(f"{total - left} of {total} objects removed")
+    _say_files_stay(stores[-1][0])
     if left:
         console.print("clients read or keep the other objects, or have stored them again; --force removes them all")
         raise typer.Exit(1)
@@ -293,6 +295,14 @@ def _clear_by_force(namespace: str, given: Settings, *, yes: bool) -> None:
     if not removed:
         raise typer.BadParameter(f"the store has no object of {namespace!r}; `kvledger keys` lists the namespaces")
     console.print(f"{removed} objects removed")
+    _say_files_stay(new)
+
+
+def _say_files_stay(settings: Settings) -> None:
+    if settings.has_disks or "disk" in capacities(settings):
+        console.print(
+            "their files stay, and return when a store restarts; to prevent that, stop it and delete its disk_dir"
+        )
 
 
 @app.command()

@@ -31,7 +31,7 @@ from types import FrameType
 from kvledger.background import call_in_thread
 from kvledger.config import Settings
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store.disk import FLUSH_S, Disk, disk_root
+from kvledger.local_store.disk import FLUSH_S, Disk, buffer_bytes, disk_root
 from kvledger.local_store.lease_socket import (
     LONGEST_LINE,
     MEMORY_REQUEST,
@@ -67,8 +67,9 @@ STARTER_TIMEOUT_S = 5.0  # whoever has started the daemon asks it at once
 FIRST_LEASE_S = 30.0  # how long a fresh daemon waits for its first engine, whatever the linger time
 EVICTION_FLAGS = ("--eviction_high_watermark_ratio=0.865", "--eviction_ratio=0.003")
 """Objects with a trailer can fill the store at 89 %, below Mooncake's default watermark. Small evictions keep it nearly full."""
-DISK_FLAGS = ("--enable_offload=true", "--default_kv_lease_ttl=4s")
-"""To write an object, its owner leases it. The memory must hold all saves of one lease time, which is 10 s by default."""
+DISK_FLAGS = ("--enable_offload=true", "--default_kv_lease_ttl=4s", "--offloading_queue_limit=1000000")
+"""To write an object, its owner leases it. The memory must hold all saves of one lease time, which is 10 s by default.
+An object that finds the queue full is never written."""
 SHORT_SCAN_S, SCAN_TIMEOUT_S = 20.0, 1800.0
 TICK_S = 1.0
 ENDS = (signal.SIGTERM, signal.SIGINT)
@@ -465,7 +466,11 @@ def joined(settings: Settings) -> Iterator[tuple[Store, Daemon]]:
     Raises:
         ConfigError, StoreError: it cannot.
     """
-    check_segment(settings.global_segment_size, source=settings.sources.get("global_segment_size"))
+    check_segment(
+        settings.global_segment_size,
+        has=-buffer_bytes(settings, os.environ),
+        source=settings.sources.get("global_segment_size"),
+    )
     name = host_socket(settings)
     end_first_without_memory()
     if settings.protocol in ("tcp", "rdma"):  # other transports may need a GPU to start

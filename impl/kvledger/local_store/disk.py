@@ -11,7 +11,7 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import MutableMapping
+from collections.abc import Mapping, MutableMapping
 from concurrent.futures import Future
 from pathlib import Path
 
@@ -30,6 +30,8 @@ MANY_FILES = 10_000
 CHECK_S = 5.0
 SLOW_S = 10.0
 QUIET_S, FLUSH_S = 1.5, 10.0
+_BUFFER = "MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES"
+_LEAST_BUFFER, _MOONCAKE_BUFFER = 256 << 20, 1280 << 20
 _REPORTED = "MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES"
 _LIMITS = ("MOONCAKE_OFFLOAD_BUCKET_MAX_TOTAL_SIZE", "MOONCAKE_BUCKET_MAX_TOTAL_SIZE", _REPORTED)
 _WATERMARKS = {"DISK_EVICTION_HIGH_WATERMARK_RATIO": "0.99", "DISK_EVICTION_LOW_WATERMARK_RATIO": "0.98"}
@@ -37,11 +39,23 @@ _FOR_BYTES = 0.95
 """Mooncake counts bytes, but files take whole blocks: about 8 KiB more for each object."""
 
 
-def disk_root(settings: Settings, environ: MutableMapping[str, str]) -> Path | None:
+def disk_root(settings: Settings, environ: Mapping[str, str]) -> Path | None:
     """The folder that these settings ask for. Mooncake's variable wins."""
     if settings.disk_dir is not None and not environ.get(VARIABLE):
         return Path(settings.disk_dir).expanduser().resolve()
     return named_root(environ) if settings.disk_dir is not None or settings.enable_offload else None
+
+
+def buffer_bytes(settings: Settings, environ: Mapping[str, str]) -> int:
+    """The memory that all owners take at their start, for objects on their way from the disk to the ranks."""
+    owners = settings.store_owners or 1
+    if disk_root(settings, environ) is None:
+        return 0
+    if environ.get(_BUFFER, "").isdecimal():
+        return owners * int(environ[_BUFFER])
+    if settings.disk_dir is None:
+        return owners * _MOONCAKE_BUFFER
+    return owners * min(_MOONCAKE_BUFFER, max(_LEAST_BUFFER, settings.global_segment_size // 8 // owners))
 
 
 class Disk:
@@ -73,6 +87,7 @@ class Disk:
         if settings.disk_dir is not None:
             for folder in self.folders:
                 folder.path.chmod(0o700)
+            environ.setdefault(_BUFFER, str(buffer_bytes(settings, environ) // owners))
         elif settings.disk_size is None:
             return  # only `enable_offload`: a smaller limit than Mooncake's would remove objects
         given = next((int(environ[name]) for name in _LIMITS if environ.get(name, "").isdecimal()), 0)

@@ -31,7 +31,7 @@ from kvledger.config import Settings, load_settings
 from kvledger.errors import StoreError
 from kvledger.local_store import earlier_daemon
 from kvledger.local_store.daemon import NAME_IS_TAKEN
-from kvledger.local_store.disk import disk_root
+from kvledger.local_store.disk import buffer_bytes, disk_root
 from kvledger.local_store.lease_socket import (
     LONGEST_LINE,
     SCAN_NOTICE,
@@ -450,7 +450,8 @@ def _segment_bytes(settings: Settings) -> int:
         logger.warning(
             "kvledger: this host has little memory left: its store gets %d bytes (global_segment_size)", wanted
         )
-    check_segment(wanted, source=settings.sources.get("global_segment_size", "default"), beside_engine=True)
+    source, buffers = settings.sources.get("global_segment_size", "default"), buffer_bytes(settings, os.environ)
+    check_segment(wanted, has=-buffers, source=source, beside_engine=True)
     return wanted
 
 

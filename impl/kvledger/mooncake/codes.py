@@ -54,7 +54,7 @@ class Code(IntEnum):
 MEANING: dict[Code, str] = {
     Code.OK: "done",
     Code.INTERNAL_ERROR: "internal error in the store client",
-    Code.BUFFER_OVERFLOW: "the client's buffer is too small",
+    Code.BUFFER_OVERFLOW: "a buffer is full; for a disk, raise the owner's MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES",
     Code.SEGMENT_NOT_FOUND: "no segment is mounted: the store has no memory",
     Code.SEGMENT_ALREADY_EXISTS: "the segment is mounted already",
     Code.CLIENT_NOT_FOUND: "the master does not know this client (any more)",
@@ -95,6 +95,7 @@ BAD_FILE = frozenset({Code.FILE_NOT_FOUND, Code.FILE_OPEN_FAIL, Code.FILE_READ_F
 # checks that follow a read. RPC_TIMEOUT is not here: an SSD read between two stores can answer it half way.
 _FINAL = frozenset(
     {
+        Code.BUFFER_OVERFLOW,
         Code.SEGMENT_NOT_FOUND,
         Code.NO_AVAILABLE_HANDLE,
         Code.INVALID_PARAMS,

@@ -12,6 +12,7 @@ from kvledger.mooncake.ssd_folder import VARIABLE
 
 GIB = 1 << 30
 LIMIT = "MOONCAKE_OFFLOAD_BUCKET_MAX_TOTAL_SIZE"
+BUFFER = "MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES"
 
 
 @pytest.fixture
@@ -37,13 +38,14 @@ def test_the_default_is_half_of_the_room_and_own_files_are_room(opened, tmp_path
 
 
 def test_the_owners_share_the_size(opened):
-    disk = opened(environ := {}, owners=4, disk_size="4GiB")
+    disk = opened(environ := {}, owners=4, store_owners=4, disk_size="4GiB")
     assert (disk.size, len(disk.folders)) == (4 * GIB, 4)
+    assert int(environ[BUFFER]) == 256 << 20
     assert 0.9 * GIB < int(environ[LIMIT]) < GIB
 
 
 def test_the_variables_of_mooncake_win(opened, tmp_path):
-    given = {LIMIT: str(GIB), "MOONCAKE_DISK_EVICTION_HIGH_WATERMARK_RATIO": "0.85"}
+    given = {LIMIT: str(GIB), "MOONCAKE_DISK_EVICTION_HIGH_WATERMARK_RATIO": "0.85", BUFFER: "7"}
     assert opened(environ := dict(given), disk_size="4GiB").size == GIB
     assert environ == given | {"MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES": str(GIB)}
     assert disk_root(load_settings({"disk_dir": "/ours"}, {}), {VARIABLE: str(tmp_path)}) == tmp_path
