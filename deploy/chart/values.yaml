@@ -15,6 +15,7 @@ networkPolicy:  # docs/security.md says who gets in
 settings: {}
 
 hostNetwork: false  # for engines and owners; a node then has room for one engine on each port
+sharedMemory: false  # each node gets one owner, whose memory its engines map; needs a hostPath that both may write as one user
 rdma:
   enabled: false  # engines and owners get protocol=rdma, the capability IPC_LOCK and these resources
   resources: {}  # as your device plugin names them, such as {rdma/hca_shared_devices_a: 1}

@@ -105,6 +105,7 @@ VALUES = {
     "master.address": "etcd://a:2379;b:2379",
     "enabled": False,
     "restricted": True,
+    "sharedMemory": True,
 }
 """Every value of the chart, each different from its default."""
 
@@ -514,6 +515,29 @@ def test_an_example_follows_the_arithmetic_of_its_page(file):
     protocol = settings(manifests, "engines").protocol
     row = f"{file}) | {engines} | {needed:,} GiB | {owners} × {each} GiB | {objects:,} | {master} GiB | {protocol} |"
     assert row in (DEPLOY.parent / "docs/fleet.md").read_text()
+
+
+def test_with_shared_memory_each_node_has_an_owner_whose_socket_its_engines_see():
+    manifests = render({"sharedMemory": True, "owners.settings": {"disk_dir": "/disk"}})
+    validate(manifests)
+    assert "PodDisruptionBudget/kv-owners" not in manifests
+    manifests["Deployment/kv-owners"] = manifests["DaemonSet/kv-owners"]
+    for role in ("owners", "engines"):
+        [mount] = [m for m in container(manifests, role)["volumeMounts"] if m["name"] == "kvledger-socket"]
+        [volume] = [v for v in pod(manifests, role)["volumes"] if v["name"] == "kvledger-socket"]
+        assert (mount["mountPath"], volume["hostPath"]["path"]) == (
+            settings(manifests, role).embedded_dir,
+            "/run/kvledger/fleet",
+        )
+    assert "--enable_offload=true" in container(manifests, "master")["args"]
+    with pytest.raises(RefusedError, match="restricted forbids the hostPath"):
+        render({"sharedMemory": True, "restricted": True})
+
+
+@pytest.mark.parametrize(("size", "disk"), [("", (None, None)), ("9GiB", ("/var/cache/kvledger", 9 * GIB))])
+def test_compose_has_a_disk_if_it_has_a_size(size, disk):
+    owner = load_settings({}, compose(DISK_SIZE=size)["owner"]["environment"])
+    assert (owner.disk_dir, owner.disk_size) == disk
 
 
 def test_compose_publishes_only_the_engine_and_only_on_loopback():

@@ -56,6 +56,7 @@ spec:
 {{- $master := $values.master.address | default (printf "%s-master.%s.svc:50051" .top.Release.Name .top.Release.Namespace) }}
 {{- $chart := merge (dict "master_server_address" $master) .settings }}
 {{- if $values.rdma.enabled }}{{ $_ := set $chart "protocol" "rdma" }}{{ end }}
+{{- if $values.sharedMemory }}{{ $_ := set $chart "embedded_dir" "/run/kvledger" }}{{ end }}
 {{- $named := list }}
 {{- range $own.env }}{{ $named = append $named .name }}{{ end }}
 {{- /* kvledger's variables would win over Mooncake's. */}}
@@ -87,6 +88,9 @@ spec:
 {{- $transfers := ne .role "master" }}
 {{- $resources := include "kvledger.resources" . }}
 {{- $security := include "kvledger.security" . | fromJson }}
+{{- $shares := and $transfers $values.sharedMemory }}
+{{- if and $shares $values.restricted }}{{ fail "Pod Security's level restricted forbids the hostPath of sharedMemory; turn off one of the two values" }}{{ end }}
+{{- if and $shares $values.rdma.enabled }}{{ fail "sharedMemory works only with tcp; turn off sharedMemory or rdma.enabled" }}{{ end }}
 {{- $needsShm := true }}
 {{- range $own.volumeMounts }}{{ if eq (clean (.mountPath | default "")) "/dev/shm" }}{{ $needsShm = false }}{{ end }}{{ end }}
 {{- $hidesGpus := and (ne .role "engines") (not (contains "nvidia.com/" $resources)) }}
@@ -122,7 +126,7 @@ template:
     {{- with $security.pod }}
     securityContext: {{ toJson . }}
     {{- end }}
-    {{- if eq .role "owners" }}
+    {{- if and (eq .role "owners") (not $shares) }}
     {{- /* Owners on one node would share its network card. */}}
     topologySpreadConstraints:
       - topologyKey: kubernetes.io/hostname
@@ -134,6 +138,9 @@ template:
     volumes:
       {{- if $needsShm }}
       - {name: kvledger-shm, emptyDir: {medium: Memory}}
+      {{- end }}
+      {{- if $shares }}
+      - {name: kvledger-socket, hostPath: {path: /run/kvledger/{{ .top.Release.Namespace }}, type: DirectoryOrCreate}}
       {{- end }}
       {{- range $own.volumes }}
       - {{ toJson . }}
@@ -168,6 +175,9 @@ template:
         volumeMounts:
           {{- if $needsShm }}
           - {name: kvledger-shm, mountPath: /dev/shm}
+          {{- end }}
+          {{- if $shares }}
+          - {name: kvledger-socket, mountPath: /run/kvledger}
           {{- end }}
           {{- range $own.volumeMounts }}
           - {{ toJson . }}

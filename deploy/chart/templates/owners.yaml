@@ -18,13 +18,17 @@
 {{- $_ := set $part "settings" (dict "global_segment_size" (printf "%dGiB" (int $own.memoryGiB))) }}
 {{- $_ := set $part "resources" (dict "requests" (dict "memory" (printf "%dGi" (add $own.memoryGiB 2)))) }}
 apiVersion: apps/v1
-kind: Deployment
+kind: {{ .Values.sharedMemory | default false | ternary "DaemonSet" "Deployment" }}
 {{ include "kvledger.metadata" $part }}
 spec:
+  {{- if .Values.sharedMemory }}
+  updateStrategy:
+  {{- else }}
   {{- if not (kindIs "invalid" $own.replicas) }}
   replicas: {{ int $own.replicas }}
   {{- end }}
   strategy:
+  {{- end }}
     rollingUpdate: {maxSurge: 0, maxUnavailable: {{ max 1 $own.maxUnavailable }}}
   {{- include "kvledger.pod" $part | nindent 2 }}
           startupProbe:
@@ -41,6 +45,9 @@ spec:
             timeoutSeconds: 10
             periodSeconds: 30
             failureThreshold: 4
+{{- /* A drain leaves the pods of a DaemonSet alone. */}}
+{{- if not .Values.sharedMemory }}
 ---
 {{ include "kvledger.budget" $part }}
+{{- end }}
 {{- end }}
