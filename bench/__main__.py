@@ -27,6 +27,7 @@ BENCHMARKS = {
     "checksum": "kvledger with and (column raw) without checksums, on a remote store",
     "compression": "ratio and speed of `compression: zstd` on one core, with a real model's KV",
     "owners": "four memory owners: speed of many hits, and the hits that stay when one owner stops",
+    "host_store": "the store of a host: shared memory in a cluster against TCP, what a disk costs, hits from the disk",
     "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector; a hung owner",
     "replay": "a published request trace (--trace): hits by store size, time, cost when nothing hits",
 }
