@@ -57,12 +57,15 @@ class Router:
         """The next batch."""
         if not self._socket.poll(int(1000 * timeout_s)):
             raise TimeoutError(f"nothing came after batch {self._heard}")
-        _, sequence, payload = self._socket.recv_multipart()
+        _, sequence, payload = self._receive()
         number = int.from_bytes(sequence, "big")
         assert self._heard in (-1, number - 1), "a batch was lost"
         self._heard = number
         for event in self._decoder.decode(payload).events:
             self._apply(event)
+
+    def _receive(self) -> list[bytes]:
+        return self._socket.recv_multipart()
 
     def hear_of(self, tokens: Sequence[int], size: int) -> None:
         """Hear batches until the tree holds every full block of these tokens, each under the one before it."""
@@ -104,3 +107,28 @@ class Router:
         """Leave."""
         self._socket.close(linger=0)
         self._context.term()
+
+
+class Relay(Router):
+    """Passes each batch that it hears on to a real router. vLLM itself would listen for TCP on all interfaces."""
+
+    def __init__(self, endpoint: str) -> None:
+        super().__init__(endpoint)
+        self._out = self._context.socket(zmq.XPUB)
+        self.port = self._out.bind_to_random_port("tcp://127.0.0.1")
+
+    @property
+    def last_batch(self) -> int:
+        return self._heard
+
+    def await_subscriber(self) -> None:
+        assert self._out.poll(60_000), "the router has not subscribed"
+
+    def _receive(self) -> list[bytes]:
+        frames = super()._receive()
+        self._out.send_multipart(frames)
+        return frames
+
+    def close(self) -> None:
+        self._out.close(linger=0)
+        super().close()
