@@ -144,5 +144,6 @@ def test_the_second_answer_comes_from_the_store(user: NewUser) -> None:
 
     assert second == first
     assert re.search(r"KV Transfer metrics: .*hit_tokens=[1-9]", log), log[-6000:]
+    assert "copy and check in one pass" in log, log[-6000:]
     user.run("kvledger store stop", 60.0)
     wait_until(lambda: not processes_with(str(user.home), "cmdline"), pause_s=0.2)

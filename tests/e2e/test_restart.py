@@ -1,20 +1,25 @@
-"""The README's first steps with the vLLM of this environment: check, serve, ask, stop, serve again, and have a hit."""
+"""The main job under load: `kvledger serve` without settings, 8 clients, a restart, and the same clients again."""
 
 import json
 import os
+import random
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from demo.model import default_model
-from demo.serving import NAME, free_port, running
+from demo.serving import NAME, Served, free_port, running
 from kvledger.observe import metrics
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, ROOT
 
 KVLEDGER = [sys.executable, "-m", "kvledger"]
+CLIENTS, TURNS, SHARED_TOKENS, TURN_TOKENS = 8, 3, 128, 64
+README_TOKENS = 320
+STORED_TOKENS = README_TOKENS + SHARED_TOKENS + CLIENTS * TURNS * TURN_TOKENS
 
 
 @pytest.fixture
@@ -22,7 +27,6 @@ def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
     """Variables for a local store that only this test uses."""
     values = ONE_THREAD_PER_RANK | {
         "KVLEDGER_EMBEDDED_DIR": str(tmp_path / "store"),
-        "KVLEDGER_GLOBAL_SEGMENT_SIZE": str(256 << 20),
         "VLLM_HOST_IP": "127.0.0.1",
         "HF_HUB_OFFLINE": "1",
     }
@@ -30,13 +34,21 @@ def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
     subprocess.run([*KVLEDGER, "store", "stop"], env=os.environ | values, check=False, timeout=60)
 
 
-def serve_and_ask(model: str, log: Path, environment: dict[str, str]) -> tuple[str, float]:
-    """The answer of a new server to the README's request, and how many tokens came from the store."""
+def talk(served: Served, client: int) -> list[str]:
+    """All clients have the same system prompt, and each turn extends the last prompt."""
+    prompt = random.Random(-1).choices(range(1000, 5000), k=SHARED_TOKENS)
+    prompt += random.Random(client + 2).choices(range(1000, 5000), k=TURNS * TURN_TOKENS + 1)
+    return [served.complete(prompt[: SHARED_TOKENS + turn * TURN_TOKENS + 1]) for turn in range(1, TURNS + 1)]
+
+
+def serve_and_ask(model: str, log: Path, environment: dict[str, str]) -> tuple[list[list[str]], float]:
+    """The answers of a new server to the README's request and to the clients, and how many tokens came from the store."""
     port, request = free_port(), json.loads((ROOT / "docs/first-request.json").read_text())
     command = [*KVLEDGER, "serve", model, "--enforce-eager", "--block-size", "32", "--dtype", "float32"]
     command += ["--host", "127.0.0.1", "--port", str(port), "--served-model-name", NAME]
     with running(command, port, log, **environment) as served:
-        answer = served.complete(**request)
+        with ThreadPoolExecutor(CLIENTS) as pool:
+            answer = [[served.complete(**request)], *pool.map(talk, [served] * CLIENTS, range(CLIENTS))]
         scraped = served.scrape()
         hits = sum(scraped["vllm:external_prefix_cache_hits_total"].values())
         moved, shared = (
@@ -47,11 +59,14 @@ def serve_and_ask(model: str, log: Path, environment: dict[str, str]) -> tuple[s
         return answer, hits
 
 
-def test_a_restarted_server_finds_the_prompt_in_the_store(tmp_path: Path, environment: dict[str, str]) -> None:
+def test_a_restarted_server_loads_the_prompts_of_all_clients(tmp_path: Path, environment: dict[str, str]) -> None:
     model = str(default_model(1))
     subprocess.run([*KVLEDGER, "doctor", model], env=os.environ | environment, check=True, timeout=BOUND_S)
 
     answer, hits = serve_and_ask(model, tmp_path / "first.log", environment)
-    assert answer
+    assert answer[0][0]
     assert hits == 0
-    assert serve_and_ask(model, tmp_path / "second.log", environment) == (answer, 320)
+    again, hits = serve_and_ask(model, tmp_path / "second.log", environment)
+    assert again == answer
+    assert 0.95 * STORED_TOKENS <= hits <= STORED_TOKENS
+    print(f"{hits:.0f} of {STORED_TOKENS} stored tokens were loaded")

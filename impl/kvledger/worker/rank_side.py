@@ -177,7 +177,7 @@ class RankSide:
             self._shared.start()
         for group, layout in layouts.items():
             logger.info(
-                "rank %d, cache group %d: %d blocks of %d bytes in %d runs (%s), %s transfers",
+                "rank %d, cache group %d: %d blocks of %d bytes in %d runs (%s), %s transfers%s",
                 self._rank,
                 group,
                 layout.num_blocks,
@@ -185,6 +185,7 @@ class RankSide:
                 layout.segments_per_object,
                 layout.describe(),
                 self._settings.resolved_transfer_mode,
+                " that copy and check in one pass" if layout in context.one_pass else "",
             )
         self._threads.start(self._rank)
 
