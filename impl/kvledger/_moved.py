@@ -92,6 +92,7 @@ MOVED = {
     "worker.heads": "worker.head_layouts",
     "worker.lanes": "background",
     "worker.lanes:Lane": "background:WorkerThread",
+    "worker.layout:LARGE_OBJECT Fetch": REMOVED,
     "worker.loads:get_batch get_elsewhere": REMOVED,
     "worker.means": "worker.context",
     "worker.means:Means": "worker.context:RankContext",

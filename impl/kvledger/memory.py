@@ -1,14 +1,14 @@
 """How much memory a process can still take here: what the host has left, and what its container's limit leaves."""
 
 from collections.abc import Iterator
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
+from kvledger.cgroups import CGROUPS, groups_of
 from kvledger.errors import ConfigError
 
 SMALLEST_SEGMENT = 16 << 20
 """Mooncake has no smaller ones."""
 FOR_ENGINE = 16 << 30
-_CGROUPS = Path("/sys/fs/cgroup")
 _VERSIONS = (
     # limit, usage, and what of the usage is cache that the kernel gives back
     ("memory.max", "memory.current", ("inactive_file", "active_file")),
@@ -16,10 +16,10 @@ _VERSIONS = (
 )
 
 
-def memory_available(proc: Path = Path("/proc"), cgroups: Path = _CGROUPS) -> int:
+def memory_available(proc: Path = Path("/proc"), cgroups: Path = CGROUPS) -> int:
     """Bytes that this process can take without swapping, and without being ended for want of memory."""
     host = _numbers(proc / "meminfo")["MemAvailable:"] * 1024
-    return min([host, *_left_by_limits(proc, cgroups)])
+    return min([host, *(left for group in groups_of("memory", proc, cgroups) for left in _left(group))])
 
 
 def readable(size: float) -> str:
@@ -58,20 +58,6 @@ def check_segment(
         to_whom = (f" for each of {times} ranks" if times > 1 else "") + " beside an engine" * beside_engine
         remedy = f"this host, or this container's limit, can give {most} bytes ({readable(most)}){to_whom}; use less"
         raise ConfigError("global_segment_size", segment_bytes, remedy, source)
-
-
-def _left_by_limits(proc: Path, cgroups: Path) -> Iterator[int]:
-    """What each limit leaves that holds for this process: its own group's, and those of the groups around that."""
-    groups = proc / "self" / "cgroup"
-    for line in groups.read_text(encoding="utf-8").splitlines() if groups.exists() else []:
-        _, controllers, group = line.split(":", 2)
-        if controllers and "memory" not in controllers.split(","):
-            continue
-        root = cgroups / "memory" if controllers else cgroups
-        # A container may see its own group as the root, and be told the host's name for it: then only the root is there.
-        parts = PurePosixPath(group).relative_to("/")
-        for part in (parts, *parts.parents):
-            yield from _left(root / part)
 
 
 def _left(group: Path) -> Iterator[int]:

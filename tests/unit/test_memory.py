@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from kvledger.cgroups import usable_cores
 from kvledger.memory import memory_available
 
 MIB = 1 << 20
@@ -54,3 +55,19 @@ def test_the_older_kind_of_groups_under_the_hosts_name(tmp_path):
 
 def test_here():
     assert 0 < memory_available() < 1 << 50
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "folder", "files", "cores"),
+    [
+        ("0::/pod/engine\n", "pod", {"cpu__max": "1150000 100000"}, 12),
+        ("0::/pod/engine\n", "pod/engine", {"cpu__max": "max 100000"}, 64),
+        ("0::/\n", "", {"cpu__max": "9900000 100000"}, 64),
+        ("4:cpu,cpuacct:/docker/x\n", "cpu", {"cpu__cfs_quota_us": 50000, "cpu__cfs_period_us": 100000}, 1),
+        ("4:cpu,cpuacct:/\n", "cpu", {"cpu__cfs_quota_us": -1, "cpu__cfs_period_us": 100000}, 64),
+    ],
+)
+def test_a_quota_limits_the_usable_cores(tmp_path, monkeypatch, cgroup, folder, files, cores):
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(64))
+    limited(tmp_path / "cg" / folder, **files)
+    assert usable_cores(host(tmp_path, cgroup), tmp_path / "cg") == cores

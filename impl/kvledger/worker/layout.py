@@ -10,7 +10,7 @@ bytes. vLLM puts all layers into one allocation, at equal distances, so one oper
 
 import dataclasses
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -23,9 +23,6 @@ from kvledger.errors import ConfigError
 WORDS = (torch.complex128, torch.int64, torch.int32, torch.int16, torch.uint8)
 DEVICE_BYTES = 16 << 20
 """Most bytes of blocks that lie on a device a second time while they are copied. vLLM has planned with none of it."""
-LARGE_OBJECT = 512 << 10
-Fetch = Callable[[int, int], bool]
-"""Only for programs that import these two names."""
 _PLAIN_ADDRESSES = ("cpu", "cuda")
 """Devices on which a storage is only an address and a size, and which have kernels for every word."""
 

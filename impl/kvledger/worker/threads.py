@@ -6,7 +6,6 @@ Loads never wait for stores, nor stores for loads. A staged lane whose call has 
 """
 
 import logging
-import os
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
@@ -14,6 +13,7 @@ from typing import Any
 import torch
 
 from kvledger.background import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread
+from kvledger.cgroups import usable_cores
 from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.protocol import Breaker, Job, Kind, Result
@@ -362,7 +362,7 @@ def running_jobs(lane: WorkerThread[Any]) -> set[int]:
 
 def load_lanes(settings: Settings, ranks: int) -> int:
     """Lanes for staged loads. The ranks of an engine together leave half of the cores to vLLM and the store."""
-    spare = len(os.sched_getaffinity(0)) // (2 * ranks)
+    spare = usable_cores() // (2 * ranks)
     return settings.load_threads or max(LOAD_LANES, min(spare, MOST_LOAD_LANES))
 
 
