@@ -188,7 +188,7 @@ Clear(c) ==
 OnlySlot == UNCHANGED <<jobVars, threadVars, blockVars, storeVars>>
 Fillable(t, s) ==
   /\ slot[s].use = "taken" /\ slot[s].block \in piece[t] /\ ~slot[s].checked
-  /\ Settled(s) /\ ~CopiedFrom(s) /\ ~Calling(t)
+  /\ Settled(s) /\ ~CopiedFrom(s)
 IsLoaded(s) == JobOf(slot[s].block) \in Loads
 
 TakeSlot(t, s, b) ==
@@ -225,9 +225,10 @@ EndQuarantine(s) ==
   /\ slot[s].use = "quarantine" /\ MayEndQuarantine(s)
   /\ slot' = [slot EXCEPT ![s] = FreeSlot] /\ OnlySlot
 
-(* ---- Store calls.  `kind` is "get", "put", or "daemon" for a put that the local store makes. *)
+(* ---- Store calls.  `kind` is "get", "put", or "daemon" for a put that the local store makes.
+        A call of several objects is one step for each of its slots.                          *)
 Call(t, s, kind) ==
-  /\ ~Calling(t) /\ ~InCall(s) /\ MayCall(t)
+  /\ ~InCall(s) /\ MayCall(t)
   /\ IF kind = "get" THEN Fillable(t, s) /\ IsLoaded(s) ELSE slot[s].use = "taken" /\ MayPut(s)
   /\ kind = "daemon" => daemon = "serving"
   /\ calls' = calls \cup {[thread |-> t, slot |-> s, block |-> slot[s].block, kind |-> kind]}

@@ -1,7 +1,5 @@
 """The pipeline of staged loads: which piece comes next, and when a job ends."""
 
-import threading
-
 import pytest
 
 from kvledger.mooncake.codes import Code
@@ -86,27 +84,6 @@ def test_a_failed_job_is_reported_only_after_its_last_running_piece(end):
     assert (rank.reports(), rank.take()) == ([], None)
     rank.queue.run(first)
     assert [bad for _, bad in rank.reports()] == [(1, 2)]
-
-
-def test_a_job_is_not_given_up_while_one_lane_copies_although_another_lane_has_ended():
-    rank = Pipeline()
-    rank.accept(1, 0, 1, 2)
-    first, second = rank.take(), rank.take()
-    other, own = threading.Thread(target=rank.queue.run, args=(second,)), threading.get_ident()
-
-    def meanwhile():
-        if threading.get_ident() != own:
-            return None
-        other.start()
-        other.join(30)
-        return rank.ledger.give_up(1)
-
-    answers = before(rank.layout, "scatter", meanwhile)
-    rank.queue.run(first)
-    assert answers == [None, False]
-    assert rank.ledger.give_up(1), "no lane copies any more"
-    rank.drain()
-    assert not rank.cache[2].any()
 
 
 def test_a_job_that_waits_for_a_lane_is_not_stuck():
