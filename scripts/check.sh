@@ -42,6 +42,10 @@ other_releases() {
 
 # all --ci: the fixed set, and what has changed (scripts/selection.py); all --deep: everything.
 all() {
+    if [ "$1" = --deep ]; then
+        export TEST_SEED=${TEST_SEED:-$((1 + RANDOM * 32768 + RANDOM))}
+        say "generated tests and simulations get a new seed; repeat them with TEST_SEED=$TEST_SEED"
+    fi
     "$ROOT/scripts/programs.sh"
     stage "lint, format, types"
     "$ROOT/scripts/lint.sh"
@@ -55,6 +59,10 @@ all() {
     stage "real engines"
     # Two at a time, each with a thread per rank: an engine computes on one core, and starts on one.
     "$python" -m pytest -q -n 2 --dist worksteal --durations 12 "$1" -m e2e tests/e2e
+    if [ "$1" = --deep ]; then
+        stage "mutation tests"
+        "$ROOT/scripts/mutation.sh"
+    fi
 }
 
 case "$*" in

@@ -1,12 +1,14 @@
-"""Which checks CI runs: a fixed set, and each test or model whose file has changed since the last run of everything.
+"""Which checks CI runs: a fixed set, and each long test or model that a change since the last run of everything concerns.
 
 Whoever has run the changed deep checks notes that in `.ci/checked`. The last commit of that file is the base of the comparison,
 so the choice depends on the files alone.
 """
 
 import functools
+import os
 import subprocess
 import sys
+from collections.abc import Collection
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -15,6 +17,35 @@ CHECKED = ".ci/checked"
 VLLM = ("0.33.0", "0.34.0", "0.35.0")
 """The tested releases beside the release in .venv, oldest first."""
 MOONCAKE = "0.3.14"
+SEED_VARIABLE = "TEST_SEED"
+COVERS = {
+    "tests/e2e/test_chaos.py": ("protocol/", "scheduler/", "worker/", "local_store/", "connector.py"),
+    "tests/e2e/test_families.py::test_family[granite4]": ("cache/", "lookup/", "scheduler/", "worker/", "vllm_glue/"),
+    "tests/e2e/test_changed_engine.py": ("identity/", "scheduler/epochs.py", "plugin.py"),
+    "tests/e2e/test_second_host.py": ("mooncake/addresses.py", "mooncake/loopback.py", "cli/store.py"),
+    "tests/e2e/test_ssd_tier.py": ("mooncake/ssd_folder.py", "lookup/tiers.py"),
+    "tests/e2e/test_served.py::test_a_scrape": ("observe/",),
+    "tests/e2e/test_served.py::test_a_router": ("observe/events.py",),
+    "tests/integration/test_failover.py": ("mooncake/leader.py",),
+    "tests/integration/test_store_upgrade.py": ("mooncake/old_store.py", "mooncake/two_stores.py", "worker/upgrade.py"),
+    "tests/rdma/": ("mooncake/transport.py", "mooncake/devices.py", "worker/gpudirect.py"),
+    "tests/schedules/": ("worker/", "protocol/rank.py", "local_store/shared_memory.py", "local_store/memory_server.py"),
+}
+"""How the names of long tests begin, and the parts of `impl/kvledger/` whose change starts them."""
+
+
+def is_concerned(test: str, changed: Collection[str]) -> bool:
+    """Whether the file of a long test has changed, or a part of the product that the test covers."""
+    parts = tuple(f"impl/kvledger/{part}" for start, its in COVERS.items() if test.startswith(start) for part in its)
+    return test.partition("::")[0] in changed or any(file.startswith(parts) for file in changed)
+
+
+def seed() -> int:
+    """Of all generated tests and simulations: 0, unless `--deep` has drawn a seed or somebody repeats a failure."""
+    text = os.environ.get(SEED_VARIABLE) or "0"
+    if not (text.isascii() and text.isdigit()):
+        raise SystemExit(f"error: {SEED_VARIABLE}={text} is no seed; give a whole number from 0 on, or unset it")
+    return int(text)
 
 
 @functools.cache

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from scripts.selection import changed_files
+from scripts.selection import SEED_VARIABLE, changed_files, is_concerned, seed
 
 ROOT = Path(__file__).resolve().parent.parent
 MARKED_FOLDERS = ("e2e", "integration", "gpu")
@@ -53,7 +53,7 @@ CHOICES = {
 }
 """Markers that follow from names, in the form of QUICK. `scripts/selection.py` says which release runs which marker."""
 LONG = ("tests/e2e/", "tests/proof/test_wrong.py")
-"""Tests that take minutes. Like those with the marker `deep`, CI runs them only if their file has changed."""
+"""Tests that take minutes. Like those with the marker `deep`, CI runs them only if a change concerns them."""
 FIXED = {
     "tests/e2e/test_new_user.py": r"::test_\w+\[wheel\]",
     "tests/e2e/test_restart.py": "",
@@ -66,7 +66,9 @@ with contextlib.suppress(ImportError):  # scripts/gpu-check.sh does without it
     from hypothesis import HealthCheck, settings
 
     # A busy machine is no fault.
-    settings.register_profile("kvledger", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    settings.register_profile(
+        "kvledger", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=False, database=None
+    )
     settings.load_profile("kvledger")
 
 
@@ -74,8 +76,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--json", type=Path, metavar="FILE", help="write the number of tests by outcome there")
     parser.addoption("--deep", action="store_true", help="deep tests, too")
     parser.addoption(
-        "--ci", "--landing", action="store_true", help="as CI: the fixed set, and long tests whose file has changed"
+        "--ci", "--landing", action="store_true", help="as CI: the fixed set, and the long tests of what has changed"
     )
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    """Hypothesis gets the project's seed, unless `--hypothesis-seed` gives another."""
+    if getattr(config.option, "hypothesis_seed", "") is None:
+        config.option.hypothesis_seed = str(seed())
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -93,7 +102,7 @@ def is_in(choice: dict[str, str], name: str) -> bool:
 
 def runs(name: str, *, deep: bool, changed: Collection[str]) -> bool:
     """Whether CI runs a test."""
-    return not (deep or name.startswith(LONG)) or is_in(FIXED, name) or name.partition("::")[0] in changed
+    return not (deep or name.startswith(LONG)) or is_in(FIXED, name) or is_concerned(name, changed)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -130,6 +139,8 @@ def pytest_testnodedown(node: Any) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int, config: pytest.Config) -> None:
+    if seed():
+        terminalreporter.write_line(f"generated tests ran with {SEED_VARIABLE}={seed()}")
     if left_out := config.stash.get(LEFT_OUT, []):
         files = Counter(name.partition("::")[0] for name in left_out)
         terminalreporter.section("long tests that did not run; `./dev test --all --deep` runs them")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from conformance.model import lint, manifest, readme, story, timeline
 from conformance.model.manifest import Check
-from conformance.tla import java, tlc, value
+from conformance.tla import java, module, tlc, value
 from scripts.selection import changed_files
 
 JOBS = 2
@@ -19,6 +19,8 @@ TIMEOUT_S, DEEP_TIMEOUT_S = 420.0, 5400.0
 SHORT_STATES = 30_000
 CORE = ("MC", "MCFaults", "MCStaged", "MCLoadRanks", "Canary")
 """CI runs these models every time, with their mutants and reachability checks."""
+LISTS = {"manifest.toml", "registry.toml", "counts.json"}
+"""These files say what each check expects."""
 EXPECTED = {
     "pass": ({"pass"}, "no error"),
     "violated": ({"invariant", "property"}, "{} to fail"),
@@ -84,12 +86,13 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
 
 
 def runs(check: Check, changed: Collection[str]) -> bool:
-    """Whether CI runs a check. All checks share the modules, but a change there does not start the long ones."""
+    """Whether CI runs a check. A change of a module starts the checks that are built on it, except the long ones."""
     spec = {Path(file).name for file in changed if file.startswith("spec/") and not file.endswith(".md")}
     fixed = check.name in CORE or (check.kind != "model" and check.base in CORE)
     if check.deep:
         return f"{check.name}.cfg" in spec
-    return fixed or f"{check.base}.cfg" in spec or any(not name.endswith(".cfg") for name in spec)
+    own = {f"{check.base}.cfg", *(f"{name}.tla" for name in module.built_on(check.module))}
+    return fixed or bool(spec & (own | LISTS))
 
 
 def figures(check: Check, run: tlc.Run) -> dict[str, int]:

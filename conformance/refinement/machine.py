@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
-from hypothesis import HealthCheck, Phase, Verbosity, settings
+from hypothesis import HealthCheck, Phase, Verbosity, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
@@ -27,6 +27,7 @@ from conformance.refinement.state import KeyEpoch, answers, differences, epoch_o
 from conformance.refinement.twins.in_adapter import LEDGER_PATCHES
 from conformance.refinement.world import Bounds, Divergence, State
 from conformance.tla.graph import Graph, reached
+from scripts import selection
 
 TRACES = {"dev": 25, "ci": 100, "nightly": 2000}
 """How many are tried in each slice, by profile."""
@@ -210,7 +211,7 @@ def run(graph: Graph, profile: str = "dev") -> dict[str, Any]:
         phases=(Phase.generate, Phase.shrink),
     )  # fmt: skip
     try:
-        run_state_machine_as_test(machine, settings=options)
+        run_state_machine_as_test(seed(selection.seed())(machine) if selection.seed() else machine, settings=options)
     except Divergence as divergence:
         failure = str(divergence)
     except Exception as error:

@@ -28,16 +28,31 @@ def definitions(text: str) -> Iterator[tuple[str, int, str]]:
             yield head[1] or head[2], head.start(), plain[head.start() : end]
 
 
+def _text(module: str) -> str:
+    """Empty for a module of TLA+ itself."""
+    try:
+        return tlc.find(f"{module}.tla").read_text(encoding="utf-8")
+    except FileNotFoundError:
+        return ""
+
+
+def _imports(text: str) -> list[str]:
+    plain = without_comments(text)
+    extended = " ".join(re.findall(r"\bEXTENDS\s+([\w, \n]+?)\n(?=\S|\n)", plain))
+    return re.findall(r"\w+", extended) + re.findall(r"\bINSTANCE (\w+)", plain)
+
+
+@functools.cache
+def built_on(module: str) -> frozenset[str]:
+    """The module, and all modules that it extends or instantiates, directly or not."""
+    return frozenset({module}.union(*map(built_on, _imports(_text(module)))))
+
+
 @functools.cache
 def known(module: str) -> dict[str, str]:
     """Definitions and declarations of a module and of those it builds on, by name, without any white space."""
-    try:
-        text = tlc.find(f"{module}.tla").read_text(encoding="utf-8")
-    except FileNotFoundError:
-        return {}  # a module of TLA+ itself
-    plain, found = without_comments(text), dict[str, str]()
-    extended = " ".join(re.findall(r"\bEXTENDS\s+([\w, \n]+?)\n(?=\S|\n)", plain))
-    for other in re.findall(r"\w+", extended) + re.findall(r"\bINSTANCE (\w+)", plain):
+    text, found = _text(module), dict[str, str]()
+    for other in _imports(text):
         found |= known(other)
     for name, _, part in definitions(text):
         found[name if "==" in part.partition("\n")[0] else f"{part.split()[0]} of {module}"] = "".join(part.split())

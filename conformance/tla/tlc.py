@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from conformance.tla import java
+from scripts.selection import seed
 
 SPEC = Path(__file__).resolve().parents[2] / "spec"
 FOLDERS = (SPEC, SPEC / "models", SPEC / "mutants", SPEC / "slices")
@@ -139,8 +140,8 @@ def launch(
         java.java(), f"-Xmx{heap}", "-XX:+UseSerialGC", *(["-XX:TieredStopAtLevel=1"] if short else []),
         f"-Djava.io.tmpdir={scratch}", f"-Duser.home={scratch}",
         f"-DTLA-Library={os.pathsep.join(map(str, folders))}", "-cp", str(jar),
-        "tlc2.TLC", "-workers", "1", "-deadlock", "-fp", "0", "-seed", "1", "-metadir", str(scratch / "meta"),
-        "-config", str(config), *options, *java.options(jar), module.name,
+        "tlc2.TLC", "-workers", "1", "-deadlock", "-fp", "0", "-seed", str(1 + seed()),
+        "-metadir", str(scratch / "meta"), "-config", str(config), *options, *java.options(jar), module.name,
     ]  # fmt: skip
     return _run(command, module.parent, timeout_s)
 

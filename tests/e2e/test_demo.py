@@ -46,7 +46,6 @@ def assert_behaviours_of_the_model(traces: Path, engines: int) -> None:
         ),
         pytest.param(["--compression", "zstd"], {}, id="compressed", marks=pytest.mark.deep),
         pytest.param(["--store-delay", "50"], {}, id="slow-store", marks=pytest.mark.deep),  # chaos delays calls, too
-        pytest.param(["--load-sync"], {}, id="synchronous-loads", marks=pytest.mark.deep),  # the suite drives them, too
         pytest.param([], {"PYTHONOPTIMIZE": "1"}, id="one-rank-under-O", marks=pytest.mark.deep),  # as is Gemma 3
     ],
 )

@@ -72,7 +72,7 @@ def make_copy(mutated: list[Path]) -> None:
     tests = ROOT / "tests"
     unit = {file for module in mutated for file in tests_of(module)}
     shared = [file for file in tests.glob("unit/**/*.py") if not file.name.startswith("test_")]
-    for file in [tests / "__init__.py", *tests.glob("support/*.py"), *shared, *unit]:
+    for file in [tests / "__init__.py", *tests.glob("support/*.*"), *shared, *unit]:
         target = WORK / file.relative_to(ROOT)
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, target)
@@ -134,7 +134,7 @@ def run_mutmut(names: list[str], jobs: int) -> None:
     with (WORK / "mutmut.log").open("w") as log:
         command = [str(mutmut), "run", "--max-children", str(jobs), *names]
         plain = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "OMP_NUM_THREADS": "1"}  # .venv has other plugins
-        plain["PYTHONPATH"] = str(ROOT / "conformance")
+        plain["PYTHONPATH"] = os.pathsep.join(map(str, (ROOT / "conformance", ROOT)))  # test helpers import scripts/
         code = subprocess.run(
             command, cwd=WORK, env=plain, stdout=log, stderr=subprocess.STDOUT, check=False
         ).returncode

@@ -17,6 +17,7 @@ from kvledger.connector import MooncakeLedgerConnector
 from kvledger.metadata import LedgerWorkerMetadata
 from kvledger.worker.context import RankContext
 from kvledger.worker.layout import CacheLayout
+from scripts.selection import SEED_VARIABLE
 
 EXAMPLES = counterexamples.load()
 MADE_ANEW = ("no-pins", "hit-offered-again", "reset-keeps-keys")
@@ -68,7 +69,8 @@ WRONG_VERSIONS = {
 
 
 @pytest.mark.parametrize(("patch", "name", "actions", "says"), WRONG_VERSIONS.values(), ids=WRONG_VERSIONS)
-def test_a_bug_is_found_and_shrunk_to_the_actions_that_it_needs(patch, name, actions, says):
+def test_a_bug_is_found_and_shrunk_to_the_actions_that_it_needs(patch, name, actions, says, monkeypatch):
+    monkeypatch.delenv(SEED_VARIABLE, raising=False)  # another seed may end in another shortest trace
     with patch():
         *told, wrong = machine.run(sliced(name), "ci")["failure"].splitlines()
     assert sorted(line.split()[1] for line in told if line[:3].strip()) == sorted(actions)

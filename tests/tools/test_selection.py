@@ -1,10 +1,12 @@
-"""What CI runs: a fixed set, and each long check whose file has changed."""
+"""What CI runs: a fixed set, and each long check that a change concerns."""
 
 import os
 import re
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
+import hypothesis.core
 import pytest
 
 from conformance.model import main, manifest
@@ -72,6 +74,45 @@ def test_a_test_runs_if_it_is_fixed_or_its_file_has_changed(name, deep, always):
     assert conftest.runs(name, deep=deep, changed={name.partition("::")[0]})
 
 
+@pytest.mark.parametrize(
+    ("file", "selected"),
+    [
+        ("worker/loads.py", {"test_chaos.py::test_x", "test_families.py::test_family[granite4]"}),
+        ("lookup/tiers.py", {"test_ssd_tier.py::test_x", "test_families.py::test_family[granite4]"}),
+        ("cli/doctor.py", set()),
+    ],
+)
+def test_a_change_of_the_product_selects_the_long_tests_that_cover_it(file, selected):
+    long = (
+        "test_chaos.py::test_x",
+        "test_ssd_tier.py::test_x",
+        "test_families.py::test_family[granite4]",
+        "test_image.py::test_x",
+    )
+    assert {
+        n for n in long if conftest.runs(f"tests/e2e/{n}", deep=True, changed={f"impl/kvledger/{file}"})
+    } == selected
+
+
+def test_what_the_map_of_long_tests_names_exists():
+    for start, parts in selection.COVERS.items():
+        file, _, name = start.partition("::")
+        assert (ROOT / file).exists()
+        assert not name or all(word in (ROOT / file).read_text() for word in re.findall(r"\w+", name))
+        assert [part for part in parts if not (ROOT / "impl/kvledger" / part).exists()] == []
+
+
+def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):
+    assert hypothesis.core.global_force_seed is not None
+    config = SimpleNamespace(option=SimpleNamespace(hypothesis_seed=None))
+    monkeypatch.setenv(selection.SEED_VARIABLE, "7")
+    conftest.pytest_configure(config)
+    assert config.option.hypothesis_seed == "7"
+    monkeypatch.setenv(selection.SEED_VARIABLE, "seven")
+    with pytest.raises(SystemExit, match="TEST_SEED=seven"):
+        selection.seed()
+
+
 def test_a_model_runs_if_it_is_fixed_or_its_file_has_changed():
     checks = manifest.load()
 
@@ -80,7 +121,11 @@ def test_a_model_runs_if_it_is_fixed_or_its_file_has_changed():
 
     assert {"MC", "no-pins"} <= chosen() == chosen("spec/README.md", "impl/kvledger/keys.py")
     assert {"MCLoad"} <= chosen("spec/models/MCLoad.cfg") - chosen()
-    assert chosen("spec/MooncakeStore.tla") == {check.name for check in checks if not check.deep}
+    assert chosen("spec/counts.json") == {check.name for check in checks if not check.deep}
+    assert {"MCLoad", "MCRefineInd_MCHalves"} <= chosen("spec/MooncakeStoreTypes.tla") - chosen(
+        "spec/RankTransfers.tla"
+    )
+    assert {"MCRankLoad", "sum-of-source", "MCRefineInd_MCHalves"} <= chosen("spec/MooncakeStoreInd.tla")
     long = next(check.name for check in checks if check.deep and check.base == check.name)
     assert long in chosen(f"spec/models/{long}.cfg")
 

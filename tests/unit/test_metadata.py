@@ -4,7 +4,7 @@ import functools
 import pickle
 
 import pytest
-from hypothesis import given, seed
+from hypothesis import given
 from hypothesis import strategies as st
 
 from kvledger.errors import ProtocolError
@@ -17,7 +17,6 @@ SAID = st.tuples(st.lists(st.tuples(JOBS, ENDS)), st.lists(JOBS), st.sampled_fro
 """What one rank says with a step. The same job may be there twice: whether that is right is the ledger's question."""
 
 
-@seed(0)
 @given(st.lists(SAID, min_size=1, max_size=4))
 def test_nothing_is_lost_or_added_on_the_way(ranks):
     parts = [

@@ -105,7 +105,7 @@ EVENTS = st.one_of(
 )
 
 
-@settings(derandomize=True, database=None, max_examples=600)
+@settings(max_examples=600)
 @given(st.integers(1, 2), st.sampled_from(BEGINNINGS), st.lists(EVENTS, min_size=4, max_size=10))
 def test_a_path_is_given_up_before_its_request_is_computed_with_another_adapter(capacity, beginning, events):
     engine = Engine(capacity)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import pytest
-from hypothesis import given, seed, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from vllm import SamplingParams
 from vllm.v1.request import Request
@@ -256,7 +256,6 @@ def check_stored_again(world: World, hits: Hits, load, found) -> None:
 def generated(faults):
     def decorate(test):
         @pytest.mark.parametrize("family", PLANS)
-        @seed(37)
         @settings(max_examples=40, database=None)
         @given(st.data(), st.sampled_from([1, 3, 64]))
         def run(family, data, chunk_blocks):

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 import zstandard
-from hypothesis import given, seed
+from hypothesis import given
 from hypothesis import strategies as st
 
 from kvledger.keys import CHECKED, COMPRESSED, Form, Heads, KeySpace
@@ -13,7 +13,6 @@ from kvledger.worker.compression import pack, unpack
 KV = torch.randn(4096, generator=torch.Generator().manual_seed(0)).bfloat16().view(torch.uint8).numpy()
 
 
-@seed(0)
 @given(st.binary(min_size=1, max_size=64), st.integers(1, 200))
 def test_any_object_comes_back_and_never_grows(pattern, times):
     row = np.frombuffer(pattern * times, np.uint8).copy()
@@ -32,7 +31,6 @@ def test_bf16_values_shrink_and_have_the_documented_layout():
     assert zstandard.decompress(row[4096:size].tobytes(), max_output_size=4096) == KV[1::2].tobytes()
 
 
-@seed(0)
 @given(st.integers(-900, len(KV) + 9), st.dictionaries(st.integers(0, len(KV) - 1), st.integers(0, 255)))
 def test_damaged_data_raises_nothing_and_stays_within_its_row(size, damage):
     memory = np.full(3 * len(KV), 7, np.uint8)

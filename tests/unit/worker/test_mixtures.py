@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from hypothesis import given, seed, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
@@ -124,7 +124,6 @@ def run_load(rank, direct, blocks, order):
         queue.run(running.pop(order.randrange(len(running))))
 
 
-@seed(0)
 @settings(max_examples=400, database=None)
 @given(loads(), st.randoms(use_true_random=False))
 def test_a_mixed_load(case, order):
@@ -185,7 +184,6 @@ def unpacked(data, size):
     return unpack(row, len(data)) and row.tobytes()
 
 
-@seed(0)
 @settings(max_examples=400, database=None)
 @given(SAVES, st.sampled_from([CHECKED, COMPRESSED]))
 def test_a_mixed_call_of_saves(blocks, number):
