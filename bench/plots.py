@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import matplotlib as mpl
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import StrMethodFormatter
 
@@ -18,28 +19,39 @@ COLOURS = {
     "computed": "#444444",
     "in the local cache": "#aaaaaa",
 }
+OTHER = "#5aa469"
 
 
 def write(curve: Curve, path: Path) -> None:
-    """One plot, a line per series."""
+    """One plot: a line for each series, or a bar if each series has only one point."""
     with mpl.rc_context({"svg.hashsalt": curve.name, "font.size": 9}):
-        figure = Figure(figsize=(6.4, 3.6), layout="constrained")
-        axes = figure.subplots()
-        for name, values in curve.series.items():
-            marker = "o" if len(values) <= 20 else ""
-            label = LABELS.get(name, name)
-            axes.plot(curve.x, values, label=label, color=COLOURS.get(name), marker=marker, markersize=4)
-        if curve.log_x:
-            axes.set_xscale("log", base=2)
-            axes.set_xticks(curve.x, [f"{x:,.0f}" for x in curve.x])
-        else:
-            axes.xaxis.set_major_formatter(StrMethodFormatter("{x:,.0f}"))
-        if curve.log_y:
-            axes.set_yscale("log")
-        else:
-            axes.set_ylim(bottom=0)
-        axes.set_xlabel(curve.x_name)
-        axes.set_ylabel(curve.y_name)
-        axes.grid(alpha=0.3)
-        axes.legend(frameon=False)
+        figure = Figure(figsize=(6.4, 3.6 if len(curve.x) > 1 else 2.4), layout="constrained")
+        (_lines if len(curve.x) > 1 else _bars)(curve, figure.subplots())
         figure.savefig(path, format="svg", metadata={"Date": None})
+
+
+def _bars(curve: Curve, axes: Axes) -> None:
+    names = list(reversed(curve.series))
+    labels, colours = [LABELS.get(name, name) for name in names], [COLOURS.get(name, OTHER) for name in names]
+    axes.bar_label(axes.barh(labels, [curve.series[name][0] for name in names], color=colours), fmt="%.1f", padding=3)
+    axes.set_xlabel(f"{curve.y_name} ({curve.x_name}: {curve.x[0]:,.0f})")
+    axes.spines[["top", "right"]].set_visible(False)
+
+
+def _lines(curve: Curve, axes: Axes) -> None:
+    for name, values in curve.series.items():
+        marker = "o" if len(values) <= 20 else ""
+        axes.plot(curve.x, values, label=LABELS.get(name, name), color=COLOURS.get(name), marker=marker, markersize=4)
+    if curve.log_x:
+        axes.set_xscale("log", base=2)
+        axes.set_xticks(curve.x, [f"{x:,.0f}" for x in curve.x])
+    else:
+        axes.xaxis.set_major_formatter(StrMethodFormatter("{x:,.0f}"))
+    if curve.log_y:
+        axes.set_yscale("log")
+    else:
+        axes.set_ylim(bottom=0)
+    axes.set_xlabel(curve.x_name)
+    axes.set_ylabel(curve.y_name)
+    axes.grid(alpha=0.3)
+    axes.legend(frameon=False)

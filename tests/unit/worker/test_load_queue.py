@@ -1,5 +1,8 @@
 """The pipeline of staged loads: which piece comes next, and when a job ends."""
 
+import itertools
+import sys
+
 import pytest
 
 from kvledger.mooncake.codes import Code
@@ -102,3 +105,25 @@ def test_pieces_that_no_lane_will_take_fail():
     rank.queue.run(rank.take())
     rank.queue.give_up_waiting()
     assert rank.reports() == [(Result.FAILED, (1,))]
+
+
+def test_the_work_for_one_load_does_not_grow_with_the_loads_that_wait():
+    def lines_run(waiting):
+        rank, lines, before = Pipeline(), itertools.count(), sys.gettrace()
+        for job_id in range(1, waiting + 1):
+            rank.accept(job_id, 7)
+
+        def count(frame, _event, _argument):
+            next(lines)
+            return count if "kvledger" in frame.f_globals["__name__"] else None
+
+        sys.settrace(count)
+        try:
+            for _ in range(20):
+                rank.queue.run(rank.take())
+                rank.ledger.expire()
+        finally:
+            sys.settrace(before)
+        return next(lines)
+
+    assert lines_run(2000) < 1.05 * lines_run(200)
