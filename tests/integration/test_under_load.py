@@ -68,7 +68,7 @@ def test_the_hits_of_a_silent_owner_are_computed_and_the_hits_of_the_other_owner
         side = engine.ranks[0].connector.rank_side
         assert side.snapshot().faults["load call silent"] <= threads + 1
         engine.run(lambda: not side.threads.running() and not engine.busy)
-        assert serve_all(engine, [114]) == [HIT]
+        assert serve_all(engine, [14, 114]) == [HIT, HIT], "the owner is back"
         assert side.snapshot().breakers == {}
         engine.assert_outputs()
 

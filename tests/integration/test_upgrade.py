@@ -8,9 +8,12 @@ from typing import Any
 
 import pytest
 
+from kvledger.keys import Heads, KeySpace
+from kvledger.protocol import Kind, Result
 from tests.support.earlier import unpack
 from tests.support.formats import writing_format_1
 from tests.support.live import live_engine
+from tests.support.ranks import job, same_block
 from tests.support.releases import until
 
 FORMAT_1, FORMAT_2 = "b7d0c5a", "3b29f12"
@@ -105,3 +108,30 @@ def test_one_hit_may_have_blocks_of_both_formats(engines):
         engine.assert_right()
     assert (reader.connector.snapshot()["hit_tokens"], reader.connector.snapshot()["load_jobs"]["done"]) == (16, 1)
     assert len(reader.stored_keys()) == 4
+
+
+RANK_OF_0_2 = """
+import sys, types
+from kvledger.keys import Heads, KeySpace
+from kvledger.protocol import Kind, Result
+from tests.support.ranks import Rank, job, same_block
+store, keys = types.SimpleNamespace(master_address=sys.argv[1]), KeySpace(namespace="both", heads=Heads(2, 1))
+rank = Rank(store, keys, seed=1)
+reports = rank.run(job(1, Kind.LOAD, [8, 9], [0, 1]), job(2, Kind.STORE, [2, 3], [2, 3]))
+right = [report.result for report in reports] == [Result.DONE] * 2 and same_block(rank, 9, rank, 1)
+rank.side.close()
+sys.exit(not right)
+"""
+
+
+def test_a_rank_of_0_2_and_a_rank_that_copies_in_one_pass_hit_each_others_objects(store, make_rank, tmp_path):
+    rank = make_rank(KeySpace(namespace="both", heads=Heads(2, 1)), seed=1)
+    assert rank.threads.store.context.one_pass
+    assert rank.run(job(1, Kind.STORE, [0, 1], [0, 1]))[0].result is Result.DONE
+    unpack("1a1d6a3", tmp_path)
+    command = [sys.executable, "-c", RANK_OF_0_2, store.master_address]
+    subprocess.run(
+        command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": "impl:conformance:."}, check=True, timeout=300
+    )
+    assert rank.run(job(2, Kind.LOAD, [8, 9], [2, 3]))[0].result is Result.DONE
+    assert same_block(rank, 9, rank, 3)
