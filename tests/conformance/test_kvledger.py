@@ -28,6 +28,7 @@ MACHINE_RUNS = [
         for mode in ("kvledger", "kvledger-direct")
         for name in machines.MACHINES
         for depth in (1, 2)
+        if name != "whole"  # test_whole.py
     ),
     *(("kvledger-decode", name, 2) for name in ("stores", "everything")),
 ]

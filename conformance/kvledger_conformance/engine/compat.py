@@ -96,6 +96,12 @@ class Shape:
     """Steps in flight: 2 is vLLM with asynchronous scheduling."""
     load_failures: str = "recompute"
     """`kv_load_failure_policy`; vLLM's own default, "fail", ends requests, which no cache may cost."""
+    draft: bool = False
+    """Whether the last layer belongs to an EAGLE draft model, whose KV depends on the next token. It proposes no tokens."""
+    token_s: float = 0.0
+    """Seconds that a token takes on the suite's clock; see `suite/expectations.py`. 0: every step takes one second."""
+    settings: tuple[tuple[str, Any], ...] = ()
+    """Further settings of the connector. They are part of the shape so that a finding can be replayed."""
     layers: tuple[str, ...] = LAYERS
     cell_floats: int = 1
     """A token of a layer takes two times as many floats: its keys and its values."""
@@ -121,6 +127,7 @@ class Shape:
     def __post_init__(self) -> None:
         object.__setattr__(self, "layers", tuple(self.layers))  # a finding's file has lists
         object.__setattr__(self, "windows", tuple(self.windows))
+        object.__setattr__(self, "settings", tuple(map(tuple, self.settings)))
 
     @property
     def tp(self) -> int:
@@ -168,6 +175,10 @@ class Shape:
         """The window of a layer."""
         return self.windows[layer] if self.windows else None
 
+    def is_draft(self, layer: int) -> bool:
+        """Whether a layer belongs to the draft model."""
+        return self.draft and layer == len(self.layers) - 1
+
     def is_state(self, layer: int) -> bool:
         """Whether a layer has a recurrent state."""
         return self.window(layer) == STATE
@@ -192,8 +203,10 @@ def _base_config(shape: Shape) -> VllmConfig:
     with tempfile.TemporaryDirectory(prefix="conformance-") as folder:
         heads = {"num_attention_heads": shape.heads, "num_key_value_heads": shape.heads} if shape.heads else {}
         Path(folder, "config.json").write_text(json.dumps(TINY_MODEL | heads))
+        draft = {"method": "eagle", "model": folder, "num_speculative_tokens": 1}
         config = EngineArgs(
             model=folder,
+            speculative_config=draft if shape.draft else None,
             load_format="dummy",
             skip_tokenizer_init=True,
             dtype="float32",
@@ -206,6 +219,8 @@ def _base_config(shape: Shape) -> VllmConfig:
             max_num_batched_tokens=shape.max_num_batched_tokens,
         ).create_engine_config()
     config.model_config.model = "tiny"  # connectors name objects after it: engines of several shapes share a store
+    if shape.draft:
+        config.speculative_config.draft_model_config.model = "tiny-draft"
     config.parallel_config.tensor_parallel_size = shape.tp
     config.parallel_config.pipeline_parallel_size = shape.stages
     config.parallel_config.world_size = shape.ranks

@@ -131,6 +131,10 @@ class Engine:
     replaced: list[str] = field(default_factory=list)
     """What the target has replaced to run here."""
     is_shut: bool = False
+    launched: Callable[[Flight], None] = lambda _flight: None
+    """Hears of each step before the ranks do."""
+    loaded_positions: dict[int, range] = field(default_factory=dict)
+    """By request object, until the request computes."""
 
     def __post_init__(self) -> None:
         self.world.on_begin = self._transfer_begins
@@ -317,7 +321,7 @@ class Engine:
         their result ("gpu") or at once ("none"); hooks, too, run only then, on all ranks ("worker") or one ("rank0").
         """
         self.steps += 1
-        self.let_time_pass()
+        self.let_time_pass(0.0 if self.shape.token_s else 1.0)
         self.preemptions = self.preemptions_now()
         self.pace, self.lag = pace, lag
         before = self.flights[-1:]
@@ -332,9 +336,9 @@ class Engine:
         self.check()
         return self.last_output if self.flights[-1:] != before or self.core is None else None
 
-    def let_time_pass(self) -> None:
-        """A second on the clock, unless a held call moves KV blocks and its connector may count it as over by then."""
-        now, bound = self.clock.now + 1.0, self.longest_call_s
+    def let_time_pass(self, seconds: float = 1.0) -> None:
+        """Time on the clock, unless a held call moves KV blocks and its connector may count it as over by then."""
+        now, bound = self.clock.now + seconds, self.longest_call_s
         calls = [t for t in self.world.moving() if t.notes.get("blocks") and t.operation in ("put", "get")]
         if all(now < t.notes["begun"] + bound for t in calls):
             self.clock.now = now
@@ -383,7 +387,9 @@ class Engine:
         flight = Flight(
             output, metadata, works_of(output, self.scheduler.requests, self.tables_by_group()), fail_forward
         )
+        flight.loaded = {id(w.request): self.loaded_positions.pop(id(w.request), range(0)) for w in flight.works}
         self.flights.append(flight)
+        self.launched(flight)
         self.world.pause(self.pace != "rush")
         for rank in self.ranks:
             if not lagging or self.lag not in ("worker", f"rank{rank.index}"):
@@ -429,6 +435,8 @@ class Engine:
             self.attempts[id(request)] = self.attempts.get(id(request), 0) + 1
             if request.status is RequestStatus.WAITING_FOR_REMOTE_KVS:
                 self.loads[request.request_id] = LoadWatch({r.index for r in self.ranks}, request)
+                end = request.num_computed_tokens
+                self.loaded_positions[id(request)] = range(end - self.loaded[request.request_id], end)
             parts.append(f"{request.request_id} loads into {self.tables()[request.request_id]}")
         self.note("schedule: " + (", ".join(parts) or "nothing"))
 
@@ -588,14 +596,14 @@ class Engine:
 
     # -- requests ----------------------------------------------------------
 
-    def add(self, request_id: str, prompt: list[int], max_tokens: int, stop: int = 0) -> Request:
+    def add(self, request_id: str, prompt: list[int], max_tokens: int, stop: int = 0, *, priority: int = 0) -> Request:
         """A request arrives. `stop`: the token that would be its `stop`-th ends it, as an end-of-sequence does."""
         require(request_id not in self.scheduler.requests, f"{request_id} is still known")
         may = request_id not in self.requests or self._may_reuse(request_id)
         require(may, f"the id {request_id} may not come back yet")
         last = oracle.right_output(prompt, stop, self.weights)[-1:] if stop else []
         params = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True, stop_token_ids=last)
-        request = Request(request_id, prompt, params, None, block_hasher=self.hasher)
+        request = Request(request_id, prompt, params, None, priority=priority, block_hasher=self.hasher)
         if request_id in self.requests:
             self.ended.append((request_id, self.requests[request_id]))
         self.requests[request_id] = request

@@ -71,6 +71,8 @@ class Flight:
     metadata: Any
     works: tuple[Work, ...]
     fail_forward: bool = False
+    loaded: dict[int, range] = field(default_factory=dict)
+    """By request object: the positions that the connector has loaded, in the first step after the load."""
     told: set[int] = field(default_factory=set)
     """Ranks whose hooks have run."""
     marks: dict[int, int] = field(default_factory=dict)
@@ -93,7 +95,10 @@ def works_of(output: Any, requests: dict[str, Request], tables: dict[str, tuple[
         request = requests[request_id]
         stop, known = request.num_computed_tokens, tuple(request.all_token_ids)
         samples = compat.samples(request)
-        made.append(Work(request, tuple(map(tuple, tables[request_id])), stop - count, stop, known, samples))
+        padding = len(
+            output.scheduled_spec_decode_tokens.get(request_id, ())
+        )  # places for draft tokens; all are rejected
+        made.append(Work(request, tuple(map(tuple, tables[request_id])), stop - count, stop - padding, known, samples))
     return tuple(made)
 
 
@@ -151,6 +156,10 @@ class Forward:
             guesses = self.engine.guesses.setdefault(id(work.request), {})
             tokens = (*work.known, *(guesses[p] for p in range(len(work.known), work.stop)))[: work.stop]
             for head in self.engine.shape.heads_of(self.rank.index):
+                if self.engine.shape.is_draft(layer):
+                    following = work.known[work.stop] if work.stop < len(work.known) else guesses[work.stop]
+                    self._draft(flight, work, (*tokens, following), layer, head)
+                    continue
                 self._check_inputs(flight, work, tokens, layer, head)
                 last = self._compute(work, tokens, layer, head)
                 if work.samples and (self.rank.index, layer, head) == (0, 0, 0):
@@ -177,6 +186,22 @@ class Forward:
             if shape.holds(self.rank.index, position):
                 cells[table[position // shape.block_size], shape.slot(position)] = previous
         return previous
+
+    def _draft(self, flight: Flight, work: Work, tokens: tuple[int, ...], layer: int, head: int) -> None:
+        """A draft layer's cell includes the next token. Only loaded cells are checked: vLLM's own cache may have others."""
+        shape, cells = self.engine.shape, self.rank.cells[layer, head]
+        size, table = shape.block_size, work.tables[shape.group(layer)]
+        right = oracle.cells(tokens, layer, head, self.engine.weights)[1:]
+        first = work.start + 1 - (shape.window(layer) or len(tokens))
+        loaded = flight.loaded[id(work.request)]
+        for position in loaded if loaded.stop == work.start else ():  # else the load has failed
+            block = table[position // size]
+            if position >= first and int(cells[block, shape.slot(position)]) != right[position]:
+                breach = self._wrong_input(work, tokens, position // size, block, (layer, head))
+                flight.suspects.append(Suspect(breach, frozenset({block}), work.request))
+                break
+        for position in range(work.start, work.stop):
+            cells[table[position // size], shape.slot(position)] = right[position]
 
     def _advance(self, place: tuple[int, int], table: tuple[int, ...], work: Work, tokens: tuple[int, ...]) -> int:
         """A state lies in the block of the last token that it has seen, and moves on into that of this step's last one."""

@@ -24,6 +24,7 @@ from kvledger_conformance.store.world import World
 from kvledger_conformance.suite import blame, targets
 from kvledger_conformance.suite.blame import STANDARD_LIBRARY as STANDARD_LIBRARY
 from kvledger_conformance.suite.damage import damage
+from kvledger_conformance.suite.expectations import Expectations
 from kvledger_conformance.suite.hangs import LOOK_S as LOOK_S
 from kvledger_conformance.suite.hangs import HangError as HangError
 from kvledger_conformance.suite.hangs import bounded as bounded
@@ -41,7 +42,7 @@ IDLE_PAUSE_S = 0.03
 """Real time for a connector that does not follow the suite's clock, after each of the later idle steps."""
 MAX_LOADS = 3
 """Loads of one request that may fail before it must be computed instead."""
-RECOVERY_S = 200
+RECOVERY_S = 320
 """Seconds after which a connector must use a store again that works: longer than it may leave it alone."""
 AFTERWARDS = "xyz"
 """A prompt that no script has."""
@@ -54,6 +55,10 @@ TRAFFIC = "other traffic"
 TRAFFIC_STEPS = 6
 NO_MOONCAKE = "this fault needs the simulated Mooncake store"
 NO_CLOCK = "the connector does not follow the suite's clock"
+OURS = ("/kvledger_conformance/", "/vllm/v1/", "/hypothesis/", "/importlib/", "<frozen ")
+"""Only programs for 0.1 import this."""
+DISTURBANCES = ("hold", "fault", "lose", "evict", "damage", "reset", "new_weights", "silent")
+"""Actions after which a hit may be missing."""
 
 Script = list[dict[str, Any]]
 
@@ -77,6 +82,9 @@ class Driver:
         """Whether the store has lost its objects before a load."""
         self.recalled = 0
         """Tokens that the last `recall` loaded."""
+        self.expected = Expectations(engine, target.longest_wait_s)
+        if engine.shape.token_s:
+            engine.launched = self.expected.launched
 
     # -- recording ---------------------------------------------------------
 
@@ -99,6 +107,8 @@ class Driver:
             self.script.pop()
             self._story.pop()
             raise
+        if action in DISTURBANCES:
+            self.expected.disturb()
         self._tell_transfers(before)
 
     def run(self, script: Script) -> None:
@@ -169,11 +179,23 @@ class Driver:
         require(0 < len(prompt) <= self.engine.shape.max_model_len - tokens, "a prompt of no length, or too long")
         require(name not in self.engine.arriving, f"{name} is on its way")
         if not during:
-            self.engine.add(name, prompt, tokens, stop)
+            self._add(name, prompt, tokens, stop)
             return
         require(compat.WORKS_DURING_STEPS, "before 0.35 vLLM takes new requests only between steps")
         require(self.engine.busy and name not in self.engine.requests, "this needs a next step and a new id")
         self.engine.arriving[name] = prompt, tokens, stop
+
+    def do_follow(self, name: str, earlier: str, keep: int, new: int, tokens: int, priority: int = 0) -> None:
+        """A request begins with `keep` tokens of an earlier request's prompt and answer. `new` tokens of its own follow."""
+        before = self.engine.requests.get(earlier)
+        begin = [] if before is None else list(before.all_token_ids[:keep])
+        prompt = (begin + [1000 + len(self.script)] * new)[: self.engine.shape.max_model_len - tokens]
+        require(prompt, "a prompt of no length")
+        self._add(name, prompt, tokens, priority=priority)
+
+    def _add(self, name: str, prompt: list[int], tokens: int, stop: int = 0, priority: int = 0) -> None:
+        was_idle = not self.engine.busy
+        self.expected.arrived(self.engine.add(name, prompt, tokens, stop, priority=priority), was_idle=was_idle)
 
     def do_abort(self, name: str, during: bool = False) -> None:
         """The user gives up: between two steps, or while the next one runs (core hears of it before its output)."""
@@ -488,15 +510,20 @@ class Driver:
             what = f"of {full} tokens that an earlier request computed, the next one loads {loaded}"
             self.engine.breach("store-is-used", what)
 
+    def do_calm(self) -> None:
+        """The store works again, and has done so for a long time."""
+        self.do_finish()
+        if self._refused_reset:
+            require(self._reset(running=True, connector=True), "core refuses to reset an idle engine")
+        self.do_wait(RECOVERY_S)
+        self.expected.healthy = True
+
     def do_recover(self) -> None:
         """Whatever has happened: some time after the store works again, a new prompt is stored and comes back."""
         require(not self.dead, "the engine is dead")
         require(self.engine.shape.role != "kv_producer", "a producer loads nothing")
         require(not self.engine.shape.windows, "pools this small have no room to store all groups")
-        self.do_finish()
-        if self._refused_reset:
-            require(self._reset(running=True, connector=True), "core refuses to reset an idle engine")
-        self.do_wait(RECOVERY_S)
+        self.do_calm()
         self.do_add(f"new {len(self.script)}", AFTERWARDS, tail=1, tokens=1)
         self.do_steps(MOST_STEPS)
         self.do_recall(AFTERWARDS)

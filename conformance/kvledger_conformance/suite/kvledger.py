@@ -1,9 +1,12 @@
 """kvledger as the suite drives it: on the harness's clock, its compute fence an event on the rank's stream."""
 
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
+from unittest import mock
 
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
+from kvledger.mooncake.faults import Faults
 from kvledger_conformance import stream
 
 
@@ -20,6 +23,11 @@ class StreamFence:
 
 class DrivenConnector(MooncakeLedgerConnector):
     """kvledger itself; `targets` gives it the parts of each engine."""
+
+
+def without_containment() -> AbstractContextManager[Any]:
+    """kvledger only logs an error in its hints, counters and lookups. Here it raises, so that the suite finds the bug."""
+    return mock.patch.object(Faults, "contained", nullcontext, create=True)
 
 
 def drive(clock: Any) -> None:

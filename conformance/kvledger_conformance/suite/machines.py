@@ -21,7 +21,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.properties import Impossible, Violation
-from kvledger_conformance.suite import driver, targets
+from kvledger_conformance.suite import driver, targets, workloads
 from kvledger_conformance.suite.damage import DAMAGES
 
 PROFILES: dict[str, dict[str, Any]] = {
@@ -49,6 +49,7 @@ POSITIONS = st.none() | st.integers(0, 2)
 KINDS = st.sampled_from(list(DAMAGES))
 OBJECTS = st.integers(0, 7)
 BITS = st.integers(0, 1023)
+SEEDS = st.integers(0, 2**32)
 FIRST = st.lists(st.tuples(NAMES, PROMPTS, TOKENS, st.integers(0, 3), st.booleans()), min_size=1, max_size=3)
 
 FACTS: dict[str, Callable[[Engine], Any]] = {
@@ -66,6 +67,8 @@ FACTS: dict[str, Callable[[Engine], Any]] = {
 """What rules depend on, so that Hypothesis does not spend its choices on actions that do not exist."""
 SHAKES = ("fault", "reset", "new_weights", "damage")
 """Actions after which a connector may leave the store alone for a while, and must come back to it."""
+BATCH = 20
+"""Runs between two looks at the clock; Hypothesis must not see it."""
 
 
 @dataclass
@@ -87,6 +90,8 @@ class Machine(RuleBasedStateMachine):
     tally = Tally()
     warm = False
     """Whether a run begins with a prompt that is in the store and not in the local cache."""
+    batch = BATCH
+    batch_seed = 0
 
     def __init__(self) -> None:
         super().__init__()
@@ -97,10 +102,7 @@ class Machine(RuleBasedStateMachine):
     @initialize(shape=st.integers(0, 3), first=FIRST)
     def start(self, shape: int, first: list[Any]) -> None:
         """An engine of one of the shapes, and a few requests: swarm testing may switch off the rule that adds."""
-        chosen = self.shapes[shape % len(self.shapes)]
-        self.tally.runs += 1
-        self._context = driver.driving(self.target, chosen, self.past)
-        self._driver = self._context.__enter__()
+        self.build(self.shapes[shape % len(self.shapes)])
         if self.warm:
             self.warm_up()
         for name, (blocks, tail), tokens, steps, forget in first:
@@ -108,6 +110,12 @@ class Machine(RuleBasedStateMachine):
             self.act("steps", count=steps)
             if forget:
                 self.act("forget")
+
+    def build(self, shape: compat.Shape) -> None:
+        """The engine of this run."""
+        self.tally.runs += 1
+        self._context = driver.driving(self.target, shape, self.past)
+        self._driver = self._context.__enter__()
 
     def warm_up(self) -> None:
         """A prompt is in the store and not in the local cache."""
@@ -133,22 +141,25 @@ class Machine(RuleBasedStateMachine):
             raise
 
     def teardown(self) -> None:
-        """Every run ends with `finish`, and with `recover` if the store failed or was reset and the connector goes by the
-        harness's clock; the engine is taken down whatever happened."""
+        """The engine is taken down whatever happened."""
         if self._driver is None:
             return
         try:
             if not self._broken:
                 self._note_what_was_seen(self._driver.engine)
-                self.act("finish")
-                shaken = any(action["do"] in SHAKES for action in self._driver.script)
-                if shaken and self.target.longest_call_s is not None:
-                    self.act("recover")
-                if not self._driver.engine.plain_objects and "stored-bytes-right" not in self.past:
-                    self.act("read_back")
+                self.end(self._driver)
         finally:
             self._context.__exit__(None, None, None)
             self._driver = None
+
+    def end(self, run: driver.Driver) -> None:
+        """`finish`, and `recover` if the store failed or was reset and the connector goes by the harness's clock."""
+        self.act("finish")
+        shaken = any(action["do"] in SHAKES for action in run.script)
+        if shaken and self.target.longest_call_s is not None:
+            self.act("recover")
+        if not run.engine.plain_objects and "stored-bytes-right" not in self.past:
+            self.act("read_back")
 
     def _note_what_was_seen(self, engine: Engine) -> None:
         requests = [r for _, r in engine.all_requests()]
@@ -291,6 +302,48 @@ class Everything(Stores, Loads, Faults, Late, Resets):
     warm = False
 
 
+class Whole(Everything):
+    """A busy engine as users run it: any model family, mostly default settings, and steps that take a realistic time.
+
+    Clients come before the faults and after them. `expectations.py` checks their hits and waits. A seed stands for each large
+    choice, because Hypothesis prefers small values, and `shrinking.py` works on the script anyway.
+    """
+
+    batch = 3  # within a batch Hypothesis repeats its choices, and so the engine
+
+    @initialize(seed=SEEDS)
+    def start(self, seed: int) -> None:
+        self._seed = seed = seed + (self.batch_seed << 33)
+        draw = random.Random(seed)
+        self.build(workloads.draw_shape(draw, self.target.variants, self.shapes[0].reuse_ids))
+        self.clients(seed, workloads.FIRST_REQUESTS)
+        if draw.random() < 0.5:  # swarm testing seldom chooses this rule among so many
+            self.hang_under_load(seed + 2, 0, "before")
+
+    @rule(seed=SEEDS, requests=st.integers(1, 6))
+    def clients(self, seed: int, requests: int) -> None:
+        if self._driver is not None:
+            for action, arguments in workloads.clients(random.Random(seed), self._driver.engine, requests):
+                self.act(action, **arguments)
+
+    @rule(seed=SEEDS, rank=RANKS, phase=PHASES)
+    def hang_under_load(self, seed: int, rank: int, phase: str) -> None:
+        """Single rules seldom let a request wait until a time limit ends its load."""
+        self.act("hold", rank=rank, operation="get", phase=phase)
+        self.act("forget")
+        self.clients(seed, 3)
+        self.act("steps", count=workloads.HANG_STEPS)
+        self.act("open", rank=rank, operation="get")
+
+    def end(self, run: driver.Driver) -> None:
+        self.act("calm")
+        self.act("forget")
+        self.clients(self._seed + 1, workloads.LAST_REQUESTS)
+        self.act("finish")
+        self.tally.seen.update(workloads.traits(run.engine.shape))
+        self.tally.seen.update({"expected hit": run.expected.hits, "long wait": run.expected.longest_wait_s > 1})
+
+
 MACHINES: dict[str, type[Machine]] = {
     "stores": Stores,
     "loads": Loads,
@@ -299,6 +352,7 @@ MACHINES: dict[str, type[Machine]] = {
     "resets": Resets,
     "damage": Damage,
     "everything": Everything,
+    "whole": Whole,
 }
 
 SHAPES = (
@@ -347,10 +401,6 @@ def machine_for(
     return type(MACHINES[name].__name__, (MACHINES[name],), fields)
 
 
-BATCH = 20
-"""Runs between two looks at the clock; Hypothesis must not see it."""
-
-
 def run_machine(
     machine: type[Machine],
     profile: str,
@@ -368,7 +418,7 @@ def run_machine(
     seeds = itertools.count(seed) if chosen["derandomize"] else iter(lambda: random.getrandbits(32), None)
     while left > 0 and (deadline is None or time.monotonic() < deadline):
         options = settings(
-            max_examples=min(left, BATCH),
+            max_examples=min(left, machine.batch),
             stateful_step_count=chosen["stateful_step_count"],
             deadline=None,
             database=None,
@@ -378,9 +428,10 @@ def run_machine(
             suppress_health_check=list(HealthCheck),
             phases=(Phase.generate,),
         )
-        left -= BATCH
+        left -= machine.batch
+        machine.batch_seed = next(seeds)
         try:
-            run_state_machine_as_test(hypothesis.seed(next(seeds))(machine), settings=options)
+            run_state_machine_as_test(hypothesis.seed(machine.batch_seed)(machine), settings=options)
         except Violation as violation:
             return violation
     return None

@@ -112,6 +112,7 @@ def run(
         for scenario in SCENARIOS:
             of_one.scenario(scenario)
         left_out = (*([] if target.damages else ["damage"]), *([] if target.uses_store else NEED_MOONCAKE))
+        left_out += () if target.variants else ("whole",)
         of_one.machines([m for m in chosen if m not in left_out], machines.shapes_of(depth, windows=windows), seconds)
     result.seconds = round(time.monotonic() - begin, 1)
     reasons = {name: _why_not_checked(name, result) for name in PROPERTIES if name not in result.broken}

@@ -69,6 +69,10 @@ class Target:
     """Whether a hook may wait for a transfer. The suite then lets the transfer go on. If not, such a hook counts as hung."""
     late_s: int = 18
     """Seconds on the suite's clock after which the bytes of a call that gave up stop moving."""
+    variants: tuple[tuple[str, Any], ...] = ()
+    """Settings and values that the machine "whole" draws from. That machine runs only for a target that has some."""
+    longest_wait_s: float = math.inf
+    """For that machine: how long a store that fails may keep a request waiting on an engine that computes nothing."""
 
     def version(self) -> str:
         """What the report calls this target."""
@@ -103,6 +107,7 @@ def running(
             stack.enter_context(cuda.installed())
         world.hook_thread = threading.get_ident() if target.hooks_wait else None
         extra = {**prepared, **_with_folder({**target.extra(address), **target.options}, setup)}
+        extra.update(shape.settings)
         config = functools.partial(
             compat.make_config, shape, target.class_name, target.module, extra, engine_id=uuid.uuid4().hex[:8]
         )
@@ -115,7 +120,8 @@ def running(
         engine.refine, engine.lose, engine.replaced = target.refine, setup.lose, setup.replaced
         engine.longest_call_s = target.longest_call_s or math.inf
         engine.follows_clock = setup.follows_clock or target.longest_call_s is not None
-        engine.plain_objects, engine.late_forwards = bool(target.plain_objects), target.late_forwards is not False
+        engine.plain_objects = bool(target.plain_objects) and not (shape.draft or shape.settings)
+        engine.late_forwards = target.late_forwards is not False
         if real:
             engine.rest = lambda: None  # steps go on while transfers run
         try:
@@ -160,18 +166,36 @@ def _kvledger_extra(address: str) -> dict[str, Any]:
         "mode": "standalone-store",
         "staging_bytes": "64KiB",
         "max_batch_bytes": "4KiB",
-        "shutdown_timeout_s": 5.0,
         "load_threads": 2,  # the default depends on the host
-        "lookup_wait_s": 10.0,
+        "lookup_wait_s": 10.0,  # real time: a run must not depend on how busy the host is
         "lookup_timeout_s": 20.0,
-        "decline_slow_loads": False,
-        "retry_backoff_s": 2.0,
-        "breaker_open_s": 2.0,
-        "stall_timeout_s": 8.0,
-        "load_timeout_s": 30.0,
-        "transfer_timeout_s": TRANSFER_TIMEOUT_S,
-        "quarantine_s": QUARANTINE_S,
     }
+
+
+_SECOND_PER_STEP = {
+    "retry_backoff_s": 2.0,
+    "breaker_open_s": 2.0,
+    "stall_timeout_s": 8.0,
+    "load_timeout_s": 30.0,
+    "transfer_timeout_s": TRANSFER_TIMEOUT_S,
+    "quarantine_s": QUARANTINE_S,
+}
+"""Time limits that a script of a few steps reaches. Shapes with `token_s` have kvledger's defaults instead."""
+_VARIANTS = (
+    *[("save_decode_cache", True)] * 4,
+    *[("transfer_mode", "direct")] * 2,
+    ("compression", "zstd"),
+    ("integrity", "off"),
+    ("lookup_async", False),
+    ("shared_load_wait_s", 0),
+    ("load_threads", 8),
+)
+
+
+def _around_kvledger(_clock: Callable[[], float], _address: str) -> Any:
+    from kvledger_conformance.suite import kvledger
+
+    return kvledger.without_containment()
 
 
 def _prepare_kvledger(setup: Setup) -> dict[str, Any]:
@@ -179,7 +203,7 @@ def _prepare_kvledger(setup: Setup) -> dict[str, Any]:
     from kvledger_conformance.suite import kvledger
 
     kvledger.drive(setup.follow_clock())
-    return {}
+    return {} if setup.shape.token_s else _SECOND_PER_STEP
 
 
 KVLEDGER = Target(
@@ -187,12 +211,15 @@ KVLEDGER = Target(
     module="kvledger_conformance.suite.kvledger",
     class_name="DrivenConnector",
     extra=_kvledger_extra,
+    around=_around_kvledger,
     prepare=_prepare_kvledger,
     plain_objects=True,
     late_forwards=True,
     hooks_wait=False,
     longest_call_s=TRANSFER_TIMEOUT_S + QUARANTINE_S,
     damages=tuple(DAMAGES),
+    variants=_VARIANTS,
+    longest_wait_s=5.0,
 )
 
 # -- vLLM's in-tree connector ----------------------------------------------

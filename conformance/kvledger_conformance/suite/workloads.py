@@ -1,0 +1,89 @@
+"""What the machine "whole" draws: an engine, and the requests of its clients."""
+
+import random
+from collections.abc import Iterator
+from typing import Any
+
+from kvledger_conformance.engine import compat
+from kvledger_conformance.engine.engine import Engine
+
+BLOCK = 16
+FAMILIES: dict[str, dict[str, Any]] = {
+    "attention": {},
+    "window": {"windows": (None, 24)},
+    "window only": {"windows": (24, 24)},
+    "state": {"windows": (None, compat.STATE)},
+    "state, hits within a block": {"windows": (None, compat.STATE), "unit": 4},
+}
+FIRST_REQUESTS, LAST_REQUESTS = 24, 8
+HANG_STEPS = 32
+Action = tuple[str, dict[str, Any]]
+
+
+def draw_shape(draw: random.Random, variants: tuple[tuple[str, Any], ...], reuse_ids: str) -> compat.Shape:
+    """The pool is so large that no save is left out for lack of room. The clients empty the local cache with `forget`."""
+    family = FAMILIES[draw.choice([name for name in FAMILIES if compat.HAS_STATES or "state" not in name])]
+    # The suite's forward has no draft tokens to verify, which asynchronous scheduling would reserve places for.
+    draft = compat.STATE not in family.get("windows", ()) and draw.random() < 0.3
+    return compat.Shape(
+        **family,
+        draft=draft,
+        depth=1 if draft or compat.RELEASE < compat.DEPTH_FROM else draw.choice((1, 2)),
+        ranks=draw.choice((1, 1, 2)),
+        policy=draw.choice(("fcfs", "fcfs", "priority")),
+        max_num_batched_tokens=draw.choice((64, 256, 256)),
+        settings=tuple(dict(draw.sample(variants, min(len(variants), draw.choice((0, 0, 1, 1, 2))))).items()),
+        block_size=BLOCK,
+        max_model_len=16 * BLOCK,
+        num_blocks=300,
+        token_s=0.001,
+        reuse_ids=reuse_ids,
+    )
+
+
+def traits(shape: compat.Shape) -> list[str]:
+    """What was drawn, for the tally."""
+    family = next(
+        name
+        for name, facts in FAMILIES.items()
+        if (facts.get("windows", ()), facts.get("unit", 0)) == (shape.windows, shape.unit)
+    )
+    settings = [name for name, _ in shape.settings] or ["default settings"]
+    return [family, shape.policy, f"depth {shape.depth}", *settings, *["draft"] * shape.draft]
+
+
+def clients(draw: random.Random, engine: Engine, requests: int) -> Iterator[Action]:
+    """Requests that overlap, so the engine stays busy. The caller performs each action before it asks for the next."""
+    for _ in range(requests):
+        if draw.random() < 0.6:
+            yield "forget", {}
+        name = f"r{len(engine.all_requests())}"
+        answer = {"tokens": draw.choice((1, 2, 4, 8, BLOCK + 2)), "priority": draw.randrange(3)}
+        yield "follow", {"name": name, **_prompt(draw, engine), **answer}
+        yield "steps", {"count": draw.choice((0, 1, 2, 2, 3, 6))}
+        if draw.random() < 0.1:
+            yield "abort", {"name": draw.choice(list(engine.requests)[-3:]), "during": draw.random() < 0.5}
+
+
+def _prompt(draw: random.Random, engine: Engine) -> dict[str, Any]:
+    """A new prompt, or one that has much in common with an earlier request. A third of the cuts are at a block's end."""
+    ended = [request for request in engine.requests.values() if request.is_finished()]
+    if not ended or draw.random() < 0.25:
+        return {"earlier": "", "keep": 0, "new": _aligned(draw, draw.randint(8 * BLOCK, 12 * BLOCK))}
+    earlier = draw.choice(ended if draw.random() < 0.8 else list(engine.requests.values()))
+    length = earlier.num_prompt_tokens
+    cut = _aligned(draw, draw.randint(length // 2, length))
+    keep, new = draw.choice(
+        (
+            (length, 0),  # the same prompt
+            (cut, 0),  # a shorter prompt
+            (cut, draw.randint(1, BLOCK)),  # a shared prefix, and another question
+            (length, draw.randint(1, 2 * BLOCK)),  # a longer prompt
+            (earlier.num_tokens, draw.randint(1, BLOCK)),  # the next turn
+        )
+    )
+    return {"earlier": earlier.request_id, "keep": keep, "new": new}
+
+
+def _aligned(draw: random.Random, tokens: int) -> int:
+    return tokens // BLOCK * BLOCK if draw.random() < 1 / 3 else tokens
