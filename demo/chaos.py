@@ -38,7 +38,6 @@ SETTINGS = {
     "quarantine_s": 10.0,
     "breaker_open_s": 1.0,
     "load_timeout_s": 20.0,
-    "decline_slow_loads": False,
 }
 
 

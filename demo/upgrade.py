@@ -53,7 +53,6 @@ def prompt(engine: Served, title: str) -> list[int]:
 def engine_on(masters: str, model: Path, log: Path) -> Iterator[Served]:
     say(f'starting an engine with master_server_address = "{masters}"')
     port, config = free_port(), ledger(masters)
-    config["kv_connector_extra_config"]["decline_slow_loads"] = False  # the hits must not depend on this host's load
     command = [sys.executable, "-m", "kvledger", "serve", str(model), "--host", "127.0.0.1", "--port", str(port)]
     command += ["--served-model-name", NAME, "--dtype", "float32", "--enforce-eager", "--block-size", str(BLOCK_SIZE)]
     command += [

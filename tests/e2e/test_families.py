@@ -76,7 +76,7 @@ def test_hits_within_a_block(tmp_path: Path) -> None:
     then = [[*prompt, *(choose.randrange(1000, 40000) for _ in range(50))] for prompt in first]
     right = talk(tmp_path, then, model=model, enable_prefix_caching=False)["tokens"]
     with running_embedded(tmp_path / "store", 1 << 30) as store:
-        extra = {"master_server_address": store.master_address, "mode": "standalone-store", "decline_slow_loads": False}
+        extra = {"master_server_address": store.master_address, "mode": "standalone-store"}
         hybrid = {
             "model": model,
             "block_size": 128,

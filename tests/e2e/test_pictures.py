@@ -27,7 +27,7 @@ pathlib.Path(result).write_text(json.dumps([(o.num_cached_tokens, list(o.outputs
 
 @pytest.mark.deep
 def test_the_answer_is_for_the_picture_and_not_for_its_name(tmp_path, monkeypatch):
-    plan = Plan(model=str(make_idefics(tmp_path / "model")), extra={"decline_slow_loads": False})
+    plan = Plan(model=str(make_idefics(tmp_path / "model")))
     for name, value in (plan.environment() | ONE_THREAD_PER_RANK | {"VLLM_ENABLE_V1_MULTIPROCESSING": "1"}).items():
         monkeypatch.setenv(name, value)
     log, result = tmp_path / "engines.log", tmp_path / "result.json"

@@ -14,7 +14,7 @@ from tests.support.demos import ONE_THREAD_PER_RANK
 from tests.support.disks import QUICK_TIER, disk_store
 from tests.support.families import make_family
 
-SETTINGS = {"mode": "embedded", "global_segment_size": "64MiB", "enable_offload": True, "decline_slow_loads": False}
+SETTINGS = {"mode": "embedded", "global_segment_size": "64MiB", "enable_offload": True}
 
 
 @pytest.mark.deep

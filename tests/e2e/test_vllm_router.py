@@ -39,7 +39,6 @@ VARIABLES = ONE_THREAD_PER_RANK | {
     "VLLM_HOST_IP": "127.0.0.1",
     "UCX_NET_DEVICES": "lo",
     "KVLEDGER_GLOBAL_SEGMENT_SIZE": "128MiB",
-    "KVLEDGER_DECLINE_SLOW_LOADS": "false",  # the tiny model computes faster than it loads
 }
 LOGGING = {
     "version": 1,

@@ -109,7 +109,7 @@ def test_a_picture_is_not_stored_after_the_engine_has_computed_another_under_its
     other.mm_features[0].identifier = other.mm_features[0].mm_hash = honest.mm_features[0].mm_hash
     other.trace_headers = None
     other.sampling_params.extra_args = {"kv_transfer_params": {"kvledger": {"store": False}}}
-    engine = engines(enable_lookup=False)
+    engine = engines()
     serve(engine, other)
     serve(engine, honest)
     assert engine.stored_keys() == []

@@ -40,19 +40,19 @@ def test_mooncake_gets_the_devices_of_the_physical_gpu(engines, monkeypatch, vis
 def test_a_gpu_without_an_entry_is_refused(engines, monkeypatch, visible):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     with pytest.raises(ConfigError) as caught:
-        engines(device_name_per_gpu=DEVICES, enable_lookup=False)
+        engines(device_name_per_gpu=DEVICES)
     assert (caught.value.field, caught.value.value) == ("device_name_per_gpu", tuple(DEVICES))
 
 
 @pytest.mark.skipif(torch.accelerator.is_available(), reason="this host has a GPU")
 def test_devices_per_gpu_are_refused_without_a_gpu(engines):
     with pytest.raises(ConfigError) as caught:
-        engines(device_name_per_gpu=DEVICES, enable_lookup=False)
+        engines(device_name_per_gpu=DEVICES)
     assert caught.value.field == "device_name_per_gpu"
 
 
 def test_the_handshake_refuses_a_rank_in_another_namespace(engines):
-    own, other = (engines(weights_version=version, enable_lookup=False) for version in "ab")
+    own, other = (engines(weights_version=version) for version in "ab")
     right, wrong = (pickle.loads(pickle.dumps(e.ranks[0].connector.get_handshake_metadata())) for e in (own, other))
     own.connector.set_xfer_handshake_metadata_pp_aware({(0, 0): right})
     with pytest.raises(ConfigError) as caught:

@@ -40,7 +40,7 @@ class TestStoreFaults:
         ],
     )
     def test_one_report_whatever_happens_and_the_next_job_works(self, make_rank, fault, result):
-        rank = make_rank(seed=1)
+        rank = make_rank(seed=1, refused_retry_s=0)
         rank.client.add(dataclasses.replace(fault, call=1))
 
         first = rank.run(job(1, Kind.STORE, [0, 1], [0, 1]))
@@ -51,7 +51,7 @@ class TestStoreFaults:
 
     @pytest.mark.parametrize(("code", "result", "held"), [(-200, Result.REFUSED, 0), (-800, Result.INDETERMINATE, 3)])
     def test_only_the_failed_block_is_bad_and_may_hold_the_whole_slot(self, make_rank, code, result, held):
-        rank = make_rank(seed=1, quarantine_s=60.0)
+        rank = make_rank(seed=1, quarantine_s=60.0, refused_retry_s=0)
         rank.client.add(Fault(operation="put", code=code, positions=frozenset({1})))
         reports = rank.run(job(1, Kind.STORE, [0, 1, 2], [0, 1, 2]))
         assert [(r.result, r.bad) for r in reports] == [(result, (1,))]
@@ -343,7 +343,7 @@ class TestNoSilence:
     def test_every_failure_is_one_report_and_raises_one_counter(self, make_rank, path):
         kind, breaks, result, counter = PATHS[path]
         make_rank(seed=1).run(job(1, Kind.STORE, [0], [0]))
-        rank = make_rank(seed=2, transfer_timeout_s=0.5)
+        rank = make_rank(seed=2, transfer_timeout_s=0.5, refused_retry_s=0)
         breaks(rank)
         before = rank.side.snapshot().faults
         name = 0 if kind is Kind.LOAD else 7
@@ -397,7 +397,7 @@ class TestNoSilence:
 
     def test_each_kind_of_failed_call_has_its_line_and_what_was_held_back_comes_at_the_end(self, make_rank, caplog):
         caplog.set_level("INFO", logger="kvledger.observe.faults")
-        rank = make_rank(seed=1)
+        rank = make_rank(seed=1, refused_retry_s=0)
         for code in (-200, -200, -600):
             rank.client.add(Fault(operation="put", call=rank.client.calls("put") + 1, code=code))
             rank.run(job(rank.client.calls("put") + 1, Kind.STORE, [0], [0]))

@@ -22,7 +22,7 @@ def no_rdma_device(monkeypatch):
 
 def test_an_engine_without_an_rdma_device_does_not_start(engines):
     with refuses("protocol", "rdma"):
-        engines(connector=MooncakeLedgerConnector, protocol="rdma", enable_lookup=False)
+        engines(connector=MooncakeLedgerConnector, protocol="rdma")
 
 
 def test_a_memory_owner_without_an_rdma_device_does_not_start(store):

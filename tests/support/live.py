@@ -200,7 +200,6 @@ def live_engine(
         "max_batch_bytes": "64KiB",
         "shutdown_timeout_s": 5.0,
         "lookup_wait_s": 0.5,
-        "decline_slow_loads": False,
         "cache_prefix": cache_prefix,
         **settings,
     }

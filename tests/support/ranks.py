@@ -26,7 +26,6 @@ def make_settings(store: EmbeddedStore, protocol: str = "tcp", **extra) -> Setti
         "max_batch_bytes": "256KiB",
         "shutdown_timeout_s": 3.0,
         "quarantine_s": 0.2,
-        "refused_retry_s": 0.0,
     }
     return replace(load_settings({**base, **extra}, {}).attached_to(store.master_address), protocol=protocol)
 
