@@ -121,13 +121,14 @@ def verdict(check: Check, run: tlc.Run, expected: dict[str, int]) -> str:
 
 def one(check: Check, expected: dict[str, int]) -> tlc.Run:
     """Run one check. `expected`: its recorded figures."""
+    # A state of MCRank costs much, because its mapping to the proof is computed anew wherever it is used.
+    cheap_states = check.kind in ("model", "refinement") and check.module != "MCRank"
     return tlc.check(
         check.module,
         check.cfg_text(),
         timeout_s=DEEP_TIMEOUT_S if check.deep else TIMEOUT_S,
         traces=check.traces,
-        short=check.expected != "pass"
-        or (check.kind in ("model", "refinement") and expected.get("distinct", SHORT_STATES) < SHORT_STATES),
+        short=check.expected != "pass" or (cheap_states and expected.get("distinct", SHORT_STATES) < SHORT_STATES),
     )
 
 

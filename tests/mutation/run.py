@@ -30,6 +30,18 @@ ALIVE = WORK.parent / "alive.txt"
 """mutmut's names of the mutants that survived their last run."""
 SURVIVORS = HERE / "survivors.toml"
 GETTER = "_property_"
+FURTHER_TESTS = {"other_writers": ("mixtures",), "hits": ("mixtures",), "loads": ("mixtures", "one_pass")}
+"""Test files beside a module's own file that state its rules."""
+CONFTEST = """import hypothesis.core
+from hypothesis import HealthCheck, Phase, settings
+
+hypothesis.core.global_force_seed = 0
+settings.register_profile(
+    "mutants", deadline=None, database=None, phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck)
+)
+settings.load_profile("mutants")
+"""
+"""Generated tests have a fixed seed, and do not shrink a failure."""
 
 
 def plain_properties(source: str) -> str:
@@ -58,7 +70,8 @@ def modules(only: list[str]) -> list[Path]:
 def tests_of(module: Path) -> list[Path]:
     """Its unit tests: tests/unit mirrors the package. The protocol is tested as a whole."""
     folder = ROOT / "tests" / "unit" / module.parent
-    return sorted(folder.glob("test_*.py" if module.parent.name == "protocol" else f"test_{module.stem}.py"))
+    names = ("*",) if module.parent.name == "protocol" else (module.stem, *FURTHER_TESTS.get(module.stem, ()))
+    return sorted(file for name in names for file in folder.glob(f"test_{name}.py"))
 
 
 def make_copy(mutated: list[Path]) -> None:
@@ -76,6 +89,7 @@ def make_copy(mutated: list[Path]) -> None:
         target = WORK / file.relative_to(ROOT)
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, target)
+    (WORK / "tests" / "conftest.py").write_text(CONFTEST, encoding="utf-8")
     chosen = "only_mutate = " + json.dumps([f"src/kvledger/{module}" for module in mutated])
     settings = re.sub(r"only_mutate = \[[^]]*]", chosen, (HERE / "workspace.toml").read_text(encoding="utf-8"))
     (WORK / "pyproject.toml").write_text(settings, encoding="utf-8")

@@ -55,3 +55,14 @@ def test_after_a_reset_nobody_waits():
     loads.clear()
     assert not loads.holds_back("second", b"a", 1.0)
     assert loads.end("first") is None
+
+
+def test_the_most_urgent_load_counts_until_the_last_load_of_its_priority_ends():
+    loads = LoadsInFlight(BOUND_S)
+    for request, priority in (("a", -1), ("b", -1), ("c", 5), ("c", 3)):
+        loads.begin(request, NAMES, 0.0, priority)
+    urgency = []
+    for request in "abc":
+        urgency.append(loads.most_urgent())
+        loads.end(request)
+    assert [*urgency, loads.most_urgent()] == [-1, -1, 3, float("inf")]
