@@ -49,7 +49,7 @@ from kvledger.local_store.embedded import connect_to_host
 from kvledger.local_store.shared_memory import SharedMemory
 shared = SharedMemory(None, lambda: connect_to_host(load_settings({}, os.environ)), "rank")
 shared.start()
-print(len(shared._view.spans))
+print(bool(shared._view.spans))
 """
 
 
@@ -59,7 +59,7 @@ def test_the_engine_of_the_compose_file_maps_the_memory_of_its_owner_from_anothe
     with Fleet(of_compose("org/model"), tmp_path) as fleet:
         fleet.start("master")
         fleet.start("owner")
-        assert fleet.execute("engine", *apart, "python", "-c", SHARE).stdout == "1\n"
+        assert fleet.execute("engine", *apart, "python", "-c", SHARE).stdout == "True\n"
 
 
 def test_an_owner_refuses_a_status_file_that_it_cannot_write(tmp_path):

@@ -230,6 +230,25 @@ def test_a_quick_restart_under_the_same_master_keeps_the_objects(tmp_path, end, 
         assert ("waiting until" in (tmp_path / "second.log").read_text()) == (end == "kill")
 
 
+@pytest.mark.deep
+def test_a_folder_of_0_2_0_is_served_after_a_quick_upgrade(tmp_path):
+    """That release wrote several objects into a file, left its lock file empty, and never told the master that it left."""
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    variables = {"MOONCAKE_OFFLOAD_FILE_STORAGE_PATH": str(disk), "MOONCAKE_OFFLOAD_BUCKET_KEYS_LIMIT": "8"}
+    with (
+        cluster(tmp_path, "--enable_offload=true") as settings,
+        contextlib.closing(Objects(settings["master_server_address"])) as objects,
+    ):
+        with store_service(tmp_path / "old.log", variables, **settings | {"disk_dir": None, "enable_offload": True}):
+            objects.put(SOME)
+            wait_until(lambda: read_space(settings["master_http"]).used.get("disk") == len(SOME) * objects.size)
+        assert len(files_in(disk)) == 1
+        (disk / "kvledger-0.lock").write_bytes(b"")
+        with store_service(tmp_path / "new.log", **settings):
+            assert objects.right(SOME) == SOME
+
+
 def test_a_master_without_disks_costs_one_line_that_names_its_flag(tmp_path):
     with cluster(tmp_path) as settings, store_service(log := tmp_path / "log", **settings):
         assert "--enable_offload=true" in log.read_text()
