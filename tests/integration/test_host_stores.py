@@ -106,7 +106,7 @@ def test_one_engine_uses_the_memory_of_all_hosts(cluster):
 
 
 def test_show_describes_the_store_of_this_host_and_a_second_store_says_that_it_shares_nothing(cluster, tmp_path):
-    cluster.store(1, global_segment_size="32MiB")
+    cluster.store(1, global_segment_size="32MiB", mode="standalone-store")  # with the variables of its engines
     cluster.store(1)
     assert "another store has its socket" in (tmp_path / "1.log").read_text()
     config = json.dumps({"kv_connector_extra_config": cluster.on(1)})

@@ -7,7 +7,6 @@ import shutil
 import signal
 import stat
 import subprocess
-import time
 
 import pytest
 from typer.testing import CliRunner
@@ -95,10 +94,11 @@ def test_a_stop_keeps_the_last_objects_also_those_in_added_memory(host):
 @pytest.mark.deep
 def test_the_folder_stays_within_its_size_and_keeps_the_youngest_objects(host):
     host.start(disk_size="64MiB", global_segment_size="128MiB")
-    objects, most = host.objects(), 0
+    objects, most, written = host.objects(), 0, set()
     for first in range(0, 2560, 64):
         objects.put(range(first, first + 64))
-        time.sleep(0.5)  # Mooncake writes the objects of one second in any order
+        # Mooncake writes all waiting objects in any order, so they must not be more than the disk holds.
+        wait_until(lambda count=first + 64: written.update(files_in(host.disk)) or len(written) == count, pause_s=0.1)
         used = subprocess.run(["du", "-sB1", host.disk], capture_output=True, check=False).stdout.split()[0]
         most = max(most, int(used))
     assert read_space(f"127.0.0.1:{host.lease.metrics_port}").capacity["disk"] == 64 * MIB

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import logging
+import os
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -12,8 +13,9 @@ from typing import Annotated
 import typer
 
 from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
+from kvledger.cli.doctor import ours, read_config
 from kvledger.cli.probe import write_status
-from kvledger.config import Settings, load_settings
+from kvledger.config import EXTRA_CONFIG, Settings, load_settings
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import daemon, disk, owners
 from kvledger.local_store.daemon import ENDS
@@ -57,6 +59,10 @@ def run(
     try:
         with told():
             settings = settings_of(kv_transfer_config)
+            if settings.mode == "standalone-store":  # the engines' setting, on a host that has both
+                config = read_config(kv_transfer_config)
+                extra = (ours(config).get(EXTRA_CONFIG) or {}) | {"mode": "embedded"}
+                settings = load_settings(extra, os.environ)
             (_hold if settings.embedded_store else _join)(settings, status_file)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)  # what is started later could not be ended else

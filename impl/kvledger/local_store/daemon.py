@@ -129,9 +129,8 @@ class Store:
                 self.owners.add(segment_bytes, min(len(disk.folders), self._count(segment_bytes)), disk.folders)
             except StoreError as error:
                 self.owners.close()
-                self.owners.add(
-                    segment_bytes, self._count(segment_bytes)
-                )  # if this fails too, the disk is not to blame
+                # If this fails too, the disk is not to blame.
+                self.owners.add(segment_bytes, self._count(segment_bytes))
                 self._lose_disk(disk, error.remedy, error)
             return
         self.owners.add(segment_bytes, self._count(segment_bytes))
@@ -194,7 +193,7 @@ class Store:
             shares_memory=self.shares_memory,
             endpoints=self.owners.endpoints(),
             disk=str(disk.root) if disk else "",
-            disk_bytes=disk.size if disk else 0,
+            disk_bytes=disk.size if disk and not disk.is_gone else 0,
             disk_problem=disk.problem if disk else "",
             inherited=self.inherited,
         )
@@ -413,9 +412,8 @@ class Daemon:
         elif request.ask == "stop":
             self._told_to_end = f"process {guest.pid} asked for it"
         elif request.ask == "resize":
-            with _bounded(
-                RESIZE_TIMEOUT_S + CLOSE_S * len(self._store.owners) + SCAN_TIMEOUT_S * bool(self._store.disk)
-            ):
+            scan_s = SCAN_TIMEOUT_S if self._store.disk else 0.0
+            with _bounded(RESIZE_TIMEOUT_S + CLOSE_S * len(self._store.owners) + scan_s):
                 self._store.resize(request.segment_bytes, may_empty=request.may_empty)
             logger.info("the store has %d bytes now", self._store.owners.segment_bytes)
         elif request.ask != "show":
@@ -452,7 +450,7 @@ class Daemon:
 @contextlib.contextmanager
 def _bounded(seconds: float) -> Iterator[None]:
     """Mooncake's calls take no timeout: end this process if they hang, and say in the log where."""
-    faulthandler.dump_traceback_later(seconds, exit=True)
+    faulthandler.dump_traceback_later(seconds, exit=True, file=2)
     try:
         yield
     finally:
@@ -478,11 +476,13 @@ def joined(settings: Settings) -> Iterator[tuple[Store, Daemon]]:
     with contextlib.ExitStack() as stack:
         store = Store(settings)
         stack.callback(store.end)
-        store.open_disk()
-        store.give_memory(settings.global_segment_size)
+        with _bounded(SCAN_TIMEOUT_S):
+            store.open_disk()
+            store.give_memory(settings.global_segment_size)
         listener = _take_name(name)
         if listener is None:
-            logger.warning("kvledger: engines reach this memory over the network, because another store has its socket")
+            causes = "another store has its socket, or embedded_dir cannot be written"
+            logger.warning("kvledger: engines reach this memory over the network, because %s", causes)
         else:
             stack.enter_context(listener).listen(_WAITING)
         yield store, Daemon(listener=listener, store=store)

@@ -29,8 +29,8 @@ WRITE_SOON = {"MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": "1", "MOONCAKE_OFFL
 """By default Mooncake writes only full files of 500 objects, and evicts objects that still wait for their file."""
 NOBODY = "nobody"
 """In the lock file: no master knows the folder's objects."""
-FORGOTTEN_S = 13.0
-"""A master forgets a silent owner after 10 s, unless it has another --client_ttl."""
+FORGOTTEN_S = 33.0
+"""With default flags, a master of 0.3.13 forgets a silent owner after 10 s, and a master of 0.3.14 after 30 s."""
 LONGEST_WAIT_S = 300.0
 _POLL_S = 1.0
 _OWN_FILE = re.compile(r"\d+\.(bucket|meta)")
