@@ -263,6 +263,8 @@ class Run:
         if not self.findings:
             turns.sleep(2 * QUARANTINE_S)
             self._collect()
+            if self.seen["bad blocks"] and not side.snapshot().faults and not self.closed:
+                self.wrong("a load has failed, and no fault was counted")
 
     def _forward(self, fence, jobs):
         """The forward fills the blocks of a store. The targets of a load still get the KV of their earlier owner."""
@@ -289,8 +291,7 @@ class Run:
             self._release(job)
 
     def _check_load(self, job, report):
-        if report.bad and not self.side.snapshot().faults and not self.closed:
-            self.wrong(f"load {job.job_id} has failed, and no fault was counted")
+        self.seen["bad blocks"] += len(report.bad)
         for position, block in enumerate(job.block_ids):
             if position not in report.bad and self.read(block) != kv(block):
                 self.wrong(f"block {block} counts as loaded, and has wrong bytes")
