@@ -96,3 +96,9 @@ def test_the_longest_delay_is_a_minute_by_default():
 def test_a_later_pause_is_never_shorter_than_the_first() -> None:
     breaker = Breaker(threshold=1, initial_s=90.0)
     assert [breaker.failure(now) for now in (0.0, 90.0)] == [90.0, 90.0]
+
+
+def test_without_patience_the_next_failure_opens_it():
+    breaker = Breaker(threshold=3, initial_s=2.0)
+    breaker.lose_patience()
+    assert (breaker.is_open, breaker.failure(0.0), breaker.is_open) == (False, 2.0, True)

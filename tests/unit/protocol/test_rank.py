@@ -288,3 +288,14 @@ class TestAbandon:
         rank.quarantine(1, (1,), 5.0)
         assert (rank.expire(104.9), rank.expire(105.0)) == ([], [1])
         assert rank.take_reports() == report(Result.INDETERMINATE, (0, 1))
+
+
+def test_only_a_queued_job_can_be_started_by_its_id():
+    rank = make_rank(1, 2)
+    assert [rank.start_job(job_id, 0.0) for job_id in (2, 2, 3)] == [True, False, False]
+
+
+def test_the_sizes_of_the_next_queued_jobs_are_told():
+    rank = make_rank(2, 3)
+    rank.accept(make_job(1, block_ids=(7,), hashes=(b"c",)))
+    assert rank.queued_blocks(Kind.STORE, 2) == [1, 2]
