@@ -252,8 +252,14 @@ def store_fault(**fault) -> Callable[[Rank], None]:
 
 
 def broken_copy(name: str) -> Callable[[Rank], None]:
-    """The local copy of that name raises."""
-    return lambda rank: setattr(rank.threads.store.context.layouts[0], name, Mock(side_effect=OOM))
+    """The local copy of that name raises. Only PyTorch's copies need memory, as on a GPU."""
+
+    def breaks(rank: Rank) -> None:
+        layout = rank.threads.store.context.layouts[0]
+        layout.via_buffer = True
+        setattr(layout, name, Mock(side_effect=OOM))
+
+    return breaks
 
 
 def no_slot(rank: Rank) -> None:

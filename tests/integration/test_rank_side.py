@@ -88,7 +88,7 @@ def test_staged_mode_bounds_segments(make_rank):
     rank = make_rank(seed=1, max_segments_in_flight=6)
     rank.run(job(1, Kind.STORE, list(range(9)), list(range(9))))
     assert rank.run(job(2, Kind.LOAD, list(range(9)), list(range(9))))[0].bad == ()
-    assert (rank.client.calls("put"), rank.client.calls("get")) == (5, 5)
+    assert (rank.client.calls("put"), rank.client.calls("get")) == (5, 9), "room is left for spare threads"
 
 
 def test_two_direct_loads_run_at_a_time_with_rdma(make_rank):

@@ -67,7 +67,7 @@ def check_round_trip(threads: TransferThreads, most_bytes: int, protocol: str, t
 
 @contextmanager
 def _slot(area: StagingArea, most: int) -> Iterator[Slot]:
-    slot = area.take(min(most, area.batch_objects), 0.0)
+    slot = area.take(min(most, area.batch_objects), 0.0, alone=True)
     if slot is None:
         raise StoreError("self-test (staging)", None, "no staging memory is free; run the self-test before any job")
     try:

@@ -101,19 +101,21 @@ class StagingArea:
     def __len__(self) -> int:
         return self._count
 
-    def take(self, most: int, timeout_s: float) -> Slot | None:
+    def take(self, most: int, timeout_s: float, *, alone: bool = False) -> Slot | None:
         """Rows for one transfer of `most` objects or fewer: as many as there are now, but not none.
 
         None if none comes free within `timeout_s`, and at once if all are in quarantine or the area is closed, or if somebody
         has waited in vain since a row came free: who waits here may hold KV blocks, and the store is not answering.
+        `alone`: no other transfer runs, as in the self-test.
         """
+        threads = 1 if alone else self._threads
         with self._changed:
             deadline = time.monotonic() + (0.0 if self._waited_in_vain else timeout_s)
             while not self._closed:
                 stretches, usable = self._free()
                 # Of the free rows, because the rows of a call that hangs are not in quarantine yet.
-                share = usable if self._threads == 1 else sum(map(len, stretches))
-                count = min(most, max(map(len, stretches)), -(-share // (self._threads + 1)))
+                share = usable if threads == 1 else sum(map(len, stretches))
+                count = min(most, max(map(len, stretches)), -(-share // (threads + 1)))
                 if count:  # the first rows that fit were used last, so the processor's cache may still have them
                     return self._take(next(one.start for one in stretches if len(one) >= count), count)
                 left = deadline - time.monotonic()
