@@ -97,7 +97,8 @@ def change(folder, master, _):
     llm.llm_engine.add_lora(old)
     llm.llm_engine.add_request("waits", prompt, params, lora_request=old)
     llm.llm_engine.add_lora(LoRARequest("style", 1, new.lora_path, load_inplace=True))
-    assert [from_the_store(lora) for lora in (old, new, new, None, None)] == [0, 0, 96, 0, 96]
+    assert RELEASE >= (0, 35) or from_the_store(old) == 0  # later releases refuse the old path
+    assert [from_the_store(lora) for lora in (new, new, None, None)] == [0, 96, 0, 96]
     if RELEASE >= (0, 35):  # earlier releases refuse another model here
         llm.collective_rpc("update_config", args=({"model_config": {"model": str(folder / "retrained")}},))
     llm.collective_rpc("reload_weights")

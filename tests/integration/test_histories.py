@@ -149,7 +149,8 @@ def compare(one: Host, other: Host, number: int) -> bool:
         first.serve(prompt)
         hits.append(second.serve(prompt))
     assert len(one.labels()) == len(other.labels()) == 1
-    assert all(hits) == (one.labels() == other.labels())
+    muted = any(host.figures[metrics.MUTED.series()] for host in (one, other))  # such an engine only loads
+    assert all(hits) == (one.labels() == other.labels() and not muted)
     assert not (all(hits) and one.figures[metrics.ALONE.series()])
     return all(hits)
 
