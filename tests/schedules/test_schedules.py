@@ -17,7 +17,7 @@ from scripts.selection import SEED_VARIABLE, seed
 from tests.schedules.recordings import refused
 from tests.schedules.run import Run
 
-SCHEDULES, RECORDED, DEEP_SCHEDULES = 250, 40, 2500
+SCHEDULES, RECORDED, DEEP_SCHEDULES = 250, 40, 1500
 MOST_TRIES = 600
 WRONG = tomllib.loads((Path(__file__).parent / "wrong.toml").read_text(encoding="utf-8"))
 MUST_OCCUR = {

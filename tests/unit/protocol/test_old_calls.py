@@ -2,8 +2,9 @@
 
 import pytest
 
-from kvledger.protocol import Kind, Result
-from tests.support.ledgers import BLOCKS, HASHES, bad, done, make_job, make_ledger, settle
+from kvledger.errors import ProtocolError
+from kvledger.protocol import Kind, Load, Result
+from tests.support.ledgers import BLOCKS, HASHES, bad, done, make_job, make_ledger, settle, store
 
 
 @pytest.mark.parametrize(
@@ -58,3 +59,21 @@ def test_a_store_is_kept_only_if_the_caller_says_so(given, keep):
     emitted = make_ledger("a").emit_store("a", 2, BLOCKS, HASHES, now=0.0, **given)
     offered = make_ledger("a").offer("a", 2, 2, lambda _: (BLOCKS, HASHES), now=0.0, **given).job
     assert (emitted.keep, offered.keep) == (keep, keep)
+
+
+def test_a_failed_load_within_a_step_outweighs_a_good_load_beside_it():
+    ledger = make_ledger("a")
+    first, second = (ledger.sibling_loads("a", blocks) for blocks in (BLOCKS[1:2], BLOCKS[2:3]))
+    ledger.sibling_loaded(first, ok=False)
+    assert ledger.proven(BLOCKS) == 2
+    for _ in range(2):  # a repeated word changes nothing
+        ledger.sibling_loaded(second, ok=True)
+    assert ledger.mute
+
+
+def test_the_indices_of_a_store_and_the_state_of_a_load_can_be_read():
+    ledger = make_ledger("a")
+    assert (ledger.indices(store(ledger, "a", 2).job_id), ledger.load_state("a")) == ((0, 1), Load.NONE)
+    with pytest.raises(ProtocolError, match="request 'b' has no current generation") as raised:
+        ledger.load_state("b")
+    assert raised.value.action == "LoadState"
