@@ -12,9 +12,9 @@ from kvledger_conformance.engine.forward import Flight
 
 FIXED_TOKENS = 10
 """The fixed cost of a step that computes, as a number of tokens."""
-FIRST_IDLE_S, WAITED_IDLE_S, LONGEST_IDLE_S = 0.001, 0.25, 4.0
+FIRST_IDLE_S, WAITED_IDLE_S, LONGEST_IDLE_S = 0.001, 0.25, 5.0
 """Steps that compute nothing take longer and longer, so that a script gets to the connector's time limits. They stay shorter
-while a request waits, because that wait is measured."""
+while a request waits, because that wait is measured. `driver.IDLE_STEPS` of them outlast a quarantine of two minutes."""
 SAVE_STEPS = 4
 """Steps after a request's end within which its blocks must be in the store."""
 HEALTHY_WAIT_S = 0.5
@@ -60,6 +60,7 @@ class Expectations:
                 self._open.remove(one)
                 if one.counts and one.request.status is not RequestStatus.FINISHED_ABORTED:
                     self._stored.append(self._stored_tokens(one.request))
+        self._idle_steps = 0
         prompt = tuple(request.prompt_token_ids)
         hit = max((self._hit(prompt, stored) for stored in self._stored), default=0)
         self._open.append(_Open(request, hit, self.healthy))
