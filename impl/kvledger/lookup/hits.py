@@ -1,7 +1,6 @@
-"""Which hit a request is offered, and when there is none to offer although the store has its blocks.
+"""Decides which hit vLLM is offered for a request, and follows the hit until its load has ended.
 
-Spec: `ExternalHit` is what `match` answers; `Relearned` is what a missed hash changes. That an admission may be held back
-at any time is the model's `MayIdle`.
+Spec: `match` answers `ExternalHit`, and a missed block leads to `Relearned`. The answer "ask again later" is `MayIdle`.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,13 +26,17 @@ if TYPE_CHECKING:
 
 
 class AcceptedLoad(NamedTuple):
-    """A hit of `tokens` tokens that vLLM has accepted, from the request's block `first` on."""
+    """A hit that vLLM has accepted. It has `tokens` tokens, and begins with the request's block number `first`.
+
+    `blocks` are the ids of the KV blocks to fill, and `names` say what goes into each. `forms` is empty if the store has
+    every block in this engine's own form.
+    """
 
     request: "Request"
     tokens: int
     first: int
     indices: Sequence[int]
-    """Of the whole blocks, within the request."""
+    """The numbers, within the request, of the full blocks that are loaded."""
     blocks: Sequence[int]
     names: Sequence[bytes]
     forms: tuple[Form, ...]
@@ -43,7 +46,12 @@ class AcceptedLoad(NamedTuple):
 
 
 class Hits:
-    """What the store can add to core's own cache. `lookups` None: this engine offers no hits."""
+    """Offers hits to vLLM. For each request the scheduler side calls `arrived`, `match`, `accept` and `ended`.
+
+    Without `lookups`, the engine offers no hits. `forget(names, asked_at, gone)` tells the scheduler side to count `names` as
+    not stored, so that it saves them again; the store certainly lacked `gone`. `form` is the form that this engine writes.
+    `token_s` gives the time that the engine needs to compute one prompt token.
+    """
 
     def __init__(
         self,
@@ -71,7 +79,7 @@ class Hits:
         self._cost = LoadCost(token_s)
         self._costs: dict[int, tuple[int, float]] = {}  # by job: tokens, and the seconds of the slowest rank so far
         self.declined = 0
-        """Requests for which the store had blocks that were not loaded."""
+        """The number of requests that loaded nothing although the store had blocks for them."""
 
     def arrived(self, request: "Request") -> None:
         if self._asked is not None:
@@ -90,14 +98,14 @@ class Hits:
             self._forget(gone.names, gone.asked_at, gone.names[:1])
 
     def waiting(self) -> frozenset[str]:
-        """Requests with a lookup of their own."""
+        """The ids of the requests that have a lookup and are not admitted yet."""
         return self._asked.waiting() if self._asked is not None else frozenset()
 
     def match(self, request: "Request", num_computed_tokens: int, accepted: int) -> tuple[int | None, bool]:
-        """`ExternalHit`: tokens that the store can add to `num_computed_tokens`, and whether the request has to wait for them.
+        """`ExternalHit`: the tokens that the store can add to `num_computed_tokens`, and whether the request must wait for them.
 
         (None, False) means "ask again later": the lookup is not finished, or another request is loading these blocks.
-        Nothing is added if vLLM's own hit ends within a block. `accepted` counts this step's loads that are not emitted yet.
+        The store adds nothing if vLLM's own hit ends within a block. `accepted` counts this step's loads that have no job yet.
         """
         if self._asked is None:
             return 0, False
@@ -118,8 +126,9 @@ class Hits:
             self._note(asked, names)
         asked.noted = True
         if asked.lookup.reach > asked.lookup.found:
-            # Other prompts share these tokens. vLLM keeps a window or a state in the middle of a prompt only at this boundary,
-            # and it has just set the boundary from its own cache.
+            # The store has more full-attention blocks than the hit can use, so another prompt shares these tokens.
+            # Within a prompt, vLLM keeps a window or a state only at `shared_prefix_boundary`. vLLM has set that
+            # boundary from its own cache alone. Moving it lets the next such prompt hit all shared tokens.
             shared = self._plan.end(asked.first + asked.lookup.reach)
             request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
         tokens = asked.tokens(self._plan)
@@ -127,7 +136,10 @@ class Hits:
         return (0, False) if asked.declined else (tokens, True)
 
     def _note(self, asked: Asked, names: Sequence[bytes]) -> None:
-        """What the answer says, told once: it may be stored meanwhile."""
+        """Forget the blocks that the lookup has missed, and count their tokens.
+
+        Call this only once for each lookup. By a later step the engine may have stored these blocks.
+        """
         lookup = asked.lookup
         if lookup.missed is not None:
             end = asked.first + lookup.found
@@ -143,13 +155,16 @@ class Hits:
         return limit is None or self._ledger.loads_in_flight() + accepted < limit
 
     def _pays(self, tokens: int) -> bool:
-        """Whether so many tokens are worth a load."""
+        """Whether a hit of this length is better loaded than computed."""
         if tokens == 0 or tokens < self._settings.min_load_tokens:
             return False
         return not self._settings.decline_slow_loads or self._cost.pays(tokens, self._clock())
 
     def accept(self, request: "Request", tokens: int, table: Callable[[str], Sequence[int]]) -> AcceptedLoad | None:
-        """vLLM has admitted the request, with so many tokens to load. Raises ProtocolError if no tokens were offered."""
+        """vLLM has admitted the request, and wants `tokens` tokens loaded. Returns the load, or None for 0 tokens.
+
+        `table` gives the block ids of a request. Raises ProtocolError if vLLM accepts tokens although none were offered.
+        """
         request_id = request.request_id
         self._in_flight.forget(request_id)
         asked = self._asked.take(request_id) if self._asked is not None else None
@@ -178,12 +193,12 @@ class Hits:
         )
 
     def emitted(self, load: AcceptedLoad, job: Job) -> None:
-        """The load has become this job."""
+        """The scheduler side has made `job` for this load."""
         self._again.begin(job, load.in_old_store)
         self._costs[job.job_id] = load.tokens, 0.0
 
     def took(self, job_id: int, seconds: float) -> None:
-        """A rank has needed so long for this load. Call it before `loaded`."""
+        """Note the transfer time that one rank reports for a load. Call this before `loaded`."""
         if job_id in self._costs:
             tokens, slowest = self._costs[job_id]
             self._costs[job_id] = tokens, max(slowest, seconds)
@@ -193,7 +208,7 @@ class Hits:
         return bool(self._in_flight.most_urgent() < request.priority)
 
     def loaded(self, settled: Settled) -> None:
-        """A load is over."""
+        """A load has ended. Forget its bad blocks and the blocks that must be stored again, and note the time of a good load."""
         now, bad = self._clock(), [settled.job.hashes[p] for p in settled.bad]
         if settled.current:
             self._in_flight.end(settled.request_id)
@@ -208,14 +223,14 @@ class Hits:
             self._forget(again, now, ())
 
     def ended(self, request: "Request") -> None:
-        """The request is over, so no other request can share what its load still brings."""
+        """The request has ended. Drop its lookup, and let no other request wait for its load."""
         self._in_flight.forget(request.request_id)
         self._in_flight.end(request.request_id)
         if self._asked is not None:
             self._asked.drop(request.request_id)
 
     def reset(self) -> None:
-        """Cache reset: no answer of before counts, and nobody waits for a load of before."""
+        """After a cache reset, drop all earlier lookups, and let no request wait for an earlier load."""
         self._in_flight.clear()
         if self._asked is not None:
             self._asked.forget()

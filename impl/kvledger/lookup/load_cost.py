@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 logger = logging.getLogger(__name__)
 
 SLOW_IN_A_ROW = 3
-"""So many slow loads in a row end the loads of their size. One load that pays starts them again."""
+"""After this many slow loads in a row, hits of their size are declined. One fast load ends that."""
 TOLERANCE_S = 0.01
-"""A load that takes only so much longer than computing still pays, because it leaves the GPU to other requests."""
+"""A load may take this much longer than computing and still pay, because it leaves the GPU to other requests."""
 UNMEASURED_S, UNMEASURED_TOKEN_S = 1.0, 0.001
 """The assumed time to compute a prompt, and each token, while the engine has computed too little to be timed."""
 TRIAL_SHARE, LONGEST_PAUSE_S = 0.05, 300.0
@@ -29,16 +29,17 @@ _SLOW_LOADS = (
 
 @dataclass(slots=True)
 class _Recent:
-    """The last loads of one size, as tokens and seconds."""
+    """The tokens and seconds of the last loads of one size, and the time at which the newest load began."""
 
     loads: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=SLOW_IN_A_ROW))
     begun: float = -math.inf
 
 
 class LoadCost:
-    """Sizes are powers of two, because a distant store may be too slow for short hits and still pay for long hits.
+    """Compares the time of recent loads with the time to compute the same tokens.
 
-    `token_s` gives the seconds that the engine needs for a prompt token, or None if that is unknown.
+    Each size of hit is judged by itself, in powers of two. A distant store may be too slow for short hits and still pay for
+    long hits. `token_s` gives the seconds that the engine needs for a prompt token, or None if that is unknown.
     """
 
     def __init__(self, token_s: Callable[[], float | None]) -> None:
@@ -47,15 +48,15 @@ class LoadCost:
         self._warned = -math.inf
 
     def begin(self, tokens: int, now: float) -> None:
-        """A load of so many tokens begins."""
+        """Note that a load of `tokens` tokens begins."""
         self._by_size[tokens.bit_length()].begun = now
 
     def took(self, tokens: int, seconds: float) -> None:
-        """The slowest rank has needed so long for a load that brought all its tokens."""
+        """Note the time that the slowest rank needed for a successful load."""
         self._by_size[tokens.bit_length()].loads.append((tokens, seconds))
 
     def pays(self, tokens: int, now: float) -> bool:
-        """Whether a hit of so many tokens should be loaded now."""
+        """Whether a hit of `tokens` tokens should be loaded now, because it is fast enough or as a trial."""
         recent = self._by_size[tokens.bit_length()]
         if sum(seconds > self._compute_s(size) for size, seconds in recent.loads) < SLOW_IN_A_ROW:
             return True

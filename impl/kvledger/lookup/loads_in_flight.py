@@ -1,7 +1,7 @@
-"""Blocks that some load is bringing: a second request for them waits until they are here, and shares them.
+"""Lets a request wait while another request loads the same blocks, so that the blocks are loaded only once.
 
-Core hashes the blocks of an asynchronous load when it has arrived, so a second request that loaded at once would move the
-same bytes again, into other blocks. In the model an admission may be held back at any time; here it is for a bounded one.
+vLLM puts loaded blocks into its own cache only when the load has ended. A second request that loaded at once would move the
+same bytes into other blocks. The model allows an admission to wait at any time; here the wait has a limit.
 """
 
 import math
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What one request loads, and since when (s)."""
+    """The names that one request loads, the time at which its load began, and the request's priority."""
 
     names: Sequence[bytes]
     begun: float
@@ -20,7 +20,7 @@ class Load:
 
 
 class LoadsInFlight:
-    """The loads in flight. `bound_s`: the longest that a request is held back, however many loads it sees fail."""
+    """Knows which request loads which block. A request waits at most `bound_s` in all, even if several loads fail."""
 
     def __init__(self, bound_s: float) -> None:
         self._bound_s = bound_s
@@ -30,17 +30,17 @@ class LoadsInFlight:
         self._priorities = Counter[int]()
 
     def begin(self, request_id: str, names: Sequence[bytes], now: float, priority: int = 0) -> None:
-        """The request loads these blocks."""
+        """Note that the request begins to load these blocks."""
         self.end(request_id)
         self._loads[request_id] = Load(names, now, priority)
         self._priorities[priority] += 1
         self._loader.update(dict.fromkeys(names, request_id))
 
     def end(self, request_id: str) -> Load | None:
-        """That load is over, or will bring nothing that anybody can share; None if there is none."""
+        """Stop others from waiting for this request's load. Returns that load, or None if the request has no load."""
         load = self._loads.pop(request_id, None)
         for name in load.names if load is not None else ():
-            if self._loader.get(name) == request_id:  # after the bound somebody else may have begun to load it, too
+            if self._loader.get(name) == request_id:  # a request that waited for `bound_s` may load this block, too
                 del self._loader[name]
         if load is not None:
             self._priorities -= Counter([load.priority])
@@ -51,17 +51,17 @@ class LoadsInFlight:
         return min(self._priorities, default=math.inf)
 
     def holds_back(self, request_id: str, name: bytes, now: float) -> bool:
-        """Whether the request, which needs this block next, should wait for somebody else's load of it."""
+        """Whether the request should wait, because another request is loading the block `name` that it needs next."""
         if name not in self._loader:
             return False
         return now - self._held.setdefault(request_id, now) < self._bound_s
 
     def forget(self, request_id: str) -> None:
-        """The request is admitted, or over."""
+        """Forget how long the request has waited, because it is admitted or has ended."""
         self._held.pop(request_id, None)
 
     def clear(self) -> None:
-        """Cache reset: what these loads bring is of before, and nobody waits for it."""
+        """Forget all loads. After a cache reset they bring outdated KV, so no request should wait for them."""
         self._loads.clear()
         self._loader.clear()
         self._priorities.clear()

@@ -1,6 +1,6 @@
-"""Blocks that the store has under other keys: from engines of another tensor parallel size, or in another format.
+"""Finds blocks that the store has in another form: from engines of another tensor parallel size, or in another format.
 
-Spec: `InStore` (whoever stored it). A block counts as found if one engine's shards of it are all there.
+Spec: `InStore`. A block counts as found if the store has all its shards in one form.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -11,28 +11,28 @@ from kvledger.lookup.questions import Lookup, leading
 from kvledger.mooncake.codes import IN_OLD_STORE, STORED
 
 Forms = Mapping[Form, range]
-"""See `KeySpace.forms`."""
+"""The forms that this engine can read, each with its shards. The engine's own form comes first (`KeySpace.forms`)."""
 
 
 @dataclass(slots=True, eq=False)
 class Stretch:
-    """Names of one lookup that are asked for together, in one form."""
+    """One question to the store and its answer: some blocks of one lookup, in one form, for the given shards."""
 
     lookup: Lookup
     names: Sequence[bytes]
     form: Form
     shards: Sequence[int]
     found: list[int] = field(default_factory=list)
-    """For each name 1 if every shard is there, 0 if one is not, or a code."""
+    """For each name: 1 if the store has every shard, 0 if it lacks a shard, and a negative code after an error."""
     in_old_store: set[bytes] = field(default_factory=set)
 
     def keys(self, space: KeySpace) -> list[str]:
-        """What to ask the store, shard by shard."""
+        """The keys to ask for: all names for the first shard, then all names for the next shard, and so on."""
         epoch = self.lookup.epoch
         return [key for s in self.shards for key in self.form.keys(space, self.names, shard=s, epoch=epoch)]
 
     def hear(self, answers: Sequence[Sequence[int]]) -> None:
-        """The store's answer for each shard and name."""
+        """Fill `found` and `in_old_store`. `answers` has one list for each shard, with the store's answer for each name."""
         blocks = list(zip(*answers, strict=True))
         self.found = [1 if STORED.issuperset(each) else min(0, *each) for each in blocks]
         if any(IN_OLD_STORE in shard for shard in answers):
@@ -40,7 +40,7 @@ class Stretch:
             self.in_old_store = {name for name, each, found in each_name if found == 1 and IN_OLD_STORE in each}
 
     def note(self, name: bytes) -> None:
-        """The hit gets this block as it was found here."""
+        """Tell the lookup that the load must read this block in this stretch's form, and from which store."""
         self.lookup.forms[name] = self.form
         self.lookup.in_old_store.discard(name)
         if name in self.in_old_store:
@@ -48,26 +48,28 @@ class Stretch:
 
     @property
     def leading(self) -> int:
-        """Blocks before the first that is not there."""
+        """The number of blocks before the first block that was not found."""
         return leading(self.found)
 
     @property
     def failed(self) -> bool:
-        """Whether nobody knows what is behind them, because the store failed to answer."""
+        """Whether the found blocks end at an error of the store, and not at a miss."""
         return self.leading < len(self.found) and self.found[self.leading] < 0
 
 
 def as_found(lookup: Lookup, names: Sequence[bytes], forms: Forms) -> list[Stretch]:
-    """These blocks of a hit, each in the form in which it was found."""
+    """Group these blocks of a hit by the form in which the lookup found them. Returns one stretch for each form."""
     own = next(iter(forms))
     groups = by_form(names, (lookup.forms.get(name, own) for name in names))
     return [Stretch(lookup, alike, form, forms[form]) for form, alike in groups.items()]
 
 
 def find_elsewhere(stretches: Sequence[Stretch], forms: Forms, ask: Callable[[Sequence[Stretch]], None]) -> None:
-    """Add what the store has in the other `forms`. Where a lookup ends, one object of each form says whether there is more.
+    """Ask for the missing blocks in the other `forms`, and add the blocks that are found to each stretch's `found`.
 
-    A miss costs one more call, for all lookups together. A scan asks for one object of each form for all its names.
+    For a stretch's first missing block, one call asks for one shard in each other form. If that shard exists, a second call asks
+    for the rest of the stretch in this form. This repeats at the next gap. All stretches share these calls, so a plain miss
+    costs one more call. A lookup that is `scanning` asks for one shard in each other form for all its names.
     """
     _, *others = forms
     scans = [(one, form) for one in stretches if one.lookup.scanning and not one.failed for form in others]
@@ -95,7 +97,7 @@ def find_elsewhere(stretches: Sequence[Stretch], forms: Forms, ask: Callable[[Se
 
 
 def _add(one: Stretch, writers: Sequence[Stretch]) -> bool:
-    """Note what the writers have, from the first missing block on. True if they have that block."""
+    """Add the blocks that `writers` found in other forms to `one`. Returns True if they include its first missing block."""
     first = one.leading
     for there in writers:
         for i, found in enumerate(there.found, first):

@@ -1,7 +1,10 @@
-"""What is asked of the store for one request, part by part, and what its answers mean for a hit.
+"""The state of one lookup: which blocks to ask the store for next, and where the hit ends.
 
-Spec: `ExternalHit` and `Missed`. A part is a run of names, and its answer how many of them are there before the first that
-is not.
+The lookup thread calls `next` for the names to ask, and `hear` with the store's answers, until `hear` returns True.
+The model decides the class: `Lookup` for full attention, `WholeLookup` for sliding windows, chunked attention or recurrent
+state, and `TailLookup` if a hit may also end within a block.
+
+Spec: `ExternalHit` and `Missed`.
 """
 
 import math
@@ -14,24 +17,24 @@ from kvledger.keys import Form
 
 
 def leading(found: Sequence[int]) -> int:
-    """How many are there before the first that is not."""
+    """The number of answers before the first answer that is not 1 ("the store has this block")."""
     return next((i for i, one in enumerate(found) if one != 1), len(found))
 
 
 @dataclass(slots=True, eq=False)
 class Lookup:
-    """The longest run of `hashes`, from the first on, that the store holds for every rank."""
+    """Finds how many of the blocks in `hashes` the store has, from the first block on and without a gap."""
 
     hashes: Sequence[bytes]
     epoch: str
     asked_at: float
     found: int = 0
-    """Length of that run; while the lookup is not `done`, as far as it is known."""
+    """How many of `hashes` the hit covers. This is final only when the lookup is `done`."""
     missed: bytes | None = None
-    """The first hash that was not there, if the store said so (not after a failure)."""
+    """The first name for which the store answered "not there". An error or a timeout does not set this."""
     failed: bool = False
     forms: dict[bytes, Form] = field(default_factory=dict)
-    """The names that the store has only in another form than this engine writes."""
+    """The form of each block that the store has only in another form than this engine writes."""
     in_old_store: set[bytes] = field(default_factory=set)
     """During an upgrade of the store: the names of which the new store lacks a shard."""
     begun: bool = False
@@ -41,19 +44,19 @@ class Lookup:
     probes: bool = False
     """Whether the store has failed lately, and this lookup tests whether the store works again."""
     deadline: float = math.inf
-    """Counted from when the store is first asked about it, or the scheduler waits for it: not while nobody does either."""
+    """When the lookup becomes a miss. Its time starts with its first full question, or when the scheduler first waits for it."""
     keeps: bool = False
-    """Whether each question leases all that it finds. Otherwise only `needed` must get a lease."""
+    """Whether each question protects all blocks that it finds from eviction. Otherwise only the `needed` blocks get a lease."""
     on_disk: set[bytes] | None = field(default_factory=set)
     """Names that were found, and that the store has only on disk. None if the store did not say."""
 
     reach: int = 0
-    """With several groups: how many of `hashes` the groups that look at everything have. The hit may end before that."""
+    """With sliding groups: what `found` would be if only the full-attention groups counted."""
     scanning: bool = False
     """Whether the next question looks for the first name that is there, instead of the first name that is missing."""
 
     def end(self, now: float) -> None:
-        """The answer is final."""
+        """Mark the result as final."""
         self.done_at, self.done = now, True
 
     def needed(self) -> Sequence[bytes]:
@@ -61,11 +64,14 @@ class Lookup:
         return self.hashes[: self.found]
 
     def next(self, most: int) -> Sequence[bytes]:
-        """What to ask now, `most` names at most."""
+        """The names to ask the store for next, at most `most`."""
         return self.hashes[self.found : self.found + most]
 
     def hear(self, asked: Sequence[bytes], found: Sequence[int]) -> bool:
-        """For each name that was asked 1 if the store has it, 0 if not, or a code; whether the lookup is over."""
+        """Take the store's answers to the names from `next`. Returns True if the lookup needs no further question.
+
+        `found` has one answer for each name: 1 if the store has the block, 0 if not, and a negative code after an error.
+        """
         good = leading(found)
         self.found += good
         self.failed = good < len(found) and found[good] < 0
@@ -75,27 +81,38 @@ class Lookup:
 
 
 MakeLookup = Callable[[Sequence[bytes], str, float], Lookup]
-"""From names, key epoch, and the time (s)."""
+"""Makes a lookup from the names, the epoch of the keys, and the present time in seconds."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class WholeLookup(Lookup):
-    """The longest hit that is usable as a whole, of a model with layers that do not look at everything.
+    """Finds the longest hit for a model in which some layers read only the last tokens.
 
-    First all blocks of the groups that do, as for any model. Then what the others will look at behind the end of that run,
-    the last block first. If one of these is missing, the hit can only end before it. The store has such blocks for few ends,
-    so a scan asks for one block of each earlier end, and the first end that it finds is checked in the same way.
-    `hashes` are names of the request's blocks from `first` on; a hit ends where a block of each group does.
+    Such a *sliding* group has a window, chunks or a recurrent state. A hit needs all blocks of the full-attention groups, but
+    of a sliding group only the blocks just before the hit's end. The store has those only for a few ends, such as the ends of
+    earlier prompts. So the lookup searches backwards for an end whose blocks are all there.
+
+    Example: blocks have 16 tokens, group F has full attention, and group W has a window of 32 tokens. For a prompt of six
+    blocks, `hashes` is F0 W0 F1 W1 ... F5 W5. The store has F0 to F4, W1 and W2.
+
+    1. The lookup asks for F0 to F5. F5 is missing, so the hit has at most 80 tokens, and `reach` is 10.
+    2. It asks for the window before token 80: W4 and W3. W4 is missing, so the hit must end earlier.
+    3. It *scans*: it asks for the last window block of each earlier end, W3, W2, W1 and W0. The first that is there is W2.
+    4. It asks for the whole window of that end: W2 and W1. Both are there. After a miss it would scan again.
+
+    The hit has 48 tokens, and `found` is 6. The load reads F0, F1, F2, W1 and W2.
+
+    `first` is the number of the request's block with which `hashes` begins.
     """
 
     plan: GroupPlan
     first: int
     _end: int = field(init=False)
-    """Where the hit ends, if all that is left to ask is there."""
+    """What `found` will be if the store has all blocks in `_left`."""
     _left: Sequence[int] = field(init=False)
-    """Positions in `hashes`."""
+    """The positions in `hashes` that the lookup must still ask for."""
     _back: bool = False
-    """Whether what is left is about layers that look back only so far."""
+    """Whether the full-attention groups are done, so that `_left` has blocks of the sliding groups."""
 
     def __post_init__(self) -> None:
         self._end = len(self.hashes)
@@ -109,7 +126,10 @@ class WholeLookup(Lookup):
         return [name for i, name in enumerate(self.hashes[: self.found], self.first) if i not in skipped]
 
     def _scan(self, most: int) -> list[int]:
-        """For `_end` and each end before it, the last block of a sliding group. Stops at an end that does not need that block."""
+        """The positions for a scan: the last sliding block of a hit that ends at `_end`, and of each earlier end.
+
+        The list stops at an end that needs no such block, for example the end of a chunk.
+        """
         plan, width = self.plan, self.plan.order.width
         last = next(i for i in reversed(range(width)) if plan.place(i)[0].slides)
         group = plan.place(last)[0]
@@ -121,18 +141,19 @@ class WholeLookup(Lookup):
         return [end - width + last for end in takewhile(needs_it, range(self._end, 0, -width)[:most])]
 
     def _end_at(self, end: int, *, scan: bool) -> None:
-        """The hit ends here or earlier."""
+        """Shorten the hit to at most `end` blocks. Then scan for an end, or check the sliding groups at this end."""
         self._end = end
         self.scanning = scan and bool(self._scan(1))
         if not self.scanning:
             self._look_back()
 
     def _look_back(self) -> None:
+        """Ask next for the blocks that the sliding groups need if the hit ends at `_end`."""
         self._back = True
         self._left = [i - self.first for i in self.plan.seen_back(self.first + self._end) if i >= self.first]
 
     def next(self, most: int) -> Sequence[bytes]:
-        """What to ask now, `most` names at most."""
+        """See `Lookup.next`."""
         return [self.hashes[i] for i in (self._scan(most) if self.scanning else self._left[:most])]
 
     def hear(self, asked: Sequence[bytes], found: Sequence[int]) -> bool:
@@ -161,8 +182,10 @@ class WholeLookup(Lookup):
 
 @dataclass(frozen=True, slots=True)
 class Tail:
-    """The begin of a block of each group, up to where some prompt has ended: `tokens` behind the last whole blocks, and the
-    names that it has in the store."""
+    """The partly filled last blocks of an earlier prompt, one block for each cache group.
+
+    `tokens` is the number of tokens behind the last full block. `names` are the names of these blocks in the store.
+    """
 
     tokens: int
     names: Sequence[bytes]
@@ -170,15 +193,25 @@ class Tail:
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class TailLookup(WholeLookup):
-    """As `WholeLookup`, where core can go on within a block: the longest tail behind the first run of blocks, if there is any.
+    """Finds the longest hit for a model with recurrent state, if vLLM can continue within a block.
 
-    It has all that layers will look at behind it but that run: its groups look at everything, or at the last state.
+    After the full-attention blocks, this lookup first tries the tails that could follow them. A tail contains the recurrent
+    state at its end, so a hit with a tail needs no earlier state. Without a tail, the lookup continues as a `WholeLookup`.
+
+    Example: blocks have 64 tokens, and a hit may end at each multiple of 16. Group F has full attention, and group S has the
+    state. The prompt has 180 tokens, so `hashes` is F0 S0 F1 S1. An earlier prompt has stored F0, F1, and a tail at token 160.
+
+    1. The lookup asks for F0 and F1. Both are there, which makes 128 tokens.
+    2. A tail could end at token 176, 160 or 144. The lookup asks for one name of each tail, and finds the tail at 160.
+    3. It asks for both names of that tail. They are there. After a miss it would try the next shorter tail that it has found.
+
+    The hit has 160 tokens: `found` is 4, and `tail.tokens` is 32. The load reads F0, F1 and the two blocks of the tail.
     """
 
     tails: Callable[[int], Sequence[Tail]]
-    """Those that there may be behind so many of the request's blocks, the longest first."""
+    """Takes a number of the request's blocks. Returns the tails that could follow these blocks, the longest first."""
     tail: Tail | None = None
-    """What the hit has beside the blocks that were found."""
+    """The tail with which the hit ends. None if the hit ends with a full block."""
     gone: list[bytes] = field(default_factory=list)
     """Names of tails that the store does not have."""
     _candidates: Sequence[Tail] | None = None
@@ -192,7 +225,7 @@ class TailLookup(WholeLookup):
     def _look_back(self) -> None:
         if self._candidates is None:
             self._candidates = self.tails(self.first + self._end)
-            self.scanning = bool(self._candidates)  # one name of each candidate shows which there are
+            self.scanning = bool(self._candidates)  # one name of each tail shows which tails exist
         if not self._candidates:
             super(TailLookup, self)._look_back()
 
@@ -210,7 +243,7 @@ class TailLookup(WholeLookup):
             over = super(TailLookup, self).hear(asked, found)
             if not self._candidates:
                 return over
-            self.found = 0  # not before the tails have been asked for
+            self.found = 0  # the hit is unknown until the store has answered for the tails
             return False
         if min(found) < 0:
             self.failed = True

@@ -1,8 +1,8 @@
 """Asks now and then whether the store still has the blocks that this engine stored and goes on to use from vLLM's own cache.
 
 vLLM answers a popular prompt from its own cache, so nobody asks the store for it. The store may evict it meanwhile, or an
-operator may clear it, and this engine would never store it again. To ask also keeps it: the store evicts last what was asked
-for last.
+operator may clear it. Without a *recheck*, this engine would never store the prompt again. A recheck also delays the eviction,
+because the store first evicts the objects that nobody has asked for.
 """
 
 from collections import deque
@@ -15,24 +15,25 @@ from kvledger.lookup.service import LookupService
 from kvledger.protocol import Ledger
 
 EVERY_S = 60.0
-"""How long an answer holds for a prompt."""
+"""The shortest time between two rechecks of one prompt."""
 MOST_PROMPTS = 4096
 """How many prompts are remembered with the time of their question."""
 MOST_OPEN = 64
-"""Rechecks without an answer. More would only delay the lookups of requests."""
+"""The most rechecks that may wait for an answer. More would only delay the lookups of requests."""
 
 
 class Gone(NamedTuple):
-    """At `asked_at` the store lacked the first of `names`. The other names are the rest of that prompt."""
+    """At the time `asked_at`, the store lacked the first block of `names`. The other names are the rest of that prompt."""
 
     names: Sequence[bytes]
     asked_at: float
 
 
 class Rechecks:
-    """`wait` waits for a lookup as long as the scheduler's thread may wait in this step.
+    """Starts the rechecks, and hands out their misses. `wait` waits for a lookup as long as the scheduler may in this step.
 
-    A recheck gets this wait once, so that its own request can store the missing blocks. A later answer serves later requests.
+    The scheduler waits once for each recheck, so that the request which caused it can store the missing blocks. If the answer
+    comes later, the next request with this prompt stores them.
     """
 
     def __init__(
@@ -49,11 +50,11 @@ class Rechecks:
         self._wait = wait
         self._every_s = every_s
         self._asked_at: dict[bytes, float] = {}
-        """By the name of a prompt's last block; the oldest first."""
+        """The time of each prompt's last recheck, by the name of the prompt's last cached block. The oldest comes first."""
         self._open: deque[tuple[Lookup, Sequence[bytes]]] = deque()
 
     def ask(self, names: Sequence[bytes], local: int) -> None:
-        """Ask for the blocks among the first `local` that this engine believes stored, unless it has asked lately."""
+        """Recheck those of a prompt's first `local` blocks that count as stored, unless this prompt had a recheck lately."""
         now = self._clock()
         cached = names[:local]
         if not cached or self._asked_at.get(cached[-1], now - self._every_s) > now - self._every_s:
@@ -69,7 +70,7 @@ class Rechecks:
         self._wait(lookup)
 
     def gone(self, epoch: str) -> Gone | None:
-        """The next answer that has missed a block of this epoch. Never waits."""
+        """The missing blocks of the next finished recheck that had a miss in this epoch, or None. Never waits."""
         while self._open and self._lookups.result(self._open[0][0], 0.0) is not None:
             lookup, names = self._open.popleft()
             if lookup.missed is not None and lookup.epoch == epoch:

@@ -1,8 +1,10 @@
-"""Lookups of requests that wait to be admitted: begun before they are scheduled, used as long as they fit.
+"""Starts a lookup for each waiting request, and keeps the answer until vLLM admits the request.
 
-Those of all requests that have arrived begin with the first that is scheduled, or at the end of the step: a burst wakes
-the lookups' thread once, and later answers are there already. How much core's own cache has of a request is only known
-when that is scheduled; its lookup begins where it seems to end, and says what is there from any later block on, too.
+A lookup does not start when its request arrives. The lookups of all new requests start together, when vLLM first asks for a
+hit or at the end of the step. So a burst wakes the lookup thread once, and most answers are ready when vLLM asks for them.
+
+vLLM says how much of a prompt its own cache has only when it asks for a hit. An early lookup therefore guesses where that part
+ends, and begins there. If the guess was too high, or the lookup ended within vLLM's part, the request gets a new lookup.
 """
 
 from bisect import bisect_left
@@ -30,21 +32,24 @@ ANSWER_VALID_S = 5.0
 
 @dataclass(slots=True)
 class Asked:
-    """A lookup of one request, about its blocks from `first` on; valid for exactly these circumstances."""
+    """The lookup of one waiting request, for its blocks from number `first` on.
+
+    `preemptions` is the request's count of preemptions when the lookup began.
+    """
 
     request: "Request"
     preemptions: int
     first: int
     lookup: Lookup
     local: int
-    """Blocks that core has itself, as far as is known."""
+    """How many of the request's blocks vLLM's own cache has. This is a guess until vLLM asks for the hit."""
     noted: bool = False
-    """Whether the ledger has been told what the answer did not find (once: it may be stored meanwhile)."""
+    """Whether `Hits` has told the ledger which blocks the lookup missed."""
     declined: bool = False
     """Whether the hit was last judged not to be worth a load."""
 
     def fits(self, request: "Request", local: int, epoch: str, now: float) -> bool:
-        """Whether the answer is (or will be) an answer to this question."""
+        """Whether this lookup can still serve the request, of which vLLM's own cache has `local` blocks now."""
         return (
             self.request is request
             and self.preemptions == request.num_preemptions
@@ -54,23 +59,26 @@ class Asked:
         )
 
     def found(self) -> Sequence[bytes]:
-        """Names of the blocks that the store adds to core's, the begun ones of a tail last."""
+        """The names of the blocks that the store adds to vLLM's own hit. The blocks of a tail come last."""
         whole = self.lookup.hashes[self.local - self.first : self.lookup.found]
         return whole if self.tail is None else [*whole, *self.tail.names]
 
     @property
     def tail(self) -> Tail | None:
-        """What the hit has behind its last whole blocks."""
+        """The partly filled blocks with which the hit ends, if it has any."""
         return self.lookup.tail if isinstance(self.lookup, TailLookup) else None
 
     def tokens(self, plan: GroupPlan) -> int:
-        """How many the store adds to core's."""
+        """The number of tokens that the store adds to vLLM's own hit."""
         whole = plan.end(self.first + self.lookup.found - self.local)
         return whole if self.tail is None else whole + self.tail.tokens
 
 
 class RequestLookups:
-    """One lookup per waiting request. `is_cached` says whether core's own cache has the block of this hash (vLLM's)."""
+    """Keeps one lookup for each waiting request. `is_cached` says whether vLLM's own cache has the block with a hash.
+
+    In one step, the scheduler's thread waits only for a limited time for all lookups together: the step's *allowance*.
+    """
 
     def __init__(
         self,
@@ -96,25 +104,25 @@ class RequestLookups:
         self._probe_wait_s = settings.lookup_wait_s
         self._wait_allowance_s = self._step_wait_s
         self.rechecks = Rechecks(lookups, ledger, clock, self._wait, recheck_s)
-        self._arrived: dict[str, Request] = {}  # nothing is asked for them yet
+        self._arrived: dict[str, Request] = {}  # requests whose lookup has not started
         self._asked: dict[str, Asked] = {}
 
     def new_step(self) -> None:
-        """A step is built: in the next one the scheduler thread may wait again."""
+        """At the end of a step, start the lookups of new requests, and renew the allowance."""
         self._ask_ahead()
         self._wait_allowance_s = self._step_wait_s
 
     def arrived(self, request: "Request") -> None:
-        """The request waits from now on."""
+        """Note a new request. Its lookup starts later, together with the lookups of other new requests."""
         self._arrived[request.request_id] = request
 
     def may_hit(self, request: "Request") -> bool:
         return self._options.of(request).load and not skips_hits(request) and self._ledger.may_hit(request.request_id)
 
     def candidates(self, request: "Request") -> tuple[Sequence[bytes], int]:
-        """Names of the request's blocks, and how many tokens a hit may bring: one is always left to compute.
+        """The names of the request's blocks, and the most tokens that a hit may cover.
 
-        A draft model that reads ahead needs as many as it reads.
+        vLLM must compute at least the last token. If a draft model reads n tokens ahead, vLLM must compute the last n.
         """
         names = self._names.of(request)
         if names is None or not self.may_hit(request):
@@ -124,9 +132,9 @@ class RequestLookups:
         return names, self._plan.longest_hit(min(request.num_tokens - left, known))
 
     def result(self, request: "Request", names: Sequence[bytes], local: int, most: int) -> Asked | None:
-        """What the store has behind the first `local` blocks, within `most` tokens; None while that is unknown.
+        """The finished lookup for the blocks behind the first `local` blocks and within the first `most` tokens.
 
-        Waits no longer than what is left of this step's allowance.
+        Returns None if the store has not answered when the step's allowance is used up.
         """
         self._arrived.pop(request.request_id, None)
         asked = self._asked.get(request.request_id)
@@ -136,14 +144,14 @@ class RequestLookups:
         found = self._wait(asked.lookup)
         if found is None:
             return None
-        if asked.first + found < local:  # it ended where core itself has blocks by now
+        if asked.first + found < local:  # the miss lies within vLLM's own hit, so ask again behind that hit
             del self._asked[request.request_id]
             return self.result(request, names, local, most)
         asked.local = local
         return asked
 
     def _wait(self, lookup: Lookup) -> int | None:
-        """Blocks found; None if that is unknown when this step's allowance is used up."""
+        """The number of blocks found, or None if the lookup is still open when the step's allowance is used up."""
         before = self._clock()
         wait_s = min(self._wait_allowance_s, self._probe_wait_s) if lookup.probes else self._wait_allowance_s
         found = self._lookups.result(lookup, wait_s)
@@ -162,14 +170,14 @@ class RequestLookups:
         return asked
 
     def _tails(self, request: "Request", most: int, blocks: int) -> list[Tail]:
-        """Where a hit may end within the block behind so many, the longest first."""
+        """The tails that could follow the request's first `blocks` blocks within `most` tokens, the longest first."""
         begin = self._plan.end(blocks)
         unit, end = self._plan.tail_unit, min(most, begin + self._plan.order.tokens - 1)
         ends = range(self._plan.longest_hit(end), begin, -unit)
         return [Tail(tokens - begin, names) for tokens in ends if (names := self._names.of_tail(request, tokens))]
 
     def _ask_ahead(self) -> None:
-        """Ask for every request that has arrived, so that the answer is there when it is scheduled."""
+        """Start the lookup of every new request, so that the answer is ready when vLLM asks for its hit."""
         arrived, self._arrived = self._arrived, {}
         for request in arrived.values():
             names, most = self.candidates(request)
@@ -178,7 +186,10 @@ class RequestLookups:
                 self._ask(request, names, local, most)
 
     def _seems_local(self, request: "Request", last: int) -> int:
-        """How many of the first `last` blocks core seems to have: hashes chain, and it evicts the tail first."""
+        """Guess how many of the request's first `last` blocks vLLM's own cache has.
+
+        vLLM evicts the end of a prompt first. So the cached blocks are usually a prefix, and a binary search finds its end.
+        """
         width = self._plan.order.width
         step = self._plan.order.tokens // self._plan.hash_block_size
         hashes = request.block_hashes
@@ -191,20 +202,20 @@ class RequestLookups:
         return bisect_left(range(last // width), True, key=is_missing) * width
 
     def take(self, request_id: str) -> Asked | None:
-        """The request is admitted: what it had asked."""
+        """Remove and return the lookup of a request that vLLM has admitted."""
         self._arrived.pop(request_id, None)
         return self._asked.pop(request_id, None)
 
     def drop(self, request_id: str) -> None:
-        """The request is over: nobody waits for its answer."""
+        """Cancel the lookup of a request that has ended."""
         asked = self.take(request_id)
         if asked is not None:
             self._lookups.drop(asked.lookup)
 
     def waiting(self) -> frozenset[str]:
-        """Requests with a lookup of their own."""
+        """The ids of the requests that have a lookup and are not admitted yet."""
         return frozenset(self._asked)
 
     def forget(self) -> None:
-        """No answer of before counts."""
+        """Discard all lookups, because their answers may be outdated. Each waiting request then asks again."""
         self._asked.clear()

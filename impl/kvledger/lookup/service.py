@@ -1,9 +1,10 @@
-"""Lookups beyond the local hit: how many leading blocks the store holds, for every rank.
+"""The thread that asks the store which blocks it has, so that vLLM's scheduler never blocks in a call to the store.
 
-Own thread and own store client (no memory contributed, no socket to rank 0). One call to the store is for everybody who
-waits, so that many requests that arrive together cost a few calls, not one each. The scheduler thread waits at most its
-step's allowance, then answers None. A lookup that misses its deadline, fails, or finds the breaker open is a miss. So is
-every lookup while the thread is down. The first timeout opens the breaker, so a silent store delays requests only once.
+The thread has its own store client, which gives the store no memory. One call carries the questions of many lookups, so a
+burst of requests costs only a few calls.
+
+A lookup is a miss if it fails, if it passes its deadline, if the thread is down, or if the breaker is open. The *breaker*
+keeps lookups away from a store that has failed. The first timeout opens it, so a silent store delays requests only once.
 """
 
 import logging
@@ -38,7 +39,7 @@ Parts = Sequence[tuple[Lookup, Sequence[bytes]]]
 
 @dataclass(slots=True)
 class LookupCounters:
-    """How lookups ended. `keys` counts keys probed, `calls` the calls to the store that it took."""
+    """Counts lookups by how they ended. `keys` counts the keys asked for, and `calls` the calls to the store."""
 
     asked: int = 0
     answered: int = 0
@@ -52,9 +53,9 @@ class LookupCounters:
     dead: int = 0
     """Misses because the thread was down."""
     faults: dict[str, int] = field(default_factory=dict)
-    """Occurrences by kind, codes by key; replaced as a whole, so that readers need no lock."""
+    """The number of faults of each kind; an error code counts once for each key. Replaced as a whole, so readers need no lock."""
     breakers: dict[str, int] = field(default_factory=dict)
-    """How often the breaker opened, probed and closed; replaced likewise."""
+    """How often the breaker opened, probed and closed. Also replaced as a whole."""
 
 
 class LookupService:
@@ -85,7 +86,7 @@ class LookupService:
         self._lock = threading.Lock()
         self._answered = threading.Condition()
         self._queue: queue.SimpleQueue[Lookup | None] = queue.SimpleQueue()
-        self._open: deque[Lookup] = deque()  # the thread's own, as the next: taken up, not in a call
+        self._open: deque[Lookup] = deque()  # lookups that wait for their next call; only the thread uses this
         self._heard_at = -math.inf  # when the store last answered in time
         self.counters = LookupCounters()
         self._faults = Faults("lookups")
@@ -97,7 +98,7 @@ class LookupService:
     # -- the scheduler's thread ------------------------------------------------
 
     def ask(self, hashes: Sequence[bytes], epoch: str, make: MakeLookup = Lookup) -> Lookup:
-        """Start a lookup of these names. While the breaker is open it is a miss at once. Never blocks."""
+        """Start a lookup of these names, without waiting. While the breaker is open, the lookup is a miss at once."""
         now = self._clock()
         lookup = make(hashes, epoch, now)
         self.counters.asked += 1
@@ -111,13 +112,13 @@ class LookupService:
             self._refuse(lookup)
             return lookup
         self._queue.put(lookup)
-        if not self.alive():  # it died meanwhile, perhaps after it had answered all that was queued
+        if not self.alive():  # the thread died meanwhile, and may have emptied the queue before this put
             self._miss_of_the_dead([lookup])
         return lookup
 
     @property
     def client(self) -> StoreClient:
-        """Other threads may use the client until `close`."""
+        """The thread's store client. Other threads may use it until `close`."""
         return self._client
 
     def alive(self) -> bool:
@@ -135,9 +136,9 @@ class LookupService:
         }
 
     def result(self, lookup: Lookup, wait_s: float) -> int | None:
-        """Blocks found, or None while unknown. Waits at most `wait_s`; past the deadline the answer is 0 for good.
+        """The number of blocks found, or None if the lookup is still open after `wait_s`. After its deadline the result is 0.
 
-        While the breaker is open, only a probe is waited for, and only once.
+        While the breaker is open, this waits only for a lookup that tests the store (`Lookup.probes`), and only once.
         """
         if not lookup.done and (lookup.probes or not self._breaker.is_open):
             self._count_down(lookup)
@@ -155,10 +156,11 @@ class LookupService:
         self._miss([lookup])
 
     def _count_down(self, lookup: Lookup) -> None:
+        """Start the lookup's time limit, unless it runs already."""
         lookup.deadline = min(lookup.deadline, self._clock() + self._timeout_s)
 
     def _time_out(self, lookup: Lookup) -> None:
-        """Silence is a failure of the store's; if it has answered others meanwhile, it is only busy."""
+        """End a late lookup as a miss. This counts against the store only if the store has answered no other call meanwhile."""
         self.counters.timed_out += 1
         self._faults.record("lookup timed out", f"no answer within {self._timeout_s:g} s (lookup_timeout_s): a miss")
         if self._heard_at <= lookup.deadline - self._timeout_s:
@@ -166,7 +168,7 @@ class LookupService:
         self._miss([lookup])
 
     def drop(self, lookup: Lookup) -> None:
-        """Nobody wants to know any more."""
+        """End a lookup whose answer is no longer needed."""
         self._miss([lookup])
 
     def _miss(self, lookups: Sequence[Lookup]) -> None:
@@ -182,7 +184,7 @@ class LookupService:
         self._miss(lookups)
 
     def close(self, timeout_s: float) -> None:
-        """End the thread, then the client; bounded by `timeout_s` and by what vLLM grants (`shutdown_budget_s`)."""
+        """End the thread and then the client, within `timeout_s` and the time that vLLM grants (`shutdown_budget_s`)."""
         deadline = time.monotonic() + shutdown_budget_s(timeout_s)
         self._thread.ask_to_stop()
         self._queue.put(None)
@@ -194,7 +196,7 @@ class LookupService:
     # -- the lookups' thread ---------------------------------------------------
 
     def _take(self, _stopped: Callable[[], bool]) -> Parts | None:
-        """Wait until there is something to ask. None once the service is closed."""
+        """Wait for open lookups, and return the questions for the next call. Returns None once the service is closed."""
         while True:
             while not self._open or not self._queue.empty():
                 lookup = self._queue.get()
@@ -205,7 +207,7 @@ class LookupService:
                 return parts
 
     def _lost(self, _thread: WorkerThread[Parts], parts: Parts | None, error: BaseException, over: bool) -> None:
-        """The thread has died, and is no longer `alive`. Nobody may wait for it."""
+        """The thread has died. Log the cause, and end every open lookup as a miss, so that no request waits for it."""
         ends, then = "died", "it starts again; if this comes again, report it"
         if over:
             ends, then = "ended", "it died too often: from now on every lookup is a miss; restart vLLM"
@@ -219,7 +221,7 @@ class LookupService:
         self._open.clear()
 
     def _serve(self, parts: Parts) -> None:
-        """One call to the store. Lookups that need another call go to the end."""
+        """Ask the store one round of questions. A lookup that has further questions goes to the end of the queue."""
         begun = self._clock()
         answers = self._probe(parts)
         now = self._clock()
@@ -250,7 +252,7 @@ class LookupService:
                 return  # a dead master would hold each further call for seconds
 
     def _parts(self) -> Parts:
-        """The next hashes of each lookup, `chunk_blocks` in all."""
+        """The questions for one call: the next names of the oldest open lookups, up to `chunk_blocks` names together."""
         parts, room, burst = [], self._chunk_blocks, len(self._open) > BURST
         while room > 0 and self._open:
             lookup = self._open.popleft()
@@ -267,12 +269,12 @@ class LookupService:
         return parts
 
     def _note(self, lookup: Lookup, answer: Stretch) -> None:
-        """Add what one call said about a lookup: that it is over, or goes on."""
+        """Give a lookup the store's answer. Then end the lookup, or queue it for its next question."""
         if not lookup.done and not lookup.hear(answer.names, answer.found):
             self._open.append(lookup)
             return
         self._meter.observe(metrics.LOOKUP_TIME, self._clock() - lookup.asked_at)
-        if lookup.done:  # nobody waits for it any more
+        if lookup.done:  # it has timed out or was dropped
             return
         lookup.end(self._clock())
         if answer.failed:
@@ -281,7 +283,7 @@ class LookupService:
             self.counters.answered += 1
 
     def _probe(self, parts: Parts) -> list[Stretch]:
-        """What the store has of each part, for every shard."""
+        """Ask for every shard of these blocks: first in this engine's own form, and after a miss in the other forms."""
         asked = [Stretch(lookup, hashes, self._keys.form, range(self._shards)) for lookup, hashes in parts]
         self._ask(asked)
         for one in asked:
@@ -292,7 +294,7 @@ class LookupService:
         return asked
 
     def _ask(self, stretches: Sequence[Stretch]) -> None:
-        """Ask which blocks of these are there, in one call."""
+        """Ask for the keys of all stretches in one call, and give each stretch its answers."""
         names = [name for one in stretches for name in one.keys(self._keys)]
         self.counters.keys += len(names)
         self.counters.calls += bool(names)
@@ -302,7 +304,7 @@ class LookupService:
             one.hear([list(islice(answers, len(one.names))) for _ in one.shards])
 
     def _exists(self, names: list[str], *, lease: bool) -> list[int]:
-        """The store's answer for each name; whatever goes wrong is a code."""
+        """The store's answer for each key. An exception becomes an error code for every key."""
         try:
             answers = self._client.exists(names) if lease else self._client.probe(names)
         except Exception as e:  # noqa: BLE001 - a lookup must never end the thread: it is a miss

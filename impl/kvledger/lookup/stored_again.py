@@ -22,7 +22,7 @@ FORMAT_1_IN_USE = (
 
 
 class StoredAgain:
-    """Runs in the scheduler's thread."""
+    """Picks the blocks of each load that must be stored again, and counts them. Only the scheduler's thread uses it."""
 
     def __init__(self, settings: Settings, meter: Meter, now: float) -> None:
         self._upgrades = bool(settings.old_master_address)
@@ -33,7 +33,7 @@ class StoredAgain:
         self._from_old = self._total = 0
 
     def begin(self, job: Job, in_old_store: AbstractSet[bytes]) -> None:
-        """The lookup of this load found these names only in the old store."""
+        """Remember which blocks of this load the lookup found only in the old store."""
         if in_old_store:
             self._in_old_store[job.job_id] = in_old_store
 

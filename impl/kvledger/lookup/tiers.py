@@ -10,7 +10,10 @@ from kvledger.mooncake.client import StoreClient
 
 
 def note_tiers(client: StoreClient, space: KeySpace, answers: Sequence[Stretch], forms: Forms) -> None:
-    """Ask in one call where the blocks lie that were just found. A block is on disk if one of its objects is."""
+    """Ask the store in one call where the found blocks lie, and fill each lookup's `on_disk`.
+
+    A block counts as on disk if any of its shards is only there.
+    """
     asked: list[tuple[str, bytes, Lookup]] = []
     for answer in answers:
         lookup = answer.lookup
@@ -32,7 +35,7 @@ def note_tiers(client: StoreClient, space: KeySpace, answers: Sequence[Stretch],
 
 
 def tokens_on_disk(lookup: Lookup, names: Sequence[bytes], tokens: int) -> int | None:
-    """The disk's share of a load of these blocks. None if the store did not say."""
+    """How many of a load's `tokens` come from the disk, by the share of its blocks there. None if the store did not say."""
     if lookup.on_disk is None:
         return None
     return tokens * len(lookup.on_disk.intersection(names)) // len(names) if lookup.on_disk else 0

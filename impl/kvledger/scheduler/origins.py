@@ -1,8 +1,9 @@
-"""Who has made the blocks in core's cache, where a hash does not say all that a block holds.
+"""Keeps an engine from storing a cached block under a name that does not fit the block's content.
 
-A draft model that reads ahead (EAGLE, MTP) caches KV that depends on the tokens behind a block. In the store they are part of
-the block's name; core's cache goes by the hash alone, and may give a request a block that another one has made, which went
-on differently. Core only loses accepted drafts by that. Stored under this request's name it would be wrong for everybody.
+A draft model that reads ahead (EAGLE, MTP) caches KV that also depends on the tokens behind a block. In the store, these tokens
+are part of the block's name. vLLM's own cache uses only the hash. So it may give request B a block that request A computed,
+although the two prompts continue differently. That costs vLLM only some draft tokens. But if B stored the block under its own
+name, every later hit would get wrong KV.
 
 Spec: `OwnBytes`.
 """
@@ -13,8 +14,11 @@ from kvledger.protocol import NO_BLOCK
 
 
 class Origins:
-    """Names under which cached blocks were made. `cached_as(block id)` is core's hash of a block: the very object, of which
-    core makes a new one each time that it caches a block (contract G19), so an old entry is never taken for a new one."""
+    """Remembers the name under which each block in vLLM's cache was computed or loaded.
+
+    `cached_as(block_id)` returns vLLM's hash object of a block. vLLM makes a new object each time that it caches a block
+    (contract G19). So a comparison with `is` shows whether the block was reused since.
+    """
 
     def __init__(self, cached_as: Callable[[int], object | None]) -> None:
         self._cached_as = cached_as
@@ -22,11 +26,11 @@ class Origins:
         self._first_own: dict[str, int] = {}
 
     def begin(self, request_id: str, first_own: int) -> None:
-        """The request has computed, or has from the store, its blocks from `first_own` on; unless that is known already."""
+        """Note that the request itself computes or loads its blocks from `first_own` on. Only the first call counts."""
         self._first_own.setdefault(request_id, first_own)
 
     def note(self, request_id: str, table: Sequence[int], names: Sequence[bytes], first: int, last: int) -> None:
-        """Remember those of the request's blocks from `first` to before `last` that are its own."""
+        """Remember the names of the blocks in `table[first:last]` that the request itself has computed or loaded."""
         first = max(first, self._first_own.get(request_id, last))
         for block_id, name in zip(table[first:last], names[first:last], strict=True):
             cached_as = self._cached_as(block_id)
@@ -36,7 +40,7 @@ class Origins:
     def own_bytes(
         self, request_id: str, table: Sequence[int], names: Sequence[bytes], first: int, last: int
     ) -> Sequence[int]:
-        """The request's table, from `first` to before `last` with `NO_BLOCK` for what is not known to hold what its name says."""
+        """The request's table, with `NO_BLOCK` for each block in `table[first:last]` that may not fit its name."""
         own = min(last, self._first_own.get(request_id, last))
         if own <= first:
             return table
@@ -48,5 +52,5 @@ class Origins:
         return cached_as is not None and cached_as is self._cached_as(block_id) and made_as == name
 
     def end(self, request_id: str) -> None:
-        """The request has lost its blocks."""
+        """Forget a request that has ended or was preempted."""
         self._first_own.pop(request_id, None)

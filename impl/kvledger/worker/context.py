@@ -99,10 +99,10 @@ class RankContext:
     ledger: LockedRankLedger
     client: StoreClient
     layouts: Mapping[int, CacheLayout]
-    """By cache group. One that has no layers on this rank is not there."""
+    """The layout of each cache group that has layers on this rank."""
     checksum: Checksum
     old_checksum: Checksum
-    """Of the objects of format 1."""
+    """The checksum for objects of format 1."""
     keys: KeySpace
     rank: int
     replicas: int
@@ -111,9 +111,9 @@ class RankContext:
     meter: Meter
     clock: Callable[[], float]
     fence_timeout_s: float
-    """Longest wait for the forward before a job: shorter than the job may be without progress, so that it says why it ended."""
+    """The longest wait for the forward pass. It is below `transfer_timeout_s`, so that the fault names the right cause."""
     slot_timeout_s: float
-    """Longest wait for staging memory: shorter than a job may be without progress, and than vLLM waits for its blocks."""
+    """The longest wait for staging memory. It is below `transfer_timeout_s`, and at most `stall_timeout_s`."""
     shared: SharedMemory | None = None
     """The fast path to the store of this host."""
     placement: Placement | None = None
@@ -125,10 +125,10 @@ class RankContext:
 
     @property
     def heads(self) -> Heads:
-        """How objects are shared with engines of other tensor parallel sizes.
+        """How the KV heads are divided, for sharing with engines of other tensor parallel sizes.
 
         Raises:
-            ValueError: they are not, and still a job names the form of another size.
+            ValueError: a job names the form of another size, although this engine shares with no other size.
         """
         if self.keys.heads is None:
             raise ValueError("a job names shards, and this rank shares with no other tensor parallel size")
@@ -145,8 +145,11 @@ class RankContext:
         return max(self.layouts.values(), key=lambda layout: layout.object_bytes)
 
     def share(self, job: Job) -> Sequence[int]:
-        """Positions that this rank moves: all of a load; of a store every so many-th, beginning with another one in each job,
-        for most jobs have one block."""
+        """The positions in the job that this rank moves. Every rank loads all positions.
+
+        If n ranks hold the same KV, each saves every n-th position. The rank that takes the first position changes from job to
+        job, because most jobs have only one block.
+        """
         first = 0 if job.kind is Kind.LOAD else (self.rank - job.job_id) % self.replicas
         return range(first, len(job.hashes), 1 if job.kind is Kind.LOAD else self.replicas)
 

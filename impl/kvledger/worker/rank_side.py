@@ -300,7 +300,7 @@ class RankSide:
         return self._threads.obstacle(kind, self._given_up)
 
     def _drop_if_down(self, kind: Kind) -> None:
-        """A lane may die between a look at it and the queuing of a job: then nobody else would report the job."""
+        """Drop the queued jobs if their thread is down. A thread may die just before a job is queued, and then never reports it."""
         obstacle = self._obstacle(kind)
         if obstacle:
             self._dropped(obstacle, self._ledger.drop_queued(kind))
@@ -393,7 +393,7 @@ class RankSide:
         return out
 
     def take_failed_loads(self) -> set[str]:
-        """Request ids of loads that did not provably bring everything, each once, with their end."""
+        """The request ids of the loads that may lack a block. Each id is returned once, in the step in which its load ends."""
         out, self._results.failed_loads = self._results.failed_loads, set()
         return out
 
@@ -413,17 +413,20 @@ class RankSide:
         return out
 
     def take_copied(self) -> list[Copied]:
-        """`TakeReports`: word of stores whose blocks are copied, each once."""
+        """`TakeReports`: the messages for saves that no longer read their blocks, each once."""
         out, self._results.copied = self._results.copied, []
         return out
 
     def take_abandoned(self) -> list[Abandoned]:
-        """`RankAbandon`: word of abandoned loads, each once. It must leave with the same output as the load's end."""
+        """`RankAbandon`: the messages for abandoned loads, each once. They must leave in the same output as the load's end."""
         out, self._results.abandoned = self._results.abandoned, []
         return out
 
     def over(self) -> frozenset[Kind]:
-        """Kinds of jobs that this rank will never run again (told with its reports: whoever asks for such a job gets one)."""
+        """The kinds of jobs that this rank can never run again.
+
+        The scheduler side hears this with the rank's reports. Every job gets a report, so the next such job brings the news.
+        """
         return frozenset(Kind) if self._threads is None else self._threads.over()
 
     # -- end ---------------------------------------------------------------
@@ -492,7 +495,7 @@ class RankSide:
             self._clock.close()
 
     def _leave(self, lane: WorkerThread[Any]) -> None:
-        """The lane is still inside a call at shutdown: what it does to a slot is nobody's concern any more."""
+        """Give up a thread that is still inside a call at shutdown. A staged call can reach only its slot, so its jobs may end."""
         logger.warning("rank %d: %s lane is still inside a store call at shutdown", self._rank, lane.name)
         if not self._direct:
             self._stuck(sum(self._ledger.give_up(job_id) for job_id in running_jobs(lane)))
