@@ -88,11 +88,11 @@ def _from_disk(disk: Path, repetitions: int) -> list[Samples]:
 
 
 def _await_disk(site: transfer.Site, objects: int) -> None:
-    """Wait until the site's disk, if it has one, holds so many objects."""
+    """Wait until the site's disk, if it has one, holds so many objects. The engine's self-test may have left some more."""
     disk, deadline = site.deployment.settings.get("disk_dir"), time.monotonic() + FLUSH_TIMEOUT_S
-    while disk and len(list(Path(disk).rglob("*.meta"))) != objects:
+    while disk and not objects <= (found := len(list(Path(disk).rglob("*.meta")))) < objects + site.blocks // 2:
         if time.monotonic() > deadline:
-            raise TimeoutError(f"{disk} does not have {objects} objects after {FLUSH_TIMEOUT_S:g} s")
+            raise TimeoutError(f"{disk} has {found} objects after {FLUSH_TIMEOUT_S:g} s, and not {objects}")
         time.sleep(0.05)
 
 
