@@ -34,18 +34,29 @@ from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.observe.store_size import capacities
 
-app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
-traces = typer.Typer(help="Look at recordings (trace_dir), and at what checks have found.", no_args_is_help=True)
+# Typer's rich help keeps the line breaks of docstrings, and shows a type behind each flag. Its plain help does neither.
+app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
+traces = typer.Typer(help="Draw recordings (trace_dir) and the findings of checks.", no_args_is_help=True)
 
 MasterHttp = Annotated[
     str | None,
     typer.Option(
-        help="HTTP address of the Mooncake master (its metrics port); not set: as the setting master_http says."
+        metavar="HOST:PORT", help="The master's HTTP port, which serves its metrics. Default: the setting master_http."
     ),
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="One JSON object, for programs.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object, for programs.")]
 WIDEST = 10_000
 """Columns of a table; it takes only what it needs."""
+_SERVE_OPTIONS = """\b
+Options:
+  --kv-transfer-config JSON  Its kv_connector_extra_config takes kvledger's
+                             settings. They win over variables such as
+                             MOONCAKE_MASTER and KVLEDGER_<NAME>.
+  --config FILE              Read vLLM's arguments from a YAML file.
+  -h, --help                 Show this message and exit. After MODEL, show
+                             vLLM's own options, such as --port.
+"""
+"""`serve` leaves its options to vLLM, so Typer cannot list them."""
 
 
 def _version(asked: bool) -> None:
@@ -57,21 +68,22 @@ def _version(asked: bool) -> None:
 @app.callback()
 def kvledger(
     version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Say it, and end.")
+        bool, typer.Option("--version", callback=_version, is_eager=True, help="Show kvledger's version and exit.")
     ] = False,
 ) -> None:
     """Serve models with kvledger, and look after its store and its engines."""
 
 
-@app.command(add_help_option=False, context_settings={"ignore_unknown_options": True})
+@app.command(add_help_option=False, epilog=_SERVE_OPTIONS, context_settings={"ignore_unknown_options": True})
 def serve(
     context: typer.Context,
-    arguments: Annotated[list[str] | None, typer.Argument(metavar="MODEL [ARGUMENTS OF VLLM SERVE]")] = None,
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="MODEL", help="The model, and then any options of `vllm serve`.")
+    ] = None,
 ) -> None:
     """Start vLLM's server with kvledger, on a GPU or a CPU.
 
-    First it checks what `kvledger doctor` checks: within seconds, and before a model is loaded. Settings come from the environment
-    and, if given, from --kv-transfer-config. For vLLM's own arguments: kvledger serve MODEL --help
+    The command first runs the checks of `kvledger doctor`. So it reports a mistake within seconds, before vLLM loads the model.
     """
     if not arguments or arguments[0] in ("-h", "--help"):
         console.print(context.get_help(), markup=False)
@@ -83,16 +95,15 @@ def serve(
 
 @app.command()
 def doctor(
-    model: Annotated[
-        str | None, typer.Argument(help="A model that vLLM is to serve: can its configuration be read?")
-    ] = None,
+    model: Annotated[str | None, typer.Argument(help="Also check that this model's configuration can be read.")] = None,
     kv_transfer_config: TransferConfig = DEFAULT,
-    settings: Annotated[bool, typer.Option(help="Also every setting, its value, and its source.")] = False,
+    settings: Annotated[bool, typer.Option(help="Also list every setting with its value and its source.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Say whether an engine would start here with this configuration, and whether its store keeps what it is given.
+    """Check whether an engine would start here.
 
-    Exit code 1 if anything is wrong.
+    The command checks the settings and the installed packages, and tests that the store keeps an object. The exit code is 1 if
+    anything is wrong.
     """
     findings = []
     for finding in examine(kv_transfer_config, os.environ, model):
@@ -160,13 +171,17 @@ def _client(settings: Settings) -> Iterator[MooncakeClient]:
 def keys(
     kv_transfer_config: TransferConfig = DEFAULT,
     master_http: MasterHttp = None,
-    sample: Annotated[int, typer.Option(min=0, help="Objects of each namespace to read back.")] = 0,
+    sample: Annotated[int, typer.Option(min=0, help="Read back this many objects of each namespace.")] = 0,
     as_json: AsJson = False,
     engine: Annotated[
-        list[str] | None, typer.Option(metavar="URL", help="A vLLM server that says which model a namespace is for.")
+        list[str] | None,
+        typer.Option(metavar="URL", help="Ask this vLLM server for its model. Repeat it for each server."),
     ] = None,
 ) -> None:
-    """List namespaces: blocks, objects and bytes. With --sample N, read some back, and exit with 1 if one is not whole."""
+    """List the store's namespaces and their sizes.
+
+    With --sample, the command also reads objects back. The exit code is then 1 if an object does not arrive whole.
+    """
     with told(), _master(settings_of(kv_transfer_config), master_http) as (settings, host, port):
         spaces, others = stored.by_namespace(list_keys(port, host=host))
         rows = [_described(name, space, sample, settings, host, port) for name, space in sorted(spaces.items())]
@@ -224,22 +239,28 @@ def _described(
 
 @app.command()
 def clear(
-    namespace: Annotated[str, typer.Argument(help="As `kvledger keys` shows it.")],
+    namespace: Annotated[str, typer.Argument(help="The namespace, as `kvledger keys` shows it.")],
     kv_transfer_config: TransferConfig = DEFAULT,
     master_http: MasterHttp = None,
-    old_master_http: Annotated[str | None, typer.Option(help="The same for the old master of an upgrade.")] = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
-    timeout_s: Annotated[float, typer.Option(min=0, help="How long to try for objects that are in use.")] = 30.0,
+    old_master_http: Annotated[
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="The old master's HTTP port, during an upgrade of the store."),
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    timeout_s: Annotated[float, typer.Option(min=0, help="Seconds to keep trying for objects that are in use.")] = 30.0,
     force: Annotated[
         bool,
         typer.Option(
             "--force",
-            help="Also remove what clients keep or read; needs no HTTP port. Only engines with staged transfers and "
-            "checksums notice a removal during a load: pause the others first.",
+            help="Also remove objects that clients keep or read. This needs no HTTP port. First pause engines with "
+            "direct transfers or without checksums: they do not notice a removal during a load.",
         ),
     ] = False,
 ) -> None:
-    """Remove the objects of one namespace, and of no other. What is being read or kept stays, unless you force it."""
+    """Remove the objects of one namespace.
+
+    Objects that clients read or keep stay in the store, unless you add --force.
+    """
     with told():
         given = settings_of(kv_transfer_config)
         if force:
@@ -307,11 +328,11 @@ def _say_files_stay(settings: Settings) -> None:
 
 @app.command()
 def watch(
-    url: Annotated[str, typer.Argument(help="Address of vLLM's server.")] = "http://127.0.0.1:8000",
-    every_s: Annotated[float, typer.Option(min=0.1, help="Seconds between two looks.")] = 2.0,
-    times: Annotated[int, typer.Option(min=0, help="End after so many looks; 0: never.")] = 0,
+    url: Annotated[str, typer.Argument(help="The address of vLLM's server.")] = "http://127.0.0.1:8000",
+    every_s: Annotated[float, typer.Option(min=0.1, help="Seconds between two updates.")] = 2.0,
+    times: Annotated[int, typer.Option(min=0, help="End after this many updates. 0 means never.")] = 0,
 ) -> None:
-    """Show what kvledger does in a running server, renewed until interrupted."""
+    """Show a running server's metrics, until Ctrl-C."""
     from kvledger.cli import gauges  # it needs what vLLM brings
 
     with told(), Live(console=console, auto_refresh=False) as live:
@@ -326,15 +347,17 @@ def watch(
 @traces.command()
 def show(
     file: Annotated[Path, typer.Argument(help="A recording, or a .json with a timeline.", exists=True, dir_okay=False)],
-    output: Annotated[Path | None, typer.Option("--output", "-o", help="Not set: FILE.html, in this folder.")] = None,
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", help="The page to write. Default: FILE.html in this folder.")
+    ] = None,
     verdicts: Annotated[
-        Path | None, typer.Option(help="What TLC said of the recording: ./dev trace check --json.", exists=True)
+        Path | None, typer.Option(help="Also mark TLC's verdicts, from `./dev trace check --json`.", exists=True)
     ] = None,
 ) -> None:
-    """Draw who held which block when, as one HTML file for a browser.
+    """Draw which request held which block, as an HTML page.
 
-    Owners, pins, copies of each rank, preemptions, and where a rule was broken. FILE is a recording of an engine, a finding of
-    the conformance suite, or a counterexample of the model.
+    The page shows owners, pins, each rank's copies, preemptions, and the event that broke a rule. FILE is a recording of an
+    engine, a finding of the conformance suite, or a counterexample of the model.
     """
     with told():
         line = timeline.read(file) if file.suffix == ".json" else recorded.read(file)

@@ -18,7 +18,13 @@ console = Console(highlight=False, soft_wrap=True)
 
 DEFAULT = json.dumps({"kv_connector": NAME, "kv_role": "kv_both"})
 TransferConfig = Annotated[
-    str, typer.Option("--kv-transfer-config", help="The same text that vllm serve gets.", metavar="JSON")
+    str,
+    typer.Option(
+        "--kv-transfer-config",
+        help="The connector's configuration, as `vllm serve` takes it. Its settings win over the environment.",
+        metavar="JSON",
+        show_default=False,
+    ),
 ]
 
 

@@ -22,7 +22,7 @@ TIMEOUT_S = 5.0
 STALE_S = 10.0
 """`kvledger store` writes its status every second."""
 
-probe = typer.Typer(help="Check a process on this host. Exit code 1 if it is not healthy.", no_args_is_help=True)
+probe = typer.Typer(help="Check a process on this host. The exit code is 1 if it is not healthy.", no_args_is_help=True)
 
 
 def write_status(file: Path, *, joined: bool, now: float) -> None:
@@ -34,7 +34,7 @@ def write_status(file: Path, *, joined: bool, now: float) -> None:
 
 @probe.command()
 def master(port: Annotated[int, typer.Option(min=1, max=65535, help="The master's --rpc_port.")] = 50051) -> None:
-    """Check that the master answers, as an engine does at its start."""
+    """Check that the master answers. An engine makes the same check at its start."""
     with told():
         check_master(f"{HOST}:{port}", TIMEOUT_S)
 
@@ -44,7 +44,7 @@ def owner(
     file: Annotated[Path, typer.Argument(help="The --status-file of `kvledger store`.")],
     joined: Annotated[bool, typer.Option("--joined", help="The owner must also reach its master.")] = False,
 ) -> None:
-    """Check that `kvledger store` has given its memory and still runs."""
+    """Check a memory owner. `kvledger store` must have given its memory, and must still run."""
     try:
         status = json.loads(file.read_bytes())
         age_s, reaches_master = time.monotonic() - status["at"], status["joined"]
@@ -58,7 +58,7 @@ def owner(
 
 @probe.command()
 def engine(port: Annotated[int, typer.Option(min=1, max=65535, help="The port of vLLM's server.")] = 8000) -> None:
-    """Check that vLLM is healthy and that no thread of kvledger has died. The state of the store does not count."""
+    """Check an engine. vLLM must be healthy, and no thread of kvledger may have died. The store's state does not count."""
     status, _ = _get(port, "/health")
     if status != http.client.OK:
         _fail(f"/health at port {port} answers {status}; restart the engine")

@@ -45,11 +45,15 @@ def run(
         Path | None, typer.Option(dir_okay=False, help="Write this file every second, for `kvledger probe owner`.")
     ] = None,
 ) -> None:
-    """Run a store until interrupted; or show, stop or resize the local store.
+    """Run a store, or show, stop or resize the local store.
 
-    Without a master's address in the configuration it is the local store, which engines here find by
-    themselves. With one, this process joins that master and gives the store global_segment_size bytes of its memory,
-    which then outlives the engines; they run in mode standalone-store. With disk_dir, either store also has a disk.
+    Without a command, this runs a store until Ctrl-C. If no master's address is set, that is the local store, which the engines
+    of this host find by themselves.
+
+    If an address is set, the process joins that master, and gives it global_segment_size bytes of memory. This memory outlives
+    the engines, which then run in mode standalone-store.
+
+    With disk_dir, either store also has a disk.
     """
     if context.invoked_subcommand is not None:
         if kv_transfer_config != DEFAULT:
@@ -149,9 +153,9 @@ def _none_runs() -> typer.Exit:
 @store.command()
 def show(
     kv_transfer_config: TransferConfig = DEFAULT,
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON object, for programs.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object, for programs.")] = False,
 ) -> None:
-    """Show the store of this host. Exit code 1 if none runs."""
+    """Describe the store of this host. The exit code is 1 if none runs."""
     with told():
         settings = settings_of(kv_transfer_config)
         found = show_embedded(settings)
@@ -206,7 +210,7 @@ def show(
 
 @store.command()
 def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
-    """End the local store now, with all that is not on its disk. An engine that still runs will start the next one."""
+    """End the local store now. Only the objects on its disk stay. An engine that still runs will start a new store."""
     with told():
         lease = find_embedded(_embedded(kv_transfer_config))
         if lease is not None:
@@ -216,11 +220,11 @@ def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
 
 @store.command()
 def resize(
-    size: Annotated[str, typer.Argument(help="Its memory from now on, like 16GiB.")],
+    size: Annotated[str, typer.Argument(help="The new size of the store's memory, such as 16GiB.")],
     kv_transfer_config: TransferConfig = DEFAULT,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask before it is emptied.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask before the store is emptied.")] = False,
 ) -> None:
-    """Give the local store more memory, and it keeps everything; or less, and its memory begins empty."""
+    """Change the size of the local store's memory. A larger store keeps its objects. A smaller store begins with empty memory."""
     with told():
         settings = _embedded(kv_transfer_config)
         wanted = load_settings({"global_segment_size": size}, {}).global_segment_size
