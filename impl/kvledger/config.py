@@ -235,8 +235,8 @@ class Settings:
     transfer_mode: Literal["auto", "staged", "direct"] = _setting(
         "auto",
         config_values.choice("auto", "staged", "direct"),
-        "staged: copy through host memory; direct: the store accesses KV blocks; auto: staged, but shares with direct engines "
-        "unless over tcp",
+        "staged: copy through host memory; direct: the store reads and writes KV blocks; auto: staged, and with another "
+        "protocol than tcp it writes objects that direct engines can read",
     )
     shared_memory: bool = _setting(
         True, config_values.flag, "use shared memory instead of TCP between ranks and the store of their host"
@@ -253,7 +253,7 @@ class Settings:
     load_threads: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1, at_most=32)),
-        "each rank's threads for loads (at most 32); not set: by the host's cores",
+        "each rank's threads for loads (at most 32); not set: 2 to 8, by the container's cores",
     )
     refused_retry_s: float = _setting(
         1.0,
