@@ -25,7 +25,7 @@ FAILING_STORE_WAIT_S = 0.5
 CAREFUL_OBJECTS, CAREFUL_S = 32, 60.0
 """After a refusal, puts have at most so many objects for so long. The master reserves the room for a whole call at once, and
 starts to evict only 10 ms later. Small calls leave it the time to keep room free."""
-PIECE_BYTES = 16 << 20
+PIECE_BYTES = 32 << 20
 """Of one slot. The store takes one slot while the rank fills the next, so only the last slot adds to the time of a save."""
 
 NAME = Kind.STORE.value
