@@ -5,7 +5,7 @@ import itertools
 import json
 import os
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -95,7 +95,8 @@ def by_default(side: str) -> Iterator[Deployment]:
                 {"embedded_dir": folder},
             )
         return
-    with new_cluster(owners=0) as cluster:
+    # `serving` freezes an engine while the others run, and the master must not forget that engine's memory meanwhile.
+    with new_cluster(owners=0, master_flags=["--client_ttl=600"]) as cluster:
         in_rank = partial(on_store, cluster.master_address, mode="embedded", global_segment_size=STORE_BYTES)
         yield Deployment(cluster.master_address, cluster.metrics_port, cluster.pids, in_rank)
 
@@ -110,12 +111,12 @@ def remote(_side: str) -> Iterator[Deployment]:
 
 
 @contextlib.contextmanager
-def new_cluster(owners: int, size: int = STORE_BYTES) -> Iterator[Cluster]:
+def new_cluster(owners: int, size: int = STORE_BYTES, master_flags: Sequence[str] = ()) -> Iterator[Cluster]:
     """A master, and so many processes that each own `size` bytes."""
     with tempfile.TemporaryDirectory(prefix="bench-") as folder, mock.patch.dict(os.environ, LONG_QUEUE):
         cluster = Cluster(Path(folder), size)
         try:
-            cluster.start_master()
+            cluster.start_master(*master_flags)
             for _ in range(owners):
                 cluster.start_owner()
             yield cluster

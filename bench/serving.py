@@ -112,7 +112,7 @@ def _first_tokens(site: Site, options: Options, found: Findings) -> None:
         hit = Samples(Row(f"first token of a store hit, {title}", "ms"))
         local = Samples(Row(f"control: first token of a local hit, {title}", "ms"))
         storing = Samples(Row(f"computing and storing {title}, against no connector", "×"))
-        for order in alternating(options.repetitions(9, 3)):
+        for order in alternating(options.repetitions(7, 3)):
             with site.engines[RAW].awake():
                 computed = first_token(site.engines[RAW], prompt_of(next(_numbers), length + 1))
                 site.settle(RAW, 0)
@@ -178,7 +178,7 @@ def _decoding(site: Site, options: Options, found: Findings) -> None:
     """Tokens a second of requests that decode: alone, and beside prompts that are computed and stored."""
     alone = Samples(Row("decode throughput, nothing is stored", "tokens/s", better="higher"))
     beside = Samples(Row("decode throughput while prompts are stored", "tokens/s", better="higher"))
-    for order in alternating(options.repetitions(15)):
+    for order in alternating(options.repetitions(7)):
         for side in (RAW, *order):
             with site.engines[side].awake():
                 alone.add(side, _decode(site, side, 0))

@@ -33,13 +33,13 @@ class Cluster:
     def pids(self) -> list[int]:
         return [process.pid for process in (self._master, *self._owners) if process is not None]
 
-    def start_master(self) -> None:
+    def start_master(self, *flags: str) -> None:
         """Start the master, and wait until it answers. It knows of no object.
 
         Raises:
             TimeoutError: it does not answer.
         """
-        command = master_command(self._rpc_port, self.metrics_port)
+        command = [*master_command(self._rpc_port, self.metrics_port), *flags]
         self._master = start_session(command, self._folder / "master.log", "ab")
         deadline = time.monotonic() + START_TIMEOUT_S
         while not master_answers(self.master_address, 1.0):
