@@ -50,7 +50,7 @@ def test_lines_become_actions():
 @pytest.mark.parametrize(
     ("line", "instead", "said"),
     [
-        ("    steps 8", "    stpes 8", r":5: no verb is called 'stpes'; there are add, abort, step"),
+        ("    steps 8", "    stpes 8", r":5: no verb is called 'stpes'; there are add, follow, abort, step"),
         ("    steps 8", "    steps", r":5: missing a required argument: 'count'; arguments are \(count: int\)"),
         ("    steps 8", "    steps 8 9", r":5: too many positional arguments; arguments are"),
         ("    steps 8", "    steps number=8", r":5: .*'(count|number)'; arguments are \(count: int\)"),

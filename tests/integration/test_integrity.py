@@ -58,7 +58,8 @@ def test_a_wrong_object_fails_its_load_and_is_removed(make_rank, mode, how):
     assert (report.result, report.bad) == (Result.FAILED, (1,))
     assert rank.side.snapshot().faults["get wrong checksum"] == 1
     assert [same_block(rank, 5 + n, rank, n) for n in (0, 2)] == [True, True]
-    assert mode == "direct" or not any(cache[6].any() for cache in rank.caches.values()), "the block is cleared"
+    cleared = not any(cache[6].any() for cache in rank.caches.values())
+    assert mode == "direct" or (same_block(rank, 6, rank, 8) if how == "cut short" else cleared), "no wrong byte stays"
     assert rank.client.exists([key_of(rank, n) for n in range(3)]) == [1, 0, 1]
 
 

@@ -12,7 +12,7 @@ from kvledger_conformance.suite import targets
 def test_tours_without_java_or_tlc(monkeypatch, capsys):
     monkeypatch.setenv("TLA2TOOLS_JAR", "/nowhere/tla2tools.jar")
     assert cli.main(["tours"]) == EXIT_USAGE
-    assert "/nowhere/tla2tools.jar is not a file. Remedy: " in capsys.readouterr().err
+    assert "/nowhere/tla2tools.jar is not a jar file. Remedy: " in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("arguments", [["tours", "--target", "kvledger"], ["walk", "x"], ["summary"], ["twins", "x"]])

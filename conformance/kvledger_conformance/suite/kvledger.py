@@ -1,12 +1,14 @@
 """kvledger as the suite drives it: on the harness's clock, its compute fence an event on the rank's stream."""
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 from unittest import mock
 
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.mooncake.faults import Faults
+from kvledger.worker.one_pass import OnePass
 from kvledger_conformance import stream
 
 
@@ -25,9 +27,15 @@ class DrivenConnector(MooncakeLedgerConnector):
     """kvledger itself; `targets` gives it the parts of each engine."""
 
 
-def without_containment() -> AbstractContextManager[Any]:
-    """kvledger only logs an error in its hints, counters and lookups. Here it raises, so that the suite finds the bug."""
-    return mock.patch.object(Faults, "contained", nullcontext, create=True)
+@contextmanager
+def in_plain_sight() -> Iterator[None]:
+    """Lets the suite see two things that it would miss.
+
+    kvledger only logs an error in its hints, counters and lookups; here the error raises. And the suite can hold only copies
+    that PyTorch makes, so blocks are copied as on a GPU. The project's `tests/schedules` cover the copy loop of a CPU.
+    """
+    with mock.patch.object(Faults, "contained", nullcontext), mock.patch.object(OnePass, "reaches_blocks", new=False):
+        yield
 
 
 def drive(clock: Any) -> None:

@@ -195,7 +195,7 @@ _VARIANTS = (
 def _around_kvledger(_clock: Callable[[], float], _address: str) -> Any:
     from kvledger_conformance.suite import kvledger
 
-    return kvledger.without_containment()
+    return kvledger.in_plain_sight()
 
 
 def _prepare_kvledger(setup: Setup) -> dict[str, Any]:
