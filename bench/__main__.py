@@ -28,7 +28,8 @@ BENCHMARKS = {
     "compression": "ratio and speed of `compression: zstd` on one core, with a real model's KV",
     "owners": "four memory owners: speed of many hits, and the hits that stay when one owner stops",
     "host_store": "the store of a host: shared memory in a cluster against TCP, what a disk costs, hits from the disk",
-    "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector; a hung owner",
+    "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector",
+    "hung_owner": "one of two owners hangs for 200 s under traffic with hits: longest wait, hits of the other owner",
     "replay": "a published request trace (--trace): hits by store size, time, cost when nothing hits",
 }
 REQUESTS, QUICK_REQUESTS = 2000, 50

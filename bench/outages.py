@@ -1,23 +1,18 @@
-"""What a bad store costs: the time of a steady load against no connector, and the waits and hits beside a hung owner."""
+"""How much longer a steady load takes with a bad store than without a connector."""
 
 import contextlib
 import itertools
 import statistics
-import time
 from collections.abc import Callable, Iterator
 
 import torch
 
-from bench import busy
 from bench.connectors import new_cluster, on_store
-from bench.engine import BenchEngine
 from bench.harness import KVLEDGER, RAW, Findings, Options, Row, Samples
-from bench.prompts import prompt_of
 from bench.replay.engine import REAL_BLOCK_BYTES, Layout, ReplayEngine
 from bench.replay.trace import Arrival
 from demo.audit import store_client
 from demo.cluster import Cluster
-from kvledger.mooncake.placement import read_segments
 
 LAYOUT = Layout(block_bytes=REAL_BLOCK_BYTES)
 PROMPT_BLOCKS, TOGETHER = 128, 4
@@ -27,8 +22,6 @@ FIRST_TIMEOUT_S = 14.0
 """Not measured: `stall_timeout_s` has 10 s, and begins when the staging memory is full."""
 WINDOW_S = 5.0
 STORE_BYTES = 1 << 30
-HUNG_S, ARRIVALS_PER_S, HIT_TOKENS, PROMPTS_PER_OWNER = 200, 2, 2048, 16
-"""An owner hangs for so long. That covers Mooncake's timeout of 60 s, and the quarantine of 120 s after it."""
 
 
 @contextlib.contextmanager
@@ -83,40 +76,4 @@ def run(options: Options) -> Findings:
             samples = Samples(Row(f"steady load, the store {name}{what}: longer than without a connector", "%"))
             samples.add(KVLEDGER, 100 * (took / plain - 1))
             found.measures.append(samples.measure())
-    for threads in (2,) if options.quick else (2, 8):
-        options.say(f"  one of two owners hangs, {threads} load threads")
-        found.measures.extend(row.measure() for row in _hung_owner(threads, 10 if options.quick else HUNG_S))
     return found
-
-
-def _hung_owner(threads: int, seconds: int) -> list[Samples]:
-    """Prompts of the two owners arrive in turn, at a fixed rate. The column `raw` is the wait before the owner hangs."""
-    prompts = [prompt_of(number, HIT_TOKENS + 1) for number in range(2 * PROMPTS_PER_OWNER)]
-    shape = busy.shape_for(PROMPTS_PER_OWNER, HIT_TOKENS)  # vLLM's own cache has forgotten a prompt when it comes again
-    with new_cluster(owners=1, size=2 * STORE_BYTES) as cluster, on_store(cluster.master_address):
-        http = f"127.0.0.1:{cluster.metrics_port}"
-        owners = read_segments(http)
-        cluster.start_owner()
-        owners += set(read_segments(http)) - set(owners)
-        for first, owner in enumerate(owners):
-            with contextlib.closing(BenchEngine(KVLEDGER, shape, preferred_segment=owner.name)) as writer:
-                for prompt in prompts[first::2]:
-                    writer.add(prompt)
-                    writer.run()
-        engine = BenchEngine(KVLEDGER, shape, busy.forward, master_http=http, load_threads=threads)
-
-        def steady(count: int) -> list[busy.Served]:
-            begin, stream = time.monotonic(), list(itertools.islice(itertools.cycle(prompts), count))
-            return busy.serve(engine, stream, lambda number: time.monotonic() >= begin + number / ARRIVALS_PER_S)
-
-        with contextlib.closing(engine):
-            before = steady(len(prompts))
-            with cluster.frozen(master=False):
-                during = steady(seconds * ARRIVALS_PER_S)
-    title = f"one of two owners hangs for {seconds} s, {threads} load threads"
-    wait = Samples(Row(f"{title}: longest wait for a first token", "s"))
-    loaded = Samples(Row(f"{title}: hits of the healthy owner that were loaded", "%", better="higher"))
-    for side, served in ((RAW, before), (KVLEDGER, during)):
-        wait.add(side, max(one.wait_s for one in served))
-        loaded.add(side, 100 * statistics.mean(one.hit_tokens == HIT_TOKENS for one in served[1::2]))
-    return [wait, loaded]
