@@ -1,4 +1,4 @@
-"""Parts of pages in docs/ that are made from the code: tables of settings and metrics, and diagrams of lives.
+"""Parts of pages that are generated: tables of settings, metrics and speed, and diagrams of lives.
 
 A part stands between two marker comments, so that the page and the code cannot drift.
 Usage: python scripts/generated.py [--write]     without --write: exit 1 if a part is out of date
@@ -7,6 +7,7 @@ Needs: kvledger (`./dev setup`).
 
 import enum
 import functools
+import json
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -61,6 +62,31 @@ def metrics_table() -> str:
     return "\n".join(["| metric | type | labels | what it says |", "| --- | --- | --- | --- |", *rows]) + "\n"
 
 
+HEADLINES = {
+    "16 clients, 3 of 4 prompts stored, simulated model": "busy engine: requests",
+    "the same, first token at the 99th percentile": "busy engine: first token, 99th percentile",
+    "one long hit": "defaults, blocks of 2,048 KiB: one long hit",
+    "16 hits at once": "defaults, blocks of 2,048 KiB: 16 hits at once",
+    "16 saves at once": "defaults, blocks of 2,048 KiB: 16 saves at once into a used store",
+    "one long save": "defaults, blocks of 2,048 KiB: one long save into a used store",
+    "one long hit from a store on TCP": "remote store, blocks of 2,048 KiB: one long hit",
+}
+"""The rows of the README's table, and the measures of `./dev bench` that they show."""
+
+
+def speed_table() -> str:
+    """The published medians, and the worst repetition's ratio."""
+    files = [ROOT / "bench/results" / name for name in ("result.json",)]
+    measures = [one for file in files for one in json.loads(file.read_text(encoding="utf-8"))["measures"]]
+    lines = ["| | in-tree | kvledger | times better | in the worst round |", "| --- | ---: | ---: | ---: | ---: |"]
+    for title, name in HEADLINES.items():
+        one = next(measure for measure in measures if measure["name"] == name)
+        unit = "requests/s" if one["unit"] == "1/s" else one["unit"]
+        figures = [f"{one[side]:,.{0 if unit == 'ms' else 1}f} {unit}" for side in ("in_tree", "kvledger")]
+        lines.append(f"| {title} | {' | '.join(figures)} | {one['ratio']:.2f} | {one['spread'][0]:.2f} |")
+    return "\n".join(lines) + "\n"
+
+
 def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
     """A table of lives as a Mermaid state diagram: its steps in the table's order, from `first` to where no step leads on."""
     steps: dict[tuple[L, L], list[str]] = {}
@@ -77,6 +103,7 @@ def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
 PARTS: list[tuple[str, str, Callable[[], str]]] = [
     *(("settings.md", group, functools.partial(settings_table, group)) for group in (*GROUPS, "tuning")),
     ("metrics.md", "metrics", metrics_table),
+    ("../README.md", "speed", speed_table),
     ("protocol.md", "RANK_LIFE", lambda: life_diagram(Life.QUEUED, RANK_LIFE)),
     ("protocol.md", "LOAD_LIFE", lambda: life_diagram(Load.NONE, LOAD_LIFE)),
 ]
