@@ -23,7 +23,7 @@ def definitions(text: str) -> Iterator[tuple[str, int, str]]:
     """Name, position and text, comments blanked, of each definition at the left margin; declarations go by their keyword."""
     plain = without_comments(text)
     heads = [*_HEAD.finditer(plain)]
-    for head, end in zip(heads, [*(h.start() for h in heads[1:]), len(plain)], strict=True):
+    for head, end in zip(heads, [*(h.start() for h in heads), len(plain)][1:], strict=True):
         if head[1] or head[2]:
             yield head[1] or head[2], head.start(), plain[head.start() : end]
 

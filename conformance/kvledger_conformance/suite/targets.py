@@ -177,6 +177,7 @@ _SECOND_PER_STEP = {
     "breaker_open_s": 2.0,
     "stall_timeout_s": 8.0,
     "load_timeout_s": 30.0,
+    "silence_timeout_s": 30.0,
     "transfer_timeout_s": TRANSFER_TIMEOUT_S,
     "quarantine_s": QUARANTINE_S,
 }
