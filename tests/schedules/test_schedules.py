@@ -79,7 +79,8 @@ def first_finding(name):
             patches.enter_context(changed(**change))
         for number in range(MOST_TRIES):
             run = Run(number)
-            if any(wrong["finding"] in finding for finding in run.findings):
+            is_recorded = "refused" not in wrong or not run.seen["shutdown"]  # a recording ends at the shutdown
+            if is_recorded and any(wrong["finding"] in finding for finding in run.findings):
                 return run
     return None
 

@@ -17,6 +17,12 @@ from kvledger.worker.transfer import Run
 RANK_PATCHES: dict[str, Patch] = {}
 
 
+def _lose(self: RankLedger, job_id: int) -> None:
+    """The rank forgets the job, without a report."""
+    for jobs in (self._jobs, self._begun, *self._queued.values()):
+        jobs.pop(job_id, None)
+
+
 # -- reports ----------------------------------------------------------------
 
 
@@ -46,7 +52,7 @@ def raise_before_try() -> Iterator[Swap]:
     def start_and_lose(self: RankLedger, kind: Kind, now: float) -> Job | None:
         job = start(self, kind, now)
         if job is not None:
-            del self._jobs[job.job_id]
+            _lose(self, job.job_id)
             self._retired[job.job_id] = None
         return job
 
@@ -138,12 +144,13 @@ def unloaded_reported_good() -> Iterator[Swap]:
         (part,) = self.context.parts(run.job)
         positions = list(part.positions)
         turn = self.context.rank % len(positions)
-        failed: set[int] = set()
+        failed, of_piece = set[int](), set(run.outcome.unproven)
         for position in positions[turn:] + positions[:turn]:
             if not failed:
+                run.outcome.unproven.add(position)
                 with self._slot(run, 1) as slot:
                     self._move_batch(run, part, [position], slot)
-                failed = run.outcome.unproven & {position}
+                failed = run.outcome.unproven & of_piece & {position}
         run.outcome.unproven = failed
 
     yield StagedLoad, "_move", move
@@ -157,7 +164,7 @@ def lost_load_completion() -> Iterator[Swap]:
     def finish_well(self: RankLedger, job_id: int, result: Any, bad: tuple[int, ...] = ()) -> bool:
         if not bad:
             return finish(self, job_id, result, bad)
-        del self._jobs[job_id]
+        _lose(self, job_id)
         self._retired[job_id] = None
         return True
 
@@ -210,7 +217,7 @@ def aborted_load_never_freed() -> Iterator[Swap]:
         entry = self._jobs.get(job_id)
         if entry is None or entry.life.value != "queued":
             return False
-        del self._jobs[job_id]
+        _lose(self, job_id)
         return True
 
     yield RankLedger, "cancel", forget
