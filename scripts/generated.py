@@ -63,6 +63,7 @@ def metrics_table() -> str:
 
 
 HEADLINES = {
+    "first token of a hit of 8,192 tokens, real engine": "first token of a store hit, 8,192 tokens, TP 1",
     "16 clients, 3 of 4 prompts stored, simulated model": "busy engine: requests",
     "the same, first token at the 99th percentile": "busy engine: first token, 99th percentile",
     "one long hit": "defaults, blocks of 2,048 KiB: one long hit",
@@ -76,7 +77,7 @@ HEADLINES = {
 
 def speed_table() -> str:
     """The published medians, and the worst repetition's ratio."""
-    files = [ROOT / "bench/results" / name for name in ("result.json",)]
+    files = [ROOT / "bench/results" / name for name in ("result.json", "serving/result.json")]
     measures = [one for file in files for one in json.loads(file.read_text(encoding="utf-8"))["measures"]]
     lines = ["| | in-tree | kvledger | times better | in the worst round |", "| --- | ---: | ---: | ---: | ---: |"]
     for title, name in HEADLINES.items():
