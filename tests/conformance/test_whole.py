@@ -25,14 +25,14 @@ def test_nothing_is_found():
     violation, seen = search(9, seed=85)
     assert violation is None, violation.story
     assert seen["expected hit"] >= 100
-    assert {"attention", "window", "state", "draft", "priority", "default settings", "long wait"} <= set(+seen)
+    assert {"attention", "window", "state", "draft", "priority", "default settings"} <= set(+seen)
 
 
 @pytest.mark.deep
 def test_nothing_is_found_in_many_runs():
     violation, seen = search(36, seed=100)
     assert violation is None, violation.story
-    assert {*workloads.FAMILIES, "depth 2", "preemption", "late copy"} <= set(+seen)
+    assert {*workloads.FAMILIES, "depth 2", "preemption", "late copy", "long wait"} <= set(+seen)
 
 
 def test_a_hint_that_reads_behind_the_last_name_is_found(monkeypatch):
