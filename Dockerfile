@@ -45,5 +45,5 @@ RUN python3 scripts/images/install.py "$EXTRA" \
     && python3 scripts/no_driver.py no-driver \
     && chmod -R a+rX . \
     && LD_LIBRARY_PATH="$PWD/no-driver${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}" \
-    python3 -c 'from kvledger.mooncake.installed import master_binary; master_binary()'
+    python3 -c 'from kvledger.mooncake.host.installed import master_binary; master_binary()'
 ENTRYPOINT ["/opt/kvledger/scripts/images/entrypoint.sh"]

@@ -18,7 +18,7 @@ from bench.engine import BOUND_S, BenchEngine
 from bench.harness import IN_TREE, KVLEDGER, RAW, SIDES, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
 from bench.stores import installed
-from kvledger.mooncake.installed import import_store
+from kvledger.mooncake.host.installed import import_store
 from kvledger_conformance.engine import compat
 
 CLIENTS, REQUESTS, TOKENS = 16, 96, 1024

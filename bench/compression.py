@@ -7,7 +7,7 @@ import torch
 from bench import real_kv
 from bench.harness import KVLEDGER, Findings, Options, Row, Samples
 from bench.transfer import BLOCK_BYTES
-from kvledger.worker.compression import pack, unpack
+from kvledger.worker.memory.compression import pack, unpack
 
 TOTAL_BYTES = 32 << 20
 

@@ -14,8 +14,8 @@ from unittest import mock
 
 from bench.harness import IN_TREE, KVLEDGER
 from bench.stores import LONG_QUEUE
-from demo.cluster import Cluster
-from kvledger.local_store.embedded import EmbeddedStore, running_embedded
+from harness.cluster import Cluster
+from kvledger.local_store.lease import LocalStore, running_local_store
 from kvledger_conformance.engine import compat
 
 os.environ.setdefault("VLLM_ALLOW_LONG_MAX_MODEL_LEN", "1")  # the tiny model's own limit is not measured here
@@ -60,11 +60,11 @@ def on_store(address: str = NO_STORE, **other: Any) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def on_new_store(size: int) -> Iterator[EmbeddedStore]:
+def on_new_store(size: int) -> Iterator[LocalStore]:
     """The same with an empty store of `size` bytes, whose memory belongs to another process."""
     with (
         tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as folder,
-        running_embedded(folder, size) as store,
+        running_local_store(folder, size) as store,
         on_store(store.master_address),
     ):
         yield store
@@ -85,7 +85,7 @@ class Deployment:
 def by_default(side: str) -> Iterator[Deployment]:
     """kvledger uses its local store. The in-tree connector needs a master, and keeps the memory in its rank."""
     if side == KVLEDGER:
-        with tempfile.TemporaryDirectory(prefix="bench-") as folder, running_embedded(folder, STORE_BYTES) as store:
+        with tempfile.TemporaryDirectory(prefix="bench-") as folder, running_local_store(folder, STORE_BYTES) as store:
             offline = partial(mock.patch.dict, os.environ, VLLM_HOST_IP="127.0.0.1", HF_HUB_OFFLINE="1")
             yield Deployment(
                 store.master_address,

@@ -18,8 +18,8 @@ import torch
 from bench import transfer
 from bench.connectors import Deployment, new_cluster, on_store
 from bench.harness import KVLEDGER, RAW, Findings, Options, Row, Samples
-from kvledger.config import load_settings
-from kvledger.local_store.embedded import ensure_embedded
+from kvledger.local_store.lease import ensure_local_store
+from kvledger.settings.config import load_settings
 
 MEMORY_BYTES = 1 << 30
 WORKS = {transfer.LONG: 1, transfer.SHORT: transfer.MANY}
@@ -122,7 +122,7 @@ def _cluster(shared: bool, _side: str) -> Iterator[Deployment]:
 def _local(disk: Path | None, _side: str, memory: int = MEMORY_BYTES) -> Iterator[Deployment]:
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         values = {"embedded_dir": folder, "global_segment_size": memory, "disk_dir": disk and str(disk)}
-        store = ensure_embedded(load_settings(values, {}))
+        store = ensure_local_store(load_settings(values, {}))
         offline = partial(mock.patch.dict, os.environ, VLLM_HOST_IP="127.0.0.1", HF_HUB_OFFLINE="1")
         try:
             yield Deployment(store.master_address, store.metrics_port, [store.pid, store.master_pid], offline, values)

@@ -11,8 +11,8 @@ from bench.connectors import new_cluster, on_store
 from bench.harness import KVLEDGER, RAW, Findings, Options, Row, Samples
 from bench.replay.engine import REAL_BLOCK_BYTES, Layout, ReplayEngine
 from bench.replay.trace import Arrival
-from demo.audit import store_client
-from demo.cluster import Cluster
+from harness.audit import store_client
+from harness.cluster import Cluster
 
 LAYOUT = Layout(block_bytes=REAL_BLOCK_BYTES)
 PROMPT_BLOCKS, TOGETHER = 128, 4

@@ -14,7 +14,7 @@ from bench.engine import BenchEngine
 from bench.harness import Curve, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
 from bench.stores import counted, installed
-from kvledger.local_store.embedded import EmbeddedStore, list_keys
+from kvledger.local_store.lease import LocalStore, list_keys
 from kvledger.mooncake.selftest import MARK
 from kvledger_conformance.engine import compat
 
@@ -134,7 +134,7 @@ def _serve(engine: BenchEngine, requests: list[Request], end: int) -> float:
     return time.perf_counter() - begin
 
 
-def _present(store: EmbeddedStore, requests: Sequence[Request]) -> float:
+def _present(store: LocalStore, requests: Sequence[Request]) -> float:
     """Percent of the requests' blocks that a lookup would find: the leading ones that are there."""
     there = {found for key in list_keys(store.metrics_port) for found in _HASH.findall(key)}
     blocks = found = 0

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import torch
 
-from demo import model
+from harness import model
 
 TOKENS = 512
-TEXTS = ("demo/texts/pride_and_prejudice.txt", "impl/kvledger/protocol/ledger.py", "LICENSE")
+TEXTS = ("harness/texts/pride_and_prejudice.txt", "impl/kvledger/protocol/ledger.py", "LICENSE")
 
 
 @functools.cache

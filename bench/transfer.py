@@ -14,7 +14,7 @@ from bench.connectors import Deployment, by_default, remote
 from bench.engine import SCHEDULER_CLOCK, BenchEngine
 from bench.harness import RAW, SIDES, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
-from demo.audit import store_client
+from harness.audit import store_client
 from kvledger_conformance.engine import compat
 
 BLOCK, LAYERS, HEADS = 16, 32, 8

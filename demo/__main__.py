@@ -5,10 +5,11 @@ import json
 import sys
 from pathlib import Path
 
-from demo import model, report
+from demo import report
 from demo.command import add_engine_options, run_command, say
 from demo.driver import Driver
-from demo.plan import Plan
+from harness import model
+from harness.plan import Plan
 
 EXAMPLE = """\
 example:

@@ -10,16 +10,16 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from demo import log_lines, model
-from demo.children import Event
 from demo.command import add_engine_options, run_command, say
 from demo.driver import Driver, Say
-from demo.engine import Order
-from demo.plan import Plan
 from demo.report import aligned, counts_text
+from harness import log_lines, model
+from harness.children import Event
+from harness.engine import Order
+from harness.plan import Plan
 
 if TYPE_CHECKING:
-    from demo.cluster import Cluster
+    from harness.cluster import Cluster
 
 EXAMPLE = """\
 example:
@@ -82,8 +82,8 @@ class Trouble(threading.Thread):
 
 def run(driver: Driver, seed: int, seconds: float, requests: int) -> dict[str, Any]:
     """One run's figures, `faults` among them."""
-    from demo.cluster import running_cluster  # not before: --help needs no environment
-    from kvledger.local_store.embedded import list_keys
+    from harness.cluster import running_cluster  # not before: --help needs no environment
+    from kvledger.local_store.lease import list_keys
 
     reference = driver.reference()
     with running_cluster(driver.folder, SEGMENT_BYTES) as cluster:
@@ -99,7 +99,7 @@ def run(driver: Driver, seed: int, seconds: float, requests: int) -> dict[str, A
 
         order = dataclasses.asdict(Order("chaos", driver.plan, cluster.master_address))
         traffic = {"seed": seed, "seconds": seconds, "requests": requests, "expected": reference}
-        values = driver.child("chaos", "demo.mayhem", {"order": order, **traffic}, hear)
+        values = driver.child("chaos", "harness.chaos_engine", {"order": order, **traffic}, hear)
         time.sleep(max(0.0, trouble.last + FORGOTTEN_S - time.monotonic()))
         findings = driver.audit(cluster.master_address, list_keys(cluster.metrics_port), reference["dump"])
     values |= {"seed": seed, "seconds": seconds, "most": requests, "kills": trouble.kills, "audit": findings}
@@ -211,7 +211,7 @@ def main(options: argparse.Namespace, folder: Path) -> bool:
         num_prompts=options.prompts,
         max_new_tokens=32,
         pool_blocks=48,
-        connector="demo.troubled:ChaoticConnector",
+        connector="harness.faulty_connector:ChaoticConnector",
         store_delay_ms=10,
         fault_seed=seed,
         load_sync=options.load_sync,

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from enum import IntEnum
 from pathlib import Path
 
-from demo.children import ChildError
-from demo.model import ModelError
-from demo.progress import when_unread
+from harness.children import ChildError
+from harness.model import ModelError
+from harness.progress import when_unread
 
 
 class Exit(IntEnum):

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 from demo import report
-from demo.children import Event, run_child
 from demo.command import say
-from demo.engine import Order
-from demo.lock import only_one
-from demo.plan import SEGMENT_BYTES, Plan
+from harness.children import Event, run_child
+from harness.engine import Order
+from harness.lock import only_one
+from harness.plan import SEGMENT_BYTES, Plan
 
 Say = Callable[[str], None]
 
@@ -40,13 +40,13 @@ class Driver:
     started: float = dataclasses.field(default_factory=time.monotonic)
 
     def run(self) -> dict[str, Any]:
-        from kvledger.local_store.embedded import list_keys, running_embedded
+        from kvledger.local_store.lease import list_keys, running_local_store
 
         runs, plan = {"reference": self.reference()}, self.plan
         # Delays and faults are put into the calls over TCP, and a local store would come back after its master's death.
         if not (plan.connector or plan.store_delay_ms or plan.kill_master or plan.extra):
             plan = dataclasses.replace(plan, local_store=str(self.folder / "store"))
-        with running_embedded(self.folder / "store", SEGMENT_BYTES) as store:
+        with running_local_store(self.folder / "store", SEGMENT_BYTES) as store:
             address = store.master_address
             self.tell("store", f"a Mooncake store of {SEGMENT_BYTES >> 30} GiB runs on {address}")
             kill = (lambda: os.kill(store.master_pid, signal.SIGKILL)) if self.plan.kill_master else None
@@ -113,7 +113,7 @@ class Driver:
                     self.tell("store", "the Mooncake master has been killed")
 
         order = dataclasses.asdict(Order(role=role, plan=self.plan, **fields))
-        return self.child(name or role, "demo.engine", order, hear)
+        return self.child(name or role, "harness.engine", order, hear)
 
     def child(self, name: str, module: str, order: dict[str, Any], hear: Callable[[Event], None]) -> dict[str, Any]:
         """The result of ``python -m <module> ORDER.json RESULT.json``."""
@@ -154,4 +154,4 @@ class Driver:
             "tolerance": self.plan.tolerance,
             "direct": self.plan.transfer_mode == "direct",
         }
-        return self.child("audit", "demo.audit", order, hear)
+        return self.child("audit", "harness.audit", order, hear)

@@ -12,10 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from demo.command import say
-from demo.serving import Served, ledger, serving
-from kvledger.local_store.embedded import running_embedded
+from harness.prompts import TEXTS
+from harness.serving import Served, ledger, serving
+from kvledger.local_store.lease import running_local_store
 
-DOCUMENT = Path(__file__).parent / "texts" / "declaration.txt"
+DOCUMENT = TEXTS / "declaration.txt"
 QUESTIONS = ("In short, this text is about", "Its most important word is", "It was written by")
 ANSWER_TOKENS = 16
 FROM_CONNECTORS = "vllm:external_prefix_cache_hits_total"
@@ -74,7 +75,7 @@ def running(folder: Path) -> Iterator[Pair]:
         "kv_connector_extra_config": {"shared_storage_path": str(handed)},
     }
     with contextlib.ExitStack() as stack:
-        address = stack.enter_context(running_embedded(folder / "store", 1 << 30)).master_address
+        address = stack.enter_context(running_local_store(folder / "store", 1 << 30)).master_address
         engines = []
         for name, role, ours in (("prefill", "kv_producer", "kv_both"), ("decode", "kv_consumer", "kv_consumer")):
             say(f"starting the {name} engine")

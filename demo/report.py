@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from demo.plan import BLOCK_SIZE, Plan
+from harness.plan import BLOCK_SIZE, Plan
 
 Row = tuple[str, str]
 ACCEPTED_LESS = 0.01  # share of the drafted tokens: preempted requests draft some of them again

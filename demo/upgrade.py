@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from demo.cluster import running_cluster
 from demo.command import say
-from demo.plan import BLOCK_SIZE
 from demo.prefill_decode import DOCUMENT, given
-from demo.serving import NAME, Served, free_port, ledger, running
-from kvledger.local_store.embedded import list_keys, used_bytes
+from harness.cluster import running_cluster
+from harness.plan import BLOCK_SIZE
+from harness.serving import NAME, Served, free_port, ledger, running
+from kvledger.local_store.lease import list_keys, used_bytes
 
 HIT_TOKENS = 4 * BLOCK_SIZE
 OLD_BYTES = 512 << 20

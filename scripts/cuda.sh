@@ -30,7 +30,7 @@ fi
 if [ "$*" = --set-up ]; then exit; fi
 
 # Files among the arguments take the place of the usual ones.
-tests=(tests/gpu tests/unit/worker/test_layout.py tests/integration/test_rank_side.py -k "gpu or cuda")
+tests=(tests/gpu tests/unit/worker/memory/test_layout.py tests/integration/test_rank_side.py -k "gpu or cuda")
 for argument; do
     if [[ $argument == *tests/* && -e ${argument%%::*} ]]; then tests=(); fi
 done

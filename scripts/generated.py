@@ -13,9 +13,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TypeVar
 
-from kvledger.config import reference
 from kvledger.observe.metrics import METRICS
 from kvledger.protocol import LOAD_LIFE, RANK_LIFE, Life, Load
+from kvledger.settings.config import reference
 
 ROOT = Path(__file__).resolve().parent.parent
 L = TypeVar("L", bound=enum.Enum)

@@ -20,15 +20,19 @@ MOONCAKE = "0.3.14"
 SEED_VARIABLE = "TEST_SEED"
 COVERS = {
     "tests/e2e/test_chaos.py": ("protocol/", "scheduler/", "worker/", "local_store/", "connector.py"),
-    "tests/e2e/test_families.py::test_family[granite4]": ("cache/", "lookup/", "scheduler/", "worker/", "vllm_glue/"),
+    "tests/e2e/test_families.py::test_family[granite4]": ("cache/", "scheduler/", "worker/", "vllm_glue/"),
     "tests/e2e/test_changed_engine.py": ("identity/", "scheduler/epochs.py", "plugin.py"),
-    "tests/e2e/test_second_host.py": ("mooncake/addresses.py", "mooncake/loopback.py", "cli/store.py"),
-    "tests/e2e/test_ssd_tier.py": ("mooncake/ssd_folder.py", "lookup/tiers.py"),
+    "tests/e2e/test_second_host.py": ("mooncake/host/addresses.py", "mooncake/loopback.py", "cli/store.py"),
+    "tests/e2e/test_ssd_tier.py": ("mooncake/ssd_folder.py", "scheduler/lookup/tiers.py"),
     "tests/e2e/test_served.py::test_a_scrape": ("observe/",),
     "tests/e2e/test_served.py::test_a_router": ("observe/events.py",),
     "tests/integration/test_failover.py": ("mooncake/leader.py",),
-    "tests/integration/test_store_upgrade.py": ("mooncake/old_store.py", "mooncake/two_stores.py", "worker/upgrade.py"),
-    "tests/rdma/": ("mooncake/transport.py", "mooncake/devices.py", "worker/gpudirect.py"),
+    "tests/integration/test_store_upgrade.py": (
+        "mooncake/old_store.py",
+        "mooncake/two_stores.py",
+        "worker/transfer/upgrade.py",
+    ),
+    "tests/rdma/": ("mooncake/host/transport.py", "mooncake/host/devices.py", "worker/memory/gpudirect.py"),
     "tests/schedules/": ("worker/", "protocol/rank.py", "local_store/shared_memory.py", "local_store/memory_server.py"),
 }
 """How the names of long tests begin, and the parts of `impl/kvledger/` whose change starts them."""

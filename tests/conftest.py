@@ -30,8 +30,8 @@ CONTRACT = dict.fromkeys(
         "tests/integration/test_newer_hooks.py",
         "tests/integration/test_unhashed.py",
         "tests/unit/identity/test_vllm_inputs.py",
-        "tests/unit/test_vllm_compat.py",
-        "tests/unit/test_vllm_interface.py",
+        "tests/unit/vllm_glue/test_compat.py",
+        "tests/unit/vllm_glue/test_interface.py",
     ),
     "",
 )
@@ -43,7 +43,7 @@ CHOICES = {
         **{f"tests/integration/test_{name}.py": "" for name in ("events", "media", "token_data", "weight_versions")},
         "tests/integration/test_retention.py": "::test_hints_",
         "tests/unit/cache/": "",
-        "tests/unit/worker/test_kernel_launches.py": "",
+        "tests/unit/worker/memory/test_kernel_launches.py": "",
         "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger-[12]\]",
     },
     "mooncake_interface": {

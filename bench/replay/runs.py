@@ -17,10 +17,10 @@ from bench.replay.empty import EMPTY
 from bench.replay.engine import COMPRESSING, FORWARD_S, Layout, ReplayEngine, Tally
 from bench.replay.trace import Arrival, Trace
 from bench.stores import counted, installed
-from demo.audit import store_client
-from kvledger.memory import SMALLEST_SEGMENT
+from harness.audit import store_client
 from kvledger.mooncake.codes import is_no_space
-from kvledger.mooncake.installed import import_store
+from kvledger.mooncake.host.installed import import_store
+from kvledger.mooncake.host.memory import SMALLEST_SEGMENT
 from kvledger.mooncake.selftest import MARK
 
 LAYERS_FIRST, BLOCKS_FIRST = Layout(), Layout(blocks_first=True)

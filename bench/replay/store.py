@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from unittest import mock
 
 from bench.stores import LONG_QUEUE
-from kvledger.config import load_settings
 from kvledger.local_store.daemon import master_command
 from kvledger.local_store.owners import Owners
 from kvledger.local_store.ports import free_ports
-from kvledger.memory import check_segment
 from kvledger.mooncake.client import master_answers
+from kvledger.mooncake.host.memory import check_segment
+from kvledger.settings.config import load_settings
 
 DEFAULT_LEASE_S = 10.0
 START_S = 60.0

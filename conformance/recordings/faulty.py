@@ -4,8 +4,8 @@ import os
 from functools import partial
 
 from conformance.recordings.scenarios import FAULTS_OF, MANY_CALLS, Scenario, by_name
-from demo.faults import Fault
-from demo.troubled import LostReplyError, connect_slow_store
+from harness.faults import Fault
+from harness.faulty_connector import LostReplyError, connect_slow_store
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
 

@@ -18,11 +18,11 @@ from conformance.recordings import recorded, workload
 from conformance.recordings.check import Verdict, check_all
 from conformance.recordings.recording import read
 from conformance.recordings.scenarios import FAULTS_OF, SCENARIOS, Scenario, by_name
-from demo.children import Event, run_child
 from demo.command import run_command, say
-from demo.engine import Order
-from demo.plan import Plan
 from demo.report import aligned
+from harness.children import Event, run_child
+from harness.engine import Order
+from harness.plan import Plan
 
 EXAMPLE = """\
 example:
@@ -69,11 +69,11 @@ def plan_for(scenario: Scenario, model: Path, trace_dir: Path) -> Plan:
 
 def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
     """One engine process, its events in ``target``; what the workload and the connector counted."""
-    from kvledger.local_store.embedded import running_embedded
+    from kvledger.local_store.lease import running_local_store
 
     with (
         tempfile.TemporaryDirectory(prefix="kvledger-record-") as name,
-        running_embedded(Path(name, "store"), scenario.segment_mib << 20) as store,
+        running_local_store(Path(name, "store"), scenario.segment_mib << 20) as store,
     ):
         folder = Path(name)
         model, traces, order, result = (folder / part for part in ("model", "traces", "order.json", "result.json"))

@@ -11,9 +11,9 @@ from collections import deque
 from typing import Any
 
 from conformance.recordings.scenarios import by_name
-from demo.engine import IDLE_BOUND_S, Run
-from demo.plan import BLOCK_SIZE
-from demo.progress import Progress, child_main
+from harness.engine import IDLE_BOUND_S, Run
+from harness.plan import BLOCK_SIZE
+from harness.progress import Progress, child_main
 
 VOCABULARY = 512
 MODEL = {

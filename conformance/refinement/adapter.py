@@ -20,8 +20,8 @@ from conformance.refinement.core import (
 )
 from conformance.refinement.world import KEYS, NEVER_S, NO_STORE, Bounds, Divergence, State
 from conformance.tla.value import rows
-from kvledger import assembly
 from kvledger.protocol import Abandoned, Copied, RankLedger, Report, Result, StepPlan
+from kvledger.scheduler import build
 from kvledger.scheduler.side import SchedulerSide
 
 
@@ -43,13 +43,13 @@ class LedgerAdapter(Adapter):
         super().__init__(state, bounds)
         self._settings = bounds.settings()
         self._plan = world.plan(blocks=self.blocks, ranks=self.ranks, slides=bounds.slides)
-        self._may_load = assembly.may_load(consumer=bounds.defer_free, steps_in_flight=bounds.depth)
+        self._may_load = build.may_load(consumer=bounds.defer_free, steps_in_flight=bounds.depth)
         self.reset()
 
     def _build_kvledger(self) -> None:
         self.objects = world.Objects(self.ranks)
-        self.pins = TourPins(assembly.pin_budget(self._settings, self._plan))
-        self.ledger = assembly.make_ledger(self._settings, self._plan, pins=self.pins)
+        self.pins = TourPins(build.pin_budget(self._settings, self._plan))
+        self.ledger = build.make_ledger(self._settings, self._plan, pins=self.pins)
         self.side = SchedulerSide(
             settings=self._settings,
             plan=self._plan,

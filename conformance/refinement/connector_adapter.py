@@ -20,13 +20,14 @@ from conformance.refinement.core import changed, changed_job, name_of
 from conformance.refinement.gated import JUNK, Call, Content, Deployment, Gate, Rank, kv_bytes
 from conformance.refinement.world import NO_STORE, Bounds, Divergence, State
 from conformance.tla.value import rows
-from kvledger import assembly
+from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.keys import parse_key
 from kvledger.metadata import LedgerMetadata
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Job, Kind, StepPlan
 from kvledger.protocol.views import SideView
+from kvledger.scheduler import build
 from kvledger.scheduler.side import SchedulerSide
 from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.watch import settle
@@ -124,7 +125,7 @@ class ConnectorAdapter(core.Adapter):
     def _build_kvledger(self) -> None:
         self.objects: dict[str, bytes] = {}
         self.rank = [Rank(self._deployment, k, self.objects) for k in range(self.ranks)]
-        parts = assembly.Parts(
+        parts = Parts(
             clock=lambda: self.now,
             connect_store=lambda *_, **__: gated.Client(self.objects, of_rank=False),
             scheduler_side=self._scheduler_side,  # type: ignore[arg-type]
@@ -145,8 +146,8 @@ class ConnectorAdapter(core.Adapter):
 
     def _scheduler_side(self, **given: Any) -> SchedulerSide:
         """The real side, with a pin budget that the model's bound on jobs can close."""
-        self.pins = core.TourPins(assembly.pin_budget(given["settings"], given["plan"]))
-        self.ledger = given["ledger"] = assembly.make_ledger(given["settings"], given["plan"], pins=self.pins)
+        self.pins = core.TourPins(build.pin_budget(given["settings"], given["plan"]))
+        self.ledger = given["ledger"] = build.make_ledger(given["settings"], given["plan"], pins=self.pins)
         return SchedulerSide(**given)
 
     def _table(self, request_id: str) -> SimpleNamespace:

@@ -10,11 +10,11 @@ from vllm.v1.request import Request
 
 from conformance.tla import cfg
 from kvledger.cache.groups import Group, GroupPlan
-from kvledger.config import Settings
 from kvledger.keys import KeySpace
-from kvledger.lookup.questions import Lookup, MakeLookup
-from kvledger.lookup.service import LookupCounters
 from kvledger.protocol import Job, Kind
+from kvledger.scheduler.lookup.questions import Lookup, MakeLookup
+from kvledger.scheduler.lookup.service import LookupCounters
+from kvledger.settings.config import Settings
 
 BLOCK_SIZE = 2
 """Tokens per block: a step may also end inside one."""
@@ -172,7 +172,7 @@ class Objects:
         while not lookup.done:
             (name,) = lookup.next(1) or [b""]
             there = all(self.get(k, name, epoch) is not None for k in range(self._ranks))
-            lookup.done = not name or lookup.hear([name], [int(there)])
+            lookup.done = not name or lookup.on_answer([name], [int(there)])
         return lookup
 
     def result(self, lookup: Lookup, _wait_s: float) -> int | None:

@@ -3,55 +3,28 @@
 import inspect
 import threading
 import traceback
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvledger.keys import CHECKED, RETIRED, Form, KeySpace, mark, parse_key
-from kvledger.lookup.other_writers import Stretch, as_found
-from kvledger.lookup.questions import Lookup
+from kvledger.local_store.lease import LocalStore
+from kvledger.local_store.rejoin import rejoining
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol.known import KnownHashes
+from kvledger.scheduler.lookup.other_writers import KeyQuery, as_found
+from kvledger.scheduler.lookup.questions import Lookup
+from kvledger.settings.config import Settings
 
 if TYPE_CHECKING:
-    from vllm.v1.core.block_pool import BlockPool
-
-    from kvledger.protocol import Ledger
-    from kvledger.scheduler.blocks import Blocks
+    from kvledger.assembly import Parts
 
 BREAKER_OPEN_MAX_S = 60.0
 FORMAT = "kvl1"
 MINIMUM_VERSION = (0, 3, 13)
 CAPACITY = 1 << 20
 """Blocks between their lookup and their load. A forgotten block moves with its next hit."""
-
-
-class OldSchedulerCalls:
-    """A base class of `SchedulerSide`: the methods that it had in early 0.1.0."""
-
-    blocks: "Blocks"
-    _ledger: "Ledger"
-
-    @property
-    def pool(self) -> "BlockPool":
-        return self.blocks.pool
-
-    def bind_pool(self, pool: "BlockPool") -> None:
-        self.blocks.bind(pool)
-
-    def bind_tables(self, tables: Callable[[str], Sequence[Sequence[int]]]) -> None:
-        self.blocks.tables = tables
-
-    def block_table(self, request_id: str) -> Sequence[int]:
-        return self.blocks.table(request_id)
-
-    def core_has_forgotten(self) -> bool:
-        return self.blocks.is_empty()
-
-    def lost(self, block_ids: Collection[int]) -> None:
-        """Another connector has not filled these blocks. Nothing is stored until a reset."""
-        if block_ids:
-            self._ledger.sibling_loads()
 
 
 class OldHits:
@@ -85,10 +58,14 @@ def other_writers(keys: KeySpace, shards: int) -> list[tuple[range, int, bool]]:
     return [(held, form.of, form.format == RETIRED) for form, held in keys.forms(shards).items() if form != keys.form]
 
 
-def needed_by_writer(lookup: Lookup, shards: int, others: Sequence[tuple[range, int, bool]]) -> list[Stretch]:
+def needed_by_writer(lookup: Lookup, shards: int, others: Sequence[tuple[range, int, bool]]) -> list[KeyQuery]:
     """`as_found` for the result of `other_writers`."""
     forms = {Form(): range(shards)} | {Form(RETIRED if old else CHECKED, of): held for held, of, old in others}
     return as_found(lookup, lookup.needed(), forms)
+
+
+def on_embedded(parts: "Parts", lease: LocalStore, own: Settings) -> "Parts":
+    return replace(parts, connect_store=rejoining(parts.connect_store, lease, own), local_store=lease)
 
 
 def called_by_multi_connector() -> bool:

@@ -11,11 +11,11 @@ RESTARTS = 3
 """Most restarts in a row; work that ran to its end begins a new row."""
 RESTART_PAUSE_S = 1.0
 START_TIMEOUT_S = 30.0
-"""Longest wait for `prepare` at start; a lane that takes longer is down until it has come back."""
+"""Longest wait for `prepare` at start; a thread that takes longer is down until it has come back."""
 LOWEST_PRIORITY = 19
 
 Work = TypeVar("Work")
-"""What a lane takes and runs: a job, or batches of several."""
+"""What a thread takes and runs: a job, or batches of several."""
 T = TypeVar("T")
 
 
@@ -39,7 +39,7 @@ class WorkerThread(Generic[Work]):
     While it is down it is not `alive`, and nothing may be queued for it.
 
     `take` waits and answers None once its argument is true. `prepare` runs in the thread before the first work and after
-    each death. `lost` is called in the thread when it has died of an exception, with the lane no longer alive: with the
+    each death. `lost` is called in the thread when it has died of an exception, with the thread no longer alive: with the
     work it was in, why, and whether it is over for good.
     """
 
@@ -97,7 +97,7 @@ class WorkerThread(Generic[Work]):
                 return
 
     def _run_all(self) -> None:
-        """Prepare, and run work until the lane is stopped."""
+        """Prepare, and run work until the thread is stopped."""
         self._prepare()
         self._ready = True
         self._settled.set()
@@ -108,7 +108,7 @@ class WorkerThread(Generic[Work]):
             self._deaths = 0
 
     def _die(self, error: BaseException) -> bool:
-        """Not alive first, then report: whoever queues work and finds the lane alive afterwards is reported here."""
+        """Not alive first, then report: whoever queues work and finds the thread alive afterwards is reported here."""
         self._ready = False
         self._deaths += 1
         try:

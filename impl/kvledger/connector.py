@@ -27,16 +27,16 @@ from kvledger.assembly import Parts
 from kvledger.cache.layout_choice import wanted_layout
 from kvledger.errors import ProtocolError
 from kvledger.identity.front_end import watch_front_end
-from kvledger.local_store.embedded import EmbeddedStore, keep_alive
-from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata, RankStore
+from kvledger.local_store.lease import LocalStore, keep_alive
+from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata, RankHandshake
 from kvledger.observe import metrics
 from kvledger.observe.stats import LedgerPromMetrics, LedgerStats, Summary
-from kvledger.place import check_one_store, decide_in, settings_here
 from kvledger.plugin import share_vllm_logging
 from kvledger.scheduler.side import SchedulerSide
+from kvledger.settings.place import check_one_store, decide_in, settings_here
 from kvledger.sides import Sides
 from kvledger.vllm_glue import compat, reach
-from kvledger.worker.rank_side import RankSide
+from kvledger.worker.side import RankSide
 
 if TYPE_CHECKING:
     from prometheus_client.metrics import MetricWrapperBase as PromMetric
@@ -76,7 +76,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         self._before_the_forward = reach.handled_exception()
 
     @property
-    def _lease(self) -> EmbeddedStore | None:
+    def _lease(self) -> LocalStore | None:
         return self._sides.lease
 
     @property
@@ -155,9 +155,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         self.scheduler_side.blocks.bind(gpu_block_pool)
 
     def on_new_request(self, request: "Request") -> None:
-        side = self.scheduler_side
-        self._sides.changes.arrived(request)
-        side.arrived(request)
+        self.scheduler_side.arrived(request)
 
     def may_load_async(self, request: "Request") -> bool:
         return self.scheduler_side.may_load(request)
@@ -167,7 +165,6 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     def update_state_after_alloc(self, request: "Request", blocks: "KVCacheBlocks", num_external_tokens: int) -> None:
         self.scheduler_side.admitted(request, num_external_tokens)
-        self._sides.changes.admitted(request)
         reach.count_only_loaded_tokens(request)
 
     def get_external_cache_hit_sources(self, request: "Request", num_external_tokens: int) -> dict[CacheHitSource, int]:
@@ -186,7 +183,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         if isinstance(meta, LedgerWorkerMetadata):
             self.scheduler_side.time_loads(meta.load_seconds)
             self.scheduler_side.apply_reports(meta.reports(), meta.copied(), meta.abandoned)
-            self.scheduler_side.lose(meta.over)
+            self.scheduler_side.lose(meta.dead_kinds)
 
     def request_finished(self, request: "Request", block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
         return self.request_finished_all_groups(request, (block_ids,))
@@ -195,7 +192,6 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         self, request: "Request", block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
         self.scheduler_side.finished(request)
-        self._sides.changes.finished(request)
         return False, None
 
     def register_finished_partial_tail(
@@ -207,7 +203,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def set_xfer_handshake_metadata_pp_aware(
         self, metadata: dict[tuple[int, int], KVConnectorHandshakeMetadata]
     ) -> None:
-        ranks = [rank for rank in metadata.values() if isinstance(rank, RankStore)]
+        ranks = [rank for rank in metadata.values() if isinstance(rank, RankHandshake)]
         check_one_store(self._sides.joined, [rank.joined for rank in ranks])
         for rank in ranks:
             rank.check_namespace(self._sides.keys.namespace)
@@ -233,7 +229,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     def get_handshake_metadata(self) -> KVConnectorHandshakeMetadata | None:
         """This rank's store and namespace. MultiConnector passes on what its first child says, so a child says nothing."""
-        return None if self._sides.is_child else RankStore(self._sides.joined, self._sides.keys.namespace)
+        return None if self._sides.is_child else RankHandshake(self._sides.joined, self._sides.keys.namespace)
 
     def on_kv_cache_ready(self) -> None:
         self.rank_side.check_memory()
@@ -282,7 +278,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         reports, copied, abandoned = side.take_reports(), side.take_copied(), side.take_abandoned()
         if not (reports or copied or abandoned):
             return None
-        return LedgerWorkerMetadata.of(reports, copied, side.over(), abandoned, side.take_load_seconds())
+        return LedgerWorkerMetadata.of(reports, copied, side.dead_kinds(), abandoned, side.take_load_seconds())
 
     # -- what others see ---------------------------------------------------
 

@@ -18,9 +18,9 @@ from typing import NamedTuple, TypeVar
 T = TypeVar("T")
 
 UNCHECKED, RETIRED, CHECKED, COMPRESSED = 0, 1, 2, 3
-"""The formats of objects. Formats 2 and 3 have a trailer that binds an object to its key (`worker/checksum.py`).
+"""The formats of objects. Formats 2 and 3 have a trailer that binds an object to its key (`worker/memory/checksum.py`).
 
-`compression: zstd` writes format 3 (`worker/compression.py`), and `integrity: off` writes format 0.
+`compression: zstd` writes format 3 (`worker/memory/compression.py`), and `integrity: off` writes format 0.
 No engine writes format 1 any more, and a loaded block of format 1 is stored again.
 """
 

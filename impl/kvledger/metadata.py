@@ -11,12 +11,12 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from kvledger.errors import ConfigError, ProtocolError
-from kvledger.place import Joined
 from kvledger.protocol import Abandoned, Copied, Kind, Report, Result, StepPlan
+from kvledger.settings.place import Joined
 
 
 @dataclass
-class RankStore(KVConnectorHandshakeMetadata):
+class RankHandshake(KVConnectorHandshakeMetadata):
     """Rank → scheduler side, once at start: the store that the rank has joined, and the namespace of its keys."""
 
     joined: Joined
@@ -56,7 +56,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
     """A rank, result and bad positions, and the jobs that it says this of."""
     copies: tuple[tuple[int, tuple[int, ...]], ...]
     """A rank, and the jobs that it has copied."""
-    over: frozenset[Kind]
+    dead_kinds: frozenset[Kind]
     """Kinds of jobs that some rank will never run again."""
     abandoned: tuple[Abandoned, ...] = ()
     """Rare, so each rank's word travels as it is."""
@@ -68,7 +68,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         cls,
         reports: Iterable[Report],
         copied: Iterable[Copied],
-        over: frozenset[Kind] = frozenset(),
+        dead_kinds: frozenset[Kind] = frozenset(),
         abandoned: Iterable[Abandoned] = (),
         load_seconds: Iterable[tuple[int, float]] = (),
     ) -> "LedgerWorkerMetadata":
@@ -86,7 +86,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         return cls(
             tuple((*key, tuple(jobs)) for key, jobs in said.items()),
             tuple((r, tuple(j)) for r, j in copies.items()),
-            over,
+            dead_kinds,
             tuple(abandoned),
             tuple(load_seconds),
         )
@@ -102,7 +102,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         return LedgerWorkerMetadata(
             self.said + other.said,
             self.copies + other.copies,
-            self.over | other.over,
+            self.dead_kinds | other.dead_kinds,
             self.abandoned + other.abandoned,
             self.load_seconds + other.load_seconds,
         )

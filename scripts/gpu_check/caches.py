@@ -13,7 +13,7 @@ CONTENT = {"cuda": 256, "cpu": 16}
 
 
 def finish(device: torch.device) -> None:
-    """Wait for this thread's stream, but not for the streams of the lanes."""
+    """Wait for this thread's stream, but not for the streams of the threads."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).synchronize()
 

@@ -12,10 +12,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from kvledger.worker.checksum import ENTRY_BYTES
-from kvledger.worker.gpudirect import Gpu
-from kvledger.worker.head_layouts import HeadsFirst
-from kvledger.worker.layout import CacheLayout
+from kvledger.worker.memory.checksum import ENTRY_BYTES
+from kvledger.worker.memory.gpudirect import Gpu
+from kvledger.worker.memory.head_layouts import HeadsFirst
+from kvledger.worker.memory.layout import CacheLayout
 from scripts.gpu_check.caches import DTYPES, ORDERS, Cache, finish
 from scripts.gpu_check.figures import emit, figure
 

@@ -22,9 +22,9 @@ LOOP_S = 6.0
 """A slow machine makes fewer steps, so that every loop gets its turn."""
 JOB_BLOCKS = {"cuda": 102, "cpu": 8}
 OPEN_JOBS = 3
-"""Of each kind. A report arrives two steps after its job began, so fewer jobs would leave the lanes idle in some steps."""
+"""Of each kind. A report arrives two steps after its job began, so fewer jobs would leave the threads idle in some steps."""
 EAGER_CALLS = 20
-"""An engine prepares inputs outside the graph. Each call gives up the interpreter lock, and must get it back from a lane."""
+"""An engine prepares inputs outside the graph. Each call gives up the interpreter lock, and must get it back from a thread."""
 TRAFFIC = {"none": (), "stores": (Kind.STORE,), "loads": (Kind.LOAD,), "both": (Kind.STORE, Kind.LOAD)}
 
 
@@ -92,7 +92,7 @@ def measure_rank(rank: Rank, model: Model, facts: dict[str, str]) -> None:
 
     memory(cache.device, "registered", **facts)
     rank.run(stored)
-    rank.run(new_job(Kind.LOAD), new_job(Kind.LOAD))  # the first job of a lane loads kernels and allocates
+    rank.run(new_job(Kind.LOAD), new_job(Kind.LOAD))  # the first job of a thread loads kernels and allocates
     cache.blocks[1::2].zero_()
     for traffic, kinds in TRAFFIC.items():
         with figure("decode", **facts, beside=traffic) as results:

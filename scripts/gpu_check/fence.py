@@ -13,7 +13,7 @@ from scripts.gpu_check.ranks import TIMEOUT_S, Rank, load_job, running_store, st
 
 SOURCES, TARGETS = range(4), range(4, 8)
 ROUNDS = 4
-"""A lane's first job loads kernels and allocates memory. Both can wait for the whole device, as a fence would."""
+"""A thread's first job loads kernels and allocates memory. Both can wait for the whole device, as a fence would."""
 SLEEP_CYCLES = 600_000_000  # about a third of a second
 
 
@@ -32,7 +32,7 @@ class GpuForward:
 
 
 class ThreadForward:
-    """A thread that writes as late as it can: when a lane keeps asking for it, or after the job. No clock decides."""
+    """A thread that writes as late as it can: when a thread keeps asking for it, or after the job. No clock decides."""
 
     def __init__(self) -> None:
         self._thread = threading.Thread()

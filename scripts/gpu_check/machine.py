@@ -8,7 +8,7 @@ import timeit
 
 import torch
 
-from kvledger.worker.gpudirect import Gpu
+from kvledger.worker.memory.gpudirect import Gpu
 from scripts.gpu_check.figures import emit, figure
 
 FLUSHES = 100

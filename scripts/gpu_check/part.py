@@ -13,7 +13,7 @@ from scripts.gpu_check.figures import emit
 from scripts.gpu_check.ranks import why_not
 from scripts.gpu_check.run import NO_DEVICE
 
-TESTS = ("tests/gpu", "tests/unit/worker/test_layout.py", "tests/integration/test_rank_side.py")
+TESTS = ("tests/gpu", "tests/unit/worker/memory/test_layout.py", "tests/integration/test_rank_side.py")
 
 
 class Outcomes:

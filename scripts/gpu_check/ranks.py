@@ -9,15 +9,15 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
-from kvledger.config import load_settings
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
-from kvledger.local_store.embedded import EmbeddedStore, running_embedded
+from kvledger.local_store.lease import LocalStore, running_local_store
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.installed import check_direct, installed_distribution
+from kvledger.mooncake.host.installed import check_direct, installed_distribution
 from kvledger.protocol import Job, Kind, Result, StepPlan
+from kvledger.settings.config import load_settings
 from kvledger.worker.fence import Fence, record_fence
-from kvledger.worker.rank_side import RankSide
+from kvledger.worker.side import RankSide
 from scripts.gpu_check.caches import Cache
 from scripts.gpu_check.figures import figure
 from scripts.gpu_check.unpack import loaded_libraries
@@ -40,8 +40,8 @@ def why_not(mode: str, device: torch.device) -> str:
 
 
 @contextlib.contextmanager
-def running_store(device: torch.device) -> Iterator[EmbeddedStore]:
-    with tempfile.TemporaryDirectory() as folder, running_embedded(folder, STORE_BYTES[device.type]) as store:
+def running_store(device: torch.device) -> Iterator[LocalStore]:
+    with tempfile.TemporaryDirectory() as folder, running_local_store(folder, STORE_BYTES[device.type]) as store:
         yield store
         with figure("mooncake", build=installed_distribution()) as facts:
             loaded = {path for pid in (os.getpid(), store.pid, store.master_pid) for path in loaded_libraries(pid)}
@@ -62,7 +62,7 @@ class Rank:
     """Calls the hooks in vLLM's order."""
 
     def __init__(
-        self, store: EmbeddedStore, cache: Cache, mode: str, fence: Callable[[torch.device], Fence] = record_fence
+        self, store: LocalStore, cache: Cache, mode: str, fence: Callable[[torch.device], Fence] = record_fence
     ) -> None:
         settings = load_settings({"transfer_mode": mode}, {}).attached_to(store.master_address)
         self.cache = cache

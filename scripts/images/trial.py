@@ -12,9 +12,9 @@ from pathlib import Path
 
 import requests
 
-from demo.children import end_session, start_session
-from demo.model import download
-from demo.serving import NAME, Served
+from harness.children import end_session, start_session
+from harness.model import download
+from harness.serving import NAME, Served
 from kvledger.local_store.ports import free_ports
 from scripts.images.buildah import ROOT, VLLM, Buildah
 

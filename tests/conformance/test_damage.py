@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from kvledger.worker.context import RankContext
+from kvledger.worker.transfer.context import RankContext
 from kvledger_conformance import __main__ as cli
 from kvledger_conformance.suite import machines, runner, targets
 from kvledger_conformance.suite.damage import DAMAGES

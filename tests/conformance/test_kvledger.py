@@ -7,7 +7,7 @@ import pytest
 from conformance.refinement.targets import find
 from kvledger.cache.groups import GroupPlan
 from kvledger.protocol import RankLedger
-from kvledger.worker.staged_store import StagedStore
+from kvledger.worker.transfer.staged_save import StagedSave
 from kvledger_conformance.suite import machines, targets
 from kvledger_conformance.suite.driver import replay
 from kvledger_conformance.suite.properties import CONTRACT, PROPERTIES, Impossible
@@ -80,14 +80,14 @@ def test_a_load_that_fails_in_part_is_taken_back_whole(monkeypatch):
 
 
 def test_blocks_that_are_released_with_the_first_slot_are_found(monkeypatch):
-    copy_some = StagedStore._copy_some
+    copy_some = StagedSave._copy_some
 
     def release_early(store, progress, *rest):
         count = copy_some(store, progress, *rest)
         store.context.ledger.copied(progress.job.job_id)
         return count
 
-    monkeypatch.setattr(StagedStore, "_copy_some", release_early)
+    monkeypatch.setattr(StagedSave, "_copy_some", release_early)
     monkeypatch.setattr(RankLedger, "check_pinned", lambda _self, _job_id: None)  # kvledger's own check comes first
     (scenario,) = (s for s in SCENARIOS if s.name == "a store job of several staging slots")
     violation = replay(targets.KVLEDGER, scenario.shape, scenario.script)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from kvledger.local_store.embedded import running_embedded
+from kvledger.local_store.lease import running_local_store
 from kvledger_conformance.store import standin
 from kvledger_conformance.store.transfer import Fault
 from kvledger_conformance.store.world import World
@@ -102,7 +102,7 @@ def perform(store: Any, replicate: Any) -> list[tuple[str, Any, bytes]]:
 def test_stand_in_answers_and_copies_as_mooncake_does(tmp_path):
     import mooncake.store as native
 
-    with running_embedded(tmp_path / "store", 16 << 20) as running:
+    with running_local_store(tmp_path / "store", 16 << 20) as running:
         store = native.MooncakeDistributedStore()
         setup = ("127.0.0.1", "P2PHANDSHAKE", 0, 1 << 20, "tcp", "", running.master_address)
         assert store.setup(*setup) == 0

@@ -8,8 +8,8 @@ import textwrap
 import pytest
 
 from conformance.refinement.targets import find
-from kvledger.lookup.hits import Hits
 from kvledger.scheduler import saves
+from kvledger.scheduler.lookup.hits import Hits
 from kvledger_conformance.engine import compat
 from kvledger_conformance.suite import machines, workloads
 from kvledger_conformance.suite.driver import replay

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvledger.local_store.embedded import running_embedded
+from kvledger.local_store.lease import running_local_store
 
 SIZES = {
     "hidden_size": 128,
@@ -43,7 +43,7 @@ def run(tmp_path):
         assert done.returncode == 0, (done.stdout + done.stderr)[-4000:]
         return done.stdout + done.stderr
 
-    with running_embedded(tmp_path / "store", 64 << 20) as store:
+    with running_local_store(tmp_path / "store", 64 << 20) as store:
         yield run
 
 

@@ -9,11 +9,11 @@ import time
 
 import pytest
 
-from demo.model import default_model
-from demo.serving import NAME, free_port, running
-from kvledger.config import load_settings
-from kvledger.local_store.embedded import find_embedded
+from harness.model import default_model
+from harness.serving import NAME, free_port, running
+from kvledger.local_store.lease import find_local_store
 from kvledger.observe import metrics
+from kvledger.settings.config import load_settings
 from tests.support.demos import ONE_THREAD_PER_RANK
 
 KVLEDGER = [sys.executable, "-m", "kvledger"]
@@ -37,7 +37,7 @@ def test_a_new_server_hits_what_killed_processes_left_on_the_disk(tmp_path):
         with running(command, port, tmp_path / "first.log", **environment) as served:
             answers = [served.complete(prompt) for prompt in prompts]
             time.sleep(15)
-            store = find_embedded(load_settings({}, own))
+            store = find_local_store(load_settings({}, own))
             for pid in (store.master_pid, store.pid, *store.info.users):
                 if pid != os.getpid():
                     os.kill(pid, signal.SIGKILL)

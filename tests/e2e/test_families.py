@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from packaging.version import Version
 
-from demo.model import default_model
+from harness.model import default_model
 from kvledger.cli.doctor import vllm_version
-from kvledger.local_store.embedded import running_embedded
+from kvledger.local_store.lease import running_local_store
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, assert_all_holds, run_demo
 from tests.support.families import FAMILIES, make_draft, make_family
 
@@ -75,7 +75,7 @@ def test_hits_within_a_block(tmp_path: Path) -> None:
     first = [[choose.randrange(1000, 40000) for _ in range(count)] for count in (40, 300, 700)]
     then = [[*prompt, *(choose.randrange(1000, 40000) for _ in range(50))] for prompt in first]
     right = talk(tmp_path, then, model=model, enable_prefix_caching=False)["tokens"]
-    with running_embedded(tmp_path / "store", 1 << 30) as store:
+    with running_local_store(tmp_path / "store", 1 << 30) as store:
         extra = {"master_server_address": store.master_address, "mode": "standalone-store"}
         hybrid = {
             "model": model,

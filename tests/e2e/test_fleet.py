@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 import requests
 
-from demo.model import download
-from demo.serving import NAME, ROOT, Served
+from harness.model import download
+from harness.serving import NAME, ROOT, Served
 from kvledger.observe.metrics import BYTES, LANE_UP, LOOKUP_TOKENS, Metric
 from tests.support.pods import Fleet, of_chart, of_compose
 from tests.support.processes import wait_until

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from demo.children import end_session, start_session
-from demo.plan import Plan
-from kvledger.local_store.embedded import running_embedded
+from harness.children import end_session, start_session
+from harness.plan import Plan
+from kvledger.local_store.lease import running_local_store
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK
 from tests.support.pictures import make_idefics
 
@@ -31,7 +31,7 @@ def test_the_answer_is_for_the_picture_and_not_for_its_name(tmp_path, monkeypatc
     for name, value in (plan.environment() | ONE_THREAD_PER_RANK | {"VLLM_ENABLE_V1_MULTIPROCESSING": "1"}).items():
         monkeypatch.setenv(name, value)
     log, result = tmp_path / "engines.log", tmp_path / "result.json"
-    with running_embedded(tmp_path / "store", 64 << 20) as store:
+    with running_local_store(tmp_path / "store", 64 << 20) as store:
         config = json.dumps(plan.kv_transfer_config(store.master_address))
         for color in ("red", "blue"):
             engine = start_session([sys.executable, "-c", ENGINE, plan.model, config, color, str(result)], log, "ab")

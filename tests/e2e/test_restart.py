@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from demo.model import default_model
-from demo.serving import NAME, Served, free_port, running
+from harness.model import default_model
+from harness.serving import NAME, Served, free_port, running
 from kvledger.observe import metrics
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, ROOT
 

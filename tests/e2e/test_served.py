@@ -16,10 +16,10 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from demo import log_lines
-from demo.serving import ANSWER_TIMEOUT_S, NAME, Served, ledger, serving
+from harness import log_lines
+from harness.serving import ANSWER_TIMEOUT_S, NAME, Served, ledger, serving
 from kvledger.cli.app import app
-from kvledger.local_store.embedded import EmbeddedStore, running_embedded
+from kvledger.local_store.lease import LocalStore, running_local_store
 from kvledger.observe import metrics
 from kvledger.observe.metrics import METRICS, PREFIX, Type
 from tests.support.demos import ONE_THREAD_PER_RANK, ROOT
@@ -40,8 +40,8 @@ def router(tmp_path_factory) -> Iterator[Router]:
 
 
 @pytest.fixture(scope="module")
-def store(tmp_path_factory) -> Iterator[EmbeddedStore]:
-    with running_embedded(tmp_path_factory.mktemp("store"), 1 << 30) as running:
+def store(tmp_path_factory) -> Iterator[LocalStore]:
+    with running_local_store(tmp_path_factory.mktemp("store"), 1 << 30) as running:
         yield running
 
 
@@ -197,9 +197,7 @@ def test_prometheus_has_numbers_for_every_panel_and_no_alert_fires(served: Serve
 
 
 @pytest.mark.deep
-def test_without_a_store_the_engine_answers_and_alerts_fire(
-    served: Served, store: EmbeddedStore, tmp_path: Path
-) -> None:
+def test_without_a_store_the_engine_answers_and_alerts_fire(served: Served, store: LocalStore, tmp_path: Path) -> None:
     """The last one here: the store does not come back. The rules lose their patience, not their conditions."""
     rules = yaml.safe_load((ROOT / "deploy/prometheus-alerts.yml").read_text())
     for rule in rules["groups"][0]["rules"]:

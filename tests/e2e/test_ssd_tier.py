@@ -5,11 +5,11 @@ import contextlib
 import pytest
 
 from demo.driver import Driver
-from demo.model import default_model
-from demo.plan import Plan
-from kvledger.config import load_settings
-from kvledger.local_store.embedded import list_keys
+from harness.model import default_model
+from harness.plan import Plan
+from kvledger.local_store.lease import list_keys
 from kvledger.mooncake.client import MooncakeClient
+from kvledger.settings.config import load_settings
 from tests.support.demos import ONE_THREAD_PER_RANK
 from tests.support.disks import QUICK_TIER, disk_store
 from tests.support.families import make_family

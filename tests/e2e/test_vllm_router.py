@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from demo.model import download
-from demo.serving import NAME, Served, running
+from harness.model import download
+from harness.serving import NAME, Served, running
 from kvledger.local_store.ports import free_ports
 from kvledger.observe import metrics
 from tests.support.demos import ONE_THREAD_PER_RANK, ROOT

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import torch
 
-from demo.kv_reader import KVReader
+from harness.kv_reader import KVReader
 from tests.support.ranks import SHAPE, make_caches
 
 

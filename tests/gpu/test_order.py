@@ -16,7 +16,7 @@ MODES = pytest.mark.parametrize("mode", ["staged", "direct"])
 
 @pytest.fixture(autouse=True)
 def copies_of_several_pieces(monkeypatch):
-    monkeypatch.setattr("kvledger.worker.layout.DEVICE_BYTES", 3 * OBJECT_BYTES)
+    monkeypatch.setattr("kvledger.worker.memory.layout.DEVICE_BYTES", 3 * OBJECT_BYTES)
 
 
 @MODES

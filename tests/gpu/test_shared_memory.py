@@ -10,12 +10,12 @@ import pytest
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.observe.metrics import SHARED_BYTES
 from kvledger.protocol import Result
-from kvledger.worker import threads
-from kvledger.worker.checksum import KeyedChecksum
 from kvledger.worker.fence import Fence
-from kvledger.worker.layout import CacheLayout
-from kvledger.worker.loads import StagedLoad
-from kvledger.worker.one_pass import OnePass
+from kvledger.worker.memory.checksum import KeyedChecksum
+from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.transfer import staged_threads
+from kvledger.worker.transfer.loads import StagedLoad
 from tests.gpu import scenarios
 from tests.support.ranks import LAYERS, OBJECT_BYTES, SHAPE, make_caches
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.skipif(not importlib.util.find_spec("vllm"), reason="a 
 def rank(request, tmp_path, monkeypatch):
     from tests.integration.test_shared_memory import LocalRank
 
-    monkeypatch.setattr(threads, "PIECE_BYTES", OBJECT_BYTES)
+    monkeypatch.setattr(staged_threads, "PIECE_BYTES", OBJECT_BYTES)
     keys, caches = KeySpace(namespace="gpu", **request.param), make_caches("cuda", None, LAYERS, SHAPE)
     with contextlib.closing(LocalRank(tmp_path, keys=keys, caches=caches)) as made:
         yield made

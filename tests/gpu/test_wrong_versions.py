@@ -20,8 +20,8 @@ import kvledger
 from kvledger.errors import StoreError
 from kvledger.keys import KeySpace
 from kvledger.worker.fence import Fence
-from kvledger.worker.layout import CacheLayout
-from kvledger.worker.rank_side import RankSide
+from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.side import RankSide
 from tests.gpu import scenarios
 from tests.support.cuda.streams import Event, Stream, take_races
 from tests.support.ranks import Rank

@@ -7,13 +7,13 @@ import pytest
 
 from kvledger.keys import KeySpace
 from kvledger.local_store import daemon
-from kvledger.local_store.embedded import EmbeddedStore, running_embedded
+from kvledger.local_store.lease import LocalStore, running_local_store
 from tests.support.ranks import Rank
 
 
 @pytest.fixture(scope="module")
-def store(tmp_path_factory) -> Iterator[EmbeddedStore]:
-    with running_embedded(tmp_path_factory.mktemp("store"), 64 << 20) as running:
+def store(tmp_path_factory) -> Iterator[LocalStore]:
+    with running_local_store(tmp_path_factory.mktemp("store"), 64 << 20) as running:
         yield running
 
 

@@ -8,11 +8,11 @@ import threading
 import pytest
 import torch
 
-from kvledger.config import load_settings
 from kvledger.errors import StoreError
-from kvledger.local_store.embedded import list_keys, running_embedded
+from kvledger.local_store.lease import list_keys, running_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
+from kvledger.settings.config import load_settings
 from kvledger.worker import selftest
 from kvledger.worker.selftest import MOST_BYTES, batch_bytes, check_round_trip
 from tests.support import ranks
@@ -130,7 +130,7 @@ def test_an_owner_that_is_never_reached_is_named_although_other_owners_work(rank
 
 
 def test_a_store_that_is_smaller_than_a_block_does_not_stop_the_start(tmp_path, keys):
-    with running_embedded(tmp_path, 16 * MIB) as small:
+    with running_local_store(tmp_path, 16 * MIB) as small:
         rank = ranks.Rank(
             small,
             keys,

@@ -21,14 +21,14 @@ from kvledger.cli import gauges
 from kvledger.cli.app import app
 from kvledger.cli.doctor import kept
 from kvledger.cli.stored import by_namespace
-from kvledger.config import load_settings
 from kvledger.keys import KeySpace
 from kvledger.local_store.daemon import FIRST_LEASE_S
-from kvledger.local_store.embedded import list_keys, show_embedded
-from kvledger.mooncake import addresses
+from kvledger.local_store.lease import list_keys, show_local_store
 from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.host import addresses
 from kvledger.plugin import NAME
 from kvledger.protocol import Kind
+from kvledger.settings.config import load_settings
 from tests.support.processes import python
 from tests.support.ranks import job
 
@@ -309,7 +309,7 @@ def test_a_value_with_an_accent_is_shown_in_an_ascii_locale():
 def test_the_doctor_leaves_no_store_behind(kvledger, tmp_path):
     here = {"KVLEDGER_EMBEDDED_DIR": str(tmp_path), "KVLEDGER_GLOBAL_SEGMENT_SIZE": "64MiB"}
     assert kvledger("doctor", **here).exit_code == 0
-    left = show_embedded(load_settings({"embedded_dir": str(tmp_path)}, {}))
+    left = show_local_store(load_settings({"embedded_dir": str(tmp_path)}, {}))
     assert left is None or left.stays_s <= FIRST_LEASE_S, "not for the half hour that an engine's restart may take"
 
 

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from demo.faults import Fault
+from harness.faults import Fault
 from kvledger import background
 from kvledger.protocol import Kind
 from tests.support.ranks import hold

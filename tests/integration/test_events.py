@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
-from demo.faults import Fault
+from harness.faults import Fault
 from kvledger.keys import parse_key
 from kvledger.mooncake.codes import Code
 from kvledger.observe import events as events_module

@@ -19,13 +19,13 @@ pytestmark = pytest.mark.skipif(bool(NO_HOSTS), reason=NO_HOSTS)
 ENGINE = """
 import socket, sys
 from pathlib import Path
-from kvledger.config import load_settings
-from kvledger.local_store.embedded import resize_embedded, running_embedded
+from kvledger.settings.config import load_settings
+from kvledger.local_store.lease import resize_local_store, running_local_store
 from tests.support.live import PROMPT, live_engine, on_embedded
 
 folder = Path(sys.argv[1])
-with running_embedded(folder, 32 << 20) as store, live_engine(store, around=on_embedded(folder)) as engine:
-    resize_embedded(load_settings({"embedded_dir": str(folder)}, {}), 48 << 20)  # adds an owner later
+with running_local_store(folder, 32 << 20) as store, live_engine(store, around=on_embedded(folder)) as engine:
+    resize_local_store(load_settings({"embedded_dir": str(folder)}, {}), 48 << 20)  # adds an owner later
     engine.serve("first", PROMPT)
     engine.scheduler.kv_cache_manager.reset_prefix_cache()
     control = socket.create_server(("", 0))

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from demo.faults import Fault
-from kvledger.config import load_settings, reference
+from harness.faults import Fault
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store.embedded import ensure_embedded, show_embedded
+from kvledger.local_store.lease import ensure_local_store, show_local_store
 from kvledger.mooncake.codes import Code
+from kvledger.settings.config import load_settings, reference
 from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
 
@@ -105,9 +105,9 @@ def test_an_old_store_is_read_with_the_longest_times(store, bare_master):
 def test_the_local_store_stays_for_the_longest_time(tmp_path):
     given = {"embedded_dir": str(tmp_path), "global_segment_size": "16MiB", **at(MOST, ["embedded_linger_s"])}
     settings = load_settings(given, {})
-    first = ensure_embedded(settings)
+    first = ensure_local_store(settings)
     first.release()
-    wait_until(lambda: not getattr(show_embedded(settings), "users", None))
-    second = ensure_embedded(settings)
+    wait_until(lambda: not getattr(show_local_store(settings), "users", None))
+    second = ensure_local_store(settings)
     second.stop()
     assert second.pid == first.pid

@@ -2,10 +2,10 @@
 
 import pytest
 
-from kvledger.config import load_settings
 from kvledger.errors import StoreError
 from kvledger.mooncake import leader
 from kvledger.mooncake.client import MooncakeClient
+from kvledger.settings.config import load_settings
 from tests.support.masters import running_etcd
 from tests.support.processes import python
 

@@ -15,9 +15,9 @@ import psutil
 import pytest
 import torch
 
-from demo.faults import Fault
+from harness.faults import Fault
 from kvledger.keys import KeySpace
-from kvledger.local_store.embedded import running_embedded, used_bytes
+from kvledger.local_store.lease import running_local_store, used_bytes
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from tests.support.processes import wait_until
@@ -136,7 +136,7 @@ def test_objects_that_a_late_write_has_changed_are_refused(tmp_path):
     """In production the late write is a race. Here short stops of the store and of the writer fix the order."""
     keys = [str(KEYS.object_key(shard=0, name=block.to_bytes(4, "big"))) for block in BLOCKS]
     with contextlib.ExitStack() as stack:
-        store = stack.enter_context(running_embedded(tmp_path, STORE_BYTES))
+        store = stack.enter_context(running_local_store(tmp_path, STORE_BYTES))
         writer, pipe = stack.enter_context(other_process(put_many_blocks, store))
         owner, reader = Rank(store, KEYS, seed=1, **LARGE), Rank(store, KEYS, **LARGE)
         stack.callback(owner.side.close)

@@ -1,7 +1,7 @@
 """A store that is full is in its normal state: saving goes on, and what is youngest stays."""
 
 from bench import pressure
-from demo.faults import Fault
+from harness.faults import Fault
 from kvledger.mooncake.codes import Code
 from tests.support.live import PROMPT
 

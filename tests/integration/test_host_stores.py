@@ -95,7 +95,7 @@ def test_one_engine_uses_the_memory_of_all_hosts(cluster):
     cluster.store(1)
     cluster.store(2, global_segment_size="64MiB")
     engine = cluster.engine(1)
-    rank, size = engine.ranks[0].connector.rank_side.threads.store, 64 << 10
+    rank, size = engine.ranks[0].connector.rank_side.threads.save, 64 << 10
     keys, pointer = [f"key{number}" for number in range(600)], rank.staging.take(1, 5).pointer(0)
     owners = rank.context.placement.owners(b"home", "")
     assert owners[0].startswith("127.0.0.2:")

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from kvledger.keys import parse_key
-from kvledger.local_store.embedded import list_keys
+from kvledger.local_store.lease import list_keys
 from kvledger.protocol import Kind, Result
 from tests.support.formats import writing_format_1
 from tests.support.ranks import OBJECT_BYTES, hold, job, same_block
@@ -124,7 +124,7 @@ def test_objects_are_removed_if_a_pinned_block_was_given_away(engines):
 
 def test_blocks_that_are_read_after_their_release_are_not_stored(make_rank):
     rank = make_rank(seed=1, max_batch_bytes=OBJECT_BYTES)
-    store = rank.threads.store
+    store = rank.threads.save
     add = store.send_queue.add
     store.send_queue.add = lambda batch: (store.context.ledger.copied(1), add(batch))  # the bug: copied after one slot
     (report,) = rank.run(job(1, Kind.STORE, [0, 1, 2], [0, 1, 2]))

@@ -13,8 +13,8 @@ from prometheus_client import REGISTRY
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorLogging, KVConnectorProm
 from vllm.v1.metrics.prometheus import unregister_vllm_metrics
 
-from demo.faults import Fault
-from kvledger.local_store.embedded import running_embedded, used_bytes
+from harness.faults import Fault
+from kvledger.local_store.lease import running_local_store, used_bytes
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics, store_watch
 from kvledger.observe.metrics import PREFIX
@@ -296,7 +296,7 @@ def test_a_hit_from_the_files_of_the_master_is_not_called_memory(tmp_path, monke
 
 def test_the_embedded_store_is_watched_without_a_setting(tmp_path, monkeypatch):
     monkeypatch.setattr(store_watch, "EVERY_S", 0.1)
-    with running_embedded(tmp_path, 32 << 20) as store, live_engine(store, around=on_embedded(tmp_path)) as engine:
+    with running_local_store(tmp_path, 32 << 20) as store, live_engine(store, around=on_embedded(tmp_path)) as engine:
         front = FrontEnd(engine)
         engine.serve("a", PROMPT)
         await_reading(engine)

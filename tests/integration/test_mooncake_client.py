@@ -12,10 +12,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from demo.faults import Fault, FaultyStore, Gate
-from kvledger.config import Settings, load_settings
+from harness.faults import Fault, FaultyStore, Gate
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store.embedded import EmbeddedStore, list_keys, running_embedded
+from kvledger.local_store.lease import LocalStore, list_keys, running_local_store
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import client as client_module
 from kvledger.mooncake.client import (
@@ -24,7 +23,8 @@ from kvledger.mooncake.client import (
     local_address_towards,
 )
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.installed import import_store
+from kvledger.mooncake.host.installed import import_store
+from kvledger.settings.config import Settings, load_settings
 from tests.support.processes import python
 
 MIB = 1 << 20
@@ -48,7 +48,7 @@ class Memory:
 
 
 @pytest.fixture(scope="module")
-def settings(store: EmbeddedStore) -> Settings:
+def settings(store: LocalStore) -> Settings:
     return load_settings({}, {}).attached_to(store.master_address)
 
 
@@ -101,7 +101,7 @@ def test_a_mooncake_without_soft_pins_stores_what_was_to_be_kept_and_says_so(set
 
 def test_a_full_store_refuses_and_says_so(tmp_path: Path) -> None:
     """In a store of its own: above its watermark the master evicts whenever it likes, whoever's objects they are."""
-    with running_embedded(tmp_path / "store", 32 * MIB) as own:
+    with running_local_store(tmp_path / "store", 32 * MIB) as own:
         client = connect(load_settings({}, {}).attached_to(own.master_address), segment_bytes=0)
         memory = Memory(2 * MIB)
         client.register(memory.address, 2 * MIB)
@@ -136,9 +136,7 @@ def test_registering_twice_is_an_error_at_once(shared: MooncakeClient) -> None:
     shared.unregister(extra.address)  # only logged
 
 
-def test_removing_by_prefix_takes_exactly_the_prefix(
-    shared: MooncakeClient, memory: Memory, store: EmbeddedStore
-) -> None:
+def test_removing_by_prefix_takes_exactly_the_prefix(shared: MooncakeClient, memory: Memory, store: LocalStore) -> None:
     prefix = "p-1/m.o+d(e)[l]{x}|^$*?\\:@ ~#&,=<>'\"%;`é!"
     keys = [prefix + "@k1", prefix, "other" + prefix, prefix.replace(".", "x") + "@k2", "p"]
     assert shared.put(keys, [[memory.address]] * 5, [[8]] * 5) == [0] * 5
@@ -149,7 +147,7 @@ def test_removing_by_prefix_takes_exactly_the_prefix(
         shared.remove_by_prefix("")
 
 
-def test_a_preferred_segment_is_passed_on(settings: Settings, store: EmbeddedStore) -> None:
+def test_a_preferred_segment_is_passed_on(settings: Settings, store: LocalStore) -> None:
     connected = connect(external(store.master_address, preferred_segment="here:1"), segment_bytes=MIB * 16)
     try:
         assert connected._placement(["elsewhere:1"], keep=False).preferred_segment == "here:1"
@@ -263,7 +261,7 @@ def test_a_library_that_always_answers_malformed_is_told_once_and_counted(shared
 
 CONNECT = """
 import os, signal, sys, threading, time
-from kvledger.config import load_settings
+from kvledger.settings.config import load_settings
 from kvledger.mooncake.client import MooncakeClient
 settings = load_settings({}, {}).attached_to(sys.argv[1])
 client = MooncakeClient.connect(settings, segment_bytes=int(sys.argv[2]), buffer_bytes=0, name="t")
@@ -289,7 +287,7 @@ os._exit(0)  # Mooncake's exit handler would make up for the wait
 
 @pytest.mark.parametrize(("script", "given"), [(STOPPED, 0), (KILLED, 16 * MIB)], ids=["stopped", "killed"])
 def test_a_lost_master_cannot_hold_up_close_or_the_end_of_the_process(tmp_path: Path, script: str, given: int) -> None:
-    with running_embedded(tmp_path, 16 * MIB) as store:
+    with running_local_store(tmp_path, 16 * MIB) as store:
         ended = python("-c", CONNECT + script, store.master_address, str(given), str(store.master_pid), timeout_s=60)
     assert (ended.returncode, ended.stdout.split("\n")[0]) == (0, "in time [-10001]"), ended.stderr
 
@@ -302,7 +300,7 @@ def external(address: str, **extra: Any) -> Settings:
 
 
 def test_no_address() -> None:
-    with pytest.raises(StoreError, match="ensure_embedded"):
+    with pytest.raises(StoreError, match="ensure_local_store"):
         connect(load_settings({}, {}))
 
 
@@ -325,7 +323,7 @@ def test_a_name_that_does_not_resolve(no_resolver) -> None:
         connect(external("nowhere.invalid:1"))
 
 
-def test_an_address_where_something_else_listens(store: EmbeddedStore) -> None:
+def test_an_address_where_something_else_listens(store: LocalStore) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
         pytest.raises(StoreError, match="answered as a Mooncake master"),
@@ -351,7 +349,7 @@ def test_an_http_server_is_named_as_such() -> None:
         thread.join(10)
 
 
-def test_a_setup_that_mooncake_refuses(store: EmbeddedStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_setup_that_mooncake_refuses(store: LocalStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """A real refusal: SSD offload into a folder that does not exist."""
     monkeypatch.setenv("MOONCAKE_OFFLOAD_FILE_STORAGE_PATH", "/nonexistent/kvledger")
     with pytest.raises(StoreError, match="MOONCAKE_OFFLOAD_FILE_STORAGE_PATH"):
@@ -372,7 +370,7 @@ def test_a_start_shows_nothing_of_mooncakes_unless_asked_to(store, variables, si
     assert (ended.stderr == "") is silent
 
 
-def test_the_local_address_is_found_out(store: EmbeddedStore) -> None:
+def test_the_local_address_is_found_out(store: LocalStore) -> None:
     connected = connect(load_settings({"master_server_address": store.master_address}, {}))
     try:
         assert connected._native.get_hostname().startswith("127.0.0.1:")
@@ -380,7 +378,7 @@ def test_the_local_address_is_found_out(store: EmbeddedStore) -> None:
         connected.close(5)
 
 
-def test_the_installed_wheel_is_asked_for_the_protocol(store: EmbeddedStore) -> None:
+def test_the_installed_wheel_is_asked_for_the_protocol(store: LocalStore) -> None:
     with pytest.raises(ConfigError, match=r"mooncake-transfer-engine-(non-cuda|cuda13) .* is built without it"):
         connect(load_settings({"master_server_address": store.master_address, "protocol": "efa"}, {}))
 

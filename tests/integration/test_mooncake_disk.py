@@ -12,11 +12,11 @@ import pytest
 from typer.testing import CliRunner
 
 from kvledger.cli.app import app
-from kvledger.config import load_settings
-from kvledger.local_store.embedded import ensure_embedded, resize_embedded
+from kvledger.local_store.lease import ensure_local_store, resize_local_store
 from kvledger.mooncake.client import master_answers
 from kvledger.mooncake.codes import is_final
 from kvledger.mooncake.master_metrics import read_space
+from kvledger.settings.config import load_settings
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.masters import running_master
 from tests.support.processes import wait_until
@@ -39,7 +39,7 @@ class Host:
 
     def start(self, **values):
         self.settings = load_settings(self.values | values, {})
-        self.lease = ensure_embedded(self.settings)
+        self.lease = ensure_local_store(self.settings)
         self.stack.callback(self.kill)
         return self.lease
 
@@ -84,7 +84,7 @@ def test_an_engine_needs_no_setting_to_hit_what_a_killed_store_left_on_its_disk(
 @pytest.mark.deep
 def test_a_stop_keeps_the_last_objects_also_those_in_added_memory(host):
     host.start()
-    resize_embedded(host.settings, 48 * MIB)
+    resize_local_store(host.settings, 48 * MIB)
     host.objects(size=MIB).put(range(36))
     host.lease.stop()
     host.start()

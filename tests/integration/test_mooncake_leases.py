@@ -8,17 +8,17 @@ from functools import partial
 
 import pytest
 
-from kvledger.config import load_settings
 from kvledger.identity.names import group_names
 from kvledger.keys import Heads, KeySpace, old_key
 from kvledger.local_store.rejoin import RejoiningClient
-from kvledger.lookup.questions import Lookup, MakeLookup, WholeLookup
-from kvledger.lookup.rechecks import Rechecks
-from kvledger.lookup.service import LookupService
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.installed import import_store
+from kvledger.mooncake.host.installed import import_store
 from kvledger.protocol import Breaker
+from kvledger.scheduler.lookup.questions import Lookup, MakeLookup, WholeLookup
+from kvledger.scheduler.lookup.rechecks import Rechecks
+from kvledger.scheduler.lookup.service import LookupService
+from kvledger.settings.config import load_settings
 from tests.support.ledgers import make_ledger
 from tests.support.lookups import BOUND_S, HASHES
 from tests.support.plans import full, make_plan, sliding

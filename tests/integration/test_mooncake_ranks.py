@@ -7,7 +7,7 @@ import torch
 from vllm.platforms import current_platform
 
 from kvledger.errors import ConfigError
-from kvledger.mooncake.installed import import_store
+from kvledger.mooncake.host.installed import import_store
 
 DEVICES = ["mlx5_3", "mlx5_1", "mlx5_4,mlx5_5"]
 

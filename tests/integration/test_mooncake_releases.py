@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvledger.mooncake.installed import import_store
+from kvledger.mooncake.host.installed import import_store
 from scripts.mooncake_release import TIMEOUT_S, WHEEL
 from tests.support.processes import environment
 
@@ -14,15 +14,15 @@ NEWEST = "0.3.14"
 
 KEPT = """
 import sys
-from kvledger.config import load_settings
+from kvledger.settings.config import load_settings
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.local_store.embedded import ensure_embedded
-from kvledger.mooncake.installed import installed_distribution
+from kvledger.local_store.lease import ensure_local_store
+from kvledger.mooncake.host.installed import installed_distribution
 from kvledger.mooncake.selftest import self_test
 
 settings = load_settings({"embedded_dir": sys.argv[1], "embedded_linger_s": 0.0, "global_segment_size": 16 << 20}, {})
-store = ensure_embedded(settings)
+store = ensure_local_store(settings)
 try:
     client = MooncakeClient.connect(settings.attached_to(store.master_address), segment_bytes=0, buffer_bytes=0, name="test")
     kept = self_test(client, KeySpace(namespace="test", cache_prefix=""))
@@ -34,7 +34,7 @@ print(*installed_distribution(), kept)
 
 PROBE = """
 import sys
-from kvledger.config import load_settings
+from kvledger.settings.config import load_settings
 from kvledger.mooncake.client import MooncakeClient
 
 client = MooncakeClient.connect(load_settings({}, {}).attached_to(sys.argv[1]), segment_bytes=0, buffer_bytes=0, name="test")

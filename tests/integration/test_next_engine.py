@@ -3,8 +3,8 @@
 import dataclasses
 from pathlib import Path
 
-from kvledger.config import load_settings
-from kvledger.local_store.embedded import ensure_embedded, find_embedded, show_embedded
+from kvledger.local_store.lease import ensure_local_store, find_local_store, show_local_store
+from kvledger.settings.config import load_settings
 from tests.support.live import PROMPT, live_engine, on_embedded
 
 SLOWEST_START_S = 20 * 60
@@ -17,16 +17,16 @@ def test_the_store_outlives_the_slowest_restart(tmp_path: Path) -> None:
     hits = []
     try:
         for _ in ("first", "next"):
-            look = ensure_embedded(dataclasses.replace(settings, embedded_linger_s=0.0))
+            look = ensure_local_store(dataclasses.replace(settings, embedded_linger_s=0.0))
             with live_engine(look, around=around) as engine:
                 look.release()
                 hits.append(engine.serve("a", PROMPT))
-            left = show_embedded(settings)
+            left = show_local_store(settings)
             assert left is not None
             assert left.users == []
             assert left.stays_s > SLOWEST_START_S
     finally:
-        if (store := find_embedded(settings)) is not None:
+        if (store := find_local_store(settings)) is not None:
             store.stop()
     assert hits[0] == 0
     assert hits[1] > 0

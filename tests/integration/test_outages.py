@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from conformance.recordings import check
-from demo.cluster import Cluster, running_cluster
-from demo.faults import Fault
-from kvledger.local_store.embedded import running_embedded
+from harness.cluster import Cluster, running_cluster
+from harness.faults import Fault
+from kvledger.local_store.lease import running_local_store
 from kvledger.mooncake.codes import Code
 from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.processes import wait_until
@@ -110,7 +110,7 @@ def test_one_of_two_memory_owners_is_lost_for_good(cluster):
 def test_the_embedded_store_is_killed(tmp_path):
     """The next one has another address, and an engine that nobody restarts finds it, or starts it."""
     with (
-        running_embedded(tmp_path, 32 << 20) as store,
+        running_local_store(tmp_path, 32 << 20) as store,
         live_engine(store, ranks=2, around=on_embedded(tmp_path, embedded_linger_s=0.0), **QUICK) as engine,
     ):
         customer, lease = Customer(engine), engine.connector._lease

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvledger.config import load_settings
 from kvledger.local_store import daemon
 from kvledger.local_store.owners import Owners
 from kvledger.mooncake.placement import Segment, order_of_owners, read_segments
+from kvledger.settings.config import load_settings
 from tests.support.live import live_engine
 
 SYSTEM = list(range(100, 104))

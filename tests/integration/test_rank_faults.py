@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from demo.faults import Fault, Gate
+from harness.faults import Fault, Gate
 from kvledger import background
 from kvledger.protocol import Kind, Result, StepPlan
 from kvledger.worker.fence import Fence
@@ -93,7 +93,7 @@ class TestStoreFaults:
 
 def lane(rank: Rank, name: str) -> Any:
     """One lane of the rank."""
-    return next(found for found in rank.threads.lanes() if found.name == name)
+    return next(found for found in rank.threads.current() if found.name == name)
 
 
 class TestRefused:
@@ -255,7 +255,7 @@ def broken_copy(name: str) -> Callable[[Rank], None]:
     """The local copy of that name raises. Only PyTorch's copies need memory, as on a GPU."""
 
     def breaks(rank: Rank) -> None:
-        layout = rank.threads.store.context.layouts[0]
+        layout = rank.threads.save.context.layouts[0]
         layout.via_buffer = True
         setattr(layout, name, Mock(side_effect=OOM))
 
@@ -263,7 +263,7 @@ def broken_copy(name: str) -> Callable[[Rank], None]:
 
 
 def no_slot(rank: Rank) -> None:
-    rank.threads.store.staging.take = lambda most, timeout_s: None
+    rank.threads.save.staging.take = lambda most, timeout_s: None
 
 
 def hung_device(rank: Rank) -> None:
@@ -271,7 +271,7 @@ def hung_device(rank: Rank) -> None:
 
 
 def open_breaker(rank: Rank) -> None:
-    breaker = rank.threads.store.breaker
+    breaker = rank.threads.save.breaker
     for _ in range(100):
         breaker.failure(time.monotonic())
 
@@ -392,7 +392,7 @@ class TestNoSilence:
         gate = hold(rank.client, "put", call=1)
         rank.submit(*(job(n, Kind.STORE, [n], [n]) for n in (1, 2, 3)))
         assert gate.reached.wait(10)
-        wait_until(lambda: len(rank.threads.store.send_queue.waiting()) >= 2)
+        wait_until(lambda: len(rank.threads.save.send_queue.waiting()) >= 2)
         dead = lane(rank, "put")
         dead._prepare = dead._run = Mock(side_effect=RuntimeError("out of the guard"))
         gate.open()
@@ -421,7 +421,7 @@ class TestNoSilence:
         for job_id in (1, 2, 3):
             rank.run(job(job_id, kind, [3], [0 if kind is Kind.LOAD else 7]))
         assert rank.side.snapshot().breakers == {}
-        assert not any(transfer.breaker.is_open for transfer in (rank.threads.store, *rank.threads.loads))
+        assert not any(transfer.breaker.is_open for transfer in (rank.threads.save, *rank.threads.loads))
 
     def test_a_store_that_fails_opens_it(self, make_rank):
         """The control of the test above."""
@@ -479,7 +479,7 @@ class TestNoSilence:
         rank.submit(job(1, Kind.STORE, [0], [0]))
         assert gate.reached.wait(10)
         rank.submit(job(2, Kind.STORE, [1], [1]))
-        wait_until(rank.threads.store.send_queue.waiting)
+        wait_until(rank.threads.save.send_queue.waiting)
         begun = time.monotonic()
         rank.side.close()
         assert time.monotonic() - begun < 30, "shutdown_timeout_s has 60 s"

@@ -8,12 +8,12 @@ import threading
 import pytest
 import torch
 
-from demo.faults import Fault
-from kvledger.config import load_settings
+from harness.faults import Fault
 from kvledger.errors import ConfigError
 from kvledger.protocol import Copied, Kind, Report, Result, StepPlan
+from kvledger.settings.config import load_settings
 from kvledger.worker.fence import Fence
-from kvledger.worker.threads import objects_per_call
+from kvledger.worker.transfer.direct_threads import objects_per_call
 from tests.support.ranks import BLOCKS, LAYERS, OBJECT_BYTES, Rank, hold, job, same_block
 
 DEVICES = ["cpu", *(["cuda"] if torch.cuda.is_available() else [])]

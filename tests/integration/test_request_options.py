@@ -5,7 +5,7 @@ import time
 import pytest
 import torch
 
-from kvledger.local_store.embedded import running_embedded
+from kvledger.local_store.lease import running_local_store
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from tests.support.live import PROMPT, LiveEngine, live_engine
@@ -44,7 +44,7 @@ def test_a_hit_is_used_unless_the_request_says_otherwise(engines, options, loads
 
 
 def test_what_is_kept_outlasts_what_is_not(tmp_path):
-    with running_embedded(tmp_path / "store", 32 << 20) as small, live_engine(small) as engine:
+    with running_local_store(tmp_path / "store", 32 << 20) as small, live_engine(small) as engine:
         engine.serve_with("kept", PROMPT, options={"keep": True})
         kept = engine.stored_keys()
         engine.serve("usual", [300, *PROMPT])

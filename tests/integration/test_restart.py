@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from vllm.v1.request import RequestStatus
 
-from demo.faults import Gate
+from harness.faults import Gate
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
 

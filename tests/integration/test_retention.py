@@ -12,15 +12,15 @@ from vllm import SamplingParams
 from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
 from vllm.v1.request import Request
 
-from demo.faults import Fault
-from kvledger.config import load_settings
-from kvledger.local_store.embedded import list_keys
+from harness.faults import Fault
+from kvledger.faults import Faults
+from kvledger.local_store.lease import list_keys
 from kvledger.mooncake.client import MooncakeClient, master_answers
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.faults import Faults
-from kvledger.retention import keeper
-from kvledger.retention.hints import RELEASE, RETAIN, read_hints
-from kvledger.retention.soft_pins import SOFT_PIN_S
+from kvledger.scheduler.retention import keeper
+from kvledger.scheduler.retention.hints import RELEASE, RETAIN, read_hints
+from kvledger.scheduler.retention.soft_pins import SOFT_PIN_S
+from kvledger.settings.config import load_settings
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.engine.oracle import LAYERS
 from tests.support.live import PROMPT, SHAPE, FaultyConnector, LiveEngine

@@ -8,13 +8,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvledger.config import load_settings
 from kvledger.local_store import daemon
-from kvledger.local_store.embedded import list_keys
+from kvledger.local_store.lease import list_keys
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import selftest
 from kvledger.mooncake.client import MooncakeClient, master_answers
 from kvledger.mooncake.selftest import self_test
+from kvledger.settings.config import load_settings
 from tests.support.hosts import Host, two_hosts, why_not
 from tests.support.processes import wait_until
 
@@ -68,7 +68,7 @@ def ipv6_master() -> Iterator[str]:
 
 JOIN = """
 import sys
-from kvledger.config import load_settings
+from kvledger.settings.config import load_settings
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake import selftest

@@ -18,18 +18,20 @@ import psutil
 import pytest
 import torch
 
-from kvledger.assembly import Parts, on_embedded, share_memory
-from kvledger.config import load_settings
 from kvledger.keys import Form, Heads, KeySpace
 from kvledger.local_store import memory_files
-from kvledger.local_store.embedded import ensure_embedded, find_embedded, resize_embedded
+from kvledger.local_store.lease import ensure_local_store, find_local_store, resize_local_store
 from kvledger.local_store.lease_socket import MEMORY_REQUEST, socket_name
 from kvledger.local_store.owners import has_spare_core
+from kvledger.local_store.rejoin import rejoining
+from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
-from kvledger.worker import threads
-from kvledger.worker.rank_side import RankSide
+from kvledger.settings.config import load_settings
+from kvledger.worker.build import share_memory
+from kvledger.worker.side import RankSide
+from kvledger.worker.transfer import staged_threads
 from tests.support import ranks
 from tests.support.processes import wait_until
 from tests.support.ranks import OBJECT_BYTES, job, same_block
@@ -49,12 +51,13 @@ class LocalRank(ranks.Rank):
             "breaker_failures": 99,
         }
         self.own = load_settings({**own, "staging_bytes": "1MiB", "max_batch_bytes": "256KiB", **extra}, {})
-        self.lease = ensure_embedded(self.own)
-        settings, parts = self.own.attached_to(self.lease.master_address), on_embedded(Parts(), self.lease, self.own)
-        self.client = parts.connect_store(settings, segment_bytes=0, buffer_bytes=0, name="test")
-        self.shared = share_memory(parts, settings, self.client, rank)
+        self.lease = ensure_local_store(self.own)
+        settings = self.own.attached_to(self.lease.master_address)
+        connect = rejoining(MooncakeClient.connect, self.lease, self.own)
+        self.client = connect(settings, segment_bytes=0, buffer_bytes=0, name="test")
+        self.shared = share_memory(self.lease, settings, self.client, rank)
         self.side = RankSide(
-            settings=settings, rank=rank, keys=keys, client=self.client, shared=self.shared, load_lanes=3
+            settings=settings, rank=rank, keys=keys, client=self.client, shared=self.shared, load_threads=3
         )
         self.side.meter.on = True
         self.keys, self.caches = keys, caches or ranks.make_caches("cpu", seed, ranks.LAYERS, ranks.SHAPE)
@@ -76,10 +79,10 @@ class LocalRank(ranks.Rank):
 
 @pytest.fixture
 def local(tmp_path, monkeypatch):
-    monkeypatch.setattr(threads, "PIECE_BYTES", 2 * OBJECT_BYTES)
+    monkeypatch.setattr(staged_threads, "PIECE_BYTES", 2 * OBJECT_BYTES)
     made = []
     yield lambda **extra: made.append(LocalRank(tmp_path, **extra)) or made[-1]
-    store = find_embedded(made[0].own)
+    store = find_local_store(made[0].own)
     closing = [threading.Thread(target=rank.close) for rank in made]  # each client needs a second to end
     for thread in closing:
         thread.start()
@@ -173,9 +176,9 @@ def test_an_object_that_is_evicted_and_overwritten_during_its_read_is_a_miss(loc
 @pytest.mark.parametrize("path", ["one pass", "as on a GPU", "without the loop"])
 @pytest.mark.parametrize("lost", [0, 2, 3])
 def test_only_an_object_that_has_changed_comes_over_tcp(local, monkeypatch, lost, path):
-    monkeypatch.setattr(threads, "PIECE_BYTES", 4 * OBJECT_BYTES)
+    monkeypatch.setattr(staged_threads, "PIECE_BYTES", 4 * OBJECT_BYTES)
     writer, reader, blocks = local(seed=1), local(staging_bytes="2MiB"), [5, 2, 7, 1]
-    for context in (rank.side.threads.store.context for rank in (writer, reader)):
+    for context in (rank.side.threads.save.context for rank in (writer, reader)):
         context.layouts[0].via_buffer = path == "as on a GPU"
         assert context.one_pass
         if path == "without the loop":
@@ -208,7 +211,7 @@ def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no
                 os.kill(writer.lease.pid, signal.SIGKILL)
                 wait_until(lambda: not writer.lease.alive())
             else:
-                resize_embedded(writer.own, (16 if accident == "shrunk" else 48) << 20, may_empty=True)
+                resize_local_store(writer.own, (16 if accident == "shrunk" else 48) << 20, may_empty=True)
         return found
 
     reader.client.locate = locate_and_strike
@@ -241,10 +244,10 @@ def test_a_put_to_a_frozen_daemon_keeps_its_staging_memory(local, monkeypatch):
 
 RANK = """
 import ctypes, sys
-from kvledger.config import load_settings
-from kvledger.local_store.embedded import find_embedded
+from kvledger.settings.config import load_settings
+from kvledger.local_store.lease import find_local_store
 from kvledger.local_store.shared_memory import SharedMemory
-shared = SharedMemory(None, find_embedded(load_settings({"embedded_dir": sys.argv[1]}, {})).connect_for_memory, "child")
+shared = SharedMemory(None, find_local_store(load_settings({"embedded_dir": sys.argv[1]}, {})).connect_for_memory, "child")
 staging = shared.allocate(96 << 20)
 shared.start()
 print(shared.put(["key"], [ctypes.addressof(staging) + (80 << 20)], [1 << 20], keep=False), flush=True)
@@ -267,8 +270,8 @@ def test_a_killed_rank_leaves_no_memory_in_the_daemon(local, tmp_path):
     subprocess.run(["unshare", "-m", "true"], check=False).returncode != 0, reason="needs a mount namespace"
 )
 def test_the_size_of_dev_shm_does_not_matter(tmp_path):
-    start = "from kvledger.local_store.embedded import running_embedded\nimport sys\n"
-    script = f"{start}with running_embedded(sys.argv[1], 128 << 20):\n    exec({RANK!r})"
+    start = "from kvledger.local_store.lease import running_local_store\nimport sys\n"
+    script = f"{start}with running_local_store(sys.argv[1], 128 << 20):\n    exec({RANK!r})"
     line = 'mount -t tmpfs -o size=64m none /dev/shm && exec "$@"'
     command = ["unshare", "-m", "sh", "-c", line, "sh", sys.executable, "-c", script, tmp_path]
     assert subprocess.run(command, input=b"", capture_output=True, timeout=120, check=True).stdout == b"[0]\n"
@@ -310,14 +313,14 @@ def test_the_daemon_of_an_earlier_release_serves_over_tcp_and_one_line_says_so(l
     caplog.set_level(logging.INFO)
     writer = local(seed=1)
     writer.move(Kind.STORE)
-    real = ensure_embedded
+    real = ensure_local_store
 
     def earlier(settings):
         lease = real(settings)
         lease.info = replace(lease.info, shares_memory=False)
         return lease
 
-    monkeypatch.setitem(globals(), "ensure_embedded", earlier)
+    monkeypatch.setitem(globals(), "ensure_local_store", earlier)
     reader = local()
     assert (reader.move(Kind.LOAD).result, reader.shared_bytes("get")) == (Result.DONE, 0)
     assert caplog.text.count("an earlier release started this store") == 1

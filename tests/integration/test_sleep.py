@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from vllm.config import KVTransferConfig
 
-from kvledger.assembly import check_sleep_mode
-from kvledger.config import load_settings
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.errors import ConfigError, StoreError
+from kvledger.settings.config import load_settings
+from kvledger.worker.build import check_sleep_mode
 from tests.support.calls import with_calls
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.lookup.request_lookups import Asked
+from kvledger.scheduler.lookup.request_lookups import Asked
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.suite.properties import Violation
 

@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from kvledger.cli.app import app
-from kvledger.local_store.embedded import running_embedded
+from kvledger.local_store.lease import running_local_store
 
 MIB = 1 << 20
 Command = Callable[..., Result]
@@ -41,7 +41,7 @@ def test_where_none_runs_show_and_resize_say_so_and_stop_is_content(store: Comma
 
 
 def test_show_says_what_there_is_to_people_and_programs(store: Command, tmp_path: Path) -> None:
-    with running_embedded(tmp_path, 16 * MIB, linger_s=1800) as running:
+    with running_local_store(tmp_path, 16 * MIB, linger_s=1800) as running:
         values = shown(store)
         assert values.pop("stays_s") == 1800
         assert values == {
@@ -65,14 +65,14 @@ def test_show_says_what_there_is_to_people_and_programs(store: Command, tmp_path
 
 
 def test_stop_ends_it_whoever_uses_it(store: Command, tmp_path: Path) -> None:
-    with running_embedded(tmp_path, 16 * MIB, linger_s=1800) as running:
+    with running_local_store(tmp_path, 16 * MIB, linger_s=1800) as running:
         assert store("stop").exit_code == 0
         assert running.wait_ended(5)
         assert shown(store) == {"running": False}
 
 
 def test_resize_asks_before_it_empties_the_store_and_refuses_what_cannot_be(store: Command, tmp_path: Path) -> None:
-    with running_embedded(tmp_path, 16 * MIB):
+    with running_local_store(tmp_path, 16 * MIB):
         assert store("resize", "64MiB").exit_code == 0
         assert store("resize", "32MiB", input="n\n").exit_code == 1
         assert shown(store)["memory_bytes"] == 64 * MIB

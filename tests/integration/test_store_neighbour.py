@@ -11,22 +11,22 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvledger.config import load_settings
 from kvledger.errors import StoreError
-from kvledger.local_store.embedded import ensure_embedded, find_embedded, inherit_lease, keep_alive, show_embedded
+from kvledger.local_store.lease import ensure_local_store, find_local_store, inherit_lease, keep_alive, show_local_store
 from kvledger.local_store.process import LONGEST_LOG
+from kvledger.settings.config import load_settings
 from tests.support.processes import environment, wait_until
 from tests.support.stores import store_service
 
 MIB = 1 << 20
 START = """
 import os, resource
-from kvledger.config import load_settings
-from kvledger.local_store.embedded import ensure_embedded
+from kvledger.settings.config import load_settings
+from kvledger.local_store.lease import ensure_local_store
 os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
 os.nice(1)
 resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, resource.RLIM_INFINITY))
-ensure_embedded(load_settings({"global_segment_size": "16MiB"}, os.environ))
+ensure_local_store(load_settings({"global_segment_size": "16MiB"}, os.environ))
 """
 
 
@@ -35,7 +35,7 @@ def here(tmp_path):
     """Settings for a local store, which ends with the test."""
     values = {"embedded_dir": str(tmp_path), "global_segment_size": "16MiB"}
     yield lambda **more: load_settings(values | more, {})
-    if (left := find_embedded(load_settings(values, {}))) is not None:
+    if (left := find_local_store(load_settings(values, {}))) is not None:
         left.stop()
 
 
@@ -48,7 +48,7 @@ def test_the_daemon_ends_first_and_drops_or_names_the_limits_of_its_first_engine
     said = subprocess.run(
         [sys.executable, "-c", START], env=env, capture_output=True, text=True, timeout=120, check=True
     )
-    info = show_embedded(here())
+    info = show_local_store(here())
     assert oom_adjustment(info.pid) == 1000
     assert os.sched_getaffinity(info.pid) == os.sched_getaffinity(info.master_pid) >= os.sched_getaffinity(0)
     assert f"nice {psutil.Process(info.pid).nice()} of its first engine" in said.stderr
@@ -69,14 +69,14 @@ def test_a_start_that_fails_leaves_no_store(here):
     lease = inherit_lease(here())  # `kvledger serve`
     keep_alive(here())  # vLLM has read its arguments, and now fails to load the model
     lease.release()
-    wait_until(lambda: show_embedded(here()) is None, 20, pause_s=0.1)
+    wait_until(lambda: show_local_store(here()) is None, 20, pause_s=0.1)
 
 
 def test_the_command_grows_a_running_store_and_a_larger_store_is_said(here, tmp_path, caplog):
-    ensure_embedded(here()).release()
+    ensure_local_store(here()).release()
     with store_service(tmp_path / "log", embedded_dir=str(tmp_path), global_segment_size="48MiB"):
         assert "memory 48.0 MiB" in (tmp_path / "log").read_text()
-    ensure_embedded(here()).release()
+    ensure_local_store(here()).release()
     assert "50331648 bytes, more than the 16777216 asked for" in caplog.text
 
 
@@ -97,7 +97,10 @@ def test_a_client_of_the_local_store_is_on_loopback_whatever_its_name(here):
 
 
 def test_the_log_is_bounded(here, tmp_path):
-    with contextlib.closing(ensure_embedded(here())._connection), (log := tmp_path / "daemon.log").open("ab") as file:
+    with (
+        contextlib.closing(ensure_local_store(here())._connection),
+        (log := tmp_path / "daemon.log").open("ab") as file,
+    ):
         file.write(b"x" * LONGEST_LOG)
         file.flush()
         wait_until(lambda: log.stat().st_size < 1000)
@@ -108,4 +111,4 @@ def test_the_log_is_bounded(here, tmp_path):
 def test_missing_huge_pages_are_named(here, monkeypatch):
     monkeypatch.setenv("MC_STORE_USE_HUGEPAGE", "1")
     with pytest.raises(StoreError, match="MC_STORE_USE_HUGEPAGE is set"):
-        ensure_embedded(here())
+        ensure_local_store(here())

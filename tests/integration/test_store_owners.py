@@ -17,12 +17,12 @@ import pytest
 from typer.testing import CliRunner
 
 from kvledger.cli.app import app
-from kvledger.config import Settings, load_settings
 from kvledger.errors import ConfigError
-from kvledger.local_store.embedded import EmbeddedStore, ensure_embedded, resize_embedded
+from kvledger.local_store.lease import LocalStore, ensure_local_store, resize_local_store
 from kvledger.local_store.lease_socket import read_answer, to_line
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import read_page
+from kvledger.settings.config import Settings, load_settings
 from tests.support.processes import environment, processes_with, wait_until
 
 MIB = 1 << 20
@@ -50,22 +50,22 @@ def settings_for(folder: Path, owners: int, size: int = 48 * MIB) -> Settings:
 
 
 @pytest.fixture
-def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedStore]:
+def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalStore]:
     """A store with three owners, started by an engine that sees a GPU."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     monkeypatch.setenv("KVLEDGER_EMBEDDED_DIR", str(tmp_path))
-    store = ensure_embedded(settings_for(tmp_path, 3))
+    store = ensure_local_store(settings_for(tmp_path, 3))
     yield store
     store.stop()
 
 
-def by_owner(store: EmbeddedStore, metric: str) -> list[int]:
+def by_owner(store: LocalStore, metric: str) -> list[int]:
     """The master's figures that are above 0."""
     page = read_page(f"127.0.0.1:{store.metrics_port}", "metrics").decode()
     return sorted(map(int, re.findall(rf"^segment_{metric}_bytes\S+ ([1-9]\d*)", page, re.MULTILINE)))
 
 
-def test_objects_spread_over_all_owners_and_stay_when_the_store_grows(three: EmbeddedStore, tmp_path: Path) -> None:
+def test_objects_spread_over_all_owners_and_stay_when_the_store_grows(three: LocalStore, tmp_path: Path) -> None:
     settings, content = settings_for(tmp_path, 3), random.Random(0).randbytes(OBJECTS * SIZE)
     memory = ctypes.create_string_buffer(content, len(content))
     start = ctypes.addressof(memory)
@@ -77,7 +77,7 @@ def test_objects_spread_over_all_owners_and_stay_when_the_store_grows(three: Emb
         client.register(start, len(memory))
         assert client.put(*batch) == [0] * OBJECTS
         assert len(by_owner(three, "allocated")) == 3
-        resize_embedded(settings, 80 * MIB)
+        resize_local_store(settings, 80 * MIB)
         assert by_owner(three, "total_capacity") == [16 * MIB] * 5
         ctypes.memset(start, 0, len(memory))
         assert client.get(*batch) == [SIZE] * OBJECTS
@@ -89,18 +89,18 @@ def test_objects_spread_over_all_owners_and_stay_when_the_store_grows(three: Emb
 def test_show_tells_the_number_and_an_engine_that_wants_more_is_warned(three, tmp_path, caplog) -> None:
     assert re.search(r"owners +3", CliRunner().invoke(app, ["store", "show"]).stdout)
     assert "store_owners" not in caplog.text
-    ensure_embedded(settings_for(tmp_path, 4)).release()
+    ensure_local_store(settings_for(tmp_path, 4)).release()
     assert "store_owners = 4" in caplog.text
 
 
-def test_daemon_and_master_see_no_gpu(three: EmbeddedStore) -> None:
+def test_daemon_and_master_see_no_gpu(three: LocalStore) -> None:
     for pid in (three.pid, three.master_pid):
         assert b"CUDA_VISIBLE_DEVICES=" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     assert os.environ["CUDA_VISIBLE_DEVICES"] == "0"
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
-def test_no_process_is_left_and_the_next_store_has_all_owners(three: EmbeddedStore, tmp_path: Path, end: str) -> None:
+def test_no_process_is_left_and_the_next_store_has_all_owners(three: LocalStore, tmp_path: Path, end: str) -> None:
     assert len(processes_with(str(tmp_path), "environ")) == 2
     if end == "kill":
         os.kill(three.pid, signal.SIGKILL)
@@ -114,19 +114,19 @@ def test_no_process_is_left_and_the_next_store_has_all_owners(three: EmbeddedSto
 
 def test_too_many_owners_are_refused_before_anything_starts(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
-        ensure_embedded(settings_for(tmp_path, 4)).stop()
+        ensure_local_store(settings_for(tmp_path, 4)).stop()
     assert (caught.value.field, caught.value.value) == ("store_owners", 4)
     assert not list(tmp_path.iterdir())
 
 
-def test_the_answer_of_a_daemon_that_does_not_count_owners_is_understood(store: EmbeddedStore) -> None:
+def test_the_answer_of_a_daemon_that_does_not_count_owners_is_understood(store: LocalStore) -> None:
     earlier = json.loads(to_line(store.info))
     del earlier["owners"]
     info = read_answer(json.dumps(earlier).encode())
     assert (info.master_address, info.owners) == (store.master_address, None)
 
 
-def test_the_store_command_gives_a_master_several_owners_that_see_no_gpu(store: EmbeddedStore) -> None:
+def test_the_store_command_gives_a_master_several_owners_that_see_no_gpu(store: LocalStore) -> None:
     before = by_owner(store, "total_capacity")
     env = environment(
         MOONCAKE_MASTER=store.master_address,

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from demo.cluster import Cluster, running_cluster
-from demo.faults import Fault
+from harness.cluster import Cluster, running_cluster
+from harness.faults import Fault
 from kvledger.cli import doctor, stored
 from kvledger.cli.app import app
-from kvledger.config import load_settings
-from kvledger.local_store.embedded import list_keys
+from kvledger.local_store.lease import list_keys
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.installed import import_store
+from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.old_store import UNAVAILABLE
+from kvledger.settings.config import load_settings
 from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_mooncake_releases import NEWEST, python_with
 from tests.support.formats import writing_format_1
@@ -186,7 +186,7 @@ def test_hits_move_between_stores_whose_memory_is_in_the_ranks(prefix, bare_mast
 
 ON_THE_NEWEST = """
 import pathlib, sys
-from demo.cluster import running_cluster
+from harness.cluster import running_cluster
 from tests.support.live import PROMPT, live_engine
 
 old, prefix, folder = sys.argv[1:]

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from demo.faults import Fault
+from harness.faults import Fault
 from kvledger.observe.trace import TraceRecorder, read
 from tests.support.live import PROMPT, live_engine
 

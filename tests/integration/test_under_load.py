@@ -6,13 +6,13 @@ import pytest
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
-from demo.cluster import running_cluster
+from harness.cluster import running_cluster
 from kvledger.errors import ProtocolError
-from kvledger.lookup.hits import Hits
 from kvledger.mooncake.placement import read_segments
 from kvledger.observe.readings import JobTimes
-from kvledger.retention.requests import Retention
-from kvledger.scheduler.homes import Homes
+from kvledger.scheduler.lookup.hits import Hits
+from kvledger.scheduler.placement_hints import PlacementHints
+from kvledger.scheduler.retention.requests import Retention
 from kvledger_conformance.engine.compat import STATE
 from tests.support.live import PROMPT, live_engine
 from tests.support.ranks import hold
@@ -92,7 +92,7 @@ def test_when_all_spare_threads_hang_too_requests_still_do_not_wait(engines):
     gate = hold(engine.clients["rank0"], "get")
     engine.clients["rank0"].locate = lambda keys: gate.pass_through()
     assert serve_all(engine, range(24)) == [0] * 24
-    assert len(engine.ranks[0].connector.rank_side.threads.threads()) == 4 + 6
+    assert len(engine.ranks[0].connector.rank_side.threads.every()) == 4 + 6
     gate.open()
     engine.assert_outputs()
 
@@ -106,7 +106,7 @@ def test_a_prompt_may_be_the_beginning_of_an_earlier_prompt(engines, window):
     assert engine.connector.snapshot()["faults"] == {}
 
 
-HINTS = [(Homes, "choose"), (Retention, "arrived"), (Retention, "settled"), (Retention, "finished")]
+HINTS = [(PlacementHints, "choose"), (Retention, "arrived"), (Retention, "settled"), (Retention, "finished")]
 HINTS += [(JobTimes, "begin"), (JobTimes, "end"), (Hits, "match"), (Hits, "new_step")]
 
 
@@ -128,7 +128,7 @@ def test_a_bug_in_a_hint_or_a_count_is_logged_and_costs_no_answer(engines, monke
 
 
 def test_a_broken_rule_still_raises(engines, monkeypatch):
-    monkeypatch.setattr(Homes, "choose", raising(ProtocolError("on purpose")))
+    monkeypatch.setattr(PlacementHints, "choose", raising(ProtocolError("on purpose")))
     with pytest.raises(Exception, match="on purpose"):
         engines().serve("a", PROMPT)
 

@@ -12,7 +12,7 @@ from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.abstract import Executor
 from vllm.v1.request import Request, RequestStatus
 
-from demo.faults import Fault
+from harness.faults import Fault
 from kvledger.mooncake.codes import Code
 from kvledger.vllm_glue import reach
 from tests.support.live import PROMPT
@@ -94,7 +94,7 @@ class NoRanks:
 
 def core_of(engine):
     """vLLM's EngineCore, watched as at a real start."""
-    core, changes = object.__new__(EngineCore), engine.connector._sides.changes
+    core, changes = object.__new__(EngineCore), engine.connector.scheduler_side.changes
     core.model_executor, core._weight_version = NoRanks(), "default"
     changes.started(SimpleNamespace(lora_config=SimpleNamespace(max_cpu_loras=2)))
     reach.on_rank_call(core, changes.ranks_called)

@@ -6,7 +6,7 @@ from itertools import combinations
 import pytest
 
 from conformance.model import manifest
-from kvledger.config import Settings
+from kvledger.settings.config import Settings
 
 MODELS = [check for check in manifest.load() if check.kind == "model" and check.base.startswith("MC")]
 ACTIONS = ("Abort", "Preempt", "Evict", "DmaFail", "RankDrop", "RankExpire")

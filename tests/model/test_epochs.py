@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from conformance.tla import graph, tlc
+from kvledger.faults import Faults
 from kvledger.keys import fingerprint
-from kvledger.mooncake.faults import Faults
 from kvledger.scheduler.epochs import Epochs
 
 NAMES = {"": "start"} | {fingerprint({"run": "run", "weights": version}): version for version in ("v1", "v2")}

@@ -15,13 +15,13 @@ from pathlib import Path
 
 import torch
 
-from kvledger.config import load_settings
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.installed import master_binary
+from kvledger.mooncake.host.installed import master_binary
 from kvledger.protocol import Job, Kind, Report, Result, StepPlan
-from kvledger.worker.rank_side import RankSide
+from kvledger.settings.config import load_settings
 from kvledger.worker.selftest import check_round_trip
+from kvledger.worker.side import RankSide
 from tests.support.cuda import device as simulated
 from tests.support.rdma_guest import ADDRESS
 

@@ -15,8 +15,8 @@ from conformance.tla import graph, module, tlc
 from conformance.tla.tlc import SPEC
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.metadata import LedgerWorkerMetadata
-from kvledger.worker.context import RankContext
-from kvledger.worker.layout import CacheLayout
+from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.transfer.context import RankContext
 from scripts.selection import SEED_VARIABLE
 
 EXAMPLES = counterexamples.load()
@@ -85,7 +85,7 @@ def test_a_load_that_writes_after_it_was_given_up_is_found():
         for number, (source, action, _) in enumerate(pieces.edges)
         if action == "RankExpire" and ("a", 0) in pieces.state(source)["mem"][0]
     )
-    with mock.patch.object(RankContext, "go_on"), contextlib.ExitStack() as stack:
+    with mock.patch.object(RankContext, "check_active"), contextlib.ExitStack() as stack:
         stack.callback((walk := made()).teardown)
         for number in path:
             walk.take(number)

@@ -8,7 +8,7 @@ import pytest
 from conformance.refinement.world import KEYS
 from kvledger.metadata import LedgerWorkerMetadata
 from kvledger.protocol import Kind
-from kvledger.worker.rank_side import RankSide, StepResults
+from kvledger.worker.side import RankSide, StepResults
 from tests.integration.conftest import store  # noqa: F401 - a fixture
 from tests.support.ranks import Rank, job
 

@@ -12,12 +12,12 @@ from unittest import mock
 
 from kvledger.local_store.shared_memory import Located
 from kvledger.protocol import Kind, Life, RankLedger
-from kvledger.worker.layout import CacheLayout
-from kvledger.worker.loads import StagedLoad
-from kvledger.worker.locked_ledger import LockedRankLedger
-from kvledger.worker.one_pass import OnePass
-from kvledger.worker.staged_store import StagedStore
-from kvledger.worker.staging import StagingArea
+from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.memory.staging import StagingArea
+from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer.locked_ledger import LockedRankLedger
+from kvledger.worker.transfer.staged_save import StagedSave
 from tests.schedules.store import KV_BYTES, ROW_BYTES, block_of, kv
 
 JUNK, SHARED_MEMORY = -1, 0
@@ -63,7 +63,7 @@ class Recorder:
             (RankLedger, "_report", self._report),
             (LockedRankLedger, "proceed", self._ask),
             (StagedLoad, "attempt", lambda real, run: self._piece(_blocks(run), real, run)),
-            (StagedStore, "gather", lambda real, job, fence: self._piece(job.block_ids, real, job, fence)),
+            (StagedSave, "gather", lambda real, job, fence: self._piece(job.block_ids, real, job, fence)),
             (StagingArea, "give_back", functools.partial(self._let_go, "Release")),
             (StagingArea, "quarantine", functools.partial(self._let_go, "Quarantine")),
             (Located, "read", self._read),
@@ -257,4 +257,4 @@ class Recorder:
 
 
 def _blocks(run):
-    return [run.job.block_ids[position] for part in run.parts for position in part.positions]
+    return [run.job.block_ids[position] for group in run.groups for position in group.positions]

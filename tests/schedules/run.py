@@ -18,17 +18,18 @@ from unittest import mock
 
 import torch
 
-from kvledger.config import load_settings
+from kvledger.faults import Faults
 from kvledger.keys import CHECKED, COMPRESSED, KeySpace
 from kvledger.local_store import memory_files, shared_memory
-from kvledger.mooncake.faults import Faults
 from kvledger.protocol import Job, Kind, StepPlan
-from kvledger.worker import staged_store, staging
-from kvledger.worker.copy_loop import CopyLoop, Unusable, compiled_loop
+from kvledger.settings.config import load_settings
 from kvledger.worker.fence import Fence, FenceTimeoutError
-from kvledger.worker.layout import CacheLayout
-from kvledger.worker.one_pass import OnePass
-from kvledger.worker.rank_side import RankSide
+from kvledger.worker.memory import staging
+from kvledger.worker.memory.copy_loop import CopyLoop, Unusable, compiled_loop
+from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.side import RankSide
+from kvledger.worker.transfer import staged_save
 from tests.schedules.recorder import ROWS_PER_AREA, Recorder, Silent, around
 from tests.schedules.store import (
     BLOCKS,
@@ -44,10 +45,12 @@ from tests.schedules.store import (
 )
 from tests.schedules.turns import Turns
 
-CONCURRENT = """background local_store.memory_server local_store.shared_memory worker.direct_store worker.load_queue
-worker.load_times worker.loads worker.locked_ledger worker.one_pass worker.rank_side worker.send_queue worker.silence
-worker.staged_store worker.staging worker.threads worker.transfer"""
-MODULES = [importlib.import_module(f"kvledger.{name}") for name in CONCURRENT.split()]
+IN_TRANSFER = """base direct_save direct_threads load_queue load_times loads locked_ledger send_queue silence staged_save
+staged_threads threads"""
+ELSEWHERE = """background local_store.memory_server local_store.shared_memory worker.memory.one_pass worker.memory.staging
+worker.side"""
+CONCURRENT = [*ELSEWHERE.split(), *(f"worker.transfer.{name}" for name in IN_TRANSFER.split())]
+MODULES = [importlib.import_module(f"kvledger.{name}") for name in CONCURRENT]
 """Their threads, locks and clocks are virtual, and a thread may lose its turn at each of their lines."""
 STEP_S, BUSY_STEPS, MOST_STEPS = 0.1, 6, 1500
 EARLIER_OWNER, LATER_OWNER = b"\xfe" * KV_BYTES, b"\xff" * KV_BYTES
@@ -149,10 +152,10 @@ class Run:
             clock=lambda: turns.now,
             record_fence=lambda _: self._fence,
             shared=shared,
-            load_lanes=rng.choice([2, 3]),
+            load_threads=rng.choice([2, 3]),
         )
         self.side.register({0: {"layer": self._cache}}, BLOCKS + 1)
-        self.areas = [] if self.direct else [self.side.threads.store.staging, self.side.threads.loads[0].staging]
+        self.areas = [] if self.direct else [self.side.threads.save.staging, self.side.threads.loads[0].staging]
         for area in self.areas:
             area.buffer.zero_()
 
@@ -168,7 +171,7 @@ class Run:
         span = memory_files.Span(self.store.memory.address, self.store.memory.size, 0)
         yield mock.patch.object(memory_files, "spans_of", {self.store.file: [span]}.get)
         yield mock.patch.object(staging, "memory_available", lambda: 1 << 30)  # noqa: PT008
-        yield mock.patch.object(staged_store, "CAREFUL_OBJECTS", 1)
+        yield mock.patch.object(staged_save, "CAREFUL_OBJECTS", 1)
         checked = SimpleNamespace(memmove=self._read_shared)
         yield mock.patch.multiple(shared_memory, PUT_TIMEOUT_S=PUT_TIMEOUT_S, ctypes=checked)
         yield around(staging.StagingArea, "give_back", self._give_back)
@@ -218,7 +221,7 @@ class Run:
         real(kind, meaning, **options)
 
     def _raised(self, real, operation, error):
-        if not isinstance(error, CopyError | FenceTimeoutError | staged_store.NoSlotError):
+        if not isinstance(error, CopyError | FenceTimeoutError | staged_save.NoSlotError):
             self.wrong(f"{operation} has raised {error!r}")
         real(operation, error)
 

@@ -17,8 +17,8 @@ from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.owners import Owner
 from kvledger.mooncake.client import NOWHERE, Location
 from kvledger.mooncake.codes import Code
-from kvledger.worker.checksum import make_checksum
-from kvledger.worker.compression import pack
+from kvledger.worker.memory.checksum import make_checksum
+from kvledger.worker.memory.compression import pack
 from tests.schedules.turns import Socket
 
 BLOCKS, KV_BYTES, ROW_BYTES = 48, 256, 256 + 16

@@ -41,5 +41,5 @@ def with_calls(engine: LiveEngine) -> LiveEngine:
     engine.core.model_executor = Executor(engine)
     engine.core.mm_receiver_cache = None
     engine.connector.scheduler_side.version.follow(engine.core)
-    reach.on_rank_call(engine.core, engine.connector._sides.changes.ranks_called)
+    reach.on_rank_call(engine.core, engine.connector.scheduler_side.changes.ranks_called)
     return engine

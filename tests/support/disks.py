@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from demo.audit import store_client
-from demo.children import end_session, start_session
+from harness.audit import store_client
+from harness.children import end_session, start_session
 from kvledger.local_store.daemon import master_command
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake.client import master_answers

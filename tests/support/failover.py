@@ -8,7 +8,7 @@ import sys
 import time
 from pathlib import Path
 
-from demo.cluster import Cluster
+from harness.cluster import Cluster
 from kvledger.mooncake.client import master_answers
 from kvledger.mooncake.master_http import list_keys
 from tests.support.live import PROMPT, live_engine

@@ -13,14 +13,14 @@ from vllm import SamplingParams
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request, RequestStatus
 
-from demo.faults import FaultyStore
+from harness.faults import FaultyStore
 from kvledger.assembly import Parts
 from kvledger.cache.layers import PLACE_BYTES
-from kvledger.config import Settings
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.keys import KeySpace, parse_key
-from kvledger.local_store.embedded import EmbeddedStore, list_keys
+from kvledger.local_store.lease import LocalStore, list_keys
 from kvledger.mooncake.client import MooncakeClient, StoreClient
+from kvledger.settings.config import Settings
 from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.engine import Engine
@@ -51,7 +51,7 @@ class FaultyConnector(MooncakeLedgerConnector):
 class LiveEngine(Engine):
     """An engine that runs in real time. Made by `live_engine`."""
 
-    store: EmbeddedStore
+    store: LocalStore
     clients: dict[str, FaultyStore]
     cache_prefix: str
     format: int
@@ -178,7 +178,7 @@ class LiveEngine(Engine):
 
 @contextlib.contextmanager
 def live_engine(
-    store: EmbeddedStore,
+    store: LocalStore,
     *,
     cache_prefix: str = "",
     connector: type = FaultyConnector,

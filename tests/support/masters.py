@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from demo.children import end_session
+from harness.children import end_session
 from kvledger.local_store.daemon import master_command
 from kvledger.local_store.ports import free_ports
 from tests.support.processes import environment, wait_until

@@ -15,7 +15,7 @@ from typing import Any
 
 import requests
 
-from demo.children import end_session, start_session
+from harness.children import end_session, start_session
 from kvledger.local_store.ports import free_ports
 from tests.support import charts
 from tests.support.processes import environment, wait_until

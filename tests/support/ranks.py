@@ -7,12 +7,12 @@ from typing import Any
 
 import torch
 
-from demo.faults import Fault, FaultyStore, Gate, Operation
-from kvledger.config import Settings, load_settings
-from kvledger.local_store.embedded import EmbeddedStore
+from harness.faults import Fault, FaultyStore, Gate, Operation
+from kvledger.local_store.lease import LocalStore
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.protocol import Job, Kind, Report, StepPlan
-from kvledger.worker.rank_side import RankSide
+from kvledger.settings.config import Settings, load_settings
+from kvledger.worker.side import RankSide
 
 BLOCKS = 12
 SHAPE = (BLOCKS, 2, 16, 64)
@@ -20,7 +20,7 @@ LAYERS = 5
 OBJECT_BYTES = LAYERS * 2 * 16 * 64 * 4
 
 
-def make_settings(store: EmbeddedStore, protocol: str = "tcp", **extra) -> Settings:
+def make_settings(store: LocalStore, protocol: str = "tcp", **extra) -> Settings:
     base = {
         "staging_bytes": "1MiB",
         "max_batch_bytes": "256KiB",

@@ -11,8 +11,8 @@ from typing import Any
 
 import yaml
 
-from demo.children import end_session
-from demo.serving import Served, free_port
+from harness.children import end_session
+from harness.serving import Served, free_port
 from tests.support.programs import program
 
 

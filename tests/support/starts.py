@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvledger.local_store.embedded import running_embedded
+from kvledger.local_store.lease import running_local_store
 from tests.support.live import PROMPT, live_engine, on_embedded
 
 PER_STORE = 10
@@ -39,7 +39,7 @@ def possessions() -> dict[str, int]:
 def starts(folder: Path, count: int) -> Iterator[dict[str, int]]:
     """What there is after each engine. Every other one loads what the one before it has saved."""
     for first in range(0, count, PER_STORE):
-        with running_embedded(folder, 32 << 20) as store:
+        with running_local_store(folder, 32 << 20) as store:
             for number in range(first, min(first + PER_STORE, count)):
                 around = on_embedded(folder, embedded_linger_s=0.0, cache_prefix=str(number // 2))
                 with live_engine(store, around=around) as engine:

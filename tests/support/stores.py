@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from kvledger.config import load_settings
 from kvledger.mooncake.client import MooncakeClient
+from kvledger.settings.config import load_settings
 from tests.support.processes import environment, wait_until
 
 

@@ -9,7 +9,7 @@ from bench.replay import caches, runs
 from bench.replay.trace import Arrival, Trace
 from bench.stores import installed
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.installed import import_store
+from kvledger.mooncake.host.installed import import_store
 
 # The threads of the in-tree connector can only be ended with SystemExit.
 pytestmark = pytest.mark.filterwarnings("ignore:Exception in thread KVCacheStore")

@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from demo import chaos, log_lines
+from demo import chaos
+from harness import log_lines
 
 GOOD: dict[str, Any] = {
     "counts": {"requests": 10, "finished": 10},

@@ -15,8 +15,8 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from kvledger.config import Settings, load_settings
 from kvledger.local_store.daemon import EVICTION_FLAGS, master_command
+from kvledger.settings.config import Settings, load_settings
 from tests.support.charts import (
     CHART,
     DEPLOY,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvledger.config import Settings
+from kvledger.settings.config import Settings
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("tests", "demo", "conformance", "bench", "scripts")

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from demo.children import ChildError, Event, run_child
+from harness.children import ChildError, Event, run_child
 
 ROOT = Path(__file__).resolve().parents[2]
 BOUND_S = 30.0
 # As an engine with a rank: the child has a child of its own, which knows nothing of pipes.
 TREE = """
 import os, signal, subprocess, sys
-from demo.progress import Progress
+from harness.progress import Progress
 progress = Progress()
 rank = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"])
 progress.send("up", pids=[os.getpid(), rank.pid])
@@ -27,7 +27,7 @@ signal.pause()
 PARENT = f"""
 import os, sys
 from pathlib import Path
-from demo.children import run_child
+from harness.children import run_child
 run_child("tree", ["-c", {TREE!r}], os.environ, Path(sys.argv[1]), lambda event: print(*event["pids"], flush=True))
 """
 

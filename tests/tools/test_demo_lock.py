@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from demo.lock import only_one
+from harness.lock import only_one
 
 
 def test_one_at_a_time_and_the_wait_is_bounded(tmp_path: Path) -> None:

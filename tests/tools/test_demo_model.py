@@ -14,7 +14,7 @@ import torch
 from tokenizers import Tokenizer, models
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
-from demo.model import FILES, NAME, pad_heads
+from harness.model import FILES, NAME, pad_heads
 
 ROOT = Path(__file__).resolve().parents[2]
 HEADS = {"num_attention_heads": 6, "num_key_value_heads": 2, "head_dim": 8}
@@ -63,7 +63,7 @@ def test_a_model_in_the_cache_needs_no_network(hub: dict[str, str], tmp_path: Pa
 
 
 def test_without_cache_and_network_the_remedy_is_named(hub: dict[str, str]) -> None:
-    command = [sys.executable, "-m", "demo.model"]
+    command = [sys.executable, "-m", "harness.model"]
     run = subprocess.run(command, check=False, cwd=ROOT, env=hub, capture_output=True, text=True, timeout=300)
     assert (run.returncode, run.stdout) == (1, "")
     assert NAME in run.stderr

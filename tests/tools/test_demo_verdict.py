@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from demo import report
-from demo.audit import Expected, Findings, audit, relative_error
 from demo.driver import Driver
-from demo.plan import Plan
-from demo.prompts import conversations
+from harness.audit import Expected, Findings, audit, relative_error
+from harness.plan import Plan
+from harness.prompts import conversations
 
 VALUES = np.linspace(-2.0, 2.0, 64, dtype=np.float32)
 HASH = "ab" * 32

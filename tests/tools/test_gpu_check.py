@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 import torch
 
-from kvledger.local_store.embedded import list_keys
+from kvledger.local_store.lease import list_keys
 from kvledger.worker.fence import Fence
-from kvledger.worker.gpudirect import Gpu
+from kvledger.worker.memory.gpudirect import Gpu
 from scripts.gpu_check import copies, decode, fence, pack, ranks, run, unpack
 from scripts.gpu_check.caches import ORDERS, Cache
 from scripts.gpu_check.figures import figure

@@ -35,7 +35,7 @@ def tracked() -> tuple[Path, ...]:
     """The project's text files, without the demo's prompts. Git is not asked, because the image `check` has no git."""
     found = [*ROOT.glob("*.md"), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))]
     paths = sorted(path for path in found if not MADE_BY_TOOLS.search(name(path)))
-    return tuple(p for p in paths if p.is_file() and p.suffix not in DATA and not p.match("demo/texts/*.txt"))
+    return tuple(p for p in paths if p.is_file() and p.suffix not in DATA and not p.match("harness/texts/*.txt"))
 
 
 def pages() -> tuple[Path, ...]:

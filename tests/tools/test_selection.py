@@ -10,7 +10,7 @@ import hypothesis.core
 import pytest
 
 from conformance.model import main, manifest
-from kvledger import releases
+from kvledger.settings import releases
 from scripts import selection
 from tests import conftest
 from tests.support.programs import VENV, program
@@ -77,8 +77,11 @@ def test_a_test_runs_if_it_is_fixed_or_its_file_has_changed(name, deep, always):
 @pytest.mark.parametrize(
     ("file", "selected"),
     [
-        ("worker/loads.py", {"test_chaos.py::test_x", "test_families.py::test_family[granite4]"}),
-        ("lookup/tiers.py", {"test_ssd_tier.py::test_x", "test_families.py::test_family[granite4]"}),
+        ("worker/transfer/loads.py", {"test_chaos.py::test_x", "test_families.py::test_family[granite4]"}),
+        (
+            "scheduler/lookup/tiers.py",
+            {"test_chaos.py::test_x", "test_ssd_tier.py::test_x", "test_families.py::test_family[granite4]"},
+        ),
         ("cli/doctor.py", set()),
     ],
 )

@@ -5,7 +5,7 @@ The audit and the equality check must see what comes of it. If they do not, they
 
 from typing import Any
 
-from demo.troubled import connect_slow_store
+from harness.faulty_connector import connect_slow_store
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.scheduler.side import SchedulerSide

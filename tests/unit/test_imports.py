@@ -28,12 +28,13 @@ assert "vllm" not in sys.modules
 """
 
 
-@pytest.mark.parametrize(
-    "module", ["kvledger.protocol", "kvledger.worker", "kvledger.mooncake", "kvledger.config", "kvledger.keys"]
-)
+@pytest.mark.parametrize("module", ["protocol", "worker", "mooncake", "settings", "keys"])
 def test_imports_where_vllm_is_not(module: str) -> None:
-    submodules = sorted((PACKAGE / module.removeprefix("kvledger.").replace(".", "/")).glob("*.py"))
-    names = [module] + [f"{module}.{path.stem}" for path in submodules if path.stem != "__init__"]
+    """Only `build.py` reads vLLM's configuration."""
+    files = sorted(path for path in (PACKAGE / module).rglob("*.py") if path.stem not in ("__init__", "build"))
+    names = [f"kvledger.{module}"] + [
+        ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts) for path in files
+    ]
     run = subprocess.run([sys.executable, "-c", BLOCK_AND_IMPORT, *names], check=False, capture_output=True, text=True)
     assert run.returncode == 0, run.stderr
 
@@ -74,7 +75,7 @@ def modules() -> dict[str, set[str]]:
     return found
 
 
-HOUSES = {False: ("kvledger", "kvledger_conformance"), True: ("conformance", "demo", "bench")}
+HOUSES = {False: ("kvledger", "kvledger_conformance"), True: ("conformance", "demo", "bench", "harness")}
 
 
 def cycles(graph: dict[str, set[str]]) -> set[str]:
@@ -104,6 +105,8 @@ def test_no_module_imports_itself_by_way_of_others() -> None:
         ("kvledger_conformance.engine", "kvledger_conformance.store.standin"),
         ("conformance.tla", "conformance.refinement"),
         ("demo", "conformance"),
+        ("harness", "demo"),
+        ("kvledger", "harness"),
     ],
 )
 def test_arrows_point_one_way(house: str, never: str) -> None:
@@ -127,11 +130,14 @@ def test_the_check_sees_a_forbidden_import() -> None:
 
 
 def test_no_two_folders_import_each_other() -> None:
-    folders: dict[str, set[str]] = {path.parent.name: set() for path in PACKAGE.glob("*/__init__.py")}
-    for folder, uses in folders.items():
-        for path in (PACKAGE / folder).glob("*.py"):
-            imported = imported_names(ast.parse(path.read_text(encoding="utf-8")))
-            names = {name.split(".")[1] for name in imported if name.startswith("kvledger.")}
-            uses.update(names & folders.keys() - {folder})
-    assert "mooncake" in folders["local_store"]
-    assert {folder: folders[folder] for folder in cycles(folders)} == {}
+    """At every depth: the files and subfolders of a folder have an order. Imports in functions and for types count, too."""
+    graph: dict[str, set[str]] = {}
+    for path in PACKAGE.rglob("*.py"):
+        own = path.relative_to(PACKAGE.parent).with_suffix("").parts
+        for used in (tuple(name.split(".")) for name in imported_names(ast.parse(path.read_text(encoding="utf-8")))):
+            depth = next((n + 1 for n, (one, other) in enumerate(zip(own, used, strict=False)) if one != other), 0)
+            if depth > 1:
+                graph.setdefault(".".join(own[:depth]), set()).add(".".join(used[:depth]))
+    assert "kvledger.mooncake" in graph["kvledger.local_store"]
+    assert "kvledger.worker.memory" in graph["kvledger.worker.transfer"]
+    assert {node for node in cycles(graph) if PACKAGE.parent.joinpath(*node.split(".")).is_dir()} == set()

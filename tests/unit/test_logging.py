@@ -8,7 +8,7 @@ import pytest
 
 PROGRAM = """
 import json, logging.config, sys
-from kvledger.mooncake.faults import Faults
+from kvledger.faults import Faults
 from kvledger.plugin import share_vllm_logging
 
 logging.getLogger("kvledger.connector")

@@ -35,7 +35,7 @@ def test_nothing_is_lost_or_added_on_the_way(ranks):
     assert sorted((c.job_id, k) for c in told.copied() for k in c.ranks) == sorted(
         (j, k) for k, (_, copied, _) in enumerate(ranks) for j in copied
     )
-    assert told.over == frozenset().union(*(over for _, _, over in ranks))
+    assert told.dead_kinds == frozenset().union(*(over for _, _, over in ranks))
 
 
 def test_ranks_that_say_the_same_are_one_report():

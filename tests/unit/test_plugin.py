@@ -11,10 +11,10 @@ from vllm.distributed.kv_transfer.kv_connector.utils import get_kv_connector_cac
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 
-import kvledger.sides
 from kvledger import plugin
-from kvledger.assembly import Parts, check_allocator
+from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
+from kvledger.worker import build
 from kvledger_conformance.engine.compat import Shape, as_rank, make_config
 from tests.support.releases import Layer, cache_of
 from tests.unit.refusals import refuses
@@ -37,8 +37,8 @@ def multi_connector(monkeypatch, **fields) -> MultiConnector:
     """vLLM's real MultiConnector with kvledger as its child, built as a worker builds it; `fields` of the outer
     KVTransferConfig."""
     for group in ("get_pp_group", "get_pcp_group"):
-        monkeypatch.setattr(kvledger.sides, group, lambda: SimpleNamespace(rank_in_group=0))
-    monkeypatch.setattr(kvledger.sides, "get_tensor_model_parallel_rank", lambda: 1)  # rank 0 tests its store
+        monkeypatch.setattr(build, group, lambda: SimpleNamespace(rank_in_group=0))
+    monkeypatch.setattr(build, "get_tensor_model_parallel_rank", lambda: 1)  # rank 0 tests its store
     child = {
         "kv_connector": "Ranked",
         "kv_connector_module_path": __name__,
@@ -119,4 +119,4 @@ def test_direct_rdma_refuses_memory_that_pytorch_may_remap(monkeypatch):
 )
 def test_expandable_segments_are_allowed_where_no_registered_page_can_move(monkeypatch, protocol, device, cumem):
     monkeypatch.setenv("PYTORCH_ALLOC_CONF", "expandable_segments:True")
-    check_allocator(protocol, device, cumem=cumem)
+    build.check_allocator(protocol, device, cumem=cumem)

@@ -24,13 +24,13 @@ import pytest
 
 from kvledger import plugin
 from kvledger.cli import recorded
-from kvledger.config import Settings, load_settings
 from kvledger.keys import RETIRED, Form
 from kvledger.mooncake.client import StoreClient
 from kvledger.observe import events
 from kvledger.observe.metrics import METRICS
 from kvledger.protocol import Job, Kind
-from kvledger.request_options import what_is_wrong
+from kvledger.scheduler.request_options import what_is_wrong
+from kvledger.settings.config import Settings, load_settings
 from tests.support.earlier import PUBLIC_MODULES, RELEASES, accepts, interface
 from tests.support.ledgers import make_ledger
 

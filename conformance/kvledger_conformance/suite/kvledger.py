@@ -7,8 +7,8 @@ from unittest import mock
 
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.mooncake.faults import Faults
-from kvledger.worker.one_pass import OnePass
+from kvledger.faults import Faults
+from kvledger.worker.memory.one_pass import OnePass
 from kvledger_conformance import stream
 
 

@@ -8,7 +8,7 @@ from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger.protocol import Abandoned, Job, Ledger, RankLedger, Released, Report
 from kvledger.protocol.ledger import OpenJob
 from kvledger.scheduler.side import SchedulerSide
-from kvledger.worker.rank_side import RankSide
+from kvledger.worker.side import RankSide
 
 ABANDONED_PATCHES: dict[str, Patch] = {}
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
-from kvledger.worker.checksum import ALL_BITS, KeyedChecksum
-from kvledger.worker.context import Part, RankContext
-from kvledger.worker.loads import StagedLoad
-from kvledger.worker.staging import Slot
-from kvledger.worker.transfer import Run
+from kvledger.worker.memory.checksum import ALL_BITS, KeyedChecksum
+from kvledger.worker.memory.staging import Slot
+from kvledger.worker.transfer.base import JobRun
+from kvledger.worker.transfer.context import ObjectGroup, RankContext
+from kvledger.worker.transfer.loads import StagedLoad
 
 CHECKSUM_PATCHES: dict[str, Patch] = {}
 
@@ -47,7 +47,7 @@ def checked_after_use() -> Iterator[Swap]:
     verified = StagedLoad._verified
 
     def late(
-        self: StagedLoad, run: Run, part: Part, batch: Sequence[int], arrived: Sequence[int], slot: Slot
+        self: StagedLoad, run: JobRun, part: ObjectGroup, batch: Sequence[int], arrived: Sequence[int], slot: Slot
     ) -> Sequence[int]:
         if arrived:
             self._fill(run, part, batch, arrived, slot)

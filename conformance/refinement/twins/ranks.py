@@ -8,11 +8,11 @@ from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from conformance.refinement.world import State
 from kvledger.mooncake import client as mooncake_client
 from kvledger.protocol import Job, Kind, Ledger, RankLedger, Report, Result
-from kvledger.worker.loads import StagedLoad
-from kvledger.worker.locked_ledger import LockedRankLedger
-from kvledger.worker.rank_side import RankSide
-from kvledger.worker.staging import StagingArea
-from kvledger.worker.transfer import Run
+from kvledger.worker.memory.staging import StagingArea
+from kvledger.worker.side import RankSide
+from kvledger.worker.transfer.base import JobRun
+from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 
 RANK_PATCHES: dict[str, Patch] = {}
 
@@ -138,18 +138,18 @@ def short_list_believed() -> Iterator[Swap]:
 
 @named_patch(RANK_PATCHES, "unloaded-reported-good")
 def unloaded_reported_good() -> Iterator[Swap]:
-    """A load starts at another block on each rank; of one that fails only the failed part is reported."""
+    """A load starts at another block on each rank; of one that fails only the failed group is reported."""
 
-    def move(self: StagedLoad, run: Run) -> None:
-        (part,) = self.context.parts(run.job)
-        positions = list(part.positions)
+    def move(self: StagedLoad, run: JobRun) -> None:
+        (group,) = self.context.object_groups(run.job)
+        positions = list(group.positions)
         turn = self.context.rank % len(positions)
         failed, of_piece = set[int](), set(run.outcome.unproven)
         for position in positions[turn:] + positions[:turn]:
             if not failed:
                 run.outcome.unproven.add(position)
                 with self._slot(run, 1) as slot:
-                    self._move_batch(run, part, [position], slot)
+                    self._move_batch(run, group, [position], slot)
                 failed = run.outcome.unproven & of_piece & {position}
         run.outcome.unproven = failed
 

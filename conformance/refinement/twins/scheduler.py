@@ -8,20 +8,20 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
-from kvledger import assembly
-from kvledger.lookup.rechecks import Rechecks
 from kvledger.protocol import Job, Kind, Ledger, Released, Report, Result, Settled
 from kvledger.protocol.ledger import OpenJob
 from kvledger.protocol.pins import PinTable
 from kvledger.protocol.selection import Selection
 from kvledger.protocol.tracker import Tracker
+from kvledger.scheduler import build
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
+from kvledger.scheduler.lookup.rechecks import Rechecks
 from kvledger.scheduler.saves import Saves
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.worker.fence import Fence
-from kvledger.worker.rank_side import RankSide
-from kvledger.worker.transfer import Transfer
+from kvledger.worker.side import RankSide
+from kvledger.worker.transfer.base import Transfer
 
 SCHEDULER_PATCHES: dict[str, Patch] = {}
 
@@ -316,7 +316,7 @@ def sibling_noticed_late() -> Iterator[Swap]:
     build = SchedulerSide.build_step
 
     def build_step(self: SchedulerSide, output: Any) -> Any:
-        seen = self._siblings.load_in_step(output, self.blocks.table)
+        seen = self._other_connectors.load_in_step(output, self.blocks.table)
         step = build(self, output)
         if seen:
             self._ledger.sibling_loads()
@@ -504,5 +504,5 @@ def load_under_running_step() -> Iterator[Swap]:
     def unordered(self: Transfer, job: Job, fence: Fence) -> None:
         run(self, job, fence if job.kind is Kind.STORE else Fence(None))
 
-    yield assembly, "may_load", lambda **_start: True
+    yield build, "may_load", lambda **_start: True
     yield Transfer, "run", unordered

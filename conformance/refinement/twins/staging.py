@@ -7,13 +7,13 @@ from typing import Any
 
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger.protocol import Breaker, Job, RankLedger, Result
-from kvledger.worker.context import Part, RankContext
-from kvledger.worker.layout import CacheLayout
-from kvledger.worker.loads import StagedLoad
-from kvledger.worker.send_queue import SlotBatch, StoreProgress
-from kvledger.worker.staged_store import StagedStore
-from kvledger.worker.staging import Slot, StagingArea
-from kvledger.worker.transfer import Run
+from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.staging import Slot, StagingArea
+from kvledger.worker.transfer.base import JobRun
+from kvledger.worker.transfer.context import ObjectGroup, RankContext
+from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer.send_queue import SaveProgress, SlotBatch
+from kvledger.worker.transfer.staged_save import StagedSave
 
 STAGING_PATCHES: dict[str, Patch] = {}
 
@@ -25,10 +25,12 @@ STAGING_PATCHES: dict[str, Patch] = {}
 def load_told_before_copy() -> Iterator[Swap]:
     """A load is reported when the store has answered, and then copied into its blocks."""
 
-    def fill(self: StagedLoad, run: Run, part: Part, batch: Sequence[int], arrived: Sequence[int], slot: Slot) -> None:
+    def fill(
+        self: StagedLoad, run: JobRun, group: ObjectGroup, batch: Sequence[int], arrived: Sequence[int], slot: Slot
+    ) -> None:
         self.context.ledger.finish(run.job.job_id, Result.DONE, ())
-        rows = slot.some([batch.index(p) for p in arrived])[:, : part.layout.object_bytes]
-        part.layout.scatter([run.job.block_ids[p] for p in arrived], rows)
+        rows = slot.some([batch.index(p) for p in arrived])[:, : group.layout.object_bytes]
+        group.layout.scatter([run.job.block_ids[p] for p in arrived], rows)
         run.outcome.prove(arrived)
 
     yield StagedLoad, "_fill", fill
@@ -37,36 +39,36 @@ def load_told_before_copy() -> Iterator[Swap]:
 @named_patch(STAGING_PATCHES, "copied-told-before-copy")
 def copied_told_before_copy() -> Iterator[Swap]:
     """A rank says that a store's blocks are copied when it begins to copy them."""
-    copy = StagedStore._copy
+    copy = StagedSave._copy
 
-    def tell_and_copy(self: StagedStore, progress: StoreProgress) -> None:
+    def tell_and_copy(self: StagedSave, progress: SaveProgress) -> None:
         self.context.ledger.copied(progress.job.job_id)
         copy(self, progress)
 
-    yield StagedStore, "_copy", tell_and_copy
+    yield StagedSave, "_copy", tell_and_copy
     yield RankLedger, "check_pinned", lambda _self, _job_id: None
 
 
 @named_patch(STAGING_PATCHES, "copied-with-first-slot")
 def copied_with_first_slot() -> Iterator[Swap]:
     """A rank says that a store's blocks are copied when the first slot is full. The production check is off."""
-    copy_some = StagedStore._copy_some
+    copy_some = StagedSave._copy_some
 
     def copy_and_tell(
-        self: StagedStore, progress: StoreProgress, part: Part, left: Sequence[int], names: Sequence[str]
+        self: StagedSave, progress: SaveProgress, group: ObjectGroup, left: Sequence[int], names: Sequence[str]
     ) -> int:
-        count = copy_some(self, progress, part, left, names)
+        count = copy_some(self, progress, group, left, names)
         self.context.ledger.copied(progress.job.job_id)
         return count
 
-    yield StagedStore, "_copy_some", copy_and_tell
+    yield StagedSave, "_copy_some", copy_and_tell
     yield RankLedger, "check_pinned", lambda _self, _job_id: None
 
 
 @named_patch(STAGING_PATCHES, "given-up-copy-is-sent")
 def given_up_copy_is_sent() -> Iterator[Swap]:
     """Nobody looks, after a copy out of blocks, whether the job still had them. (Before it is sent, or either alone is enough.)"""
-    gather, go_on, copied = CacheLayout.gather, RankContext.go_on, threading.local()
+    gather, check_active, copied = CacheLayout.gather, RankContext.check_active, threading.local()
 
     def noted(self: CacheLayout, block_ids: Sequence[int], *rest: Any) -> None:
         gather(self, block_ids, *rest)
@@ -75,18 +77,18 @@ def given_up_copy_is_sent() -> Iterator[Swap]:
     def without_a_look(self: RankContext, job: Job, *, guarded: bool = False) -> None:
         just, copied.just = getattr(copied, "just", False), False
         if not just:
-            go_on(self, job, guarded=guarded)
+            check_active(self, job, guarded=guarded)
 
     yield CacheLayout, "gather", noted
-    yield RankContext, "go_on", without_a_look
-    yield StagedStore, "_still_wanted", lambda _self, _batch: True
+    yield RankContext, "check_active", without_a_look
+    yield StagedSave, "_still_wanted", lambda _self, _batch: True
 
 
 @named_patch(STAGING_PATCHES, "copy-into-blocks-not-guarded")
 def copy_into_blocks_not_guarded() -> Iterator[Swap]:
     """A load is given up at its bound also while it is copied into its blocks."""
-    go_on = RankContext.go_on
-    yield RankContext, "go_on", lambda self, job, **_guarded: go_on(self, job)
+    check_active = RankContext.check_active
+    yield RankContext, "check_active", lambda self, job, **_guarded: check_active(self, job)
 
 
 # -- slots ------------------------------------------------------------------
@@ -95,40 +97,40 @@ def copy_into_blocks_not_guarded() -> Iterator[Swap]:
 @named_patch(STAGING_PATCHES, "slot-free-while-sent")
 def slot_free_while_sent() -> Iterator[Swap]:
     """A put's slot is given back when its call begins."""
-    put, give_back = StagedStore._put, StagingArea.give_back
+    put, give_back = StagedSave._put, StagingArea.give_back
 
-    def early(self: StagedStore, objects: list[tuple[SlotBatch, int]]) -> list[int]:
+    def early(self: StagedSave, objects: list[tuple[SlotBatch, int]]) -> list[int]:
         for batch in {batch for batch, _ in objects}:
             give_back(self.staging, batch.slot)
         return put(self, objects)
 
-    yield StagedStore, "_put", early
+    yield StagedSave, "_put", early
     yield StagingArea, "give_back", lambda self, slot: self._held.pop(slot.first, None)
 
 
 @named_patch(STAGING_PATCHES, "late-put-forgotten")
 def late_put_forgotten() -> Iterator[Swap]:
     """A put's slot is given back when its call gives up, though its bytes may still be read."""
-    end = StagedStore._end
+    end = StagedSave._end
 
-    def forget(self: StagedStore, batch: SlotBatch, result: Result) -> None:
+    def forget(self: StagedSave, batch: SlotBatch, result: Result) -> None:
         batch.moving = False
         end(self, batch, result)
 
-    yield StagedStore, "_end", forget
+    yield StagedSave, "_end", forget
 
 
 @named_patch(STAGING_PATCHES, "failed-put-keeps-slot")
 def failed_put_keeps_slot() -> Iterator[Swap]:
     """A slot whose objects the store did not take is never given back."""
-    end = StagedStore._end
+    end = StagedSave._end
 
-    def keep(self: StagedStore, batch: SlotBatch, result: Result) -> None:
+    def keep(self: StagedSave, batch: SlotBatch, result: Result) -> None:
         end(self, batch, result)
         if not batch.progress.goes_well:
             self.staging._take(batch.slot.first, len(batch.slot.rows))
 
-    yield StagedStore, "_end", keep
+    yield StagedSave, "_end", keep
 
 
 # -- bounds -----------------------------------------------------------------

@@ -26,14 +26,14 @@ class Group:
     """Whether a draft model has layers in it that read tokens behind the block, which vLLM's hash does not cover."""
 
     def first_seen(self, tokens: int) -> int:
-        """Index of the first block that is looked at once so many tokens are computed; core has freed those before it."""
+        """Index of the first block that is looked at once so many tokens are computed; vLLM has freed those before it."""
         if self.chunk is not None:
             return tokens // self.chunk * self.chunk // self.block_size
         return 0 if self.window is None else max(0, tokens - self.window) // self.block_size
 
     @property
     def slides(self) -> bool:
-        """Whether core frees blocks of running requests, because nothing looks at them any more."""
+        """Whether vLLM frees blocks of running requests, because nothing looks at them any more."""
         return self.window is not None or self.chunk is not None
 
 
@@ -59,7 +59,7 @@ class GroupPlan:
     ahead: int = 0
     """How many tokens behind a block its content depends on, in groups that read ahead."""
     core_unit: int = 0
-    """Hits of core's own may end within a block, after a multiple of so many tokens; 0: only behind whole blocks."""
+    """Hits of vLLM's own may end within a block, after a multiple of so many tokens; 0: only behind whole blocks."""
     tail_unit: int = 0
     """So may those of the store."""
 
@@ -97,7 +97,7 @@ class GroupPlan:
 
     @cached_property
     def steadiest(self) -> Group:
-        """The group of whose blocks core keeps most: one that looks at everything, if there is one."""
+        """The group of whose blocks vLLM keeps most: one that looks at everything, if there is one."""
         return min(self.groups, key=lambda group: group.slides)
 
     def place(self, index: int) -> tuple[Group, int]:
@@ -142,7 +142,7 @@ class GroupPlan:
 
     @property
     def whole_loads(self) -> bool:
-        """Whether core can use all of a load or nothing: what came of it may lack what its layers will look at."""
+        """Whether vLLM can use all of a load or nothing: what came of it may lack what its layers will look at."""
         return len(self.groups) > 1 or self.slides
 
     def table(self, tables: Sequence[Sequence[int]], is_kept: Callable[[int], bool] | None = None) -> Sequence[int]:

@@ -7,7 +7,7 @@ address range. Swapping L and B does not change the bytes of an object, so store
 import os
 from typing import TYPE_CHECKING
 
-from kvledger.config import Settings
+from kvledger.settings.config import Settings
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig

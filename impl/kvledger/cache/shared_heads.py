@@ -1,8 +1,8 @@
 """Whether engines of other tensor parallel sizes read this one's objects, decided once, at start.
 
-An object holds one rank's heads in known places (`worker/head_layouts.py`), and its key says which of how many shards it is. So an
-engine writes as many objects as it has ranks, and one with another number of ranks reads what it needs of them: a part of
-one, or several (`Heads.pieces`).
+An object holds one rank's heads in known places (`worker/memory/head_layouts.py`), and its key says which of how many shards it
+is. So an engine writes as many objects as it has ranks. An engine with another number of ranks reads the heads that it needs,
+from one object or from several (`Heads.pieces`).
 """
 
 from dataclasses import replace
@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from kvledger.cache.drafts import heads_differ
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.ranks import stage_ranks
-from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.keys import Heads
+from kvledger.settings.config import Settings
 from kvledger.vllm_glue.compat import cache_groups
 
 HEAD_MAJOR = ("LBHNC", "BLHNC")

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from kvledger.config import Settings
+from kvledger.settings.config import Settings
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig

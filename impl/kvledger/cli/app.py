@@ -24,15 +24,15 @@ from kvledger.cli import store as store_command
 from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import examine
 from kvledger.cli.probe import probe
-from kvledger.config import Settings
 from kvledger.errors import KvledgerError
-from kvledger.local_store.embedded import find_embedded
-from kvledger.mooncake import addresses
+from kvledger.local_store.lease import find_local_store
 from kvledger.mooncake.client import MooncakeClient, split_address
-from kvledger.mooncake.devices import without_transfers
+from kvledger.mooncake.host import addresses
+from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.observe.store_size import capacities
+from kvledger.settings.config import Settings
 
 # Typer's rich help keeps the line breaks of docstrings, and shows a type behind each flag. Its plain help does neither.
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
@@ -131,7 +131,7 @@ def _attached(settings: Settings) -> Iterator[Settings]:
     if settings.master_server_address is not None:
         yield settings
         return
-    lease = find_embedded(settings)
+    lease = find_local_store(settings)
     if lease is None:
         raise typer.BadParameter("no local store runs here; for another store, set MOONCAKE_MASTER=HOST:PORT")
     try:

@@ -10,9 +10,9 @@ import typer
 from rich.console import Console
 
 from kvledger.cli.doctor import read_config, settings_in
-from kvledger.config import Settings
 from kvledger.errors import KvledgerError
 from kvledger.plugin import NAME
+from kvledger.settings.config import Settings
 
 console = Console(highlight=False, soft_wrap=True)
 

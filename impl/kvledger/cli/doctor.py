@@ -25,19 +25,19 @@ from pathlib import Path
 from typing import Any
 
 from kvledger import __version__
-from kvledger.config import EXTRA_CONFIG, Settings, load_settings
 from kvledger.errors import ConfigError, KvledgerError
 from kvledger.identity import hash_seed
 from kvledger.keys import KeySpace
-from kvledger.local_store.embedded import ensure_embedded
-from kvledger.memory import check_segment
-from kvledger.mooncake.addresses import own_address
+from kvledger.local_store.lease import ensure_local_store
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.mooncake.installed import check_direct, check_protocol, import_store, installed_distribution
+from kvledger.mooncake.host.addresses import own_address
+from kvledger.mooncake.host.installed import check_direct, check_protocol, import_store, installed_distribution
+from kvledger.mooncake.host.memory import check_segment
+from kvledger.mooncake.host.transport import PEERMEM_REMEDY, check_transport, lacks_peermem
 from kvledger.mooncake.selftest import self_test
-from kvledger.mooncake.transport import PEERMEM_REMEDY, check_transport, lacks_peermem
 from kvledger.plugin import NAME
-from kvledger.releases import check_vllm
+from kvledger.settings.config import EXTRA_CONFIG, Settings, load_settings
+from kvledger.settings.releases import check_vllm
 
 SERVER = "vllm.entrypoints.cli.serve"
 """The module of `vllm serve`."""
@@ -354,7 +354,7 @@ def _check_device(settings: Settings) -> None:
 
 def _check_integrity(settings: Settings) -> None:
     if settings.integrity == "crc32c" and importlib.util.find_spec("torch"):
-        from kvledger.worker.checksum import Crc32c
+        from kvledger.worker.memory.checksum import Crc32c
 
         Crc32c()
 
@@ -369,7 +369,7 @@ def host(settings: Settings, environ: Mapping[str, str]) -> Findings:
 
 def memory_fits(settings: Settings, ranks: int = 1) -> Findings:
     """For so many ranks that give memory to a master. The local store checks its memory itself, and has it already if it runs."""
-    if not settings.embedded_store:
+    if not settings.uses_local_store:
         try:
             source = settings.sources.get("global_segment_size")
             check_segment(settings.rank_segment_bytes, source=source, beside_engine=True, times=ranks)
@@ -413,8 +413,8 @@ def kept(settings: Settings) -> Findings:
     """Join the store as an engine does, put an object, and get it back."""
     lease = None
     try:
-        if settings.embedded_store:
-            lease = ensure_embedded(
+        if settings.uses_local_store:
+            lease = ensure_local_store(
                 dataclasses.replace(settings, embedded_linger_s=0.0)
             )  # a question leaves no store behind
             settings = settings.attached_to(lease.master_address)

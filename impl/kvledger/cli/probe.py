@@ -14,7 +14,7 @@ from typing import Annotated, NoReturn
 import typer
 
 from kvledger.cli.common import console, told
-from kvledger.mooncake.addresses import check_master
+from kvledger.mooncake.host.addresses import check_master
 from kvledger.observe.metrics import LANE_UP
 
 HOST = "127.0.0.1"

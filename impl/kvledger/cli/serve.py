@@ -35,10 +35,10 @@ from kvledger.cli.doctor import (
     without_warnings,
 )
 from kvledger.errors import ConfigError, KvledgerError
-from kvledger.local_store.embedded import EmbeddedStore, inherit_lease
-from kvledger.memory import memory_available
-from kvledger.place import decided, settings_here
+from kvledger.local_store.lease import LocalStore, inherit_lease
+from kvledger.mooncake.host.memory import memory_available
 from kvledger.plugin import NAME
+from kvledger.settings.place import decided, settings_here
 
 OPTION = "--kv-transfer-config"
 _FILE = "--config"
@@ -72,11 +72,11 @@ def _asks_for_help(arguments: list[str]) -> bool:
     return any(argument in ("-h", "--help") or argument.startswith("--help=") for argument in arguments)
 
 
-def _prepared(config: dict[str, Any], environ: Mapping[str, str], model: str | None) -> EmbeddedStore | None:
+def _prepared(config: dict[str, Any], environ: Mapping[str, str], model: str | None) -> LocalStore | None:
     """Check what needs no vLLM, and decide where this engine stores. A lease on the local store, if it is that one."""
     _refuse_if_wrong(without_vllm(config, environ, model))
     settings = settings_in(config, environ)
-    lease = inherit_lease(settings) if settings.embedded_store else None
+    lease = inherit_lease(settings) if settings.uses_local_store else None
     _refuse_if_wrong(kept(settings), shown=True)
     own = ours(config)
     own["kv_connector_extra_config"] = decided(own.get("kv_connector_extra_config") or {}, environ)

@@ -15,15 +15,21 @@ import typer
 from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import ours, read_config
 from kvledger.cli.probe import write_status
-from kvledger.config import EXTRA_CONFIG, Settings, load_settings
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import daemon, disk, owners
 from kvledger.local_store.daemon import ENDS
-from kvledger.local_store.embedded import differences, ensure_embedded, find_embedded, resize_embedded, show_embedded
+from kvledger.local_store.lease import (
+    differences,
+    ensure_local_store,
+    find_local_store,
+    resize_local_store,
+    show_local_store,
+)
 from kvledger.local_store.lease_socket import DaemonInfo
-from kvledger.memory import SMALLEST_SEGMENT, readable
 from kvledger.mooncake import ssd_folder
+from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, readable
 from kvledger.mooncake.master_http import read_metrics
+from kvledger.settings.config import EXTRA_CONFIG, Settings, load_settings
 
 LOOK_S = 0.5
 """Between two looks whether the store is still there."""
@@ -67,7 +73,7 @@ def run(
                 config = read_config(kv_transfer_config)
                 extra = (ours(config).get(EXTRA_CONFIG) or {}) | {"mode": "embedded"}
                 settings = load_settings(extra, os.environ)
-            (_hold if settings.embedded_store else _join)(settings, status_file)
+            (_hold if settings.uses_local_store else _join)(settings, status_file)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)  # what is started later could not be ended else
 
@@ -82,12 +88,12 @@ def _join(settings: Settings, status_file: Path | None) -> None:
 
 def _hold(settings: Settings, status_file: Path | None) -> None:
     """The local store is a daemon, because it outlives this command."""
-    lease = ensure_embedded(settings)
+    lease = ensure_local_store(settings)
     try:
         info = lease.info
         grows = info.segment_bytes + SMALLEST_SEGMENT <= settings.global_segment_size
         if grows and "global_segment_size" in settings.sources and info.takes_requests and not info.scanning:
-            info = resize_embedded(settings, settings.global_segment_size) or info
+            info = resize_local_store(settings, settings.global_segment_size) or info
         with _status(status_file, lease.alive) as renew_status:
             ending = f"lets it go: it ends {settings.embedded_linger_s:g} s after the last engine that uses it"
             _say_up(info, ending, *differences(info, settings))
@@ -133,7 +139,7 @@ def _status(file: Path | None, joined: Callable[[], bool]) -> Iterator[Callable[
 # -- the local store -------------------------------------------
 
 
-def _embedded(transfer_config: str) -> Settings:
+def _local_settings(transfer_config: str) -> Settings:
     settings = settings_of(transfer_config)
     if settings.master_server_address is not None:
         raise ConfigError(
@@ -158,19 +164,19 @@ def show(
     """Describe the store of this host. The exit code is 1 if none runs."""
     with told():
         settings = settings_of(kv_transfer_config)
-        found = show_embedded(settings)
+        found = show_local_store(settings)
         if found is None and not as_json:
             raise _none_runs()
         if found is None:
             console.print(json.dumps({"running": False}), markup=False)
             raise typer.Exit(1)
         # The figures of somebody else's master are those of all hosts.
-        metrics = read_metrics(f"127.0.0.1:{found.metrics_port}") if settings.embedded_store else None
+        metrics = read_metrics(f"127.0.0.1:{found.metrics_port}") if settings.uses_local_store else None
     used, on_disk = (
         None if metrics is None else int(metrics.get(name, 0))
         for name in ("allocated_bytes", "allocated_file_size_bytes")
     )
-    has_leases = found.takes_requests and settings.embedded_store
+    has_leases = found.takes_requests and settings.uses_local_store
     if as_json:
         values = {
             "running": True,
@@ -197,12 +203,12 @@ def show(
     }
     if not found.scanning:
         lines["owners"] = found.owners or _UNKNOWN
-    if settings.embedded_store and not found.scanning:
+    if settings.uses_local_store and not found.scanning:
         users = ", ".join(str(pid) if pid else "one in another container" for pid in found.users)
         stays = f"{found.stays_s / 60:.0f} min {'after the last of them' if users else 'from now on'}"
         lines["used by"] = (f"processes {users}" if users else "nobody") if has_leases else _UNKNOWN
         lines["stays"] = stays if has_leases else _UNKNOWN
-    if settings.embedded_store:
+    if settings.uses_local_store:
         lines["log"] = found.log or "none: its folder cannot be written"
     for name, value in lines.items():
         console.print(f"{name:8} {value}", markup=False)
@@ -212,7 +218,7 @@ def show(
 def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
     """End the local store now. Only the objects on its disk stay. An engine that still runs will start a new store."""
     with told():
-        lease = find_embedded(_embedded(kv_transfer_config))
+        lease = find_local_store(_local_settings(kv_transfer_config))
         if lease is not None:
             lease.stop()
     console.print("no store runs here" if lease is None else f"the store at {lease.master_address} has ended")
@@ -226,14 +232,14 @@ def resize(
 ) -> None:
     """Change the size of the local store's memory. A larger store keeps its objects. A smaller store begins with empty memory."""
     with told():
-        settings = _embedded(kv_transfer_config)
+        settings = _local_settings(kv_transfer_config)
         wanted = load_settings({"global_segment_size": size}, {}).global_segment_size
-        found = show_embedded(settings)
+        found = show_local_store(settings)
         if found is not None and wanted < found.segment_bytes and not yes:
             yes = typer.confirm(
                 f"the store has {readable(found.segment_bytes)}; a smaller one begins empty. Go on?", abort=True
             )
-        found = resize_embedded(settings, wanted, may_empty=yes)
+        found = resize_local_store(settings, wanted, may_empty=yes)
         if found is None:
             raise _none_runs()
     console.print(f"the store has {readable(found.segment_bytes)}")

@@ -5,8 +5,8 @@ import re
 
 import yaml
 
-from kvledger.config import Settings
 from kvledger.errors import ConfigError
+from kvledger.settings.config import Settings
 
 _TEXT_SETTINGS = {field.name for field in dataclasses.fields(Settings) if field.type in (str, str | None)}
 _OTHER_BASE = re.compile(r"[-+]?0_*\d[\d_]*|.*:.*")

@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING, Any, Protocol
 
+from kvledger.faults import Faults
 from kvledger.identity import unhashed
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.rank_calls import Effect, effect_of, name_of
-from kvledger.mooncake.faults import Faults
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig

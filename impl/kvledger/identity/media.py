@@ -8,7 +8,7 @@ import hashlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from kvledger.mooncake.faults import Faults
+from kvledger.faults import Faults
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

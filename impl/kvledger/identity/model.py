@@ -12,9 +12,9 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from kvledger.config import Settings
 from kvledger.errors import ConfigError
 from kvledger.identity.weights import FILE_FORMATS, served_files, weights_digest
+from kvledger.settings.config import Settings
 
 if TYPE_CHECKING:
     from vllm.config import LoadConfig, ModelConfig

@@ -16,10 +16,10 @@ import torch
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.layout_choice import layout_in_namespace
-from kvledger.config import Settings
 from kvledger.identity import hash_seed
 from kvledger.identity.model import config_facts, model_facts
 from kvledger.keys import CHECKED, COMPRESSED, UNCHECKED, Heads, KeySpace, fingerprint
+from kvledger.settings.config import Settings
 from kvledger.vllm_glue.compat import cache_groups, draft_has_kv, newer_facts
 
 if TYPE_CHECKING:

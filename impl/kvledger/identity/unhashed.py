@@ -10,7 +10,7 @@ import copy
 import hashlib
 from typing import TYPE_CHECKING, Any
 
-from kvledger.mooncake.faults import Faults
+from kvledger.faults import Faults
 from kvledger.vllm_glue.reach import hash_again
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 """The store of a host: the process that keeps the host's memory and disk, and shares the memory with the host's ranks.
 
-Without a master's address it is the local store. `embedded.py` then starts this module as a daemon, which runs `mooncake_master`
+Without a master's address it is the local store. `lease.py` then starts this module as a daemon, which runs `mooncake_master`
 on loopback and ends when nobody is left. With an address, `kvledger store` runs it (`joined`).
 
 Invariants: the socket's name is the daemon's from before the master starts until the process has ended, so there is never a
@@ -29,8 +29,8 @@ from pathlib import Path
 from types import FrameType
 
 from kvledger.background import call_in_thread
-from kvledger.config import Settings
 from kvledger.errors import ConfigError, StoreError
+from kvledger.faults import Faults
 from kvledger.local_store.disk import FLUSH_S, Disk, buffer_bytes, disk_root
 from kvledger.local_store.lease_socket import (
     LONGEST_LINE,
@@ -47,14 +47,14 @@ from kvledger.local_store.lease_socket import (
     to_line,
 )
 from kvledger.local_store.memory_server import MemoryServer
-from kvledger.local_store.owners import CLOSE_S, NO_GPUS, Host, Owners, embedded_owners, standalone_owners
+from kvledger.local_store.owners import CLOSE_S, NO_GPUS, Host, Owners, local_store_owners, standalone_owners
 from kvledger.local_store.ports import free_ports
 from kvledger.local_store.process import bound_log, drop_inherited_limits, end_first_without_memory, open_log
-from kvledger.memory import SMALLEST_SEGMENT, check_segment
-from kvledger.mooncake.addresses import master_answers
-from kvledger.mooncake.faults import Faults
-from kvledger.mooncake.installed import master_binary
+from kvledger.mooncake.host.addresses import master_answers
+from kvledger.mooncake.host.installed import master_binary
+from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
 from kvledger.mooncake.ssd_folder import NOBODY, VARIABLE
+from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -91,7 +91,7 @@ class Store:
         self.metrics_port = 0
         root = disk_root(settings, os.environ)
         self.disk = None if root is None else Disk(root)
-        if settings.embedded_store:
+        if settings.uses_local_store:
             self.master, rpc_port, self.metrics_port = _start_master(*DISK_FLAGS if root else ())
             settings = settings.attached_to(f"127.0.0.1:{rpc_port}")
         self.address = str(settings.master_server_address)
@@ -137,9 +137,9 @@ class Store:
 
     def _count(self, segment_bytes: int) -> int:
         settings = self._settings
-        if not settings.embedded_store:
+        if not settings.uses_local_store:
             return standalone_owners(settings, Host.here(), os.environ)
-        return embedded_owners(settings.store_owners or (1 if self.disk else None), segment_bytes, Host.here())
+        return local_store_owners(settings.store_owners or (1 if self.disk else None), segment_bytes, Host.here())
 
     def resize(self, segment_bytes: int, *, may_empty: bool) -> None:
         """Growing keeps every object. A smaller store begins with empty memory: Mooncake cannot make a segment smaller.

@@ -16,9 +16,9 @@ from concurrent.futures import Future
 from pathlib import Path
 
 from kvledger.background import call_in_thread
-from kvledger.config import Settings
-from kvledger.memory import readable
+from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.ssd_folder import VARIABLE, SsdFolder, claim_in, named_root
+from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from kvledger.errors import StoreError
 from kvledger.local_store.lease_socket import LONGEST_LINE, DaemonInfo, peer
-from kvledger.mooncake.addresses import master_answers
+from kvledger.mooncake.host.addresses import master_answers
 
 logger = logging.getLogger(__name__)
 

@@ -23,9 +23,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from kvledger.config import Settings
 from kvledger.errors import ConfigError, StoreError
-from kvledger.memory import readable
+from kvledger.mooncake.host.memory import readable
+from kvledger.settings.config import Settings
 
 LONGEST_LINE = 65536
 MEMORY_REQUEST = b'{"ask": "memory"}\n'

@@ -19,13 +19,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kvledger.background import call_in_thread
-from kvledger.config import Settings
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import memory_files
-from kvledger.memory import SMALLEST_SEGMENT
 from kvledger.mooncake.client import HEALTHY, HUGE_PAGES, MooncakeClient
+from kvledger.mooncake.host.memory import SMALLEST_SEGMENT
 from kvledger.mooncake.loopback import listening_ports
 from kvledger.mooncake.ssd_folder import SsdFolder
+from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -77,14 +77,14 @@ def check_owners(settings: Settings, segment_bytes: int) -> None:
             f"each owner needs {SMALLEST_SEGMENT} bytes, and global_segment_size is {segment_bytes}; "
             "use fewer owners or more memory"
         )
-    elif not settings.embedded_store and _has_fixed_name(settings):
+    elif not settings.uses_local_store and _has_fixed_name(settings):
         remedy = f"local_hostname = {settings.local_hostname} can name only one owner; remove its port, or use 1"
     else:
         return
     raise ConfigError("store_owners", count, remedy, settings.sources.get("store_owners"))
 
 
-def embedded_owners(wanted: int | None, segment_bytes: int, host: Host) -> int:
+def local_store_owners(wanted: int | None, segment_bytes: int, host: Host) -> int:
     """The number of owners for new memory of the local store. `wanted` is `store_owners`."""
     if wanted is not None:
         return max(1, min(wanted, segment_bytes // SMALLEST_SEGMENT))  # a store may grow by a small amount

@@ -10,13 +10,14 @@ import logging
 import threading
 from collections.abc import Callable
 
-from kvledger.config import Settings
 from kvledger.errors import KvledgerError
-from kvledger.local_store.embedded import EmbeddedStore
+from kvledger.faults import Faults
+from kvledger.local_store.lease import LocalStore
 from kvledger.mooncake.client import UNREACHABLE, StoreClient
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.faults import Faults
 from kvledger.mooncake.forwarding import ForwardingClient
+from kvledger.mooncake.join import ConnectStore, join_store
+from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -30,9 +31,7 @@ class RejoiningClient(ForwardingClient):
     `connect` joins the store whose master is at an address. `settings` are those that the lease was taken with.
     """
 
-    def __init__(
-        self, lease: EmbeddedStore, settings: Settings, connect: Callable[[str], StoreClient], name: str
-    ) -> None:
+    def __init__(self, lease: LocalStore, settings: Settings, connect: Callable[[str], StoreClient], name: str) -> None:
         self._lease = lease
         self._settings = settings
         self._connect = connect
@@ -60,7 +59,7 @@ class RejoiningClient(ForwardingClient):
         return self._client
 
     def _join_next(self) -> None:
-        """Start the next store, unless somebody has, and join it. Bounded by what `ensure_embedded` is."""
+        """Start the next store, unless somebody has, and join it. Bounded by what `ensure_local_store` is."""
         if self._client is not None and self._lease.alive():  # another caller was faster
             return
         ended, self._client = self._client, None
@@ -129,3 +128,16 @@ class RejoiningClient(ForwardingClient):
             self._client.close(timeout_s)
         if joined:
             self._joining.release()
+
+
+def rejoining(connect: ConnectStore, lease: LocalStore, own: Settings) -> ConnectStore:
+    """Like `connect`, but each client outlives the local store. `own` are the settings as they were before there was a store."""
+
+    def connect_for_good(settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
+        def join(address: str) -> StoreClient:
+            there = settings.attached_to(address)
+            return join_store(connect, there, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
+
+        return RejoiningClient(lease, own, join, name)
+
+    return connect_for_good

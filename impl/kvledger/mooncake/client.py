@@ -25,24 +25,24 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from kvledger.config import Settings
-from kvledger.config_values import P2P_HANDSHAKE, is_locator
 from kvledger.errors import StoreError
-from kvledger.memory import memory_available
-from kvledger.mooncake.addresses import check_master as check_master
-from kvledger.mooncake.addresses import local_address_towards as local_address_towards
-from kvledger.mooncake.addresses import master_answers as master_answers
-from kvledger.mooncake.addresses import own_address, settle_family
-from kvledger.mooncake.addresses import split_address as split_address
+from kvledger.faults import Faults
 from kvledger.mooncake.codes import BAD_FILE, Code, describe
-from kvledger.mooncake.faults import Faults
-from kvledger.mooncake.installed import check_protocol, import_store, installed_distribution
+from kvledger.mooncake.host.addresses import check_master as check_master
+from kvledger.mooncake.host.addresses import local_address_towards as local_address_towards
+from kvledger.mooncake.host.addresses import master_answers as master_answers
+from kvledger.mooncake.host.addresses import own_address, settle_family
+from kvledger.mooncake.host.addresses import split_address as split_address
+from kvledger.mooncake.host.installed import check_protocol, import_store, installed_distribution
+from kvledger.mooncake.host.memory import memory_available
+from kvledger.mooncake.host.transport import DISCOVERY, ONLY_BY_DISCOVERY, PEERMEM_REMEDY, prepare_transport
 from kvledger.mooncake.leader import await_leader
 from kvledger.mooncake.loopback import private_if_loopback
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.native_log import LEVEL, quiet_start
 from kvledger.mooncake.ssd_folder import NOBODY, WRITE_SOON, SsdFolder, claim_ssd_folder
-from kvledger.mooncake.transport import DISCOVERY, ONLY_BY_DISCOVERY, PEERMEM_REMEDY, prepare_transport
+from kvledger.settings.config import Settings
+from kvledger.settings.config_values import P2P_HANDSHAKE, is_locator
 
 __all__ = ["StoreClient"]
 
@@ -182,7 +182,9 @@ class MooncakeClient:
         """
         master = settings.master_server_address
         if master is None:
-            raise StoreError("setup", None, "no master address is known; call ensure_embedded first and attach to it")
+            raise StoreError(
+                "setup", None, "no master address is known; call ensure_local_store first and attach to it"
+            )
         settle_family(master)
         os.environ.setdefault(REFRESH, "10")
         module = import_store()

@@ -11,9 +11,9 @@ import json
 import os
 import time
 
-from kvledger.config_values import endpoints
 from kvledger.errors import StoreError
-from kvledger.mooncake.addresses import master_answers, split_address
+from kvledger.mooncake.host.addresses import master_answers, split_address
+from kvledger.settings.config_values import endpoints
 
 ELECTION_S = 30.0
 """An election takes about 10 s."""

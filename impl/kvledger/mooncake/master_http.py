@@ -7,7 +7,7 @@ import socket
 import threading
 
 from kvledger.errors import StoreError
-from kvledger.mooncake.addresses import split_address
+from kvledger.mooncake.host.addresses import split_address
 
 TIMEOUT_S = 10.0
 MAX_BYTES = 4 << 20

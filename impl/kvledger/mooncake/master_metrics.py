@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass
 
-from kvledger.config import Settings
-from kvledger.config_values import is_locator
 from kvledger.errors import StoreError
-from kvledger.mooncake.addresses import split_address
+from kvledger.mooncake.host.addresses import split_address
 from kvledger.mooncake.master_http import read_metrics
+from kvledger.settings.config import Settings
+from kvledger.settings.config_values import is_locator
 
 DEFAULT_RPC_PORT, DEFAULT_HTTP_PORT = 50051, 9003
 TIMEOUT_S = 2.0

@@ -13,9 +13,9 @@ from concurrent.futures import Future
 
 from kvledger.background import call_in_thread
 from kvledger.errors import KvledgerError
+from kvledger.faults import Faults
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, describe, is_indeterminate, is_store_down
-from kvledger.mooncake.faults import Faults
 
 logger = logging.getLogger(__name__)
 

@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from kvledger.faults import Faults
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import IN_OLD_STORE, Code, is_final, is_missing, is_store_down
-from kvledger.mooncake.faults import Faults
 from kvledger.mooncake.forwarding import ForwardingClient
 from kvledger.mooncake.old_store import OldStore
 
@@ -21,7 +21,7 @@ class TwoStores(ForwardingClient):
         self.new = new
         self.old = old
         self.loads_store = loads_store
-        """Whether loads put what they read from the old store (`worker/upgrade.py`)."""
+        """Whether loads put what they read from the old store (`worker/transfer/upgrade.py`)."""
 
     def count_faults_in(self, faults: Faults) -> None:
         self.new.count_faults_in(faults)

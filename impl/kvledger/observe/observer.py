@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
-from kvledger.mooncake.faults import Faults
+from kvledger.faults import Faults
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Figures, Meter
 from kvledger.observe.savings import Savings, TokenTime

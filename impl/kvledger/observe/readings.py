@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from kvledger.mooncake.faults import Faults
+from kvledger.faults import Faults
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Job, Kind, LedgerSnapshot, Life

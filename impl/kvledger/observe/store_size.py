@@ -4,10 +4,10 @@ import logging
 import math
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.config import Settings
 from kvledger.errors import StoreError
-from kvledger.memory import room_for_store, shared_in_use
+from kvledger.mooncake.host.memory import room_for_store, shared_in_use
 from kvledger.mooncake.master_metrics import http_address, read_space
+from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)
 

@@ -7,12 +7,12 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 
-from kvledger.config import Settings
-from kvledger.config_values import is_locator
 from kvledger.errors import StoreError
-from kvledger.local_store.embedded import EmbeddedStore
+from kvledger.local_store.lease import LocalStore
 from kvledger.mooncake.master_metrics import http_address, read_space
 from kvledger.observe import metrics
+from kvledger.settings.config import Settings
+from kvledger.settings.config_values import is_locator
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ class StoreWatch:
         self._closed.set()
 
 
-def watch_store(settings: Settings, lease: EmbeddedStore | None) -> StoreWatch | None:
+def watch_store(settings: Settings, lease: LocalStore | None) -> StoreWatch | None:
     """Start to watch the engine's store, if the address of its metrics is known."""
     if settings.master_http == "off":
         return None

@@ -16,7 +16,7 @@ from msgspec.structs import force_setattr
 from kvledger.errors import ProtocolError
 
 NO_BLOCK = 0
-"""vLLM's null block: in a table, the place of a block that core has given back because no layer looks at it any more."""
+"""vLLM's null block: in a table, the place of a block that vLLM has given back because no layer looks at it any more."""
 
 
 class Kind(enum.Enum):

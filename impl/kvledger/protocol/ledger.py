@@ -457,11 +457,11 @@ class Ledger(OldLedgerCalls):
 
         The ABA race, which this prevents (vLLM #52360; models `no-pins`, `late-report-to-new-job`, `count-per-request`):
           1. Request "r" is scheduled; job 1 pins block 7 and is told to the ranks.
-          2. The store is slow. "r" is preempted: core frees its blocks. Block 7 stays, for the pin is a reference.
+          2. The store is slow. "r" is preempted: vLLM frees its blocks. Block 7 stays, for the pin is a reference.
           3. "r" is resumed, or another request comes under the same id: generation 2, with other blocks, and job 2.
           4. Rank 0 reports job 1. A ledger by request id would see "a store of r is done" and could take it for job 2's.
           5. It would release job 2's blocks, while ranks still read them.
-          6. Core gives such a block to a request with other tokens, and the next forward writes there.
+          6. vLLM gives such a block to a request with other tokens, and the next forward writes there.
           7. The transfer of job 2 reads the new bytes, and stores them under the hash of the old ones.
           8. Everybody who hits that key from now on reads another request's KV. Nothing heals it.
         So a job is found by its id, which never comes again; its pins are its own; and its result reaches a tracker only
@@ -516,17 +516,17 @@ class Ledger(OldLedgerCalls):
             if entry.bad:
                 self._failed_hits.add(entry.request_id)
 
-    # -- what core has in its prefix cache ---------------------------------
+    # -- what vLLM has in its prefix cache ---------------------------------
 
     @property
     def mute(self) -> bool:
-        """The model's `mute`: core's prefix cache may hold wrong bytes, so nothing is stored until a reset succeeds."""
+        """The model's `mute`: vLLM's prefix cache may hold wrong bytes, so nothing is stored until a reset succeeds."""
         return self._mute
 
     def sibling_loads(self, request_id: str | None = None, block_ids: Sequence[int] = ()) -> int | None:
         """`SiblingLoads`: another connector loads within the step that is being planned.
 
-        Core counts its blocks as computed at once, for every request. It hears later that they did not arrive, and may
+        vLLM counts its blocks as computed at once, for every request. It hears later that they did not arrive, and may
         keep them even then. Following them was tried, and was wrong twice. Only programs for 0.1 give the arguments.
         """
         if request_id is not None:
@@ -540,7 +540,7 @@ class Ledger(OldLedgerCalls):
         Generations end, except those whose load is still in flight: they will rest on old bytes, so they stay and store
         nothing until they are admitted anew. Returns their request ids.
 
-        `refused` (`ResetRefused`): core has kept its prefix cache, so any later generation may rest on old bytes without
+        `refused` (`ResetRefused`): vLLM has kept its prefix cache, so any later generation may rest on old bytes without
         our knowing. A new epoch alone would let it store them under the new keys; so nothing is stored until a reset
         succeeds.
         """

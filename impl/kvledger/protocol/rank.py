@@ -171,7 +171,7 @@ class RankLedger:
         return True
 
     def drop_queued(self, kind: Kind) -> int:
-        """`RankDrop` for all jobs of a kind still queued (shutdown, or their lane is stuck); returns how many."""
+        """`RankDrop` for all jobs of a kind still queued (shutdown, or their thread is stuck); returns how many."""
         queued = [entry.job for entry in self._queued[kind].values()]
         for job in queued:
             self.drop(job)

@@ -29,10 +29,10 @@ class Decline(enum.Enum):
     BUDGET = "budget"  # waits: too many blocks are pinned
     KNOWN = "known"  # this process stored it already
     IN_FLIGHT = "in_flight"  # another open job stores the same hash
-    GONE = "gone"  # core has given the block back: no layer of its group looks at it any more
+    GONE = "gone"  # vLLM has given the block back: no layer of its group looks at it any more
     LOAD_PENDING = "load_pending"  # waits: bytes that it rests on are still being loaded
     TAINTED = "tainted"  # rests on bytes older than a reset
-    MUTE = "mute"  # core's prefix cache may hold wrong bytes: see `Ledger.mute`
+    MUTE = "mute"  # vLLM's prefix cache may hold wrong bytes: see `Ledger.mute`
     ATTEMPTS = "attempts"  # given up after the configured number of attempts
 
     __hash__ = object.__hash__  # Enum's own hash is a Python function, and a reason is counted for each block

@@ -16,8 +16,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from kvledger.faults import Faults
 from kvledger.keys import fingerprint
-from kvledger.mooncake.faults import Faults
 from kvledger.protocol import Ledger
 from kvledger.vllm_glue.reach import engine_core
 

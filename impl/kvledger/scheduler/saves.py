@@ -12,11 +12,11 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.identity.names import BlockNames
 from kvledger.observe.observer import Observer
 from kvledger.protocol import NO_BLOCK, Job, Ledger, Released, Settled
-from kvledger.request_options import Options
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
-from kvledger.scheduler.homes import Homes
-from kvledger.scheduler.origins import Origins
+from kvledger.scheduler.placement_hints import PlacementHints
+from kvledger.scheduler.provenance import BlockProvenance
+from kvledger.scheduler.request_options import Options
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
@@ -48,8 +48,10 @@ class Saves:
 
         A request that only waits for a retry has the retry's time. In a burst with a common prefix, nearly all requests wait.
         """
-        self._origins = Origins(self.blocks.cached_as) if any(g.reads_ahead for g in self.plan.groups) else None
-        self._homes = Homes(self.plan)
+        self._provenance = (
+            BlockProvenance(self.blocks.cached_as) if any(g.reads_ahead for g in self.plan.groups) else None
+        )
+        self._placement_hints = PlacementHints(self.plan)
         self._tails: list[Job] = []
         self._suspect: set[int] = set()
         self.discard: list[Job] = []
@@ -62,21 +64,21 @@ class Saves:
 
     def owns_from(self, request_id: str, first: int) -> None:
         """The request computes or loads its blocks from `first` on."""
-        if self._origins is not None:
-            self._origins.begin(request_id, first)
+        if self._provenance is not None:
+            self._provenance.begin(request_id, first)
 
     def end(self, request_id: str) -> None:
         """The request has lost its blocks."""
-        self._homes.end(request_id)
-        if self._origins is not None:
-            self._origins.end(request_id)
+        self._placement_hints.end(request_id)
+        if self._provenance is not None:
+            self._provenance.end(request_id)
 
     def finished(self, request: "Request") -> None:
         """Other requests may hit the blocks that this request leaves in vLLM's cache, and store them."""
-        if self._origins is not None and (names := self.names.of(request)) is not None:
+        if self._provenance is not None and (names := self.names.of(request)) is not None:
             frontier, _ = self.ledger.progress(request.request_id)
             table = self.blocks.table(request.request_id)
-            self._origins.note(request.request_id, table, names, frontier, min(len(names), len(table)))
+            self._provenance.note(request.request_id, table, names, frontier, min(len(names), len(table)))
 
     def emit(self, output: "SchedulerOutput", now: float) -> list[Job]:
         """The step's jobs for whole blocks. Only pending requests are looked at, so a decode step costs nothing."""
@@ -98,8 +100,8 @@ class Saves:
 
     def _offer(self, output: "SchedulerOutput", request: "Request", now: float) -> Job | None:
         request_id, options = request.request_id, self.options.of(request)
-        if self._origins is not None:
-            self._origins.begin(request_id, self.plan.begun(request.num_computed_tokens))
+        if self._provenance is not None:
+            self._provenance.begin(request_id, self.plan.begun(request.num_computed_tokens))
         most = min(request.num_prompt_tokens + (request.max_tokens if self.decoded else 0), options.most_stored)
         storable = self._storable(request, output.num_scheduled_tokens[request_id], most)
         read = partial(self._read, output, request, storable)
@@ -118,7 +120,7 @@ class Saves:
             names = self.names.of(request) or ()
             # With windows or states a request may compute blocks that the store has, up to the end of the shared prefix.
             shared = min(self.plan.hit(request.shared_prefix_boundary), limit - 1, len(names) - 1)
-            home, beside = self._homes.choose(request_id, names, max(emission.indices[0], shared))
+            home, beside = self._placement_hints.choose(request_id, names, max(emission.indices[0], shared))
             return replace(emission.job, keep=options.keep and self.soft_pin(emission.job), home=home, beside=beside)
         return emission.job
 
@@ -149,9 +151,9 @@ class Saves:
         if not self.prompts:
             prompt = self.plan.count(request.num_prompt_tokens)
             table = [*[NO_BLOCK] * prompt, *table[prompt:]]
-        if self._origins is not None:
-            self._origins.note(request_id, table, names, frontier, storable)
-            table = self._origins.own_bytes(request_id, table, names, frontier, storable)
+        if self._provenance is not None:
+            self._provenance.note(request_id, table, names, frontier, storable)
+            table = self._provenance.own_bytes(request_id, table, names, frontier, storable)
         return table, names
 
     def emit_tail(self, request: "Request", states: Handed, now: float) -> None:
@@ -165,7 +167,7 @@ class Saves:
         names = self.names.of_tail(request, tail[0])
         if names and (job := self.ledger.emit_tail(request.request_id, tail[1], names, now=now)):
             self.blocks.pin([job], whole=False)
-            home, beside = self._homes.of(request.request_id)
+            home, beside = self._placement_hints.of(request.request_id)
             self._tails.append(replace(job, home=home, beside=beside))
 
     def take_tails(self) -> list[Job]:

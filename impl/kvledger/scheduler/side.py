@@ -10,17 +10,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from kvledger._legacy import OldSchedulerCalls
 from kvledger.cache.groups import GroupPlan
-from kvledger.config import Settings
 from kvledger.identity.adapters import Adapters
+from kvledger.identity.changes import Changes
 from kvledger.identity.media import Media
 from kvledger.identity.names import BlockNames
 from kvledger.keys import KeySpace
-from kvledger.lookup.hits import AcceptedLoad, Hits
-from kvledger.lookup.rechecks import EVERY_S
-from kvledger.lookup.request_lookups import RequestLookups
-from kvledger.lookup.service import LookupService
 from kvledger.observe.meter import Figures, Meter
 from kvledger.observe.observer import Observer
 from kvledger.observe.savings import TokenTime
@@ -28,13 +23,19 @@ from kvledger.observe.sharing import Sharing
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Abandoned, Copied, Job, Kind, Ledger, Released, Report, Settled, StepPlan
 from kvledger.protocol.views import SideView
-from kvledger.request_options import Options
-from kvledger.retention.requests import Retention
+from kvledger.scheduler._legacy import OldSchedulerCalls
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.epochs import Epoch, Epochs, ToldVersion
+from kvledger.scheduler.lookup.hits import AcceptedLoad, Hits
+from kvledger.scheduler.lookup.rechecks import EVERY_S
+from kvledger.scheduler.lookup.request_lookups import RequestLookups
+from kvledger.scheduler.lookup.service import LookupService
+from kvledger.scheduler.other_connectors import SIBLING_LOADS, OtherConnectors
+from kvledger.scheduler.request_options import Options
+from kvledger.scheduler.retention.requests import Retention
 from kvledger.scheduler.saves import Handed, Saves
-from kvledger.scheduler.siblings import SIBLING_LOADS, Siblings
+from kvledger.settings.config import Settings
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
@@ -82,9 +83,10 @@ class SchedulerSide(OldSchedulerCalls):
         options = Options(self.observer.faults)
         self.version = ToldVersion()
         self.epochs = Epochs(settings.training_run, self.version, self.observer.faults, fixed=settings.fixed_weights)
+        self.changes = Changes(self.adapters, self.epochs, self.observer.faults)
         self.sharing = Sharing(keys)
         self._admissions = Admissions()
-        self._siblings = Siblings(plan)
+        self._other_connectors = OtherConnectors(plan)
         self._retention = Retention(
             settings=settings,
             plan=plan,
@@ -143,6 +145,7 @@ class SchedulerSide(OldSchedulerCalls):
 
     def arrived(self, request: "Request") -> None:
         """vLLM has a new request. vLLM does not call this when a streaming-input session grows."""
+        self.changes.arrived(request)
         self._names.note(request)
         with self._contained("retention"):
             if unsure := self._retention.arrived(request):  # a save checks these blocks, and stores what was evicted
@@ -157,7 +160,7 @@ class SchedulerSide(OldSchedulerCalls):
     def match(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         """`ExternalHit`; see `Hits.match`."""
         self._follow_weights(admitting=True)
-        self._siblings.asked(request.request_id, num_computed_tokens)
+        self._other_connectors.asked(request.request_id, num_computed_tokens)
         reserved = self._ledger.reserved
         if (reserved and self._waits_for_reserved(request)) or self._waits_for_more_urgent(request):
             return None, False
@@ -190,11 +193,12 @@ class SchedulerSide(OldSchedulerCalls):
             self._ledger.begin_generation(request.request_id)
             self._saves.begin(request.request_id)
             self.observer.begin_generation(request, self.blocks.table, num_external_tokens)
-        self._siblings.admitted(request, ours=load is not None)
+        self._other_connectors.admitted(request, ours=load is not None)
         if load is not None:
             self._saves.owns_from(request.request_id, load.first)
             self._accepted.append(load)
             self.observer.accept_load(request.request_id, load.tokens, load.on_disk)
+        self.changes.admitted(request)
         return load
 
     def build_step(self, output: "SchedulerOutput") -> StepPlan:
@@ -210,7 +214,7 @@ class SchedulerSide(OldSchedulerCalls):
         for request_id in output.preempted_req_ids or ():
             if self._admissions.end_if_preempted(request_id):
                 self._end_generation(request_id, "preempted")
-        if self._siblings.load_in_step(output, self.blocks.table):
+        if self._other_connectors.load_in_step(output, self.blocks.table):
             if Kind.STORE not in self._never and not self._ledger.mute:
                 self.observer.faults.record("another connector loads", SIBLING_LOADS)
             self._ledger.sibling_loads()
@@ -318,8 +322,9 @@ class SchedulerSide(OldSchedulerCalls):
         else:
             self.observer.end_request(request.request_id)
         self._hits.ended(request)
-        self._siblings.ended(request.request_id)
+        self._other_connectors.ended(request.request_id)
         self._ledger.end_request(request.request_id)
+        self.changes.finished(request)
 
     def _end_generation(self, request_id: str, why: str) -> None:
         self._saves.end(request_id)

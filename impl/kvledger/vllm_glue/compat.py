@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from packaging.version import InvalidVersion, Version
 
-from kvledger.releases import unusable_vllm
+from kvledger.settings.releases import unusable_vllm
 
 if TYPE_CHECKING:
     from vllm.config import SpeculativeConfig, VllmConfig

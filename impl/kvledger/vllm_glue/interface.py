@@ -5,7 +5,7 @@ import pkgutil
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from kvledger.releases import check_vllm, unusable_vllm
+from kvledger.settings.releases import check_vllm, unusable_vllm
 from kvledger.vllm_glue.compat import newer_names
 
 _CONNECTORS = "vllm.distributed.kv_transfer.kv_connector.v1"

@@ -1,1 +1,1 @@
-"""The rank side: addresses, compute fence, staging, transfer threads. Imports without vLLM."""
+"""The rank side: it moves KV between blocks and the store. Only `build.py` needs vLLM."""

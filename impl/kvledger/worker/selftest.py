@@ -15,15 +15,15 @@ import numpy as np
 import torch
 
 from kvledger.background import call_in_thread
-from kvledger.config import Settings
 from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code, describe, is_final, is_missing, is_no_space
 from kvledger.mooncake.selftest import DEAD_OWNER_S, MARK, UNREACHABLE, remedy_for
-from kvledger.worker.context import Part
-from kvledger.worker.gpudirect import choose_flush
-from kvledger.worker.layout import CacheLayout
-from kvledger.worker.staging import Slot, StagingArea
-from kvledger.worker.threads import TransferThreads
+from kvledger.settings.config import Settings
+from kvledger.worker.memory.gpudirect import choose_flush
+from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.staging import Slot, StagingArea
+from kvledger.worker.transfer.context import ObjectGroup
+from kvledger.worker.transfer.threads import TransferThreads
 
 logger = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ def batch_bytes(settings: Settings, ranks: int) -> int:
     """How much one rank may put. In a full store, these bytes evict objects."""
     if not settings.global_segment_size:  # other processes own the memory, and its size is unknown
         return MOST_BYTES
-    per_rank = settings.global_segment_size // ranks if settings.embedded_store else settings.global_segment_size
+    per_rank = settings.global_segment_size // ranks if settings.uses_local_store else settings.global_segment_size
     return min(MOST_BYTES, int(per_rank * STORE_FRACTION))
 
 
@@ -53,7 +53,7 @@ def check_round_trip(threads: TransferThreads, most_bytes: int, protocol: str, t
     Raises:
         StoreError: a transfer failed, took too long, or changed bytes. Bytes may still move, so the rank must not start.
     """
-    context, deadline = threads.store.context, time.monotonic() + timeout_s
+    context, deadline = threads.save.context, time.monotonic() + timeout_s
     if context.device.type not in ("cpu", "cuda"):
         logger.warning(
             "kvledger rank %d: no self-test on %s; if staged transfers fail there, set transfer_mode to 'direct'",
@@ -81,10 +81,10 @@ class _RoundTrip:
 
     def __init__(self, threads: TransferThreads, layout: CacheLayout, protocol: str, deadline: float) -> None:
         self._threads = threads
-        self._context = threads.store.context
+        self._context = threads.save.context
         self._direct = threads.loads[0].touches_blocks
         self._layout = layout
-        self._part = Part((), layout, self._context.checksum)
+        self._group = ObjectGroup((), layout, self._context.checksum)
         self._protocol = protocol
         self._deadline = deadline
         self._blocks: list[int] = []
@@ -93,7 +93,7 @@ class _RoundTrip:
     def run(self, most_bytes: int) -> int:
         layout = self._layout
         most = min(layout.num_blocks, max(1, most_bytes // layout.object_bytes))
-        with _slot(self._threads.store.staging, most) as out, _slot(self._threads.loads[0].staging, most) as back:
+        with _slot(self._threads.save.staging, most) as out, _slot(self._threads.loads[0].staging, most) as back:
             count = min(len(out.rows), len(back.rows))
             # Mooncake registers large memory in pieces, so the blocks are spread over the whole pool.
             self._blocks = [layout.num_blocks - 1 - i * layout.num_blocks // count for i in range(count)]
@@ -106,7 +106,7 @@ class _RoundTrip:
                 self._remove()
 
     def _choose_keys(self) -> None:
-        prefix = f"{self._context.keys.prefix()}{MARK}{secrets.token_hex(8)}"
+        prefix = f"{self._context.key_space.prefix()}{MARK}{secrets.token_hex(8)}"
         self._keys = [f"{prefix}-{block}" for block in self._blocks]
 
     def _store_and_load(self, out: Slot, back: Slot) -> int:
@@ -118,7 +118,7 @@ class _RoundTrip:
         self._layout.scatter(self._blocks, torch.from_numpy(~pattern))
         loaded = self._load(back, stored)
         read = self._read_blocks().numpy()
-        bad_trailers = self._part.checksum.wrong(self._objects(back), self._keys)
+        bad_trailers = self._group.checksum.wrong(self._objects(back), self._keys)
         if wrong := [row for row in loaded if row in bad_trailers or not np.array_equal(read[row], pattern[row])]:
             raise self._failure("compare", None, f"{len(wrong)} blocks came back changed; do not use this store")
         if not loaded:
@@ -153,7 +153,7 @@ class _RoundTrip:
         return [row for row, code in enumerate(codes) if code == 0]
 
     def _put(self, slot: Slot) -> list[int]:
-        self._part.checksum.write(self._objects(slot), self._keys)
+        self._group.checksum.write(self._objects(slot), self._keys)
         codes = list(self._move("put", self._context.client.put, slot, list(range(len(self._keys)))).values())
         for code in codes:
             if code not in (0, Code.TRANSFER_FAIL) and not is_no_space(code):
@@ -164,7 +164,7 @@ class _RoundTrip:
         """Returns the rows that arrived."""
         codes = self._move("get", self._context.client.get, slot, rows)
         for code in codes.values():
-            if code != self._part.object_bytes and not _is_evicted(code):
+            if code != self._group.object_bytes and not _is_evicted(code):
                 raise self._failure("get", code if code < 0 else None, remedy_for(code))
         if self._direct:
             flush = choose_flush(self._layout.device, self._protocol)
@@ -186,10 +186,10 @@ class _RoundTrip:
     def _move(self, step: str, operation: Callable[..., list[int]], slot: Slot, rows: list[int]) -> dict[int, int]:
         """Put or get these rows in one call. Returns the answer for each row."""
         if self._direct:
-            pointers, sizes = self._part.segments(self._blocks, slot)
+            pointers, sizes = self._group.segments(self._blocks, slot)
         else:
             pointers = [slot.pointer(row) for row in range(len(self._blocks))]
-            sizes = [[self._part.object_bytes]] * len(pointers)
+            sizes = [[self._group.object_bytes]] * len(pointers)
         arguments = [[column[row] for row in rows] for column in (self._keys, pointers, sizes)]
         return dict(zip(rows, self._call(step, lambda: operation(*arguments)), strict=True))
 
@@ -208,7 +208,7 @@ class _RoundTrip:
         return answer.result()
 
     def _objects(self, slot: Slot) -> torch.Tensor:
-        return slot.rows[: len(self._blocks), : self._part.object_bytes]
+        return slot.rows[: len(self._blocks), : self._group.object_bytes]
 
     def _read_blocks(self) -> torch.Tensor:
         rows = torch.empty((len(self._blocks), self._layout.object_bytes), dtype=torch.uint8, device="cpu")

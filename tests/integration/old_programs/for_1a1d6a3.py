@@ -4,9 +4,10 @@ import sys
 import time
 from pathlib import Path
 
+from kvledger.local_store.embedded import running_embedded
+
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.local_store.embedded import running_embedded
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.protocol import Job, Kind
 from kvledger.scheduler.side import SchedulerSide

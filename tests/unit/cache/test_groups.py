@@ -12,7 +12,7 @@ from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.layers import PLACE_BYTES, stored_layers
 from kvledger.cache.plan import plan_groups
 from kvledger.identity.names import group_names, tail_names
-from kvledger.worker.layout import CacheLayout
+from kvledger.worker.memory.layout import CacheLayout
 from tests.support import plans
 from tests.support.releases import Layer, cache_of, state
 from tests.unit.refusals import refuses

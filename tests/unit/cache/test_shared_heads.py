@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from kvledger.cache.shared_heads import share_heads
-from kvledger.config import load_settings
 from kvledger.keys import Heads
+from kvledger.settings.config import load_settings
 from kvledger_conformance.engine.compat import make_group
 from tests.support.plans import make_plan
 from tests.unit.refusals import refuses

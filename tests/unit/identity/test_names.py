@@ -19,12 +19,12 @@ from vllm.utils import hashing
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.request import Request
 
+from kvledger.faults import Faults
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.changes import Changes
 from kvledger.identity.media import HEADER, Media
 from kvledger.identity.names import BlockNames
 from kvledger.keys import mark
-from kvledger.mooncake.faults import Faults
 from kvledger.scheduler.epochs import Epochs
 from tests.support.plans import full, make_plan
 from tests.unit.identity.engines import make_adapter

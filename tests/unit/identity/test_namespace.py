@@ -21,10 +21,10 @@ from vllm.config.cache import PrefixCachingHashAlgo
 from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core import kv_cache_utils
 
-from kvledger.config import Settings
 from kvledger.identity.model import model_facts
 from kvledger.identity.namespace import build_keys, facts_of_worker, namespace_facts
 from kvledger.keys import COMPRESSED, Heads, KeySpace, fingerprint
+from kvledger.settings.config import Settings
 from tests.support.plans import full, make_plan
 from tests.unit.identity.engines import make_model
 

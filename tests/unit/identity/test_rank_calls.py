@@ -4,10 +4,10 @@ import functools
 
 import pytest
 
+from kvledger.faults import Faults
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.changes import Changes
 from kvledger.identity.namespace import facts_of_worker
-from kvledger.mooncake.faults import Faults
 from kvledger.scheduler.epochs import UNTOLD, Epochs
 from tests.support.ledgers import make_ledger
 

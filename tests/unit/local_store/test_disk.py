@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvledger.config import load_settings
 from kvledger.local_store.disk import CHECK_S, MOST_BY_DEFAULT, SLOW_S, Disk, disk_root
 from kvledger.mooncake.ssd_folder import VARIABLE
+from kvledger.settings.config import load_settings
 
 GIB = 1 << 30
 LIMIT = "MOONCAKE_OFFLOAD_BUCKET_MAX_TOTAL_SIZE"

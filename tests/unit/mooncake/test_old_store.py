@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from kvledger.config import load_settings
 from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.two_stores import TwoStores
-from kvledger.place import decided, settings_here
+from kvledger.settings.config import load_settings
+from kvledger.settings.place import decided, settings_here
 from tests.support.two_stores import KEYS, SIZE, TARGET, OneKey, old_store
 
 

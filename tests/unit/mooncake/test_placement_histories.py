@@ -54,7 +54,7 @@ class Cluster:
 @given(OWNERS, st.lists(EVENTS, min_size=3, max_size=10))
 def test_a_put_follows_the_owners_and_the_epoch_of_today(owners, events):
     context = Rank().context
-    cluster = Cluster(context.keys, owners)
+    cluster = Cluster(context.key_space, owners)
     clock = SimpleNamespace(monotonic=lambda: cluster.now)
     with mock.patch.multiple(placement, call_in_thread=cluster.ask, time=clock):
         context = replace(context, placement=Placement("master", cluster, 0))

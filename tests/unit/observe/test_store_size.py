@@ -5,10 +5,10 @@ import re
 
 import pytest
 
-from kvledger import memory
 from kvledger.cache.groups import Group, GroupPlan
-from kvledger.config import load_settings
+from kvledger.mooncake.host import memory
 from kvledger.observe.store_size import say_store_size
+from kvledger.settings.config import load_settings
 
 GROUP = Group(index=0, block_size=16, layer_names=("a",))
 PLAN = GroupPlan(

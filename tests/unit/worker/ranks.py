@@ -7,20 +7,20 @@ from typing import Any, cast
 
 import torch
 
+from kvledger.faults import Faults
 from kvledger.keys import Heads, KeySpace
 from kvledger.mooncake.client import Location
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.faults import Faults
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Breaker, Job, Kind, Result
-from kvledger.worker.checksum import Checksum, make_checksum
-from kvledger.worker.compression import pack
-from kvledger.worker.context import RankContext
 from kvledger.worker.fence import Fence
-from kvledger.worker.head_layouts import HeadsByLayer, HeadsFirst
-from kvledger.worker.layout import layer_layout
-from kvledger.worker.locked_ledger import LockedRankLedger
-from kvledger.worker.staging import StagingArea
+from kvledger.worker.memory.checksum import Checksum, make_checksum
+from kvledger.worker.memory.compression import pack
+from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
+from kvledger.worker.memory.layout import layer_layout
+from kvledger.worker.memory.staging import StagingArea
+from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 from tests.support.ledgers import make_job, make_rank
 
 KV = torch.randint(1, 256, (8, 4, 1, 96), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
@@ -125,7 +125,7 @@ class Rank:
             layouts={0: self.layout},
             checksum=make_checksum(keys, shards - 1, "on"),
             old_checksum=Checksum(),
-            keys=keys,
+            key_space=keys,
             rank=shards - 1,
             replicas=1,
             faults=self.faults,

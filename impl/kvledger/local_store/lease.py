@@ -1,0 +1,510 @@
+"""The local store: a Mooncake master and its memory on this host, without configuration.
+
+A daemon, one per user, network namespace and folder, runs `mooncake_master` on loopback and owns the memory, so that objects
+outlive the engine that stored them. An engine holds a lease: an open connection to the daemon's socket, which ends with the
+process however it ends. Each lease says how long the store stays after it; then the daemon ends master and itself.
+
+What may live here: the engines' side of that arrangement; `daemon.py` is the other, `lease_socket.py` what both agree on.
+Invariants: the daemon that has the socket's name is the only one; every wait has a bound.
+
+Master, daemon and engines serve on loopback only (`mooncake/loopback.py`).
+
+In the folder: `daemon.log` (of the last start; kept), open to this user only.
+"""
+
+import contextlib
+import dataclasses
+import errno
+import json
+import logging
+import os
+import select
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from kvledger.errors import StoreError
+from kvledger.local_store import earlier_daemon
+from kvledger.local_store.daemon import NAME_IS_TAKEN
+from kvledger.local_store.disk import buffer_bytes, disk_root
+from kvledger.local_store.lease_socket import (
+    LONGEST_LINE,
+    SCAN_NOTICE,
+    DaemonInfo,
+    Request,
+    host_socket,
+    named_directory,
+    peer,
+    read_answer,
+    short,
+    socket_name,
+    to_line,
+    why_not_private,
+)
+from kvledger.local_store.owners import CLOSE_S, NO_GPUS, UNCACHED_COPIES, check_owners
+from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment, memory_available, readable
+from kvledger.mooncake.master_http import list_keys as list_keys
+from kvledger.mooncake.master_http import used_bytes as used_bytes
+from kvledger.mooncake.ssd_folder import VARIABLE
+from kvledger.settings.config import Settings, load_settings
+
+logger = logging.getLogger(__name__)
+
+START_TIMEOUT_S = 60.0
+JOIN_TIMEOUT_S = 90.0  # a start by somebody else fits in
+LAUNCH_TIMEOUT_S = 30.0
+ANSWER_TIMEOUT_S = 10.0
+RESIZE_TIMEOUT_S = 70.0  # the daemon gives up before
+END_TIMEOUT_S = 20.0
+HTTP_TIMEOUT_S = 10.0
+_LOG_TAIL_LINES = 20
+_DEFAULT_DIRECTORY = "/tmp/kvledger-{}"
+"""Not by XDG_RUNTIME_DIR, TMPDIR or HOME: a service, a login and a batch job of one user have others."""
+
+
+# -- the engine's side -----------------------------------------------------
+
+
+class LocalStore:
+    """A lease on the running local store. Ends with `release`, or with the process; `renew` gets over the store's end."""
+
+    def __init__(self, info: DaemonInfo, connection: socket.socket, directory: Path) -> None:
+        self.info = info
+        self.directory = directory
+        self._connection = connection
+        self._lock = threading.Lock()
+
+    @property
+    def master_address(self) -> str:
+        """The master, host:port."""
+        return self.info.master_address
+
+    @property
+    def metrics_port(self) -> int:
+        """Port of the master's HTTP interface, on 127.0.0.1."""
+        return self.info.metrics_port
+
+    @property
+    def pid(self) -> int:
+        """The daemon's process id."""
+        return self.info.pid
+
+    @property
+    def master_pid(self) -> int:
+        """The master's process id."""
+        return self.info.master_pid
+
+    @property
+    def segment_bytes(self) -> int:
+        """The store's memory when the lease was taken."""
+        return self.info.segment_bytes
+
+    def alive(self) -> bool:
+        """Whether the daemon still runs, as far as this lease knows. Does not wait."""
+        return not self.wait_ended(0.0)
+
+    def wait_ended(self, timeout_s: float) -> bool:
+        """Wait until the daemon has ended (it has taken its master along by then). False when the time is up."""
+        with self._lock:
+            if self._connection.fileno() < 0:
+                return True
+            return _at_end(self._connection, timeout_s)
+
+    def renew(self, settings: Settings) -> None:
+        """The daemon has ended: hold a lease on the next one, which is started if nobody has.
+
+        Raises StoreError or ConfigError as `ensure_local_store`, and if the lease has been given back.
+        """
+        following = ensure_local_store(settings)
+        with self._lock:
+            if self._connection.fileno() < 0:
+                following.release()
+                raise StoreError("local store", None, "nobody needs it any more: the lease has been given back")
+            self._connection.close()
+            self.info, self._connection = following.hand_over()
+
+    def connect_for_memory(self) -> socket.socket | None:
+        """A new connection to the daemon, for `SharedMemory`. None if the daemon has ended, or still reads its disk.
+
+        Raises:
+            StoreError: the daemon shares no memory.
+        """
+        if not self.info.shares_memory:
+            raise StoreError(
+                "shared memory", None, "an earlier release started this store; `kvledger store stop` ends it"
+            )
+        if self.info.scanning and (self.directory / SCAN_NOTICE).exists():
+            return None
+        return _connect(socket_name(self.directory), ANSWER_TIMEOUT_S)
+
+    def hand_over(self) -> tuple[DaemonInfo, socket.socket]:
+        """What the lease consists of; whoever takes it has to end it."""
+        return self.info, self._connection
+
+    def release(self) -> None:
+        """Give the lease back. May be repeated."""
+        with self._lock:
+            with contextlib.suppress(OSError):
+                self._connection.shutdown(socket.SHUT_RDWR)  # also ends copies of it in forked children
+            self._connection.close()
+
+    def stop(self, timeout_s: float = END_TIMEOUT_S) -> None:
+        """End the daemon and its master now, whoever else uses them, and wait for that."""
+        with self._lock, contextlib.suppress(OSError):
+            if self.info.takes_requests:
+                self._connection.sendall(to_line(Request(ask="stop")))
+            elif not _at_end(self._connection, 0.0):  # otherwise another process may have the daemon's id by now
+                earlier_daemon.stop(self._connection)
+        ended = self.wait_ended(timeout_s)
+        self.release()
+        if not ended:
+            raise StoreError(
+                "local store", None, f"its daemon (pid {self.pid}) did not end in {timeout_s:g} s; kill it"
+            )
+
+    def survive_exec(self) -> None:
+        """The program that this process becomes by `os.exec...` holds the lease from then on, until it ends."""
+        os.set_inheritable(self._connection.fileno(), True)
+
+
+def ensure_local_store(settings: Settings) -> LocalStore:
+    """A lease on this user's local store on this host, which is started if it does not run.
+
+    Raises ConfigError for a setting that cannot be, StoreError if no daemon starts or answers: with what it has said.
+    """
+    directory = store_directory(settings)
+    request = Request(ask="lease", linger_s=settings.embedded_linger_s)
+    deadline = time.monotonic() + JOIN_TIMEOUT_S
+    started = False
+    while (found := _ask(directory, request, deadline)) is None:
+        if started:
+            raise _start_error(directory, "the daemon ended as it started")
+        if time.monotonic() > deadline:
+            raise StoreError(
+                "local store", None, f"one after the other has ended for {JOIN_TIMEOUT_S:g} s; look into {directory}"
+            )
+        started = _start_daemon(directory, settings)
+    store = LocalStore(*found, directory)
+    _say_state(store, settings)
+    return store
+
+
+def inherit_lease(settings: Settings) -> LocalStore:
+    """A lease for a program that this process is about to become: it has the lease until it ends, and need not know.
+
+    Keep what this returns until `os.exec...`: without a reference the lease ends. It ends with the new program, too, whatever
+    children that leaves behind. Only an engine's own lease makes the store stay longer, so a start that fails leaves no
+    new store behind. Raises as `ensure_local_store`.
+    """
+    store = ensure_local_store(dataclasses.replace(settings, embedded_linger_s=0.0))
+    store.survive_exec()
+    return store
+
+
+def find_local_store(settings: Settings) -> LocalStore | None:
+    """A lease on this user's local store on this host, if it runs. It does not make the store stay longer.
+
+    Raises ConfigError for a folder that cannot be, StoreError for a daemon that does not answer.
+    """
+    directory = store_directory(settings)
+    found = _ask(directory, Request(ask="lease"), time.monotonic() + ANSWER_TIMEOUT_S)
+    return None if found is None else LocalStore(*found, directory)
+
+
+def keep_alive(settings: Settings) -> None:
+    """If the local store runs, it stays for the linger time from now on. Returns at once, and starts nothing.
+
+    An engine says so first of all: it takes its lease only when its model is loaded. Raises ConfigError for a folder that
+    cannot be, and nothing else.
+    """
+    if not settings.uses_local_store:
+        return
+    directory = store_directory(settings)
+    with contextlib.suppress(StoreError, OSError):
+        connection = _connect(socket_name(directory), 0.1)
+        if connection is not None:
+            with connection:
+                connection.sendall(to_line(Request(ask="lease", linger_s=settings.embedded_linger_s, only_renews=True)))
+
+
+def show_local_store(settings: Settings) -> DaemonInfo | None:
+    """How the store of this host is; None if none runs. Raises as `find_local_store`."""
+    return _answer_of(settings, Request(ask="show"), ANSWER_TIMEOUT_S)
+
+
+def resize_local_store(settings: Settings, segment_bytes: int, *, may_empty: bool = False) -> DaemonInfo | None:
+    """Give the local store more memory, or less: then it begins empty, which `may_empty` has to allow. None if none runs.
+
+    Raises ConfigError for a size that this host cannot hold, and as `find_local_store`.
+    """
+    if (found := show_local_store(settings)) is None:
+        return None
+    if not found.takes_requests:
+        raise StoreError(
+            "resize",
+            None,
+            "an earlier release started this store, and its size is fixed; end it with `kvledger store stop`",
+        )
+    request = Request(ask="resize", segment_bytes=segment_bytes, may_empty=may_empty)
+    return _answer_of(settings, request, RESIZE_TIMEOUT_S + CLOSE_S * (found.owners or 0))
+
+
+def _answer_of(settings: Settings, request: Request, timeout_s: float) -> DaemonInfo | None:
+    directory, deadline = store_directory(settings), time.monotonic() + timeout_s
+    if settings.uses_local_store:
+        found = _ask(directory, request, deadline)
+    else:
+        connection = connect_to_host(settings)
+        found = None if connection is None else _talk(connection, directory, request, deadline)
+    if found is None:
+        return None
+    info, connection = found
+    connection.close()
+    return info
+
+
+@contextlib.contextmanager
+def running_local_store(
+    directory: str | os.PathLike[str], segment_bytes: int, *, linger_s: float = 0.0
+) -> Iterator[LocalStore]:
+    """A local store of its own folder for the time of the `with` block, then ended."""
+    settings = load_settings(
+        {"embedded_dir": os.fspath(directory), "global_segment_size": segment_bytes, "embedded_linger_s": linger_s}, {}
+    )
+    store = ensure_local_store(settings)
+    try:
+        yield store
+    finally:
+        store.stop()
+
+
+def store_directory(settings: Settings) -> Path:
+    """The folder of the local store: its path tells stores apart, and the log is in it, if it can be written.
+
+    Raises:
+        ConfigError: `embedded_dir` is no folder, or not this user's alone.
+    """
+    return named_directory(settings) or Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
+
+
+# -- the store of this host at somebody else's master ----------------------
+
+
+def connect_to_host(settings: Settings) -> socket.socket | None:
+    """A new connection to `kvledger store` with the same master, for `SharedMemory`. None if none runs on this host."""
+    return _connect(host_socket(settings), ANSWER_TIMEOUT_S)
+
+
+# -- talking to the daemon -------------------------------------------------
+
+
+def _ask(directory: Path, request: Request, deadline: float) -> tuple[DaemonInfo, socket.socket] | None:
+    """The daemon's answer, and the connection; None if none runs, or it ended meanwhile. Raises what it refuses with."""
+    connection = _connect(socket_name(directory), max(0.1, deadline - time.monotonic()))
+    if connection is None:
+        is_default = directory == Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
+        return earlier_daemon.join(None if is_default else directory)
+    return _talk(connection, directory, request, deadline)
+
+
+def _talk(
+    connection: socket.socket, directory: Path, request: Request, deadline: float
+) -> tuple[DaemonInfo, socket.socket] | None:
+    try:
+        with contextlib.suppress(BrokenPipeError):  # a daemon that did not start has told why, and may be gone already
+            connection.sendall(to_line(request))
+        notice = _await_answer(connection, directory, deadline) if request.ask in ("lease", "show") else b""
+        line = notice or _read_line(connection, deadline)
+        if line:
+            info = read_answer(line)
+            connection.settimeout(None)
+            return info, connection
+    except ConnectionResetError as error:
+        logger.debug("kvledger: the local store ended as it was asked: %s", error)
+    except OSError as error:
+        pid, _ = peer(connection)
+        connection.close()
+        raise StoreError(
+            "local store",
+            None,
+            f"its daemon does not answer ({error}); end process {pid}, or use another embedded_dir",
+        ) from error
+    except BaseException:
+        connection.close()
+        raise
+    connection.close()
+    return None
+
+
+def _await_answer(connection: socket.socket, directory: Path, deadline: float) -> bytes:
+    """Wait until the daemon says something. If it reads its disk for long, the answer in its SCAN_NOTICE instead."""
+    notice = directory / SCAN_NOTICE
+    while not _happens(connection, select.POLLIN, 0.1) and time.monotonic() < deadline:
+        with contextlib.suppress(OSError, ValueError):
+            if not why_not_private(directory) and time.time() > notice.stat().st_mtime:
+                line = notice.read_bytes()
+                if read_answer(line).pid == peer(connection)[0]:  # a killed daemon leaves its notice
+                    return line
+    return b""
+
+
+def _happens(connection: socket.socket, event: int, timeout_s: float) -> bool:
+    events = select.poll()
+    events.register(connection, event)
+    return bool(events.poll(1000 * timeout_s))
+
+
+def _connect(name: str, timeout_s: float) -> socket.socket | None:
+    """A connection to this user's daemon; None if none runs."""
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    connection.settimeout(timeout_s)
+    try:
+        with short(name) as address:
+            error = connection.connect_ex(address)
+    except OSError as failure:
+        error = failure.errno or errno.EIO
+    if error:
+        connection.close()
+        if error in (errno.ECONNREFUSED, errno.ENOENT):
+            return None
+        raise StoreError(
+            "local store", None, f"its daemon cannot be reached ({os.strerror(error)}); use another embedded_dir"
+        )
+    owner = peer(connection)[1]
+    if owner != os.geteuid():
+        connection.close()
+        raise StoreError(
+            "local store",
+            None,
+            f"its socket is held by another user ({owner}); set embedded_dir to a folder of your own",
+        )
+    return connection
+
+
+def _read_line(connection: socket.socket, deadline: float) -> bytes:
+    """The daemon's answer; nothing if it closed the connection instead."""
+    received = b""
+    while not received.endswith(b"\n"):
+        connection.settimeout(max(0.001, deadline - time.monotonic()))
+        part = connection.recv(4096)
+        if not part or len(received) > LONGEST_LINE:
+            return b""
+        received += part
+    return received
+
+
+def _at_end(connection: socket.socket, timeout_s: float) -> bool:
+    """Whether the peer has closed the connection, or does so within the time."""
+    return _happens(connection, select.POLLRDHUP, timeout_s)
+
+
+def differences(info: DaemonInfo, settings: Settings) -> Iterator[str]:
+    """What a running local store does not have of what `settings` ask for, each with its remedy."""
+    wanted, root = settings.global_segment_size, disk_root(settings, os.environ)
+    anew = "`kvledger store stop` ends that store, and the next store uses the settings of whoever starts it"
+    if info.segment_bytes < wanted or (info.segment_bytes > wanted and "global_segment_size" in settings.sources):
+        yield (
+            f"the local store runs with {info.segment_bytes} bytes, {'less' if info.segment_bytes < wanted else 'more'} than "
+            f"the {wanted} asked for (global_segment_size); to change that: kvledger store resize {wanted}"
+        )
+    if (info.owners or 1) < (settings.store_owners or 1) and not info.scanning:
+        yield f"store_owners = {settings.store_owners} has no effect: the local store already runs with fewer; {anew}"
+    if root is not None and str(root) != info.disk:
+        yield f"the disk in {root} is not used: the local store already runs with {info.disk or 'no disk'}; {anew}"
+    elif info.disk_bytes and settings.disk_size not in (None, info.disk_bytes):
+        yield f"disk_size has no effect: the local store already runs with {readable(info.disk_bytes)}; {anew}"
+    if info.disk_problem:
+        yield f"the disk at {info.disk} costs hits: {info.disk_problem}"
+    if info.inherited:
+        yield f"the local store has the {info.inherited} of its first engine; to avoid that, run `kvledger store` first"
+
+
+def _say_state(store: LocalStore, settings: Settings) -> None:
+    for line in differences(store.info, settings):
+        logger.warning("kvledger: %s", line)
+    logger.info(
+        "kvledger: local store at %s, %s, daemon pid %d, log %s",
+        store.master_address,
+        store.info.describe(),
+        store.pid,
+        store.info.log or f"none ({store.directory} cannot be written)",
+    )
+
+
+# -- starting the daemon ---------------------------------------------------
+
+
+def _segment_bytes(settings: Settings) -> int:
+    """`global_segment_size`. On a small host, where nobody has set it, half of what is left.
+
+    Raises:
+        ConfigError: the host cannot give what somebody asked for.
+    """
+    wanted, half = settings.global_segment_size, memory_available() // 2
+    if "global_segment_size" not in settings.sources and half < wanted:
+        wanted = half - half % SMALLEST_SEGMENT
+        logger.warning(
+            "kvledger: this host has little memory left: its store gets %d bytes (global_segment_size)", wanted
+        )
+    source, buffers = settings.sources.get("global_segment_size", "default"), buffer_bytes(settings, os.environ)
+    check_segment(wanted, has=-buffers, source=source, beside_engine=True)
+    return wanted
+
+
+def _start_daemon(directory: Path, settings: Settings) -> bool:
+    """Start a daemon, which answers when it is ready. False if another one was faster."""
+    segment_bytes = _segment_bytes(settings)
+    check_owners(settings, segment_bytes)
+    disk = {name: getattr(settings, name) for name in ("disk_dir", "disk_size", "enable_offload")}
+    environment = _daemon_environment()
+    if (root := disk_root(settings, os.environ)) is not None:  # the daemon has another working folder
+        environment[VARIABLE] = str(root)
+    launcher = subprocess.Popen(
+        [
+            sys.executable, "-m", "kvledger.local_store.daemon",
+            "--directory", str(directory),
+            "--segment-bytes", str(segment_bytes),
+            *(["--owners", str(settings.store_owners)] if settings.store_owners else []),
+            "--disk", json.dumps(disk),
+            "--start-timeout-s", repr(START_TIMEOUT_S),
+        ],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        env=environment,
+        cwd="/",
+        start_new_session=True,
+    )  # fmt: skip
+    with launcher:
+        try:
+            _, said = launcher.communicate(timeout=LAUNCH_TIMEOUT_S)
+        except subprocess.TimeoutExpired as error:
+            launcher.kill()
+            raise StoreError("local store", None, f"no daemon in {LAUNCH_TIMEOUT_S:g} s; try again") from error
+    if launcher.returncode not in (0, NAME_IS_TAKEN):
+        raise StoreError(
+            "local store", None, f"its daemon could not be started: {said.decode('utf-8', 'replace')[-2000:]}"
+        )
+    return launcher.returncode == 0
+
+
+def _daemon_environment() -> dict[str, str]:
+    """The same environment without GPUs, and with this very package first on the path."""
+    package_root = str(Path(__file__).resolve().parents[2])
+    inherited = [part for part in os.environ.get("PYTHONPATH", "").split(os.pathsep) if part]
+    absolute = [os.path.abspath(part) for part in inherited]
+    return {**UNCACHED_COPIES, **os.environ, **NO_GPUS, "PYTHONPATH": os.pathsep.join([package_root, *absolute])}
+
+
+def _start_error(directory: Path, reason: str) -> StoreError:
+    path = directory / "daemon.log"
+    try:
+        lines = path.read_text("utf-8", "replace").splitlines()[-_LOG_TAIL_LINES:]
+    except OSError:
+        lines = []
+    shown = "".join(f"\n  {line:.300}" for line in lines)
+    return StoreError("local store", None, f"{reason}; the end of {path}:{shown or ' (empty)'}")

@@ -1,0 +1,39 @@
+"""Chooses the RDMA devices of a store client."""
+
+from dataclasses import replace
+
+from kvledger.errors import ConfigError
+from kvledger.settings.config import Settings
+
+FIELD = "device_name_per_gpu"
+
+
+def without_transfers(settings: Settings) -> Settings:
+    """The settings of a client that only talks to the master. Such a client needs no RDMA device."""
+    return replace(settings, protocol="tcp", device_name="", device_name_per_gpu=None)
+
+
+def for_current_gpu(settings: Settings) -> Settings:
+    """The settings of this rank's store client: `device_name` is the entry of the rank's physical GPU.
+
+    Raises:
+        ConfigError: the rank has no GPU, or `device_name_per_gpu` has no entry for the GPU.
+    """
+    names, source = settings.device_name_per_gpu, settings.sources.get(FIELD)
+    if names is None:
+        return settings
+    import torch
+    from vllm.platforms import current_platform  # this package also works without vLLM
+
+    try:
+        gpu = current_platform.visible_device_id_to_physical_device_id(torch.accelerator.current_device_index())
+    except Exception as error:  # PyTorch and each vendor's library have their own types
+        remedy = f"vLLM finds no physical GPU for this rank ({error}); remove this setting, or use device_name instead"
+        raise ConfigError(FIELD, names, remedy, source) from error
+    if gpu >= len(names):
+        remedy = (
+            f"this rank runs on physical GPU {gpu}, and the list ends at GPU {len(names) - 1}; give an entry for every GPU of "
+            f"the host, also for GPUs that {current_platform.device_control_env_var} hides"
+        )
+        raise ConfigError(FIELD, names, remedy, source)
+    return replace(settings, device_name=names[gpu])

@@ -1,0 +1,212 @@
+"""Builds the scheduler side from vLLM's configuration."""
+
+import inspect
+import logging
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from kvledger.cache.groups import GroupPlan
+from kvledger.cache.tables import BlockIds
+from kvledger.errors import ConfigError
+from kvledger.identity import hash_seed
+from kvledger.keys import COMPRESSED, KeySpace
+from kvledger.local_store.lease import LocalStore
+from kvledger.mooncake.host.devices import without_transfers
+from kvledger.mooncake.join import ConnectStore, join_old_store, join_store
+from kvledger.mooncake.two_stores import TwoStoreLookups
+from kvledger.observe.events import StoreEvents
+from kvledger.observe.meter import Meter
+from kvledger.observe.store_size import say_store_size
+from kvledger.observe.store_watch import watch_store
+from kvledger.observe.trace import TraceRecorder
+from kvledger.protocol import Breaker, Ledger, PinTable
+from kvledger.scheduler.lookup.service import LookupService
+from kvledger.scheduler.side import SchedulerSide
+from kvledger.settings.config import Settings
+from kvledger.vllm_glue import compat, reach
+
+if TYPE_CHECKING:
+    from vllm.config import KVTransferConfig, VllmConfig
+    from vllm.v1.core.kv_cache_manager import KVCacheManager
+
+logger = logging.getLogger("kvledger.assembly")  # logging configurations know this name
+
+OLD_STORE_SHARE = 0.1
+"""The share of `lookup_timeout_s` that a lookup waits for an answer of the old store."""
+
+
+def make_scheduler_side(
+    vllm_config: "VllmConfig",
+    settings: Settings,
+    plan: GroupPlan,
+    keys: KeySpace,
+    *,
+    side_class: type[SchedulerSide],
+    connect: ConnectStore,
+    clock: Callable[[], float],
+    lease: LocalStore | None,
+) -> SchedulerSide:
+    """Raises StoreError if the client for lookups cannot join the store."""
+    config, steps_in_flight = vllm_config.kv_transfer_config, vllm_config.max_concurrent_batches
+    recompute_failed_loads(config)
+    say_compression(settings, keys)
+    say_store_size(settings, plan, lease.info.segment_bytes if lease else None, lease.info.disk_bytes if lease else 0)
+    if settings.trace_dir is not None:
+        plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
+    loads = settings.enable_lookup and may_load(consumer=config.is_kv_consumer, steps_in_flight=steps_in_flight)
+    if settings.enable_lookup and not loads:
+        logger.warning("kvledger: kv_role kv_producer does not load with asynchronous scheduling; use kv_both")
+    meter = Meter(clock)
+    writes_back = config.kv_role == "kv_consumer" and settings.save_decode_cache
+    # A program's own scheduler side may require arguments that only earlier releases gave.
+    earlier: dict[str, Any] = {"from_old_store": None, "steps_in_flight": steps_in_flight}
+    named = inspect.signature(side_class).parameters
+    return side_class(
+        **{name: value for name, value in earlier.items() if name in named},
+        settings=settings,
+        plan=plan,
+        keys=keys,
+        ledger=make_ledger(settings, plan),
+        lookups=make_lookups(connect, settings, plan, keys, meter, clock) if loads else None,
+        may_save=config.kv_role in ("kv_producer", "kv_both") or writes_back,
+        decoded_only=writes_back,
+        recorder=make_recorder(settings, plan),
+        clock=clock,
+        meter=meter,
+    )
+
+
+def bind_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: object) -> None:
+    """The second step of the start. `engine_core` is None where a scheduler runs without vLLM's engine, as in tests."""
+    scheduler = vllm_config.scheduler_config
+    places = getattr(scheduler, "max_num_active_seqs", None) or scheduler.max_num_seqs
+    side.fit_to(vllm_config.max_concurrent_batches, places if scheduler.policy == "priority" else None)
+    side.sharing.hash_seed = hash_seed.label(str(vllm_config.cache_config.prefix_caching_hash_algo), os.environ)
+    if engine_core is not None:
+        side.version.follow(engine_core)
+        side.changes.started(vllm_config)
+        reach.on_rank_call(engine_core, side.changes.ranks_called)
+
+
+def bind_manager(
+    side: SchedulerSide, manager: "KVCacheManager", settings: Settings, plan: GroupPlan, lease: LocalStore | None
+) -> None:
+    """The last step of the start: vLLM has made its KV cache manager."""
+    meter, observer = side.meter, side.observer
+    meter.on = compat.collects_stats(manager)
+    if meter.on and observer.store is None:
+        observer.count_savings(manager, asks_for_disks=settings.has_disks)
+        observer.store = watch_store(settings, lease)
+    if manager.block_pool.enable_kv_cache_events:
+        observer.events = StoreEvents(manager, plan)
+    side.blocks.tables = lambda request_id: [*map(BlockIds, manager.get_blocks(request_id).blocks)]
+
+
+def pin_budget(settings: Settings, plan: GroupPlan) -> int:
+    """Most blocks that may be pinned at once: a fraction of the pool.
+
+    Staged, a pin lasts for a copy, whatever the store does: as many blocks as a request of full length has are always
+    allowed, so that a pool that just fits it stores all of it. Direct, a pin lasts as long as the store may hang: such a
+    request (and the null block) always fits beside the pins; at least 1 in a pool that is too small for both.
+    """
+    if settings.max_pinned_blocks is not None:
+        return min(settings.max_pinned_blocks, plan.num_blocks)
+    share, longest = int(plan.num_blocks * settings.max_pinned_fraction), plan.max_blocks_per_request
+    if not settings.is_direct:
+        return min(max(share, longest), plan.num_blocks - 1)
+    return max(1, min(share, plan.num_blocks - 1 - longest))
+
+
+def make_ledger(settings: Settings, plan: GroupPlan, *, pins: PinTable | None = None) -> Ledger:
+    """The scheduler side's ledger, with the pin table that the settings ask for unless there is one."""
+    return Ledger(
+        num_ranks=plan.num_ranks,
+        pins=PinTable(pin_budget(settings, plan)) if pins is None else pins,
+        max_store_attempts=settings.max_store_attempts,
+        stall_timeout_s=settings.stall_timeout_s,
+        retry_backoff_s=settings.retry_backoff_s,
+        outage_pause_s=settings.breaker_open_s,
+    )
+
+
+def make_lookups(
+    connect: ConnectStore, settings: Settings, plan: GroupPlan, keys: KeySpace, meter: Meter, clock: Callable[[], float]
+) -> LookupService:
+    """The lookup thread with a store client of its own."""
+    client = join_store(connect, without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup")
+    if settings.old_master_address:
+        wait_s = OLD_STORE_SHARE * settings.lookup_timeout_s
+        old = join_old_store(connect, without_transfers(settings), buffer_bytes=0, wait_s=wait_s, name="lookup")
+        client = TwoStoreLookups(client, old)
+    return LookupService(
+        client=client,
+        keys=keys,
+        shards=plan.num_shards,
+        chunk_blocks=settings.lookup_chunk_blocks,
+        has_disks=settings.has_disks,
+        timeout_s=settings.lookup_timeout_s,
+        breaker=Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s),
+        clock=clock,
+        meter=meter,
+    )
+
+
+def make_recorder(settings: Settings, plan: GroupPlan) -> TraceRecorder | None:
+    """The recorder that `trace_dir` asks for, if any."""
+    if settings.trace_dir is None:
+        return None
+    return TraceRecorder(
+        settings.trace_dir,
+        ranks=plan.num_ranks,
+        blocks=plan.num_blocks,
+        block_size=plan.order.tokens,
+        max_pinned=pin_budget(settings, plan),
+        max_attempts=settings.max_store_attempts,
+    )
+
+
+def may_load(*, consumer: bool, steps_in_flight: int) -> bool:
+    """A producer with steps in flight must not load: vLLM does not defer block frees for it (contract G10)."""
+    return consumer or steps_in_flight == 1
+
+
+def recompute_failed_loads(config: "KVTransferConfig", outer: "KVTransferConfig | None" = None) -> None:
+    """A lost key must cost a recomputation, never a request. vLLM reads the policy after the connector is built.
+
+    `outer` is the configuration that vLLM's scheduler reads, if that is not this connector's `config`: MultiConnector gives each
+    child a copy, from which the outer one cannot be reached in the scheduler.
+
+    Raises:
+        ConfigError: `outer` lets a failed load end the request.
+    """
+    if outer is not None and outer is not config and outer.kv_load_failure_policy != "recompute":
+        raise ConfigError(
+            field="kv_load_failure_policy",
+            value=outer.kv_load_failure_policy,
+            source=f"the configuration of {outer.kv_connector}",
+            remedy="as a child of another connector kvledger cannot change it, and a lost object would end its request; "
+            f'add "kv_load_failure_policy": "recompute" beside "kv_connector": "{outer.kv_connector}" in '
+            "--kv-transfer-config",
+        )
+    if config.kv_load_failure_policy != "recompute":
+        logger.info("kvledger: kv_load_failure_policy set to 'recompute' (was %r)", config.kv_load_failure_policy)
+        config.kv_load_failure_policy = "recompute"
+
+
+def say_compression(settings: Settings, keys: KeySpace) -> None:
+    """Name what `compression` cannot do in this engine."""
+    if settings.compression == "off":
+        return
+    if keys.format != COMPRESSED:
+        logger.warning(
+            "kvledger: compression = %r has no effect, because it needs staged transfers with checksums; "
+            "set transfer_mode to staged and integrity to on",
+            settings.compression,
+        )
+        return
+    logger.info(
+        "kvledger: new objects are compressed (format 3); only engines with compression and the same tensor parallel size "
+        "load them"
+    )

@@ -1,0 +1,17 @@
+"""Finds out how much of a prompt the store has beyond vLLM's own cache, and decides whether to load it.
+
+The scheduler side calls only `hits.Hits` for each request. A lookup passes these files:
+
+- `hits.py` answers vLLM's question "how many tokens can you load?".
+- `request_lookups.py` starts one lookup for each waiting request, and keeps the answer until vLLM admits the request.
+- `service.py` is the thread that asks the store. It puts the questions of many lookups into one call.
+- `questions.py` decides which blocks a lookup asks for next, and where its hit ends.
+
+The words of this folder:
+
+- A block's *name* is the part of its key that depends on the request (`identity/names.py`). Fields called `hashes` hold names.
+- A request's blocks are numbered over all cache groups, in the order in which they become full (`cache/groups.py`).
+- A *shard* is one rank's object of a block. The store has a block only if it has every shard.
+- A *form* is an object format together with a number of shards (`keys.Form`). Each form of a block has its own keys.
+- A *hit* is a prefix of a prompt for which the store has every block that the model needs to continue.
+"""

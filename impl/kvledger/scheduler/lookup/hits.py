@@ -1,0 +1,236 @@
+"""Decides which hit vLLM is offered for a request, and follows the hit until its load has ended.
+
+Spec: `match` answers `ExternalHit`, and a missed block leads to `Relearned`. The answer "ask again later" is `MayIdle`.
+"""
+
+from collections.abc import Callable, Sequence
+from collections.abc import Set as AbstractSet
+from typing import TYPE_CHECKING, NamedTuple
+
+from kvledger.cache.groups import GroupPlan
+from kvledger.errors import ProtocolError
+from kvledger.keys import Form
+from kvledger.observe import metrics
+from kvledger.observe.meter import Meter
+from kvledger.protocol import NO_BLOCK, Job, Ledger, Settled
+from kvledger.scheduler.lookup.load_cost import LoadCost
+from kvledger.scheduler.lookup.loads_in_flight import LoadsInFlight
+from kvledger.scheduler.lookup.questions import TailLookup
+from kvledger.scheduler.lookup.request_lookups import PendingLookup, RequestLookups
+from kvledger.scheduler.lookup.stored_again import StoredAgain
+from kvledger.scheduler.lookup.tiers import tokens_on_disk
+from kvledger.settings.config import Settings
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
+
+class AcceptedLoad(NamedTuple):
+    """A hit that vLLM has accepted. It has `tokens` tokens, and begins with the request's block number `first`.
+
+    `blocks` are the ids of the KV blocks to fill, and `names` say what goes into each. `forms` is empty if the store has
+    every block in this engine's own form.
+    """
+
+    request: "Request"
+    tokens: int
+    first: int
+    indices: Sequence[int]
+    """The numbers, within the request, of the full blocks that are loaded."""
+    blocks: Sequence[int]
+    names: Sequence[bytes]
+    forms: tuple[Form, ...]
+    on_disk: int | None = 0
+    """How many of the tokens come from the store's disk tier. None if the store did not say."""
+    in_old_store: AbstractSet[bytes] = frozenset()
+
+
+class Hits:
+    """Offers hits to vLLM. For each request the scheduler side calls `arrived`, `match`, `accept` and `ended`.
+
+    Without `lookups`, the engine offers no hits. `forget(names, asked_at, gone)` tells the scheduler side to count `names` as
+    not stored, so that it saves them again; the store certainly lacked `gone`. `form` is the form that this engine writes.
+    `token_s` gives the time that the engine needs to compute one prompt token.
+    """
+
+    def __init__(
+        self,
+        *,
+        settings: Settings,
+        plan: GroupPlan,
+        ledger: Ledger,
+        lookups: RequestLookups | None,
+        clock: Callable[[], float],
+        meter: Meter,
+        forget: Callable[[Sequence[bytes], float, Sequence[bytes]], None],
+        form: Form,
+        token_s: Callable[[], float | None] = lambda: None,
+    ) -> None:
+        self._form = form
+        self._again = StoredAgain(settings, meter, clock())
+        self._settings = settings
+        self._plan = plan
+        self._ledger = ledger
+        self._asked = lookups
+        self._clock = clock
+        self._meter = meter
+        self._forget = forget
+        self._in_flight = LoadsInFlight(settings.shared_load_wait_s)
+        self._cost = LoadCost(token_s)
+        self._costs: dict[int, tuple[int, float]] = {}  # by job: tokens, and the seconds of the slowest rank so far
+        self.declined = 0
+        """The number of requests that loaded nothing although the store had blocks for them."""
+
+    def arrived(self, request: "Request") -> None:
+        if self._asked is not None:
+            self._asked.arrived(request)
+
+    def may_hit(self, request: "Request") -> bool:
+        return self._asked is not None and self._asked.may_hit(request)
+
+    def new_step(self) -> None:
+        if self._asked is not None:
+            self._asked.new_step()
+            self._hear_rechecks(self._asked)
+
+    def _hear_rechecks(self, lookups: RequestLookups) -> None:
+        while gone := lookups.rechecks.gone(self._ledger.epoch):
+            self._forget(gone.names, gone.asked_at, gone.names[:1])
+
+    def waiting(self) -> frozenset[str]:
+        """The ids of the requests that have a lookup and are not admitted yet."""
+        return self._asked.waiting() if self._asked is not None else frozenset()
+
+    def match(self, request: "Request", num_computed_tokens: int, accepted: int) -> tuple[int | None, bool]:
+        """`ExternalHit`: the tokens that the store can add to `num_computed_tokens`, and whether the request must wait for them.
+
+        (None, False) means "ask again later": the lookup is not finished, or another request is loading these blocks.
+        The store adds nothing if vLLM's own hit ends within a block. `accepted` counts this step's loads that have no job yet.
+        """
+        if self._asked is None:
+            return 0, False
+        local = self._plan.count(num_computed_tokens)
+        names, most = self._asked.candidates(request)
+        self._asked.rechecks.ask(names, local)
+        self._hear_rechecks(self._asked)
+        if most <= num_computed_tokens or self._plan.end(local) < num_computed_tokens:
+            return 0, False
+        if local < self._plan.hit(most) and self._in_flight.holds_back(request.request_id, names[local], self._clock()):
+            return None, False
+        if not self._may_load(accepted):
+            return 0, False
+        asked = self._asked.result(request, names, local, most)
+        if asked is None:
+            return None, False
+        if not asked.noted:
+            self._note(asked, names)
+        asked.noted = True
+        if asked.lookup.reach > asked.lookup.found:
+            # The store has more full-attention blocks than the hit can use, so another prompt shares these tokens.
+            # Within a prompt, vLLM keeps a window or a state only at `shared_prefix_boundary`. vLLM has set that
+            # boundary from its own cache alone. Moving it lets the next such prompt hit all shared tokens.
+            shared = self._plan.end(asked.first + asked.lookup.reach)
+            request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
+        tokens = asked.tokens(self._plan)
+        asked.declined = not self._pays(tokens)
+        return (0, False) if asked.declined else (tokens, True)
+
+    def _note(self, asked: PendingLookup, names: Sequence[bytes]) -> None:
+        """Forget the blocks that the lookup has missed, and count their tokens.
+
+        Call this only once for each lookup. By a later step the engine may have stored these blocks.
+        """
+        lookup = asked.lookup
+        if lookup.missed is not None:
+            end = asked.first + lookup.found
+            not_asked = [names[i] for i in self._plan.not_seen(asked.first, end)]
+            self._forget([*names[end:], *not_asked], lookup.asked_at, [lookup.missed])
+        if isinstance(lookup, TailLookup) and lookup.gone:
+            self._forget(lookup.gone, lookup.asked_at, ())
+        rest = "no_answer" if lookup.missed is None else "miss"
+        self._meter.add(metrics.LOOKUP_TOKENS, self._plan.end(len(lookup.hashes) - lookup.found), rest)
+
+    def _may_load(self, accepted: int) -> bool:
+        limit = self._settings.max_loads_in_flight
+        return limit is None or self._ledger.loads_in_flight() + accepted < limit
+
+    def _pays(self, tokens: int) -> bool:
+        """Whether a hit of this length is better loaded than computed."""
+        if tokens == 0 or tokens < self._settings.min_load_tokens:
+            return False
+        return not self._settings.decline_slow_loads or self._cost.pays(tokens, self._clock())
+
+    def accept(self, request: "Request", tokens: int, table: Callable[[str], Sequence[int]]) -> AcceptedLoad | None:
+        """vLLM has admitted the request, and wants `tokens` tokens loaded. Returns the load, or None for 0 tokens.
+
+        `table` gives the block ids of a request. Raises ProtocolError if vLLM accepts tokens although none were offered.
+        """
+        request_id = request.request_id
+        self._in_flight.forget(request_id)
+        asked = self._asked.take(request_id) if self._asked is not None else None
+        if asked is not None and asked.noted:
+            self._meter.add(metrics.LOOKUP_TOKENS, tokens, "hit")
+            self._meter.add(metrics.LOOKUP_TOKENS, asked.tokens(self._plan) * asked.declined, "declined")
+        if tokens <= 0:
+            self.declined += asked is not None and asked.noted and len(asked.found()) > 0
+            return None
+        if asked is None or not (names := asked.found()[: self._plan.begun(tokens)]):
+            raise ProtocolError(
+                f"vLLM accepted {tokens} tokens for {request_id!r}, none were offered", action="EmitLoad"
+            )
+        self._in_flight.begin(request_id, names, self._clock(), request.priority)
+        self._cost.begin(tokens, self._clock())
+        first, others = asked.local, asked.lookup.forms
+        # vLLM allocates no block that lies before a sliding window, and such blocks are not loaded.
+        places = enumerate(zip(table(request_id)[first : first + len(names)], names, strict=True), first)
+        indices, blocks, names = zip(*[(i, b, name) for i, (b, name) in places if b != NO_BLOCK], strict=True)
+        forms = tuple(others.get(name, self._form) for name in names) if others else ()
+        whole = first + self._plan.count(tokens)
+        disk = tokens_on_disk(asked.lookup, names, tokens)
+        in_old_store = asked.lookup.in_old_store
+        return AcceptedLoad(
+            request, tokens, first, [i for i in indices if i < whole], blocks, names, forms, disk, in_old_store
+        )
+
+    def emitted(self, load: AcceptedLoad, job: Job) -> None:
+        """The scheduler side has made `job` for this load."""
+        self._again.begin(job, load.in_old_store)
+        self._costs[job.job_id] = load.tokens, 0.0
+
+    def took(self, job_id: int, seconds: float) -> None:
+        """Note the transfer time that one rank reports for a load. Call this before `loaded`."""
+        if job_id in self._costs:
+            tokens, slowest = self._costs[job_id]
+            self._costs[job_id] = tokens, max(slowest, seconds)
+
+    def is_more_urgent_loading(self, request: "Request") -> bool:
+        """Whether a request with a higher priority waits for its load."""
+        return bool(self._in_flight.most_urgent() < request.priority)
+
+    def loaded(self, settled: Settled) -> None:
+        """A load has ended. Forget its bad blocks and the blocks that must be stored again, and note the time of a good load."""
+        now, bad = self._clock(), [settled.job.hashes[p] for p in settled.bad]
+        if settled.current:
+            self._in_flight.end(settled.request_id)
+        cost = self._costs.pop(settled.job.job_id, None)
+        if bad:
+            self._forget(bad, now, bad)
+            if settled.current and self._asked is not None:
+                self._asked.forget()  # earlier answers may promise the same missing blocks
+        elif cost is not None:
+            self._cost.took(*cost)
+        if again := self._again.end(settled, now):
+            self._forget(again, now, ())
+
+    def ended(self, request: "Request") -> None:
+        """The request has ended. Drop its lookup, and let no other request wait for its load."""
+        self._in_flight.forget(request.request_id)
+        self._in_flight.end(request.request_id)
+        if self._asked is not None:
+            self._asked.drop(request.request_id)
+
+    def reset(self) -> None:
+        """After a cache reset, drop all earlier lookups, and let no request wait for an earlier load."""
+        self._in_flight.clear()
+        if self._asked is not None:
+            self._asked.forget()

@@ -1,0 +1,107 @@
+"""Finds blocks that the store has in another form: from engines of another tensor parallel size, or in another format.
+
+Spec: `InStore`. A block counts as found if the store has all its shards in one form.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from kvledger.keys import Form, KeySpace, by_form
+from kvledger.mooncake.codes import IN_OLD_STORE, STORED
+from kvledger.scheduler.lookup.questions import Lookup, leading
+
+Forms = Mapping[Form, range]
+"""The forms that this engine can read, each with its shards. The engine's own form comes first (`KeySpace.forms`)."""
+
+
+@dataclass(slots=True, eq=False)
+class KeyQuery:
+    """One question to the store and its answer: some blocks of one lookup, in one form, for the given shards."""
+
+    lookup: Lookup
+    names: Sequence[bytes]
+    form: Form
+    shards: Sequence[int]
+    found: list[int] = field(default_factory=list)
+    """For each name: 1 if the store has every shard, 0 if it lacks a shard, and a negative code after an error."""
+    in_old_store: set[bytes] = field(default_factory=set)
+
+    def keys(self, space: KeySpace) -> list[str]:
+        """The keys to ask for: all names for the first shard, then all names for the next shard, and so on."""
+        epoch = self.lookup.epoch
+        return [key for s in self.shards for key in self.form.keys(space, self.names, shard=s, epoch=epoch)]
+
+    def on_answer(self, answers: Sequence[Sequence[int]]) -> None:
+        """Fill `found` and `in_old_store`. `answers` has one list for each shard, with the store's answer for each name."""
+        blocks = list(zip(*answers, strict=True))
+        self.found = [1 if STORED.issuperset(each) else min(0, *each) for each in blocks]
+        if any(IN_OLD_STORE in shard for shard in answers):
+            each_name = zip(self.names, blocks, self.found, strict=True)
+            self.in_old_store = {name for name, each, found in each_name if found == 1 and IN_OLD_STORE in each}
+
+    def note(self, name: bytes) -> None:
+        """Tell the lookup that the load must read this block in this query's form, and from which store."""
+        self.lookup.forms[name] = self.form
+        self.lookup.in_old_store.discard(name)
+        if name in self.in_old_store:
+            self.lookup.in_old_store.add(name)
+
+    @property
+    def leading(self) -> int:
+        """The number of blocks before the first block that was not found."""
+        return leading(self.found)
+
+    @property
+    def failed(self) -> bool:
+        """Whether the found blocks end at an error of the store, and not at a miss."""
+        return self.leading < len(self.found) and self.found[self.leading] < 0
+
+
+def as_found(lookup: Lookup, names: Sequence[bytes], forms: Forms) -> list[KeyQuery]:
+    """Group these blocks of a hit by the form in which the lookup found them. Returns one query for each form."""
+    own = next(iter(forms))
+    groups = by_form(names, (lookup.forms.get(name, own) for name in names))
+    return [KeyQuery(lookup, alike, form, forms[form]) for form, alike in groups.items()]
+
+
+def find_elsewhere(queries: Sequence[KeyQuery], forms: Forms, ask: Callable[[Sequence[KeyQuery]], None]) -> None:
+    """Ask for the missing blocks in the other `forms`, and add the blocks that are found to each query's `found`.
+
+    For a query's first missing block, one call asks for one shard in each other form. If that shard exists, a second call asks
+    for the rest of the query in this form. This repeats at the next gap. All queries share these calls, so a plain miss
+    costs one more call. A lookup that is `scanning` asks for one shard in each other form for all its names.
+    """
+    _, *others = forms
+    scans = [(one, form) for one in queries if one.lookup.scanning and not one.failed for form in others]
+    seen = [KeyQuery(one.lookup, one.names, form, forms[form][-1:]) for one, form in scans]
+    if seen:
+        ask(seen)
+    for (one, _), there in zip(scans, seen, strict=True):
+        one.found = [1 if theirs == 1 else own for own, theirs in zip(one.found, there.found, strict=True)]
+    ends = [one for one in queries if others and not one.lookup.scanning]
+    while ends := [one for one in ends if one.leading < len(one.names) and not one.failed]:
+        signs = [
+            [KeyQuery(one.lookup, [one.names[one.leading]], form, forms[form][-1:]) for form in others] for one in ends
+        ]
+        ask([sign for mine in signs for sign in mine])
+        more = [
+            [
+                KeyQuery(one.lookup, one.names[one.leading :], sign.form, forms[sign.form])
+                for sign in mine
+                if sign.leading
+            ]
+            for one, mine in zip(ends, signs, strict=True)
+        ]
+        ask([there for writers in more for there in writers])
+        ends = [one for one, writers in zip(ends, more, strict=True) if _add(one, writers)]
+
+
+def _add(one: KeyQuery, writers: Sequence[KeyQuery]) -> bool:
+    """Add the blocks that `writers` found in other forms to `one`. Returns True if they include its first missing block."""
+    first = one.leading
+    for there in writers:
+        for i, found in enumerate(there.found, first):
+            if found == 1 and one.found[i] != 1:
+                one.found[i] = 1
+                there.note(one.names[i])
+    return one.leading > first

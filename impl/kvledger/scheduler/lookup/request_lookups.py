@@ -1,0 +1,221 @@
+"""Starts a lookup for each waiting request, and keeps the answer until vLLM admits the request.
+
+A lookup does not start when its request arrives. The lookups of all new requests start together, when vLLM first asks for a
+hit or at the end of the step. So a burst wakes the lookup thread once, and most answers are ready when vLLM asks for them.
+
+vLLM says how much of a prompt its own cache has only when it asks for a hit. An early lookup therefore guesses where that part
+ends, and begins there. If the guess was too high, or the lookup ended within vLLM's part, the request gets a new lookup.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from kvledger.cache.groups import GroupPlan
+from kvledger.identity.names import BlockNames
+from kvledger.protocol import Ledger
+from kvledger.scheduler.lookup.questions import Lookup, MakeLookup, Tail, TailLookup, WholeLookup
+from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
+from kvledger.scheduler.lookup.service import LookupService
+from kvledger.scheduler.request_options import Options
+from kvledger.settings.config import Settings
+from kvledger.vllm_glue.compat import skips_hits
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
+ANSWER_VALID_S = 5.0
+"""How long a lookup's answer may wait for admission; the store's key lease (10 s by default) is longer."""
+
+
+@dataclass(slots=True)
+class PendingLookup:
+    """The lookup of one waiting request, for its blocks from number `first` on.
+
+    `preemptions` is the request's count of preemptions when the lookup began.
+    """
+
+    request: "Request"
+    preemptions: int
+    first: int
+    lookup: Lookup
+    local: int
+    """How many of the request's blocks vLLM's own cache has. This is a guess until vLLM asks for the hit."""
+    noted: bool = False
+    """Whether `Hits` has told the ledger which blocks the lookup missed."""
+    declined: bool = False
+    """Whether the hit was last judged not to be worth a load."""
+
+    def fits(self, request: "Request", local: int, epoch: str, now: float) -> bool:
+        """Whether this lookup can still serve the request, of which vLLM's own cache has `local` blocks now."""
+        return (
+            self.request is request
+            and self.preemptions == request.num_preemptions
+            and self.first <= local
+            and self.lookup.epoch == epoch
+            and now - self.lookup.done_at < ANSWER_VALID_S
+        )
+
+    def found(self) -> Sequence[bytes]:
+        """The names of the blocks that the store adds to vLLM's own hit. The blocks of a tail come last."""
+        whole = self.lookup.hashes[self.local - self.first : self.lookup.found]
+        return whole if self.tail is None else [*whole, *self.tail.names]
+
+    @property
+    def tail(self) -> Tail | None:
+        """The partly filled blocks with which the hit ends, if it has any."""
+        return self.lookup.tail if isinstance(self.lookup, TailLookup) else None
+
+    def tokens(self, plan: GroupPlan) -> int:
+        """The number of tokens that the store adds to vLLM's own hit."""
+        whole = plan.end(self.first + self.lookup.found - self.local)
+        return whole if self.tail is None else whole + self.tail.tokens
+
+
+class RequestLookups:
+    """Keeps one lookup for each waiting request. `is_cached` says whether vLLM's own cache has the block with a hash.
+
+    In one step, the scheduler's thread waits only for a limited time for all lookups together: the step's *allowance*.
+    """
+
+    def __init__(
+        self,
+        *,
+        settings: Settings,
+        plan: GroupPlan,
+        names: BlockNames,
+        options: Options,
+        ledger: Ledger,
+        lookups: LookupService,
+        clock: Callable[[], float],
+        is_cached: Callable[[bytes], bool],
+        recheck_s: float = EVERY_S,
+    ) -> None:
+        self._plan = plan
+        self._names = names
+        self._options = options
+        self._ledger = ledger
+        self._lookups = lookups
+        self._clock = clock
+        self._is_cached = is_cached
+        self._step_wait_s = settings.lookup_wait_s if settings.lookup_async else settings.lookup_timeout_s
+        self._probe_wait_s = settings.lookup_wait_s
+        self._wait_allowance_s = self._step_wait_s
+        self.rechecks = Rechecks(lookups, ledger, clock, self._wait, recheck_s)
+        self._arrived: dict[str, Request] = {}  # requests whose lookup has not started
+        self._asked: dict[str, PendingLookup] = {}
+
+    def new_step(self) -> None:
+        """At the end of a step, start the lookups of new requests, and renew the allowance."""
+        self._ask_ahead()
+        self._wait_allowance_s = self._step_wait_s
+
+    def arrived(self, request: "Request") -> None:
+        """Note a new request. Its lookup starts later, together with the lookups of other new requests."""
+        self._arrived[request.request_id] = request
+
+    def may_hit(self, request: "Request") -> bool:
+        return self._options.of(request).load and not skips_hits(request) and self._ledger.may_hit(request.request_id)
+
+    def candidates(self, request: "Request") -> tuple[Sequence[bytes], int]:
+        """The names of the request's blocks, and the most tokens that a hit may cover.
+
+        vLLM must compute at least the last token. If a draft model reads n tokens ahead, vLLM must compute the last n.
+        """
+        names = self._names.of(request)
+        if names is None or not self.may_hit(request):
+            return (), 0
+        left = max(1, self._plan.ahead)
+        known = len(request.block_hashes) * self._plan.hash_block_size
+        return names, self._plan.longest_hit(min(request.num_tokens - left, known))
+
+    def result(self, request: "Request", names: Sequence[bytes], local: int, most: int) -> PendingLookup | None:
+        """The finished lookup for the blocks behind the first `local` blocks and within the first `most` tokens.
+
+        Returns None if the store has not answered when the step's allowance is used up.
+        """
+        self._arrived.pop(request.request_id, None)
+        asked = self._asked.get(request.request_id)
+        if asked is None or not asked.fits(request, local, self._ledger.epoch, self._clock()):
+            asked = self._ask(request, names, local, most)
+        self._ask_ahead()
+        found = self._wait(asked.lookup)
+        if found is None:
+            return None
+        if asked.first + found < local:  # the miss lies within vLLM's own hit, so ask again behind that hit
+            del self._asked[request.request_id]
+            return self.result(request, names, local, most)
+        asked.local = local
+        return asked
+
+    def _wait(self, lookup: Lookup) -> int | None:
+        """The number of blocks found, or None if the lookup is still open when the step's allowance is used up."""
+        before = self._clock()
+        wait_s = min(self._wait_allowance_s, self._probe_wait_s) if lookup.probes else self._wait_allowance_s
+        found = self._lookups.result(lookup, wait_s)
+        self._wait_allowance_s = max(0.0, self._wait_allowance_s - (self._clock() - before))
+        return found
+
+    def _ask(self, request: "Request", names: Sequence[bytes], first: int, most: int) -> PendingLookup:
+        make: MakeLookup = Lookup
+        if self._plan.tail_unit:
+            make = partial(TailLookup, plan=self._plan, first=first, tails=partial(self._tails, request, most))
+        elif self._plan.slides:
+            make = partial(WholeLookup, plan=self._plan, first=first)
+        lookup = self._lookups.ask(names[first : self._plan.hit(most)], self._ledger.epoch, make)
+        asked = PendingLookup(request, request.num_preemptions, first, lookup, local=first)
+        self._asked[request.request_id] = asked
+        return asked
+
+    def _tails(self, request: "Request", most: int, blocks: int) -> list[Tail]:
+        """The tails that could follow the request's first `blocks` blocks within `most` tokens, the longest first."""
+        begin = self._plan.end(blocks)
+        unit, end = self._plan.tail_unit, min(most, begin + self._plan.order.tokens - 1)
+        ends = range(self._plan.longest_hit(end), begin, -unit)
+        return [Tail(tokens - begin, names) for tokens in ends if (names := self._names.of_tail(request, tokens))]
+
+    def _ask_ahead(self) -> None:
+        """Start the lookup of every new request, so that the answer is ready when vLLM asks for its hit."""
+        arrived, self._arrived = self._arrived, {}
+        for request in arrived.values():
+            names, most = self.candidates(request)
+            local = self._seems_local(request, self._plan.hit(most))
+            if self._plan.end(local) < most:
+                self._ask(request, names, local, most)
+
+    def _seems_local(self, request: "Request", last: int) -> int:
+        """Guess how many of the request's first `last` blocks vLLM's own cache has.
+
+        vLLM evicts the end of a prompt first. So the cached blocks are usually a prefix, and a binary search finds its end.
+        """
+        width = self._plan.order.width
+        step = self._plan.order.tokens // self._plan.hash_block_size
+        hashes = request.block_hashes
+
+        def is_missing(hit: int) -> bool:
+            return not self._is_cached(hashes[(hit + 1) * step - 1])
+
+        if last == 0 or is_missing(0):
+            return 0
+        return bisect_left(range(last // width), True, key=is_missing) * width
+
+    def take(self, request_id: str) -> PendingLookup | None:
+        """Remove and return the lookup of a request that vLLM has admitted."""
+        self._arrived.pop(request_id, None)
+        return self._asked.pop(request_id, None)
+
+    def drop(self, request_id: str) -> None:
+        """Cancel the lookup of a request that has ended."""
+        asked = self.take(request_id)
+        if asked is not None:
+            self._lookups.drop(asked.lookup)
+
+    def waiting(self) -> frozenset[str]:
+        """The ids of the requests that have a lookup and are not admitted yet."""
+        return frozenset(self._asked)
+
+    def forget(self) -> None:
+        """Discard all lookups, because their answers may be outdated. Each waiting request then asks again."""
+        self._asked.clear()

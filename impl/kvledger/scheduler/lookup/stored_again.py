@@ -1,0 +1,71 @@
+"""Loaded blocks that must be stored again, because the store has them only in format 1, or only in the old store of an upgrade.
+
+It also tells the operator how many such blocks are still loaded. Model: `StoresAgain` of `TwoStores`.
+"""
+
+import logging
+from collections.abc import Set as AbstractSet
+
+from kvledger.keys import RETIRED, Form
+from kvledger.observe import metrics
+from kvledger.observe.meter import Meter
+from kvledger.protocol import Job, Settled
+from kvledger.settings.config import Settings
+
+logger = logging.getLogger(__name__)
+
+LOG_EVERY_S = 60.0
+FORMAT_1_IN_USE = (
+    "kvledger: a request loaded blocks of format 1. kvledger cannot check them, and stores them again with a checksum. "
+    "Set read_format_1 to false when %s no longer grows, or at once if you doubt these objects"
+)
+
+
+class StoredAgain:
+    """Picks the blocks of each load that must be stored again, and counts them. Only the scheduler's thread uses it."""
+
+    def __init__(self, settings: Settings, meter: Meter, now: float) -> None:
+        self._upgrades = bool(settings.old_master_address)
+        self._warns = settings.integrity != "off"
+        self._meter = meter
+        self._in_old_store: dict[int, AbstractSet[bytes]] = {}  # by open load job
+        self._since = now
+        self._from_old = self._total = 0
+
+    def begin(self, job: Job, in_old_store: AbstractSet[bytes]) -> None:
+        """Remember which blocks of this load the lookup found only in the old store."""
+        if in_old_store:
+            self._in_old_store[job.job_id] = in_old_store
+
+    def end(self, settled: Settled, now: float) -> list[bytes]:
+        """The load is over. Returns the blocks that arrived and must be stored again."""
+        job, bad = settled.job, set(settled.bad)
+        if not job.forms and not self._upgrades:
+            return []
+        in_old_store = self._in_old_store.pop(job.job_id, frozenset[bytes]())
+        arrived = [p for p in range(len(job.hashes)) if p not in bad]
+        retired = {p for p in arrived if job.forms and Form(*job.forms[p]).format == RETIRED}
+        moving = {p for p in arrived if job.hashes[p] in in_old_store}
+        if retired:
+            self._count_format_1(len(retired))
+        if self._upgrades:
+            self._count_upgrade(len(moving), len(arrived), now)
+        return [job.hashes[p] for p in sorted(retired | moving)]
+
+    def _count_format_1(self, blocks: int) -> None:
+        self._meter.add(metrics.FORMAT_1_BLOCKS, blocks)
+        if self._warns:
+            self._warns = False
+            logger.warning(FORMAT_1_IN_USE, metrics.FORMAT_1_BLOCKS.full_name)
+
+    def _count_upgrade(self, from_old: int, total: int, now: float) -> None:
+        self._meter.add(metrics.UPGRADE_BLOCKS, from_old, "old")
+        self._meter.add(metrics.UPGRADE_BLOCKS, total - from_old, "new")
+        self._from_old += from_old
+        self._total += total
+        if now - self._since >= LOG_EVERY_S:
+            logger.info(
+                "kvledger: store upgrade: %d of %d loaded blocks came from the old store in the last %.0f s",
+                self._from_old, self._total, now - self._since,
+            )  # fmt: skip
+            self._since, self._from_old, self._total = now, 0, 0

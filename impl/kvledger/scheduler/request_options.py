@@ -1,0 +1,111 @@
+"""What one request asks of the store: the dictionary `kvledger` in its `kv_transfer_params`, a field of vLLM's API.
+
+vLLM shows these parameters to connectors, and gives them no way to refuse a request. So what cannot be understood has a
+line in the log, and its request is neither stored nor loaded: that costs hits, where a guess might store what must not be.
+Spec: fewer blocks are `Storable`, and vLLM admits a request beside a hit (`AdmitCompute`).
+"""
+
+import re
+import sys
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from kvledger.faults import Faults
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
+NAME = "kvledger"
+COMMON_LIMIT = "max_offload_tokens"
+"""vLLM's own name for `max_store_tokens`, which all its connectors understand."""
+MAX_KEEP_S = 3600.0
+"""A longer duration is cut to this. vLLM has the same limit for its hints."""
+
+_KINDS: dict[str, Any] = {"load": bool, "store": bool, "max_store_tokens": int, "keep": bool}
+_DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)([smh]?)")
+_UNIT_S = {"": 1, "s": 1, "m": 60, "h": 3600}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RequestOptions:
+    """The keys of the dictionary, and what holds without them."""
+
+    load: bool = True
+    """Whether hits in the store are used. vLLM's own prefix cache is, in any case."""
+    store: bool = True
+    """Whether blocks of this request are stored. Another request with the same tokens may store them."""
+    max_store_tokens: int = sys.maxsize
+    """Only whole blocks within so many leading tokens are stored."""
+    keep: bool = False
+    """Whether the store is asked to evict other objects before those that this request adds (Mooncake's soft pin)."""
+    keep_s: float = 0.0
+    """`keep` as a duration: how long the request's whole prefix stays in the store after the request's end."""
+
+    @property
+    def most_stored(self) -> int:
+        """Leading tokens of the request that may be stored."""
+        return self.max_store_tokens if self.store else 0
+
+
+USUAL = RequestOptions()
+NOTHING = RequestOptions(load=False, store=False)
+
+
+def seconds(value: object) -> float | None:
+    """A number of seconds or a text such as "10m", cut to `MAX_KEEP_S`. None if the value is no duration."""
+    if isinstance(value, str) and (found := _DURATION.fullmatch(value)):
+        value = float(found[1]) * _UNIT_S[found[2]]
+    if isinstance(value, int | float) and not isinstance(value, bool) and value >= 0:
+        return float(min(value, MAX_KEEP_S))
+    return None
+
+
+def what_is_wrong(given: object) -> str:
+    """The first thing in `given` that is no option; empty if there is none. Long values are cut."""
+    if not isinstance(given, dict):
+        return f"{given!r:.80} is no dictionary with some of {', '.join(_KINDS)}"
+    for name, value in given.items():
+        if name not in _KINDS:
+            return f"{name!r:.80} is none of {', '.join(_KINDS)}"
+        if name == "keep":
+            if not isinstance(value, bool) and seconds(value) is None:
+                return f"keep = {value!r:.80} is not true, false, seconds, or text such as 90s, 10m or 1h"
+        elif type(value) is not _KINDS[name] or value < 0:
+            return f"{name} = {value!r:.80} is not " + (
+                "true or false" if _KINDS[name] is bool else "a number from 0 on"
+            )
+    return ""
+
+
+class Options:
+    """The options of requests. Each request's are read once, so what is refused is counted once."""
+
+    def __init__(self, faults: Faults) -> None:
+        self._faults = faults
+        self._read: WeakKeyDictionary[Request, RequestOptions] = WeakKeyDictionary()
+
+    def of(self, request: "Request") -> RequestOptions:
+        """What the request asks; the usual for one that asks nothing of kvledger."""
+        params: dict[str, Any] | None = request.kv_transfer_params
+        if not params or (NAME not in params and COMMON_LIMIT not in params):
+            return USUAL
+        if request not in self._read:
+            options, limit = self._understand(params.get(NAME, {})), params.get(COMMON_LIMIT)
+            if type(limit) is int and limit >= 0:
+                options = replace(options, max_store_tokens=min(limit, options.max_store_tokens))
+            elif limit is not None:  # vLLM's connectors ignore such a value, too
+                self._faults.record("request option ignored", f"{COMMON_LIMIT} = {limit!r:.80}; use a number from 0 on")
+            self._read[request] = options
+        return self._read[request]
+
+    def _understand(self, given: Any) -> RequestOptions:
+        wrong = what_is_wrong(given)
+        if not wrong:
+            keep = given.get("keep")
+            return RequestOptions(**given | {"keep": keep is True, "keep_s": seconds(keep) or 0.0})
+        self._faults.record(
+            "request options refused",
+            f"a request is neither stored nor loaded: in its kv_transfer_params[{NAME!r}] {wrong}",
+        )
+        return NOTHING

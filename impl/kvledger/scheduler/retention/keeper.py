@@ -1,0 +1,145 @@
+"""The thread that keeps blocks. It must be a thread, because an engine makes no steps while an agent's tool runs."""
+
+import math
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+from kvledger.errors import StoreError
+from kvledger.faults import Faults
+from kvledger.keys import KeySpace
+from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.codes import is_no_space
+from kvledger.mooncake.selftest import MARK
+from kvledger.scheduler.retention.holds import Hold, Holds
+from kvledger.scheduler.retention.leases import Leases
+
+RENEW_S = 3.0
+"""A lease lasts 10 s by default, so two renewals in a row may fail."""
+STARVED_S = 30.0
+"""If the store has no room for so long, the kept blocks of many engines fill it. Otherwise it would have evicted something."""
+
+
+class Keeper:
+    """No public method waits for the store. The thread starts with the first hold."""
+
+    def __init__(
+        self,
+        client: StoreClient,
+        keys: KeySpace,
+        *,
+        shards: int,
+        max_blocks: int,
+        object_bytes: int,
+        give_way: Callable[[], None],
+        faults: Faults,
+        clock: Callable[[], float],
+    ) -> None:
+        self._client = client
+        self._faults = faults
+        self._clock = clock
+        self._holds = Holds(max_blocks, give_way)
+        self._leases_of = partial(Leases, self._exists, keys, shards)
+        self._leases = self._leases_of("")
+        self._to_search: set[bytes] = set()
+        self._full_since = math.inf
+        self._room_key = f"{keys.prefix()}{MARK}{secrets.token_hex(8)}"
+        self._room_bytes = 2 * max(1, object_bytes)  # a gap that fits no object with its trailer is no room
+        self._changed = threading.Condition()
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._loop, name="kvledger-keep", daemon=True)
+
+    @property
+    def blocks(self) -> int:
+        """How many blocks are kept."""
+        return len(self._holds.blocks)
+
+    def hold(self, holds: Sequence[Hold], *, instead_of: Hold | None, soft_pins: int) -> None:
+        with self._changed:
+            if instead_of is not None:
+                self._holds.drop(instead_of)
+            for hold in holds:
+                self._holds.add(hold, soft_pins)
+                self._search(hold.names)
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def release(self, lease_ids: set[str]) -> None:
+        with self._changed:
+            self._holds.drop_if(lambda hold: hold.lease_id in lease_ids)
+
+    def without_lease(self, names: Iterable[bytes]) -> list[bytes]:
+        found = self._leases.found
+        return [name for name in names if name not in found]
+
+    def saved(self, names: Sequence[bytes]) -> None:
+        """A store job is over. A new object has no lease, so the thread asks for it at once."""
+        if self._thread.ident is None:
+            return
+        with self._changed:
+            self._search(names)
+
+    def reset(self, epoch: str) -> None:
+        """Nobody can hit the old objects any more. Requests that have not ended store their blocks again."""
+        with self._changed:
+            self._holds.drop_if(lambda hold: hold.lease_id is not None)
+            self._leases = self._leases_of(epoch)
+            self._search(self._holds.blocks)
+
+    def close(self) -> None:
+        """The client's own `close` waits for a call in flight."""
+        with self._changed:
+            self._closed.set()
+            self._changed.notify()
+
+    def _search(self, names: Iterable[bytes]) -> None:
+        kept = self._holds.blocks
+        self._to_search.update(filter(kept.__contains__, names))
+        if len(self._to_search) > 2 * len(kept):  # the thread may hang in a call while holds come and go
+            self._to_search.intersection_update(kept)
+        if self._to_search:
+            self._changed.notify()
+
+    def _loop(self) -> None:
+        due = 0.0
+        while not self._closed.is_set():
+            with self._changed:
+                self._changed.wait_for(lambda: self._to_search or self._closed.is_set(), due - time.monotonic())
+                leases, names, self._to_search = self._leases, self._to_search, set()
+            try:
+                if time.monotonic() >= due:
+                    due = time.monotonic() + RENEW_S
+                    leases.renew(self._still_kept())
+                    self._give_way_if_starved(leases)
+                leases.search(names)
+            except Exception as error:  # noqa: BLE001 - no failure of the store may end the thread
+                if not self._closed.is_set():
+                    self._faults.record("keep not renewed", f"{error!s:.300}")
+                self._full_since = math.inf
+                with self._changed:
+                    self._search(names)
+                self._closed.wait(due - time.monotonic())
+
+    def _give_way_if_starved(self, leases: Leases) -> None:
+        """The thread asks for room itself, because an engine whose agents all wait saves nothing."""
+        now = self._clock()
+        is_full = bool(leases.found) and is_no_space(self._client.try_room(self._room_key, self._room_bytes))
+        self._full_since = min(self._full_since, now) if is_full else math.inf
+        if now - self._full_since >= STARVED_S:
+            self._full_since = now
+            with self._changed:
+                self._holds.shrink(len(self._holds.blocks) // 2)
+
+    def _still_kept(self) -> set[bytes]:
+        with self._changed:
+            now = self._clock()
+            self._holds.drop_if(lambda hold: hold.until <= now)
+            return set(self._holds.blocks)
+
+    def _exists(self, keys: list[str]) -> list[int]:
+        answers = self._client.exists(keys)
+        if min(answers) < 0:  # a dead master would hold each further call for seconds
+            raise StoreError("exists", min(answers), "the store may evict kept blocks; check its master")
+        return answers

@@ -1,0 +1,131 @@
+"""Turns the option `keep` and vLLM's hints into holds and soft pins, within one limit. Runs in the scheduler's thread."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from kvledger.cache.groups import GroupPlan
+from kvledger.faults import Faults
+from kvledger.identity.names import BlockNames
+from kvledger.keys import KeySpace
+from kvledger.mooncake.client import StoreClient
+from kvledger.protocol import Job, Kind, Settled
+from kvledger.scheduler.request_options import Options
+from kvledger.scheduler.retention.hints import Hints, read_hints
+from kvledger.scheduler.retention.holds import Hold
+from kvledger.scheduler.retention.keeper import Keeper
+from kvledger.scheduler.retention.soft_pins import SoftPins
+from kvledger.settings.config import Settings
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
+MAX_OBJECTS = 1 << 18
+"""Limits the time of one renewal."""
+
+
+@dataclass(kw_only=True)
+class Retention:
+    """A prefix is kept from the request's arrival on, and its time starts at the request's end."""
+
+    settings: Settings
+    plan: GroupPlan
+    keys: KeySpace
+    names: BlockNames
+    options: Options
+    client: StoreClient | None
+    """None if the engine makes no lookups."""
+    faults: Faults
+    clock: Callable[[], float]
+
+    def __post_init__(self) -> None:
+        self._running: dict[str, tuple[Hints, Hold]] = {}
+        self._soft_pins = SoftPins()
+        shards = self.plan.num_shards
+        self._max_blocks = min(
+            self.settings.kept_bytes // max(1, self.plan.shard_bytes * shards), MAX_OBJECTS // shards
+        )
+        meaning = (
+            f"a prefix is not kept as asked: this engine keeps at most {self._max_blocks} blocks, and fewer if the store "
+            "has no room; ask for shorter times, or raise max_kept_bytes and the size of the store"
+        )
+        self._give_way = partial(self.faults.record, "keep cut short", meaning)
+        self._keeper: Keeper | None = None
+        if self.client is not None:
+            self._keeper = Keeper(
+                self.client,
+                self.keys,
+                shards=shards,
+                max_blocks=self._max_blocks,
+                object_bytes=self.plan.shard_bytes,
+                give_way=self._give_way,
+                faults=self.faults,
+                clock=self.clock,
+            )
+
+    def soft_pin(self, job: Job) -> bool:
+        """Whether the limit has room for soft pins on the blocks of this store job. If so, the blocks count from now on."""
+        room = self._max_blocks - (self._keeper.blocks if self._keeper is not None else 0)
+        if self._soft_pins.add(job.hashes, job.epoch, self.clock(), most=room):
+            return True
+        self._give_way()
+        return False
+
+    def arrived(self, request: "Request") -> Sequence[bytes]:
+        """Returns the blocks that the request keeps and that the store may lack."""
+        if not request.kv_transfer_params and request.kv_hints is None:
+            return ()
+        hints = read_hints(request.kv_hints, self.faults)
+        if keep_s := self.options.of(request).keep_s:
+            hints.retain[""] = keep_s
+        if self._keeper is None:
+            if hints.retain:
+                self.faults.record("keep refused", "a duration needs lookups; use enable_lookup and kv_role kv_both")
+            return ()
+        if hints.release:
+            self._cancel_retains(hints)
+            self._keeper.release(hints.release)
+        if not hints.retain:
+            return ()
+        hold, earlier = Hold(self._prefix(request)), self._running.get(request.request_id)
+        self._running[request.request_id] = hints, hold
+        soft_pins = self._soft_pins.count(self.clock())
+        self._keeper.hold([hold], instead_of=earlier[1] if earlier else None, soft_pins=soft_pins)
+        return self._keeper.without_lease(hold.names)
+
+    def _cancel_retains(self, hints: Hints) -> None:
+        for other, _ in self._running.values():
+            if other.message_id != hints.message_id:  # the samples of a request with n > 1 share their hints
+                for lease_id in hints.release:
+                    other.retain.pop(lease_id, None)
+
+    def finished(self, request: "Request") -> None:
+        if self._keeper is not None and request.request_id in self._running:
+            hints, running = self._running.pop(request.request_id)
+            names, now = self._prefix(request), self.clock()
+            holds = [Hold(names, now + keep_s, lease_id) for lease_id, keep_s in hints.retain.items()]
+            self._keeper.hold(holds, instead_of=running, soft_pins=self._soft_pins.count(now))
+
+    def _prefix(self, request: "Request") -> list[bytes]:
+        """Names of all blocks that the request may store."""
+        most = self.options.of(request).most_stored
+        tokens = request.num_tokens if self.settings.save_decode_cache else request.num_prompt_tokens
+        names = list((self.names.of(request) or ())[: self.plan.hit(min(tokens, most))])
+        prompt = request.num_prompt_tokens
+        for end in sorted({self.plan.longest_hit(prompt - 1), self.plan.longest_hit(prompt)}):
+            if end % self.plan.order.tokens and 0 < end <= most:
+                names += self.names.of_tail(request, end)
+        return names
+
+    def settled(self, settled: Settled) -> None:
+        if self._keeper is not None and settled.job.kind is Kind.STORE:
+            self._keeper.saved(settled.job.hashes)
+
+    def reset(self, epoch: str) -> None:
+        if self._keeper is not None:
+            self._keeper.reset(epoch)
+
+    def close(self) -> None:
+        if self._keeper is not None:
+            self._keeper.close()

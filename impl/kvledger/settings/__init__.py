@@ -1,0 +1,1 @@
+"""The settings, where each value comes from, and the supported releases."""

@@ -1,0 +1,648 @@
+"""Settings: every option of kvledger, where each value came from, and one clear error for each value that cannot be.
+
+Later sources win: default, the JSON file that MOONCAKE_CONFIG_PATH names, environment, `kv_connector_extra_config`.
+What may live here: reading and checking settings; no Mooncake, no vLLM, no network. Invariants: a `Settings` made by
+`load_settings` is typed, in range and consistent; nothing is ignored without a line in `Settings.ignored`.
+Units: `_bytes` and sizes are bytes, `_s` seconds, `_ms` milliseconds. In sizes KB, MB, GB, TB mean powers of 1024, as
+in vLLM's in-tree Mooncake store connector, and so do KiB, MiB, GiB, TiB.
+"""
+
+import dataclasses
+import difflib
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from kvledger.errors import ConfigError
+from kvledger.settings import config_values
+
+CONFIG_PATH_VARIABLE = "MOONCAKE_CONFIG_PATH"
+ENVIRONMENT_PREFIX = "KVLEDGER_"
+EXTRA_CONFIG = "kv_connector_extra_config"
+_FILE, _VARIABLE = "file ", "environment variable "
+_GIVEN_BY = (_FILE, _VARIABLE, EXTRA_CONFIG)
+"""How the sources begin that users write; the others say what kvledger concluded."""
+
+# Variables of kvledger's own tests, demo and benchmarks, not settings of the product.
+_RESERVED_VARIABLES = ("KVLEDGER_TEST_", "KVLEDGER_DEMO_", "KVLEDGER_BENCH_", "KVLEDGER_DEV_")
+
+# Mooncake's own variables. KVLEDGER_<FIELD> wins over these; of two for one field the later here wins.
+MOONCAKE_VARIABLES: Mapping[str, str] = {
+    "MOONCAKE_MASTER": "master_server_address",
+    "MOONCAKE_PROTOCOL": "protocol",
+    "MOONCAKE_DEVICE": "device_name",
+    "MOONCAKE_TE_META_DATA_SERVER": "metadata_server",
+    "MOONCAKE_GLOBAL_SEGMENT_SIZE": "global_segment_size",
+    "MOONCAKE_LOCAL_HOSTNAME": "local_hostname",
+    "MOONCAKE_REQUESTER_LOCAL_HOSTNAME": "local_hostname",
+    "MOONCAKE_PREFERRED_SEGMENT": "preferred_segment",
+}
+
+# The transports that some build of Mooncake's store has; the installed one is asked at start. Not among them: rpc_only,
+# which moves no bytes.
+PROTOCOLS: tuple[str, ...] = ("tcp", "rdma", "efa", "nvlink", "nvlink_intra", "barex", "ascend", "ub", "ubshmem")
+PROTOCOLS += ("hip", "musa", "maca", "cxl", "cxi", "nvmeof", "sunrise_link")
+
+# What Kubernetes puts into every pod for a Service whose name begins with "kvledger", as VARIABLE=VALUE.
+_SERVICE = re.compile(
+    r"KVLEDGER_(?:\w+_)?(?:SERVICE_HOST=|SERVICE_PORT(?:_\w+)?=|PORT=(?:tcp|udp|sctp)://\S|"
+    r"PORT_\d+_(?:TCP|UDP|SCTP)(?:_(?:PROTO|PORT|ADDR))?=)",
+    re.ASCII,
+)
+
+_PASSWORD = re.compile(r"(?<=://)[^/@\s]*(?=@)")
+_WITH_PORT = re.compile(r"^(\[.*\]|[^:]*):\d+$")
+
+_NO_PREFETCH = "a lookup starts when vLLM's scheduler first asks for the request's hit"
+_TP_SIZES = "share_tp decides what engines of other tensor parallel sizes share"
+
+# Known names that change nothing here: accepted from every source, with a line that says why.
+_WITHOUT_EFFECT: Mapping[str, str] = {
+    # vLLM's in-tree connector, 0.32 to 0.35
+    "store_tp_size": _TP_SIZES,
+    "enable_store_tp_lcm": _TP_SIZES,
+    "prefill_tp_sizes": _TP_SIZES,
+    "store_chunk_size": "each object holds one KV block",
+    "lookup_rpc_port": "the scheduler asks the store itself, over no port",
+    "lookup_prefetch_limit": _NO_PREFETCH,
+    "lookup_prefetch_ttl_s": _NO_PREFETCH,
+    "custom_mem_pool": "KV blocks stay in vLLM's own memory pool",
+    "enable_group_semantics": "objects are evicted one by one",
+    "enable_cross_layers_blocks": "blocks lie as vLLM's kv_cache_layout says",
+    "reuse_pd_transfer_engine": "kvledger's store clients have transfer engines of their own",
+    # Mooncake's own configuration file, and SGLang's
+    "enable_ssd_offload": "this setting is called enable_offload here, as in the in-tree connector",
+    "ssd_offload_path": "this setting is called disk_dir here",
+    "enable_client_http_server": "kvledger's store clients serve no HTTP",
+    "client_http_port": "kvledger's store clients serve no HTTP",
+    "client_server_address": "kvledger starts its own store clients",
+    "transfer_timeout": "this is another program's setting; kvledger's is transfer_timeout_s",
+    "standalone_storage": "where other processes own the store's memory, set mode to standalone-store",
+    # earlier releases of kvledger
+    "load_async": "loads are always asynchronous: a request waits for its load while others run",
+    "fault_delay_ms": "this was a testing aid of earlier releases",
+}
+
+# Values by which other readers of the shared file mean "not set".
+_NOT_SET_ELSEWHERE: Mapping[str, tuple[object, ...]] = {
+    "local_hostname": ("localhost",),  # Mooncake's example; vLLM's in-tree connector does not read it
+    "local_buffer_size": (0,),  # SGLang
+    "preferred_segment": (False, True),  # vllm-ascend: whether to prefer the own segment
+}
+
+# A misspelt setting in the shared file is at least this near to the right name (difflib's ratio); names of other programs
+# are farther away.
+_MISSPELT = 0.75
+
+_FILE_LIMIT = 64 * 1024  # bytes
+
+
+# -- the settings ----------------------------------------------------------
+
+
+def _setting(default: object, parse: config_values.Parser, doc: str) -> Any:
+    # An empty value clears what a weaker source says, where "empty" can be meant; elsewhere it has no effect.
+    clears = default is None or parse in (config_values.text, config_values.tenant)
+    return dataclasses.field(default=default, metadata={"parse": parse, "doc": doc, "clears": clears})
+
+
+_MIB = 1024**2
+_GIB = 1024**3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """All settings, typed. Build it with `load_settings`; building it directly checks nothing."""
+
+    # The store: names of the in-tree connector's JSON file.
+    master_server_address: str | None = _setting(
+        None,
+        config_values.optional(config_values.master_addresses),
+        "the master, as host:port, etcd://…, k8s://… or redis://…; `OLD to NEW` also reads an old store; not set: the local "
+        "store",
+    )
+    metadata_server: str = _setting(
+        config_values.P2P_HANDSHAKE, config_values.metadata_server, "P2PHANDSHAKE, or a metadata server's address"
+    )
+    protocol: str = _setting(
+        "tcp",
+        config_values.choice(*PROTOCOLS),
+        "tcp, rdma, efa, or another transport of the installed Mooncake (vLLM's connector defaults to rdma)",
+    )
+    device_name: str = _setting("", config_values.text, "RDMA devices, comma-separated; empty: found automatically")
+    device_name_per_gpu: tuple[str, ...] | None = _setting(
+        None,
+        config_values.optional(config_values.device_names),
+        "instead of device_name: a JSON list with the devices of each physical GPU",
+    )
+    mode: Literal["embedded", "standalone-store"] = _setting(
+        "embedded",
+        config_values.choice("embedded", "standalone-store"),
+        "with a master: embedded, each rank gives memory; standalone-store (or a global_segment_size of 0), only others do",
+    )
+    global_segment_size: int = _setting(
+        4 * _GIB,
+        config_values.size(at_least=0),
+        "memory of the local store, or what each rank or `kvledger store` gives to a master",
+    )
+    local_buffer_size: int = _setting(
+        512 * _MIB,
+        config_values.size(),
+        "a rank's buffer for objects on disk; allocated only if this is set or the store has a disk",
+    )
+    disk_dir: str | None = _setting(
+        None,
+        config_values.optional(config_values.text),
+        "folder for the disk of the local store, or of `kvledger store`",
+    )
+    disk_size: int | None = _setting(
+        None,
+        config_values.optional(config_values.size(at_least=16 * _MIB)),
+        "the limit of that disk; not set: half of the free space, and at most 256 GiB",
+    )
+    enable_offload: bool = _setting(False, config_values.flag, "use Mooncake's SSD tier, as its own variables say")
+    tenant_id: str = _setting(
+        "default",
+        config_values.tenant,
+        "Mooncake's tenant, if the master has --enable_multi_tenants",
+    )
+    local_hostname: str | None = _setting(
+        None,
+        config_values.optional(config_values.hostname),
+        "this host as its peers reach it; not set: found automatically",
+    )
+    # Behaviour: names of the in-tree connector's extra config.
+    lookup_async: bool = _setting(
+        True, config_values.flag, "false: the scheduler waits for each lookup, as in vLLM's connector"
+    )
+    enable_lookup: bool = _setting(True, config_values.flag, "false: this engine only saves")
+    save_decode_cache: bool = _setting(
+        False, config_values.flag, "also store answers; for chats and agents whose next turn may reach another engine"
+    )
+    cache_prefix: str = _setting("", config_values.text, "separates deployments that share a master")
+    preferred_segment: str | None = _setting(
+        None, config_values.optional(config_values.text), "the segment (host:port) that puts prefer"
+    )
+    # kvledger's own.
+    weights_version: str | None = _setting(
+        None,
+        config_values.optional(config_values.text),
+        "names weights that neither files nor a commit identify",
+    )
+    training_run: str = _setting(
+        "",
+        config_values.text,
+        "engines of one run share again after new weights",
+    )
+    fixed_weights: bool = _setting(
+        False,
+        config_values.flag,
+        "the weights never change, so the engine goes on sharing after a pause, sleep or reset",
+    )
+    weights_digest: Literal["sampled", "full"] = _setting(
+        "sampled",
+        config_values.choice("sampled", "full"),
+        "sampled: read samples of weights above 256 MiB; full: read every byte once",
+    )
+    trust_media_names: bool = _setting(
+        False,
+        config_values.flag,
+        "share media that the caller has named (uuid); a name must never mean two items",
+    )
+    integrity: Literal["on", "off", "crc32c"] = _setting(
+        "on",
+        config_values.choice("on", "off", "crc32c"),
+        "on: objects carry a checksum; off: unchecked objects under separate keys; crc32c: like on, in an older namespace "
+        "(needs kvledger[integrity])",
+    )
+    read_format_1: bool = _setting(
+        True,
+        config_values.flag,
+        "also load unchecked objects of format 1, and store them again; always true with integrity off",
+    )
+    compression: Literal["off", "zstd"] = _setting(
+        "off",
+        config_values.choice("off", "zstd"),
+        "zstd: store bf16 KV in about 30 % less memory, without loss; costs CPU time",
+    )
+    share_tp: Literal["auto", "on", "off"] = _setting(
+        "auto",
+        config_values.choice("auto", "on", "off"),
+        "share with other tensor parallel sizes where possible; on: refuse to start otherwise",
+    )
+    transfer_mode: Literal["auto", "staged", "direct"] = _setting(
+        "auto",
+        config_values.choice("auto", "staged", "direct"),
+        "staged: copy through host memory; direct: the store reads and writes KV blocks; auto: staged, and with another "
+        "protocol than tcp it writes objects that direct engines can read",
+    )
+    shared_memory: bool = _setting(
+        True, config_values.flag, "use shared memory instead of TCP between ranks and the store of their host"
+    )
+    staging_bytes: int = _setting(
+        256 * _MIB, config_values.size(), "each rank's staging memory: half for saves, half for loads"
+    )
+    max_batch_bytes: int = _setting(64 * _MIB, config_values.size(), "most bytes in one call to the store")
+    max_segments_in_flight: int = _setting(
+        1536,
+        config_values.count(at_least=1),
+        "most address ranges in a rank's calls to the store; over tcp at most 2048 count",
+    )
+    load_threads: int | None = _setting(
+        None,
+        config_values.optional(config_values.count(at_least=1, at_most=32)),
+        "each rank's threads for loads (at most 32); not set: 2 to 8, by the container's cores",
+    )
+    refused_retry_s: float = _setting(
+        1.0,
+        config_values.seconds(may_be_0=True),
+        "a rank's budget for retrying refused puts, which stored objects refill; raise it for a master that evicts slowly",
+    )
+    lookup_timeout_s: float = _setting(2.0, config_values.seconds(), "a lookup that takes longer is a miss")
+    lookup_wait_s: float = _setting(
+        0.01,
+        config_values.seconds(may_be_0=True),
+        "longest wait of the scheduler for lookups; raise it to admit hits a step earlier",
+    )
+    lookup_chunk_blocks: int = _setting(
+        256, config_values.count(at_least=1), "blocks in one question; raise it for a distant master"
+    )
+    breaker_failures: int = _setting(
+        3,
+        config_values.count(at_least=1),
+        "failures in a row before the store is left alone (one lookup timeout is enough); raise it for a lossy network",
+    )
+    breaker_open_s: float = _setting(5.0, config_values.seconds(), "how long the store is left alone at first")
+    max_pinned_fraction: float = _setting(
+        0.5, config_values.number(above=0, at_most=1), "the part of the KV cache that saves may hold"
+    )
+    max_pinned_blocks: int | None = _setting(
+        None,
+        config_values.optional(config_values.count(at_least=1)),
+        "a strict limit instead of max_pinned_fraction",
+    )
+    stall_timeout_s: float = _setting(
+        10.0,
+        config_values.seconds(),
+        "longest wait for saves to free blocks; lower it to preempt sooner",
+    )
+    quarantine_s: float = _setting(
+        120.0,
+        config_values.seconds(),
+        "how long memory stays reserved after a failed transfer; too short a time lets late bytes damage KV",
+    )
+    transfer_timeout_s: float = _setting(
+        90.0,
+        config_values.seconds(),
+        "longest wait for a call to the store (Mooncake gives up at 60 s)",
+    )
+    load_timeout_s: float = _setting(60.0, config_values.seconds(), "a load that takes longer is computed instead")
+    silence_timeout_s: float = _setting(
+        1.5,
+        config_values.seconds(),
+        "a load is computed instead if one call gets no answer for so long, plus 1 s for each 64 MiB; raise it for a slow disk",
+    )
+    max_store_attempts: int = _setting(
+        3, config_values.count(at_least=1), "tries to save a block; raise it if saves often fail"
+    )
+    retry_backoff_s: float = _setting(1.0, config_values.seconds(), "the pause between these tries")
+    min_load_tokens: int = _setting(
+        0, config_values.count(at_least=0), "shorter hits are computed; raise it if short loads do not pay"
+    )
+    decline_slow_loads: bool = _setting(
+        True,
+        config_values.flag,
+        "compute hits while the store is slower than computing; false: load every hit",
+    )
+    shared_load_wait_s: float = _setting(
+        10.0,
+        config_values.seconds(may_be_0=True),
+        "longest wait for another request's load of the same blocks; 0: each loads its own",
+    )
+    max_loads_in_flight: int | None = _setting(
+        None,
+        config_values.optional(config_values.count(at_least=1)),
+        "most requests that load at once; set it if loads crowd the KV cache",
+    )
+    max_kept_bytes: int | None = _setting(
+        None,
+        config_values.optional(config_values.size(at_least=0)),
+        "most bytes that one engine protects for `keep` and hints; not set: a quarter of global_segment_size, "
+        "or 1 GiB with standalone-store",
+    )
+    shutdown_timeout_s: float = _setting(
+        10.0,
+        config_values.seconds(),
+        "longest wait for transfers at the end, if vLLM allows it",
+    )
+    embedded_linger_s: float = _setting(
+        1800.0,  # a restart loads the weights before it asks for the store, which takes many minutes for a large model
+        config_values.seconds(may_be_0=True),
+        "how long the local store outlives its last engine",
+    )
+    store_owners: int | None = _setting(
+        None,
+        config_values.optional(config_values.count(at_least=1)),
+        "memory owners (at most 32) of a store that kvledger starts; not set: by GPUs and cores",
+    )
+    embedded_dir: str | None = _setting(
+        None,
+        config_values.optional(config_values.text),
+        "folder of the local store's log (another folder is another store), or of the socket of `kvledger store`",
+    )
+    master_http: str = _setting(
+        "auto",
+        config_values.master_http,
+        "host:port of the master's HTTP port, or off; auto: the local store's, or 9003 beside port 50051",
+    )
+    trace_dir: str | None = _setting(
+        None,
+        config_values.optional(config_values.text),
+        "folder for a recording of the protocol's events",
+    )
+    old_master_address: str | None = None
+    """The first address of "OLD to NEW". `master_server_address` then holds only the second address."""
+    found_disks: bool = False
+    """Whether the store has said at the engine's start that it has a disk."""
+    sources: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False, compare=False)
+    ignored: tuple[str, ...] = dataclasses.field(default=(), repr=False, compare=False)
+    """One line for each thing that was given and has no effect."""
+
+    @property
+    def uses_local_store(self) -> bool:
+        """Whether no master is configured, so that the local store on this host is used."""
+        return self.master_server_address is None
+
+    @property
+    def resolved_transfer_mode(self) -> Literal["staged", "direct"]:
+        """`transfer_mode` with `auto` decided. Direct transfers have not run on a GPU, so they are never the default."""
+        return "staged" if self.transfer_mode == "auto" else self.transfer_mode
+
+    @property
+    def objects_by_layer(self) -> bool:
+        """Whether objects have the byte order of direct transfers, layer after layer.
+
+        `auto` meant direct for every protocol but tcp in earlier releases. Those engines keep their objects.
+        """
+        return self.is_direct or (self.transfer_mode == "auto" and self.protocol != "tcp")
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether the store reads and writes KV blocks itself, without a staging slot between."""
+        return self.resolved_transfer_mode == "direct"
+
+    @property
+    def rank_segment_bytes(self) -> int:
+        """What one rank gives to the store: nothing when the local store or a standalone owner has the memory."""
+        if self.uses_local_store or self.mode == "standalone-store":
+            return 0
+        return self.global_segment_size
+
+    @property
+    def has_disks(self) -> bool:
+        """Whether the store has a disk, or is asked to have one."""
+        return self.enable_offload or self.disk_dir is not None or self.found_disks
+
+    @property
+    def rank_buffer_bytes(self) -> int:
+        """Mooncake's client buffer in one rank. Only reads from disk need it, and RDMA locks its memory."""
+        wanted = self.has_disks or "local_buffer_size" in self.sources
+        return self.local_buffer_size if wanted else 0
+
+    @property
+    def kept_bytes(self) -> int:
+        """`max_kept_bytes`, or its default."""
+        return (self.global_segment_size // 4 or _GIB) if self.max_kept_bytes is None else self.max_kept_bytes
+
+    def attached_to(self, master_address: str) -> "Settings":
+        """The settings of a process that uses the local store whose master is at `master_address`."""
+        return dataclasses.replace(
+            self,
+            master_server_address=master_address,
+            mode="standalone-store",
+            global_segment_size=0,
+            max_kept_bytes=self.kept_bytes,
+            local_hostname="127.0.0.1",  # any other name would open the ports to other hosts
+            sources={**self.sources, "master_server_address": "local store"},
+        )
+
+    def of_old_store(self) -> "Settings":
+        """The settings of a second client in this process, which reads from the old store of an upgrade."""
+        return dataclasses.replace(
+            self,
+            master_server_address=self.old_master_address,
+            old_master_address=None,
+            # The first client has taken the port.
+            local_hostname=self.local_hostname and _WITH_PORT.sub(r"\1", self.local_hostname),
+        )
+
+    def written(self, name: str) -> object:
+        """The value of a setting as `load_settings` takes it."""
+        if name == "master_server_address" and self.old_master_address is not None:
+            return f"{self.old_master_address}{config_values.UPGRADE_WORD}{self.master_server_address}"
+        return getattr(self, name)
+
+    def describe(self) -> list[str]:
+        """One line per setting (name, value, source), and one for each thing that has no effect."""
+        return [f"{self._shown(name)} ({self.sources.get(name, 'default')})" for name in _SPECS] + list(self.ignored)
+
+    def given(self) -> list[str]:
+        """One line for all settings that somebody changed, and one for each thing that has no effect."""
+        changed: dict[str, list[str]] = {}
+        for name, spec in _SPECS.items():
+            source = self.sources.get(name, "")
+            if source.startswith(_GIVEN_BY) and getattr(self, name) != spec.default:
+                changed.setdefault(source, []).append(self._shown(name))
+        groups = [f"{', '.join(settings)} ({source})" for source, settings in changed.items()]
+        return ["; ".join(groups) or "all settings have their defaults", *self.ignored]
+
+    def _shown(self, name: str) -> str:
+        """Name and value; without the password that a locator may carry."""
+        return f"{name} = {_PASSWORD.sub('…', repr(self.written(name)))}"
+
+
+_SPECS: Mapping[str, "dataclasses.Field[Any]"] = {
+    spec.name: spec for spec in dataclasses.fields(Settings) if "parse" in spec.metadata
+}
+
+
+def reference() -> list[tuple[str, object, str]]:
+    """Name, default and meaning of every setting, for documentation."""
+    return [(name, spec.default, str(spec.metadata["doc"])) for name, spec in _SPECS.items()]
+
+
+# -- reading the sources ---------------------------------------------------
+
+
+def load_settings(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> Settings:
+    """Read and check all sources.
+
+    Raises:
+        ConfigError: the first thing that cannot be used.
+    """
+    values: dict[str, Any] = {}
+    sources: dict[str, str] = {}
+    services = _service_variables(environ)
+    ignored = [f"{', '.join(services)}: ignored, variables of a Kubernetes Service"] if services else []
+    for found, source in _sources(extra_config, {k: v for k, v in environ.items() if k not in services}):
+        for name, raw in found.items():
+            reason = _why_without_effect(name, raw, source)
+            if reason is None:
+                values[name], sources[name] = _parsed(name, raw, source), source
+            else:
+                # The value of an unknown name may be another program's secret.
+                shown = f"{name} = {raw!r}" if name in _SPECS or name in _WITHOUT_EFFECT else name
+                ignored.append(f"{shown} ({source}): ignored, {reason}")
+    return _checked(Settings(**values, sources=sources, ignored=tuple(ignored)))
+
+
+def _service_variables(environ: Mapping[str, str]) -> list[str]:
+    """Variables that Kubernetes made, and that name no setting."""
+    settings = {ENVIRONMENT_PREFIX + name.upper() for name in _SPECS}
+    return [name for name in sorted(environ) if name not in settings and _SERVICE.match(f"{name}={environ[name]}")]
+
+
+def _sources(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> Iterator[tuple[Mapping[str, object], str]]:
+    """Every source as (values by field, name for messages), weakest first."""
+    path = environ.get(CONFIG_PATH_VARIABLE)
+    if path is not None:
+        yield _read_file(path), f"{_FILE}{path}"
+    for variable, field in MOONCAKE_VARIABLES.items():
+        if variable in environ:
+            yield {field: environ[variable]}, f"{_VARIABLE}{variable}"
+    for variable in sorted(environ):
+        if variable.startswith(ENVIRONMENT_PREFIX) and not variable.startswith(_RESERVED_VARIABLES):
+            yield {variable.removeprefix(ENVIRONMENT_PREFIX).lower(): environ[variable]}, f"{_VARIABLE}{variable}"
+    yield extra_config, EXTRA_CONFIG
+
+
+def _read_file(path: str) -> Mapping[str, object]:
+    def unusable(remedy: str) -> ConfigError:
+        return ConfigError(CONFIG_PATH_VARIABLE, path, remedy, "environment")
+
+    if not path.strip():
+        raise unusable("name a JSON file, or unset the variable")
+    try:
+        with open(path, "rb") as file:
+            data = file.read(_FILE_LIMIT + 1)
+    except OSError as error:
+        raise unusable(f"the file cannot be read ({error.strerror or error}); correct the path") from error
+    if len(data) > _FILE_LIMIT:
+        raise unusable(f"the file has more than {_FILE_LIMIT} bytes, so it is no settings file; correct the path")
+    if not data.strip():
+        raise unusable("the file is empty; write settings into it, or unset the variable")
+    try:
+        # From bytes, json tells UTF-8 from UTF-16 by itself, and skips a byte order mark.
+        content = json.loads(data, object_pairs_hook=_unique_keys)
+    except UnicodeDecodeError as error:
+        raise unusable("the file is neither UTF-8 nor UTF-16 text; save it as UTF-8") from error
+    except (ValueError, RecursionError) as error:
+        raise unusable(f"the file is not valid JSON ({error}); correct it") from error
+    if not isinstance(content, dict):
+        raise unusable('the file must hold one JSON object, like {"master_server_address": "10.0.0.7:50051"}')
+    return content
+
+
+def _unique_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    content = dict(pairs)
+    if len(content) != len(pairs):
+        names = [name for name, _ in pairs]
+        twice = next(name for name in names if names.count(name) > 1)
+        raise ValueError(f"the key {twice!r} stands there twice")
+    return content
+
+
+def _why_without_effect(name: str, raw: object, source: str) -> str | None:
+    """Why a name or its value changes nothing; None for what a setting gets. Raises ConfigError for an unknown name."""
+    shared = source.startswith(_FILE)
+    if name in _SPECS:
+        if shared and raw in _NOT_SET_ELSEWHERE.get(name, ()):
+            return "for other programs this means: not set"
+        return "it is empty" if config_values.is_empty(raw) and not _SPECS[name].metadata["clears"] else None
+    if name in _WITHOUT_EFFECT:
+        return _WITHOUT_EFFECT[name]
+    near = difflib.get_close_matches(str(name).lower(), _SPECS, n=1, cutoff=_MISSPELT if shared else 0.6)
+    if shared and not near:
+        return "kvledger has no setting of this name"
+    hint = f"did you mean {near[0]!r}?" if near else "no setting has a name like it; remove it"
+    raise ConfigError(str(name), raw, f"unknown setting; {hint}", source)
+
+
+def _parsed(name: str, raw: object, source: str) -> object:
+    try:
+        return _SPECS[name].metadata["parse"](raw)
+    except config_values.UnusableError as error:
+        raise ConfigError(name, raw, str(error), source) from None
+
+
+# -- what must fit together ------------------------------------------------
+
+
+def _checked(settings: Settings) -> Settings:
+    old, _, new = (settings.master_server_address or "").rpartition(config_values.UPGRADE_WORD)
+    if old:
+        settings = dataclasses.replace(settings, old_master_address=old, master_server_address=new)
+    settings = _check_store(settings)
+    _check_transfers(settings)
+    return settings
+
+
+def _refuse(settings: Settings, field: str, remedy: str) -> ConfigError:
+    return ConfigError(field, getattr(settings, field), remedy, settings.sources.get(field, "default"))
+
+
+def _check_store(settings: Settings) -> Settings:
+    if settings.uses_local_store:
+        _check_local_store(settings)
+    elif settings.global_segment_size == 0 and "mode" not in settings.sources:
+        # The files of Mooncake and SGLang have no mode: there a size of 0 says that others own the memory.
+        sources = {**settings.sources, "mode": "global_segment_size is 0"}
+        return dataclasses.replace(settings, mode="standalone-store", sources=sources)
+    if settings.mode == "standalone-store":
+        # The in-tree connector accepts a size here and ignores it; so do we, that a user can switch by one word.
+        sources = {**settings.sources, "global_segment_size": "0 in mode standalone-store"}
+        return dataclasses.replace(settings, global_segment_size=0, sources=sources)
+    if not settings.global_segment_size:
+        raise _refuse(
+            settings,
+            "global_segment_size",
+            "use a size above 0, or mode 'standalone-store' where others own the memory",
+        )
+    return settings
+
+
+def _check_local_store(settings: Settings) -> None:
+    """Without a master address the store is a daemon on this host, over loopback TCP."""
+    only_external = {
+        "mode": settings.mode == "standalone-store",
+        "protocol": settings.protocol != "tcp",
+        "metadata_server": settings.metadata_server != config_values.P2P_HANDSHAKE,
+    }
+    for field, wrong in only_external.items():
+        if wrong:
+            raise _refuse(
+                settings, field, "this needs a Mooncake cluster; set master_server_address to its master, or remove it"
+            )
+
+
+def _check_transfers(settings: Settings) -> None:
+    if settings.device_name and settings.device_name_per_gpu:
+        other = f"device_name = {settings.device_name!r} ({settings.sources['device_name']})"
+        raise _refuse(settings, "device_name_per_gpu", f"{other} is set, too; remove one of the two settings")
+    if settings.staging_bytes < settings.max_batch_bytes:
+        raise _refuse(
+            settings, "staging_bytes", f"use at least max_batch_bytes ({settings.max_batch_bytes}), or lower that"
+        )
+    if settings.integrity == "crc32c" and settings.is_direct:
+        raise _refuse(
+            settings,
+            "integrity",
+            "direct transfers do not pass memory where a checksum could be made or compared; set transfer_mode to "
+            "'staged', or integrity to 'on'",
+        )
+    if settings.lookup_wait_s > settings.lookup_timeout_s:
+        raise _refuse(
+            settings, "lookup_wait_s", f"use at most lookup_timeout_s ({settings.lookup_timeout_s:g}), or raise that"
+        )

@@ -1,0 +1,153 @@
+"""Which settings and which store the processes of one engine use. The process that starts the engine decides.
+
+vLLM passes `kv_connector_extra_config` to every process of an engine, and the environment only to some of them. So the first
+process writes all settings there. A rank does not read them again from its own environment.
+"""
+
+import dataclasses
+import logging
+import os
+import secrets
+import socket
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from kvledger.errors import ConfigError
+from kvledger.keys import fingerprint
+from kvledger.settings.config import EXTRA_CONFIG, MOONCAKE_VARIABLES, Settings, load_settings
+
+logger = logging.getLogger(__name__)
+
+DECIDED = "decided"
+"""The key of what was decided, in `kv_connector_extra_config`. Users do not write it."""
+_OF_EACH_HOST = "local_hostname"
+"""The one setting that another host cannot take over."""
+_PROGRAM = secrets.token_hex(8)
+
+
+@dataclass(frozen=True, slots=True)
+class HostId:
+    """A host as the network sees it: processes with equal `network` reach each other on loopback."""
+
+    host: str
+    network: str
+
+    @classmethod
+    def here(cls) -> "HostId":
+        """This process's place. Containers of one host have a network each, or share the host's."""
+        host = socket.gethostname()
+        try:
+            boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+            return cls(host, f"{boot}-{os.stat('/proc/self/ns/net').st_ino}")
+        except OSError:  # a sandbox may hide these files; a container's name then stands for its network
+            return cls(host, host)
+
+
+@dataclass(frozen=True, slots=True)
+class Joined:
+    """The store that a process has joined."""
+
+    master: str | None
+    is_local: bool
+    """Whether kvledger started the store. Its address is valid on one network only."""
+    place: HostId
+
+
+def check_one_store(own: Joined, ranks: Iterable[Joined]) -> None:
+    """The ranks save into the store that the scheduler asks.
+
+    Raises:
+        ConfigError: a rank has joined another store, so no lookup would ever find what it saves.
+    """
+    for rank in ranks:
+        if own.is_local or rank.is_local:
+            one = (own.is_local, own.master, own.place.network) == (rank.is_local, rank.master, rank.place.network)
+        else:
+            one = True
+            if own.master != rank.master:  # two names of one master, as far as anybody can tell here
+                logger.warning("kvledger: the scheduler asks the store at %s, a rank uses %s", own.master, rank.master)
+        if not one:
+            raise ConfigError(
+                "master_server_address",
+                rank.master,
+                f"a rank on {rank.place.host} uses this store, and the scheduler on {own.place.host} asks {own.master}: the "
+                'rank did not get the scheduler\'s environment; write "master_server_address" into kv_connector_extra_config, '
+                "or start the engine with `kvledger serve`",
+                f"the environment on {rank.place.host}",
+            )
+
+
+def _this_process() -> str:
+    """Process ids repeat on other hosts, and a forked process has its parent's `_PROGRAM`."""
+    return f"{_PROGRAM}-{os.getpid()}"
+
+
+def _given(extra_config: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in extra_config.items() if name != DECIDED}
+
+
+def _decision(extra_config: Mapping[str, Any]) -> dict[str, Any] | None:
+    """What was decided, unless the user has changed the configuration since: a program may reuse it for another engine."""
+    made, given = extra_config.get(DECIDED), fingerprint(_given(extra_config))
+    return made if made is not None and made.get("given", given) == given else None
+
+
+def decided(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> dict[str, Any]:
+    """The extra configuration that every process of the engine obeys, whatever its own environment says.
+
+    Raises:
+        ConfigError: a setting that cannot be used, from any source.
+    """
+    made, given = _decision(extra_config), _given(extra_config)
+    if made is not None and made.get("process") != _this_process():  # the same process may have a new environment
+        return dict(extra_config)
+    settings = load_settings(given, environ)
+    if "@" in (settings.master_server_address or ""):
+        return given  # a password: vLLM logs this configuration, and other users can read a command line
+    made = {
+        "place": dataclasses.asdict(HostId.here()),
+        "process": _this_process(),
+        "given": fingerprint(given),
+        "values": {name: settings.written(name) for name in settings.sources},
+        "sources": dict(settings.sources),
+        "ignored": list(settings.ignored),
+    }
+    return {**given, DECIDED: made}
+
+
+def decide_in(extra_config: dict[str, Any], environ: Mapping[str, str]) -> None:
+    """`decided`, written into the dictionary that vLLM passes on."""
+    new = decided(extra_config, environ)
+    extra_config.pop(DECIDED, None)
+    extra_config.update(new)
+
+
+def settings_here(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> Settings:
+    """The engine's settings in this process: what was decided, or else what all sources say here.
+
+    Raises:
+        ConfigError: a setting that cannot be used; or the engine spans hosts, and its store is on one of them only.
+    """
+    made = _decision(extra_config)
+    if made is None:
+        return load_settings(_given(extra_config), environ)
+    values, place = dict(made["values"]), HostId(**made["place"])
+    own: dict[str, str] = {}
+    if HostId.here().network != place.network:
+        values.pop(_OF_EACH_HOST, None)
+        names = {"KVLEDGER_LOCAL_HOSTNAME", *(v for v, name in MOONCAKE_VARIABLES.items() if name == _OF_EACH_HOST)}
+        own = {name: value for name, value in environ.items() if name in names}
+    settings = load_settings(values, own)
+    if settings.uses_local_store and HostId.here().network != place.network:
+        raise ConfigError(
+            "master_server_address",
+            None,
+            f"this engine has processes on {place.host} and on {HostId.here().host}, and a store without an address serves one "
+            "host; start a Mooncake master that both reach, and set its address",
+            EXTRA_CONFIG,
+        )
+    return dataclasses.replace(
+        settings, sources={**settings.sources, **made["sources"]}, ignored=tuple(made["ignored"])
+    )

@@ -1,0 +1,175 @@
+"""Builds a rank's side from vLLM's configuration, and refuses what its transfers cannot do."""
+
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import torch
+from vllm.device_allocator.alloc_conf import expandable_segments_enabled_from_env
+from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tensor_model_parallel_rank
+
+from kvledger.cache.copies import check_copies
+from kvledger.cache.groups import GroupPlan
+from kvledger.cache.layers import stored_layers
+from kvledger.cache.ranks import rank_number
+from kvledger.errors import ConfigError
+from kvledger.keys import KeySpace
+from kvledger.local_store.lease import LocalStore, connect_to_host
+from kvledger.local_store.shared_memory import SharedMemory
+from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.host.devices import for_current_gpu
+from kvledger.mooncake.host.installed import check_direct, installed_distribution
+from kvledger.mooncake.join import ConnectStore, join_old_store, join_store
+from kvledger.mooncake.master_metrics import http_address
+from kvledger.mooncake.placement import UNPLACED, Placement
+from kvledger.mooncake.selftest import self_test
+from kvledger.mooncake.two_stores import TwoStores
+from kvledger.settings.config import Settings
+from kvledger.vllm_glue.shutdown import shutdown_budget_s
+from kvledger.worker.fence import Fence
+from kvledger.worker.side import RankSide
+from kvledger.worker.transfer.threads import load_threads
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+
+logger = logging.getLogger("kvledger.assembly")  # logging configurations know this name
+
+
+def make_rank_side(
+    vllm_config: "VllmConfig",
+    settings: Settings,
+    plan: GroupPlan,
+    keys: KeySpace,
+    *,
+    connect: ConnectStore,
+    clock: Callable[[], float] | None,
+    record_fence: Callable[[torch.device], Fence],
+    lease: LocalStore | None,
+    self_tests: bool,
+) -> RankSide:
+    """The side of this process's rank. Rank 0 tests the store for its engine.
+
+    Raises:
+        StoreError: the client cannot join the store, or the store does not keep what it is given (`self_test`).
+    """
+    rank = rank_number(
+        vllm_config.parallel_config,
+        stage=get_pp_group().rank_in_group,
+        tensor_rank=get_tensor_model_parallel_rank(),
+        prefill_rank=get_pcp_group().rank_in_group,
+    )
+    settings, name = for_current_gpu(settings), f"rank{rank}"
+    buffer_bytes = settings.rank_buffer_bytes
+    client = join_store(
+        connect, settings, segment_bytes=settings.rank_segment_bytes, buffer_bytes=buffer_bytes, name=name
+    )
+    try:
+        if rank == 0 and self_tests:
+            self_test(client, keys)
+        if settings.old_master_address:
+            old = join_old_store(
+                connect, settings, buffer_bytes=buffer_bytes, wait_s=settings.lookup_timeout_s, name=name
+            )
+            client = TwoStores(client, old, loads_store=plan.recurrent)
+        shared = share_memory(lease, settings, client, rank)
+        return RankSide(
+            settings=settings,
+            rank=rank,
+            replicas=plan.replicas,
+            whole_loads=plan.whole_loads,
+            keys=keys,
+            client=client,
+            clock=clock,
+            record_fence=record_fence,
+            shared=shared,
+            placement=make_placement(lease, settings, client, rank // plan.replicas, shared),
+            load_threads=load_threads(settings, plan.num_ranks),
+        )
+    except BaseException:
+        client.close(shutdown_budget_s(settings.shutdown_timeout_s))
+        raise
+
+
+def register_caches(
+    side: RankSide,
+    kv_caches: dict[str, torch.Tensor],
+    vllm_config: "VllmConfig",
+    settings: Settings,
+    plan: GroupPlan,
+    keys: KeySpace,
+) -> None:
+    """The second step of the start: vLLM has allocated the KV cache."""
+    stored = stored_layers(plan, kv_caches, keys.heads.per_shard if keys.heads is not None else 1)
+    if plan.core_unit:
+        check_copies(kv_caches, plan.num_blocks)
+    if settings.is_direct:
+        for device_type in {tensor.device.type for layers in stored.values() for tensor in layers.values()}:
+            check_allocator(settings.protocol, device_type, cumem=vllm_config.model_config.enable_cumem_allocator)
+            check_direct(device_type, installed_distribution())
+    side.register(stored, plan.num_blocks)
+
+
+def share_memory(lease: LocalStore | None, settings: Settings, client: StoreClient, rank: int) -> SharedMemory | None:
+    """The rank's fast path. Without it, one line says why."""
+    if not settings.shared_memory:
+        return None
+    if settings.protocol != "tcp":
+        obstacle = "that is only for tcp"
+    elif settings.is_direct or settings.integrity == "off":
+        obstacle = "that needs staged transfers with checksums"
+    elif lease is not None:
+        return SharedMemory(client, lease.connect_for_memory, f"rank {rank}")
+    elif settings.preferred_segment:
+        obstacle = "preferred_segment chooses the memory owner"
+    else:
+        return SharedMemory(client, lambda: connect_to_host(settings), f"rank {rank}")
+    if rank == 0:
+        logger.info("kvledger: transfers use %s and no shared memory, because %s", settings.protocol, obstacle)
+    return None
+
+
+def make_placement(
+    lease: LocalStore | None, settings: Settings, client: StoreClient, shard: int, shared: SharedMemory | None = None
+) -> Placement | None:
+    """None where there is nothing to choose: the owners of the local store end together."""
+    if lease is not None or settings.preferred_segment or settings.master_http == "off":
+        return None
+    if address := http_address(settings):
+        return Placement(address, client, shard, shared.owners if shared else frozenset)
+    if shard == 0:
+        logger.info(UNPLACED, "the master is not at its default port, so the port of its metrics is unknown")
+    return None
+
+
+def check_sleep_mode(settings: Settings, vllm_config: "VllmConfig", *, tells: bool) -> None:
+    """Sleep mode puts other memory at the addresses of the KV cache. Direct transfers would go on with the memory that was
+    registered, and store what lies there, unless vLLM `tells` connectors of it (0.33 on).
+
+    Raises:
+        ConfigError: direct transfers with sleep mode, and a vLLM that says nothing.
+    """
+    if vllm_config.model_config.enable_sleep_mode and settings.is_direct and not tells:
+        raise ConfigError(
+            field="transfer_mode",
+            value=settings.transfer_mode,
+            remedy="direct transfers do not survive sleep mode with this vLLM; set transfer_mode to staged, install vLLM "
+            "0.33 or later, or start without --enable-sleep-mode",
+        )
+
+
+def check_allocator(protocol: str, device_type: str, *, cumem: bool) -> None:
+    """For direct transfers: a network card keeps using the pages that were registered, also after PyTorch has remapped them.
+
+    vLLM refuses this only for PYTORCH_CUDA_ALLOC_CONF. Its `cumem` allocator does not use expandable segments.
+
+    Raises:
+        ConfigError: the KV cache may lie in expandable segments.
+    """
+    if protocol != "tcp" and device_type != "cpu" and not cumem and expandable_segments_enabled_from_env():
+        raise ConfigError(
+            field="transfer_mode",
+            value="direct",
+            remedy="PyTorch may remap the registered KV cache; set transfer_mode to staged, remove expandable_segments "
+            "from PYTORCH_ALLOC_CONF, or start with --enable-cumem-allocator",
+        )

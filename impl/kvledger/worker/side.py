@@ -1,0 +1,507 @@
+"""The rank side of the connector, behind vLLM's worker hooks. Knows jobs, never requests.
+
+Hook → action: `bind` (jobs told; leftovers of a step whose saves were never submitted are dropped), `start_loads` →
+`RankAccept` for loads, `submit_stores` → `RankAccept` for stores behind a compute fence, `collect` → `TakeReports`.
+"""
+
+import logging
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from itertools import takewhile
+from typing import Any
+
+import torch
+
+from kvledger.background import WorkerThread
+from kvledger.errors import ConfigError
+from kvledger.faults import Faults
+from kvledger.keys import KeySpace
+from kvledger.local_store.shared_memory import SharedMemory
+from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.placement import Placement
+from kvledger.observe import metrics, readings
+from kvledger.observe.meter import Figures, Meter
+from kvledger.protocol import Abandoned, Copied, Job, Kind, RankLedger, RankSnapshot, RankView, Report, StepPlan
+from kvledger.settings.config import Settings
+from kvledger.vllm_glue.shutdown import shutdown_budget_s
+from kvledger.worker.clock import RunningClock
+from kvledger.worker.fence import Fence, record_fence
+from kvledger.worker.memory.checksum import make_checksum
+from kvledger.worker.memory.copy_loop import Unusable
+from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
+from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.transfer.context import RANGES_PER_CALL, RankContext
+from kvledger.worker.transfer.direct_threads import DirectThreads
+from kvledger.worker.transfer.load_times import LoadTimes
+from kvledger.worker.transfer.locked_ledger import LockedRankLedger
+from kvledger.worker.transfer.silence import Silence
+from kvledger.worker.transfer.staged_threads import StagedThreads
+from kvledger.worker.transfer.threads import LOAD_THREADS, TransferThreads, running_jobs
+
+logger = logging.getLogger(__name__)
+
+IDLE_WAIT_S = 5e-3
+"""Longest wait for a report in a step without a forward. vLLM makes such steps back to back while a transfer is all that
+it waits for, and each takes the interpreter away from the transfer's thread. A new request may wait so long."""
+
+
+@dataclass(slots=True)
+class StepResults:
+    """What one rank answers in one step."""
+
+    reports: list[Report] = field(default_factory=list)
+    copied: list[Copied] = field(default_factory=list)
+    abandoned: list[Abandoned] = field(default_factory=list)
+    finished_loads: set[str] = field(default_factory=set)
+    failed_loads: set[str] = field(default_factory=set)
+    """Finished loads of which vLLM must take nothing: abandoned loads, and failures with `GroupPlan.whole_loads`."""
+    bad_blocks: set[int] = field(default_factory=set)
+    load_seconds: list[tuple[int, float]] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankFigures(RankSnapshot):
+    """The ledger's figures, and what went wrong so far."""
+
+    faults: dict[str, int]
+    """Occurrences by kind; codes by object. Each failed job raises one kind at least."""
+    breakers: dict[str, int]
+    """How often each thread's breaker opened, probed and closed."""
+    lanes: dict[str, bool]
+    """Which threads are alive, by the label `lane` of the metrics. None at all: this rank only computes."""
+    quarantined_rows: int
+    """Rows of staging memory in which bytes may still move."""
+
+
+class RankSide:
+    """One rank: its ledger, its threads, its view of the KV cache. Hooks come from one thread (vLLM's worker loop)."""
+
+    def __init__(
+        self,
+        *,
+        settings: Settings,
+        rank: int,
+        keys: KeySpace,
+        client: StoreClient,
+        replicas: int = 1,
+        whole_loads: bool = False,
+        clock: Callable[[], float] | None = None,
+        record_fence: Callable[[torch.device], Fence] = record_fence,
+        shared: SharedMemory | None = None,
+        placement: Placement | None = None,
+        load_threads: int = LOAD_THREADS,
+    ) -> None:
+        self._placement = placement
+        self._shared = shared
+        self._load_threads = load_threads
+        self._settings = settings
+        self._rank = rank
+        self._replicas = replicas
+        self._whole_loads = whole_loads
+        self._keys = keys
+        self._client = client
+        self._clock = clock = clock or RunningClock()
+        self._record_fence = record_fence
+        self._direct = settings.is_direct
+        stuck_after_s = settings.transfer_timeout_s + (settings.quarantine_s if self._direct else 0.0)
+        self._ledger = LockedRankLedger(
+            RankLedger(rank=rank, stuck_after_s=stuck_after_s, quarantine_s=settings.quarantine_s), clock
+        )
+        self._faults = Faults(f"rank {rank}")
+        client.count_faults_in(self._faults)
+        self.meter = Meter(clock)
+        self._threads: TransferThreads | None = None
+        self._device = torch.device("cpu")
+        self._layouts: list[CacheLayout] = []
+        self._fences: dict[int, Fence] = {}
+        self._before_forward = Fence(None)
+        self._told: dict[int, Job] = {}
+        self._forward = True
+        self._loads = OrderedDict[int, tuple[Job, float]]()
+        """Loads that vLLM waits for, and when each is given up; the earliest first."""
+        self._load_times = LoadTimes(clock)
+        self._given_up: set[int] = set()
+        self._results = StepResults()
+        self._closed = False
+
+    # -- start -------------------------------------------------------------
+
+    def register(self, kv_caches: Mapping[int, Mapping[str, torch.Tensor]], num_blocks: int) -> None:
+        """Lay out the KV cache, register memory with the store, start the threads (vLLM hook `register_kv_caches`).
+
+        `kv_caches`: by cache group, layer name → tensor.
+
+        A rank without KV layers starts no thread and drops every job it is told.
+
+        Raises:
+            ConfigError: a layout that is not supported, a block that fits no batch, or a library that is missing.
+            StoreError: the store refused to register the memory.
+        """
+        if not kv_caches:
+            logger.warning("rank %d has no KV cache layers: it reports every job as dropped", self._rank)
+            return
+        layouts = {group: CacheLayout.from_tensors(layers, num_blocks) for group, layers in kv_caches.items()}
+        heads = self._keys.heads
+        if heads is not None and heads.total > 1 and self._settings.objects_by_layer:
+            layouts = {group: HeadsByLayer(layout.layers, heads.per_shard) for group, layout in layouts.items()}
+        elif heads is not None and heads.per_shard > 1:
+            layouts = {group: HeadsFirst(layout.layers, heads.per_shard) for group, layout in layouts.items()}
+        shard = self._rank // self._replicas
+        context = RankContext(
+            ledger=self._ledger,
+            client=self._client,
+            layouts=layouts,
+            checksum=make_checksum(self._keys, shard, self._settings.integrity),
+            old_checksum=make_checksum(replace(self._keys, format=1), shard, self._settings.integrity),
+            key_space=self._keys,
+            rank=self._rank,
+            replicas=self._replicas,
+            faults=self._faults,
+            meter=self.meter,
+            clock=self._clock,
+            fence_timeout_s=0.9 * self._settings.transfer_timeout_s,
+            slot_timeout_s=min(self._settings.transfer_timeout_s / 2, self._settings.stall_timeout_s),
+            shared=self._shared,
+            placement=self._placement,
+            ranges_per_call=RANGES_PER_CALL * LOAD_THREADS // max(LOAD_THREADS, self._load_threads),
+            one_pass={} if self._direct else self._one_pass(layouts),
+            silence=Silence(self._clock, self._settings.silence_timeout_s),
+            load_times=self._load_times,
+        )
+        self._device, self._layouts = context.device, list(layouts.values())
+        if self._direct:
+            self._threads = DirectThreads(self._settings, context, self._take_fence)
+        else:
+            self._threads = StagedThreads(self._settings, context, self._take_fence, self._load_threads)
+        if self._shared is not None:
+            self._shared.start()
+        for group, layout in layouts.items():
+            logger.info(
+                "rank %d, cache group %d: %d blocks of %d bytes in %d runs (%s), %s transfers%s",
+                self._rank,
+                group,
+                layout.num_blocks,
+                layout.object_bytes,
+                layout.segments_per_object,
+                layout.describe(),
+                self._settings.resolved_transfer_mode,
+                " that copy and check in one pass" if layout in context.one_pass else "",
+            )
+        self._threads.start(self._rank)
+
+    def _take_fence(self, job_id: int) -> Fence:
+        return self._fences.pop(job_id, Fence(None))
+
+    def _one_pass(self, layouts: Mapping[int, CacheLayout]) -> dict[CacheLayout, OnePass]:
+        found = {}
+        for group, layout in layouts.items():
+            if isinstance(made := OnePass.of(layout), Unusable):
+                logger.info("rank %d, cache group %d: copies are slower, because %s", self._rank, group, made.why)
+            else:
+                found[layout] = made
+        return found
+
+    @property
+    def threads(self) -> TransferThreads | None:
+        """The threads and their memory. None before `register`, and on a rank without KV layers."""
+        return self._threads
+
+    def check_memory(self) -> None:
+        """Raise ConfigError if vLLM has moved the KV cache since `register` (vLLM hook `on_kv_cache_ready`)."""
+        for layer in (layer for layout in self._layouts for layer in layout.layers):
+            if layer.tensor.data_ptr() != layer.base:
+                remedy = "vLLM moved this cache after it was registered; start with --no-enable-extensible-kv-cache"
+                raise ConfigError(field="kv_caches", value=layer.name, remedy=remedy)
+
+    def unregister(self) -> None:
+        """The KV cache's memory goes away (vLLM hook `unregister_kv_caches`). No job is open: vLLM waits for them before."""
+        if self._threads is not None:
+            self._threads.unregister_blocks()
+
+    def restore(self) -> None:
+        """There is memory at the KV cache's addresses again (vLLM hook `restore_kv_caches`).
+
+        Raises:
+            StoreError: the store refused to register it.
+        """
+        if self._threads is not None:
+            self._threads.register_blocks()
+
+    # -- one step ----------------------------------------------------------
+
+    def bind(self, plan: StepPlan) -> None:
+        """A step's jobs are told (vLLM hook `bind_connector_metadata`); `RankDrop` of those of an earlier step that were
+        never submitted.
+
+        Raises:
+            ConfigError: the scheduler side names objects in another namespace than this rank.
+        """
+        if plan.namespace != self._keys.namespace:
+            raise ConfigError(
+                field="namespace",
+                value=plan.namespace,
+                remedy=f"rank {self._rank} works in namespace {self._keys.namespace}: scheduler and ranks see "
+                "different model files, settings or hardware; make them equal, or set weights_version",
+            )
+        self._drop_told("never submitted")
+        self._forward = plan.forward
+        self._told = {job.job_id: job for job in plan.jobs}
+        if plan.jobs:
+            self.meter.note_work()
+        if any(job.kind is Kind.LOAD for job in plan.jobs):
+            # vLLM asks for loads when it has launched the forward, which their blocks have no part in.
+            self._before_forward = self._record_fence(self._device)
+        late = self._clock() + self._settings.load_timeout_s
+        for job in (job for job in plan.jobs if job.kind is Kind.LOAD):
+            self._loads[job.job_id] = job, late
+            self._load_times.open(job.job_id)
+        for job_id in plan.cancelled:
+            self._ledger.cancel(job_id)  # no fault: a client has hung up
+        if plan.discard and self._threads is not None:
+            self._threads.discard(plan.discard)
+
+    def start_loads(self) -> None:
+        """`RankAccept` for the step's loads (vLLM hook `start_load_kv`)."""
+        self._accept(Kind.LOAD)
+
+    def submit_stores(self, *, forward_failed: bool) -> None:
+        """`RankAccept` for the step's stores behind a compute fence (vLLM hook `wait_for_save`).
+
+        After a forward that raised, nothing of the step may be published: its stores are dropped.
+        """
+        if forward_failed:
+            self._drop_told("the forward failed")
+            return
+        self._accept(Kind.STORE)
+
+    def _accept(self, kind: Kind) -> None:
+        jobs = [j for j in self._told.values() if j.kind is kind]
+        if not jobs:
+            return
+        obstacle = self._obstacle(kind)
+        fence = self._before_forward
+        if kind is Kind.STORE and not obstacle:
+            fence = self._record_fence(self._device)
+        for job in jobs:
+            del self._told[job.job_id]
+            if obstacle:
+                self._ledger.drop(job)
+            else:
+                self._fences[job.job_id] = fence
+                self._ledger.accept(job)
+        if obstacle:
+            self._dropped(obstacle, len(jobs))
+        else:
+            self._drop_if_down(kind)
+
+    def _obstacle(self, kind: Kind) -> str:
+        """Why no job of this kind can be run now; empty if it can."""
+        if self._closed:
+            return "shutdown"
+        if self._threads is None:
+            return "no KV cache layers"
+        return self._threads.obstacle(kind, self._given_up)
+
+    def _drop_if_down(self, kind: Kind) -> None:
+        """Drop the queued jobs if their thread is down. A thread may die just before a job is queued, and then never reports it."""
+        obstacle = self._obstacle(kind)
+        if obstacle:
+            self._dropped(obstacle, self._ledger.drop_queued(kind))
+
+    def _dropped(self, why: str, jobs: int) -> None:
+        if jobs:
+            self._faults.dropped(why, jobs)
+
+    def _late_load(self) -> None:
+        self._faults.record("late load", f"not there after {self._settings.load_timeout_s:g} s (load_timeout_s)")
+
+    def _stuck(self, count: int) -> None:
+        if count:
+            bound = self._settings.transfer_timeout_s
+            self._faults.record("given up", f"a call to the store has not ended within {bound:g} s", count=count)
+
+    def _drop_told(self, why: str) -> None:
+        """`RankDrop` of jobs told but never submitted (a step whose hook was skipped, a forward that raised)."""
+        for job in self._told.values():
+            self._ledger.drop(job)
+        self._dropped(why, len(self._told))
+        self._told = {}
+
+    def collect(self) -> None:
+        """`TakeReports` and `Poll`: take the reports that are ready (vLLM hook `get_transfer_results`).
+
+        In a step without a forward it waits up to `IDLE_WAIT_S` for one.
+        """
+        if not self._forward:
+            self._forward = True  # once per step: a poll between steps must not wait
+            self._ledger.wait_report(IDLE_WAIT_S, only_stores=not self._loads)
+        stuck = self._ledger.expire()
+        self._stuck(len(stuck))
+        self._given_up.update(stuck)
+        self._end_late_loads()
+        if self._threads is not None:
+            self._given_up &= self._threads.running()
+            for kind in Kind:
+                self._drop_if_down(kind)
+        self._results.copied += self._ledger.take_copied()
+        reports = self._ledger.take_reports()
+        for report in reports:
+            self._fences.pop(report.job_id, None)
+            job, _ = self._loads.pop(report.job_id, (None, 0.0))
+            if job is not None:
+                self._results.load_seconds.append((job.job_id, self._load_times.close(job.job_id)))
+                if not self._whole_loads:
+                    self._results.bad_blocks.update(job.block_ids[p] for p in report.bad)
+                elif report.bad:
+                    self._results.failed_loads.add(job.reply_to)
+                self._results.finished_loads.add(job.reply_to)
+        self._results.reports.extend(reports)
+
+    def _end_late_loads(self) -> None:
+        """Fail each load that is in quarantine, in a silent call, or older than `load_timeout_s`."""
+        for job_id in sorted(self._ledger.quarantined() & self._loads.keys()):
+            self._give_up(self._loads[job_id][0])
+        for job_id in sorted(self._threads.silent_loads()) if self._threads is not None else ():
+            if job_id in self._loads:
+                self._give_up(self._loads[job_id][0])
+            self._given_up.add(job_id)
+        now = self._clock()
+        for job, _ in list(takewhile(lambda load: now >= load[1], self._loads.values())):
+            if self._ledger.cancel(job.job_id):
+                self._late_load()
+            elif self._give_up(job):
+                self._late_load()
+                self._given_up.add(job.job_id)
+
+    def _give_up(self, load: Job) -> bool:
+        """End the request's wait for a load that has started. False if the load is over, or about to be."""
+        if not self._direct:
+            return self._ledger.give_up(load.job_id)
+        abandoned = self._ledger.abandon(load.job_id)
+        if abandoned:
+            self._tell_abandoned(load)
+        return abandoned
+
+    def _tell_abandoned(self, load: Job) -> None:
+        """Name the request, not its blocks: only then vLLM computes into other blocks (contract L-06)."""
+        del self._loads[load.job_id]
+        self._load_times.close(load.job_id)
+        self._results.abandoned.append(Abandoned(job_id=load.job_id, ranks=(self._rank,)))
+        self._results.failed_loads.add(load.reply_to)
+        self._results.finished_loads.add(load.reply_to)
+
+    def take_finished_loads(self) -> set[str]:
+        """Request ids of loads that ended on this rank, each once."""
+        out, self._results.finished_loads = self._results.finished_loads, set()
+        return out
+
+    def take_failed_loads(self) -> set[str]:
+        """The request ids of the loads that may lack a block. Each id is returned once, in the step in which its load ends."""
+        out, self._results.failed_loads = self._results.failed_loads, set()
+        return out
+
+    def take_bad_blocks(self) -> set[int]:
+        """Ids of blocks whose load did not provably arrive, each once, no later than the load's end."""
+        out, self._results.bad_blocks = self._results.bad_blocks, set()
+        return out
+
+    def take_reports(self) -> list[Report]:
+        """`TakeReports`: reports for the scheduler side, each once."""
+        out, self._results.reports = self._results.reports, []
+        return out
+
+    def take_load_seconds(self) -> list[tuple[int, float]]:
+        """Job id and transfer time of each reported load, once."""
+        out, self._results.load_seconds = self._results.load_seconds, []
+        return out
+
+    def take_copied(self) -> list[Copied]:
+        """`TakeReports`: the messages for saves that no longer read their blocks, each once."""
+        out, self._results.copied = self._results.copied, []
+        return out
+
+    def take_abandoned(self) -> list[Abandoned]:
+        """`RankAbandon`: the messages for abandoned loads, each once. They must leave in the same output as the load's end."""
+        out, self._results.abandoned = self._results.abandoned, []
+        return out
+
+    def dead_kinds(self) -> frozenset[Kind]:
+        """The kinds of jobs that this rank can never run again.
+
+        The scheduler side hears this with the rank's reports. Every job gets a report, so the next such job brings the news.
+        """
+        return frozenset(Kind) if self._threads is None else self._threads.dead_kinds()
+
+    # -- end ---------------------------------------------------------------
+
+    def view(self) -> RankView:
+        """The rank's ledger in the model's words; a copy."""
+        return self._ledger.view()
+
+    def snapshot(self) -> RankFigures:
+        """Figures for gauges and tests."""
+        return RankFigures(
+            **asdict(self._ledger.snapshot()),
+            faults=self._faults.counts(),
+            breakers=self._faults.transitions(),
+            lanes=self._lanes(),
+            quarantined_rows=self._threads.quarantined_rows() if self._threads is not None else 0,
+        )
+
+    def _lanes(self) -> dict[str, bool]:
+        return {thread.name: thread.alive for thread in self._threads.current()} if self._threads is not None else {}
+
+    def telemetry(self) -> Figures:
+        """What vLLM's stats have not heard yet (vLLM hook `get_kv_connector_stats`, after `collect`); mostly nothing."""
+        if not self.meter.is_due(busy=not self._ledger.is_idle()):
+            return {}
+        with self._faults.contained("metrics"):
+            return self._figures()
+        return {}
+
+    def _figures(self) -> Figures:
+        rank, threads = str(self._rank), self._threads
+        figures = readings.of_jobs(rank, self._ledger.census())
+        figures |= readings.of_threads(
+            rank, self._faults, threads.breakers() if threads is not None else {}, self._lanes()
+        )
+        if threads is not None:
+            figures[metrics.QUARANTINED.series(rank, "staging")] = threads.quarantined_rows()
+        return self.meter.take(figures)
+
+    def wait_idle(self, timeout_s: float) -> bool:
+        """Wait until no job is open on this rank."""
+        return self._ledger.wait_idle(timeout_s)
+
+    def close(self) -> None:
+        """Report what is queued, end the threads, close the client. Idempotent.
+
+        Bounded by `shutdown_timeout_s` and by what vLLM grants, whatever hangs: see `shutdown_budget_s`.
+        """
+        if self._closed:
+            return
+        self._closed = True
+        deadline = time.monotonic() + shutdown_budget_s(self._settings.shutdown_timeout_s)
+        for kind in Kind:
+            self._dropped("shutdown", self._ledger.drop_queued(kind))
+        if self._threads is not None:
+            self._threads.ask_to_stop()
+            for thread in self._threads.every():
+                if not thread.join(max(0.1, deadline - time.monotonic())):
+                    self._leave(thread)
+            self._threads.end_waiting()
+        if self._shared is not None:
+            self._shared.close()
+        self._client.close(max(0.1, deadline - time.monotonic()))
+        self._faults.flush()
+        if isinstance(self._clock, RunningClock):
+            self._clock.close()
+
+    def _leave(self, thread: WorkerThread[Any]) -> None:
+        """Give up a thread that is still inside a call at shutdown. A staged call can reach only its slot, so its jobs may end."""
+        logger.warning("rank %d: the thread %s is still inside a store call at shutdown", self._rank, thread.name)
+        if not self._direct:
+            self._stuck(sum(self._ledger.give_up(job_id) for job_id in running_jobs(thread)))

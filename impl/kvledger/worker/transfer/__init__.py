@@ -1,0 +1,1 @@
+"""A rank's saves and loads, and the threads that run them."""

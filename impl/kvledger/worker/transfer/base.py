@@ -1,0 +1,146 @@
+"""A job from first probe to its result: every load, and saves that read KV blocks directly.
+
+Per block only what provably arrived counts: result list of the right length, code, byte count. Batches bound the bytes
+and segments in flight. After each wait the job asks the ledger whether it may go on: one that was given up touches nothing
+more, because its blocks may belong to someone else by then.
+"""
+
+import abc
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from kvledger.protocol import Breaker, Job, Result
+from kvledger.worker.fence import Fence, FenceTimeoutError
+from kvledger.worker.memory.staging import Slot, StagingArea
+from kvledger.worker.transfer.context import GivenUpError, NoSlotError, ObjectGroup, RankContext, StoreCallError
+from kvledger.worker.transfer.outcome import Outcome, says_store_down
+
+
+@dataclass(slots=True)
+class JobRun:
+    """A job, or a piece of a job, while a thread runs it."""
+
+    job: Job
+    fence: Fence
+    """Passed before blocks are read or written."""
+    keys: list[str]
+    groups: Sequence[ObjectGroup]
+    """What is to be moved."""
+    outcome: Outcome = field(init=False)
+    moving: bool = False
+    """A transfer call is out, or ended without saying that its bytes have stopped moving."""
+    store_down: bool = False
+    given_up: bool = False
+
+    def __post_init__(self) -> None:
+        self.outcome = Outcome({position for group in self.groups for position in group.positions})
+
+    def absorb(self, piece: "JobRun") -> None:
+        """Take over the results of a piece that has ended."""
+        self.outcome.prove(p for group in piece.groups for p in group.positions if p not in piece.outcome.unproven)
+        self.outcome.worsen(Result.FAILED if piece.outcome.unproven else Result.DONE)
+        self.outcome.worsen(piece.outcome.result)
+        self.store_down |= piece.store_down
+        self.given_up |= piece.given_up
+
+    def note(self, position: int, result: Result, code: int) -> None:
+        """Keep one object's answer."""
+        self.outcome.note(position, result)
+        self.store_down = self.store_down or says_store_down(code)
+
+
+class Transfer(abc.ABC):
+    """Runs jobs against the store."""
+
+    touches_blocks: ClassVar[bool]
+    """Whether the store reads or writes KV blocks themselves, and not a slot."""
+
+    def __init__(self, context: RankContext, breaker: Breaker, staging: StagingArea) -> None:
+        self.context = context
+        self.breaker = breaker
+        self.staging = staging
+        """Rows for whole objects, or in direct mode for their trailers."""
+
+    @abc.abstractmethod
+    def _move_batch(self, run: JobRun, group: ObjectGroup, batch: Sequence[int], slot: Slot) -> None:
+        """Move the objects at these positions of the job. The slot has one row for each."""
+
+    def run(self, job: Job, fence: Fence) -> None:
+        """From `RankStart` to `RankFinish` or `RankQuarantine`: run the job to its one exit."""
+        run = self.begin(job, fence)
+        self.attempt(run)
+        self.end(run)
+
+    def begin(self, job: Job, fence: Fence) -> JobRun:
+        """The job as a whole. It has failed already if the breaker is open."""
+        run = JobRun(job, fence, self.context.object_keys(job), self.context.object_groups(job))
+        faults, kind = self.context.faults, job.kind.value
+        if not faults.allowed(kind, self.breaker, self.context.clock()):
+            faults.record(f"{kind} not tried", "the store is left alone for a while (breaker)")
+            run.outcome.worsen(Result.UNAVAILABLE)
+        return run
+
+    def attempt(self, run: JobRun) -> None:
+        """Move the objects, and note in `run` what went wrong."""
+        faults, kind = self.context.faults, run.job.kind.value
+        try:
+            self.context.check_active(run.job)
+            if run.outcome.result is Result.DONE:
+                with self.context.load_times.counting(run.job.job_id):
+                    self._move(run)
+        except GivenUpError:  # counted where it was given up
+            run.given_up = True
+        except StoreCallError:
+            run.outcome.worsen(Result.INDETERMINATE if run.moving else Result.UNAVAILABLE)
+            run.store_down = True
+        except (NoSlotError, FenceTimeoutError) as e:
+            faults.raised(kind, e)
+        except Exception as e:  # noqa: BLE001 - not the store's fault (a local copy, out of memory): says nothing about it
+            faults.raised(f"{kind} in this process", e)
+            run.outcome.worsen(Result.INDETERMINATE if run.moving else Result.FAILED)
+
+    def end(self, run: JobRun) -> None:
+        """`RankFinish`; or `RankQuarantine` if bytes of KV blocks may still move.
+
+        A call that gave up is not a transfer that is over: reported now, the block would be given away under it.
+        """
+        job = run.job
+        # The late timeouts of one silent owner must not open the breaker for all owners.
+        if run.given_up and not self.context.ledger.is_open(job.job_id):
+            return  # an abandoned load is still open, and owes its report
+        result, bad = run.outcome.close()
+        if run.store_down:
+            self.context.faults.failed(job.kind.value, self.breaker, self.context.clock())
+        elif result in (Result.DONE, Result.REFUSED):
+            self.context.faults.worked(job.kind.value, self.breaker)
+        if self.touches_blocks and run.moving:
+            self.context.ledger.quarantine(job.job_id, bad)
+        else:
+            self.context.ledger.finish(job.job_id, result, bad)
+
+    def _move(self, run: JobRun) -> None:
+        """Move the objects that are not proven yet, batch by batch. A failed batch ends the job."""
+        for group in run.groups:
+            left = [p for p in group.positions if p in run.outcome.unproven]
+            while left and run.outcome.result is Result.DONE:
+                self.context.check_active(run.job)
+                with self._slot(run, min(len(left), self.staging.batch_objects)) as slot:
+                    batch, left = left[: len(slot.rows)], left[len(slot.rows) :]
+                    self._move_batch(run, group, batch, slot)
+
+    @contextmanager
+    def _slot(self, run: JobRun, count: int) -> Iterator[Slot]:
+        """A slot for the next objects. The slot goes to quarantine if its bytes may still move."""
+        slot = self.staging.take(count, self.context.slot_timeout_s)
+        if slot is None:
+            raise NoSlotError(self.context.slot_timeout_s)
+        try:
+            self.context.check_active(run.job)
+            yield slot
+        finally:
+            if run.moving:
+                self.staging.quarantine(slot)
+            else:
+                self.staging.give_back(slot)

@@ -1,0 +1,280 @@
+"""Saves by way of staging slots: one thread copies blocks into slots, another sends slots to the store.
+
+So the next blocks are copied while the store is busy with the last ones, a call carries objects of several jobs, and what
+the store has no room for waits in its slot, not in a KV block.
+"""
+
+import logging
+import math
+from collections.abc import Iterator, Sequence
+
+from kvledger.errors import ProtocolError
+from kvledger.keys import COMPRESSED
+from kvledger.mooncake.codes import is_indeterminate, is_no_space
+from kvledger.protocol import Breaker, Job, Kind, Result
+from kvledger.worker.fence import Fence, FenceTimeoutError
+from kvledger.worker.memory.compression import pack
+from kvledger.worker.memory.staging import Slot, StagingArea
+from kvledger.worker.transfer.context import GivenUpError, NoSlotError, ObjectGroup, RankContext, StoreCallError
+from kvledger.worker.transfer.outcome import classify_probe, classify_put, says_store_down
+from kvledger.worker.transfer.send_queue import SaveProgress, SendQueue, SlotBatch
+
+FIRST_PAUSE_S = 0.005
+LONGEST_PAUSE_S = 0.1
+FAILING_STORE_WAIT_S = 0.5
+CAREFUL_OBJECTS, CAREFUL_S = 32, 60.0
+"""After a refusal, puts have at most so many objects for so long. The master reserves the room for a whole call at once, and
+starts to evict only 10 ms later. Small calls leave it the time to keep room free."""
+PIECE_BYTES = 32 << 20
+"""Of one slot. The store takes one slot while the rank fills the next, so only the last slot adds to the time of a save."""
+
+NAME = Kind.STORE.value
+
+
+class StagedSave:
+    """The two halves of a staged save and what they share: `gather` runs in one thread, `send` in the other."""
+
+    def __init__(
+        self,
+        context: RankContext,
+        breaker: Breaker,
+        staging: StagingArea,
+        send_queue: SendQueue,
+        *,
+        refused_retry_s: float,
+    ) -> None:
+        self.context = context
+        self.breaker = breaker
+        self.staging = staging
+        self.send_queue = send_queue
+        self._refused_retry_s = refused_retry_s
+        self._retry_budget_s = refused_retry_s
+        """How long all refused batches together may still wait. Each stored object gives a part back."""
+        self._last_call_failed = False
+        self._careful_until = -math.inf
+
+    # -- blocks to slots -----------------------------------------------------
+
+    def gather(self, job: Job, fence: Fence) -> None:
+        """`RankStart` to `RankCopied`: copy the job's blocks into slots, and hand each slot over.
+
+        The fence comes first: a copy made before the forward has run is the block's former bytes. And nothing may read a
+        block once the job counts as copied: its pins go then, and the next forward may write there.
+        """
+        progress = SaveProgress(job, self.context.share(job))
+        faults = self.context.faults
+        try:
+            if self.breaker.rests(self.context.clock()):
+                self._leave_alone(progress)
+            else:
+                fence.wait(self.context.fence_timeout_s)
+                self._copy(progress)
+        except GivenUpError:  # counted where it was given up
+            progress.worsen(Result.INDETERMINATE)
+        except NoSlotError as e:  # the store takes nothing, and has not seen these blocks
+            faults.raised(NAME, e)
+            progress.worsen(Result.UNAVAILABLE)
+        except ProtocolError as e:
+            faults.record("copy after release", f"{e}; the copy is not stored; report this bug", level=logging.ERROR)
+            progress.worsen(Result.FAILED)
+        except FenceTimeoutError as e:
+            faults.raised(NAME, e)
+            progress.worsen(Result.FAILED)
+        except Exception as e:  # noqa: BLE001 - a local copy, out of memory: the store is not asked any more for this job
+            faults.raised(f"{NAME} in this process", e)
+            progress.worsen(Result.FAILED)
+        self.context.ledger.copied(job.job_id)
+        self._end_batch(progress)
+
+    def _leave_alone(self, progress: SaveProgress) -> None:
+        self.context.faults.record(f"{NAME} not tried", "the store is left alone for a while (breaker)")
+        progress.worsen(Result.UNAVAILABLE)
+
+    def _copy(self, progress: SaveProgress) -> None:
+        keys = self.context.object_keys(progress.job)
+        for group in self.context.object_groups(progress.job):
+            left = group.positions
+            while left and progress.goes_well:
+                left = left[self._copy_some(progress, group, left, keys) :]
+
+    def _copy_some(self, progress: SaveProgress, group: ObjectGroup, left: Sequence[int], keys: Sequence[str]) -> int:
+        """`RankCopySlot`: copy as many of these positions as there is room for now; how many that were."""
+        job = progress.job
+        self.context.check_active(job)
+        # The job holds KV blocks while it waits, so it waits long only for a store that works.
+        timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if self._last_call_failed else math.inf)
+        most = min(len(left), self.staging.batch_objects, max(1, PIECE_BYTES // group.layout.object_bytes))
+        slot = self.staging.take(most, timeout_s)
+        if slot is None:
+            raise NoSlotError(timeout_s)
+        positions = left[: len(slot.rows)]
+        try:
+            self.context.check_active(job)
+            self.context.ledger.check_pinned(job.job_id)
+            _fill(group, [job.block_ids[p] for p in positions], self.context.block_keys(job, positions), slot)
+            self.context.ledger.check_pinned(job.job_id)
+            self.context.check_active(job)  # given up meanwhile: the copied bytes may be another request's
+        except BaseException:
+            self.staging.give_back(slot)
+            raise
+        progress.begin_batch()
+        self.send_queue.add(SlotBatch(progress, positions, [keys[p] for p in positions], slot, group.object_bytes))
+        return len(positions)
+
+    # -- slots to the store --------------------------------------------------
+
+    def send(self, batches: list[SlotBatch]) -> None:
+        """Offer the batches' objects to the store in one call, and end each batch or let it wait for another try."""
+        mine = [p for p in batches if self._still_wanted(p)]
+        if mine:
+            self._offer(mine)
+        for batch in self.send_queue.waiting():  # the call has ended: whoever waited for it has made progress, too
+            self.context.ledger.proceed(batch.job.job_id)
+
+    def _offer(self, mine: list[SlotBatch]) -> None:
+        faults = self.context.faults
+        if not faults.allowed(NAME, self.breaker, self.context.clock()):
+            for batch in mine:
+                self._leave_alone(batch.progress)
+                self._end(batch, Result.UNAVAILABLE)
+            return
+        offered = sum(len(batch.rows) for batch in mine)
+        size = sum(len(batch.keys) for batch in mine)
+        try:
+            codes = self._probe([p for p in mine if not p.probed])
+            for objects in self._calls(mine):
+                codes += (answers := self._put(objects))
+                if any(map(is_no_space, answers)):
+                    self._careful_until = self.context.clock() + CAREFUL_S
+                    break  # the next call would be refused, too
+                if any(map(is_indeterminate, answers)):
+                    break  # the next call might wait for its timeout, too
+        except StoreCallError:
+            self._last_call_failed = True
+            faults.failed(NAME, self.breaker, self.context.clock())
+            for batch in mine:
+                failed = Result.INDETERMINATE if batch.moving else Result.UNAVAILABLE
+                self._end(batch, failed if batch.rows else Result.DONE)
+            return
+        self._last_call_failed = any(says_store_down(c) for c in codes)
+        if self._last_call_failed:
+            faults.failed(NAME, self.breaker, self.context.clock())
+        elif all(p.progress.goes_well for p in mine):
+            faults.worked(NAME, self.breaker)
+        # A full store makes room a little at a time. A store that takes one object now and then earns only short waits.
+        earned_s = self._refused_retry_s * (offered - sum(len(batch.rows) for batch in mine)) / size
+        self._retry_budget_s = min(self._refused_retry_s, self._retry_budget_s + earned_s)
+        self._settle(mine, makes_room=earned_s > 0)
+
+    def _still_wanted(self, batch: SlotBatch) -> bool:
+        """Whether there is any use in sending it; a batch without is ended."""
+        if batch.progress.goes_well and self.context.ledger.proceed(batch.job.job_id):
+            return True
+        self._end(batch, Result.FAILED)
+        return False
+
+    def _probe(self, batches: list[SlotBatch]) -> list[int]:
+        """Ask which objects the store holds already: those are not sent. A probe moves no bytes."""
+        asked = [(p, row) for p in batches for row in p.rows]
+        answers = self.context.exists([p.keys[row] for p, row in asked]) if asked else []
+        for (batch, row), answer in zip(asked, answers, strict=True):
+            if answer != 0:
+                batch.note(row, classify_probe(answer))
+        for batch in batches:
+            batch.probed = True
+        return answers
+
+    def _calls(self, batches: list[SlotBatch]) -> Iterator[list[tuple[SlotBatch, int]]]:
+        """The objects for each call. A call has one preference of memory owners."""
+        calls: dict[tuple[str, ...], list[tuple[SlotBatch, int]]] = {}
+        for batch in batches:
+            if batch.rows:
+                batch.owners = self.context.owners_for(batch.job)
+                calls.setdefault(batch.owners[:1], []).extend((batch, row) for row in batch.rows)
+        for objects in calls.values():
+            most = CAREFUL_OBJECTS if self.context.clock() < self._careful_until else len(objects)
+            yield from (objects[first : first + most] for first in range(0, len(objects), most))
+
+    def _put(self, objects: list[tuple[SlotBatch, int]]) -> list[int]:
+        """Send each object out of its slot. What is refused stays in its batch."""
+        sizes = [[self._pack(batch, row)] for batch, row in objects]
+        before = {batch: batch.moving for batch, _ in objects}
+        for batch in before:
+            batch.moving = True
+        keys = [p.keys[row] for p, row in objects]
+        pointers = [p.slot.pointer(row) for p, row in objects]
+        codes = self.context.put(keys, pointers, sizes, keep=objects[0][0].job.keep, owners=objects[0][0].owners)
+        for batch, moved in before.items():
+            batch.moving = moved
+        for (batch, row), code in zip(objects, codes, strict=True):
+            batch.moving = batch.moving or is_indeterminate(code)
+            result = classify_put(code)
+            if result is not Result.REFUSED:
+                batch.note(row, result)
+        return codes
+
+    def _pack(self, batch: SlotBatch, row: int) -> int:
+        """The size to send. Compression runs in this thread, because here it holds up no KV block."""
+        if self.context.key_space.format == COMPRESSED and row not in batch.packed:
+            batch.packed[row] = pack(batch.slot.rows[row, : batch.object_bytes].numpy())
+        return batch.packed.get(row, batch.object_bytes)
+
+    def _settle(self, batches: list[SlotBatch], *, makes_room: bool) -> None:
+        """After a call each batch is over, or refused in part and tried again a little later, while the budget lasts.
+
+        Mooncake makes room when it has refused something, within milliseconds; the slot can wait for that.
+        """
+        last_s = 0.0 if makes_room else max(batch.pause_s for batch in batches)
+        pause_s = min(2 * last_s, LONGEST_PAUSE_S) or FIRST_PAUSE_S
+        waits = False
+        for batch in batches:
+            if not batch.rows:
+                self._end(batch, Result.DONE)
+            elif batch.moving or not batch.progress.goes_well or pause_s > self._retry_budget_s:
+                self._end(batch, Result.REFUSED)
+            else:
+                batch.pause_s, batch.due, waits = pause_s, self.context.clock() + pause_s, True
+                self.send_queue.add(batch)
+        self._retry_budget_s -= pause_s * waits
+
+    # -- ends ------------------------------------------------------------------
+
+    def lost(self, batches: list[SlotBatch]) -> None:
+        """The sending thread died with these in hand: nobody knows what was moved."""
+        for batch in batches:
+            batch.moving = True
+            self._end(batch, Result.INDETERMINATE)
+
+    def give_up_waiting(self) -> int:
+        """Nobody will send what waits; how many batches that are."""
+        left = self.send_queue.drain()
+        for batch in left:
+            self._end(batch, Result.FAILED)
+        return len(left)
+
+    def _end(self, batch: SlotBatch, result: Result) -> None:
+        """The batch is over, with `result` for what it still holds. A slot whose bytes may still move is quarantined."""
+        if batch.over:
+            return
+        batch.over = True
+        batch.progress.worsen(result)
+        if batch.moving:
+            self.staging.quarantine(batch.slot)
+        else:
+            self.staging.give_back(batch.slot)
+        self._end_batch(batch.progress)
+
+    def _end_batch(self, progress: SaveProgress) -> None:
+        """`RankFinish` with the last batch. What may still move is a slot, not a KV block."""
+        end = progress.end_batch()
+        if end is not None and self.context.ledger.proceed(progress.job.job_id):
+            self.context.ledger.finish(progress.job.job_id, *end)
+
+
+def _fill(group: ObjectGroup, block_ids: Sequence[int], keys: Sequence[str], slot: Slot) -> None:
+    """Copy the blocks into the slot's rows, each with its trailer."""
+    if group.one_pass is not None and group.one_pass.reaches_blocks and group.one_pass.reaches(slot):
+        group.one_pass.save(block_ids, slot, group.checksum, keys)
+    else:
+        group.layout.gather(block_ids, slot.rows[:, : group.layout.object_bytes])
+        group.checksum.write(slot.rows[:, : group.object_bytes], keys)

@@ -1,0 +1,140 @@
+"""The threads of a rank with staged transfers.
+
+The thread `store` copies blocks into slots, and `put` sends the slots. Two or more threads load pieces of jobs (`load_queue.py`).
+A new thread takes the place of a thread whose call has gone silent (`silence.py`).
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from kvledger.background import WorkerThread
+from kvledger.protocol import Kind, Result
+from kvledger.settings.config import Settings
+from kvledger.worker.fence import Fence
+from kvledger.worker.memory.staging import StagingArea
+from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.load_queue import LoadPiece, LoadQueue
+from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer.send_queue import SendQueue, SlotBatch
+from kvledger.worker.transfer.staged_save import StagedSave
+from kvledger.worker.transfer.threads import LOAD_THREADS, Stage, TransferThreads, load_thread_name, ranges_in_flight
+
+PIECE_BYTES = 32 << 20
+"""Of a load. Smaller pieces spread better over the threads, but each piece costs a call to the master."""
+SPARES_PER_THREAD = {Kind.LOAD: 3, Kind.STORE: 1}
+"""So many threads may hang in the place of one thread. More puts could overflow the TCP queue of the silent owner."""
+
+
+class StagedThreads(TransferThreads):
+    save: StagedSave
+
+    def __init__(
+        self, settings: Settings, context: RankContext, fence_of: Callable[[int], Fence], load_threads: int
+    ) -> None:
+        super().__init__(settings, context, fence_of)
+        self._areas: list[StagingArea] = []
+        self._replaced: dict[Kind, Stage] = {kind: [] for kind in Kind}
+        """Threads that end when their present work does."""
+        self.save = StagedSave(
+            context,
+            self._breaker(),
+            self._staging(context.shared.allocate if context.shared else None),
+            SendQueue(context.clock),
+            refused_retry_s=settings.refused_retry_s,
+        )
+        load = StagedLoad(context, self._breaker(), self._staging(threads=load_threads))
+        self.loads = [load]
+        rows, ranges = len(load.staging) // (2 * load_threads), ranges_in_flight(settings) // 3 // load_threads
+        most = min(load.staging.batch_objects, rows, ranges)
+        self._load_queue = LoadQueue(load, fence_of, threads=load_threads, piece_objects=most, piece_bytes=PIECE_BYTES)
+        self.stages = {
+            Kind.STORE: [[self._job_thread("store", Kind.STORE, self.save.gather)], [self._put_thread()]],
+            Kind.LOAD: [[self._load_thread(load_thread_name(number)) for number in range(load_threads)]],
+        }
+
+    def _staging(self, allocate_shared: Callable[[int], Any] | None = None, threads: int = 1) -> StagingArea:
+        ranges = max(1, ranges_in_flight(self._settings) // (1 + LOAD_THREADS))  # a staged object is one range
+        area = StagingArea(
+            total_bytes=self._settings.staging_bytes // len(Kind),
+            batch_bytes=min(self._settings.max_batch_bytes, ranges * self._context.largest.object_bytes),
+            object_bytes=self._context.largest.object_bytes,
+            trailer_bytes=self._context.checksum.trailer_bytes,
+            pin_memory=self._context.device.type == "cuda",
+            quarantine_s=self._settings.quarantine_s,
+            clock=self._context.clock,
+            allocate_shared=allocate_shared,
+            threads=threads,
+        )
+        area.register(self._context.client.register)
+        self._areas.append(area)
+        return area
+
+    def _load_thread(self, name: str) -> WorkerThread[LoadPiece]:
+        queue = self._load_queue
+
+        def lost(
+            thread: WorkerThread[LoadPiece], piece: LoadPiece | None, error: BaseException, for_good: bool
+        ) -> None:
+            if piece is not None:
+                queue.lost(piece)
+            self._died(Kind.LOAD, thread, error, for_good)
+            if not any(other.alive for other in self.stages[Kind.LOAD][0]):
+                queue.give_up_waiting()
+
+        return WorkerThread(name, take=queue.take, run=queue.run, prepare=self._prepare, lost=lost)
+
+    def _put_thread(self) -> WorkerThread[list[SlotBatch]]:
+        save = self.save
+
+        def lost(
+            thread: WorkerThread[list[SlotBatch]], batches: list[SlotBatch] | None, error: BaseException, for_good: bool
+        ) -> None:
+            save.lost(batches or [])
+            self._died(Kind.STORE, thread, error, for_good)
+            if for_good:
+                self._end_waiting_saves()
+
+        return WorkerThread(
+            "put",
+            take=lambda stopping: save.send_queue.take(save.staging.batch_objects, stopping),
+            run=save.send,
+            prepare=lambda: None,
+            lost=lost,
+        )
+
+    def _report_lost(self, job_id: int, bad: tuple[int, ...]) -> None:
+        self._context.ledger.finish(job_id, Result.INDETERMINATE, bad)
+
+    def quarantined_rows(self) -> int:
+        return sum(area.quarantined() for area in self._areas)
+
+    def every(self) -> list[WorkerThread[Any]]:
+        return [*self.current(), *(thread for replaced in self._replaced.values() for thread in replaced)]
+
+    def _replace_silent(self) -> None:
+        for kind, (*_, stage) in self.stages.items():
+            self._replaced[kind] = replaced = [thread for thread in self._replaced[kind] if thread.running is not None]
+            for index, thread in enumerate(stage):
+                if thread in self._silent and len(replaced) < SPARES_PER_THREAD[kind] * len(stage):
+                    thread.ask_to_stop()
+                    replaced.append(thread)
+                    thread.lower_priority()  # a thread that waits in Mooncake spins, and would take a core from the engine
+                    spare = thread.successor()
+                    spare.start()
+                    stage[index] = spare
+        if all(thread in self._silent for thread in self.stages[Kind.LOAD][0]):
+            self._load_queue.give_up_waiting()
+
+    def ask_to_stop(self) -> None:
+        super().ask_to_stop()
+        for area in self._areas:
+            area.close()
+        self.save.send_queue.wake()
+
+    def end_waiting(self) -> None:
+        self._load_queue.give_up_waiting()
+        self._end_waiting_saves()
+
+    def _end_waiting_saves(self) -> None:
+        if left := self.save.give_up_waiting():
+            self._context.faults.record("store not sent", "copied blocks that nobody will send any more", count=left)

@@ -1,0 +1,42 @@
+"""During an upgrade of the store, the loads of a model with recurrent state put their objects into the new store themselves.
+
+For other models a save does that, and the request does not wait. But a save cannot read a loaded state, because the
+request's next step may overwrite it. Model: `StoreAgain` of `TwoStores`.
+"""
+
+from collections.abc import Sequence
+
+from kvledger.mooncake.codes import is_indeterminate
+from kvledger.mooncake.two_stores import TwoStores
+from kvledger.protocol import Result
+from kvledger.worker.memory.staging import Slot
+from kvledger.worker.transfer.base import JobRun, Transfer
+from kvledger.worker.transfer.context import ObjectGroup
+
+
+def store_again(
+    load: Transfer, run: JobRun, group: ObjectGroup, batch: Sequence[int], verified: Sequence[int], slot: Slot
+) -> Sequence[int]:
+    """Put the `verified` positions that the new store lacks. Returns the positions that still count as loaded."""
+    context, client = load.context, load.context.client
+    if not (isinstance(client, TwoStores) and client.loads_store and client.old.usable) or run.moving or not verified:
+        return verified
+    answers = context.exists([run.keys[p] for p in verified])
+    lacking = {p for p, answer in zip(verified, answers, strict=True) if answer == 0}
+    rows = [row for row, position in enumerate(batch) if position in lacking]
+    if not rows:
+        return verified
+    if load.touches_blocks:
+        pointers, sizes = group.segments([run.job.block_ids[p] for p in batch], slot)
+    else:
+        pointers, sizes = [slot.pointer(row) for row in range(len(batch))], [[group.object_bytes]] * len(batch)
+    keys = [run.keys[batch[row]] for row in rows]
+    context.check_active(run.job)
+    run.moving = True
+    codes = context.put(keys, [pointers[row] for row in rows], [sizes[row] for row in rows], keep=False)
+    run.moving = any(map(is_indeterminate, codes))
+    if not run.moving:
+        return verified
+    # The put may still read this memory, so the request must not get it.
+    run.outcome.worsen(Result.INDETERMINATE)
+    return ()

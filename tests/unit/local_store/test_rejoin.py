@@ -1,0 +1,138 @@
+"""A client of the local store when that has ended: who joins the next one, who waits, what the new handle knows."""
+
+import threading
+from typing import Any, ClassVar
+
+import pytest
+
+from kvledger.errors import StoreError
+from kvledger.faults import Faults
+from kvledger.local_store.rejoin import RejoiningClient
+from kvledger.mooncake.client import UNREACHABLE
+from kvledger.mooncake.codes import Code
+from kvledger.settings.config import load_settings
+
+BOUND_S = 30.0
+
+
+class Lease:
+    """A lease on stores that end when a test says so."""
+
+    def __init__(self) -> None:
+        self.number = 1
+        self.ended = False
+        self.none_starts = False
+        self.held = threading.Event()
+        self.held.set()
+        self.starting = threading.Event()
+
+    @property
+    def master_address(self) -> str:
+        return f"store {self.number}"
+
+    def alive(self) -> bool:
+        return not self.ended
+
+    def renew(self, _settings: Any) -> None:
+        self.starting.set()
+        assert self.held.wait(BOUND_S)
+        if self.none_starts:
+            raise StoreError("local store", None, "none starts")
+        self.number, self.ended = self.number + 1, False
+
+
+class Handle:
+    """Says where it is connected: one answer per key, the store's number."""
+
+    refused: ClassVar[set[int]] = set()
+
+    def __init__(self, address: str) -> None:
+        self.number = int(address.split()[1])
+        self.memory: dict[int, int] = {}
+        self.closed = False
+
+    def count_faults_in(self, faults: Faults) -> None:
+        self.faults = faults
+
+    def exists(self, keys: list[str]) -> list[int]:
+        assert not self.closed
+        return [self.number] * len(keys)
+
+    def register(self, ptr: int, size: int) -> None:
+        if size in self.refused:
+            raise StoreError("register_buffer", None, "refused")
+        self.memory[ptr] = size
+
+    def unregister(self, ptr: int) -> None:
+        del self.memory[ptr]
+
+    def close(self, timeout_s: float) -> None:
+        self.closed = True
+
+
+@pytest.fixture
+def made() -> list[Handle]:
+    return []
+
+
+@pytest.fixture
+def lease() -> Lease:
+    return Lease()
+
+
+@pytest.fixture
+def client(lease, made) -> RejoiningClient:
+    def connect(address: str) -> Any:
+        made.append(Handle(address))
+        return made[-1]
+
+    return RejoiningClient(lease, load_settings({}, {}), connect, "test")
+
+
+def test_the_next_call_goes_to_the_next_store_whose_handle_knows_the_memory(client, lease, made):
+    client.register(1, 10)
+    client.register(2, 20)
+    client.unregister(1)
+    lease.ended = True
+    assert client.health() == UNREACHABLE
+    assert client.exists(["a", "b"]) == [2, 2]
+    assert [(h.memory, h.closed) for h in made] == [({2: 20}, True), ({2: 20}, False)]
+
+
+def test_while_one_caller_joins_the_others_hear_at_once_that_there_is_no_store(client, lease):
+    lease.ended = True
+    lease.held.clear()
+    answers: list[list[int]] = []
+    first = threading.Thread(target=lambda: answers.append(client.exists(["a"])))
+    first.start()
+    assert lease.starting.wait(BOUND_S)
+    assert client.exists(["b", "c"]) == [Code.RPC_FAIL] * 2
+    lease.held.set()
+    first.join(BOUND_S)
+    assert answers == [[2]]
+
+
+def test_where_none_starts_every_call_tries_again(client, lease, made):
+    client.count_faults_in(faults := Faults("rank 0"))
+    lease.ended = lease.none_starts = True
+    assert client.exists(["a"]) == [Code.RPC_FAIL]
+    lease.none_starts = False
+    assert client.exists(["a"]) == [2]
+    assert (faults.counts(), [h.faults for h in made]) == ({"join StoreError": 1}, [faults, faults])
+
+
+def test_a_handle_that_does_not_take_the_memory_is_not_used(client, lease, made, monkeypatch):
+    client.register(1, 10)
+    lease.ended = True
+    monkeypatch.setattr(Handle, "refused", {10})
+    assert client.exists(["a"]) == [Code.RPC_FAIL]
+    monkeypatch.setattr(Handle, "refused", set())
+    assert client.exists(["a"]) == [2]
+    assert [h.closed for h in made] == [True, True, False]
+
+
+def test_once_closed_it_joins_nothing(client, lease, made):
+    client.close(1.0)
+    lease.ended = True
+    assert client.health() == UNREACHABLE
+    assert (lease.starting.is_set(), len(made), made[0].closed) == (False, 1, True)

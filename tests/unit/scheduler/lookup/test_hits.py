@@ -1,0 +1,303 @@
+"""Hits: what the store adds to what core has itself."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from vllm import SamplingParams
+from vllm.v1.request import Request
+
+from kvledger.cache.groups import GroupPlan
+from kvledger.errors import ProtocolError
+from kvledger.faults import Faults
+from kvledger.identity.adapters import Adapters
+from kvledger.identity.names import BlockNames, group_names
+from kvledger.keys import Form
+from kvledger.observe import metrics
+from kvledger.observe.meter import Meter
+from kvledger.protocol import Kind, Result, Settled
+from kvledger.scheduler.lookup.hits import Hits
+from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
+from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
+from kvledger.scheduler.request_options import Options
+from kvledger.settings.config import Settings
+from tests.support.ledgers import done, load, make_job, make_ledger, settle, store
+from tests.support.lookups import BOUND_S, HASHES, Store
+from tests.support.plans import full, make_plan, sliding
+from tests.support.processes import wait_until
+from tests.unit.scheduler.lookup.services import OPEN_S, TIMEOUT_S, make_service
+
+BLOCK = 4
+TABLE = (11, 12, 13, 14, 15, 16)
+HIT, NO_HIT, LATER = (20, True), (0, False), (None, False)
+WITH_TAILS = replace(make_plan(full(0, 8), sliding(1, 8, window=1), hash_block_size=4), tail_unit=4)
+
+
+class Engine:
+    """Two requests `a` and `b` with the same six hashes. `forgotten` has the names, the time and the missing names."""
+
+    def __init__(self, plan: GroupPlan | None = None, *, asks: bool = True, **settings: Any) -> None:
+        self.now, self.store, self.ledger, self.meter = 100.0, Store(), make_ledger("other"), Meter()
+        self.meter.on = True
+        self.forgotten: list[tuple[Any, ...]] = []
+        self.a, self.b = make_request("a"), make_request("b")
+        self.service = make_service(self.store, lambda: self.now)
+        plan, settings = plan or make_plan(), {"lookup_wait_s": BOUND_S, **settings}
+        shared: Any = {"settings": Settings(**settings), "plan": plan, "ledger": self.ledger, "clock": lambda: self.now}
+        names, options = BlockNames(plan, Adapters()), Options(Faults("test"))
+        lookups = RequestLookups(
+            **shared, names=names, options=options, lookups=self.service, is_cached=lambda _: False
+        )
+        self.lookups = lookups
+        self.hits = Hits(
+            **shared,
+            lookups=lookups if asks else None,
+            meter=self.meter,
+            forget=lambda *told: self.forgotten.append(told),
+            form=Form(),
+        )
+
+    def match(self, request: Request, local: int = 0) -> tuple[int | None, bool]:
+        return self.hits.match(request, local, 0)
+
+    def accept(self, request: Request, tokens: int, table: tuple[int, ...] = TABLE) -> Any:
+        return self.hits.accept(request, tokens, {request.request_id: table}.__getitem__)
+
+    def await_answers(self) -> None:
+        """The thread answers short lookups in their order."""
+        assert self.service.result(self.service.ask([], ""), BOUND_S) == 0
+
+    def begin_load(self) -> None:
+        assert self.match(self.a) == HIT
+        self.accept(self.a, 20)
+
+    def end_load(self, *bad: int, current: bool = True, **fields: Any) -> None:
+        job, result = make_job(1, Kind.LOAD, **fields), Result.FAILED if bad else Result.DONE
+        self.hits.loaded(Settled(job=job, request_id="a", result=result, bad=bad, current=current))
+
+
+@pytest.fixture
+def make() -> Iterator[Callable[..., Engine]]:
+    made: list[Engine] = []
+
+    def make_engine(*plan: GroupPlan, **settings: Any) -> Engine:
+        made.append(Engine(*plan, **settings))
+        return made[-1]
+
+    yield make_engine
+    for engine in made:
+        engine.store.works.set()
+        engine.service.close(BOUND_S)
+
+
+def make_request(name: str) -> Request:
+    tokens = list(range(len(HASHES) * BLOCK))
+    return Request(
+        name, tokens, SamplingParams(max_tokens=1), None, block_hasher=lambda r: HASHES[len(r.block_hashes) :]
+    )
+
+
+@pytest.mark.parametrize(("local", "added"), [(0, 20), (8, 12), (20, 0), (7, 0), (9, 0)])
+def test_a_hit_follows_upon_whole_blocks_of_core(make, local, added):
+    """vLLM's own hit ends within a block if vLLM has a recurrent state there. The store adds nothing to such a hit."""
+    e = make()
+    assert e.match(e.a, local) == (added, added > 0)
+    assert bool(e.hits.waiting()) == (added > 0)
+
+
+def test_only_the_block_that_the_store_lacks_is_told_to_be_gone(make):
+    """The hit ends before it, at a block of the other group that the store may have."""
+    plan = make_plan(full(), sliding())
+    e, names = make(plan), group_names(plan, HASHES)
+    e.store.answers[names[9], 0] = 0
+    assert e.match(e.a, 4) == (12, True)
+    assert e.forgotten == [([*names[8:], names[3]], 100.0, [names[9]])]
+
+
+@pytest.mark.parametrize(("answer", "rest"), [(0, "miss"), (-900, "no_answer")])
+def test_an_answer_is_counted_once(make, answer, rest):
+    e = make()
+    e.store.answers[HASHES[2], 0] = answer
+    assert e.match(e.a) == e.match(e.a) == (8, True)
+    e.accept(e.a, 8)
+    counts = {"hit": 8, "declined": 0, rest: 12}
+    assert e.meter.take({}) == {metrics.LOOKUP_TOKENS.series(result): count for result, count in counts.items()}
+
+
+def test_a_stored_block_that_the_store_lost_is_forgotten_although_vllm_has_the_block(make):
+    e = make()
+    settle(e.ledger, done(store(e.ledger, "other", 5, hashes=HASHES)))
+    e.store.answers[HASHES[2], 0] = 0
+    assert e.match(e.a, 20) == NO_HIT
+    assert e.forgotten == [(HASHES[2:], 100.0, [HASHES[2]])]
+
+
+def test_a_lookup_begins_with_the_next_step_and_the_request_waits_for_the_answer(make):
+    e = make(lookup_wait_s=0.0)
+    e.store.works.clear()
+    e.hits.arrived(e.a)
+    e.hits.new_step()
+    assert e.hits.waiting() == {"a"}
+    assert e.match(e.a) == LATER
+    e.hits.ended(e.a)
+    assert not e.hits.waiting()
+
+
+def test_an_engine_without_lookups_offers_nothing(make):
+    e = make(asks=False)
+    assert (e.hits.may_hit(e.a), make().hits.may_hit(e.a)) == (False, True)
+    assert (e.match(e.a), e.accept(e.a, 0), e.hits.waiting(), e.hits.declined) == (NO_HIT, None, frozenset(), 0)
+    with pytest.raises(ProtocolError, match="'a'") as refusal:
+        e.accept(e.a, 1)
+    assert refusal.value.action == "EmitLoad"
+
+
+@pytest.mark.parametrize(("found", "least", "answer"), [(0, 0, NO_HIT), (1, 5, NO_HIT), (1, 4, (4, True))])
+def test_short_hits_are_not_offered_and_unused_hits_are_counted(make, found, least, answer):
+    e = make(min_load_tokens=least)
+    e.store.answers[HASHES[found], 0] = 0
+    for request in (e.a, e.b):
+        assert (e.match(request), e.accept(request, 0)) == (answer, None)
+    assert e.hits.declined == 2 * found
+
+
+def test_the_limit_counts_open_loads_and_the_loads_of_this_step(make):
+    e = make(max_loads_in_flight=2)
+    load(e.ledger, "other")
+    assert [e.hits.match(e.a, 0, accepted) for accepted in (0, 1)] == [HIT, NO_HIT]
+
+
+@pytest.mark.parametrize(
+    ("rank_s", "declines", "answer"), [((0.1, 0.1), True, HIT), ((3, 0.1), True, NO_HIT), ((3, 3), False, HIT)]
+)
+def test_a_hit_is_declined_by_the_time_of_the_slowest_rank_and_not_by_the_wait(make, rank_s, declines, answer):
+    e = make(decline_slow_loads=declines)
+    for job_id in range(1, SLOW_IN_A_ROW + 1):
+        assert e.match(e.a) == HIT
+        job = make_job(job_id, Kind.LOAD)
+        e.hits.emitted(e.accept(e.a, 20), job)
+        e.now += 9  # the steps of other requests
+        for seconds in rank_s:
+            e.hits.took(job_id, seconds)
+        e.hits.loaded(Settled(job=job, request_id="a", current=True, result=Result.DONE, bad=()))
+    assert e.match(e.b) == answer
+    e.accept(e.b, answer[0])
+    counted = e.meter.take({})
+    assert counted[metrics.LOOKUP_TOKENS.series("hit")] == 20 * SLOW_IN_A_ROW + answer[0]
+    assert counted[metrics.LOOKUP_TOKENS.series("declined")] == 20 - answer[0]
+
+
+@pytest.mark.parametrize(
+    ("found", "forms"),
+    [({}, ()), ({3: Form(1)}, (Form(), Form(1))), ({1: Form(1, 2), 2: Form(2, 4)}, (Form(2, 4), Form()))],
+)
+def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, found, forms):
+    e = make()
+    e.lookups.result(e.a, HASHES, 1, 20).lookup.forms = {HASHES[i]: form for i, form in found.items()}
+    accepted = e.accept(e.a, 12, (11, 0, 13, 14, 15))
+    assert accepted == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms, 0, set())
+
+
+def test_a_tail_is_loaded_and_is_no_whole_block(make):
+    e = make(WITH_TAILS)
+    assert e.match(e.a) == HIT
+    accepted = e.accept(e.a, 20)
+    assert (accepted.indices, accepted.blocks, e.forgotten) == ([0, 1, 2, 3], TABLE, [])
+
+
+def test_a_missing_tail_is_forgotten(make):
+    e, tail = make(WITH_TAILS), [HASHES[4] + bytes([group]) for group in (0, 1)]
+    e.store.answers[tail[1], 0] = 0
+    del e.a.block_hashes[5:]  # the prompt ends within its third block
+    assert (e.match(e.a, 16), e.forgotten) == (NO_HIT, [(tail, 100.0, ())])
+
+
+@pytest.mark.parametrize("end", [Engine.end_load, lambda e: e.hits.ended(e.a), lambda e: e.hits.reset()])
+def test_a_request_waits_until_the_load_of_the_same_blocks_is_over(make, end):
+    e = make()
+    e.begin_load()
+    e.end_load(current=False)
+    assert e.match(e.b) == LATER
+    end(e)
+    assert e.match(e.b) == HIT
+
+
+@pytest.mark.parametrize("leave", [lambda e: e.accept(e.b, 0), lambda e: e.hits.ended(e.b)])
+def test_each_wait_for_another_load_has_its_own_limit(make, leave):
+    e = make(shared_load_wait_s=1.0)
+    e.begin_load()
+    for _ in range(2):
+        assert e.match(e.b) == LATER
+        e.now += 1
+        assert e.match(e.b) == HIT
+        leave(e)
+
+
+@pytest.mark.parametrize(("current", "waiting"), [(True, set()), (False, {"b"})])
+def test_after_a_failed_load_no_earlier_answer_counts(make, current, waiting):
+    e = make()
+    e.match(e.b)
+    e.end_load(1, current=current)
+    assert e.hits.waiting() == waiting
+    e.hits.reset()
+    assert not e.hits.waiting()
+
+
+def test_a_slow_recheck_is_asked_once_and_its_answer_counts_in_a_later_step(make):
+    e = make(lookup_wait_s=0.0)
+    settle(e.ledger, done(store(e.ledger, "other", 5, hashes=HASHES)))
+    e.store.answers[HASHES[2], 0] = 0
+    e.store.works.clear()
+    for _ in range(3):
+        assert e.match(e.a, 20) == NO_HIT
+        e.hits.new_step()
+    assert (e.service.counters.asked, e.forgotten) == (1, [])
+    e.store.works.set()
+    e.await_answers()
+    e.hits.new_step()
+    assert e.forgotten == [(HASHES[2:], 100.0, [HASHES[2]])]
+
+
+def test_a_lookup_times_out_even_if_the_timeout_is_longer_than_an_answer_is_valid(make):
+    e = make(lookup_wait_s=0.0)
+    e.store.works.clear()
+    for _ in range(int(TIMEOUT_S)):
+        assert e.match(e.a) == LATER
+        e.now += 1
+    assert (e.match(e.a), e.service.counters.asked) == (NO_HIT, 1)
+
+
+def test_an_answer_is_valid_from_its_arrival_on(make):
+    e = make(lookup_wait_s=0.0)
+    e.store.works.clear()
+    assert e.match(e.a) == LATER
+    e.now += 2 * ANSWER_VALID_S
+    e.store.works.set()
+    e.await_answers()
+    assert e.match(e.a) == HIT
+    e.store.works.clear()
+    e.now += ANSWER_VALID_S
+    assert e.match(e.a) == LATER
+
+
+@pytest.mark.parametrize("lookup_async", [True, False])
+def test_after_the_first_timeout_no_request_waits_for_a_frozen_store(make, lookup_async):
+    """Not the request that already waits, not a new request, and not the request whose lookup is a probe."""
+    e = make(lookup_wait_s=0.0, lookup_async=lookup_async)
+    e.store.works.clear()
+    e.hits.arrived(e.a)
+    e.hits.new_step()
+    assert e.store.entered.wait(BOUND_S)
+    e.now += TIMEOUT_S
+    e.hits.arrived(e.b)
+    e.hits.new_step()
+    assert (e.match(e.a), e.match(e.b)) == (NO_HIT, NO_HIT)
+    for name in "cde":
+        assert e.match(make_request(name)) == NO_HIT
+        e.now += OPEN_S
+    assert (e.service.counters.timed_out, e.service.counters.refused) == (1, 4)
+    e.store.works.set()
+    wait_until(lambda: "lookup breaker closed" in e.service.counters.breakers)
+    late = make_request("late")
+    wait_until(lambda: e.match(late) == HIT)

@@ -1,0 +1,53 @@
+"""What the search for other forms costs. `test_mixtures.py` checks what it finds."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from kvledger._legacy import OldHits, needed_by_writer, other_writers
+from kvledger.keys import Form, Heads, KeySpace
+from kvledger.observe.meter import Meter
+from kvledger.scheduler.lookup.other_writers import KeyQuery, find_elsewhere
+from kvledger.scheduler.lookup.questions import Lookup
+
+KEYS = KeySpace(namespace="n", heads=Heads(4, 2), reads_old=True)
+NAMES = [bytes([i]) for i in range(4)]
+
+
+def stored(*blocks: int, of: int = 2, answer: int = 1) -> dict[str, int]:
+    return {f"kvl2@n.e@r{shard}of{of}@g0@{block:02}": answer for block in blocks for shard in range(of)}
+
+
+def find(store: dict[str, int], keys: KeySpace = KEYS) -> tuple[KeyQuery, list[list[str]]]:
+    """The result of a lookup, and the keys of each call after the first."""
+    calls: list[list[str]] = []
+
+    def ask(queries: Sequence[KeyQuery]) -> None:
+        calls.append([key for one in queries for key in one.keys(keys)])
+        assert len(calls) < 20, "the search does not end"
+        for one in queries:
+            answers = (store.get(key, 0) for key in one.keys(keys))
+            one.on_answer([[next(answers) for _ in one.names] for _ in one.shards])
+
+    own = KeyQuery(Lookup(NAMES, "e", 0.0), NAMES, keys.form, range(2))
+    ask([own])
+    find_elsewhere([own], keys.forms(2), ask)
+    return own, calls[1:]
+
+
+def test_an_odd_answer_is_no_hit():
+    assert find(stored(0, answer=7))[0].found == [0] * 4
+
+
+def test_a_miss_costs_one_key_for_each_other_writer():
+    calls = find(stored(0), replace(KEYS, reads_old=False))[1]
+    assert [call for call in calls if call] == [["kvl2@n.e@r0of1@g0@01", "kvl2@n.e@r3of4@g0@01"]]
+    assert find({}, KeySpace(namespace="n"))[1] == []
+
+
+def test_the_names_of_an_earlier_release_still_work():
+    lookup = Lookup(NAMES, "e", 0.0, found=2, forms={NAMES[1]: Form(1, 1)})
+    keys = [key for one in needed_by_writer(lookup, 2, other_writers(KEYS, 2)) for key in one.keys(KEYS)]
+    assert keys == [*stored(0), "kvl1@n.e@r0of1@g0@01"]
+    old = OldHits(KEYS, Meter(), float)
+    old.found(keys[:1])
+    assert [old.loaded(NAMES) for _ in range(2)] == [NAMES[:1], []]

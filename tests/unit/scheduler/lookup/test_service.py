@@ -1,0 +1,279 @@
+"""Lookups: the longest run that every rank has, in few questions; whatever goes wrong is a miss in bounded time."""
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from kvledger import background
+from kvledger.scheduler.lookup.questions import Lookup
+from tests.support.lookups import BOUND_S, HASHES, KEYS, Store
+from tests.support.processes import wait_until
+from tests.unit.scheduler.lookup.services import OPEN_S, TIMEOUT_S, make_service
+
+FAULTS = {"exception": "exists RuntimeError", "code": "exists RPC_FAIL", "timeout": "lookup timed out"}
+
+
+class World:
+    """A lookup service (2 ranks, chunks of 2 blocks, a breaker that opens at the second failure), its store, its clock."""
+
+    def __init__(self) -> None:
+        self.now = 100.0
+        self.store = Store()
+        self.service = make_service(self.store, lambda: self.now, shards=2, chunk_blocks=2)
+
+    def ask(self, hashes: list[bytes] = HASHES, epoch: str = "") -> tuple[Lookup, int | None]:
+        """A new question and its answer."""
+        lookup = self.service.ask(hashes, epoch)
+        return lookup, self.service.result(lookup, BOUND_S)
+
+    def hang(self, hashes: list[bytes]) -> Lookup:
+        """A new question. The store hangs in its call."""
+        self.store.works.clear()
+        lookup = self.service.ask(hashes, "")
+        assert self.store.entered.wait(BOUND_S)
+        return lookup
+
+    def fail(self, how: str) -> None:
+        """One lookup fails. After a timeout the store still hangs."""
+        if how == "timeout":
+            self.store.works.clear()
+            lookup = self.service.ask(HASHES, "")
+            assert self.service.result(lookup, 0.0) is None
+            self.now += TIMEOUT_S
+            assert self.service.result(lookup, 0.0) == 0
+            return
+        self.store.error = RuntimeError("broke") if how == "exception" else None
+        self.store.answers = {(HASHES[0], 0): -900} if how == "code" else {}
+        assert self.ask()[1] == 0
+        self.store.error, self.store.answers = None, {}
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    world = World()
+    yield world
+    world.store.works.set()
+    world.service.close(BOUND_S)
+    assert not world.service.alive()
+
+
+class TestAnswers:
+    def test_all_that_was_asked_for(self, world):
+        for _ in range(2):
+            lookup, found = world.ask()
+            assert (found, lookup.missed, lookup.failed) == (6, None, False)
+        counters = world.service.counters
+        assert (counters.asked, counters.answered, counters.keys) == (2, 2, 24)
+
+    @pytest.mark.parametrize("miss", range(6))
+    @pytest.mark.parametrize("rank", [0, 1])
+    def test_the_blocks_before_the_first_that_some_rank_has_not(self, world, miss, rank):
+        """Later chunks are not asked for."""
+        world.store.answers = {(HASHES[miss], rank): 0, (HASHES[5], 0): 0}
+        lookup, found = world.ask()
+        assert (found, lookup.missed, lookup.failed) == (miss, HASHES[miss], False)
+        assert world.store.chunks() == [HASHES[i : i + 2] for i in range(0, miss + 1, 2)]
+
+    def test_of_an_odd_number_end_with_a_smaller_chunk(self, world):
+        assert world.ask(HASHES[:3])[1] == 3
+        assert world.store.chunks() == [HASHES[:2], HASHES[2:3]]
+
+    def test_of_nothing_is_nothing(self, world):
+        assert world.ask([])[1] == 0
+
+    def test_of_many_that_wait_together_come_from_a_few_calls(self, world):
+        """As many blocks a call as a long lookup has; those that need another call take turns."""
+        world.store.answers = {(HASHES[3], 1): 0}
+        world.hang(HASHES[:1])
+        together = [world.service.ask(HASHES[first:last], "") for first, last in ((0, 1), (1, 2), (2, 6), (5, 6))]
+        world.store.works.set()
+        assert [world.service.result(lookup, BOUND_S) for lookup in together] == [1, 1, 1, 1]
+        assert [lookup.missed for lookup in together] == [None, None, HASHES[3], None]
+        assert world.store.chunks() == [HASHES[:1], HASHES[:2], HASHES[2:4], HASHES[5:]]
+
+    def test_are_about_every_ranks_key_of_the_asked_epoch(self, world):
+        world.ask(HASHES[:1], "e1")
+        names = [KEYS.object_key(shard=rank, name=HASHES[0], epoch="e1") for rank in (0, 1)]
+        assert world.store.asked == [names]
+
+
+class TestFailures:
+    def test_an_answer_that_is_a_code_ends_the_run_but_does_not_say_that_the_block_is_missing(self, world):
+        world.store.answers = {(HASHES[3], 1): -900}
+        lookup, found = world.ask()
+        assert (found, lookup.missed, lookup.failed) == (3, None, True)
+        assert (world.service.counters.failed, world.service.counters.answered) == (1, 0)
+        assert len(world.store.asked) == 2
+
+    @pytest.mark.parametrize("how", FAULTS)
+    def test_in_a_row_open_the_breaker_and_lookups_are_misses_at_once_until_a_probe_works(self, world, how):
+        counters, times = world.service.counters, 1 if how == "timeout" else 2
+        for _ in range(times):
+            world.fail(how)
+        assert counters.refused == 0
+        assert (counters.faults, counters.breakers) == ({FAULTS[how]: times}, {"lookup breaker opened": 1})
+        assert (counters.failed, counters.timed_out) == ((0, 1) if how == "timeout" else (2, 0))
+        for later in (0.0, OPEN_S - 0.1):
+            world.now += later
+            assert world.service.result(world.service.ask(HASHES, ""), 0.0) == 0
+        assert counters.refused == 2
+        assert len(world.store.asked) <= 2
+
+        world.store.works.set()
+        world.now += 0.1
+
+        assert [world.ask()[1] for _ in range(3)] == [6, 6, 6]
+        assert counters.refused == 2
+
+    def test_with_a_success_between_them_leave_the_breaker_closed(self, world, caplog):
+        for _ in range(3):
+            world.fail("exception")
+            assert world.ask()[1] == 6
+        assert "RuntimeError: broke" in caplog.text
+
+
+class TestBounds:
+    def test_a_result_is_waited_for_no_longer_than_asked(self, world):
+        world.store.works.clear()
+        lookup = world.service.ask(HASHES, "")
+        begun = time.monotonic()
+        assert [world.service.result(lookup, wait_s) for wait_s in (0.0, 0.05)] == [None, None]
+        assert 0.05 <= time.monotonic() - begun < BOUND_S / 2
+        world.store.works.set()
+        assert world.service.result(lookup, BOUND_S) == 6
+
+    def test_at_its_deadline_a_lookup_is_a_miss_for_good_and_counted_once(self, world):
+        late = world.hang(HASHES)
+        world.now += TIMEOUT_S - 0.1
+        assert world.service.result(late, 0.0) is None
+        world.now += 0.1
+        assert world.service.result(late, 0.0) == 0
+        world.store.works.set()
+        world.service.close(BOUND_S)  # the store's answer has come by now
+        assert world.service.counters.answered == 0, "nobody waited for it"
+        assert world.service.result(late, 0.0) == 0
+        assert world.service.counters.timed_out == 1
+
+    def test_the_deadline_does_not_run_while_the_store_is_not_asked_and_nobody_waits(self, world):
+        """A request's lookup may begin long before the request is scheduled, and queue behind others."""
+        world.hang(HASHES[:1])
+        early = world.service.ask(HASHES[1:2], "")
+        world.now += 2 * TIMEOUT_S
+        assert world.service.result(early, 0.0) is None
+        world.store.works.set()
+        assert world.service.result(early, BOUND_S) == 1
+
+    @pytest.mark.parametrize("why", ["late", "dropped"])
+    def test_lookups_that_nobody_waits_for_any_more_are_not_asked(self, world, why):
+        world.hang(HASHES[:1])
+        unwanted = world.service.ask(HASHES[1:2], "")
+        if why == "late":
+            assert world.service.result(unwanted, 0.0) is None
+            world.now += TIMEOUT_S
+        else:
+            world.service.drop(unwanted)
+        assert world.service.result(unwanted, 0.0) == 0
+        world.now += OPEN_S
+        world.store.works.set()
+        assert world.ask(HASHES[2:3])[1] == 1
+        assert world.store.chunks() == [HASHES[:1], HASHES[2:3]]
+
+    def test_a_store_that_is_only_busy_with_others_has_not_failed(self, world):
+        """Each call takes less than the bound, several take longer: two lookups are late, the breaker stays closed."""
+        answer: Callable[[list[str]], list[int]] = world.store.exists
+        third, go_on = threading.Event(), threading.Event()
+
+        def slowly(keys: list[str]) -> list[int]:
+            world.now += 0.6 * TIMEOUT_S
+            if len(world.store.asked) == 2:
+                third.set()
+                assert go_on.wait(BOUND_S)
+            return answer(keys)
+
+        world.store.exists = slowly
+        late = [world.service.ask(HASHES, "") for _ in range(2)]
+        assert third.wait(BOUND_S)
+        assert [world.service.result(lookup, 0.0) for lookup in late] == [0, 0]
+        world.service.ask(HASHES, "")
+        assert (world.service.counters.timed_out, world.service.counters.refused) == (2, 0)
+        go_on.set()
+
+    @pytest.mark.parametrize("timeout_s", [0.05, 600.0])
+    def test_closing_waits_for_a_hung_store_no_longer_than_asked_or_than_vllm_grants(self, world, timeout_s):
+        world.hang(HASHES)
+        begun = time.monotonic()
+        world.service.close(timeout_s)
+        assert time.monotonic() - begun < BOUND_S / 2
+        assert world.store.closed_in == pytest.approx(0.1)
+        assert world.service._thread._thread.daemon, "it must not keep the process from ending"
+
+
+class TestAThreadThatDies:
+    @pytest.fixture(autouse=True)
+    def no_pause(self, monkeypatch):
+        monkeypatch.setattr(background, "RESTART_PAUSE_S", 0.0)
+
+    def test_answers_and_goes_on(self, world, caplog):
+        world.store.error = SystemExit("out")
+        assert world.ask()[1] == 0
+        world.store.error = None
+        wait_until(world.service.alive)
+        assert world.ask()[1] == 6
+        assert world.service.counters.faults == {"lookup thread died": 1}
+        assert "SystemExit: out" in caplog.text
+
+    def test_too_often_in_a_row_makes_waiting_and_later_lookups_misses_at_once(self, world, caplog):
+        service, store = world.service, world.store
+        store.error = SystemExit("out")
+        for _ in range(background.RESTARTS):
+            assert world.ask()[1] == 0
+            wait_until(service.alive)
+        store.works.clear()
+        waiting = [service.ask(HASHES, "") for _ in range(3)]
+        store.works.set()
+        assert [service.result(lookup, BOUND_S / 2) for lookup in waiting] == [0, 0, 0]
+        assert service._thread.join(BOUND_S)
+
+        assert [service.result(service.ask(HASHES, ""), 0.0) for _ in range(3)] == [0, 0, 0]
+
+        assert len(store.asked) == background.RESTARTS + 1
+        assert (service.counters.dead, service.counters.timed_out) == (background.RESTARTS + 3 + 3, 0)
+        assert service.counters.faults["lookup thread ended"] == 1
+        assert sum("lookup thread ended" in line for line in caplog.messages) == 1
+
+
+def test_a_hit_does_not_wait_for_its_lease_and_a_failed_lease_ends_the_calls() -> None:
+    class Probing(Store):
+        def probe(self, keys: list[str]) -> list[int]:
+            return [1] * len(keys)
+
+        def can_probe(self) -> bool:
+            return True
+
+    store = Probing()
+    store.works.clear()
+    store.error = OSError("the master has gone")
+    service = make_service(store, time.monotonic, chunk_blocks=2)
+    assert service.result(service.ask(HASHES, ""), BOUND_S / 2) == len(HASHES)
+    store.works.set()
+    service.close(BOUND_S)
+    assert store.chunks() == [HASHES[:2]]
+
+
+def test_in_a_burst_a_miss_costs_one_key_and_a_hit_keeps_its_length() -> None:
+    store = Store()
+    misses = [[bytes([request, block]) * 16 for block in range(32)] for request in range(100, 200)]
+    store.answers = {(name, 0): 0 for names in misses for name in names}
+    service = make_service(store, lambda: 0.0, chunk_blocks=64)
+    store.works.clear()
+    service.ask(HASHES[:1], "")
+    assert store.entered.wait(BOUND_S)
+    lookups = [service.ask(names, "") for names in [HASHES, *misses]]
+    store.works.set()
+    found = [service.result(lookup, BOUND_S) for lookup in lookups]
+    service.close(BOUND_S)
+    assert found == [len(HASHES), *[0] * 100]
+    assert [lookup.missed for lookup in lookups[1:]] == [names[0] for names in misses]
+    assert (service.counters.calls, service.counters.keys) == (1 + 2, 1 + 100 + len(HASHES))

@@ -1,0 +1,40 @@
+"""Which blocks are kept, and the limits."""
+
+import pytest
+
+from kvledger.scheduler.retention import holds as module
+from kvledger.scheduler.retention.holds import Hold, Holds
+
+
+def kept(*added: tuple[str, float, str], max_blocks: int = 100, now: float = 0) -> tuple[str, int]:
+    """The kept blocks (one letter each), and how many holds gave way."""
+    gave_way: list[None] = []
+    holds = Holds(max_blocks, lambda: gave_way.append(None))
+    for letters, until, lease_id in added:
+        holds.add(Hold([letter.encode() for letter in letters], until, lease_id))
+    holds.drop_if(lambda hold: hold.until <= now)
+    return b"".join(sorted(holds.blocks)).decode(), len(gave_way)
+
+
+def test_a_shared_block_counts_once_and_stays_while_any_hold_has_it():
+    assert kept(("abc", 5, ""), ("abd", 9, ""), max_blocks=4, now=6) == ("abd", 0)
+
+
+def test_a_shorter_time_does_not_shorten_an_earlier_turn():
+    assert kept(("ab", 9, ""), ("abc", 5, ""), now=6) == ("ab", 0)
+
+
+def test_all_prefixes_of_a_lease_end_together():
+    assert kept(("a", 5, "x"), ("b", 9, "x"), ("c", 5, "x"), ("d", 5, "y"), now=6) == ("abc", 0)
+
+
+@pytest.mark.parametrize("blocks", [0, 2])
+def test_a_prefix_that_is_too_long_keeps_its_beginning(blocks):
+    assert kept(("abc", 5, ""), max_blocks=blocks) == ("abc"[:blocks], 1)
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_HOLDS", 2), ("MAX_NAMES", 5)])
+def test_memory_has_a_limit_and_a_turn_replaces_the_turn_before(monkeypatch, limit, value):
+    monkeypatch.setattr(module, limit, value)
+    assert kept(("ab", 5, ""), ("ac", 5, ""), ("ad", 5, "")) == ("acd", 1)
+    assert kept(("ab", 5, ""), ("ac", 5, ""), ("acd", 6, "")) == ("abcd", 0)

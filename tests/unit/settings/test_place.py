@@ -1,0 +1,118 @@
+"""One process decides the settings of an engine; the others obey, whatever their own environment says."""
+
+import dataclasses
+import json
+
+import pytest
+
+from kvledger.connector import MooncakeLedgerConnector
+from kvledger.settings.config import load_settings
+from kvledger.settings.place import DECIDED, HostId, Joined, check_one_store, decided, settings_here
+from tests.unit.refusals import refuses
+
+SOMEWHERE_ELSE = {"host": "node2", "network": "another"}
+OTHER_VARIABLES = {"MOONCAKE_MASTER": "10.9.9.9:50051", "KVLEDGER_CACHE_PREFIX": "mine", "KVLEDGER_NO_SUCH_THING": "1"}
+
+
+@pytest.mark.parametrize("own", [{}, OTHER_VARIABLES])
+def test_a_rank_has_the_settings_of_the_first_process_whatever_its_own_environment(own):
+    environ = {"MOONCAKE_MASTER": "10.0.0.5:50051", "KVLEDGER_SAVE_DECODE_CACHE": "1"}
+
+    extra = json.loads(json.dumps(decided({"tenant_id": "blue"}, environ)))  # it crosses process boundaries
+
+    first = load_settings({"tenant_id": "blue"}, environ)
+    assert settings_here(extra, own) == first
+    assert settings_here(extra, own).sources == first.sources
+    extra[DECIDED]["process"] = "another"
+    assert decided(extra, own) == extra, "what was decided stays when vLLM asks again in a rank"
+
+
+def decide(extra):
+    """vLLM's hook, in the process that starts an engine."""
+    MooncakeLedgerConnector.requires_piecewise_for_cudagraph(extra)
+
+
+@pytest.mark.parametrize("asked_again", [True, False], ids=["with CUDA graphs", "eager"])
+def test_a_configuration_that_is_changed_for_a_second_engine_counts(asked_again):
+    extra = {"master_server_address": "127.0.0.1:1", "weights_version": "v1", "cache_prefix": "first"}
+    decide(extra)
+    extra["weights_version"] = "v2"
+    del extra["cache_prefix"]
+    if asked_again:
+        decide(extra)
+    settings = settings_here(extra, {})
+    assert (settings.weights_version, settings.cache_prefix) == ("v2", "")
+    extra["no_such"] = 1
+    with refuses("no_such"):
+        settings_here(extra, {})
+
+
+def test_an_environment_that_is_changed_for_a_second_engine_counts(monkeypatch):
+    extra = {}
+    for master in ("127.0.0.1:1", "127.0.0.1:2", "redis://:secret@127.0.0.1:3"):
+        monkeypatch.setenv("MOONCAKE_MASTER", master)
+        decide(extra)
+        assert settings_here(extra, {"MOONCAKE_MASTER": master}).master_server_address == master
+
+
+def test_each_host_has_its_own_address():
+    extra = decided({}, {"MOONCAKE_MASTER": "10.0.0.5:50051", "MOONCAKE_LOCAL_HOSTNAME": "10.0.0.1"})
+    assert settings_here(extra, {}).local_hostname == "10.0.0.1"
+
+    extra[DECIDED]["place"] = SOMEWHERE_ELSE
+
+    assert settings_here(extra, {}).local_hostname is None
+    assert settings_here(extra, {"MOONCAKE_LOCAL_HOSTNAME": "10.0.0.2"}).local_hostname == "10.0.0.2"
+
+
+def test_an_engine_on_two_hosts_needs_a_master():
+    extra = decided({}, {})
+    assert settings_here(extra, {}).uses_local_store
+
+    extra[DECIDED]["place"] = SOMEWHERE_ELSE
+
+    with refuses("master_server_address"):
+        settings_here(extra, {})
+
+
+def test_a_password_stays_in_the_environment():
+    assert decided({}, {"MOONCAKE_MASTER": "redis://:secret@10.0.0.5:6379"}) == {}
+
+
+def test_a_wrong_setting_is_refused_by_the_process_that_decides():
+    with refuses("cache_prefx"):
+        decided({"cache_prefx": "blue"}, {})
+
+
+def test_a_sandbox_that_hides_the_boot_id_has_a_place(monkeypatch, tmp_path):
+    monkeypatch.setattr("kvledger.settings.place.Path", lambda _: tmp_path / "hidden")
+    assert HostId.here().network == HostId.here().host
+    assert settings_here(decided({}, {}), {}).uses_local_store
+
+
+HERE = HostId("node1", "one")
+MASTER = Joined("10.0.0.5:50051", is_local=False, place=HERE)
+EMBEDDED = Joined("127.0.0.1:4711", is_local=True, place=HERE)
+
+
+@pytest.mark.parametrize(
+    ("own", "rank"),
+    [
+        (MASTER, EMBEDDED),
+        (EMBEDDED, MASTER),
+        (EMBEDDED, dataclasses.replace(EMBEDDED, master="127.0.0.1:4712")),
+        (EMBEDDED, dataclasses.replace(EMBEDDED, place=HostId("node2", "another"))),
+    ],
+)
+def test_a_rank_in_another_store_is_refused(own, rank):
+    with refuses("master_server_address"):
+        check_one_store(own, [own, rank])
+
+
+def test_two_names_of_a_master_are_reported_and_not_refused(caplog):
+    check_one_store(MASTER, [MASTER])
+    assert not caplog.records
+
+    check_one_store(MASTER, [dataclasses.replace(MASTER, master="store.example:50051")])
+
+    assert len(caplog.records) == 1

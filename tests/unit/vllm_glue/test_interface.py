@@ -1,0 +1,104 @@
+"""The check at start, on the installed vLLM with one name or signature changed as a later release might."""
+
+import runpy
+
+import pytest
+import vllm
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
+from vllm.v1.core.block_pool import BlockPool
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.executor.abstract import Executor
+from vllm.v1.request import Request
+
+import kvledger.connector
+from kvledger.settings.releases import VLLM, text
+from kvledger.vllm_glue.interface import check_hooks, check_names
+from tests.support.releases import since
+from tests.unit.refusals import refuses
+
+
+def start() -> None:
+    """vLLM imports the connector."""
+    runpy.run_path(kvledger.connector.__file__)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [
+        (Request, "num_output_tokens"),
+        (EngineCore, "get_weight_version"),
+        (KVConnectorBase_V1, "has_pending_block_frees"),
+        pytest.param(KVConnectorBase_V1, "restore_kv_caches", marks=since(33)),
+        pytest.param(KVConnectorBase_V1, "kv_cache_access", marks=since(34)),
+        pytest.param(BlockPool, "get_lookahead_token_ids", marks=since(34)),
+    ],
+)
+def test_a_missing_name_is_refused_with_a_release_that_works(monkeypatch, owner, name):
+    monkeypatch.delattr(owner, name)
+    for named in (name, f"<{text(VLLM[1])}"):
+        with refuses("vllm", vllm.__version__, naming=named):
+            start()
+
+
+def test_a_field_that_requests_no_longer_have_is_refused(monkeypatch):
+    monkeypatch.setattr(Request, "__init__", lambda self: None)
+    with refuses("vllm", naming="Request.block_hashes"):
+        start()
+
+
+@pytest.mark.parametrize("path", ["vllm.moved", "vllm.v1.request:Moved"])
+def test_a_missing_module_or_class_is_refused(path):
+    with refuses("vllm", naming=path):
+        check_names({path: "name"})
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "changed"),
+    [
+        (BlockPool, "touch", lambda self, blocks, reason: None),
+        (KVConnectorBase_V1, "on_new_request", lambda self: None),
+        (KVConnectorBase_V1, "on_new_request", lambda self, request, now=0: None),
+        (KVConnectorBase_V1, "on_new_request", lambda self, request, *, now: None),
+    ],
+)
+def test_a_changed_signature_is_refused(monkeypatch, owner, name, changed):
+    monkeypatch.setattr(owner, name, changed)
+    with refuses("vllm", naming=name):
+        start()
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [(Executor, "add_lora"), (Scheduler, "add_request"), (EngineCore, "collective_rpc")],
+)
+def test_a_release_that_no_longer_makes_a_call_which_kvledger_watches_is_refused(monkeypatch, owner, name):
+    def goes_another_way(self, argument):
+        return argument
+
+    monkeypatch.setattr(owner, name, goes_another_way)
+    start()  # as a plugin's replacement
+    goes_another_way.__module__ = owner.__module__
+    with refuses("vllm", naming=f"{name} that uses"):
+        start()
+
+
+def test_an_abstract_hook_that_the_connector_lacks_is_refused():
+    with refuses("vllm", naming="wait_for_save"):
+        check_hooks(type("Incomplete", (KVConnectorBase_V1,), {}))
+
+
+@pytest.mark.parametrize("version", ["dev", "0.33.0.dev5"])
+def test_a_build_from_source_needs_no_names_of_the_release_that_it_precedes(monkeypatch, version):
+    monkeypatch.setattr(vllm, "__version__", version)
+    monkeypatch.delattr(KVConnectorBase_V1, "restore_kv_caches", raising=False)
+    start()
+
+
+@since(34)
+def test_a_newer_release_that_only_adds_starts_with_one_line(monkeypatch, caplog):
+    monkeypatch.setattr(vllm, "__version__", "0.98.7")
+    monkeypatch.setattr(BlockPool, "touch", lambda self, blocks, reason=None: None)
+    start()
+    start()
+    assert ["0.98.7" in line for line in caplog.messages] == [True]

@@ -1,0 +1,63 @@
+"""Trailers of objects: their format, and what they notice."""
+
+import struct
+import sys
+
+import pytest
+import torch
+from xxhash import xxh3_64_intdigest as xxh3
+
+from kvledger.errors import ConfigError
+from kvledger.keys import Heads, KeySpace
+from kvledger.worker.memory.checksum import make_checksum
+
+KEYS = ["a", "b", "c"]
+SHARED, OLD = KeySpace(namespace="n", heads=Heads(4, 2)), KeySpace(namespace="n", format=1)
+SECOND_SHARD = make_checksum(SHARED, 1, "on")
+
+
+def written() -> torch.Tensor:
+    """Three objects of two heads with 8 bytes each."""
+    rows = torch.arange(3 * 48, dtype=torch.uint8).view(3, 48)
+    SECOND_SHARD.write(rows, KEYS)
+    return rows
+
+
+def test_the_trailer_has_a_tag_and_a_sum_for_each_head():
+    row, third, fourth = bytes(written()[1].tolist()), xxh3(b"b", 2), xxh3(b"b", 3)
+    assert struct.unpack("<4Q", row[16:]) == (third, xxh3(row[:8], third), fourth, xxh3(row[8:16], fourth))
+    assert make_checksum(KeySpace(namespace="n"), 3, "on").trailer_bytes == 16
+    assert make_checksum(SHARED, 1, "on").trailer_bytes == 32
+
+
+def test_every_flipped_bit_is_noticed():
+    for bit in range(48 * 8):
+        rows = written()
+        rows[2, bit // 8] ^= 1 << bit % 8
+        assert SECOND_SHARD.wrong(rows, KEYS) == [2]
+    assert SECOND_SHARD.wrong(written()[:0], []) == []
+
+
+@pytest.mark.parametrize("writer", [0, 16], ids=["staged", "direct"])
+@pytest.mark.parametrize("reader", [0, 16], ids=["staged", "direct"])
+def test_an_object_belongs_to_one_key_and_shard_in_every_mode(writer, reader):
+    rows = torch.zeros((3, 48), dtype=torch.uint8)
+    SECOND_SHARD.write(rows[:, writer:], KEYS)
+    assert SECOND_SHARD.wrong(rows[:, reader:], ["b", "a", "c"]) == [0, 1]
+    assert make_checksum(SHARED, 0, "on").wrong(rows[:, reader:], KEYS) == [0, 1, 2]
+
+
+def test_format_1_has_the_crc_of_the_standard_or_no_trailer():
+    """The CRC-32C of 32 zeros is in RFC 3720, appendix B.4."""
+    rows = torch.tensor([list(bytes(32) + bytes.fromhex("aa36918a") + bytes(12))] * 3, dtype=torch.uint8)
+    rows[1, 31] = 1
+    assert make_checksum(OLD, 0, "crc32c").wrong(rows, KEYS) == [1]
+    assert make_checksum(OLD, 0, "on").wrong(rows, KEYS) == []
+
+
+def test_crc32c_needs_its_library(monkeypatch):
+    monkeypatch.setitem(sys.modules, "crc32c", None)
+    with pytest.raises(ConfigError) as refusal:
+        make_checksum(OLD, 0, "crc32c")
+    assert (refusal.value.field, refusal.value.value) == ("integrity", "crc32c")
+    assert "kvledger[integrity]" in refusal.value.remedy

@@ -1,0 +1,225 @@
+"""Staging memory: who gets which rows, what transfers that never end take out of use, and what they leave to the next."""
+
+import random
+import threading
+import time
+from typing import Any
+
+import pytest
+import torch
+
+from kvledger.errors import ConfigError
+from kvledger.protocol import Breaker, Kind
+from kvledger.settings.config import Settings
+from kvledger.worker.memory.staging import Slot, StagingArea
+
+MIB = 1 << 20
+QUARANTINE_S = 120.0
+BOUND_S = 30.0
+
+
+class Area(StagingArea):
+    """An area on a clock that the test sets."""
+
+    def __init__(self, **sizes: Any) -> None:
+        self.now = 0.0
+        super().__init__(**sizes, pin_memory=False, clock=lambda: self.now)
+
+    def get(self, count: int) -> Slot:
+        """Rows for a transfer; the test fails if there are none."""
+        slot = self.take(count, 0.0)
+        if slot is None:
+            pytest.fail(f"expected rows, {count} at most")
+        return slot
+
+    def lose(self, count: int) -> Slot:
+        """A transfer of so many objects or fewer does not end."""
+        slot = self.get(count)
+        self.quarantine(slot)
+        return slot
+
+
+def make_area(rows: int = 8, *, batch: int = 4, quarantine_s: float = QUARANTINE_S) -> Area:
+    return Area(total_bytes=rows * 64, batch_bytes=batch * 64, object_bytes=64, quarantine_s=quarantine_s)
+
+
+def default_area(object_bytes: int) -> Area:
+    """What the stores of a rank have with default settings."""
+    settings = Settings()
+    return Area(
+        total_bytes=settings.staging_bytes // len(Kind),
+        batch_bytes=settings.max_batch_bytes,
+        object_bytes=object_bytes,
+        quarantine_s=settings.quarantine_s,
+    )
+
+
+def rows_of(slot: Slot) -> range:
+    return range(slot.first, slot.first + len(slot.rows))
+
+
+@pytest.mark.parametrize("object_bytes", [4096, MIB, 5 * MIB, 16 * MIB, 32 * MIB])
+class TestDefaultSettings:
+    def test_two_transfers_at_a_time_are_full_while_all_goes_well(self, object_bytes):
+        area = default_area(object_bytes)
+        for _ in range(3):
+            slots = [area.get(area.batch_objects) for _ in range(2)]
+            assert {len(slot.rows) for slot in slots} == {64 * MIB // object_bytes}
+            for slot in slots:
+                area.give_back(slot)
+
+    def test_after_two_transfers_that_never_ended_there_is_room(self, object_bytes):
+        area = default_area(object_bytes)
+        for _ in range(2):
+            area.lose(area.batch_objects)
+        assert area.take(1, 0.0) is not None
+
+
+@pytest.mark.parametrize("object_bytes", [4096, MIB])
+def test_store_whose_transfers_never_end_does_not_use_up_a_lane(object_bytes):
+    """The breaker of a rank lets so few of them start within the quarantine that the rows last."""
+    settings = Settings()
+    area = default_area(object_bytes)
+    breaker = Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s, max_s=60.0)
+    lost = 0
+    for area.now in map(float, range(1000)):
+        while breaker.allow(area.now):
+            area.lose(area.batch_objects)
+            lost += 1
+            breaker.failure(area.now)
+    assert lost > 10
+
+
+class TestRows:
+    def test_of_a_late_transfer_are_used_by_nobody_before_the_bound(self):
+        area = make_area(quarantine_s=5.0)
+        area.now = 1.0
+        late = area.lose(4)
+        for area.now in (1.0, 5.9):
+            slots = [area.get(2), area.get(2)]
+            assert area.take(1, 0.0) is None
+            assert not {row for slot in slots for row in rows_of(slot)} & set(rows_of(late))
+            for slot in slots:
+                area.give_back(slot)
+        area.now = 6.0
+        assert area.get(4).address == late.address
+
+    def test_transfer_takes_half_of_what_is_not_in_quarantine_at_most(self):
+        area = make_area()
+        first = area.get(8)
+        assert len(first.rows) == 4
+        assert len(area.get(8).rows) == 4  # what others use counts: it comes back soon
+        area.quarantine(first)
+        assert area.take(8, 0.0) is None
+
+    def test_only_those_that_a_transfer_used_are_held_back(self):
+        area = make_area(rows=9)
+        area.lose(1)
+        assert len(area.get(9).rows) == 4
+
+    def test_last_one_can_be_taken_and_then_there_is_none(self):
+        area = make_area(rows=2)
+        for _ in range(2):
+            assert len(area.lose(2).rows) == 1
+        assert area.take(1, 0.0) is None
+        area.now = QUARANTINE_S
+        assert len(area.get(2).rows) == 1
+
+    def test_lie_one_after_the_other_in_registered_memory(self):
+        area = make_area()
+        registered = []
+        area.register(lambda address, size: registered.append((address, size)))
+        area.lose(3)
+        slot = area.get(2)
+        slot.rows[1] = 7
+        assert slot.rows.shape == (2, 64)
+        assert registered == [(area.buffer.data_ptr(), 8 * 64)]
+        assert [slot.pointer(i)[0] - registered[0][0] for i in range(2)] == [3 * 64, 4 * 64]
+        assert area.buffer[4 * 64 : 5 * 64].eq(7).all()
+
+    def test_in_quarantine_are_counted(self):
+        area = make_area()
+        area.get(1)
+        area.lose(3)
+        assert area.quarantined() == 3
+
+    def test_of_a_slot_can_be_picked(self):
+        slot = make_area().get(3)
+        slot.rows[:, 0] = torch.tensor([5, 6, 7])
+        assert [slot.some(rows)[:, 0].tolist() for rows in ([2], [0, 2], [0, 1, 2])] == [[7], [5, 7], [5, 6, 7]]
+        assert slot.some([0, 1, 2]).data_ptr() == slot.address  # not a copy
+
+
+class TestWaiting:
+    @pytest.mark.parametrize("end", [StagingArea.give_back, lambda area, _slot: area.close()], ids=["rows", "closed"])
+    def test_ends_when_rows_come_back_or_there_will_be_none(self, end):
+        area = make_area(rows=1)
+        held, got = area.get(1), []
+        waits = threading.Thread(target=lambda: got.append(area.take(1, BOUND_S)))
+        waits.start()
+        end(area, held)
+        waits.join(BOUND_S / 2)
+        assert [slot is None for slot in got] == [end is not StagingArea.give_back]
+
+    def test_is_bounded_and_nobody_else_waits_before_a_row_has_come_back(self):
+        """Each of them may hold KV blocks meanwhile."""
+        area = make_area(rows=1)
+        held = area.get(1)
+        assert area.take(1, 0.05) is None
+        begun = time.monotonic()
+        assert [area.take(1, BOUND_S) for _ in range(20)] == [None] * 20
+        assert time.monotonic() - begun < 10
+        area.give_back(held)
+        assert self._is_waited_for(area, BOUND_S)
+
+    def test_may_be_short(self):
+        assert any(
+            self._is_waited_for(make_area(rows=1), 0.9) for _ in range(10)
+        )  # on a busy machine it comes too late
+
+    def _is_waited_for(self, area: Area, timeout_s: float) -> bool:
+        """Whether the one row, which somebody has for a moment, is waited for."""
+        later = threading.Timer(0.02, area.give_back, [area.get(1)])
+        later.start()
+        slot = area.take(1, timeout_s)
+        later.join()
+        return slot is not None
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_no_row_is_ever_in_two_transfers(seed):
+    rng, area = random.Random(seed), make_area(rows=32, batch=16, quarantine_s=6.0)
+    busy: dict[int, float] = {}  # row -> until when it is not free
+    out: list[Slot] = []
+    taken = 0
+    for _ in range(400):
+        area.now += rng.random()
+        slot = area.take(rng.randint(1, 16), 0.0)
+        if slot is not None:
+            taken += 1
+            assert rows_of(slot).stop <= 32
+            assert all(busy.get(row, 0.0) <= area.now for row in rows_of(slot))
+            busy |= dict.fromkeys(rows_of(slot), float("inf"))
+            out.append(slot)
+        while out and (slot is None or rng.random() < 0.6):
+            over = out.pop(rng.randrange(len(out)))
+            late = rng.random() < 0.4
+            (area.quarantine if late else area.give_back)(over)
+            busy |= dict.fromkeys(rows_of(over), area.now + 6.0 if late else 0.0)
+    assert taken > 100
+
+
+@pytest.mark.parametrize(("rows", "batch"), [(1, 1), (4, 1), (1, 4)])
+def test_one_object_must_fit(rows, batch):
+    assert len(make_area(rows, batch=batch).get(1).rows) == 1
+    for total, most in ((rows * 64, 63), (63, batch * 64)):
+        with pytest.raises(ConfigError) as error:
+            Area(total_bytes=total, batch_bytes=most, object_bytes=64, quarantine_s=1.0)
+        assert (error.value.field, error.value.value) == ("max_batch_bytes", most)
+        assert "one KV block of this rank takes 64 bytes; raise max_batch_bytes" in error.value.remedy
+
+
+@pytest.mark.parametrize(("total_bytes", "rows"), [(64, 1), (320, 4)])
+def test_a_row_has_room_for_the_trailer_even_if_the_settings_fit_only_the_kv(total_bytes, rows):
+    area = Area(total_bytes=total_bytes, batch_bytes=64, object_bytes=64, trailer_bytes=16, quarantine_s=1.0)
+    assert (area.get(1).pitch, area.buffer.nbytes) == (80, rows * 80)

@@ -1,0 +1,210 @@
+"""Staged stores, step by step: when blocks and slots are free again, and what each answer of the store leads to."""
+
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+
+from kvledger.mooncake.codes import Code
+from kvledger.protocol import Breaker, Kind, Result
+from kvledger.worker.fence import Fence
+from kvledger.worker.transfer import staged_save
+from kvledger.worker.transfer.send_queue import SendQueue
+from kvledger.worker.transfer.staged_save import StagedSave
+from tests.unit.worker.ranks import HUNG, PASSED, Rank, before, objects
+
+BLOCKS, ALL = (5, 2, 7), (0, 1, 2)
+"""Two slots."""
+FULL = Code.NO_AVAILABLE_HANDLE
+
+
+class Storer(Rank):
+    def __init__(self, retry_s: float = 0.3) -> None:
+        super().__init__()
+        self.queue = SendQueue(self.clock)
+        self.save = StagedSave(self.context, self.breaker, self.staging, self.queue, refused_retry_s=retry_s)
+        self.given_back = before(self.staging, "give_back", lambda: None)
+
+    def gather(self, fence: Fence = PASSED, **fields: Any) -> None:
+        self.save.gather(self.start(Kind.STORE, BLOCKS, **fields), fence)
+
+    def send(self) -> list[Any]:
+        self.save.send(self.queue.drain())
+        return self.reports()
+
+
+def test_blocks_are_free_after_the_last_slot_and_the_copies_are_stored():
+    rank = Storer()
+    told = before(rank.layout, "gather", rank.ledger.take_copied)
+    rank.gather(keep=True)
+    assert (told, len(rank.ledger.take_copied()), rank.reports()) == ([[], []], 1, [])
+    rank.cache.zero_()
+    assert rank.send() == [(Result.DONE, ())]
+    assert (rank.store.objects, rank.store.kept, len(rank.given_back)) == (objects(*BLOCKS), [True], 2)
+
+
+@pytest.mark.parametrize(
+    ("spoil", "fence", "result", "fault"),
+    [
+        (lambda _: None, HUNG, Result.FAILED, "store FenceTimeoutError"),
+        (lambda r: r.breaker.failure(0.0), PASSED, Result.UNAVAILABLE, "store not tried"),
+        (lambda r: before(r.layout, "gather", r.staging.close), PASSED, Result.UNAVAILABLE, "store NoSlotError"),
+        (lambda r: before(r.layout, "gather", [0].pop), PASSED, Result.FAILED, "store in this process IndexError"),
+    ],
+)
+def test_nothing_is_sent_after_a_copy_failed(spoil, fence, result, fault):
+    rank = Storer()
+    spoil(rank)
+    rank.gather(fence)
+    assert (rank.send(), rank.faults.counts(), rank.store.calls) == ([(result, ALL)], {fault: 1}, [])
+
+
+@pytest.mark.parametrize(("owner", "method", "copies"), [("staging", "take", 0), ("layout", "gather", 1)])
+@pytest.mark.parametrize(
+    ("release", "result", "faults"),
+    [("give_up", Result.INDETERMINATE, {}), ("copied", Result.FAILED, {"copy after release": 1})],
+)
+def test_released_blocks_are_neither_read_nor_sent(*, owner, method, copies, release, result, faults):
+    rank = Storer()
+    before(getattr(rank, owner), method, partial(getattr(rank.ledger, release), 1))
+    made = before(rank.layout, "gather", lambda: None)
+    rank.gather()
+    assert (len(made), len(rank.given_back), rank.queue.waiting()) == (copies, 1, [])
+    assert (rank.reports(), rank.faults.counts()) == ([(result, ALL)], faults)
+
+
+@pytest.mark.parametrize(
+    ("answers", "report", "quarantined", "is_down"),
+    [
+        ({("exists", 5): OSError()}, (Result.UNAVAILABLE, ALL), 0, True),
+        ({("exists", 5): Code.RPC_FAIL}, (Result.UNAVAILABLE, (0,)), 0, True),
+        ({("put", 5): OSError()}, (Result.INDETERMINATE, ALL), 3, True),
+        ({("put", 5): Code.TRANSFER_FAIL}, (Result.INDETERMINATE, (0,)), 2, True),
+        ({("put", 5): Code.INVALID_PARAMS, ("put", 7): FULL}, (Result.FAILED, (0, 2)), 0, False),
+    ],
+)
+def test_one_bad_answer_among_good_answers(answers, report, quarantined, is_down):
+    rank = Storer()
+    rank.store.answers = answers
+    rank.gather()
+    assert (rank.send(), rank.staging.quarantined()) == ([report], quarantined)
+    assert list(rank.faults.transitions()) == ["store breaker opened"] * is_down
+
+
+@pytest.mark.parametrize(
+    ("now", "report", "transitions"),
+    [(0.5, (Result.UNAVAILABLE, ALL), []), (1.0, (Result.DONE, ()), ["store breaker probes", "store breaker closed"])],
+)
+def test_an_open_breaker_lets_a_call_through_after_its_delay(now, report, transitions):
+    rank = Storer()
+    rank.gather()
+    rank.breaker.failure(0.0)
+    rank.now = now
+    assert (rank.send(), list(rank.faults.transitions())) == ([report], transitions)
+
+
+@pytest.mark.parametrize(("retry_s", "times_ms"), [(0.3, [5, 15, 35, 75, 155, 255]), (0.005, [5])])
+def test_a_refused_object_is_sent_again_after_growing_pauses(retry_s, times_ms):
+    rank = Storer(retry_s=retry_s)
+    rank.store.answers["put", 2] = FULL
+    rank.gather()
+    for time_ms in times_ms:
+        assert rank.send() == []
+        rank.now = rank.queue.waiting()[0].due
+        assert rank.now == pytest.approx(time_ms / 1000)
+    assert rank.send() == [(Result.REFUSED, (1,))]
+    assert rank.store.calls[2:] == [("put", [2])] * len(times_ms)
+
+
+def test_refused_objects_wait_as_long_as_the_store_makes_room():
+    rank = Storer(retry_s=0.012)
+    rank.store.answers = {("put", block): FULL for block in BLOCKS}
+    rank.gather()
+    for block in BLOCKS:
+        assert rank.send() == []
+        rank.now += 1.0
+        del rank.store.answers["put", block]
+    assert rank.send() == [(Result.DONE, ())]
+
+
+def test_after_a_refusal_calls_are_small_for_a_while_and_end_at_the_next_refusal(monkeypatch):
+    monkeypatch.setattr(staged_save, "CAREFUL_OBJECTS", 1)
+    rank = Storer()
+    rank.store.answers = {("put", 2): FULL, ("put", 7): FULL}
+    rank.gather()
+    assert rank.send() == rank.send() == []
+    rank.store.answers = {}
+    assert rank.send() == [(Result.DONE, ())]
+    rank.now, rank.store.objects = staged_save.CAREFUL_S, {}
+    rank.gather(job_id=2)
+    rank.send()
+    assert [blocks for call, blocks in rank.store.calls if call == "put"] == [[5, 2, 7], [2], [2], [7], [5, 2, 7]]
+
+
+def test_a_put_that_timed_out_keeps_its_quarantine_and_ends_the_calls(monkeypatch):
+    monkeypatch.setattr(staged_save, "CAREFUL_OBJECTS", 1)
+    rank = Storer()
+    rank.store.answers = {("put", block): FULL for block in BLOCKS}
+    rank.gather()
+    rank.send()
+    rank.store.answers, rank.store.calls = {("put", 5): Code.TRANSFER_FAIL}, []
+    rank.send()
+    assert rank.staging.quarantined() == 2
+    assert rank.store.calls == [("put", [5])]
+
+
+def refused_for_s(rank, job_id):
+    """How long one job waits until it is reported."""
+    begin = rank.now
+    rank.gather(job_id=job_id)
+    while not rank.send():
+        rank.now = rank.queue.waiting()[0].due
+    return rank.now - begin
+
+
+def test_all_refused_jobs_share_one_budget_until_the_store_takes_objects_again():
+    rank, full = Storer(retry_s=1.0), {("put", block): FULL for block in BLOCKS}
+    rank.store.answers = dict(full)
+    assert 0.9 < sum(refused_for_s(rank, job_id) for job_id in range(1, 21)) <= 1.0 + 1e-9
+    rank.store.answers = {}
+    refused_for_s(rank, 21)
+    rank.store.answers, rank.store.objects = full, {}
+    assert refused_for_s(rank, 22) > 0.9
+
+
+def test_after_a_failed_call_blocks_wait_only_briefly_for_staging_memory():
+    rank = Storer()
+    rank.save.context = replace(rank.context, slot_timeout_s=10.0)
+    rank.save.breaker = Breaker(threshold=9, initial_s=1.0)
+    take, waits = rank.staging.take, []
+    rank.staging.take = lambda most, timeout_s: waits.append(timeout_s) or take(most, timeout_s)
+    for job_id, answers in enumerate([{("exists", 5): Code.RPC_TIMEOUT}, {}, {}], 1):
+        rank.store.answers = answers
+        refused_for_s(rank, job_id)
+    assert waits[::2] == [10.0, 0.5, 10.0]
+
+
+def test_a_job_that_waits_behind_a_call_is_not_stuck():
+    rank = Storer()
+    rank.gather()
+    first = rank.queue.drain()
+    rank.gather(job_id=2)
+    rank.now = 60.0
+    rank.save.send(first)
+    assert rank.ledger.expire() == []
+
+
+def test_the_slots_of_a_dead_lane_are_quarantined_and_end_once():
+    rank = Storer()
+    rank.gather()
+    batches = rank.queue.drain()
+    rank.save.send(batches[:1])
+    rank.save.lost(batches)
+    assert (rank.reports(), rank.staging.quarantined()) == ([(Result.INDETERMINATE, (2,))], 1)
+
+
+def test_batches_that_nobody_will_send_fail():
+    rank = Storer()
+    rank.gather()
+    assert (rank.save.give_up_waiting(), rank.reports()) == (2, [(Result.FAILED, ALL)])
