@@ -75,7 +75,7 @@ class Located:
 
 
 class SharedMemory:
-    """Any thread may read, and one thread may put. `connect` gives a connection to the daemon, or None if none runs."""
+    """Thread-safe. `connect` gives a connection to the daemon, or None if none runs."""
 
     def __init__(self, client: StoreClient, connect: Callable[[], socket.socket | None], name: str) -> None:
         self._client = client
@@ -142,15 +142,16 @@ class SharedMemory:
         offsets = [pointer - staging.address for pointer in pointers]
         if not all(map(staging.holds, offsets, sizes)):
             return None
-        try:
-            with self._putting:
+        with self._putting:
+            try:
                 view.connection.sendall(msgspec.json.encode(Put(keys, offsets, sizes, keep, tuple(owners))) + b"\n")
                 line = _read_line(view.connection, b"", LONGEST_PUT)
-        except TimeoutError:
-            _hang_up(view.connection)  # a late answer must not pass for the answer to the next put
-            return [int(Code.TRANSFER_FAIL)] * len(keys)
-        except OSError:
-            return None
+            except TimeoutError:
+                # Under the lock: the next put would get this put's late answer, or lose its own answer while the daemon reads.
+                _hang_up(view.connection)
+                return [int(Code.TRANSFER_FAIL)] * len(keys)
+            except OSError:
+                return None
         return msgspec.json.decode(line, type=list[int])
 
     # -- the connection ------------------------------------------------------

@@ -2,10 +2,10 @@
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.worker.transfer.test_mixtures import LATE, Block, is_free, loading_rank, run_load, stored, unpacked
 
 from kvledger.keys import CHECKED, COMPRESSED, Form
 from kvledger.mooncake.codes import Code
+from tests.unit.worker.transfer.test_mixtures import LATE, Block, is_free, loading_rank, run_load, stored, unpacked
 
 FATES = st.tuples(
     st.sampled_from([Form(CHECKED), Form(COMPRESSED)]),
