@@ -69,12 +69,16 @@ def main() -> int:
         names = [name for name in arguments.names or BENCHMARKS if name not in (*REMOVED, "replay")]
     if not names:
         return 0
-    file = arguments.json or (arguments.results and arguments.results / "result.json")
+
+    def keep(found: Findings) -> None:
+        if arguments.json:
+            report.write_json(arguments.json, found)
+        if arguments.results:
+            write_results(arguments.results, found)
+
     with logged(arguments.results) as say:
-        found = measure(names, quick=arguments.quick, say=say, file=file, trace=trace)
+        found = measure(names, quick=arguments.quick, say=say, keep=keep, trace=trace)
     print(report.table(found.measures))
-    if arguments.results:
-        write_results(arguments.results, found)
     return 1 if found.notes["failed"] else 0
 
 
@@ -125,20 +129,27 @@ def logged(folder: Path | None) -> Iterator[Callable[[str], None]]:
 
 
 def measure(
-    names: list[str], *, quick: bool, say: Callable[[str], None], file: Path | None, trace: Trace | None = None
+    names: list[str],
+    *,
+    quick: bool,
+    say: Callable[[str], None],
+    keep: Callable[[Findings], None],
+    trace: Trace | None = None,
 ) -> Findings:
     """All that the named benchmarks find, one after the other; which have failed stands in the notes.
 
-    `file` gets what there is after each: a run takes half an hour.
+    `keep` gets what there is after each, so a crash does not lose the earlier results.
     """
     failed: list[str] = []
-    found = Findings(notes=report.configuration(names, quick=quick) | {"failed": failed})
+    seconds: dict[str, int] = {}
+    found = Findings(notes=report.configuration(names, quick=quick) | {"failed": failed, "seconds": seconds})
     for name in names:
         say(f"{name}: {BENCHMARKS[name]}")
-        module = importlib.import_module("bench.replay.runs" if trace else f"bench.{name}")
-        gc.collect()
-        gc.freeze()  # as vLLM's engine does once it is up: what was imported is not looked through again and again
+        begin = time.monotonic()
         try:
+            module = importlib.import_module("bench.replay.runs" if trace else f"bench.{name}")
+            gc.collect()
+            gc.freeze()  # as vLLM's engine does once it is up: later collections skip what was imported
             options = Options(quick=quick, say=say)
             part: Findings = module.run(trace, options) if trace else module.run(options)
             found.measures.extend(part.measures)
@@ -150,8 +161,8 @@ def measure(
             failed.append(name)
         finally:
             gc.unfreeze()
-        if file is not None:
-            report.write_json(file, found)
+        seconds[name] = round(time.monotonic() - begin)
+        keep(found)
     return found
 
 
