@@ -14,7 +14,7 @@ from unittest import mock
 
 from bench.harness import IN_TREE, KVLEDGER
 from bench.stores import LONG_QUEUE
-from harness.cluster import Cluster
+from harness.cluster import Cluster, running_cluster
 from kvledger.local_store.lease import LocalStore, running_local_store
 from kvledger_conformance.engine import compat
 
@@ -113,12 +113,9 @@ def remote(_side: str) -> Iterator[Deployment]:
 @contextlib.contextmanager
 def new_cluster(owners: int, size: int = STORE_BYTES, master_flags: Sequence[str] = ()) -> Iterator[Cluster]:
     """A master, and so many processes that each own `size` bytes."""
-    with tempfile.TemporaryDirectory(prefix="bench-") as folder, mock.patch.dict(os.environ, LONG_QUEUE):
-        cluster = Cluster(Path(folder), size)
-        try:
-            cluster.start_master(*master_flags)
-            for _ in range(owners):
-                cluster.start_owner()
-            yield cluster
-        finally:
-            cluster.end()
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-") as folder,
+        mock.patch.dict(os.environ, LONG_QUEUE),
+        running_cluster(Path(folder), size, *master_flags, owners=owners) as cluster,
+    ):
+        yield cluster

@@ -6,9 +6,9 @@ import sys
 from pathlib import Path
 
 from demo import report
-from demo.command import add_engine_options, run_command, say
-from demo.driver import Driver
 from harness import model
+from harness.command import add_engine_options, run_command, say
+from harness.driver import Driver
 from harness.plan import Plan
 
 EXAMPLE = """\
@@ -84,7 +84,7 @@ def plan_from(options: argparse.Namespace, folder: Path) -> Plan:
 
 def run(options: argparse.Namespace, folder: Path) -> bool:
     """Run the demo and print its figures; whether all holds."""
-    from demo import prefill_decode, upgrade  # not before: --help needs no environment
+    from demo import main_job, prefill_decode, upgrade  # not before: --help needs no environment
 
     if options.prefill_decode:
         return prefill_decode.run(folder)
@@ -93,7 +93,7 @@ def run(options: argparse.Namespace, folder: Path) -> bool:
     plan = plan_from(options, folder)
     plan.environment()
     driver = Driver(plan, folder, (options.reference or folder).resolve())
-    values = driver.run()
+    values = main_job.run(driver)
     driver.timeline((options.keep or model.CACHE.parent) / TIMELINE)
     if options.json:
         options.json.write_text(json.dumps(values, indent=2) + "\n")

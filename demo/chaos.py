@@ -10,11 +10,11 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from demo.command import add_engine_options, run_command, say
-from demo.driver import Driver, Say
-from demo.report import aligned, counts_text
+from demo.report import counts_text
 from harness import log_lines, model
 from harness.children import Event
+from harness.command import add_engine_options, aligned, run_command, say
+from harness.driver import Driver, Say
 from harness.engine import Order
 from harness.plan import Plan
 

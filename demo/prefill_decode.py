@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from demo.command import say
+from harness.command import say
 from harness.prompts import TEXTS
 from harness.serving import Served, ledger, serving
 from kvledger.local_store.lease import running_local_store

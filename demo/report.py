@@ -1,9 +1,10 @@
 """From measurements to a verdict: the JSON fields, the faults, and the table that a person reads."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any
 
+from harness.command import aligned
 from harness.plan import BLOCK_SIZE, Plan
 
 Row = tuple[str, str]
@@ -105,12 +106,6 @@ def table(values: Mapping[str, Any]) -> str:
         ("objects audited / poisoned", audited(values)),
     ]
     return aligned(rows, "  ")
-
-
-def aligned(rows: Sequence[Sequence[str]], indent: str = "") -> str:
-    """Text in which the columns of all rows begin at the same places."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join(indent + "  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 
 
 def shares(accepted: Iterable[float]) -> str:

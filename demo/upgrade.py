@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from demo.command import say
 from demo.prefill_decode import DOCUMENT, given
 from harness.cluster import running_cluster
+from harness.command import say
 from harness.plan import BLOCK_SIZE
 from harness.serving import NAME, Served, free_port, ledger, running
 from kvledger.local_store.lease import list_keys, used_bytes
@@ -97,7 +97,7 @@ def run(folder: Path, model: Path) -> bool:
         story.ask(engine, "A", "prompt A, while the new store is empty", hit=True)
         await_prompts(new.metrics_port, 1)
         say("killing the old store")
-        old.end()
+        old.close()
         story.ask(engine, "A", "prompt A has moved to the new store", hit=True)
         story.ask(engine, "B", "prompt B was not used, and has not moved", hit=False)
         _flood(story, engine, math.ceil(2 * new_bytes / prompt_bytes))

@@ -1,1 +1,10 @@
-"""What the demo, the tests and the benchmarks share: real stores, real engines in child processes, and faults."""
+"""What the demo, the tests, the recordings and the benchmarks share. It imports none of them, and is not in the wheel.
+
+- `cluster` starts a Mooncake master and memory owners.
+- `children.run_module` runs an engine in a child process, whose main function is `progress.child_main`.
+- `engine`, `chaos_engine` and `audit` are such children. `driver` runs them for a `plan`.
+- `serving` runs vLLM's API server.
+- `faults` and `faulty_connector` make a store slow or wrong.
+- `model` and `prompts` are what the engines serve.
+- `command` has the options and exit codes of the commands.
+"""

@@ -1,4 +1,4 @@
-"""Child processes of the demo: started in a session of their own, logged to a file, heard through a progress pipe."""
+"""Child processes: started in a session of their own, logged to a file, heard through a progress pipe."""
 
 import json
 import os
@@ -12,7 +12,7 @@ from typing import Any
 
 from harness.progress import FD_VARIABLE
 
-BOUND_S = 3600.0  # far above any run of the demo, so that one that hangs ends
+BOUND_S = 3600.0  # far above any run, so that one that hangs ends
 TAIL_LINES = 25
 Event = dict[str, Any]
 
@@ -25,6 +25,24 @@ class ChildError(Exception):
         self.tail = "\n".join(lines[-TAIL_LINES:])
         killed = f" (killed: out of memory, or not done after {bound_s:g} s)" if code == -signal.SIGKILL else ""
         super().__init__(f"the {name} process ended with code {code}{killed}")
+        self.add_note(self.tail)
+
+
+def run_module(
+    module: str,
+    order: Mapping[str, Any],
+    stem: Path,
+    environment: Mapping[str, str],
+    hear: Callable[[Event], None] = lambda _: None,
+    *,
+    log: Path | None = None,
+) -> dict[str, Any]:
+    """The result of a module that calls `child_main`. The names of its files begin with ``stem``. Raises ChildError."""
+    told, result = Path(f"{stem}.order.json"), Path(f"{stem}.json")
+    told.write_text(json.dumps(order))
+    run_child(stem.name, ["-m", module, str(told), str(result)], environment, log or Path(f"{stem}.log"), hear)
+    values: dict[str, Any] = json.loads(result.read_text())
+    return values
 
 
 def run_child(
@@ -62,8 +80,8 @@ def run_child(
 def start_session(command: list[str], log: Path, mode: str = "wb", **options: Any) -> subprocess.Popen[bytes]:
     """Starts a child for `end_session`. Its output goes to the log; ``options`` are those of Popen."""
     with open(log, mode) as output:
-        options.setdefault("stdout", output)
-        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=output, start_new_session=True, **options)
+        streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+        return subprocess.Popen(command, start_new_session=True, **streams | options)
 
 
 def end_session(child: subprocess.Popen[bytes]) -> None:

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from harness.children import end_session, start_session
 from kvledger.local_store.daemon import master_command
@@ -16,6 +17,8 @@ from kvledger.local_store.ports import free_ports
 from kvledger.mooncake.client import master_answers
 
 START_TIMEOUT_S = 60.0
+UNTIL_INPUT_ENDS = 'exec 3<&0; { read -r _ <&3; kill -9 0; } >/dev/null & exec "$@" 3<&- </dev/null'
+"""The shell becomes the command, and leaves a watcher. So a store ends with its parent, even after `kill -9`."""
 
 
 class Cluster:
@@ -33,21 +36,24 @@ class Cluster:
     def pids(self) -> list[int]:
         return [process.pid for process in (self._master, *self._owners) if process is not None]
 
-    def start_master(self, *flags: str) -> None:
-        """Start the master, and wait until it answers. It knows of no object.
+    def _start(self, name: str, command: list[str], **options: Any) -> subprocess.Popen[bytes]:
+        tied = ["sh", "-c", UNTIL_INPUT_ENDS, name, *command]
+        return start_session(tied, self._folder / f"{name}.log", "ab", stdin=subprocess.PIPE, **options)
+
+    def start_master(self, *flags: str, wait: bool = True) -> None:
+        """Start the master, which knows of no object. Do not `wait` for the answer of a standby: it gives none.
 
         Raises:
             TimeoutError: it does not answer.
         """
-        command = [*master_command(self._rpc_port, self.metrics_port), *flags]
-        self._master = start_session(command, self._folder / "master.log", "ab")
+        self._master = self._start("master", [*master_command(self._rpc_port, self.metrics_port), *flags])
         deadline = time.monotonic() + START_TIMEOUT_S
-        while not master_answers(self.master_address, 1.0):
+        while wait and not master_answers(self.master_address, 1.0):
             if time.monotonic() > deadline:
                 raise TimeoutError(f"no answer from the master at {self.master_address}")
             time.sleep(0.02)
 
-    def start_owner(self, *, shared: bool = False) -> None:
+    def start_owner(self, *, shared: bool = False, **settings: Any) -> None:
         """Start an owner of empty memory beside those that run, and wait until it has joined the master.
 
         Unless it is `shared`, engines reach it over TCP, like an owner on another host.
@@ -61,9 +67,9 @@ class Cluster:
             "global_segment_size": self._segment_bytes,
             "shared_memory": shared,
         }
-        config = json.dumps({"kv_connector_extra_config": extra})
+        config = json.dumps({"kv_connector_extra_config": extra | settings})
         command = [sys.executable, "-m", "kvledger", "store", "--kv-transfer-config", config]
-        owner = start_session(command, self._folder / "owner.log", "ab", stdout=subprocess.PIPE)
+        owner = self._start("owner", command, stdout=subprocess.PIPE)
         self._owners.append(owner)
         if owner.stdout is None or not owner.stdout.readline():
             raise RuntimeError(f"the memory owner has ended; see {self._folder / 'owner.log'}")
@@ -71,7 +77,8 @@ class Cluster:
     def kill_master(self) -> None:
         """End it without warning."""
         if self._master is not None:
-            end_session(self._master)
+            with self._master:
+                end_session(self._master)
             self._master = None
 
     @contextlib.contextmanager
@@ -93,7 +100,7 @@ class Cluster:
         self._owners[0].wait(START_TIMEOUT_S)
         self.kill_owner()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """End all of it."""
         while self._owners:
             self.kill_owner()
@@ -106,12 +113,15 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def running_cluster(folder: Path, segment_bytes: int) -> Iterator[Cluster]:
-    """Master and owner, ended with the block; their logs are in the folder."""
-    cluster = Cluster(folder, segment_bytes)
-    try:
-        cluster.start_master()
-        cluster.start_owner()
+def running_cluster(folder: Path, segment_bytes: int, *master_flags: str, owners: int = 1) -> Iterator[Cluster]:
+    """A master and so many owners, ended with the block; their logs are in the folder."""
+    with contextlib.closing(Cluster(folder, segment_bytes)) as cluster:
+        cluster.start_master(*master_flags)
+        for _ in range(owners):
+            cluster.start_owner()
         yield cluster
-    finally:
-        cluster.end()
+
+
+def running_master(folder: Path, *flags: str) -> contextlib.AbstractContextManager[Cluster]:
+    """A master without memory."""
+    return running_cluster(folder, 0, *flags, owners=0)

@@ -1,4 +1,4 @@
-"""One engine process of the demo: ``python -m harness.engine ORDER.json RESULT.json``.
+"""One real engine in a child process: ``python -m harness.engine ORDER.json RESULT.json``.
 
 The engine core runs in this process (``VLLM_ENABLE_V1_MULTIPROCESSING=0``), so that the scheduler's block pool and the
 connector's ``snapshot()`` can be read; with ``--tp N`` the ranks are processes of their own.
@@ -35,7 +35,7 @@ class Order:
 
 
 def build(order: Order, **options: Any) -> Any:
-    """The engine. ``options`` are arguments of vLLM in place of the demo's."""
+    """The engine. ``options`` are arguments of vLLM in place of the usual ones."""
     # Importing vLLM makes a million objects that stay. Searching them for garbage would take a quarter of the time.
     gc.disable()
     from vllm import LLM

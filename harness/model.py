@@ -1,4 +1,4 @@
-"""The demo's model: SmolLM2-135M-Instruct from Hugging Face, which keeps it in its own cache.
+"""The default model: SmolLM2-135M-Instruct from Hugging Face, which keeps it in its own cache.
 
 SmolLM2-135M has 9 query heads and 3 KV heads, which two ranks cannot share evenly. ``pad_heads`` adds one KV group of
 zero weights (12 and 4 heads): its queries, keys and values are zero and its output is multiplied by zero, so the
@@ -107,7 +107,9 @@ def pad_heads(config: Any, weights: dict[str, Any]) -> tuple[Any, dict[str, Any]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m harness.model", description="print the folder of the demo's model")
+    parser = argparse.ArgumentParser(
+        prog="python -m harness.model", description="print the folder of the default model"
+    )
     parser.add_argument("--tp", type=int, default=1, help="tensor parallel size it must divide into (default 1)")
     tensor_parallel = parser.parse_args().tp
     try:

@@ -1,4 +1,4 @@
-"""What one run of the demo is asked to do: a value, given to every child process as JSON."""
+"""What one run of real engines is asked to do: a value, given to every child process as JSON."""
 
 import dataclasses
 import hashlib
@@ -68,7 +68,7 @@ class Plan:
         return int(self.pool_blocks * ROOM)
 
     def kv_transfer_config(self, store_address: str) -> dict[str, Any]:
-        """What a user writes after ``--kv-transfer-config``, with the demo's own store."""
+        """What a user writes after ``--kv-transfer-config``, with the run's own store."""
         by_address = {"mode": "standalone-store", "master_server_address": store_address}
         by_folder = {"embedded_dir": self.local_store, "global_segment_size": SEGMENT_BYTES}
         extra: dict[str, Any] = {

@@ -1,4 +1,4 @@
-"""An engine as operators run it: vLLM's API server in a process of its own, with the demo's model and a store."""
+"""An engine as operators run it: vLLM's API server in a process of its own, with the default model and a store."""
 
 import contextlib
 import json

@@ -10,9 +10,9 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict, replace
 from typing import NamedTuple
 
-from bench.connectors import on_store
+from bench.connectors import new_cluster, on_store
 from bench.harness import KVLEDGER, RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
-from bench.replay import caches, store
+from bench.replay import caches
 from bench.replay.empty import EMPTY
 from bench.replay.engine import COMPRESSING, FORWARD_S, Layout, ReplayEngine, Tally
 from bench.replay.trace import Arrival, Trace
@@ -20,7 +20,7 @@ from bench.stores import counted, installed
 from harness.audit import store_client
 from kvledger.mooncake.codes import is_no_space
 from kvledger.mooncake.host.installed import import_store
-from kvledger.mooncake.host.memory import SMALLEST_SEGMENT
+from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
 from kvledger.mooncake.selftest import MARK
 
 LAYERS_FIRST, BLOCKS_FIRST = Layout(), Layout(blocks_first=True)
@@ -28,6 +28,7 @@ STORES = (6,)
 """A store has the bytes of the trace's different blocks, divided by this."""
 SAMPLE_BLOCKS = 500
 """The length of a run without hits. kvledger may pin so many blocks, so it skips no block if the store is slow."""
+DEFAULT_LEASE_S = 10.0
 SHORTEST_LEASE_S = 0.25
 """A read fails if it takes longer than the lease."""
 PROGRESS_S = 10.0
@@ -58,7 +59,7 @@ def _compare(arrivals: Sequence[Arrival], options: Options, found: Findings) -> 
     possible, distinct = caches.possible_hits(prompts), caches.distinct(prompts)
     trials = without_hits(arrivals, layout, options.repetitions(3, 1), options)
     pace = pace_for(arrivals, HEADROOM * max(statistics.median(one[side].seconds for one in trials) for side in SIDES))
-    lease_s = max(SHORTEST_LEASE_S, store.DEFAULT_LEASE_S / pace)
+    lease_s = max(SHORTEST_LEASE_S, DEFAULT_LEASE_S / pace)
     options.say(f"  each side runs {pace:.0f} times as fast as the trace, with a lease of {lease_s:.2f} s")
     found.notes.update(pace=pace, lease_s=lease_s)
     sizes = sorted({max(int(distinct / part), SMALLEST_SEGMENT // layout.block_bytes) for part in STORES})
@@ -110,7 +111,7 @@ def replay(side: str, arrivals: Sequence[Arrival], layout: Layout, setting: Sett
     stored: set[str] = set()
     tally, done, codes = Tally(), 0, Counter[int]()
     with (
-        store.running(setting.store_blocks * layout.block_bytes, setting.lease_s) as address,
+        _store(setting.store_blocks * layout.block_bytes, setting.lease_s) as address,
         installed(counted(import_store().MooncakeDistributedStore, stored, codes)),
         _engines([side], arrivals, layout, address) as [engine],
     ):
@@ -147,7 +148,7 @@ def without_hits(
     options.say(f"  {layout.name}, no hits, blocks of {layout.block_bytes >> 10} KiB, steps of {1000 * FORWARD_S:g} ms")
     numbers, results = itertools.count(), []
     with (
-        store.running(SAMPLE_BLOCKS * layout.block_bytes * 5 // 4) as address,
+        _store(SAMPLE_BLOCKS * layout.block_bytes * 5 // 4) as address,
         closing(store_client(address)) as client,
         _engines([*SIDES, RAW, EMPTY], unshared(arrivals, numbers), layout, address) as engines,
     ):
@@ -177,6 +178,15 @@ def _groups(arrivals: Sequence[Arrival]) -> Iterator[list[Arrival]]:
     for _, together in itertools.groupby(arrivals, lambda arrival: arrival.at_s):
         while group := list(itertools.islice(together, 64)):
             yield group
+
+
+@contextmanager
+def _store(size: int, lease_s: float = DEFAULT_LEASE_S) -> Iterator[str]:
+    """Yields the address of an empty store, whose `size` bytes have one owner."""
+    check_segment(size, source="the replay; --requests makes its stores smaller")
+    with new_cluster(0, size, [f"--default_kv_lease_ttl={round(lease_s * 1000)}"]) as cluster:
+        cluster.start_owner(store_owners=1)
+        yield cluster.master_address
 
 
 @contextmanager

@@ -18,9 +18,8 @@ from conformance.recordings import recorded, workload
 from conformance.recordings.check import Verdict, check_all
 from conformance.recordings.recording import read
 from conformance.recordings.scenarios import FAULTS_OF, SCENARIOS, Scenario, by_name
-from demo.command import run_command, say
-from demo.report import aligned
-from harness.children import Event, run_child
+from harness.children import Event, run_module
+from harness.command import aligned, run_command, say
 from harness.engine import Order
 from harness.plan import Plan
 
@@ -76,11 +75,11 @@ def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
         running_local_store(Path(name, "store"), scenario.segment_mib << 20) as store,
     ):
         folder = Path(name)
-        model, traces, order, result = (folder / part for part in ("model", "traces", "order.json", "result.json"))
+        model, traces = folder / "model", folder / "traces"
         model.mkdir()
         (model / "config.json").write_text(json.dumps(workload.MODEL | {"num_hidden_layers": scenario.layers}))
         plan = plan_for(scenario, model, traces)
-        order.write_text(json.dumps(dataclasses.asdict(Order(scenario.name, plan, store.master_address))))
+        order = dataclasses.asdict(Order(scenario.name, plan, store.master_address))
 
         def hear(event: Event) -> None:
             if event["event"] == "finished" and event["count"] == scenario.kill_after:
@@ -93,10 +92,9 @@ def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
             "OMP_NUM_THREADS": "1",  # cores would take most of the time
             FAULTS_OF: scenario.name,
         }
-        run_child(scenario.name, ["-m", workload.__name__, str(order), str(result)], environment, log, hear)
+        values = run_module(workload.__name__, order, folder / scenario.name, environment, hear, log=log)
         (path,) = traces.iterdir()
         shutil.move(path, target)
-        values: dict[str, Any] = json.loads(result.read_text())
         return values
 
 

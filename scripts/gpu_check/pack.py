@@ -20,7 +20,7 @@ LIMIT_BYTES = 64 << 20
 TIMEOUT_S = 600
 PINNED = ("pytest", "pytest-timeout")
 UNPINNED = ("iniconfig", "msgspec", "numpy", "packaging", "pluggy", "pygments", "xxhash", "zstandard")
-SOURCES = ("impl/kvledger", "scripts", "tests", "demo", "harness")
+SOURCES = ("impl/kvledger", "scripts", "tests", "harness")
 STORE_FILES = re.compile(
     r"\.py$|/METADATA$|LICENSE|\.libs/.|/(store\.so|libasio\.so|libetcd_wrapper\.so|mooncake_master)$"
 )

@@ -1,21 +1,20 @@
 """The main job on every kind of cache that vLLM's CPU build can run: groups with windows, chunks, recurrent state."""
 
 import json
-import os
 import random
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 from packaging.version import Version
 
+from harness.children import run_module
 from harness.model import default_model
 from kvledger.cli.doctor import vllm_version
 from kvledger.local_store.lease import running_local_store
-from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, assert_all_holds, run_demo
+from tests.support.demos import ONE_THREAD_PER_RANK, assert_all_holds, run_demo
 from tests.support.families import FAMILIES, make_draft, make_family
+from tests.support.processes import environment
 
 RELEASE = Version(vllm_version()).release[:2]
 ORDINARY = {"gemma3": {"PYTHONOPTIMIZE": "1"}, "granite4": {}}
@@ -31,8 +30,8 @@ NEW_TOKENS = 200  # beyond each window
 def test_family(family: str, tmp_path: Path) -> None:
     model = make_family(family, tmp_path / family, like=default_model(1))
     sizes = ["--pool-blocks", str(POOL_BLOCKS), "--new-tokens", str(NEW_TOKENS)]
-    environment = ORDINARY.get(family, {})
-    assert_all_holds(*run_demo(tmp_path, tmp_path / "references", "--model", str(model), *sizes, **environment))
+    variables = ORDINARY.get(family, {})
+    assert_all_holds(*run_demo(tmp_path, tmp_path / "references", "--model", str(model), *sizes, **variables))
 
 
 @pytest.mark.deep
@@ -55,16 +54,10 @@ def test_speculative_decoding(method: str, tmp_path: Path) -> None:
 
 def talk(folder: Path, prompts: list[list[int]], **engine: Any) -> dict[str, Any]:
     """What an engine of its own says to these."""
-    order, result = folder / "order.json", folder / "result.json"
-    order.write_text(json.dumps({"prompts": prompts, "engine": engine}))
-    subprocess.run(
-        [sys.executable, "-m", "tests.support.talk", str(order), str(result)],
-        check=True,
-        env={**os.environ, **ONE_THREAD_PER_RANK, "VLLM_ENABLE_V1_MULTIPROCESSING": "0", "VLLM_CPU_KVCACHE_SPACE": "1"},
-        timeout=BOUND_S,
+    variables = ONE_THREAD_PER_RANK | {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", "VLLM_CPU_KVCACHE_SPACE": "1"}
+    return run_module(
+        "tests.support.talk", {"prompts": prompts, "engine": engine}, folder / "talk", environment(**variables)
     )
-    values: dict[str, Any] = json.loads(result.read_text())
-    return values
 
 
 @pytest.mark.deep

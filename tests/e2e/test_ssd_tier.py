@@ -1,10 +1,10 @@
-"""The SSD tier with real engines: two ranks evict to disk, two new ranks load from there, and the demo audits each object."""
+"""The SSD tier with real engines: two ranks evict to disk, two new ranks load from there, and each object is audited."""
 
 import contextlib
 
 import pytest
 
-from demo.driver import Driver
+from harness.driver import Driver
 from harness.model import default_model
 from harness.plan import Plan
 from kvledger.local_store.lease import list_keys

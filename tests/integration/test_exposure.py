@@ -10,8 +10,7 @@ import pytest
 
 from kvledger.local_store.daemon import master_command
 from tests.support.hosts import Host, two_hosts, why_not
-from tests.support.masters import running
-from tests.support.processes import environment
+from tests.support.processes import environment, running
 
 NO_HOSTS = why_not()
 pytestmark = pytest.mark.skipif(bool(NO_HOSTS), reason=NO_HOSTS)

@@ -8,11 +8,10 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
+from harness.cluster import running_master
 from kvledger.cli.app import app
-from kvledger.mooncake.client import master_answers
 from tests.integration.test_shared_memory import frozen
 from tests.support.live import live_engine
-from tests.support.masters import running_master
 from tests.support.processes import wait_until
 from tests.support.stores import store_service
 
@@ -23,7 +22,6 @@ SYSTEM = list(range(100, 104))
 def cluster(tmp_path):
     with contextlib.ExitStack() as stack:
         master = stack.enter_context(running_master(tmp_path))
-        wait_until(lambda: master_answers(master.master_address, 1.0))
 
         def on(host):
             # A socket's own name may have only 108 bytes.

@@ -20,8 +20,9 @@ from kvledger.observe import metrics, store_watch
 from kvledger.observe.metrics import PREFIX
 from kvledger.plugin import NAME, register
 from kvledger_conformance.engine.compat import STATS, Shape, make_config
-from tests.support.disks import QUICK_TIER, disk_store, wait_until
+from tests.support.disks import QUICK_TIER, disk_store
 from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
+from tests.support.processes import wait_until
 from tests.support.ranks import hold
 
 OBJECT_BYTES = 64 + 16
@@ -236,7 +237,7 @@ def await_reading(engine: LiveEngine) -> None:
     """Wait for a reading of the master's metrics that begins after this call."""
     watch = engine.connector.scheduler_side.observer.store
     for _ in range(2):
-        wait_until(lambda before=watch.readings: watch.readings is not before)  # type: ignore[misc]
+        wait_until(lambda before=watch.readings: watch.readings is not before, 60.0)  # type: ignore[misc]
 
 
 def test_a_store_that_evicts_to_its_ssd_tier(tmp_path, monkeypatch):

@@ -11,14 +11,13 @@ import subprocess
 import pytest
 from typer.testing import CliRunner
 
+from harness.cluster import running_master
 from kvledger.cli.app import app
 from kvledger.local_store.lease import ensure_local_store, resize_local_store
-from kvledger.mooncake.client import master_answers
 from kvledger.mooncake.codes import is_final
 from kvledger.mooncake.master_metrics import read_space
 from kvledger.settings.config import load_settings
 from tests.support.live import PROMPT, live_engine, on_embedded
-from tests.support.masters import running_master
 from tests.support.processes import wait_until
 from tests.support.stores import Objects, files_in, store_service
 
@@ -198,7 +197,6 @@ def test_an_engine_does_not_wait_for_a_long_scan(host, tmp_path):
 @contextlib.contextmanager
 def cluster(folder, *flags):
     with running_master(folder, *flags) as master:
-        wait_until(lambda: master_answers(master.master_address, 1.0))
         yield {
             "master_server_address": master.master_address,
             "master_http": f"127.0.0.1:{master.metrics_port}",

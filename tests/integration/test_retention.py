@@ -12,10 +12,11 @@ from vllm import SamplingParams
 from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
 from vllm.v1.request import Request
 
+from harness.cluster import running_master
 from harness.faults import Fault
 from kvledger.faults import Faults
 from kvledger.local_store.lease import list_keys
-from kvledger.mooncake.client import MooncakeClient, master_answers
+from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler.retention import keeper
 from kvledger.scheduler.retention.hints import RELEASE, RETAIN, read_hints
@@ -24,7 +25,6 @@ from kvledger.settings.config import load_settings
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.engine.oracle import LAYERS
 from tests.support.live import PROMPT, SHAPE, FaultyConnector, LiveEngine
-from tests.support.masters import running_master
 from tests.support.processes import wait_until
 from tests.support.releases import since
 
@@ -36,7 +36,6 @@ BLOCK_BYTES = len(LAYERS) * SHAPE.block_size * 8
 @pytest.fixture(scope="module")
 def store(tmp_path_factory):
     with running_master(tmp_path_factory.mktemp("master"), "--default_kv_lease_ttl=2000") as master:
-        wait_until(lambda: master_answers(master.master_address, 1.0))
         yield master
 
 

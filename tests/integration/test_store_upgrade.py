@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from harness.cluster import Cluster, running_cluster
+from harness.cluster import Cluster, running_cluster, running_master
 from harness.faults import Fault
 from kvledger.cli import doctor, stored
 from kvledger.cli.app import app
@@ -171,11 +171,9 @@ def test_an_engine_starts_without_the_old_store_and_joins_it_later(start, old):
 @pytest.mark.deep
 def test_hits_move_between_stores_whose_memory_is_in_the_ranks(prefix, bare_master, tmp_path):
     old: Any = types.SimpleNamespace(master_address=bare_master)
-    new: Any = Cluster(tmp_path, 0)
     gives = {"mode": "embedded", "global_segment_size": "16MiB", "cache_prefix": prefix} | PATIENT
     with contextlib.ExitStack() as stack:
-        stack.callback(new.end)
-        new.start_master()
+        new: Any = stack.enter_context(running_master(tmp_path))
         engine = stack.enter_context(live_engine(new, master_server_address=both(old, new), **gives))
         with live_engine(old, **gives) as earlier:
             earlier.serve("a", PROMPT)

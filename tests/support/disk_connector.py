@@ -1,4 +1,4 @@
-"""kvledger for an engine of the demo that must not end before Mooncake has written its objects to the SSD tier."""
+"""kvledger for a real engine that must not end before Mooncake has written its objects to the SSD tier."""
 
 import os
 from pathlib import Path
@@ -7,15 +7,15 @@ from typing import Any
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.local_store.lease import list_keys
 from kvledger.mooncake.ssd_folder import VARIABLE
-from tests.support.disks import wait_until
+from tests.support.processes import wait_until
 
 
 class WaitsForDisk(MooncakeLedgerConnector):
-    """The demo takes a last snapshot when the engine is idle. With `QUICK_TIER` each object has its own files."""
+    """The harness takes a last snapshot when the engine is idle. With `QUICK_TIER` each object has its own files."""
 
     def snapshot(self) -> dict[str, Any]:
         figures = super().snapshot()
         if not figures["open_jobs"] and not figures["generations"]:
             disk, port = Path(os.environ[VARIABLE]), int(os.environ["TEST_MASTER_HTTP_PORT"])
-            wait_until(lambda: len(list(disk.rglob("*.meta"))) >= len(list_keys(port)))
+            wait_until(lambda: len(list(disk.rglob("*.meta"))) >= len(list_keys(port)), 60.0, 0.1)
         return figures

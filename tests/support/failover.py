@@ -11,8 +11,8 @@ from pathlib import Path
 from harness.cluster import Cluster
 from kvledger.mooncake.client import master_answers
 from kvledger.mooncake.master_http import list_keys
+from tests.support.etcd import running_etcd
 from tests.support.live import PROMPT, live_engine
-from tests.support.masters import running_etcd, running_master
 from tests.support.processes import wait_until
 from tests.support.programs import program
 
@@ -30,10 +30,10 @@ def main(folder: Path, *, oplog: bool) -> None:
         etcd = stack.enter_context(running_etcd(folder))
         flags = ["--enable_ha", f"--etcd_endpoints={etcd}", "--enable_oplog" if oplog else "--cluster_id=other"]
         os.environ["MC_STORE_CLUSTER_ID"] = "" if oplog else "other"
-        masters = [stack.enter_context(running_master(folder, *flags)) for _ in range(2)]
-        cluster = Cluster(folder, 32 << 20)
+        cluster, *masters = (stack.enter_context(contextlib.closing(Cluster(folder, 32 << 20))) for _ in range(3))
+        for master in masters:
+            master.start_master(*flags, wait=False)
         cluster.master_address = f"etcd://{etcd}"
-        stack.callback(cluster.end)
         cluster.start_owner()  # before the first election is over
         standby, first = sorted(masters, key=lambda master: master_answers(master.master_address, 5.0))
         cluster.metrics_port = standby.metrics_port
@@ -57,7 +57,7 @@ def main(folder: Path, *, oplog: bool) -> None:
         if oplog:  # the leader writes its log in the background, and tells no client
             stored = list_keys(first.metrics_port)
             wait_until(lambda: has_logged(etcd, stored), pause_s=0.1)
-        first.process.kill()
+        first.kill_master()
         killed = time.monotonic()
         assert not saves_and_hits()
         wait_until(saves_and_hits, RECOVERED_S, 0.1)

@@ -5,8 +5,10 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
+
+from harness.children import end_session, start_session
 
 
 def python(
@@ -15,6 +17,16 @@ def python(
     """Run a Python to its end. It has this process's import path, unless the variables name another."""
     command, env = [sys.executable, *arguments], environment(**variables)
     return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=timeout_s, check=False)
+
+
+@contextlib.contextmanager
+def running(command: list[str], log: Path) -> Iterator[None]:
+    """The command runs during the block."""
+    process = start_session(command, log, env=environment())
+    try:
+        yield
+    finally:
+        end_session(process)
 
 
 def environment(**variables: str) -> dict[str, str]:

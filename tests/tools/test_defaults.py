@@ -12,7 +12,7 @@ import pytest
 from kvledger.settings.config import Settings
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("tests", "demo", "conformance", "bench", "scripts")
+FOLDERS = ("tests", "demo", "harness", "conformance", "bench", "scripts")
 OFF = ("false", "off", "no", "0", "0.0")
 ON_BY_DEFAULT = {"self_tests"} | {
     field.name

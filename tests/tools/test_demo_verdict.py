@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from demo import report
-from demo.driver import Driver
 from harness.audit import Expected, Findings, audit, relative_error
+from harness.driver import Driver
 from harness.plan import Plan
 from harness.prompts import conversations
 

@@ -23,7 +23,7 @@ HOMES = {
 NUMBER = re.compile(r"(?<![\w#-])(?:[GKMT]\d+|[A-Z]-\d\d)(?!\w)")
 LINTER = re.compile(r"noqa(: ?[A-Z]+\d+(, ?[A-Z]+\d+)*)?")  # the linter's rules have such names, too
 
-FOLDERS = ("bench", "conformance", "demo", "deploy", "docs", "impl", "scripts", "spec", "tests")
+FOLDERS = ("bench", "conformance", "demo", "deploy", "docs", "harness", "impl", "scripts", "spec", "tests")
 DATA = (".json", ".gz", ".lock", ".png")
 MADE_BY_TOOLS = re.compile(r"/\.|/(__pycache__|build|dist|states)/|\.egg-info/|_TTrace_")
 FILE = re.compile(rf"(?<![\w./*-])(?:{'|'.join(FOLDERS)})/[\w./*-]+\.(?:md|py|sh|toml|tla|cfg|gz|json|yml)\b")

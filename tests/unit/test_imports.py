@@ -105,7 +105,11 @@ def test_no_module_imports_itself_by_way_of_others() -> None:
         ("kvledger_conformance.engine", "kvledger_conformance.store.standin"),
         ("conformance.tla", "conformance.refinement"),
         ("demo", "conformance"),
+        ("bench", "demo"),
+        ("conformance", "demo"),
         ("harness", "demo"),
+        ("harness", "bench"),
+        ("harness", "conformance"),
         ("kvledger", "harness"),
     ],
 )

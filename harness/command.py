@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from pathlib import Path
 
@@ -25,6 +25,12 @@ class Exit(IntEnum):
 
 def say(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
+
+
+def aligned(rows: Sequence[Sequence[str]], indent: str = "") -> str:
+    """Text in which the columns of all rows begin at the same places."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join(indent + "  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 
 
 def add_engine_options(parser: argparse.ArgumentParser, ranks: int) -> None:

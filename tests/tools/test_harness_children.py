@@ -1,4 +1,4 @@
-"""The demo's child processes: none outlives the demo, and one that fails says why."""
+"""Child processes: none outlives its parent, and one that fails says why."""
 
 import os
 import select
@@ -30,6 +30,13 @@ from pathlib import Path
 from harness.children import run_child
 run_child("tree", ["-c", {TREE!r}], os.environ, Path(sys.argv[1]), lambda event: print(*event["pids"], flush=True))
 """
+STORE = """
+import pathlib, signal, sys
+from harness.cluster import running_cluster
+with running_cluster(pathlib.Path(sys.argv[1]), 16 << 20) as cluster:
+    print(*cluster.pids, flush=True)
+    signal.pause()
+"""
 
 
 @pytest.fixture
@@ -55,6 +62,15 @@ def test_children_end_with_a_parent_that_is_killed(tmp_path: Path, watched: list
         watched += [os.pidfd_open(int(pid)) for pid in parent.stdout.readline().split()]
         assert len(watched) == 2
         assert not any(ended([fd], 0.0) for fd in watched)
+        parent.kill()
+        assert ended(watched)
+
+
+def test_a_store_ends_with_a_parent_that_is_killed(tmp_path: Path, watched: list[int]) -> None:
+    with subprocess.Popen([sys.executable, "-c", STORE, str(tmp_path)], cwd=ROOT, stdout=subprocess.PIPE) as parent:
+        assert parent.stdout is not None
+        watched += [os.pidfd_open(int(pid)) for pid in parent.stdout.readline().split()]
+        assert [ended([fd], 0.0) for fd in watched] == [False, False]
         parent.kill()
         assert ended(watched)
 

@@ -1,21 +1,19 @@
-"""The order of events: store, reference engine, cold engine, warm engine, audit."""
+"""The steps of a checked run: a reference engine, engines with the connector, and the audit of the store."""
 
 import dataclasses
 import json
 import math
 import os
-import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from demo import report
-from demo.command import say
-from harness.children import Event, run_child
+from harness.children import Event, run_module
+from harness.command import say
 from harness.engine import Order
 from harness.lock import only_one
-from harness.plan import SEGMENT_BYTES, Plan
+from harness.plan import Plan
 
 Say = Callable[[str], None]
 
@@ -38,27 +36,6 @@ class Driver:
     folder: Path
     references: Path
     started: float = dataclasses.field(default_factory=time.monotonic)
-
-    def run(self) -> dict[str, Any]:
-        from kvledger.local_store.lease import list_keys, running_local_store
-
-        runs, plan = {"reference": self.reference()}, self.plan
-        # Delays and faults are put into the calls over TCP, and a local store would come back after its master's death.
-        if not (plan.connector or plan.store_delay_ms or plan.kill_master or plan.extra):
-            plan = dataclasses.replace(plan, local_store=str(self.folder / "store"))
-        with running_local_store(self.folder / "store", SEGMENT_BYTES) as store:
-            address = store.master_address
-            self.tell("store", f"a Mooncake store of {SEGMENT_BYTES >> 30} GiB runs on {address}")
-            kill = (lambda: os.kill(store.master_pid, signal.SIGKILL)) if self.plan.kill_master else None
-            runs["cold"] = dataclasses.replace(self, plan=plan).engine("cold", on_share=kill, store_address=address)
-            if self.plan.kill_master:
-                return report.summarize(self.plan, runs, None)
-            if not self.plan.cold_only:
-                ranks = self.plan.warm_tensor_parallel or self.plan.tensor_parallel
-                warm = dataclasses.replace(self, plan=dataclasses.replace(plan, tensor_parallel=ranks))
-                runs["warm"] = warm.engine("warm", store_address=address)
-            findings = self.audit(address, list_keys(store.metrics_port), self.complete(runs))
-        return report.summarize(self.plan, runs, findings)
 
     def reference(self) -> dict[str, Any]:
         """What every output and every object should be, from this run or an earlier one of the same plan."""
@@ -117,11 +94,7 @@ class Driver:
 
     def child(self, name: str, module: str, order: dict[str, Any], hear: Callable[[Event], None]) -> dict[str, Any]:
         """The result of ``python -m <module> ORDER.json RESULT.json``."""
-        told, result, log = (self.folder / f"{name}.{end}" for end in ("order.json", "json", "log"))
-        told.write_text(json.dumps(order))
-        run_child(name, ["-m", module, str(told), str(result)], self.plan.environment(), log, hear)
-        values: dict[str, Any] = json.loads(result.read_text())
-        return values
+        return run_module(module, order, self.folder / name, self.plan.environment(), hear)
 
     def complete(self, runs: dict[str, dict[str, Any]]) -> dict[str, Any]:
         """The index of the reference KV. Where outputs differ, the sequences that the engines really had are

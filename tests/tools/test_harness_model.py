@@ -18,7 +18,7 @@ from harness.model import FILES, NAME, pad_heads
 
 ROOT = Path(__file__).resolve().parents[2]
 HEADS = {"num_attention_heads": 6, "num_key_value_heads": 2, "head_dim": 8}
-ASK = "import pathlib, sys; from demo import model; model.CACHE = pathlib.Path(sys.argv[1]); print(model.default_model(2))"
+ASK = "import pathlib, sys; from harness import model; model.CACHE = pathlib.Path(sys.argv[1]); print(model.default_model(2))"
 
 
 def tiny() -> LlamaForCausalLM:
