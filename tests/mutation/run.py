@@ -14,6 +14,7 @@ import os
 import re
 import resource
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -30,18 +31,8 @@ ALIVE = WORK.parent / "alive.txt"
 """mutmut's names of the mutants that survived their last run."""
 SURVIVORS = HERE / "survivors.toml"
 GETTER = "_property_"
-FURTHER_TESTS = {"other_writers": ("mixtures",), "hits": ("mixtures",), "loads": ("mixtures", "one_pass")}
+FURTHER_TESTS = {"other_writers": ("mixtures",), "hits": ("mixtures",), "loads": ("mixtures", "load_paths", "upgrade")}
 """Test files beside a module's own file that state its rules."""
-CONFTEST = """import hypothesis.core
-from hypothesis import HealthCheck, Phase, settings
-
-hypothesis.core.global_force_seed = 0
-settings.register_profile(
-    "mutants", deadline=None, database=None, phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck)
-)
-settings.load_profile("mutants")
-"""
-"""Generated tests have a fixed seed, and do not shrink a failure."""
 
 
 def plain_properties(source: str) -> str:
@@ -85,11 +76,11 @@ def make_copy(mutated: list[Path]) -> None:
     tests = ROOT / "tests"
     unit = {file for module in mutated for file in tests_of(module)}
     shared = [file for file in tests.glob("unit/**/*.py") if not file.name.startswith("test_")]
-    for file in [tests / "__init__.py", *tests.glob("support/*.*"), *shared, *unit]:
+    for file in [tests / "__init__.py", HERE / "verdict.py", *tests.glob("support/*.*"), *shared, *unit]:
         target = WORK / file.relative_to(ROOT)
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, target)
-    (WORK / "tests" / "conftest.py").write_text(CONFTEST, encoding="utf-8")
+    shutil.copy(HERE / "plugin.py", WORK / "tests" / "conftest.py")
     chosen = "only_mutate = " + json.dumps([f"src/kvledger/{module}" for module in mutated])
     settings = re.sub(r"only_mutate = \[[^]]*]", chosen, (HERE / "workspace.toml").read_text(encoding="utf-8"))
     (WORK / "pyproject.toml").write_text(settings, encoding="utf-8")
@@ -128,6 +119,9 @@ def how_they_ended(only: list[str], names: list[str]) -> dict[str, tuple[Mutant,
     from mutmut.mutation.diff_apply import get_diff_for_mutant  # in this tool's own environment only
     from mutmut.stats import status_by_exit_code
 
+    statuses = status_by_exit_code.copy()
+    statuses[-signal.SIGSEGV] = "killed"  # a test has crashed, and it passes without the mutant
+
     def mutant(name: str, path: Path, status: str) -> Mutant:
         function = function_of(name)
         return (
@@ -135,7 +129,7 @@ def how_they_ended(only: list[str], names: list[str]) -> dict[str, tuple[Mutant,
         )
 
     return {
-        name: (mutant(name, path, status_by_exit_code[code]), status_by_exit_code[code])
+        name: (mutant(name, path, statuses[code]), statuses[code])
         for path, codes in _results()
         for name, code in codes.items()
         if is_chosen(function_of(name), only) and is_chosen(name, names)

@@ -203,7 +203,7 @@ def test_an_engine_that_copies_the_weights_of_its_peers_is_no_engine_with_random
     random_weights = facts(**rank)
     monkeypatch.setenv("VLLM_ELASTIC_EP_SCALE_UP_LAUNCH", "1")
     assert facts(instance_id="1") == facts(**rank) != random_weights
-    assert facts(instance_id="1") != facts(instance_id="2")
+    assert facts(instance_id="2") == of_model("dummy") | USUAL | {"others": {"weights_of_peers": "2"}}
 
 
 def test_start_lines_are_equal_exactly_if_vllm_computes_equal_block_hashes(monkeypatch, caplog):

@@ -56,6 +56,7 @@ class Engine:
             meter=self.meter,
             forget=lambda *told: self.forgotten.append(told),
             form=Form(),
+            token_s=lambda: 0.01,
         )
 
     def match(self, request: Request, local: int = 0) -> tuple[int | None, bool]:
@@ -131,6 +132,42 @@ def test_a_stored_block_that_the_store_lost_is_forgotten_although_vllm_has_the_b
     e.store.answers[HASHES[2], 0] = 0
     assert e.match(e.a, 20) == NO_HIT
     assert e.forgotten == [(HASHES[2:], 100.0, [HASHES[2]])]
+
+
+def test_a_stored_block_behind_the_hit_of_vllm_is_not_rechecked(make):
+    e = make()
+    settle(e.ledger, done(store(e.ledger, "other", 5, hashes=HASHES)))
+    e.store.answers[HASHES[4], 0] = 0
+    assert e.match(e.a, 8) == (8, True)
+    assert e.forgotten == [(HASHES[4:], 100.0, [HASHES[4]])]
+
+
+@pytest.mark.parametrize(("windows", "before", "after"), [(False, 0, 20), (False, 24, 24), (True, 0, 0)])
+def test_vllm_is_told_to_keep_the_window_where_the_store_has_only_full_attention(make, windows, before, after):
+    plan = make_plan(full(), sliding())
+    e = make(plan)
+    if not windows:
+        e.store.answers |= {(name, 0): 0 for name in group_names(plan, HASHES)[1::2]}
+    e.a.shared_prefix_boundary = before
+    e.match(e.a, 4)
+    assert e.a.shared_prefix_boundary == after
+
+
+def test_a_load_is_urgent_only_for_requests_of_lower_priority(make):
+    e = make()
+    e.a.priority = 5
+    e.begin_load()
+    assert [e.hits.is_more_urgent_loading(e.b) for e.b.priority in (4, 5, 6)] == [False, False, True]
+    assert e.hits._in_flight.end("a").begun == e.now
+
+
+def test_bad_blocks_and_blocks_of_format_1_are_forgotten_at_the_end_of_their_load(make):
+    e, job = make(), make_job(1, Kind.LOAD, forms=(Form(1), Form()))
+    e.match(e.a)
+    e.hits.emitted(e.accept(e.a, 8), job)
+    e.now = 101.0
+    e.end_load(1, forms=job.forms)
+    assert e.forgotten == [([b"b"], 101.0, [b"b"]), ([b"a"], 101.0, ())]
 
 
 def test_a_lookup_begins_with_the_next_step_and_the_request_waits_for_the_answer(make):

@@ -32,6 +32,22 @@ def test_an_engine_that_was_never_timed_declines_only_very_slow_loads(seconds, p
     assert after(*[seconds] * SLOW_IN_A_ROW, token_s=None).pays(TOKENS, 1.0) == pays
 
 
+def test_a_load_that_takes_exactly_as_long_as_computing_pays():
+    assert after(2, 2, 2, token_s=None).pays(TOKENS, 1.0)
+
+
+def test_the_last_load_decides_when_the_next_trial_is_due():
+    assert [after(2, 3, 5).pays(TOKENS, now) for now in (99.9, 100.0)] == [False, True]
+
+
+def test_the_warning_is_repeated_as_soon_as_its_interval_is_over(caplog):
+    cost = after(2, 2, 2)
+    for now in (0.0, WARN_EVERY_S - 1, WARN_EVERY_S):
+        cost.begin(TOKENS, now)
+        cost.pays(TOKENS, now)
+    assert len(caplog.messages) == 2
+
+
 def one_client(cost, load_s, begin, end):
     """Serves one hit after the other. Returns how many requests it served, and how many of them were loaded."""
     now, served, loaded = begin, 0, 0

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from kvledger._legacy import OldHits, needed_by_writer, other_writers
 from kvledger.keys import Form, Heads, KeySpace
+from kvledger.mooncake.codes import IN_OLD_STORE
 from kvledger.observe.meter import Meter
 from kvledger.scheduler.lookup.other_writers import KeyQuery, find_elsewhere
 from kvledger.scheduler.lookup.questions import Lookup
@@ -17,7 +18,7 @@ def stored(*blocks: int, of: int = 2, answer: int = 1) -> dict[str, int]:
     return {f"kvl2@n.e@r{shard}of{of}@g0@{block:02}": answer for block in blocks for shard in range(of)}
 
 
-def find(store: dict[str, int], keys: KeySpace = KEYS) -> tuple[KeyQuery, list[list[str]]]:
+def find(store: dict[str, int], keys: KeySpace = KEYS, *, scanning: bool = False) -> tuple[KeyQuery, list[list[str]]]:
     """The result of a lookup, and the keys of each call after the first."""
     calls: list[list[str]] = []
 
@@ -28,7 +29,7 @@ def find(store: dict[str, int], keys: KeySpace = KEYS) -> tuple[KeyQuery, list[l
             answers = (store.get(key, 0) for key in one.keys(keys))
             one.on_answer([[next(answers) for _ in one.names] for _ in one.shards])
 
-    own = KeyQuery(Lookup(NAMES, "e", 0.0), NAMES, keys.form, range(2))
+    own = KeyQuery(Lookup(NAMES, "e", 0.0, scanning=scanning), NAMES, keys.form, range(2))
     ask([own])
     find_elsewhere([own], keys.forms(2), ask)
     return own, calls[1:]
@@ -42,6 +43,21 @@ def test_a_miss_costs_one_key_for_each_other_writer():
     calls = find(stored(0), replace(KEYS, reads_old=False))[1]
     assert [call for call in calls if call] == [["kvl2@n.e@r0of1@g0@01", "kvl2@n.e@r3of4@g0@01"]]
     assert find({}, KeySpace(namespace="n"))[1] == []
+
+
+def test_a_scan_asks_each_other_writer_once_for_the_last_shard_of_all_blocks():
+    own, calls = find(stored(0) | stored(2, of=4), replace(KEYS, reads_old=False), scanning=True)
+    assert own.found == [1, 0, 1, 0]
+    assert calls == [[f"kvl2@n.e@{shard}@g0@{block:02}" for shard in ("r0of1", "r3of4") for block in range(4)]]
+
+
+def test_the_last_answer_about_a_block_says_which_store_has_it():
+    lookup = Lookup(NAMES, "e", 0.0, in_old_store={NAMES[0], NAMES[2]})
+    query = KeyQuery(lookup, NAMES[:2], Form(of=1), range(1))
+    query.on_answer([[1, IN_OLD_STORE]])
+    for name in query.names:
+        query.note(name)
+    assert lookup.in_old_store == {NAMES[1], NAMES[2]}
 
 
 def test_the_names_of_an_earlier_release_still_work():

@@ -47,6 +47,32 @@ def test_an_object_belongs_to_one_key_and_shard_in_every_mode(writer, reader):
     assert make_checksum(SHARED, 0, "on").wrong(rows[:, reader:], KEYS) == [0, 1, 2]
 
 
+def test_only_the_right_tags_and_sums_prove_an_object():
+    row, tag_alone = written()[0].numpy(), written()[0].numpy()
+    SECOND_SHARD.sign(tag_alone[16:], "a")
+    assert [SECOND_SHARD.proves(row, key) for key in "ab"] == [True, False]
+    assert not any(SECOND_SHARD.proves(one, "a") for one in (tag_alone, tag_alone[16:]))
+    assert not make_checksum(OLD, 0, "on").proves(row, "a")
+    for byte in range(len(row)):
+        changed = row.copy()
+        changed[byte] ^= 1
+        assert not SECOND_SHARD.proves(changed, "a")
+
+
+def test_an_object_needs_at_least_one_byte_to_be_proven():
+    checksum, row = make_checksum(KeySpace(namespace="n"), 0, "on"), written()[0, :17].numpy()
+    checksum.sign(row, "a")
+    assert checksum.proves(row, "a")
+    row.data[:16] = struct.pack("<2Q", xxh3(b"a", 0), xxh3(b"", xxh3(b"a", 0)))
+    assert not checksum.proves(row[:16], "a")
+
+
+def test_scattered_heads_have_the_sums_of_the_same_heads_in_one_piece():
+    scattered, rows = SECOND_SHARD.of_scattered_heads(lambda kv: kv.reshape(-1, 2).T.copy()), written()
+    rows[:, :16] = rows[:, :16].view(3, 2, 8).transpose(1, 2).reshape(3, 16)
+    assert (scattered.wrong(rows, KEYS), SECOND_SHARD.wrong(rows, KEYS)) == ([], [0, 1, 2])
+
+
 def test_format_1_has_the_crc_of_the_standard_or_no_trailer():
     """The CRC-32C of 32 zeros is in RFC 3720, appendix B.4."""
     rows = torch.tensor([list(bytes(32) + bytes.fromhex("aa36918a") + bytes(12))] * 3, dtype=torch.uint8)

@@ -3,7 +3,9 @@
 import random
 import threading
 import time
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -11,6 +13,7 @@ import torch
 from kvledger.errors import ConfigError
 from kvledger.protocol import Breaker, Kind
 from kvledger.settings.config import Settings
+from kvledger.worker.memory import staging
 from kvledger.worker.memory.staging import Slot, StagingArea
 
 MIB = 1 << 20
@@ -148,6 +151,91 @@ class TestRows:
         slot.rows[:, 0] = torch.tensor([5, 6, 7])
         assert [slot.some(rows)[:, 0].tolist() for rows in ([2], [0, 2], [0, 1, 2])] == [[7], [5, 7], [5, 6, 7]]
         assert slot.some([0, 1, 2]).data_ptr() == slot.address  # not a copy
+
+    def test_of_a_slot_can_be_a_slot_of_their_own(self):
+        area = make_area()
+        area.get(1)
+        slot = area.get(4)
+        some = slot.subslot(2, 1)
+        assert (rows_of(some), some.pointer(0), some.rows.data_ptr()) == (range(3, 4), slot.pointer(2), some.address)
+
+    @pytest.mark.parametrize(("alone", "sizes"), [(False, [3, 3, 2]), (True, [6, 6])])
+    def test_that_are_free_are_shared_among_the_threads(self, alone, sizes):
+        area = Area(total_bytes=12, batch_bytes=12, object_bytes=1, quarantine_s=1.0, threads=3)
+        assert [len(area.take(12, 0.0, **{"alone": True} if alone else {}).rows) for _ in sizes] == sizes
+
+    def test_can_be_written_although_they_were_made_in_inference_mode(self):
+        with torch.inference_mode():
+            area = make_area()
+        assert area.get(1).rows.fill_(7).eq(7).all()
+
+
+class Cuda:
+    """Notes the calls that page-lock memory. `cudaHostRegister` answers `code`."""
+
+    def __init__(self, monkeypatch, code: int) -> None:
+        self.calls: list[tuple[Any, ...]] = []
+        runtime = SimpleNamespace(
+            cudaHostRegister=lambda *place: self.calls.append(("lock", *place)) or code,
+            cudaHostUnregister=lambda address: self.calls.append(("unlock", address)),
+        )
+        empty = torch.empty
+
+        def allocate(size, *, dtype, pin_memory):
+            self.calls.append(("allocate", pin_memory))
+            return empty(size, dtype=dtype)
+
+        def kernel(size, *, device):
+            self.calls.append(("kernel", empty(size).numel() > 0, device))
+            raise RuntimeError("the error of the last call")
+
+        monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
+        monkeypatch.setattr(torch, "empty", allocate)
+        monkeypatch.setattr(torch, "zeros", kernel)
+
+
+class TestMemory:
+    def make(self, shared: bytearray | None, *, pin_memory: bool) -> StagingArea:
+        sizes: dict[str, Any] = {"total_bytes": 128, "batch_bytes": 64, "object_bytes": 64, "quarantine_s": 1.0}
+        return StagingArea(**sizes, pin_memory=pin_memory, allocate_shared={128: shared}.__getitem__)
+
+    @pytest.mark.parametrize(
+        ("can_share", "pin_memory", "calls"),
+        [(True, False, []), (False, False, [("allocate", False)]), (False, True, [("allocate", True)])],
+    )
+    def test_is_shared_with_the_store_if_that_is_possible(self, monkeypatch, can_share, pin_memory, calls):
+        cuda, shared = Cuda(monkeypatch, 0), bytearray(128)
+        self.make(shared if can_share else None, pin_memory=pin_memory).buffer.fill_(1)
+        assert (cuda.calls, sum(shared)) == (calls, 128 * can_share)
+
+    def test_that_is_shared_is_page_locked_as_long_as_the_area_lives(self, monkeypatch):
+        """But not unlocked at the exit of the process, when CUDA may be gone."""
+        cuda, finalize, made = Cuda(monkeypatch, 0), staging.weakref.finalize, []
+        monkeypatch.setattr(
+            staging, "weakref", SimpleNamespace(finalize=lambda *a: made.append(finalize(*a)) or made[0])
+        )
+        area = self.make(bytearray(128), pin_memory=True)
+        address = area.buffer.data_ptr()
+        assert (cuda.calls, made[0].atexit) == ([("lock", address, 128, 0)], False)
+        del area
+        assert cuda.calls[1:] == [("unlock", address)]
+
+    def test_is_not_shared_if_cuda_cannot_page_lock_it(self, monkeypatch):
+        cuda = Cuda(monkeypatch, 1)
+        self.make(bytearray(128), pin_memory=True)
+        assert cuda.calls[1:] == [("kernel", True, "cuda"), ("allocate", True)]
+
+    @pytest.mark.parametrize(
+        ("available", "error", "why"),
+        [(127, None, "this host has only 127 bytes left; use less")]
+        + [(128, error, "this host cannot allocate so much; use less") for error in (RuntimeError, MemoryError)],
+    )
+    def test_that_the_host_lacks_is_refused_with_the_size_for_saves_and_loads(self, monkeypatch, available, error, why):
+        monkeypatch.setattr(staging, "memory_available", lambda: available)
+        monkeypatch.setattr(torch, "empty", Mock(side_effect=error))
+        with pytest.raises(ConfigError) as refusal:
+            self.make(None, pin_memory=False)
+        assert (refusal.value.field, refusal.value.value, refusal.value.remedy) == ("staging_bytes", 256, why)
 
 
 class TestWaiting:

@@ -1,6 +1,8 @@
 """Loads in both modes, of whole objects and of heads: a block counts only if the right bytes arrived."""
 
+from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,6 +13,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.gpudirect import choose_flush
+from kvledger.worker.transfer.load_times import LoadTimes
 from kvledger.worker.transfer.loads import DirectLoad, StagedLoad
 from tests.support.cuda_driver import Driver
 from tests.unit.worker.ranks import HUNG, PASSED, Rank, before, objects
@@ -89,6 +92,39 @@ def test_an_object_is_removed_if_the_answer_shows_wrong_bytes(code, removed):
     rank.store.answers["get", 7] = code
     assert rank.load() == [(Result.FAILED, (2,))]
     assert len(rank.store.objects) == 8 - removed
+
+
+@pytest.mark.parametrize(
+    ("code", "more", "removed"),
+    [
+        (Code.INVALID_PARAMS, b"x", 1),
+        (Code.TRANSFER_FAIL, b"x", 1),
+        (Code.TRANSFER_FAIL, b"", 0),
+        (Code.RPC_FAIL, b"x", 0),
+    ],
+)
+def test_an_object_is_removed_if_its_get_may_have_failed_for_its_size_and_the_size_is_wrong(code, more, removed):
+    rank, (_, key) = Loader(direct=False), objects(7, shards=2)
+    rank.store.answers["get", 7] = code
+    rank.store.objects[key] += more
+    assert [bad for _, bad in rank.load()] == [(2,)]
+    assert (rank.faults.counts().get("get wrong checksum", 0), key not in rank.store.objects) == (removed, removed)
+
+
+@MODES
+def test_the_wait_for_the_gpu_is_not_counted_as_time_of_the_load(direct):
+    rank = Loader(direct)
+    times = LoadTimes(rank.clock)
+    rank.lane.context = replace(rank.context, load_times=times)
+
+    def takes(seconds: float) -> bool:
+        rank.now += seconds
+        return True
+
+    before(rank.store, "get", partial(takes, 0.25))
+    times.open(1)
+    assert rank.load(Fence(SimpleNamespace(query=partial(takes, 2.0)))) == [(Result.DONE, ())]
+    assert (times.close(1), rank.now > 2) == (0.5, True)
 
 
 def test_the_trailer_of_an_earlier_direct_load_proves_nothing():

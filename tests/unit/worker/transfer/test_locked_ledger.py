@@ -4,6 +4,7 @@ import itertools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -91,7 +92,7 @@ def test_news_of_a_store_wait_only_while_more_stores_are_queued(monkeypatch, que
     ledger, answers = LockedRankLedger(make_rank(*range(1, 2 + queued), running=False)), []
     ledger.copied(ledger.start(Kind.STORE).job_id)
     monkeypatch.setattr(ledger._changed, "wait_for", lambda is_due, _timeout_s: answers.append(bool(is_due())))
-    ledger.wait_report(30, only_stores=only_stores)
+    ledger.wait_report(30, **{"only_stores": True} if only_stores else {})
     assert answers == [due]
 
 
@@ -108,6 +109,46 @@ def test_only_a_guarded_stage_keeps_a_job_from_being_given_up(running_load):
     assert not running_load.give_up(1)
     assert running_load.proceed(1)
     assert running_load.give_up(1)
+
+
+def test_a_job_is_guarded_until_each_of_its_threads_has_left_its_guarded_stage(running_load):
+    with ThreadPoolExecutor(1) as other:
+        assert other.submit(running_load.proceed, 1, guarded=True).result()
+        assert running_load.proceed(1)
+        assert not running_load.give_up(1)
+        assert other.submit(running_load.proceed, 1).result()
+    assert running_load.give_up(1)
+
+
+def test_a_stage_that_is_not_guarded_protects_nothing_from_another_thread(running_load):
+    with ThreadPoolExecutor(1) as other:
+        assert other.submit(running_load.proceed, 1).result()
+        assert running_load.proceed(1)
+    assert running_load.give_up(1)
+
+
+def test_the_sizes_of_the_next_jobs_can_be_seen():
+    ledger = LockedRankLedger(make_rank(1, 2, 3))
+    assert (ledger.queued_blocks(Kind.STORE), ledger.queued_blocks(Kind.STORE, 2)) == ([2], [2, 2])
+
+
+@pytest.mark.parametrize(
+    ("kind", "or_else", "waits"), [(Kind.STORE, False, []), (Kind.LOAD, True, []), (Kind.LOAD, False, [1.0])]
+)
+def test_a_thread_without_a_job_and_without_other_work_waits_up_to_a_second(monkeypatch, kind, or_else, waits):
+    ledger, seen = LockedRankLedger(make_rank(1)), []
+    monkeypatch.setattr(ledger._queued[kind], "wait_for", lambda is_due, timeout: is_due() or seen.append(timeout))
+    ledger.wait_queued(kind, lambda: or_else)
+    assert seen == waits
+
+
+@pytest.mark.parametrize(("kind", "woken"), [(Kind.LOAD, {Kind.LOAD}), (None, {*Kind, "reports"})])
+def test_only_the_threads_that_are_meant_are_woken(monkeypatch, kind, woken):
+    ledger, seen = LockedRankLedger(make_rank()), set()
+    for name, condition in {**ledger._queued, "reports": ledger._changed}.items():
+        monkeypatch.setattr(condition, "notify_all", partial(seen.add, name))
+    ledger.wake(kind)
+    assert seen == woken
 
 
 def test_a_short_wait_for_idleness_also_sees_the_end_of_the_job():

@@ -2,10 +2,12 @@
 
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from kvledger.keys import COMPRESSED
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Breaker, Kind, Result
 from kvledger.worker.fence import Fence
@@ -13,6 +15,7 @@ from kvledger.worker.transfer import staged_save
 from kvledger.worker.transfer.send_queue import SendQueue
 from kvledger.worker.transfer.staged_save import StagedSave
 from tests.unit.worker.ranks import HUNG, PASSED, Rank, before, objects
+from tests.unit.worker.two_layers import WAYS, TwoLayerRank, stored
 
 BLOCKS, ALL = (5, 2, 7), (0, 1, 2)
 """Two slots."""
@@ -173,13 +176,14 @@ def test_all_refused_jobs_share_one_budget_until_the_store_takes_objects_again()
     assert refused_for_s(rank, 22) > 0.9
 
 
-def test_after_a_failed_call_blocks_wait_only_briefly_for_staging_memory():
+@pytest.mark.parametrize("answer", [Code.RPC_TIMEOUT, OSError()])
+def test_after_a_failed_call_blocks_wait_only_briefly_for_staging_memory(answer):
     rank = Storer()
     rank.save.context = replace(rank.context, slot_timeout_s=10.0)
     rank.save.breaker = Breaker(threshold=9, initial_s=1.0)
     take, waits = rank.staging.take, []
     rank.staging.take = lambda most, timeout_s: waits.append(timeout_s) or take(most, timeout_s)
-    for job_id, answers in enumerate([{("exists", 5): Code.RPC_TIMEOUT}, {}, {}], 1):
+    for job_id, answers in enumerate([{("exists", 5): answer}, {}, {}], 1):
         rank.store.answers = answers
         refused_for_s(rank, job_id)
     assert waits[::2] == [10.0, 0.5, 10.0]
@@ -208,3 +212,67 @@ def test_batches_that_nobody_will_send_fail():
     rank = Storer()
     rank.gather()
     assert (rank.save.give_up_waiting(), rank.reports()) == (2, [(Result.FAILED, ALL)])
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_each_way_to_copy_makes_the_same_objects_and_the_loop_is_used_where_it_can_be(way):
+    rank = TwoLayerRank(way)
+    save = StagedSave(rank.context, rank.breaker, rank.staging, SendQueue(rank.clock), refused_retry_s=0.0)
+    gather, by_pytorch = rank.layout.gather, []
+
+    def gather_aligned(block_ids, out):
+        """PyTorch moves these blocks in words of 16 bytes, which unaligned rows cannot take."""
+        by_pytorch.append(out.new_empty(out.shape))
+        gather(block_ids, by_pytorch[-1])
+        out.copy_(by_pytorch[-1])
+
+    rank.layout.gather = gather_aligned
+    save.gather(rank.start(Kind.STORE, (5,)), PASSED)
+    save.send(save.send_queue.drain())
+    assert rank.store.objects == dict([stored(5).popitem()])
+    assert bool(by_pytorch) == (way != "loop")
+
+
+@pytest.mark.parametrize(("piece_bytes", "sizes"), [(1, [1, 1, 1]), (600, [1, 1, 1]), (800, [2, 1])])
+def test_a_slot_has_as_many_whole_objects_as_fit_into_a_piece_and_at_least_one(monkeypatch, piece_bytes, sizes):
+    monkeypatch.setattr(staged_save, "PIECE_BYTES", piece_bytes)
+    rank = Storer()
+    rank.gather()
+    assert [len(batch.keys) for batch in rank.queue.waiting()] == sizes
+
+
+def test_an_object_is_compressed_once_however_often_it_is_sent():
+    rank = Storer()
+    rank.save.context = replace(rank.context, key_space=replace(rank.context.key_space, format=COMPRESSED))
+    rank.store.answers["put", 2] = FULL
+    rank.gather()
+    assert rank.send() == []
+    rank.store.answers = {}
+    assert (rank.send(), rank.store.objects) == ([(Result.DONE, ())], objects(*BLOCKS, number=COMPRESSED))
+
+
+def test_jobs_share_a_call_if_they_prefer_the_same_first_owner():
+    rank, calls, owners = Storer(), [], {b"1": ("a", "b"), b"2": ("b", "a"), b"3": ("a", "c")}
+    rank.save.context = replace(rank.context, placement=SimpleNamespace(owners=lambda home, _beside: owners[home]))
+    rank.store.put_near = lambda near, keys, *_, **__: calls.append((near, len(keys))) or [0] * len(keys)
+    for job_id, home in enumerate(owners, 1):
+        rank.save.gather(rank.start(Kind.STORE, (job_id,), job_id, home=home), PASSED)
+    assert rank.send() == [(Result.DONE, ())] * 3
+    assert calls == [(("a", "b"), 2), (("b", "a"), 1)]
+
+
+def test_a_call_that_raises_does_not_change_the_result_of_a_job_that_had_nothing_in_it():
+    rank = Storer()
+    rank.store.answers = {("exists", 1): Code.INVALID_PARAMS, ("put", 2): OSError()}
+    for job_id in (1, 2):
+        rank.save.gather(rank.start(Kind.STORE, (job_id,), job_id), PASSED)
+    assert rank.send() == [(Result.FAILED, (0,)), (Result.INDETERMINATE, (0,))]
+
+
+def test_a_store_that_takes_one_object_in_three_earns_a_third_of_the_budget():
+    rank, full = Storer(retry_s=0.9), {("put", block): FULL for block in BLOCKS}
+    rank.store.answers = dict(full)
+    refused_for_s(rank, 1)
+    refused_for_s(rank, 2)
+    del rank.store.answers["put", 5]
+    assert 0.2 < refused_for_s(rank, 3) < 0.4

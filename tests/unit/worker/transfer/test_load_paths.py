@@ -1,0 +1,152 @@
+"""Staged loads on each path: out of shared memory or by a get, with the copy loop or with PyTorch, whole objects or heads.
+
+The rules: shared memory counts only with a right sum, a get brings the rest, and a block is either right or empty.
+"""
+
+import random
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+import pytest
+
+from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form, KeySpace
+from kvledger.local_store.shared_memory import Located
+from kvledger.mooncake.two_stores import TwoStores
+from kvledger.observe import metrics
+from kvledger.protocol import Kind, Result
+from kvledger.worker.memory.compression import pack
+from kvledger.worker.transfer.loads import NO_PROOF, StagedLoad
+from tests.support.two_stores import old_store
+from tests.unit.worker.ranks import PASSED, Store, before
+from tests.unit.worker.two_layers import OWN, WAYS, TwoLayerRank, stored
+
+FORMS = (OWN, Form(CHECKED, 1), Form(CHECKED, 4), Form(COMPRESSED), Form(RETIRED), Form(RETIRED, 4))
+UNPROVEN = ("overwritten", "without sums", "wrong")
+"""Shared memory has these objects in the right size, and their sums do not fit. Only a wrong object is also wrong in a get."""
+FATES = ("shared", "elsewhere", "cut off", "missing", *UNPROVEN)
+LOCATE_S = 0.25
+
+
+class Loader(TwoLayerRank):
+    """The rank also stands in for its `SharedMemory`."""
+
+    def __init__(self, way: str, form: Form, fates: dict[int, str], *, by_layer: bool = False) -> None:
+        super().__init__(way, by_layer=by_layer)
+        self.form, self.fates, self.by_layer, self.now = form, fates, by_layer, 1.0
+        self.memory: dict[str, Any] = {}
+        self.said: set[str] = set()
+        self.say_once = self.said.add
+        self.context = replace(self.context, shared=cast("Any", self))
+        self.context.meter.on = True
+        self.cache.zero_()
+        for block, fate in fates.items():
+            make = partial(stored, block, form, by_layer=by_layer, sums=fate != "without sums")
+            if fate != "missing":
+                self.store.objects |= make(flipped=fate == "wrong")
+            if fate not in ("missing", "elsewhere"):
+                shared = make(flipped=fate in ("wrong", "overwritten"))
+                self.memory |= {key: np.frombuffer(data, np.uint8) for key, data in shared.items()}
+            if fate == "cut off":  # the right bytes lie behind the end, so only the size can tell
+                *_, last = shared
+                self.memory[last] = self.memory[last][:-2]
+
+    def locate(self, keys: list[str]) -> Located | None:
+        self.now += LOCATE_S
+        places = {key: (data.ctypes.data, len(data)) for key, data in self.memory.items() if key in keys}
+        return Located(cast("Any", None), places) if places else None
+
+    def load(self) -> list[Any]:
+        job = self.start(Kind.LOAD, tuple(self.fates), forms=(self.form,) * len(self.fates))
+        StagedLoad(self.context, self.breaker, self.staging).run(job, PASSED)
+        return self.reports()
+
+
+def check_load(rank: Loader) -> None:
+    def blocks(*fates: str) -> list[int]:
+        return [block for block, fate in rank.fates.items() if fate in fates]
+
+    has_sums, bad = rank.form.format != RETIRED, blocks("wrong", "missing")
+    shared, wanted = blocks("shared") if has_sums else [], rank.kv.clone()
+    wanted[:, [block for block in range(8) if block in bad or block not in rank.fates]] = 0
+    positions = tuple(map([*rank.fates].index, bad))
+    assert rank.load() == [(Result.FAILED if bad else Result.DONE, positions)]
+    assert rank.cache.equal(wanted)
+    assert {block for _, asked in rank.store.calls for block in asked} == rank.fates.keys() - shared
+    assert rank.said == ({NO_PROOF} if blocks(*UNPROVEN) or not has_sums else set())
+
+    faults = rank.faults.counts()
+    assert faults.pop("get wrong checksum", 0) == len(blocks("wrong"))
+    assert [*faults] == ["get OBJECT_NOT_FOUND"] * bool(blocks("missing"))
+    whole = {block for block in rank.fates if stored(block, rank.form).keys() <= rank.store.objects.keys()}
+    assert whole == rank.fates.keys() - bad, "only a wrong object is removed"
+
+    figures = rank.context.meter.take({})
+    size = sum(len(stored(b, Form(rank.form.format), by_layer=rank.by_layer).popitem()[1]) for b in shared)
+    assert figures.get(metrics.SHARED_BYTES.series("1", "get")) == (size or None)
+    assert cast("Any", figures[metrics.CALL_TIME.series("1", "get")])[0] == (LOCATE_S if shared else 0)
+
+
+@pytest.mark.parametrize("by_layer", [False, True], ids=["heads first", "layers first"])
+@pytest.mark.parametrize("way", WAYS)
+def test_each_block_comes_from_shared_memory_if_that_proves_it_and_else_from_a_get(way, by_layer):
+    draw = random.Random(f"{way} {by_layer}")
+    for form in FORMS:
+        possible = ("shared", "missing") if form.format == RETIRED else FATES
+        mixed = [[fate, "shared", *draw.choices(possible, k=draw.randint(0, 2))] for fate in possible]
+        for fates in (["cut off"], *mixed):
+            check_load(Loader(way, form, dict(zip(draw.sample(range(8), 4), fates, strict=False)), by_layer=by_layer))
+
+
+@pytest.mark.parametrize(
+    ("way", "form", "by_layer", "in_place"),
+    [
+        ("loop", OWN, True, True),
+        ("loop", Form(CHECKED, 1), False, True),
+        ("loop as beside a GPU", OWN, False, True),
+        ("loop", Form(CHECKED, 1), True, False),
+        ("loop", Form(COMPRESSED), False, False),
+        ("loop with unaligned rows", OWN, False, False),
+    ],
+)
+def test_the_loop_reads_shared_memory_itself_where_it_can(monkeypatch, way, form, by_layer, in_place):
+    rank, read, reads = Loader(way, form, {2: "shared"}, by_layer=by_layer), Located.read, []
+    monkeypatch.setattr(Located, "read", lambda *arguments: reads.append(1) or read(*arguments))
+    by_pytorch = before(rank.layout, "scatter", lambda: None)
+    assert rank.load() == [(Result.DONE, ())]
+    assert (not reads, bool(by_pytorch)) == (in_place, rank.layout.via_buffer)
+
+
+def test_an_engine_that_shares_with_no_other_size_loads_from_shared_memory():
+    rank, key = Loader("loop", OWN, {2: "missing"}), "kvl2@n.e@r1@g0@02"
+    rank.context = replace(rank.context, key_space=KeySpace(namespace="n"))
+    rank.memory[key] = np.frombuffer(stored(2).popitem()[1], np.uint8).copy()
+    rank.context.checksum.sign(rank.memory[key], "kvl2@n.e@r0@g0@02")
+    assert (rank.load(), rank.cache[:, 2].equal(rank.kv[:, 2])) == ([(Result.DONE, ())], True)
+
+
+def test_only_an_object_of_format_3_is_unpacked():
+    rank = Loader("PyTorch", OWN, {2: "shared"})
+    for key, data in rank.memory.items():
+        rank.memory[key] = (row := data.copy())[: pack(row)]
+    assert (rank.load(), rank.store.calls) == ([(Result.DONE, ())], [("get", [2])])
+
+
+@pytest.mark.parametrize("fate", ["shared", "elsewhere"])
+def test_the_loop_writes_no_block_of_a_load_that_was_given_up(fate):
+    rank = Loader("loop", OWN, {2: fate})
+    before(*((rank, "locate") if fate == "shared" else (rank.store, "get")), partial(rank.ledger.give_up, 1))
+    assert (rank.load(), bool(rank.cache.any())) == ([(Result.INDETERMINATE, (0,))], False)
+
+
+@pytest.mark.parametrize("way", ["loop", "PyTorch"])
+def test_during_an_upgrade_the_right_objects_of_the_old_store_are_stored_again(way):
+    rank, new = Loader(way, OWN, {5: "wrong", 2: "elsewhere"}), Store()
+    new.registered, new.remove = rank.store.registered, lambda keys: [0] * len(keys)
+    rank.store.exists = lambda keys: [0] * len(keys)  # for the probe whether the old store answers
+    upgrade = old_store(rank.store, answers=lambda: True)
+    upgrade.read = lambda _keys, get: get(rank.store)
+    rank.context = replace(rank.context, shared=None, client=TwoStores(cast("Any", new), upgrade, loads_store=True))
+    assert rank.load() == [(Result.FAILED, (0,))]
+    assert new.objects == dict([stored(2).popitem()])

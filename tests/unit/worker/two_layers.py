@@ -1,0 +1,65 @@
+"""A rank whose blocks are large enough for the copy loop. It has two layers, so that the order of heads and layers matters."""
+
+import struct
+from dataclasses import replace
+
+import numpy as np
+import torch
+from xxhash import xxh3_64_intdigest as xxh3
+
+from kvledger.keys import COMPRESSED, RETIRED, Form
+from kvledger.worker.memory.checksum import ALL_BITS
+from kvledger.worker.memory.compression import pack
+from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
+from kvledger.worker.memory.layout import layer_layout
+from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.memory.staging import StagingArea
+from tests.unit.worker.ranks import Rank
+
+KV = np.random.default_rng(0).integers(1, 256, (2, 8, 4, 1, 128), np.uint8)
+"""Two layers of eight blocks of four heads. The even blocks compress."""
+KV[:, ::2, ..., 1::2] = 63
+WAYS = ("loop", "loop as beside a GPU", "loop with unaligned rows", "PyTorch")
+OWN = Form()
+
+
+def stored(
+    block: int, form: Form = OWN, *, by_layer: bool = False, flipped: bool = False, sums: bool = True
+) -> dict[str, bytes]:
+    """The objects of a block, made without the product's layouts and checksums. `flipped` damages the last head."""
+    shards, kv, found = form.of or 2, KV[:, block].copy(), {}
+    tags = [xxh3(f"kvl{form.format}@n.e@r0of1@g0@{block:02x}".encode(), head) for head in range(4)]
+    entries = [
+        struct.pack("<2Q", tag, xxh3(kv[:, head].tobytes(), tag) if sums else tag ^ ALL_BITS)
+        for head, tag in enumerate(tags)
+    ]
+    kv[0, -1, 0, 0] ^= flipped
+    for shard in range(shards):
+        heads = slice(shard * 4 // shards, (shard + 1) * 4 // shards)
+        data = (kv[:, heads] if by_layer else kv[:, heads].swapaxes(0, 1)).tobytes()
+        row = np.frombuffer(data if form.format == RETIRED else data + b"".join(entries[heads]), np.uint8).copy()
+        size = pack(row) if form.format == COMPRESSED else len(row)
+        found[f"kvl{form.format}@n.e@r{shard}of{shards}@g0@{block:02x}"] = row[:size].tobytes()
+    return found
+
+
+class TwoLayerRank(Rank):
+    """The second of two ranks, which copies in one of the `WAYS`. A slot has four rows at most."""
+
+    def __init__(self, way: str, *, by_layer: bool = False) -> None:
+        super().__init__(shards=2)
+        self.kv = torch.from_numpy(KV[:, :, 2:])
+        self.cache = self.kv.contiguous()
+        layers = [layer_layout(f"layer.{i}", layer, 8) for i, layer in enumerate(self.cache)]
+        self.layout = (HeadsByLayer if by_layer else HeadsFirst)(layers, 2)
+        self.layout.via_buffer = way == "loop as beside a GPU"
+        loop = OnePass.of(self.layout)
+        assert isinstance(loop, OnePass)
+        self.context = replace(
+            self.context, layouts={0: self.layout}, one_pass={} if way == "PyTorch" else {self.layout: loop}
+        )
+        size = self.layout.object_bytes + (40 if way == "loop with unaligned rows" else 64)
+        self.staging = StagingArea(
+            total_bytes=8 * size, batch_bytes=4 * size, object_bytes=size, pin_memory=False, quarantine_s=600.0
+        )
+        self.store.registered = [self.staging.buffer.zero_()]
