@@ -6,7 +6,12 @@ from collections.abc import Iterable
 
 from conformance.recordings.recording import Event
 
-STORE_RESULTS = {"REFUSED": "refused", "FAILED": "failed_stores", "INDETERMINATE": "indeterminate_stores"}
+STORE_RESULTS = {
+    "REFUSED": "refused",
+    "FAILED": "failed_stores",
+    "INDETERMINATE": "indeterminate_stores",
+    "UNAVAILABLE": "unavailable_stores",
+}
 
 
 def facts(events: Iterable[Event]) -> Counter[str]:
