@@ -118,3 +118,15 @@ def test_an_engine_that_checks_reads_no_object_of_format_0(writes, reads_old, re
     found = [key for form in keys.forms(1) for key in form.keys(keys, [b"h"], shard=0, epoch="e")]
     assert found == [f"kvl{number}@p@n.e@r0@g0@68" for number in reads]
     assert {parse_key(key).namespace for key in found} == {"n.e"}
+
+
+def test_an_engine_of_format_1_reads_its_own_format_without_being_told():
+    assert list(KeySpace(namespace="n", format=1).forms(1)) == [Form(1)]
+
+
+def test_compressed_objects_are_read_only_from_engines_of_the_same_size():
+    assert list(KeySpace(namespace="n", heads=Heads(2, 2), format=3).forms(2)) == [Form(3), Form(2), Form(2, 1)]
+
+
+def test_a_name_has_no_epoch_unless_one_is_given():
+    assert KeySpace(namespace="n").name() == "n"
