@@ -36,6 +36,7 @@ from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.transfer.context import RANGES_PER_CALL, RankContext
 from kvledger.worker.transfer.direct_threads import DirectThreads
 from kvledger.worker.transfer.load_times import LoadTimes
+from kvledger.worker.transfer.locations import Locations
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 from kvledger.worker.transfer.silence import Silence
 from kvledger.worker.transfer.staged_threads import StagedThreads
@@ -123,6 +124,7 @@ class RankSide:
         self._loads = OrderedDict[int, tuple[Job, float]]()
         """Loads that vLLM waits for, and when each is given up; the earliest first."""
         self._load_times = LoadTimes(clock)
+        self._locations = Locations()
         self._given_up: set[int] = set()
         self._results = StepResults()
         self._closed = False
@@ -170,6 +172,7 @@ class RankSide:
             one_pass={} if self._direct else self._one_pass(layouts),
             silence=Silence(self._clock, self._settings.silence_timeout_s),
             load_times=self._load_times,
+            locations=self._locations,
         )
         self._device, self._layouts = context.device, list(layouts.values())
         if self._direct:
@@ -258,6 +261,7 @@ class RankSide:
         for job in (job for job in plan.jobs if job.kind is Kind.LOAD):
             self._loads[job.job_id] = job, late
             self._load_times.open(job.job_id)
+            self._locations.open(job)
         for job_id in plan.cancelled:
             self._ledger.cancel(job_id)  # no fault: a client has hung up
         if plan.discard and self._threads is not None:
@@ -352,6 +356,7 @@ class RankSide:
             self._fences.pop(report.job_id, None)
             job, _ = self._loads.pop(report.job_id, (None, 0.0))
             if job is not None:
+                self._locations.close(job.job_id)
                 self._results.load_seconds.append((job.job_id, self._load_times.close(job.job_id)))
                 if not self._whole_loads:
                     self._results.bad_blocks.update(job.block_ids[p] for p in report.bad)
@@ -389,6 +394,7 @@ class RankSide:
         """Name the request, not its blocks: only then vLLM computes into other blocks (contract L-06)."""
         del self._loads[load.job_id]
         self._load_times.close(load.job_id)
+        self._locations.close(load.job_id)
         self._results.abandoned.append(Abandoned(job_id=load.job_id, ranks=(self._rank,)))
         self._results.failed_loads.add(load.reply_to)
         self._results.finished_loads.add(load.reply_to)

@@ -62,6 +62,8 @@ class Transfer(abc.ABC):
         self.breaker = breaker
         self.staging = staging
         """Rows for whole objects, or in direct mode for their trailers."""
+        self.batch_objects = staging.batch_objects
+        """Most objects in one call to the store."""
 
     @abc.abstractmethod
     def _move_batch(self, run: JobRun, group: ObjectGroup, batch: Sequence[int], slot: Slot) -> None:
@@ -126,7 +128,7 @@ class Transfer(abc.ABC):
             left = [p for p in group.positions if p in run.outcome.unproven]
             while left and run.outcome.result is Result.DONE:
                 self.context.check_active(run.job)
-                with self._slot(run, min(len(left), self.staging.batch_objects)) as slot:
+                with self._slot(run, min(len(left), self.batch_objects)) as slot:
                     batch, left = left[: len(slot.rows)], left[len(slot.rows) :]
                     self._move_batch(run, group, batch, slot)
 

@@ -25,6 +25,7 @@ from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.load_times import LoadTimes
+from kvledger.worker.transfer.locations import Locations
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 from kvledger.worker.transfer.silence import Silence
 
@@ -123,6 +124,7 @@ class RankContext:
     """For each layout that the copy loop fits."""
     silence: Silence = field(default_factory=lambda: Silence(time.monotonic, float("inf")))
     load_times: LoadTimes = field(default_factory=lambda: LoadTimes(time.monotonic))
+    locations: Locations = field(default_factory=Locations)
 
     @property
     def heads(self) -> Heads:

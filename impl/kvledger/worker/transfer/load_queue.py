@@ -17,6 +17,8 @@ from kvledger.worker.transfer.context import ObjectGroup
 
 LOOK_AHEAD = 32
 """Most jobs that a short job passes. Each of them must start first, and then vLLM cannot cancel it any more."""
+MOST_BATCHES = 3
+"""In one piece of a long job. Each piece costs interpreter time, but a short hit must wait for a piece to end."""
 OLDEST_EVERY = 4
 """Each fourth piece is the oldest job's, so that short hits cannot starve a long one."""
 
@@ -41,17 +43,14 @@ class LoadPiece:
 
 
 class LoadQueue:
-    """Thread-safe. A piece has at most `piece_objects` objects and `piece_bytes` bytes, but at least one object."""
+    """Thread-safe. A piece is one batch, or a few in a long job. A batch has at most `batch_bytes` bytes, or one object."""
 
-    def __init__(
-        self, load: Transfer, fence_of: Callable[[int], Fence], *, threads: int, piece_objects: int, piece_bytes: int
-    ) -> None:
+    def __init__(self, load: Transfer, fence_of: Callable[[int], Fence], *, threads: int, batch_bytes: int) -> None:
         self._load = load
         self._ledger = load.context.ledger
         self._fence_of = fence_of
         self._threads_per_job = max(2, threads - 1)  # a job on a slow memory owner leaves a thread to the others
-        self._piece_objects = piece_objects
-        self._piece_bytes = piece_bytes
+        self._batch_bytes = batch_bytes
         self._lock = threading.Lock()
         self._started: list[_Started] = []
         self._starts = 0
@@ -115,9 +114,15 @@ class LoadQueue:
 
     def _cut(self, run: JobRun) -> Iterator[ObjectGroup]:
         for group in run.groups:
-            count = max(1, min(self._piece_objects, self._piece_bytes // group.layout.object_bytes))
-            for first in range(0, len(group.positions), count):
-                yield replace(group, positions=group.positions[first : first + count])
+            most = max(1, min(self._load.batch_objects, self._batch_bytes // group.layout.object_bytes))
+            total = len(group.positions)
+            count, threads = -(-total // most), self._threads_per_job
+            if count > 2 * threads:
+                count = max(2 * threads, -(-count // MOST_BATCHES))
+            if count > 1:  # each thread gets as many equal pieces, so no thread ends long after the others
+                count = min(total, count + -count % threads)
+            for first, end in itertools.pairwise(total * number // count for number in range(count + 1)):
+                yield replace(group, positions=group.positions[first:end])
 
     def _end(self, piece: LoadPiece) -> None:
         with self._lock:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import compress
+from typing import cast
 
 import numpy as np
 
@@ -155,8 +156,14 @@ class StagedLoad(LoadTransfer):
 
     touches_blocks = False
 
+    def _move(self, run: JobRun) -> None:
+        for group in filter(_needs_no_slot, run.groups):
+            self._load_shared(run, group, group.positions, None)
+        super()._move(run)
+
     def _move_batch(self, run: JobRun, group: ObjectGroup, batch: Sequence[int], slot: Slot) -> None:
-        self._load_shared(run, group, batch, slot)
+        if not _needs_no_slot(group):
+            self._load_shared(run, group, batch, slot)
         if not (batch := [p for p in batch if p in run.outcome.unproven]):
             return
         slot = slot.subslot(0, len(batch))
@@ -180,7 +187,7 @@ class StagedLoad(LoadTransfer):
 
     # -- shared memory ---------------------------------------------------------
 
-    def _load_shared(self, run: JobRun, group: ObjectGroup, batch: Sequence[int], slot: Slot) -> None:
+    def _load_shared(self, run: JobRun, group: ObjectGroup, batch: Sequence[int], slot: Slot | None) -> None:
         """Load the objects that lie in shared memory and prove themselves.
 
         The store may give that memory to another object at any time, so the sum is taken of this rank's own copy. A mismatch is
@@ -192,15 +199,16 @@ class StagedLoad(LoadTransfer):
         if not group.checksum.can_prove:
             shared.say_once(NO_PROOF)
             return
+        keys = self._keys(run, group, batch)
         with self.context.silence.call():
-            located = shared.locate(self._keys(run, group, batch))
+            located = self.context.locations.of(run.job.job_id, keys, shared.locate, self.context.object_keys)
         if located is None:
             return
-        is_scattered = group.form.of and isinstance(group.layout, HeadsByLayer)
-        if group.one_pass is not None and group.one_pass.reaches(slot) and not (group.is_compressed or is_scattered):
-            sizes = self._load_in_place(run, group.one_pass, group, batch, slot, located)
-        else:
+        one_pass = _loop_for_shared_memory(group)
+        if slot is not None and not (one_pass and one_pass.reaches(slot)):
             sizes = self._load_through_rows(run, group, batch, slot, located)
+        else:
+            sizes = self._load_in_place(run, cast("OnePass", one_pass), group, batch, slot, located)
         loaded = [size for position, size in sizes.items() if position not in run.outcome.unproven]
         if loaded:
             self.context.count_shared_get(loaded, self.context.clock() - begin)
@@ -208,11 +216,17 @@ class StagedLoad(LoadTransfer):
             shared.say_once(NO_PROOF)
 
     def _load_in_place(
-        self, run: JobRun, one_pass: OnePass, group: ObjectGroup, batch: Sequence[int], slot: Slot, located: Located
+        self,
+        run: JobRun,
+        one_pass: OnePass,
+        group: ObjectGroup,
+        batch: Sequence[int],
+        slot: Slot | None,
+        located: Located,
     ) -> dict[int, int]:
         """The loop reads the store's memory itself. Returns the size of each position that it has tried."""
         found, objects = (self._find_heads if group.form.of else self._find)(run, group, batch, located)
-        if one_pass.reaches_blocks:
+        if slot is None:
             run.outcome.prove(self._copy_and_check(run, one_pass, group, found, objects, settled=False))
         elif found:
             right = one_pass.load_rows(objects, slot, group.checksum, self.context.block_keys(run.job, found))
@@ -307,6 +321,17 @@ class StagedLoad(LoadTransfer):
         with self._guarded(run):
             group.layout.scatter([run.job.block_ids[p] for p in verified], rows)
         run.outcome.prove(verified)
+
+
+def _loop_for_shared_memory(group: ObjectGroup) -> OnePass | None:
+    """None if the objects must be unpacked or sorted in staging rows first."""
+    is_scattered = group.form.of and isinstance(group.layout, HeadsByLayer)
+    return None if group.is_compressed or is_scattered else group.one_pass
+
+
+def _needs_no_slot(group: ObjectGroup) -> bool:
+    """Whether the loop copies from shared memory straight into the blocks."""
+    return (one_pass := _loop_for_shared_memory(group)) is not None and one_pass.reaches_blocks
 
 
 def _in_rows(group: ObjectGroup, slot: Slot, rows: Sequence[int]) -> Objects:

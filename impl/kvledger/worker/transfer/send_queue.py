@@ -6,7 +6,7 @@ One thread copies and adds, another takes and sends; a batch that the store had 
 import bisect
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from kvledger.protocol import Job, Result
@@ -20,8 +20,11 @@ class SaveProgress:
     The two threads end it together: whichever ends last, the copying or the last batch, reports the job.
     """
 
-    def __init__(self, job: Job, share: Iterable[int]) -> None:
+    def __init__(self, job: Job, share: Sequence[int]) -> None:
         self.job = job
+        self.share = share
+        self.probed: dict[int, int] = {}
+        """By position: the store's answer to whether it has the object. The first batch asks for the whole job."""
         self._outcome = Outcome(set(share))
         self._open = 1  # the copying, and each batch that is not over
         self._lock = threading.Lock()
@@ -68,8 +71,6 @@ class SlotBatch:
     """The size of each row that is compressed already."""
     owners: tuple[str, ...] = ()
     """The memory owners that the put prefers."""
-    probed: bool = False
-    """Whether the store has been asked which of them it holds already."""
     due: float = 0.0
     """When to try (again)."""
     pause_s: float = 0.0

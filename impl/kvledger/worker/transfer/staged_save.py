@@ -141,7 +141,7 @@ class StagedSave:
         offered = sum(len(batch.rows) for batch in mine)
         size = sum(len(batch.keys) for batch in mine)
         try:
-            codes = self._probe([p for p in mine if not p.probed])
+            codes = self._probe(mine)
             for objects in self._calls(mine):
                 codes += (answers := self._put(objects))
                 if any(map(is_no_space, answers)):
@@ -175,13 +175,17 @@ class StagedSave:
 
     def _probe(self, batches: list[SlotBatch]) -> list[int]:
         """Ask which objects the store holds already: those are not sent. A probe moves no bytes."""
-        asked = [(p, row) for p in batches for row in p.rows]
-        answers = self.context.exists([p.keys[row] for p, row in asked]) if asked else []
-        for (batch, row), answer in zip(asked, answers, strict=True):
-            if answer != 0:
-                batch.note(row, classify_probe(answer))
+        asked: list[tuple[SaveProgress, int, str]] = []
+        for progress in dict.fromkeys(batch.progress for batch in batches if not batch.progress.probed):
+            keys = self.context.object_keys(progress.job)
+            asked += [(progress, position, keys[position]) for position in progress.share]
+        answers = self.context.exists([key for _, _, key in asked]) if asked else []
+        for (progress, position, _), answer in zip(asked, answers, strict=True):
+            progress.probed[position] = answer
         for batch in batches:
-            batch.probed = True
+            for row in list(batch.rows):
+                if answer := batch.progress.probed.get(batch.positions[row]):
+                    batch.note(row, classify_probe(answer))
         return answers
 
     def _calls(self, batches: list[SlotBatch]) -> Iterator[list[tuple[SlotBatch, int]]]:

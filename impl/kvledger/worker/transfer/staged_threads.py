@@ -20,7 +20,7 @@ from kvledger.worker.transfer.staged_save import StagedSave
 from kvledger.worker.transfer.threads import LOAD_THREADS, Stage, TransferThreads, load_thread_name, ranges_in_flight
 
 PIECE_BYTES = 32 << 20
-"""Of a load. Smaller pieces spread better over the threads, but each piece costs a call to the master."""
+"""Of a load that is not long (`load_queue.py`). Smaller pieces spread better over the threads, but cost more calls."""
 SPARES_PER_THREAD = {Kind.LOAD: 3, Kind.STORE: 1}
 """So many threads may hang in the place of one thread. More puts could overflow the TCP queue of the silent owner."""
 
@@ -45,8 +45,8 @@ class StagedThreads(TransferThreads):
         load = StagedLoad(context, self._breaker(), self._staging(threads=load_threads))
         self.loads = [load]
         rows, ranges = len(load.staging) // (2 * load_threads), ranges_in_flight(settings) // 3 // load_threads
-        most = min(load.staging.batch_objects, rows, ranges)
-        self._load_queue = LoadQueue(load, fence_of, threads=load_threads, piece_objects=most, piece_bytes=PIECE_BYTES)
+        load.batch_objects = max(1, min(load.batch_objects, rows, ranges))
+        self._load_queue = LoadQueue(load, fence_of, threads=load_threads, batch_bytes=PIECE_BYTES)
         self.stages = {
             Kind.STORE: [[self._job_thread("store", Kind.STORE, self.save.gather)], [self._put_thread()]],
             Kind.LOAD: [[self._load_thread(load_thread_name(number)) for number in range(load_threads)]],

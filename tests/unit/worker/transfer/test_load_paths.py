@@ -107,7 +107,7 @@ def test_each_block_comes_from_shared_memory_if_that_proves_it_and_else_from_a_g
         ("loop as beside a GPU", OWN, False, True),
         ("loop", Form(CHECKED, 1), True, False),
         ("loop", Form(COMPRESSED), False, False),
-        ("loop with unaligned rows", OWN, False, False),
+        ("loop with unaligned rows", OWN, False, True),
     ],
 )
 def test_the_loop_reads_shared_memory_itself_where_it_can(monkeypatch, way, form, by_layer, in_place):

@@ -14,14 +14,14 @@ from tests.unit.worker.ranks import PASSED, Rank, before, objects
 
 
 class Pipeline(Rank):
-    """A piece is one block."""
+    """A piece is one block, unless the job is long."""
 
     def __init__(self, threads=2):
         super().__init__()
         self.store.objects = objects(*range(8))
         self.cache.zero_()
         load = StagedLoad(self.context, self.breaker, self.staging)
-        self.queue = LoadQueue(load, lambda _: PASSED, threads=threads, piece_objects=1, piece_bytes=1 << 20)
+        self.queue = LoadQueue(load, lambda _: PASSED, threads=threads, batch_bytes=1)
 
     def accept(self, job_id, *blocks):
         self.ledger.accept(
@@ -127,3 +127,14 @@ def test_the_work_for_one_load_does_not_grow_with_the_loads_that_wait():
         return next(lines)
 
     assert lines_run(2000) < 1.05 * lines_run(200)
+
+
+@pytest.mark.parametrize(
+    ("blocks", "pieces"), [(1, [1]), (3, [1] * 3), (8, [2] * 4), (13, [2, 2, 2, 2, 2, 3]), (24, [3] * 8)]
+)
+def test_a_long_job_has_larger_pieces_and_as_many_for_each_thread(blocks, pieces):
+    rank = Pipeline()
+    rank.accept(1, *range(blocks))
+    cut = [rank.take().run.groups[0], *rank.queue._started[0].waiting]
+    assert [len(group.positions) for group in cut] == pieces
+    assert [position for group in cut for position in group.positions] == list(range(blocks))

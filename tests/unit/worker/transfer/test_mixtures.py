@@ -115,7 +115,7 @@ def run_load(rank, direct, blocks, order):
         DirectLoad(rank.context, rank.breaker, rank.staging).run(rank.start(Kind.LOAD, numbers, forms=forms), PASSED)
         return
     load = StagedLoad(rank.context, rank.breaker, rank.staging)
-    queue = LoadQueue(load, lambda _: PASSED, threads=4, piece_objects=2, piece_bytes=1 << 20)
+    queue = LoadQueue(load, lambda _: PASSED, threads=4, batch_bytes=1 << 20)
     names = tuple(bytes([number]) for number in numbers)
     rank.ledger.accept(make_job(1, Kind.LOAD, block_ids=numbers, hashes=names, epoch="e", forms=forms))
     running = []
