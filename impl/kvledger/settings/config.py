@@ -242,7 +242,7 @@ class Settings:
         True, config_values.flag, "use shared memory instead of TCP between ranks and the store of their host"
     )
     staging_bytes: int = _setting(
-        256 * _MIB, config_values.size(), "each rank's staging memory: half for saves, half for loads"
+        384 * _MIB, config_values.size(), "each rank's staging memory: half for saves, half for loads"
     )
     max_batch_bytes: int = _setting(64 * _MIB, config_values.size(), "most bytes in one call to the store")
     max_segments_in_flight: int = _setting(
