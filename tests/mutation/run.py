@@ -8,6 +8,7 @@ spells `@property` as a plain method and `name = property(method)`: nothing else
 
 import argparse
 import ast
+import contextlib
 import fnmatch
 import json
 import os
@@ -63,6 +64,12 @@ def tests_of(module: Path) -> list[Path]:
     folder = ROOT / "tests" / "unit" / module.parent
     names = ("*",) if module.parent.name == "protocol" else (module.stem, *FURTHER_TESTS.get(module.stem, ()))
     return sorted(file for name in names for file in folder.glob(f"test_{name}.py"))
+
+
+def batches(mutated: list[Path]) -> list[list[Path]]:
+    """The protocol as a whole, and each other module alone. Together, the tests of one module would also run for the others."""
+    protocol = [module for module in mutated if module.parent.name == "protocol"]
+    return [batch for batch in (*([module] for module in mutated if module not in protocol), protocol) if batch]
 
 
 def make_copy(mutated: list[Path]) -> None:
@@ -193,12 +200,15 @@ def main() -> int:
     mutated = modules([function_of(name) for name in names] if chosen.again else chosen.only)
     if not mutated:
         parser.error(f"no mutant matches {chosen.only}: name a module of workspace.toml, or run without --again")
-    make_copy(mutated)
-    run_mutmut([] if complete else names, chosen.jobs)
+    ended: dict[str, tuple[Mutant, str]] = {}
+    for batch in batches(mutated):
+        make_copy(batch)
+        run_mutmut([] if complete else names, chosen.jobs)
+        with contextlib.chdir(WORK):  # where mutmut looks for its settings
+            ended |= how_they_ended(chosen.only, names if chosen.again else ["*"])
+        print(f"{time.monotonic() - started:5.0f} s: {len(ended)} mutants, up to {batch[-1]}", flush=True)
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     cpu_s, wall_s = usage.ru_utime + usage.ru_stime, time.monotonic() - started
-    os.chdir(WORK)  # where mutmut looks for its settings
-    ended = how_they_ended(chosen.only, names if chosen.again else ["*"])
     alive = (alive - ended.keys()) | {name for name, (_, status) in ended.items() if status not in KILLED}
     ALIVE.write_text("\n".join(sorted(alive)), encoding="utf-8")
     verdict = judge(list(ended.values()), explained, complete=complete)
