@@ -107,7 +107,7 @@ def test_each_block_comes_from_shared_memory_if_that_proves_it_and_else_from_a_g
         ("loop as beside a GPU", OWN, False, True),
         ("loop", Form(CHECKED, 1), True, False),
         ("loop", Form(COMPRESSED), False, False),
-        ("loop with unaligned rows", OWN, False, True),
+        ("loop with unaligned rows", OWN, False, True),  # it needs no row
     ],
 )
 def test_the_loop_reads_shared_memory_itself_where_it_can(monkeypatch, way, form, by_layer, in_place):
@@ -116,6 +116,16 @@ def test_the_loop_reads_shared_memory_itself_where_it_can(monkeypatch, way, form
     by_pytorch = before(rank.layout, "scatter", lambda: None)
     assert rank.load() == [(Result.DONE, ())]
     assert (not reads, bool(by_pytorch)) == (in_place, rank.layout.via_buffer)
+
+
+@pytest.mark.parametrize(("way", "slots"), [("loop", 0), ("loop as beside a GPU", 2), ("PyTorch", 2)])
+def test_a_hit_in_shared_memory_asks_the_master_once_and_needs_slots_only_without_the_loop(way, slots):
+    rank = Loader(way, OWN, dict.fromkeys((1, 4, 2, 6, 3, 5), "shared"))
+    calls, taken = before(rank, "locate", lambda: None), before(rank.staging, "take", lambda: None)
+    job = rank.start(Kind.LOAD, tuple(rank.fates))
+    rank.context.locations.open(job)
+    StagedLoad(rank.context, rank.breaker, rank.staging).run(job, PASSED)
+    assert (rank.reports(), rank.store.calls, len(calls), len(taken)) == ([(Result.DONE, ())], [], 1, slots)
 
 
 def test_an_engine_that_shares_with_no_other_size_loads_from_shared_memory():

@@ -47,6 +47,15 @@ def test_blocks_are_free_after_the_last_slot_and_the_copies_are_stored():
     assert (rank.store.objects, rank.store.kept, len(rank.given_back)) == (objects(*BLOCKS), [True], 2)
 
 
+def test_one_call_asks_for_all_objects_of_a_job_and_only_the_missing_objects_are_sent():
+    rank = Storer()
+    rank.store.objects = objects(7)
+    rank.gather()
+    for batch in rank.queue.drain():
+        rank.save.send([batch])
+    assert (rank.store.calls, rank.reports()) == ([("exists", [5, 2, 7]), ("put", [5, 2])], [(Result.DONE, ())])
+
+
 @pytest.mark.parametrize(
     ("spoil", "fence", "result", "fault"),
     [
@@ -217,7 +226,7 @@ def test_batches_that_nobody_will_send_fail():
 @pytest.mark.parametrize("way", WAYS)
 def test_each_way_to_copy_makes_the_same_objects_and_the_loop_is_used_where_it_can_be(way):
     rank = TwoLayerRank(way)
-    save = StagedSave(rank.context, rank.breaker, rank.staging, SendQueue(rank.clock), refused_retry_s=0.0)
+    save = StagedSave(rank.context, rank.breaker, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0)
     gather, by_pytorch = rank.layout.gather, []
 
     def gather_aligned(block_ids, out):
