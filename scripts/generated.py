@@ -77,8 +77,7 @@ HEADLINES = {
 
 def speed_table() -> str:
     """The published medians, and the worst repetition's ratio."""
-    files = [ROOT / "bench/results" / name for name in ("result.json", "serving/result.json")]
-    measures = [one for file in files for one in json.loads(file.read_text(encoding="utf-8"))["measures"]]
+    measures = json.loads((ROOT / "bench/results/result.json").read_text(encoding="utf-8"))["measures"]
     lines = ["| | in-tree | kvledger | times better | in the worst round |", "| --- | ---: | ---: | ---: | ---: |"]
     for title, name in HEADLINES.items():
         one = next(measure for measure in measures if measure["name"] == name)
