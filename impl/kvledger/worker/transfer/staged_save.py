@@ -184,7 +184,7 @@ class StagedSave:
             progress.probed[position] = answer
         for batch in batches:
             for row in list(batch.rows):
-                if answer := batch.progress.probed.get(batch.positions[row]):
+                if answer := batch.progress.probed[batch.positions[row]]:
                     batch.note(row, classify_probe(answer))
         return answers
 
