@@ -346,7 +346,7 @@ AdmitLoad(r, n) ==
    prefix cache at once; whether they arrived (good) is said with the step's output.
    SIMPLIFIED a load fails as a whole; core goes on with what it did not bring, as it may after an abort (finding K2).  *)
 SiblingLoads(r, n, good) ==
-  /\ OtherConnectors /\ CanAdmit(r)
+  /\ Siblings /\ CanAdmit(r)
   /\ LET p == rp[r]
          l == LocalHit(p)
          c == l + n + 1

@@ -85,7 +85,7 @@ NoStep == [on |-> FALSE, req |-> 0, wr |-> {}, rd |-> {}, jobs |-> {}, rep |-> {
 
 Staged == FALSE      \* TRUE: stores are copied into staging slots first, and sent from there
 Outages == FALSE     \* TRUE: the store may be away for a while, and ranks say so instead of trying
-OtherConnectors == FALSE    \* TRUE: a connector beside this one loads blocks within the step that computes on them
+Siblings == FALSE    \* TRUE: a connector beside this one loads blocks within the step that computes on them
 Damages == FALSE     \* TRUE: a get may return anything and report success
 MidStep == FALSE     \* TRUE: requests arrive and are aborted while a step runs, also at Depth = 1 (vLLM 0.35)
 Polls == FALSE       \* TRUE: ranks are asked for reports between steps, too (vLLM 0.35)
