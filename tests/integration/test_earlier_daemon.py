@@ -18,7 +18,7 @@ from tests.support.processes import environment
 COMMIT = "b7d0c5a"
 OLD_ENGINE = """
 import os, sys
-from kvledger.settings.config import load_settings
+from kvledger.config import load_settings
 from kvledger.mooncake.embedded import ensure_embedded
 store = ensure_embedded(load_settings({"global_segment_size": 16 << 20, "embedded_linger_s": 0}, os.environ))
 print(store.master_address, flush=True)

@@ -84,12 +84,12 @@ def test_what_banners_say_of_the_code_exists(vllm: Path) -> None:
     """`module.function` in a CODE line is one of ours; other names with an underscore are vLLM's."""
     banners = re.findall(r"CODE +((?:.|\n {10,})*)", (SPEC / "MooncakeStore.tla").read_text(encoding="utf-8"))
     ours = {f"{p.stem}.{name.split('.')[-1]}" for p in CODE.rglob("*.py") for name in functions(p)}
-    named = {n for banner in banners for n in re.findall(r"\b[a-z]+\.[a-z]\w+", banner)}
+    named = {n for banner in banners for n in re.findall(r"\b[a-z][a-z_]*\.[a-z]\w+", banner)}
     assert len(named) >= 10
     assert named <= ours
     places = ("v1/core/sched/scheduler.py", "v1/core/kv_cache_manager.py", BASE, "v1/outputs.py")
     text = "".join((vllm / place).read_text(encoding="utf-8") for place in places)
-    theirs = {n for banner in banners for n in re.findall(r"(?<![.\[\w])_?[a-z]+(?:_[a-z]+)+(?![/\w])", banner)}
+    theirs = {n for banner in banners for n in re.findall(r"(?<![.\[\w])_?[a-z]+(?:_[a-z]+)+(?![/\w]|\.\w)", banner)}
     assert len(theirs) >= 10
     assert sorted(n for n in theirs if not re.search(rf"\b{n}\b", text)) == []
 

@@ -132,7 +132,11 @@ def test_a_wrong_call_ends_with_2(file, call, monkeypatch):
 
 
 def test_the_replay_runs_only_with_a_trace_and_keeps_the_other_results(file, tmp_path, monkeypatch):
-    monkeypatch.setattr(command, "measure", lambda names, **_: Findings(notes={"names": names, "failed": []}))
+    def measure(names, *, keep, **_):
+        keep(found := Findings(notes={"names": names, "failed": []}))
+        return found
+
+    monkeypatch.setattr(command, "measure", measure)
     for call in ([], ["replay", "--trace", str(file)]):
         monkeypatch.setattr(sys, "argv", ["bench", *call, "--results", str(tmp_path)])
         assert command.main() == 0
