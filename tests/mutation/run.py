@@ -32,7 +32,12 @@ ALIVE = WORK.parent / "alive.txt"
 """mutmut's names of the mutants that survived their last run."""
 SURVIVORS = HERE / "survivors.toml"
 GETTER = "_property_"
-FURTHER_TESTS = {"other_writers": ("mixtures",), "hits": ("mixtures",), "loads": ("mixtures", "load_paths", "upgrade")}
+FURTHER_TESTS = {
+    "send_queue": ("staged_save",),
+    "other_writers": ("mixtures",),
+    "hits": ("mixtures",),
+    "loads": ("mixtures", "load_paths", "upgrade"),
+}
 """Test files beside a module's own file that state its rules."""
 
 

@@ -5,7 +5,7 @@ from pathlib import PurePosixPath
 
 import pytest
 
-from kvledger.keys import Form, Heads, KeySpace, Piece, fingerprint, mark, old_key, parse_key
+from kvledger.keys import COMPRESSED, Form, Heads, KeySpace, Piece, by_form, fingerprint, mark, old_key, parse_key
 
 
 def test_fingerprint_depends_on_every_fact_and_not_on_their_order():
@@ -130,3 +130,8 @@ def test_compressed_objects_are_read_only_from_engines_of_the_same_size():
 
 def test_a_name_has_no_epoch_unless_one_is_given():
     assert KeySpace(namespace="n").name() == "n"
+
+
+def test_blocks_are_sorted_by_their_form_and_keep_their_order():
+    own, other = KeySpace(namespace="n", format=COMPRESSED).form, Form(of=4)
+    assert by_form("abc", [own, other, own]) == {Form(COMPRESSED): ["a", "c"], other: ["b"]}
