@@ -192,7 +192,7 @@ def test_prometheus_has_numbers_for_every_panel_and_no_alert_fires(served: Serve
             except urllib.error.URLError:  # not up yet
                 continue
         rules = [rule for group in prometheus.ask("rules")["groups"] for rule in group["rules"]]
-        assert len(rules) == 11
+        assert len(rules) == (ROOT / "deploy/prometheus-alerts.yml").read_text().count("- alert:")
         assert {(rule["health"], rule["state"]) for rule in rules} == {("ok", "inactive")}
 
 
