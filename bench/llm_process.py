@@ -1,26 +1,24 @@
-"""A vLLM engine in a process of its own that does what it is told: serve prompts, forget its cache, end.
+"""A real engine for the benchmarks, as a child process of the harness: `python -m bench.llm_process`.
 
-Several stand side by side, and only the one whose turn it is runs (`awake`): waiting tensor parallel ranks use all the CPU
-that there is.
+Several engines stand side by side, and only one runs at a time (`awake`), because waiting ranks would use all the CPU.
 """
 
 import contextlib
 import json
-import multiprocessing
 import os
 import signal
+import sys
 import tempfile
-import threading
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor, wait
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 from bench.connectors import CONNECTORS, extra_config
 from bench.harness import RAW
+from harness.children import Child, ChildError, running_child
+from harness.progress import Progress
 
 BOUND_S = 180.0
 END_S = 20.0
@@ -36,8 +34,6 @@ MODEL: dict[str, Any] = {
     "vocab_size": 512,
     "max_position_embeddings": 16384,
 }
-_llm: Any = None
-"""The engine, in its own process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,46 +46,29 @@ class Served:
     """Prompt tokens that were not computed, local and external hits together."""
 
 
+@dataclass(frozen=True, slots=True)
 class LlmProcess:
-    """The handle on the engine's process, which is stopped but for the time of `awake`. Made by `started`."""
+    """The engine's process, which is stopped outside `awake`. Made by `started`. Each call may raise ChildError."""
 
-    def __init__(self, pool: ProcessPoolExecutor) -> None:
-        self._pool = pool
-        self._pid: int = self.call(os.getpid)
-
-    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Run a function in the engine's process. Raises its exception, or TimeoutError."""
-        return self._pool.submit(function, *arguments).result(BOUND_S)
+    child: Child
 
     @contextlib.contextmanager
     def awake(self) -> Iterator[None]:
-        """It runs within the block."""
-        self._signal(signal.SIGCONT)
+        """The engine runs within the block."""
+        self.child.signal(signal.SIGCONT)
         try:
             yield
         finally:
-            self._signal(signal.SIGSTOP)
-
-    def _signal(self, number: signal.Signals) -> None:
-        """To all that it has started: it has a session of its own."""
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._pid, number)
+            self.child.signal(signal.SIGSTOP)
 
     def serve(self, prompts: list[list[int]], max_tokens: list[int]) -> Served:
         """Serve the prompts at once, each with as many tokens as asked."""
-        return Served(*self.call(_serve, prompts, max_tokens))
+        answer = self.child.ask({"do": "serve", "prompts": prompts, "max_tokens": max_tokens}, BOUND_S)
+        return Served(answer["seconds"], answer["cached_tokens"])
 
     def forget(self) -> None:
         """Empty the local prefix cache, not the store's; waits until no block is in use any more."""
-        self.call(_forget)
-
-    def close(self) -> None:
-        """End it and all that it has started."""
-        self._signal(signal.SIGCONT)
-        try:
-            wait([self._pool.submit(_shutdown)], END_S)
-        finally:
-            self._signal(signal.SIGKILL)
+        self.child.ask({"do": "forget"}, BOUND_S)
 
 
 @contextlib.contextmanager
@@ -102,14 +81,16 @@ def started(side: str, ranks: int, settings: dict[str, Any] | None = None, /, **
             **connector,
             "kv_connector_extra_config": extra_config(side, **(settings or {})),
         }
-    with (
-        mock.patch.dict(os.environ, engine_environment(ranks)),
-        ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), initializer=os.setsid) as pool,
-        contextlib.closing(LlmProcess(pool)) as engine,
-    ):
-        with engine.awake():
-            engine.call(_build, options | {"tensor_parallel_size": ranks})
-        yield engine
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
+        Path(folder, "config.json").write_text(json.dumps(MODEL))
+        environment = os.environ | engine_environment(ranks)
+        with running_child(f"{side} engine", ["-m", __name__], environment, Path(folder, "log")) as child:
+            engine = LlmProcess(child)
+            with engine.awake():
+                child.ask(options | {"model": folder, "tensor_parallel_size": ranks}, BOUND_S)
+            yield engine
+            with engine.awake(), contextlib.suppress(ChildError):  # the figures are taken, however the engine ends
+                child.ask({"do": "shutdown"}, END_S)
 
 
 def engine_environment(ranks: int) -> dict[str, str]:
@@ -130,52 +111,53 @@ def engine_environment(ranks: int) -> dict[str, str]:
 # -- in the engine's process -----------------------------------------------
 
 
-def _build(options: dict[str, Any]) -> None:
-    global _llm  # noqa: PLW0603 - it has to outlive the call
-    os.dup2(2, 1)  # what vLLM says belongs into the log, not under the result
-    threading.Thread(target=_end_with_parent, daemon=True).start()
+def main() -> None:
+    """The first line of the input has vLLM's options, and each later line is an order. Each line gets one answer."""
+    progress = Progress()
     from vllm import LLM
 
-    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        Path(folder, "config.json").write_text(json.dumps(MODEL))
-        _llm = LLM(
-            model=folder,
-            load_format="dummy",
-            skip_tokenizer_init=True,
-            dtype="float32",
-            block_size=BLOCK,
-            max_num_batched_tokens=2048,
-            max_num_seqs=16,
-            enforce_eager=True,
-            enable_prefix_caching=True,
-            seed=0,
-            **options,
-        )
+    llm = LLM(
+        load_format="dummy",
+        skip_tokenizer_init=True,
+        dtype="float32",
+        block_size=BLOCK,
+        max_num_batched_tokens=2048,
+        max_num_seqs=16,
+        enforce_eager=True,
+        enable_prefix_caching=True,
+        seed=0,
+        **json.loads(input()),
+    )
+    progress.send("up")
+    for order in map(json.loads, sys.stdin):
+        if order["do"] == "serve":
+            progress.send("served", **_serve(llm, order["prompts"], order["max_tokens"]))
+        elif order["do"] == "forget":
+            _forget(llm)
+            progress.send("forgotten")
+        else:
+            llm.llm_engine.engine_core.shutdown()
+            progress.send("down")
 
 
-def _serve(prompts: list[list[int]], max_tokens: list[int]) -> tuple[float, int]:
+def _serve(llm: Any, prompts: list[list[int]], max_tokens: list[int]) -> dict[str, float]:
     from vllm import SamplingParams
 
     params = [SamplingParams(temperature=0.0, max_tokens=n, ignore_eos=True, detokenize=False) for n in max_tokens]
     begin = time.perf_counter()
-    outputs = _llm.generate([{"prompt_token_ids": p} for p in prompts], params, use_tqdm=False)
-    return time.perf_counter() - begin, sum(output.num_cached_tokens or 0 for output in outputs)
+    outputs = llm.generate([{"prompt_token_ids": p} for p in prompts], params, use_tqdm=False)
+    seconds = time.perf_counter() - begin
+    return {"seconds": seconds, "cached_tokens": sum(output.num_cached_tokens or 0 for output in outputs)}
 
 
-def _forget() -> None:
-    """While a store job holds blocks vLLM refuses."""
+def _forget(llm: Any) -> None:
+    """vLLM refuses while a save holds blocks."""
     deadline = time.monotonic() + BOUND_S / 2
-    while not _llm.reset_prefix_cache():
+    while not llm.reset_prefix_cache():
         if time.monotonic() > deadline:
             raise TimeoutError("vLLM does not reset its prefix cache: blocks stay in use")
         time.sleep(0.01)
 
 
-def _shutdown() -> None:
-    _llm.llm_engine.engine_core.shutdown()
-
-
-def _end_with_parent() -> None:
-    if parent := multiprocessing.parent_process():
-        parent.join()
-        os.killpg(0, signal.SIGKILL)
+if __name__ == "__main__":
+    main()

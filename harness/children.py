@@ -1,14 +1,16 @@
 """Child processes: started in a session of their own, logged to a file, heard through a progress pipe."""
 
+import contextlib
 import json
 import os
 import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from harness.progress import FD_VARIABLE
 
@@ -26,6 +28,49 @@ class ChildError(Exception):
         killed = f" (killed: out of memory, or not done after {bound_s:g} s)" if code == -signal.SIGKILL else ""
         super().__init__(f"the {name} process ended with code {code}{killed}")
         self.add_note(self.tail)
+
+
+@dataclass(frozen=True, slots=True)
+class Child:
+    """The parent's end of a child process. Made by `running_child`."""
+
+    name: str
+    process: subprocess.Popen[bytes]
+    pipe: IO[str]
+    log: Path
+
+    def listen(self, hear: Callable[[Event], None], bound_s: float) -> None:
+        """Hands each event to ``hear``. Raises ChildError unless the child ends with code 0 within ``bound_s`` seconds."""
+        with self._killed_after(bound_s):
+            for line in self.pipe:
+                hear(json.loads(line))
+            if code := self.process.wait():
+                raise ChildError(self.name, code, self.log, bound_s)
+
+    def ask(self, question: Mapping[str, Any], bound_s: float) -> Event:
+        """Writes a JSON line to the child's input, and returns its next event. Raises ChildError if none comes."""
+        with self._killed_after(bound_s):
+            if self.process.stdin:
+                with contextlib.suppress(BrokenPipeError):  # the child has ended, and its log says why
+                    self.process.stdin.write(json.dumps(question).encode() + b"\n")
+            if not (line := self.pipe.readline()):
+                raise ChildError(self.name, self.process.wait(), self.log, bound_s)
+        event: Event = json.loads(line)
+        return event
+
+    @contextlib.contextmanager
+    def _killed_after(self, bound_s: float) -> Iterator[None]:
+        bound = threading.Timer(bound_s, end_session, [self.process])
+        bound.start()
+        try:
+            yield
+        finally:
+            bound.cancel()
+
+    def signal(self, number: int) -> None:
+        """Sends the signal to the child and to all that it has started."""
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.process.pid, number)
 
 
 def run_module(
@@ -53,28 +98,28 @@ def run_child(
     hear: Callable[[Event], None],
     bound_s: float = BOUND_S,
 ) -> None:
-    """Runs ``python <arguments>`` to its end and hands each of its events to ``hear``. Nothing that it starts outlives
-    it, nor this process if it makes a ``Progress``.
+    """Runs ``python <arguments>`` to its end and hands each of its events to ``hear``.
 
     Raises ChildError if it does not end with code 0 within ``bound_s`` seconds."""
+    with running_child(name, arguments, environment, log) as child:
+        child.listen(hear, bound_s)
+
+
+@contextlib.contextmanager
+def running_child(name: str, arguments: list[str], environment: Mapping[str, str], log: Path) -> Iterator[Child]:
+    """``python <arguments>``. None of its processes outlives the block, nor this process if it makes a ``Progress``."""
     reading, writing = os.pipe()
-    with os.fdopen(reading, encoding="utf-8") as events:
+    with os.fdopen(reading, encoding="utf-8") as pipe:
         try:
-            variables = {**environment, FD_VARIABLE: str(writing)}
-            child = start_session([sys.executable, *arguments], log, env=variables, pass_fds=[writing])
+            command, variables = [sys.executable, *arguments], {**environment, FD_VARIABLE: str(writing)}
+            process = start_session(command, log, env=variables, pass_fds=[writing], stdin=subprocess.PIPE, bufsize=0)
         finally:
             os.close(writing)
-        bound = threading.Timer(bound_s, end_session, [child])
-        bound.start()
-        try:
-            for line in events:
-                hear(json.loads(line))
-            code = child.wait()
-        finally:
-            bound.cancel()
-            end_session(child)
-    if code:
-        raise ChildError(name, code, log, bound_s)
+        with process:
+            try:
+                yield Child(name, process, pipe, log)
+            finally:
+                end_session(process)
 
 
 def start_session(command: list[str], log: Path, mode: str = "wb", **options: Any) -> subprocess.Popen[bytes]:

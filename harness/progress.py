@@ -1,5 +1,6 @@
 """How a child process answers its parent. Progress has a pipe of its own, since vLLM logs to stdout and stderr."""
 
+import ctypes
 import gc
 import json
 import os
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 FD_VARIABLE = "KVLEDGER_DEMO_PROGRESS_FD"
+PR_SET_PDEATHSIG = 1
 
 
 def when_unread(pipe: int, then: Callable[[], object]) -> None:
@@ -37,6 +39,7 @@ class Progress:
         if self._pipe:
             os.set_inheritable(self._pipe.fileno(), False)
             when_unread(self._pipe.fileno(), lambda: os.killpg(0, signal.SIGKILL))
+            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGCONT)  # a stopped child must wake up to notice
 
     def send(self, event: str, **fields: Any) -> None:
         if self._pipe:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.children import ChildError, Event, run_child
+from harness.children import ChildError, Event, run_child, running_child
 
 ROOT = Path(__file__).resolve().parents[2]
 BOUND_S = 30.0
@@ -25,10 +25,22 @@ progress.send("up", pids=[os.getpid(), rank.pid])
 signal.pause()
 """
 PARENT = f"""
-import os, sys
+import os, signal, sys
 from pathlib import Path
 from harness.children import run_child
-run_child("tree", ["-c", {TREE!r}], os.environ, Path(sys.argv[1]), lambda event: print(*event["pids"], flush=True))
+def hear(event):
+    if sys.argv[2] == "stopped":  # as a benchmark leaves an engine while another engine runs
+        os.killpg(event["pids"][0], signal.SIGSTOP)
+        os.waitpid(event["pids"][0], os.WUNTRACED)
+    print(*event["pids"], flush=True)
+run_child("tree", ["-c", {TREE!r}], os.environ, Path(sys.argv[1]), hear)
+"""
+INVERSE = """
+import json, sys
+from harness.progress import Progress
+progress = Progress()
+for line in sys.stdin:
+    progress.send("answer", inverse=1 / json.loads(line)["n"])
 """
 STORE = """
 import pathlib, signal, sys
@@ -55,8 +67,9 @@ def ended(fds: list[int], within_s: float = BOUND_S) -> bool:
     return all(select.select([fd], [], [], max(0.0, deadline - time.monotonic()))[0] for fd in fds)
 
 
-def test_children_end_with_a_parent_that_is_killed(tmp_path: Path, watched: list[int]) -> None:
-    command = [sys.executable, "-c", PARENT, str(tmp_path / "log")]
+@pytest.mark.parametrize("state", ["running", "stopped"])
+def test_children_end_with_a_parent_that_is_killed(tmp_path: Path, watched: list[int], state: str) -> None:
+    command = [sys.executable, "-c", PARENT, str(tmp_path / "log"), state]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None
         watched += [os.pidfd_open(int(pid)) for pid in parent.stdout.readline().split()]
@@ -94,3 +107,14 @@ def test_a_child_that_fails_leaves_the_end_of_its_log(tmp_path: Path) -> None:
     with pytest.raises(ChildError, match="the engine process ended with code 1") as problem:
         run_child("engine", ["-c", "raise RuntimeError('no room')"], os.environ, tmp_path / "log", print)
     assert problem.value.tail.endswith("RuntimeError: no room")
+
+
+def test_a_child_answers_each_question_until_it_fails(tmp_path: Path) -> None:
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    with running_child("engine", ["-c", INVERSE], environment, tmp_path / "log") as child:
+        long = "x" * (1 << 20)  # more than a pipe holds
+        assert [child.ask({"n": n, "text": long}, BOUND_S)["inverse"] for n in (2, 4)] == [0.5, 0.25]
+        for _ in range(2):
+            with pytest.raises(ChildError, match="the engine process ended with code 1") as problem:
+                child.ask({"n": 0}, BOUND_S)
+            assert "ZeroDivisionError" in problem.value.tail
