@@ -23,7 +23,7 @@ BENCHMARKS = {
     "transfer": "speed and CPU time of hits and saves: each connector with its defaults, and both on a remote store",
     "busy": "16 clients with hits: requests per second and first token; also with a store that is too slow",
     "pressure": "a full store that evicts: blocks stored, youngest prompts hit, time",
-    "serving": "real engines: first token of a hit, computing while storing, decoding beside stores; TP 1 and 2",
+    "serving": "real engines: first token of a hit, computing while storing, decoding beside saves; TP 1 and 2",
     "checksum": "kvledger with and (column raw) without checksums, on a remote store",
     "compression": "ratio and speed of `compression: zstd` on one core, with a real model's KV",
     "owners": "four memory owners: speed of many hits, and the hits that stay when one owner stops",

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from bench.harness import IN_TREE, KVLEDGER
+from bench.harness import EMPTY, IN_TREE, KVLEDGER
 from bench.stores import LONG_QUEUE
 from harness.cluster import Cluster, running_cluster
 from kvledger.local_store.lease import LocalStore, running_local_store
@@ -28,6 +28,7 @@ _numbers = itertools.count(1)
 CONNECTORS = {
     IN_TREE: (f"{compat.IN_TREE}.connector", "MooncakeStoreConnector"),
     KVLEDGER: ("kvledger.connector", "MooncakeLedgerConnector"),
+    EMPTY: ("bench.replay.empty", "EmptyConnector"),
 }
 """Module and class of each side."""
 

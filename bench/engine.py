@@ -3,13 +3,14 @@
 Nothing is computed; what the connector moves is real memory of the right shape.
 """
 
+import contextlib
 import importlib
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
@@ -20,7 +21,7 @@ from bench.harness import IN_TREE, KVLEDGER, RAW
 from bench.scheduler import WithoutModel
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger_conformance.engine import compat
+from kvledger_conformance.engine import compat, hooks
 from kvledger_conformance.suite import targets
 
 IDLE_STEP_S = 0.001
@@ -48,58 +49,94 @@ class TimedConnector(MooncakeLedgerConnector):
     parts = Parts(clock=SCHEDULER_CLOCK)
 
 
+class Turn(NamedTuple):
+    """What one turn of the engine's loop did."""
+
+    tokens: int
+    failed_blocks: int
+    scheduler_cpu_s: float
+
+
+def kv_memory(shape: compat.Shape, *, blocks_first: bool = False) -> torch.Tensor:
+    """All layers in one allocation, as vLLM makes them. The first index is the layer, whatever the order in memory."""
+    block = (*([shape.heads] if shape.heads else []), shape.block_size, 2 * shape.cell_floats)
+    if blocks_first:
+        return torch.ones(shape.num_blocks, len(shape.layers), *block).transpose(0, 1)
+    return torch.ones(len(shape.layers), shape.num_blocks, *block)
+
+
 class BenchEngine(WithoutModel):
     """Uses the store of `connectors.on_store`. The side `RAW` has no connector. `forward` takes the tokens of a step."""
 
     def __init__(
-        self, side: str, shape: compat.Shape, forward: Callable[[int], None] = lambda _: None, **settings: Any
+        self,
+        side: str,
+        shape: compat.Shape,
+        forward: Callable[[int], None] = lambda _: None,
+        memory: Callable[[compat.Shape], torch.Tensor] = kv_memory,
+        **settings: Any,
     ) -> None:
-        self.side = side
+        self.side, self.shape = side, shape
         self._forward = forward
         self._in_flight: deque[tuple[Any, Any]] = deque()
+        self._is_rank = False
         self.hit_tokens: dict[str, int] = {}
         """By request, the tokens that it did not compute."""
         self.released_at = 0.0
         """The end of the last step that began with KV blocks in use."""
-        self.rank: Any = None
         if side == RAW:
             super().__init__(side, shape, {})
             return
         own = extra_config(side, **settings)
         module, name = CONNECTORS[side]
         connector_class = getattr(importlib.import_module(module), name)
-        heads = (shape.heads,) if shape.heads else ()
-        size = (shape.num_blocks, *heads, shape.block_size, 2 * shape.cell_floats)
-        memory = torch.ones(len(shape.layers), *size)  # one allocation, as in vLLM
-        self.caches = dict(zip(shape.layers, memory, strict=True))
-        with compat.as_rank(0, shape), compat.cpu_worker():
+        self._caches = dict(zip(shape.layers, memory(shape), strict=True))
+        with self.as_rank():
             config = compat.make_config(shape, name, module, own)
-            self.rank = connector_class(config, KVConnectorRole.WORKER, compat.make_cache_config(shape))
-            self.rank.register_kv_caches(self.caches)
+            self._rank = connector_class(config, KVConnectorRole.WORKER, compat.make_cache_config(shape))
+            self._hooks = hooks.attach(self._rank, config, self._caches)
             super().__init__(side, shape, own, (__name__, TimedConnector.__name__) if side == KVLEDGER else None)
 
-    def step(self) -> None:
+    @contextlib.contextmanager
+    def as_rank(self) -> Iterator[None]:
+        """This process looks like a rank. That takes time to arrange, so a caller may do it once for many steps."""
+        if self._is_rank:
+            yield
+            return
+        with compat.as_rank(0, self.shape), compat.cpu_worker():
+            self._is_rank = True
+            try:
+                yield
+            finally:
+                self._is_rank = False
+
+    def step(self) -> Turn:
         """One turn of vLLM's engine loop. With asynchronous scheduling, a step is answered after the next one is built."""
         pool = self.scheduler.kv_cache_manager.block_pool
+        begin = time.thread_time()
         output = self.scheduler.schedule()
+        cpu_s = time.thread_time() - begin
         holds_blocks = pool.get_num_free_blocks() < self.shape.num_blocks - 1
         for new in output.scheduled_new_reqs:  # vLLM begins to compute at the first block that did not arrive
             self.hit_tokens.setdefault(new.req_id, new.num_computed_tokens)
         tokens, sampled = output.total_num_scheduled_tokens, self.sample(output)
         forward: Callable[[], None] = partial(self._forward, tokens) if tokens else lambda: None
-        if self.rank is None:
+        if self.side == RAW:
             forward()
             told = KVConnectorOutput()
         else:
-            with compat.as_rank(0, self.shape), compat.cpu_worker():
-                told = compat.run_hooks(self.rank, output, output.kv_connector_metadata, forward, lambda: None)
+            with self.as_rank():
+                told = self._hooks.step(output, output.kv_connector_metadata, forward, lambda: None)()
         self._in_flight.append((output, compat.runner_output(sampled, told)))
+        begin = time.thread_time()
         while len(self._in_flight) >= (self.shape.depth if tokens else 1):
             self.scheduler.update_from_output(*self._in_flight.popleft())
+        cpu_s += time.thread_time() - begin
         if holds_blocks:
             self.released_at = time.perf_counter()
         if not tokens:
             time.sleep(IDLE_STEP_S * self.scheduler.has_requests())
+        return Turn(tokens, len(told.invalid_block_ids), cpu_s)
 
     def run(self) -> None:
         """Step until vLLM's loop would stop.
@@ -123,13 +160,11 @@ class BenchEngine(WithoutModel):
             raise RuntimeError(f"{self.side}: vLLM does not reset its prefix cache: blocks are in use")
 
     def close(self) -> None:
-        shut_down(self.side, self.rank, self.connector)
-
-
-def shut_down(side: str, rank: Any, connector: Any) -> None:
-    """In vLLM's order: the rank first, then the scheduler side."""
-    rank.shutdown()
-    connector.shutdown()
-    if side == IN_TREE:  # the conformance suite knows how to end this connector's threads
-        engine: Any = SimpleNamespace(connector=connector, ranks=[SimpleNamespace(connector=rank)])
-        targets.VLLM.close(engine)
+        """In vLLM's order: the rank first, then the scheduler side."""
+        if self.side == RAW:
+            return
+        self._rank.shutdown()
+        self.connector.shutdown()
+        if self.side == IN_TREE:  # the conformance suite knows how to end this connector's threads
+            engine: Any = SimpleNamespace(connector=self.connector, ranks=[SimpleNamespace(connector=self._rank)])
+            targets.VLLM.close(engine)

@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
-IN_TREE, KVLEDGER, RAW = "in_tree", "kvledger", "raw"
+IN_TREE, KVLEDGER, RAW, EMPTY = "in_tree", "kvledger", "raw", "empty"
+"""`RAW` has no connector, and `EMPTY` has a connector that does nothing."""
 SIDES = (IN_TREE, KVLEDGER)
 
 

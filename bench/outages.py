@@ -61,17 +61,17 @@ def run(options: Options) -> Findings:
     arrivals = (Arrival(0, list(itertools.islice(numbers, PROMPT_BLOCKS)), 0) for _ in itertools.count())
     found, windows = Findings(), options.repetitions(4, 1)
     with on_store():
-        plain = ReplayEngine(RAW, [next(arrivals)], LAYOUT).steady(arrivals, WINDOW_S, FORWARD_S, TOGETHER)
+        plain = ReplayEngine(RAW, [next(arrivals)], LAYOUT, FORWARD_S).steady(arrivals, WINDOW_S, TOGETHER)
     for name, trouble in itertools.islice(TROUBLES.items(), 2 if options.quick else None):
         options.say(f"  the store {name}")
         with (
             new_cluster(owners=1, size=STORE_BYTES) as cluster,
             on_store(cluster.master_address),
-            contextlib.closing(ReplayEngine(KVLEDGER, [next(arrivals)], LAYOUT)) as engine,
+            contextlib.closing(ReplayEngine(KVLEDGER, [next(arrivals)], LAYOUT, FORWARD_S)) as engine,
             trouble(cluster),
         ):
-            engine.steady(arrivals, FIRST_TIMEOUT_S, FORWARD_S, TOGETHER)
-            times = [engine.steady(arrivals, WINDOW_S, FORWARD_S, TOGETHER) for _ in range(windows)]
+            engine.steady(arrivals, FIRST_TIMEOUT_S, TOGETHER)
+            times = [engine.steady(arrivals, WINDOW_S, TOGETHER) for _ in range(windows)]
         for what, took in (("", statistics.harmonic_mean(times)), (f", worst {WINDOW_S:g} s", max(times))):
             samples = Samples(Row(f"steady load, the store {name}{what}: longer than without a connector", "%"))
             samples.add(KVLEDGER, 100 * (took / plain - 1))

@@ -75,10 +75,14 @@ class WithoutModel:
         self._hasher = compat.make_hasher(shape.block_size)
         self._ids = map(str, itertools.count())
 
+    def request(self, prompt: Sequence[int], max_tokens: int = 1) -> Request:
+        """A new request with its block hashes. It has not arrived yet."""
+        params = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True)
+        return Request(next(self._ids), list(prompt), params, None, block_hasher=self._hasher)
+
     def add(self, prompt: Sequence[int], max_tokens: int = 1) -> Request:
         """A request arrives."""
-        params = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True)
-        request = Request(next(self._ids), list(prompt), params, None, block_hasher=self._hasher)
+        request = self.request(prompt, max_tokens)
         self.scheduler.add_request(request)
         return request
 

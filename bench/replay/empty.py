@@ -4,9 +4,6 @@ from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorMetadata, SupportsHMA
 
-EMPTY = "empty"
-"""The name of this side."""
-
 
 class EmptyConnector(KVConnectorBase_V1, SupportsHMA):  # type: ignore[misc]
     def _nothing(self, *_args: Any, **_kwargs: Any) -> None:

@@ -11,9 +11,8 @@ from dataclasses import asdict, replace
 from typing import NamedTuple
 
 from bench.connectors import new_cluster, on_store
-from bench.harness import KVLEDGER, RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
+from bench.harness import EMPTY, KVLEDGER, RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
 from bench.replay import caches
-from bench.replay.empty import EMPTY
 from bench.replay.engine import COMPRESSING, FORWARD_S, Layout, ReplayEngine, Tally
 from bench.replay.trace import Arrival, Trace
 from bench.stores import counted, installed
