@@ -324,7 +324,7 @@ class Settings:
     max_loads_in_flight: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "most requests that load at once; set it if loads crowd the KV cache",
+        "most requests that load at once; a further request computes its prompt. Set it if loads crowd the KV cache",
     )
     max_kept_bytes: int | None = _setting(
         None,
