@@ -27,6 +27,7 @@ COVERS = {
     "tests/e2e/test_served.py::test_a_scrape": ("observe/",),
     "tests/e2e/test_served.py::test_a_router": ("observe/events.py",),
     "tests/integration/test_failover.py": ("mooncake/leader.py",),
+    "tests/integration/test_frozen.py": ("worker/transfer/staged_save.py", "worker/memory/checksum.py"),
     "tests/integration/test_store_upgrade.py": (
         "mooncake/old_store.py",
         "mooncake/two_stores.py",

@@ -20,6 +20,7 @@ from kvledger.keys import KeySpace
 from kvledger.local_store.lease import running_local_store, used_bytes
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
+from kvledger.worker.transfer.staged_save import PIECE_BYTES
 from tests.support.processes import wait_until
 from tests.support.ranks import Rank, job, same_block
 
@@ -29,9 +30,9 @@ QUARANTINE_S = 5.0
 PAUSE_S = 61.0
 """Mooncake gives a put up after 60 seconds. It has no setting for this limit."""
 BLOCK_BYTES = 256 << 10
-STORE_BYTES = 256 * BLOCK_BYTES
-BLOCKS = list(range(176))
-"""Two jobs of this size do not fit into the store together, so the second job must get space of the first job."""
+STORE_BYTES = 3 * PIECE_BYTES // 2
+BLOCKS = list(range(PIECE_BYTES // BLOCK_BYTES))
+"""A job of this size is one put. Two such jobs do not fit into the store together, so the second gets space of the first."""
 LARGE: dict[str, Any] = {
     "layers": 1,
     "shape": (len(BLOCKS), BLOCK_BYTES // 4),
