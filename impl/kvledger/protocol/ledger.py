@@ -564,7 +564,7 @@ class Ledger(OldLedgerCalls):
     def has_pending_frees(self, ref_count: Callable[[int], int], now: float) -> bool:
         """`HasPendingBlockFrees`: whether reports still to come free a block (vLLM hook `has_pending_block_frees`).
 
-        Only a block with no other reference counts: one that a request owns too is not freed by our report, and core
+        Only a block with no other reference counts. A report does not free a block that a request owns too, so vLLM
         would wait for nothing. False once nothing has been reported for `stall_timeout_s` (`StallTimeout`): then vLLM
         preempts as it would without us. Reserved blocks do not count: a quarantine is too long to wait for.
         `ref_count(block_id)` is the block pool's count.

@@ -5,7 +5,7 @@ are part of the block's name. vLLM's own cache uses only the hash. So it may giv
 although the two prompts continue differently. That costs vLLM only some draft tokens. But if B stored the block under its own
 name, every later hit would get wrong KV.
 
-Spec: `OwnBytes`.
+Spec: `WantOwnBytes` in the model `MCDraft`.
 """
 
 from collections.abc import Callable, Sequence

@@ -157,7 +157,7 @@ class WholeLookup(Lookup):
         return [self.hashes[i] for i in (self._scan(most) if self.scanning else self._left[:most])]
 
     def on_answer(self, asked: Sequence[bytes], found: Sequence[int]) -> bool:
-        """See `Lookup.hear`."""
+        """See `Lookup.on_answer`."""
         passed = next((i for i, one in enumerate(found) if one != 0), len(found)) if self.scanning else leading(found)
         if passed < len(found) and found[passed] < 0:
             self.failed = True
@@ -238,7 +238,7 @@ class TailLookup(WholeLookup):
         return self._candidates[0].names
 
     def on_answer(self, asked: Sequence[bytes], found: Sequence[int]) -> bool:
-        """See `Lookup.hear`."""
+        """See `Lookup.on_answer`."""
         if not self._candidates:
             over = super(TailLookup, self).on_answer(asked, found)
             if not self._candidates:
