@@ -19,6 +19,8 @@ class _Number:
     """Whether `add_lora` has put an adapter there. If not, the next request loads its own path."""
     requests: dict[tuple[str, bool], set[str]] = field(default_factory=dict)
     """Ids of unfinished requests, by path and by whether they load this path again in each step (`load_inplace`)."""
+    overtaken: set[str] = field(default_factory=set)
+    """Ids of unfinished requests with `load_inplace` whose last step may lie before an `add_lora` of another path."""
 
 
 class AdapterNumbers:
@@ -37,6 +39,9 @@ class AdapterNumbers:
             number.may_hold.clear()
         number.may_hold.add(lora.lora_path)
         number.loaded = True
+        for (path, again), ids in number.requests.items():
+            if again and path != lora.lora_path:
+                number.overtaken |= ids
         return self._review(number)
 
     def removed(self, lora_int_id: int) -> set[str]:
@@ -46,10 +51,11 @@ class AdapterNumbers:
             return set()
         return self._review(self._numbers.setdefault(lora_int_id, _Number(requests=old.requests)))
 
-    def may_be_dropped(self) -> None:
+    def may_be_dropped(self) -> set[str]:
         """The ranks may have dropped all adapters, as they do after new weights. The next request then loads its own path."""
         for number in self._numbers.values():
             number.loaded = False
+        return self._review_all()
 
     def arrived(self, request_id: str, lora: "LoRARequest") -> set[str]:
         """A request for the adapter has arrived."""
@@ -63,13 +69,18 @@ class AdapterNumbers:
         number.requests.get(kind, set()).discard(request_id)
         if not number.requests.get(kind):
             number.requests.pop(kind, None)
-        if lora.load_inplace and ran_alone:
+        if request_id in number.overtaken:
+            number.overtaken.remove(request_id)
+        elif lora.load_inplace and ran_alone:
             number.may_hold = {lora.lora_path}
 
     def _review(self, changed: _Number) -> set[str]:
         if self._evicts or len(self._numbers) <= self.capacity:
             return self._uncertain(changed)
         self._evicts = True
+        return self._review_all()
+
+    def _review_all(self) -> set[str]:
         return {path for number in self._numbers.values() for path in self._uncertain(number)}
 
     def _uncertain(self, number: _Number) -> set[str]:

@@ -65,6 +65,10 @@ class Adapters:
         """vLLM's `remove_lora` has succeeded."""
         self._give_up(self.numbers.removed(lora_int_id), _OTHER_ADAPTER)
 
+    def may_be_dropped(self) -> None:
+        """A call to the ranks may have removed all their adapters."""
+        self._give_up(self.numbers.may_be_dropped(), _OTHER_ADAPTER)
+
     def arrived(self, request: "Request") -> None:
         """vLLM will compute and cache blocks with the request's adapter, even if the request neither stores nor loads."""
         lora = request.lora_request

@@ -38,7 +38,7 @@ class Changes:
         name = name_of(method)
         effect = effect_of(name, arguments)
         if effect is not Effect.NONE:
-            self._adapters.numbers.may_be_dropped()
+            self._adapters.may_be_dropped()
             tell = self._weights.weights_written if effect is Effect.WRITES else self._weights.unknown_call
             tell(f"the call {name}")
         elif name == "add_lora" and worked:

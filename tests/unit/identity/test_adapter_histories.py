@@ -13,7 +13,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from vllm.lora.request import LoRARequest
 
+from kvledger.faults import Faults
 from kvledger.identity.adapters import Adapters
+from kvledger.identity.changes import Changes
+from kvledger.scheduler.epochs import Epochs
 from tests.unit.identity.engines import make_adapter
 from tests.unit.identity.test_adapter_numbers import Rank
 
@@ -115,3 +118,15 @@ def test_an_orderly_update_keeps_sharing(originals, folders):
         engine.add(path, 1, True)
         engine.serve(path, 1, False)
     assert engine.shared == 3
+
+
+def test_new_weights_let_a_waiting_request_load_another_adapter_under_an_open_request(originals, folders):
+    engine, faults = Engine(1, originals, folders), Faults("test")
+    engine.add(0, 1, False)
+    engine.arrive(0, 1, False)
+    engine.arrive(1, 1, False)
+    engine.rank.remove_adapter(1)
+    Changes(engine.adapters, Epochs("", str, faults), faults).ranks_called("reload_weights", (), worked=True)
+    engine.step(0b10)
+    engine.step(0b01)
+    assert engine.shared == 0

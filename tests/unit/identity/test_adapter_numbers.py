@@ -1,11 +1,10 @@
-"""Generated histories of adapters and requests, against the code with which vLLM's ranks choose an adapter (contract G26)."""
+"""Every history of a few adapters and requests, against the code with which vLLM's ranks choose an adapter (contract G26)."""
 
-import copy
+import itertools
+from collections import deque
 from types import SimpleNamespace
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from vllm.lora.model_manager import LRUCacheLoRAModelManager
 from vllm.lora.request import LoRARequest
 from vllm.lora.worker_manager import LRUCacheWorkerLoRAManager
@@ -61,6 +60,10 @@ class Engine:
         self.rank.remove_adapter(lora.lora_int_id)
         self.given_up |= self.numbers.removed(lora.lora_int_id)
 
+    def new_weights(self, _):
+        self.rank._adapter_manager._registered_adapters.clear()
+        self.given_up |= self.numbers.may_be_dropped()
+
     def arrive(self, lora):
         self.arrivals += 1
         self.requests[str(self.arrivals)] = lora
@@ -77,11 +80,27 @@ class Engine:
             lora = self.requests.pop(name)
             self.numbers.ended(name, lora, ran_alone=name in self.computed and lora.lora_path not in self.given_up)
 
-    def check_next_requests(self):
-        """Whatever request came now for a loaded number, it would have the rank's adapter or be given up."""
-        for number, held in self.rank._adapter_manager.list_adapters().items():
-            for path in {"v1", "v2"} - {held.path} - self.given_up:
-                assert path in copy.deepcopy(self.numbers).arrived("next", lora(path, number))
+    def state(self):
+        """All that decides the future. Requests count by their place, not by their id."""
+        places = {name: place for place, name in enumerate(self.requests)}
+
+        def frozen(value):
+            if isinstance(value, dict):
+                return frozenset((key, frozen(one)) for key, one in value.items())
+            return frozenset(places.get(one, one) for one in value) if isinstance(value, set) else value
+
+        cache = self.rank._adapter_manager._registered_adapters
+        return (
+            tuple((number, cache.cache[number].path) for number in cache.order),
+            tuple(
+                (r.lora_path, r.lora_int_id, r.load_inplace, name in self.computed) for name, r in self.requests.items()
+            ),
+            frozen(self.given_up),
+            self.numbers._evicts,
+            frozen(
+                {n: tuple(frozen(getattr(one, f)) for f in one.__slots__) for n, one in self.numbers._numbers.items()}
+            ),
+        )
 
     def serve(self, lora):
         self.arrive(lora)
@@ -97,21 +116,44 @@ def lora(path, number=1, *, inplace=False):
 
 
 V1, V2, UPDATE, OTHER = lora("v1"), lora("v2"), lora("v2", inplace=True), lora("other", 2)
-BEGINNINGS = [[], [("add", V1)], [("add", V1), ("arrive", V1), ("add", UPDATE)]]
-LORAS = st.builds(lora, st.sampled_from(["v1", "v2"]), st.integers(1, 3), inplace=st.booleans())
-EVENTS = st.one_of(
-    st.tuples(st.sampled_from(["add", "arrive", "serve", "remove"]), LORAS),
-    st.tuples(st.sampled_from(["step", "end", "finish"]), st.integers(1, 7)),
-)
+PATHS = ("v1", "v2")
 
 
-@settings(max_examples=600)
-@given(st.integers(1, 2), st.sampled_from(BEGINNINGS), st.lists(EVENTS, min_size=4, max_size=10))
-def test_a_path_is_given_up_before_its_request_is_computed_with_another_adapter(capacity, beginning, events):
+def after(capacity, events):
     engine = Engine(capacity)
-    for name, argument in beginning + events:
+    for name, argument in events:
         getattr(engine, name)(argument)
-        engine.check_next_requests()
+    return engine
+
+
+@pytest.mark.parametrize(
+    ("capacity", "numbers", "requests"),
+    [
+        (1, 1, 2),
+        (1, 2, 1),
+        pytest.param(2, 3, 1, marks=pytest.mark.deep),
+        pytest.param(1, 2, 2, marks=pytest.mark.deep),
+    ],
+)
+def test_a_path_is_given_up_before_its_request_is_computed_with_another_adapter(capacity, numbers, requests):
+    """Visits every state with at most so many open requests. `Engine.step` has the check."""
+    kinds = itertools.product(PATHS, range(1, numbers + 1), (False, True))
+    loras = [lora(path, number, inplace=inplace) for path, number, inplace in kinds]
+    calls = [("new_weights", None), *(("add", one) for one in loras)]
+    calls += [("remove", lora("any", number)) for number in range(1, numbers + 1)]
+    seen, left = set(), deque([([], 0)])
+    while left:
+        history, unfinished = left.popleft()
+        arrivals = [("arrive", one) for one in loras if unfinished < requests]
+        for event in (*calls, *arrivals, *itertools.product(("step", "end"), range(1, 1 << unfinished))):
+            try:
+                engine = after(capacity, events := [*history, event])
+            except AssertionError:
+                pytest.fail(f"a request is computed with another adapter after {events}")
+            if len(engine.given_up) < len(PATHS) and (state := engine.state()) not in seen:
+                seen.add(state)
+                left.append((events, len(engine.requests)))
+    print(len(seen), "states")
 
 
 @pytest.mark.parametrize(
@@ -136,7 +178,4 @@ def test_a_path_is_given_up_before_its_request_is_computed_with_another_adapter(
     ids=["update and rollback", "update under load", "update by a request", "number used again", "eviction under load"],
 )
 def test_usual_updates_lose_only_what_they_must(events, given_up):
-    engine = Engine(1)
-    for name, argument in events:
-        getattr(engine, name)(argument)
-    assert engine.given_up == given_up
+    assert after(1, events).given_up == given_up
