@@ -131,7 +131,7 @@ def after(capacity, events):
     [
         (1, 1, 2),
         (1, 2, 1),
-        pytest.param(2, 3, 1, marks=pytest.mark.deep),
+        (2, 2, 1),
         pytest.param(1, 2, 2, marks=pytest.mark.deep),
     ],
 )
@@ -153,7 +153,7 @@ def test_a_path_is_given_up_before_its_request_is_computed_with_another_adapter(
             if len(engine.given_up) < len(PATHS) and (state := engine.state()) not in seen:
                 seen.add(state)
                 left.append((events, len(engine.requests)))
-    print(len(seen), "states")
+    assert len(seen) > 1000, "the search has ended early"
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ from tests.unit.identity.engines import make_adapter
 
 STEP = 2
 """Tokens of a hash."""
-seeded = settings(derandomize=True, database=None, max_examples=300)
+seeded = settings(max_examples=300)
 
 
 @dataclass(frozen=True)
