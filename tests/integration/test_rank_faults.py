@@ -171,7 +171,7 @@ class TestLoadFaults:
         assert rank.side.take_bad_blocks() == set()
 
     def test_blocks_behind_a_failed_batch_are_bad_too(self, make_rank, stored):
-        rank = make_rank(max_batch_bytes=OBJECT_BYTES)
+        rank = make_rank(max_batch_bytes=OBJECT_BYTES, load_threads=1)  # two threads call the store in any order
         rank.client.add(Fault(operation="get", call=2, code=-704))
         reports = rank.run(job(1, Kind.LOAD, [7, 8, 9], [0, 1, 2], reply_to="r"))
         assert [(r.result, r.bad) for r in reports] == [(Result.FAILED, (1, 2))]

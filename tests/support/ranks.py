@@ -13,6 +13,7 @@ from kvledger.mooncake.client import MooncakeClient
 from kvledger.protocol import Job, Kind, Report, StepPlan
 from kvledger.settings.config import Settings, load_settings
 from kvledger.worker.side import RankSide
+from kvledger.worker.transfer.threads import LOAD_THREADS
 
 BLOCKS = 12
 SHAPE = (BLOCKS, 2, 16, 64)
@@ -59,7 +60,10 @@ class Rank:
         over_tcp = replace(self.settings, protocol="tcp")  # no test host has RDMA
         inner = MooncakeClient.connect(over_tcp, segment_bytes=0, buffer_bytes=0, name=f"test{rank}")
         self.client = FaultyStore(inner, delay_s=delay_s)
-        self.side = RankSide(settings=self.settings, rank=rank, replicas=replicas, keys=keys, client=self.client)
+        threads = self.settings.load_threads or LOAD_THREADS
+        self.side = RankSide(
+            settings=self.settings, rank=rank, replicas=replicas, keys=keys, client=self.client, load_threads=threads
+        )
         self.keys = keys
         self.caches = make_caches(device, seed, layers, shape) if caches is None else caches
         self.side.register({0: self.caches} if self.caches else {}, shape[0])
