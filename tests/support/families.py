@@ -104,6 +104,57 @@ def granite4() -> Any:
     return GraniteMoeHybridForCausalLM(config)
 
 
+def gemma4() -> Any:
+    """The layers with full attention have fewer and larger KV heads than the layers with a window."""
+    from transformers import Gemma4ForCausalLM, Gemma4TextConfig
+
+    kinds = ["sliding_attention", "sliding_attention", "full_attention"] * 2
+    config = Gemma4TextConfig(
+        **UNTIED,
+        num_hidden_layers=len(kinds),
+        layer_types=kinds,
+        sliding_window=WINDOW,
+        global_head_dim=64,
+        num_global_key_value_heads=1,
+        attention_k_eq_v=True,
+        hidden_size_per_layer_input=0,
+        initializer_range=0.1,
+    )
+    return Gemma4ForCausalLM(config)
+
+
+def qwen3_next(kv_heads: int = 2) -> Any:
+    """Two layers with recurrent state (gated delta rule) before each of attention. On a CPU it needs bfloat16."""
+    from transformers import Qwen3NextConfig, Qwen3NextForCausalLM
+
+    kinds = ["linear_attention", "linear_attention", "full_attention"] * 2
+    config = Qwen3NextConfig(
+        **UNTIED | {"num_key_value_heads": kv_heads, "head_dim": 256},
+        num_hidden_layers=len(kinds),
+        layer_types=kinds,
+        linear_key_head_dim=128,
+        linear_value_head_dim=128,
+        linear_num_key_heads=2,
+        linear_num_value_heads=4,
+        num_experts=4,
+        num_experts_per_tok=2,
+        moe_intermediate_size=64,
+        shared_expert_intermediate_size=64,
+        mlp_only_layers=list(range(1, len(kinds))),  # vLLM wants one layer with experts
+        initializer_range=0.1,
+    )
+    model = Qwen3NextForCausalLM(config)
+    for name, weight in model.named_parameters():
+        if name.endswith("A_log"):
+            weight.data.fill_(-5)  # else a state forgets within a few tokens, and a wrong state would not show
+    return model
+
+
+def qwen3_next_one_head() -> Any:
+    """On two ranks, both ranks hold the same KV head, but each rank holds its own half of the recurrent state."""
+    return qwen3_next(kv_heads=1)
+
+
 def llama() -> Any:
     """One layer, and embeddings of length 1: `make_draft` can follow it."""
     from transformers import LlamaConfig, LlamaForCausalLM
@@ -115,6 +166,8 @@ def llama() -> Any:
 
 
 FAMILIES = {build.__name__: build for build in (gemma3, gemma3n, gpt_oss, llama4, granite4)}
+"""The models whose every stored block the demo can audit."""
+MODELS = FAMILIES | {build.__name__: build for build in (gemma4, qwen3_next, qwen3_next_one_head, llama)}
 
 
 def make_family(name: str, folder: Path, like: Path) -> Path:
@@ -122,7 +175,7 @@ def make_family(name: str, folder: Path, like: Path) -> Path:
     import torch
 
     torch.manual_seed(0)
-    (llama if name == "llama" else FAMILIES[name])().float().save_pretrained(folder)
+    MODELS[name]().float().save_pretrained(folder)
     for file in like.iterdir():
         if file.name not in OWN:
             shutil.copy(file, folder)
