@@ -56,6 +56,8 @@ class GroupPlan:
     """Ranks that hold the same KV, one after the other: with MLA all, with few KV heads some."""
     other_layers: frozenset[str] = frozenset()
     """Layers of groups that nobody stores, because vLLM makes what they hold anew."""
+    other_groups: int = 0
+    """How many such groups there are. A pipeline stage may have no layer of them."""
     ahead: int = 0
     """How many tokens behind a block its content depends on, in groups that read ahead."""
     core_unit: int = 0
@@ -142,8 +144,11 @@ class GroupPlan:
 
     @property
     def whole_loads(self) -> bool:
-        """Whether vLLM can use all of a load or nothing: what came of it may lack what its layers will look at."""
-        return len(self.groups) > 1 or self.slides
+        """Whether vLLM can use all of a load or nothing: what came of it may lack what its layers will look at.
+
+        With several groups, stored or not, vLLM's scheduler raises an error when it hears of single bad blocks.
+        """
+        return len(self.groups) + self.other_groups > 1 or self.slides
 
     def table(self, tables: Sequence[Sequence[int]], is_kept: Callable[[int], bool] | None = None) -> Sequence[int]:
         """Block ids of a request, given vLLM's table of each of its groups; `NO_BLOCK` where it has none.

@@ -98,6 +98,7 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
         replicas=replicas(parallel, kv_cache_config.kv_tp_replicas),
         max_blocks_per_request=sum(_most_blocks(g, theirs[g.index].extra_states, longest, in_flight) for g in groups),
         other_layers=frozenset(layers.difference(*(group.layer_names for group in groups))),
+        other_groups=len(theirs) - len(groups),
         ahead=ahead,
         core_unit=core_unit,
         tail_unit=core_unit if not ahead and _have_tails(groups) else 0,

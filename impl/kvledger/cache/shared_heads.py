@@ -67,6 +67,8 @@ def _obstacle(
         return f"the KV cache has the layout {layout}, in which only transfer_mode staged can separate the heads"
     if settings.integrity == "crc32c":
         return "integrity crc32c keeps the namespace of earlier releases, in which a checksum covers a whole object"
+    if tp > total and any(group.state_mode for group in cache_groups(kv_cache_config)):
+        return "each rank has its own share of the recurrent state"
     if max(tp, total) % min(tp, total) or any(n != max(1, total // tp) for n in heads):
         return f"not every cache group has the model's {total} KV heads, divided among ranks"
     if len({tensor.layer_stride for tensor in kv_cache_config.kv_cache_tensors}) > 1:

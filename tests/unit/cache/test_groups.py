@@ -263,6 +263,11 @@ def test_what_follows_from_the_kinds_of_the_groups():
     assert isinstance(made[0].num_shards, int)
 
 
+def test_a_load_fails_as_a_whole_if_vllm_has_a_second_group_that_is_not_stored():
+    """DeepSeek V4.1 has one stored group of nine. vLLM's scheduler ends the engine if it hears of single bad blocks."""
+    assert make_plan(specs=[FULL, Layer("CircularBuffer")]).whole_loads
+
+
 def test_a_table_leaves_out_unwanted_blocks_only_in_groups_that_slide():
     tables, is_kept = [[1, 2, 3], [4, 5]], lambda block: block == 5
     assert plans.make_plan().table(tables, is_kept) is tables[0]
