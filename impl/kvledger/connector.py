@@ -6,7 +6,10 @@ from kvledger.vllm_glue.interface import check_hooks, check_names
 # below or an AttributeError at the first request.
 check_names()
 
+import inspect
+import logging
 import os
+import traceback
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -33,7 +36,7 @@ from kvledger.observe import metrics
 from kvledger.observe.stats import LedgerPromMetrics, LedgerStats, Summary
 from kvledger.plugin import share_vllm_logging
 from kvledger.scheduler.side import SchedulerSide
-from kvledger.settings.place import check_one_store, decide_in, settings_here
+from kvledger.settings.place import check_hosts, check_one_store, decide_in, is_decided_here, settings_here
 from kvledger.sides import Sides
 from kvledger.vllm_glue import compat, reach
 from kvledger.worker.side import RankSide
@@ -52,10 +55,21 @@ if TYPE_CHECKING:
 
 __all__ = ["MooncakeLedgerConnector"]
 
+logger = logging.getLogger(__name__)
+
 _HIT_SOURCES = {metrics.MEMORY: CacheHitSource.HOST, metrics.DISK: CacheHitSource.DISK}
 
 # The front end never builds a connector. It imports this module while it checks its configuration.
 watch_front_end()
+
+
+def _parallel_config_of_caller() -> Any:
+    """No hook gets vLLM's whole configuration before weights load, but that configuration itself calls a hook."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        caller: Any = frame.f_locals.get("self")
+        if type(caller).__name__ == "VllmConfig":
+            return caller.parallel_config
+    return None
 
 
 class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
@@ -137,7 +151,12 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         """
         share_vllm_logging()
         decide_in(extra_config, os.environ)
-        keep_alive(settings_here(extra_config, os.environ))
+        settings, parallel = settings_here(extra_config, os.environ), _parallel_config_of_caller()
+        if parallel is not None and is_decided_here(extra_config):
+            warning = check_hosts(settings, parallel)
+            if warning:
+                logger.warning("kvledger: %s", warning)
+        keep_alive(settings)
         return False
 
     @classmethod

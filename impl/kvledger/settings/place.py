@@ -5,6 +5,7 @@ process writes all settings there. A rank does not read them again from its own 
 """
 
 import dataclasses
+import ipaddress
 import logging
 import os
 import secrets
@@ -25,6 +26,9 @@ DECIDED = "decided"
 _OF_EACH_HOST = "local_hostname"
 """The one setting that another host cannot take over."""
 _PROGRAM = secrets.token_hex(8)
+_USE_A_MASTER = (
+    "start a Mooncake master that all hosts reach, and set MOONCAKE_MASTER=HOST:PORT on each host (docs/second-host.md)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,11 +76,89 @@ def check_one_store(own: Joined, ranks: Iterable[Joined]) -> None:
             raise ConfigError(
                 "master_server_address",
                 rank.master,
-                f"a rank on {rank.place.host} uses this store, and the scheduler on {own.place.host} asks {own.master}: the "
-                'rank did not get the scheduler\'s environment; write "master_server_address" into kv_connector_extra_config, '
-                "or start the engine with `kvledger serve`",
+                f"a rank on {rank.place.host} uses this store, and the scheduler on {own.place.host} asks {own.master}; "
+                + _how_to_join(own, rank),
                 f"the environment on {rank.place.host}",
             )
+
+
+def _how_to_join(own: Joined, rank: Joined) -> str:
+    if not (own.is_local and rank.is_local):
+        return (
+            "only one of them has the master's address: set MOONCAKE_MASTER=HOST:PORT on each host, or write "
+            '"master_server_address" into kv_connector_extra_config (docs/second-host.md)'
+        )
+    if own.place.network != rank.place.network:
+        return f"a local store serves one host, so {_USE_A_MASTER}"
+    return "these are two local stores of one host: give both processes the same user and the same embedded_dir"
+
+
+def check_hosts(settings: Settings, parallel: Any) -> str | None:
+    """Whether the local store can serve the hosts that vLLM will use. Returns a warning, or None if all is well.
+
+    `parallel` is vLLM's `ParallelConfig`, or its `EngineArgs`.
+
+    Raises:
+        ConfigError: the ranks of one engine are on several hosts, and there is no master.
+    """
+    if not settings.uses_local_store:
+        return None
+    if _nodes_of_one_engine(parallel) > 1 and not _is_loopback(parallel.master_addr):
+        raise ConfigError(
+            "master_server_address",
+            None,
+            f"--nnodes {parallel.nnodes} puts the ranks of one engine on several hosts, and a local store serves one "
+            f"host; {_USE_A_MASTER}. If all nodes are on this host, use --master-addr 127.0.0.1 instead",
+        )
+    if _ray_places_ranks(parallel):
+        return (
+            "Ray may put ranks on other hosts, and a local store serves only this host. Such an engine fails "
+            f"after it has loaded its weights, or has no hits. For several hosts, {_USE_A_MASTER}"
+        )
+    if _has_engines_elsewhere(parallel):
+        return (
+            "data parallel engines on other hosts cannot reach this host's local store, so each host hits only what it "
+            f"has computed itself. To share between hosts, {_USE_A_MASTER}"
+        )
+    return None
+
+
+def _engines_here(parallel: Any) -> int:
+    """How many of the data parallel engines this command starts. `EngineArgs` may leave that to vLLM."""
+    if parallel.data_parallel_size_local is not None:
+        return int(parallel.data_parallel_size_local)
+    if parallel.data_parallel_external_lb or parallel.data_parallel_rank is not None:
+        return 1
+    return max(1, int(parallel.data_parallel_size // parallel.nnodes))
+
+
+def _nodes_of_one_engine(parallel: Any) -> int:
+    groups_of_nodes = max(1, parallel.data_parallel_size // max(1, _engines_here(parallel)))
+    return int(parallel.nnodes // groups_of_nodes)
+
+
+def _ray_places_ranks(parallel: Any) -> bool:
+    """Ray chooses the hosts later, so the arguments do not tell whether there are several."""
+    ranks = parallel.tensor_parallel_size * parallel.pipeline_parallel_size * parallel.prefill_context_parallel_size
+    if parallel.data_parallel_backend == "ray":
+        return bool(ranks * parallel.data_parallel_size > 1)
+    return bool(parallel.distributed_executor_backend == "ray" and ranks > 1)
+
+
+def _has_engines_elsewhere(parallel: Any) -> bool:
+    if hasattr(parallel, "data_parallel_address"):
+        first_host = parallel.data_parallel_address or parallel.master_addr
+    else:
+        first_host = parallel.data_parallel_master_ip
+    return _engines_here(parallel) < parallel.data_parallel_size and not _is_loopback(first_host)
+
+
+def _is_loopback(host: str) -> bool:
+    """Processes that meet at such an address are all on one host."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def _this_process() -> str:
@@ -124,6 +206,12 @@ def decide_in(extra_config: dict[str, Any], environ: Mapping[str, str]) -> None:
     extra_config.update(new)
 
 
+def is_decided_here(extra_config: Mapping[str, Any]) -> bool:
+    """Whether this is the process that starts the engine. vLLM changes the parallel sizes in some later processes."""
+    made = _decision(extra_config)
+    return made is not None and made.get("process") == _this_process()
+
+
 def settings_here(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> Settings:
     """The engine's settings in this process: what was decided, or else what all sources say here.
 
@@ -144,8 +232,8 @@ def settings_here(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -
         raise ConfigError(
             "master_server_address",
             None,
-            f"this engine has processes on {place.host} and on {HostId.here().host}, and a store without an address serves one "
-            "host; start a Mooncake master that both reach, and set its address",
+            f"this engine has processes on {place.host} and on {HostId.here().host}, and a local store serves one host; "
+            + _USE_A_MASTER,
             EXTRA_CONFIG,
         )
     return dataclasses.replace(

@@ -159,3 +159,63 @@ def test_a_hash_function_with_a_random_seed_is_told_and_allowed(served, capsys):
     os.environ.pop("PYTHONHASHSEED", None)
     served("--prefix-caching-hash-algo=xxhash")
     assert "random seed" in capsys.readouterr().err
+
+
+ALPHA = "192.0.2.1"  # an address for documentation; nothing connects to it
+SET = f"{serve.OPTION}.kv_connector_extra_config"
+
+
+def lines_of(capsys, word):
+    return [line for line in capsys.readouterr().err.splitlines() if line.startswith(word)]
+
+
+@pytest.mark.vllm_interface
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        f"-tp 2 --nnodes 2 --master-addr {ALPHA}",
+        f"-pp 2 -n 2 -r 1 --headless --master_addr={ALPHA}",
+        f"-tp 2 -dp 2 --nnod=4 --master-addr {ALPHA}",
+        "--config FILE",
+    ],
+)
+def test_an_engine_on_several_hosts_is_refused_without_a_master(served, capsys, tmp_path, arguments):
+    (tmp_path / "a.yaml").write_text(f"tensor-parallel-size: 2\nnnodes: 2\nmaster-addr: {ALPHA}\n")
+    with pytest.raises(SystemExit):
+        served(*arguments.replace("FILE", f"{tmp_path}/a.yaml").split())
+    [line] = lines_of(capsys, "wrong")
+    assert "MOONCAKE_MASTER" in line
+    assert "docs/second-host.md" in line
+
+
+@pytest.mark.vllm_interface
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        f"-dp 2 --data-parallel-size-local 1 --data-parallel-address {ALPHA}",
+        f"-dp 2 -dpl 1 -dpa {ALPHA} --headless --data-parallel-start-rank 1",
+        f"-dp 2 -dpl 0 -dpa {ALPHA}",
+        f"-dp 2 --data-parallel-rank 1 -dpa {ALPHA}",
+        f"-dp 4 -tp 2 --nnodes 2 --master-addr {ALPHA}",
+        "-tp 2 --distributed-executor-backend ray",
+        "-dp 2 --data-parallel-backend ray",
+    ],
+)
+def test_hosts_that_may_work_without_a_master_get_a_warning(served, capsys, arguments):
+    served(*arguments.split())
+    [line] = lines_of(capsys, "warn")
+    assert "MOONCAKE_MASTER" in line
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "-dp 2 -tp 2",
+        "-tp 2 --nnodes 2",
+        "-dp 2 -dpl 1 -dpa localhost",
+        f"-tp 2 --nnodes 2 --master-addr {ALPHA} {SET}.master_server_address 127.0.0.1:1 {SET}.mode standalone-store",
+    ],
+)
+def test_one_host_or_a_master_needs_no_warning(served, capsys, arguments):
+    served(*arguments.split())
+    assert not lines_of(capsys, "warn")

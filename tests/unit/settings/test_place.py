@@ -6,6 +6,7 @@ import json
 import pytest
 
 from kvledger.connector import MooncakeLedgerConnector
+from kvledger.plugin import NAME, register
 from kvledger.settings.config import load_settings
 from kvledger.settings.place import DECIDED, HostId, Joined, check_one_store, decided, settings_here
 from tests.unit.refusals import refuses
@@ -71,8 +72,52 @@ def test_an_engine_on_two_hosts_needs_a_master():
 
     extra[DECIDED]["place"] = SOMEWHERE_ELSE
 
-    with refuses("master_server_address"):
+    with refuses("master_server_address", naming="MOONCAKE_MASTER"):
         settings_here(extra, {})
+
+
+@pytest.fixture
+def configure_as_on_a_gpu(monkeypatch):
+    """Builds vLLM's own configuration. vLLM asks the connector early only with CUDA graphs, so this CPU claims them."""
+    from vllm.config import CompilationConfig, KVTransferConfig, ParallelConfig, VllmConfig
+    from vllm.platforms import current_platform
+
+    monkeypatch.setattr(type(current_platform), "support_static_graph_mode", classmethod(lambda _: True))
+    monkeypatch.setattr(type(current_platform), "check_and_update_config", classmethod(lambda *_: None))
+    monkeypatch.setattr("kvledger.connector.share_vllm_logging", lambda: None)  # the other tests keep their logging
+    register()
+
+    def configure(extra, **parallel):
+        return VllmConfig(
+            parallel_config=ParallelConfig(distributed_executor_backend="mp", **parallel),
+            compilation_config=CompilationConfig(cudagraph_mode="FULL_DECODE_ONLY"),
+            kv_transfer_config=KVTransferConfig(kv_connector=NAME, kv_role="kv_both", kv_connector_extra_config=extra),
+        )
+
+    return configure
+
+
+TWO_NODES = {"tensor_parallel_size": 2, "nnodes": 2, "master_addr": "192.0.2.1"}
+
+
+@pytest.mark.vllm_interface
+def test_plain_vllm_refuses_two_hosts_without_a_master_while_it_reads_its_arguments(configure_as_on_a_gpu):
+    with refuses("master_server_address", naming="docs/second-host.md"):
+        configure_as_on_a_gpu({}, **TWO_NODES)
+    configure_as_on_a_gpu({"master_server_address": "127.0.0.1:1"}, **TWO_NODES)
+
+
+def test_plain_vllm_warns_of_data_parallel_engines_on_other_hosts(configure_as_on_a_gpu, caplog, tmp_path):
+    engines = {"data_parallel_size": 2, "data_parallel_size_local": 1, "data_parallel_master_ip": "192.0.2.1"}
+    configure_as_on_a_gpu({"embedded_dir": str(tmp_path)}, **engines)
+    assert "MOONCAKE_MASTER" in caplog.text
+
+
+def test_only_the_first_process_judges_the_hosts(configure_as_on_a_gpu, tmp_path):
+    """vLLM tells each data parallel engine of a dense model that it is alone, and leaves `nnodes` as it was."""
+    extra = decided({"embedded_dir": str(tmp_path)}, {})
+    extra[DECIDED]["process"] = "another"
+    assert configure_as_on_a_gpu(extra, **TWO_NODES).parallel_config.nnodes == 2
 
 
 def test_a_password_stays_in_the_environment():
@@ -96,16 +141,16 @@ EMBEDDED = Joined("127.0.0.1:4711", is_local=True, place=HERE)
 
 
 @pytest.mark.parametrize(
-    ("own", "rank"),
+    ("own", "rank", "advice"),
     [
-        (MASTER, EMBEDDED),
-        (EMBEDDED, MASTER),
-        (EMBEDDED, dataclasses.replace(EMBEDDED, master="127.0.0.1:4712")),
-        (EMBEDDED, dataclasses.replace(EMBEDDED, place=HostId("node2", "another"))),
+        (MASTER, EMBEDDED, "MOONCAKE_MASTER"),
+        (EMBEDDED, MASTER, "MOONCAKE_MASTER"),
+        (EMBEDDED, dataclasses.replace(EMBEDDED, master="127.0.0.1:4712"), "embedded_dir"),
+        (EMBEDDED, dataclasses.replace(EMBEDDED, place=HostId("node2", "another")), "start a Mooncake master"),
     ],
 )
-def test_a_rank_in_another_store_is_refused(own, rank):
-    with refuses("master_server_address"):
+def test_a_rank_in_another_store_is_refused(own, rank, advice):
+    with refuses("master_server_address", naming=advice):
         check_one_store(own, [own, rank])
 
 
