@@ -82,7 +82,7 @@ def other_releases(*, deep: bool) -> list[tuple[str, str, str]]:
     """Option of `./dev test`, release and markers, for each supported release beside those in .venv."""
     *older, newest = VLLM
     return [
-        ("--vllm", newest, "vllm_interface or main_job"),
+        ("--vllm", newest, "vllm_interface or main_job or published"),
         *(("--vllm", release, "vllm_interface" if deep else "vllm_contract") for release in older),
         ("--mooncake", MOONCAKE, "mooncake_interface"),
     ]

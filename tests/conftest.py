@@ -16,7 +16,7 @@ from scripts.selection import SEED_VARIABLE, changed_files, is_concerned, seed
 
 ROOT = Path(__file__).resolve().parent.parent
 MARKED_FOLDERS = ("e2e", "integration", "gpu")
-LONGEST = ("demo", "tours", "outages", "upstream", "prove", "wrong", "check", "bench", "package", "pairs")
+LONGEST = ("published", "demo", "tours", "outages", "upstream", "prove", "wrong", "check", "bench", "package", "pairs")
 """Modules that take long begin first: else the last of them runs alone."""
 QUICK = {
     "tests/unit/": "",
@@ -50,6 +50,7 @@ CHOICES = {
         f"tests/integration/test_{name}": "" for name in ("mooncake_", "cleared_store.py", "shared_memory.py")
     },
     "main_job": {"tests/e2e/test_demo.py": r"::test_main_job\["},
+    "published": {"tests/published/": ""},
 }
 """Markers that follow from names, in the form of QUICK. `scripts/selection.py` says which release runs which marker."""
 LONG = ("tests/e2e/", "tests/proof/test_wrong.py")

@@ -1,0 +1,51 @@
+"""Asks `server` for trials. The process that asks keeps its own torch and vLLM unchanged."""
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from harness.children import Child, running_child
+from tests.support.processes import environment
+
+TRIAL_LIMIT_S = 600
+
+
+class TrialError(Exception):
+    """A trial ended with an exception, as a real engine would have."""
+
+
+class Trials:
+    """Each trial runs once, when it is first asked for. Made by `running_trials`."""
+
+    def __init__(self, server: Child) -> None:
+        self._server = server
+        self._reports: dict[str, dict[str, Any]] = {}
+
+    def report(self, deployment: str, fault: dict[str, Any] | None = None) -> dict[str, Any]:
+        """The report of `trial.run_trial`. `fault` has the arguments of `put_back` in twins/shares_as_copies.py."""
+        key = f"{deployment} {fault}"
+        if key not in self._reports:
+            self._reports[key] = self._server.ask({"deployment": deployment, "fault": fault}, TRIAL_LIMIT_S)
+        report = self._reports[key]
+        if report["event"] == "error":
+            raise TrialError(f"{deployment}: {report['traceback']}\nThe log is {self._server.log}")
+        return report
+
+
+@contextlib.contextmanager
+def running_trials(folder: Path) -> Iterator[Trials]:
+    """The server, with a local store of its own. kvledger has no other setting than that store's folder."""
+    variables = environment(
+        KVLEDGER_EMBEDDED_DIR=str(folder / "store"),
+        VLLM_CACHE_ROOT=str(folder / "vllm"),
+        VLLM_HOST_IP="127.0.0.1",
+        VLLM_LOGGING_LEVEL="WARNING",
+        VLLM_PLUGINS="kvledger",
+        DO_NOT_TRACK="1",
+        HF_HUB_OFFLINE="1",
+        OMP_NUM_THREADS="1",
+        TORCHDYNAMO_DISABLE="1",
+    )
+    with running_child("trials", ["-m", "tests.published.server"], variables, folder / "trials.log") as server:
+        yield Trials(server)

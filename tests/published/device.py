@@ -1,0 +1,161 @@
+"""A simulated H200, on which the CPU build of vLLM 0.35 runs its CUDA model code far enough to build a model.
+
+Tensors lie on torch's meta device, and kernels are stand-ins. The simulation changes torch and vLLM for good,
+so it needs a process of its own.
+"""
+
+import contextlib
+import importlib.abc
+import importlib.machinery
+import sys
+import types
+from unittest import mock
+
+import torch
+
+KERNEL_PACKAGES = (
+    "cuda",
+    "cutlass",
+    "deep_gemm",
+    "quack",
+    "tilelang",
+    "torchvision",
+    "vllm._C_stable_libtorch",
+    "vllm._flashkda_C",
+    "vllm._flashmla_C",
+    "vllm._flashmla_extension_C",
+    "vllm._moe_C_stable_libtorch",
+    "vllm.third_party.deep_gemm",
+    "vllm.third_party.flashmla",
+    "vllm.vllm_flash_attn._vllm_fa2_C",
+    "vllm.vllm_flash_attn._vllm_fa3_C",
+    "vllm.vllm_flash_attn.cute",
+)
+"""Packages that vLLM's CUDA code imports, and that an installation for CPUs lacks."""
+NAME = "NVIDIA H200"
+CAPABILITY = (9, 0)
+MEMORY_BYTES = 141 << 30
+MULTIPROCESSORS = 132
+
+
+class StandIn(type):
+    """A class that kernel code can call, derive from, index, and use as a decorator."""
+
+    def __getattr__(cls, name):
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return stand_in(name)
+
+    def __call__(cls, *arguments, **_):
+        decorates = len(arguments) == 1 and isinstance(arguments[0], types.FunctionType)
+        return arguments[0] if decorates else cls
+
+    def __getitem__(cls, _):
+        return cls
+
+    def __iter__(cls):
+        return iter(())
+
+
+def stand_in(name):
+    return StandIn(name, (), {})
+
+
+class KernelImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+    """Imports each module of `KERNEL_PACKAGES` as a module in which every name is a stand-in."""
+
+    def find_spec(self, name, path=None, target=None):
+        if any(name == package or name.startswith(f"{package}.") for package in KERNEL_PACKAGES):
+            return importlib.machinery.ModuleSpec(name, self, is_package=True)
+        return None
+
+    def exec_module(self, module):
+        names = stand_in(module.__name__)
+        module.__getattr__ = lambda name: getattr(names, name)
+
+
+class CudaAsMeta(torch.overrides.TorchFunctionMode):
+    """Inside this mode, a tensor that is asked for on the GPU is made on the meta device."""
+
+    def __torch_function__(self, function, _types, arguments=(), options=None):
+        options = dict(options or {})
+        if str(options.get("device", "")).startswith(("cuda", "0")):
+            options["device"] = "meta"
+        return function(*arguments, **options)
+
+
+def simulate_h200():
+    """Call this before anything imports vLLM's layers: they choose their code by the platform when they are imported."""
+    from transformers.utils import is_torchvision_available
+
+    # Both remember what they find, and must not find the stand-ins.
+    is_torchvision_available()
+    import vllm.platforms
+
+    sys.meta_path.insert(0, KernelImporter())
+    vllm.platforms._current_platform = _platform()
+    _replace_cuda_calls()
+    _replace_kernels()
+
+
+def _returning(value):
+    return lambda *_, **__: value
+
+
+def _platform():
+    from vllm.platforms.cuda import NonNvmlCudaPlatform
+    from vllm.platforms.interface import DeviceCapability
+
+    class SimulatedH200(NonNvmlCudaPlatform):
+        dist_backend = "gloo"
+        device_type = "meta"
+        current_device = staticmethod(_returning("meta"))
+        device_count = staticmethod(_returning(8))
+        get_device_capability = staticmethod(_returning(DeviceCapability(*CAPABILITY)))
+        get_device_name = staticmethod(_returning(NAME))
+        get_device_total_memory = staticmethod(_returning(MEMORY_BYTES))
+        num_compute_units = staticmethod(_returning(MULTIPROCESSORS))
+        is_arch_support_pdl = staticmethod(_returning(False))
+        is_integrated_gpu = staticmethod(_returning(False))
+        is_pin_memory_available = staticmethod(_returning(False))
+
+    return SimulatedH200()
+
+
+def _replace_cuda_calls():
+    major, minor = CAPABILITY
+    properties = types.SimpleNamespace(name=NAME, major=major, minor=minor, multi_processor_count=MULTIPROCESSORS)
+    torch.cuda.get_device_properties = _returning(properties)
+    torch.cuda.get_device_capability = _returning(CAPABILITY)
+    torch.cuda.current_device = torch.accelerator.current_device_index = _returning(0)
+    torch.accelerator.device_index = _returning(contextlib.nullcontext())
+    torch.cuda.Stream = torch.Stream = stand_in("Stream")
+    torch.cuda.Event = torch.Event = stand_in("Event")
+    torch.cuda.current_stream = torch.cuda.set_stream = _returning(mock.MagicMock())
+    torch.cuda.synchronize = torch.accelerator.synchronize = _returning(None)
+    torch.cuda.is_current_stream_capturing = _returning(False)
+
+
+def _replace_kernels():
+    """Replaces what the models call while they are imported or built."""
+    for library in ("_C", "_C_cache_ops", "_moe_C"):
+        setattr(torch.ops, library, mock.MagicMock())
+    torch.ops._flashkda_C = mock.MagicMock(get_workspace_size=_returning(1024))
+    torch.library.register_fake = _returning(lambda function: function)
+
+    from vllm.triton_utils import triton
+
+    def tuning(kwargs=None, **options):
+        return types.SimpleNamespace(kwargs=kwargs, **{"num_stages": 1, "num_warps": 4, **options})
+
+    triton.Config = tuning
+
+    from vllm.model_executor.layers.attention import mla_attention
+    from vllm.v1.worker import workspace
+
+    def buffers(*specs):
+        return [torch.empty(shape, dtype=dtype, device="meta") for shape, dtype in specs]
+
+    workspace._manager = mock.MagicMock(get_simultaneous=buffers)
+    mla_attention.allocate_shardq_buffers = mock.MagicMock()
+    sys.modules["vllm.models.deepseek_v41.nvidia.specialized_decode.ampere.mhc"] = mock.MagicMock(MAX_ROWS=mock.ANY)

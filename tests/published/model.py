@@ -1,0 +1,157 @@
+"""Lets vLLM build a model without weights on the simulated device, and choose its backends, cache groups and layout."""
+
+import contextlib
+import copy
+import mmap
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import torch
+from vllm import AsyncEngineArgs
+from vllm.config import KVTransferConfig, VllmConfig, set_current_vllm_config
+from vllm.distributed import parallel_state
+from vllm.model_executor.model_loader.utils import initialize_model
+from vllm.model_executor.models import registry
+from vllm.platforms import current_platform
+from vllm.usage.usage_lib import UsageContext
+from vllm.utils.torch_utils import set_default_torch_dtype
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.kv_cache_interface import KVCacheConfig
+from vllm.v1.worker.gpu import attn_utils
+from vllm.v1.worker.utils import allocate_kv_cache
+from vllm.v1.worker.worker_base import WorkerBase
+
+from tests.published.catalog import Deployment
+from tests.published.device import CudaAsMeta
+
+META = torch.device("meta")
+CACHE_BYTES = 16 << 30
+"""The size of each rank's KV cache. Only the blocks that a request touches take memory."""
+MAP_NORESERVE = 0x4000
+ENGINE_ARGUMENTS = {
+    "load_format": "dummy",
+    "skip_tokenizer_init": True,
+    "language_model_only": True,
+    "enforce_eager": True,
+    "max_model_len": 32768,
+    "max_num_seqs": 8,
+}
+
+
+@dataclass(frozen=True)
+class Model:
+    """What vLLM knows when it has loaded a model and planned its cache."""
+
+    config: VllmConfig
+    modules: list[torch.nn.Module]
+    """The model and its draft, as rank 0 has them."""
+    scheduler_cache: KVCacheConfig
+    rank_cache: KVCacheConfig
+    kernel_block_sizes: list[int]
+
+    @property
+    def ranks(self) -> int:
+        return self.config.parallel_config.tensor_parallel_size
+
+    def allocate_cache(self) -> tuple[mmap.mmap, dict[str, torch.Tensor]]:
+        """The memory of one rank's KV cache, and vLLM's view of it for each layer."""
+        size = self.rank_cache.kv_cache_tensors[0].size
+        memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
+        caches = allocate_kv_cache(
+            self.rank_cache,
+            torch.device("cpu"),
+            self.config.cache_config.get_resolved_kv_cache_layout(),
+            self.kernel_block_sizes,
+            allocate=lambda _: torch.frombuffer(memory, dtype=torch.int8),
+        )
+        for layer, owner in attn_utils.get_shared_kv_cache_layers(self.config).items():
+            caches[layer] = caches[owner]
+        return memory, caches
+
+
+def build_model(deployment: Deployment, folder: Path) -> Model:
+    config = _engine_config(deployment, folder)
+    with as_rank(config, 0):
+        modules = _build_modules(config)
+        current_platform.update_block_size_for_backend(config)
+        scheduler_cache, rank_cache = _plan_cache(config)
+        return Model(config, modules, scheduler_cache, rank_cache, _kernel_block_sizes(config, rank_cache))
+
+
+@contextlib.contextmanager
+def as_rank(config: VllmConfig, rank: int) -> Iterator[None]:
+    """Inside the block, vLLM takes this process for one of the engine's ranks."""
+
+    def group(size: int) -> mock.MagicMock:
+        return mock.MagicMock(
+            world_size=size,
+            ranks=list(range(size)),
+            rank=rank,
+            local_rank=rank,
+            rank_in_group=rank % size,
+            is_first_rank=rank % size == 0,
+            is_last_rank=rank % size == size - 1,
+            device=META,
+            device_communicator=mock.MagicMock(ca_comm=None),
+        )
+
+    parallel = config.parallel_config
+    groups = dict.fromkeys(("_WORLD", "_TP", "_EP", "_ETP"), group(parallel.tensor_parallel_size))
+    groups |= dict.fromkeys(("_PP", "_DP", "_PCP", "_EPLB"), group(1))
+    groups["_DCP"] = group(parallel.decode_context_parallel_size)
+    with mock.patch.multiple(parallel_state, **groups), set_current_vllm_config(config):
+        yield
+
+
+def _engine_config(deployment: Deployment, folder: Path) -> VllmConfig:
+    arguments = AsyncEngineArgs(
+        **ENGINE_ARGUMENTS,
+        **deployment.engine_arguments(folder),
+        kv_transfer_config=KVTransferConfig(kv_connector="MooncakeLedgerConnector", kv_role="kv_both"),
+    )
+    with (
+        mock.patch("vllm.config.vllm.HAS_TRITON", True, create=True),
+        # vLLM inspects a model's class in a new process, which would lack the simulated device.
+        mock.patch.object(registry, "_run_in_subprocess", lambda inspect: inspect()),
+    ):
+        config = arguments.create_engine_config(UsageContext.OPENAI_API_SERVER)
+    config.device_config.device = META
+    config.cache_config.enable_extensible_kv_cache = False  # it needs the GPU's driver
+    return config
+
+
+def _build_modules(config: VllmConfig) -> list[torch.nn.Module]:
+    layers = config.compilation_config.static_forward_context
+    with set_default_torch_dtype(config.model_config.dtype), META, CudaAsMeta():
+        modules = [initialize_model(config)]
+        if config.speculative_config:
+            target_layers = set(layers)
+            modules.append(initialize_model(config, model_config=config.speculative_config.draft_model_config))
+            for name in layers.keys() - target_layers:
+                layers[name].is_draft_layer = True
+    return modules
+
+
+def _plan_cache(config: VllmConfig) -> tuple[KVCacheConfig, KVCacheConfig]:
+    """Runs the engine core's own planning. Returns the plans for the scheduler and for a rank."""
+    worker = SimpleNamespace(vllm_config=config)
+    executor = mock.MagicMock()
+    executor.get_kv_cache_layer_configs = lambda: [attn_utils.get_kv_cache_layer_configs(config)]
+    executor.get_supported_kv_cache_layouts = lambda: [WorkerBase.get_supported_kv_cache_layouts(worker)]
+    executor.determine_available_memory = lambda: [CACHE_BYTES]
+    scheduler_cache = EngineCore._initialize_kv_caches(mock.MagicMock(model_executor=executor), config)
+    [rank_cache] = executor.initialize_from_config.call_args.args[0]
+    return scheduler_cache, rank_cache
+
+
+def _kernel_block_sizes(config: VllmConfig, rank_cache: KVCacheConfig) -> list[int]:
+    """A backend may split a block into smaller ones. A connector then gets views of these."""
+    with (
+        mock.patch.object(attn_utils.AttentionGroup, "create_metadata_builders"),
+        mock.patch.object(attn_utils, "get_attn_cg_support"),
+    ):
+        _, _, sizes = attn_utils.init_attn_backend(copy.deepcopy(rank_cache), config, META)
+    return sizes

@@ -1,0 +1,125 @@
+"""The requests that each deployment gets. A trial only reports what happened, and the tests judge the report."""
+
+import contextlib
+import dataclasses
+import random
+import tempfile
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+from vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.connector import MooncakeStoreConnector
+from vllm.v1.kv_cache_interface import KVCacheGroup, MambaSpec
+
+from kvledger.cli.stored import sizes
+from kvledger.errors import ConfigError
+from kvledger.keys import parse_key
+from kvledger.local_store.lease import LocalStore
+from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.master_http import list_keys
+from kvledger.settings.config import load_settings
+from tests.published.catalog import Deployment
+from tests.published.engine import Engine, running_engine
+from tests.published.model import Model, build_model
+
+KEYS_PER_QUERY = 50
+TURN_TOKENS = 3
+"""A later prompt adds so few tokens that it fills no further block. So all later prompts can hit the same."""
+
+
+def run_trial(deployment: Deployment, store: LocalStore) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
+        model = build_model(deployment, Path(folder))
+        report = {"in_tree_refusal": _in_tree_refusal(model), "refusal": None}
+        objects = stack.enter_context(contextlib.closing(Objects(store)))
+        objects.remove("kvl")  # those of earlier trials
+        try:
+            engine = stack.enter_context(running_engine(model))
+        except ConfigError as error:
+            return report | {"refusal": str(error)}
+        return report | _converse(model, engine, objects)
+
+
+def _in_tree_refusal(model: Model) -> str | None:
+    try:
+        MooncakeStoreConnector._validate_kv_cache_config(model.config, model.scheduler_cache)
+    except ValueError as error:
+        return str(error)
+    return None
+
+
+class Objects:
+    """The objects in the store, as its master knows them."""
+
+    def __init__(self, store: LocalStore) -> None:
+        self._port = store.metrics_port
+        settings = load_settings({}, {}).attached_to(store.master_address)
+        self._client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="trial")
+
+    def keys_by_group(self) -> dict[int, list[str]]:
+        found = defaultdict(list)
+        for key in list_keys(self._port):
+            with contextlib.suppress(ValueError):  # a self-test's object
+                found[parse_key(key).group].append(key)
+        return found
+
+    def total_bytes(self, keys: list[str]) -> int:
+        batches = (keys[start : start + KEYS_PER_QUERY] for start in range(0, len(keys), KEYS_PER_QUERY))
+        return sum(sum(sizes("127.0.0.1", self._port, batch).values()) for batch in batches)
+
+    def remove(self, prefix: str) -> None:
+        if (code := self._client.remove_by_prefix(prefix, force=True)) < 0:
+            raise RuntimeError(f"the store did not remove {prefix}: code {code}")
+
+    def close(self) -> None:
+        self._client.close(5)
+
+
+def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
+    """A prompt is computed. Then it goes on three times: from vLLM's cache, from the store, and with a lost object."""
+    groups = model.rank_cache.kv_cache_groups
+    choose = random.Random(0)
+
+    def tokens(count: int) -> list[int]:
+        return choose.choices(range(100, 9000), k=count)
+
+    # Two blocks at least, and long enough that the first block has left each window.
+    window = max(group.sliding_window_reach for group in groups)
+    full_blocks = max(2, -(-window // engine.block_size) + 1)
+    prompt = tokens(full_blocks * engine.block_size + TURN_TOKENS)
+
+    answers = {"computed": engine.ask(prompt)}
+    keys = objects.keys_by_group()
+    stored = [_stored_group(model, engine, objects, group, keys[group]) for group in sorted(keys)]
+    answers["own_hit"] = engine.ask(prompt + tokens(TURN_TOKENS))
+    engine.forget()
+    answers["store_hit"] = engine.ask(prompt + tokens(TURN_TOKENS))
+    engine.forget()
+
+    def lose_one_object() -> None:
+        """The hit needs each object of full attention. The last key is that of the last share."""
+        group = next(entry["group"] for entry in stored if entry["kind"] == "full")
+        objects.remove(keys[group][-1])
+
+    answers["lost_object"] = engine.ask(prompt + tokens(TURN_TOKENS), before_load=lose_one_object)
+    engine.forget()  # it fails if the failed load still holds blocks
+    return {"stored": stored} | {name: dataclasses.asdict(answer) for name, answer in answers.items()}
+
+
+def _stored_group(model: Model, engine: Engine, objects: Objects, number: int, keys: list[str]) -> dict[str, Any]:
+    """What the store has of one cache group."""
+    blocks = len({parse_key(key).block_hash for key in keys})
+    return {
+        "group": number,
+        "kind": _kind(model.rank_cache.kv_cache_groups[number]),
+        "blocks": blocks,
+        "tokens": blocks * engine.block_tokens(number),
+        "objects": len(keys),
+        "bytes": objects.total_bytes(keys),
+    }
+
+
+def _kind(group: KVCacheGroup) -> str:
+    if isinstance(group.distinct_specs[0], MambaSpec):
+        return "state"
+    return "window" if group.sliding_window_reach else "full"
