@@ -6,9 +6,12 @@ from pathlib import Path
 from typing import Any
 
 from harness.children import Child, running_child
+from kvledger.local_store.lease import running_local_store
 from tests.support.processes import environment
 
 TRIAL_LIMIT_S = 600
+STORE_BYTES = 2 << 30
+"""Twice what the largest trial stores. A store takes all of its memory at once."""
 
 
 class TrialError(Exception):
@@ -35,9 +38,10 @@ class Trials:
 
 @contextlib.contextmanager
 def running_trials(folder: Path) -> Iterator[Trials]:
-    """The server, with a local store of its own. kvledger has no other setting than that store's folder."""
+    """The server, with a local store of its own. The engines' only settings say where that store is, and when it ends."""
     variables = environment(
         KVLEDGER_EMBEDDED_DIR=str(folder / "store"),
+        KVLEDGER_EMBEDDED_LINGER_S="0",  # the store ends with this process, even after a kill
         VLLM_CACHE_ROOT=str(folder / "vllm"),
         VLLM_HOST_IP="127.0.0.1",
         VLLM_LOGGING_LEVEL="WARNING",
@@ -47,5 +51,8 @@ def running_trials(folder: Path) -> Iterator[Trials]:
         OMP_NUM_THREADS="1",
         TORCHDYNAMO_DISABLE="1",
     )
-    with running_child("trials", ["-m", "tests.published.server"], variables, folder / "trials.log") as server:
+    with (
+        running_local_store(folder / "store", STORE_BYTES),
+        running_child("trials", ["-m", "tests.published.server"], variables, folder / "trials.log") as server,
+    ):
         yield Trials(server)

@@ -1,10 +1,9 @@
 """An engine in one process: vLLM's scheduler, and a connector and a marked cache for each rank."""
 
-import contextlib
 import copy
 import itertools
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -52,30 +51,26 @@ class Rank:
     hooks: hooks.Hooks
 
 
-@contextlib.contextmanager
-def running_engine(model: Model) -> Iterator["Engine"]:
-    """Starts the ranks and then the scheduler, as vLLM does. Raises kvledger's error if kvledger refuses the model."""
+def _start_ranks(model: Model) -> list[Rank]:
     shares = shares_by_layer(model)
-    with contextlib.ExitStack() as stack:
-        ranks = []
-        for number in range(model.ranks):
-            config = copy.copy(model.config)
-            config.parallel_config = copy.copy(config.parallel_config)
-            config.parallel_config.rank = number
-            cache = MarkedCache(model, {layer: of_ranks[number] for layer, of_ranks in shares.items()})
-            with as_rank(config, number):
-                connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, model.rank_cache)
-                stack.callback(connector.shutdown)
-                ranks.append(Rank(cache, connector, hooks.attach(connector, config, cache.layers)))
-        engine = Engine(model, ranks)
-        stack.callback(engine.scheduler.shutdown)
-        yield engine
+    ranks = []
+    for number in range(model.ranks):
+        config = copy.copy(model.config)
+        config.parallel_config = copy.copy(config.parallel_config)
+        config.parallel_config.rank = number
+        cache = MarkedCache(model, {layer: of_ranks[number] for layer, of_ranks in shares.items()})
+        with as_rank(config, number):
+            connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, model.rank_cache)
+            ranks.append(Rank(cache, connector, hooks.attach(connector, config, cache.layers)))
+    return ranks
 
 
 class Engine:
-    """Runs one request at a time. Made by `running_engine`."""
+    """Runs one request at a time. It ends with its process, because each client of Mooncake takes a second to close."""
 
-    def __init__(self, model: Model, ranks: list[Rank]) -> None:
+    def __init__(self, model: Model) -> None:
+        """Starts the ranks and then the scheduler, as vLLM does. Raises ConfigError if kvledger refuses the model."""
+        ranks = _start_ranks(model)
         self._model, self._ranks = model, ranks
         config = copy.copy(model.config)
         if len(ranks) > 1:  # the scheduler then has a process of its own, without the model's layers

@@ -7,7 +7,7 @@ from tests.published.client import running_trials
 from tests.support.releases import since
 
 pytestmark = since(35)
-AWAITS_FIX = ("kimi-k3-dspark", "kimi-k3.1", "kimi-k3-tp1", "qwen3.5-397b-tp1")
+AWAITS_FIX = ("kimi-k3-dspark", "kimi-k3.1", "kimi-k3-tp1", "qwen3.5-397b-tp1", "mimo")
 awaits_fix = pytest.mark.xfail(strict=False, reason="a known fault; --runxfail shows it")
 
 

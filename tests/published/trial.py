@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import os
 import random
 import tempfile
 from collections import defaultdict
@@ -14,12 +15,12 @@ from vllm.v1.kv_cache_interface import KVCacheGroup, MambaSpec
 from kvledger.cli.stored import sizes
 from kvledger.errors import ConfigError
 from kvledger.keys import parse_key
-from kvledger.local_store.lease import LocalStore
+from kvledger.local_store.lease import show_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import list_keys
 from kvledger.settings.config import load_settings
 from tests.published.catalog import Deployment
-from tests.published.engine import Engine, running_engine
+from tests.published.engine import Engine
 from tests.published.model import Model, build_model
 
 KEYS_PER_QUERY = 50
@@ -27,14 +28,15 @@ TURN_TOKENS = 3
 """A later prompt adds so few tokens that it fills no further block. So all later prompts can hit the same."""
 
 
-def run_trial(deployment: Deployment, store: LocalStore) -> dict[str, Any]:
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
+def run_trial(deployment: Deployment) -> dict[str, Any]:
+    """Needs a process of its own, with the simulated device, and a running local store."""
+    objects = Objects()
+    objects.remove("kvl")  # those of earlier trials
+    with tempfile.TemporaryDirectory() as folder:
         model = build_model(deployment, Path(folder))
         report = {"in_tree_refusal": _in_tree_refusal(model), "refusal": None}
-        objects = stack.enter_context(contextlib.closing(Objects(store)))
-        objects.remove("kvl")  # those of earlier trials
         try:
-            engine = stack.enter_context(running_engine(model))
+            engine = Engine(model)
         except ConfigError as error:
             return report | {"refusal": str(error)}
         return report | _converse(model, engine, objects)
@@ -49,9 +51,10 @@ def _in_tree_refusal(model: Model) -> str | None:
 
 
 class Objects:
-    """The objects in the store, as its master knows them."""
+    """The objects in the local store, as its master knows them."""
 
-    def __init__(self, store: LocalStore) -> None:
+    def __init__(self) -> None:
+        store = show_local_store(load_settings({}, os.environ))
         self._port = store.metrics_port
         settings = load_settings({}, {}).attached_to(store.master_address)
         self._client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="trial")
@@ -70,9 +73,6 @@ class Objects:
     def remove(self, prefix: str) -> None:
         if (code := self._client.remove_by_prefix(prefix, force=True)) < 0:
             raise RuntimeError(f"the store did not remove {prefix}: code {code}")
-
-    def close(self) -> None:
-        self._client.close(5)
 
 
 def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
