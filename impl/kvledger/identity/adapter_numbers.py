@@ -22,6 +22,13 @@ class _Number:
     overtaken: set[str] = field(default_factory=set)
     """Ids of unfinished requests with `load_inplace` whose last step may lie before an `add_lora` of another path."""
 
+    def may_get(self, new_path: str) -> None:
+        """An `add_lora` may have put this path under the number."""
+        self.may_hold.add(new_path)
+        for (path, again), ids in self.requests.items():
+            if again and path != new_path:
+                self.overtaken |= ids
+
 
 class AdapterNumbers:
     """Each method returns the paths whose requests may now be computed with another adapter (contract G26). One thread."""
@@ -37,12 +44,15 @@ class AdapterNumbers:
         number = self._numbers.setdefault(lora.lora_int_id, _Number())
         if lora.load_inplace:
             number.may_hold.clear()
-        number.may_hold.add(lora.lora_path)
+        number.may_get(lora.lora_path)
         number.loaded = True
-        for (path, again), ids in number.requests.items():
-            if again and path != lora.lora_path:
-                number.overtaken |= ids
         return self._review(number)
+
+    def failed_to_add(self, lora: "LoRARequest") -> set[str]:
+        """`add_lora` has failed. A rank may have the new adapter, or may have dropped other adapters to make room for it."""
+        number = self._numbers.setdefault(lora.lora_int_id, _Number())
+        number.may_get(lora.lora_path)
+        return self._review(number) | self.may_be_dropped()
 
     def removed(self, lora_int_id: int) -> set[str]:
         """`remove_lora` has succeeded."""

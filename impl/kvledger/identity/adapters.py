@@ -61,6 +61,13 @@ class Adapters:
                 states[lora.lora_int_id] = _state(lora)
         self._give_up(self.numbers.added(lora), _OTHER_ADAPTER)
 
+    def failed_to_add(self, lora: "LoRARequest") -> None:
+        """vLLM's `add_lora` has failed. Some ranks may have read the files, and other ranks keep what they had."""
+        with contextlib.suppress(OSError, RuntimeError):  # the first request reports it
+            if state := _state(lora):
+                self._when_added.setdefault(lora.lora_path, {}).setdefault(lora.lora_int_id, state)
+        self._give_up(self.numbers.failed_to_add(lora), _OTHER_ADAPTER)
+
     def removed(self, lora_int_id: int) -> None:
         """vLLM's `remove_lora` has succeeded."""
         self._give_up(self.numbers.removed(lora_int_id), _OTHER_ADAPTER)

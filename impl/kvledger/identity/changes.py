@@ -34,17 +34,23 @@ class Changes:
             self._adapters.numbers.capacity = vllm_config.lora_config.max_cpu_loras
 
     def ranks_called(self, method: object, arguments: tuple[Any, ...], worked: bool) -> None:
-        """The engine has called a method of all its ranks."""
+        """The engine has called a method of all its ranks. A call that has failed may still have changed some ranks."""
         name = name_of(method)
         effect = effect_of(name, arguments)
         if effect is not Effect.NONE:
             self._adapters.may_be_dropped()
             tell = self._weights.weights_written if effect is Effect.WRITES else self._weights.unknown_call
             tell(f"the call {name}")
-        elif name == "add_lora" and worked:
-            self._adapters.added(*arguments)
-        elif name == "remove_lora" and worked:
-            self._adapters.removed(*arguments)
+        elif name == "add_lora":
+            if worked:
+                self._adapters.added(*arguments)
+            elif len(arguments) == 1 and hasattr(arguments[0], "lora_int_id"):  # else no rank has begun
+                self._adapters.failed_to_add(*arguments)
+        elif name == "remove_lora":
+            if worked:
+                self._adapters.removed(*arguments)
+            else:
+                self._adapters.may_be_dropped()
 
     def arrived(self, request: "Request") -> None:
         """vLLM has a new request, and has not yet looked into its cache."""

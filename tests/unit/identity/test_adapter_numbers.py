@@ -1,5 +1,6 @@
 """Every history of a few adapters and requests, against the code with which vLLM's ranks choose an adapter (contract G26)."""
 
+import contextlib
 import itertools
 from collections import deque
 from types import SimpleNamespace
@@ -17,12 +18,15 @@ class Model(LRUCacheLoRAModelManager):
     """vLLM's cache of adapters, without a model."""
 
     capacity = lora_slots = 0
+    refuses = False
 
     def __init__(self, capacity):
         self.capacity = self.lora_slots = capacity
         self._registered_adapters = LRUCache(capacity)
 
     def _add_adapter(self, lora):
+        if self.refuses:
+            raise ValueError("the adapter does not fit the model")
         self._registered_adapters[lora.id] = lora
 
     def activate_adapter(self, lora_id):
@@ -41,6 +45,13 @@ class Rank(LRUCacheWorkerLoRAManager):
     def _load_adapter(self, lora_request):
         return SimpleNamespace(id=lora_request.lora_int_id, path=lora_request.lora_path)
 
+    def fail_to_add(self, lora):
+        """The adapter can be read, but does not fit the model. vLLM has made room for it by then."""
+        self._adapter_manager.refuses = True
+        with contextlib.suppress(ValueError):
+            self.add_adapter(lora)
+        self._adapter_manager.refuses = False
+
     def compute(self, loras):
         self._apply_adapters(loras)
         return [self._adapter_manager.get_adapter(lora.lora_int_id).path for lora in loras]
@@ -55,6 +66,14 @@ class Engine:
     def add(self, lora):
         self.rank.add_adapter(lora)
         self.given_up |= self.numbers.added(lora)
+
+    def add_fails_here(self, lora):
+        self.rank.fail_to_add(lora)
+        self.given_up |= self.numbers.failed_to_add(lora)
+
+    def add_fails_elsewhere(self, lora):
+        self.rank.add_adapter(lora)
+        self.given_up |= self.numbers.failed_to_add(lora)
 
     def remove(self, lora):
         self.rank.remove_adapter(lora.lora_int_id)
@@ -127,19 +146,22 @@ def after(capacity, events):
 
 
 @pytest.mark.parametrize(
-    ("capacity", "numbers", "requests"),
+    ("capacity", "numbers", "requests", "failures"),
     [
-        (1, 1, 2),
-        (1, 2, 1),
-        (2, 2, 1),
-        pytest.param(1, 2, 2, marks=pytest.mark.deep),
+        (1, 1, 2, True),
+        (1, 2, 1, False),
+        (2, 2, 1, False),
+        pytest.param(1, 2, 1, True, marks=pytest.mark.deep),
+        pytest.param(2, 2, 1, True, marks=pytest.mark.deep),
+        pytest.param(1, 2, 2, False, marks=pytest.mark.deep),
     ],
 )
-def test_a_path_is_given_up_before_its_request_is_computed_with_another_adapter(capacity, numbers, requests):
+def test_a_path_is_given_up_before_its_request_is_computed_with_another_adapter(capacity, numbers, requests, failures):
     """Visits every state with at most so many open requests. `Engine.step` has the check."""
     kinds = itertools.product(PATHS, range(1, numbers + 1), (False, True))
     loras = [lora(path, number, inplace=inplace) for path, number, inplace in kinds]
-    calls = [("new_weights", None), *(("add", one) for one in loras)]
+    adds = ("add", "add_fails_here", "add_fails_elsewhere") if failures else ("add",)
+    calls = [("new_weights", None), *itertools.product(adds, loras)]
     calls += [("remove", lora("any", number)) for number in range(1, numbers + 1)]
     seen, left = set(), deque([([], 0)])
     while left:
