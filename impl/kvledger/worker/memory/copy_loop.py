@@ -253,6 +253,7 @@ class CopyLoop:
     def __init__(self, cpu_features: str | None = None) -> None:
         from llvmlite import binding as llvm  # it takes a while, and it may be broken
 
+        llvm.check_jit_execution()  # where executable memory is forbidden, LLVM reports nothing and the first call crashes
         llvm.initialize_native_target()
         llvm.initialize_native_asmprinter()
         features = llvm.get_host_cpu_features().flatten() if cpu_features is None else cpu_features

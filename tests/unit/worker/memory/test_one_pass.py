@@ -17,6 +17,7 @@ from kvledger.worker.memory.layout import CacheLayout, layer_layout
 from kvledger.worker.memory.one_pass import Objects, OnePass
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.context import ObjectGroup
+from tests.support.processes import python
 
 BLOCKS, MARGIN = 6, 256
 
@@ -82,6 +83,23 @@ def test_a_loop_that_is_wrong_here_is_not_used(monkeypatch, old, new, why):
     monkeypatch.setattr(copy_loop, "source_text", lambda _: text.replace(old, new))
     monkeypatch.setattr(one_pass, "compiled_loop", compiled_loop.__wrapped__)
     assert why in OnePass.of(Cache(0).layout).why
+
+
+WITHOUT_EXECUTABLE_MEMORY = """
+import ctypes
+from kvledger.worker.memory.copy_loop import compiled_loop
+PR_SET_MDWE, REFUSE_EXEC_GAIN = 65, 1
+print(compiled_loop() if ctypes.CDLL(None).prctl(PR_SET_MDWE, REFUSE_EXEC_GAIN, 0, 0, 0) == 0 else "no such rule")
+"""
+
+
+def test_the_loop_is_not_used_on_a_host_that_forbids_executable_memory():
+    """The rule is that of systemd's MemoryDenyWriteExecute=yes."""
+    ran = python("-c", WITHOUT_EXECUTABLE_MEMORY)
+    if "no such rule" in ran.stdout:
+        pytest.skip("needs PR_SET_MDWE (Linux 6.3)")
+    assert ran.returncode == 0, ran.stderr
+    assert "cannot allocate executable memory" in ran.stdout
 
 
 class Cache:
