@@ -110,3 +110,22 @@ def test_show_describes_the_store_of_this_host_and_a_second_store_says_that_it_s
     config = json.dumps({"kv_connector_extra_config": cluster.on(1)})
     shown = CliRunner().invoke(app, ["store", "show", "--kv-transfer-config", config]).stdout
     assert "memory   32.0 MiB\n" in shown
+
+
+@pytest.mark.parametrize("kind", ["a file", "a folder that a group writes to"])
+def test_an_embedded_dir_that_is_not_private_costs_only_the_shared_memory(cluster, tmp_path, kind):
+    folder = tmp_path / "logs"
+    if kind == "a file":
+        folder.touch()
+    else:
+        folder.mkdir()
+        folder.chmod(0o775)
+    owner = cluster.store(1, embedded_dir=str(folder))
+    said = (tmp_path / "1.log").read_text()
+    assert owner.poll() is None, said
+    assert "over the network" in said
+    assert str(folder) in said
+    assert not list(tmp_path.rglob("*.sock")), "another user could replace a socket in this folder"
+    writer, reader = (cluster.engine(1, embedded_dir=str(folder)) for _ in range(2))
+    assert hit(writer, "first", conversation(1)) == 0
+    assert hit(reader, "again", conversation(1)) > 0

@@ -34,7 +34,7 @@ from kvledger.local_store.lease import (
 from kvledger.local_store.lease_socket import peer, socket_name
 from kvledger.mooncake.client import MooncakeClient, check_master
 from kvledger.settings.config import Settings, load_settings
-from tests.support.processes import environment
+from tests.support.processes import environment, python
 
 MIB = 1 << 20
 
@@ -260,6 +260,50 @@ def test_a_start_that_crashes_tells_the_end_of_the_log(tmp_path, fake_mooncake) 
     fake_mooncake("import os\nprint('the last words', flush=True)\nos.abort()")
     with pytest.raises(StoreError, match="the last words"):
         ensure_local_store(settings_for(tmp_path / "store"))
+
+
+@pytest.mark.parametrize(
+    ("end", "told"),
+    [
+        ("os._exit(7)", "with exit code 7"),
+        ("os.kill(os.getpid(), signal.SIGKILL)", "by SIGKILL"),
+        ("ctypes.string_at(0)", "by SIGSEGV"),
+    ],
+)
+def test_a_start_that_ends_in_silence_tells_how_and_names_mooncakes_variables(
+    tmp_path, fake_mooncake, monkeypatch, end, told
+) -> None:
+    fake_mooncake(f"import ctypes, os, signal\n{end}")
+    monkeypatch.setenv("MC_REDIS_PASSWORD", "not for logs")
+    with pytest.raises(StoreError, match=told) as caught:
+        ensure_local_store(settings_for(tmp_path / "store"))
+    assert "MC_REDIS_PASSWORD" in str(caught.value)
+    assert "not for logs" not in str(caught.value)
+
+
+CLIENT = f"""
+import sys
+from kvledger.local_store import lease
+from kvledger.mooncake.client import MooncakeClient
+from kvledger.settings.config import load_settings
+values = {{"embedded_dir": sys.argv[1], "embedded_linger_s": 0.0, "global_segment_size": {16 * MIB}}}
+settings = load_settings(values, {{}})
+store = getattr(lease, sys.argv[2])(settings)
+client = MooncakeClient.connect(settings.attached_to(store.master_address), segment_bytes=0, buffer_bytes=0, name="test")
+print("health", client.health())
+client.close(5)
+"""
+
+
+@pytest.mark.parametrize("function", ["ensure_local_store", "find_local_store"])
+def test_a_variable_that_asks_for_calls_over_rdma_stops_neither_store_nor_client(tmp_path: Path, function: str) -> None:
+    with ExitStack() as stack:
+        if function == "find_local_store":
+            stack.enter_context(ensured(settings_for(tmp_path)))
+        ran = python("-c", CLIENT, str(tmp_path), function, MC_RPC_PROTOCOL="rdma")
+    assert ran.returncode == 0, ran.stderr
+    assert "health 0" in ran.stdout
+    assert "MC_RPC_PROTOCOL" in ran.stderr
 
 
 def test_a_start_that_hangs_is_ended(tmp_path, fake_mooncake, monkeypatch) -> None:

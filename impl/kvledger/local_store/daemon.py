@@ -60,6 +60,8 @@ logger = logging.getLogger(__name__)
 
 NAME_IS_TAKEN = 3
 """Exit status of a launcher that was not the first."""
+LISTENS = b"+"
+"""What a new daemon reports to its starter when guests can connect."""
 MASTER_END_TIMEOUT_S = 5.0
 MASTER_START_TIMEOUT_S = 20.0
 RESIZE_TIMEOUT_S = 60.0
@@ -469,7 +471,6 @@ def joined(settings: Settings) -> Iterator[tuple[Store, Daemon]]:
         has=-buffer_bytes(settings, os.environ),
         source=settings.sources.get("global_segment_size"),
     )
-    name = host_socket(settings)
     end_first_without_memory()
     if settings.protocol in ("tcp", "rdma"):  # other transports may need a GPU to start
         os.environ.update(NO_GPUS)
@@ -479,13 +480,22 @@ def joined(settings: Settings) -> Iterator[tuple[Store, Daemon]]:
         with _bounded(SCAN_TIMEOUT_S):
             store.open_disk()
             store.give_memory(settings.global_segment_size)
-        listener = _take_name(name)
-        if listener is None:
-            causes = "another store has its socket, or embedded_dir cannot be written"
-            logger.warning("kvledger: engines reach this memory over the network, because %s", causes)
-        else:
+        listener = _take_host_socket(settings)
+        if listener is not None:
             stack.enter_context(listener).listen(_WAITING)
         yield store, Daemon(listener=listener, store=store)
+
+
+def _take_host_socket(settings: Settings) -> socket.socket | None:
+    """The socket through which this host's ranks get the memory. The store works without it, so a failure is a warning."""
+    try:
+        if (listener := _take_name(host_socket(settings))) is not None:
+            return listener
+        cause = "another store has its socket, or embedded_dir cannot be written"
+    except ConfigError as error:
+        cause = f"it has no safe folder for its socket ({error})"
+    logger.warning("kvledger: engines reach this memory over the network, because %s", cause)
+    return None
 
 
 @contextlib.contextmanager
@@ -573,13 +583,18 @@ def _take_name(name: str) -> socket.socket | None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Launch the daemon: take the socket's name, fork the daemon off, so that it is nobody's child, and end."""
+    """Launch the daemon: take the socket's name, and fork the daemon off.
+
+    The daemon writes one byte to the descriptor `--report` when it listens. If the daemon ends, the launcher writes its status
+    there. The starter ends the launcher once the daemon answers, so that the daemon is nobody's child.
+    """
     parser = argparse.ArgumentParser(prog="python -m kvledger.local_store.daemon", description=main.__doc__)
     parser.add_argument("--directory", type=Path, required=True)
     parser.add_argument("--segment-bytes", type=int, required=True)
     parser.add_argument("--owners", type=int)
     parser.add_argument("--disk", type=json.loads, default={}, help="the settings of the disk, as JSON")
     parser.add_argument("--start-timeout-s", type=float, required=True)
+    parser.add_argument("--report", type=int, required=True)
     options = parser.parse_args(arguments)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     os.umask(0o077)
@@ -590,14 +605,17 @@ def main(arguments: list[str] | None = None) -> None:
     for stream in (1, 2):
         os.dup2(log, stream)
     os.close(log)
-    listening, told = os.pipe()
-    if os.fork():
-        os.close(told)
-        os.read(listening, 1)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if the starter ignores this signal, Linux would drop the status
+    if daemon_pid := os.fork():
+        listener.close()
+        _, status = os.waitpid(daemon_pid, 0)
+        with contextlib.suppress(OSError):  # the starter has ended
+            os.write(options.report, b"%d\n" % os.waitstatus_to_exitcode(status))
         os._exit(0)
     listener.listen(_WAITING)  # here: guests are told the id of the process that does it
-    os.close(told)
-    os.close(listening)
+    with contextlib.suppress(OSError):
+        os.write(options.report, LISTENS)
+    os.close(options.report)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # whoever started it may have blocked some, `kvledger store` for one
     settings = Settings(global_segment_size=options.segment_bytes, store_owners=options.owners, **options.disk)
     _serve(listener, path, settings, options.start_timeout_s)

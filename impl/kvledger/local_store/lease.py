@@ -19,6 +19,7 @@ import json
 import logging
 import os
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -29,7 +30,7 @@ from pathlib import Path
 
 from kvledger.errors import StoreError
 from kvledger.local_store import earlier_daemon
-from kvledger.local_store.daemon import NAME_IS_TAKEN
+from kvledger.local_store.daemon import LISTENS, NAME_IS_TAKEN
 from kvledger.local_store.disk import buffer_bytes, disk_root
 from kvledger.local_store.lease_socket import (
     LONGEST_LINE,
@@ -62,6 +63,7 @@ RESIZE_TIMEOUT_S = 70.0  # the daemon gives up before
 END_TIMEOUT_S = 20.0
 HTTP_TIMEOUT_S = 10.0
 _LOG_TAIL_LINES = 20
+_RPC_PROTOCOL = "MC_RPC_PROTOCOL"
 _DEFAULT_DIRECTORY = "/tmp/kvledger-{}"
 """Not by XDG_RUNTIME_DIR, TMPDIR or HOME: a service, a login and a batch job of one user have others."""
 
@@ -179,15 +181,17 @@ def ensure_local_store(settings: Settings) -> LocalStore:
     directory = store_directory(settings)
     request = Request(ask="lease", linger_s=settings.embedded_linger_s)
     deadline = time.monotonic() + JOIN_TIMEOUT_S
-    started = False
-    while (found := _ask(directory, request, deadline)) is None:
-        if started:
-            raise _start_error(directory, "the daemon ended as it started")
+    _drop_rpc_protocol()
+    found = _ask(directory, request, deadline)
+    while found is None:
         if time.monotonic() > deadline:
             raise StoreError(
                 "local store", None, f"one after the other has ended for {JOIN_TIMEOUT_S:g} s; look into {directory}"
             )
-        started = _start_daemon(directory, settings)
+        with _launched_daemon(directory, settings) as report:
+            found = _ask(directory, request, deadline)
+            if found is None and report is not None:
+                raise _start_error(directory, report)
     store = LocalStore(*found, directory)
     _say_state(store, settings)
     return store
@@ -212,7 +216,22 @@ def find_local_store(settings: Settings) -> LocalStore | None:
     """
     directory = store_directory(settings)
     found = _ask(directory, Request(ask="lease"), time.monotonic() + ANSWER_TIMEOUT_S)
-    return None if found is None else LocalStore(*found, directory)
+    if found is None:
+        return None
+    _drop_rpc_protocol()
+    return LocalStore(*found, directory)
+
+
+def _drop_rpc_protocol() -> None:
+    """The local store's master is called over loopback. Told to call it over RDMA, Mooncake crashes on a host without RDMA.
+
+    Mooncake reads the variable in each process, so the daemon and every client must lose it.
+    """
+    if os.environ.get(_RPC_PROTOCOL) == "rdma":
+        del os.environ[_RPC_PROTOCOL]
+        logger.warning(
+            "kvledger: %s=rdma is ignored, because calls to the local store use TCP; unset it", _RPC_PROTOCOL
+        )
 
 
 def keep_alive(settings: Settings) -> None:
@@ -455,15 +474,31 @@ def _segment_bytes(settings: Settings) -> int:
     return wanted
 
 
-def _start_daemon(directory: Path, settings: Settings) -> bool:
-    """Start a daemon, which answers when it is ready. False if another one was faster."""
+@contextlib.contextmanager
+def _launched_daemon(directory: Path, settings: Settings) -> Iterator[socket.socket | None]:
+    """Start a daemon, which answers when it is ready. None if another daemon was faster.
+
+    During the block, the launcher waits for the daemon. If the daemon ends, its status arrives on the yielded connection.
+    """
+    report, launchers_end = socket.socketpair()
+    with report:
+        with launchers_end:
+            launcher = _start_launcher(directory, settings, launchers_end.fileno())
+        with launcher:
+            try:
+                yield report if _await_launch(launcher, report, directory) else None
+            finally:
+                launcher.kill()
+
+
+def _start_launcher(directory: Path, settings: Settings, report: int) -> "subprocess.Popen[bytes]":
     segment_bytes = _segment_bytes(settings)
     check_owners(settings, segment_bytes)
     disk = {name: getattr(settings, name) for name in ("disk_dir", "disk_size", "enable_offload")}
     environment = _daemon_environment()
     if (root := disk_root(settings, os.environ)) is not None:  # the daemon has another working folder
         environment[VARIABLE] = str(root)
-    launcher = subprocess.Popen(
+    return subprocess.Popen(
         [
             sys.executable, "-m", "kvledger.local_store.daemon",
             "--directory", str(directory),
@@ -471,25 +506,35 @@ def _start_daemon(directory: Path, settings: Settings) -> bool:
             *(["--owners", str(settings.store_owners)] if settings.store_owners else []),
             "--disk", json.dumps(disk),
             "--start-timeout-s", repr(START_TIMEOUT_S),
+            "--report", str(report),
         ],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
+        pass_fds=[report],
         env=environment,
         cwd="/",
         start_new_session=True,
     )  # fmt: skip
-    with launcher:
-        try:
-            _, said = launcher.communicate(timeout=LAUNCH_TIMEOUT_S)
-        except subprocess.TimeoutExpired as error:
-            launcher.kill()
-            raise StoreError("local store", None, f"no daemon in {LAUNCH_TIMEOUT_S:g} s; try again") from error
-    if launcher.returncode not in (0, NAME_IS_TAKEN):
-        raise StoreError(
-            "local store", None, f"its daemon could not be started: {said.decode('utf-8', 'replace')[-2000:]}"
-        )
-    return launcher.returncode == 0
+
+
+def _await_launch(launcher: "subprocess.Popen[bytes]", report: socket.socket, directory: Path) -> bool:
+    """Wait until the new daemon listens. False if another daemon has the socket's name."""
+    report.settimeout(LAUNCH_TIMEOUT_S)
+    try:
+        first = report.recv(1, socket.MSG_PEEK)
+        if first == LISTENS:
+            report.recv(1)
+            return True
+        if first:
+            raise _start_error(directory, report)
+        _, said = launcher.communicate(timeout=LAUNCH_TIMEOUT_S)
+    except (TimeoutError, subprocess.TimeoutExpired) as error:
+        raise StoreError("local store", None, f"no daemon in {LAUNCH_TIMEOUT_S:g} s; try again") from error
+    if launcher.returncode == NAME_IS_TAKEN:
+        return False
+    reason = f"its daemon could not be started, because the launcher ended {_how_it_ended(launcher.returncode)}"
+    raise StoreError("local store", None, f"{reason}: {said.decode('utf-8', 'replace')[-2000:]}")
 
 
 def _daemon_environment() -> dict[str, str]:
@@ -500,7 +545,23 @@ def _daemon_environment() -> dict[str, str]:
     return {**UNCACHED_COPIES, **os.environ, **NO_GPUS, "PYTHONPATH": os.pathsep.join([package_root, *absolute])}
 
 
-def _start_error(directory: Path, reason: str) -> StoreError:
+def _how_it_ended(status: int) -> str:
+    """`status` is an exit code, or the negative number of a signal."""
+    if status >= 0:
+        return f"with exit code {status}"
+    names = {one.value: one.name for one in signal.Signals}
+    return f"by {names.get(-status, f'signal {-status}')}"
+
+
+def _start_error(directory: Path, report: socket.socket) -> StoreError:
+    """For a daemon that has ended without an answer."""
+    reason = "the daemon ended as it started"
+    with contextlib.suppress(OSError, ValueError):  # the launcher has been killed, too
+        status = int(_read_line(report, time.monotonic() + ANSWER_TIMEOUT_S))
+        reason += f", {_how_it_ended(status)}"
+    # Only the names: some of these variables hold passwords.
+    if variables := sorted(name for name in os.environ if name.startswith(("MC_", "MOONCAKE_"))):
+        reason += f"; these variables of Mooncake are set, and may be the cause: {', '.join(variables)}"
     path = directory / "daemon.log"
     try:
         lines = path.read_text("utf-8", "replace").splitlines()[-_LOG_TAIL_LINES:]
