@@ -15,6 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from harness.children import end_session, start_session
 from kvledger.local_store.ports import free_ports
+from kvledger.observe.metrics import PREFIX
 
 ROOT = Path(__file__).resolve().parent.parent
 START_TIMEOUT_S = 400.0
@@ -34,10 +35,16 @@ class Served:
     url: str
     log: Path
 
-    def call(self, path: str, body: Mapping[str, Any] | None = None, method: str | None = None) -> str:
+    def call(
+        self,
+        path: str,
+        body: Mapping[str, Any] | None = None,
+        method: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> str:
         """The answer's text."""
         method = method or ("GET" if body is None else "POST")
-        answer = requests.request(method, self.url + path, json=body, timeout=ANSWER_TIMEOUT_S)
+        answer = requests.request(method, self.url + path, json=body, headers=headers, timeout=ANSWER_TIMEOUT_S)
         answer.raise_for_status()
         return answer.text
 
@@ -61,6 +68,25 @@ class Served:
             for sample in family.samples:
                 found.setdefault(sample.name, {})[frozenset(sample.labels.items())] = sample.value
         return found
+
+    def total(self, name: str, **labels: str) -> float:
+        """The sum of the metric's samples that have these labels."""
+        samples = self.scrape().get(name, {})
+        return sum(value for its_labels, value in samples.items() if labels.items() <= its_labels)
+
+    def await_idle(self) -> None:
+        """Wait until vLLM has no request, and kvledger has no job and holds no block."""
+        held = ("pinned_blocks", "open_jobs", "retry_blocks", "rank_jobs", "quarantined_blocks")
+        names = ["vllm:num_requests_running", "vllm:num_requests_waiting", *(PREFIX + name for name in held)]
+        deadline = time.monotonic() + ANSWER_TIMEOUT_S
+        while True:
+            scraped = self.scrape()
+            busy = {name: total for name in names if (total := sum(scraped[name].values()))}
+            if not busy:
+                return
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"the server is still busy after {ANSWER_TIMEOUT_S:g} s: {busy}")
+            time.sleep(0.2)
 
 
 def ledger(master_address: str, role: str = "kv_both") -> dict[str, Any]:

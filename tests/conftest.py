@@ -58,6 +58,7 @@ LONG = ("tests/e2e/", "tests/proof/test_wrong.py")
 FIXED = {
     "tests/e2e/test_new_user.py": r"::test_\w+\[wheel\]",
     "tests/e2e/test_restart.py": "",
+    "tests/e2e/test_hybrid_ranks.py": "",
 }
 """Long tests that CI runs every time, in the form of QUICK. The first follows the README's install lines."""
 OUTCOMES = ("passed", "failed", "error", "skipped", "xfailed", "xpassed")

@@ -5,33 +5,18 @@ import os
 import random
 import subprocess
 import sys
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-
-import pytest
 
 from harness.model import default_model
 from harness.serving import NAME, Served, free_port, running
 from kvledger.observe import metrics
-from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, ROOT
+from tests.support.demos import BOUND_S, ROOT
 
 KVLEDGER = [sys.executable, "-m", "kvledger"]
 CLIENTS, TURNS, SHARED_TOKENS, TURN_TOKENS = 8, 3, 128, 64
 README_TOKENS = 320
 STORED_TOKENS = README_TOKENS + SHARED_TOKENS + CLIENTS * TURNS * TURN_TOKENS
-
-
-@pytest.fixture
-def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
-    """Variables for a local store that only this test uses."""
-    values = ONE_THREAD_PER_RANK | {
-        "KVLEDGER_EMBEDDED_DIR": str(tmp_path / "store"),
-        "VLLM_HOST_IP": "127.0.0.1",
-        "HF_HUB_OFFLINE": "1",
-    }
-    yield values
-    subprocess.run([*KVLEDGER, "store", "stop"], env=os.environ | values, check=False, timeout=60)
 
 
 def talk(served: Served, client: int) -> list[str]:

@@ -125,14 +125,6 @@ def generated(served: Served) -> float:
     return sum(served.scrape()["vllm:generation_tokens_total"].values())
 
 
-def busy(served: Served) -> dict[str, float]:
-    """What vLLM and kvledger still do or hold."""
-    held = ("pinned_blocks", "open_jobs", "retry_blocks", "rank_jobs", "quarantined_blocks")
-    scraped = served.scrape()
-    names = ["vllm:num_requests_running", "vllm:num_requests_waiting", *(PREFIX + name for name in held)]
-    return {name: total for name in names if (total := sum(scraped[name].values()))}
-
-
 def test_clients_that_hang_up_leave_nothing_behind_and_disturb_nobody(served: Served) -> None:
     """Before their first token or in the middle of their stream, while prompts are saved and others are loaded."""
     known = [list(range(start, start + 300)) for start in (4000, 5000, 6000)]
@@ -147,10 +139,7 @@ def test_clients_that_hang_up_leave_nothing_behind_and_disturb_nobody(served: Se
             client.hear(pieces)
         client.hang_up()
     assert [client.hear() for client in staying] == right
-    deadline = time.monotonic() + ANSWER_TIMEOUT_S
-    while held := busy(served):
-        assert time.monotonic() < deadline, held
-        time.sleep(0.2)
+    served.await_idle()
     assert generated(served) - before < len(leaving) * LEAVING_TOKENS / 4, "vLLM went on for those who had gone"
     served.forget()  # which succeeds only if no block is held
     assert [served.complete(prompt, STAYING_TOKENS, ignore_eos=True) for prompt in known] == right
