@@ -1,17 +1,25 @@
 """A rank of the suite looks as a rank of vLLM does, and the suite sees exactly which blocks a copy touches."""
 
+import dataclasses
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, ClassVar
 
 import pytest
 import torch
+from vllm.distributed.kv_transfer.kv_connector.v1.base import SupportsHMA
 from vllm.v1.worker.utils import allocate_kv_cache
 
 from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.memory import GARBAGE
+from kvledger_conformance.properties import Impossible
 from kvledger_conformance.suite.driver import driving
 from kvledger_conformance.suite.targets import KVLEDGER, Target
 from tests.conformance import strangers
+
+
+class Hybrid(strangers.Nothing, SupportsHMA):
+    def request_finished_all_groups(self, request, block_ids):
+        return False, None
 
 
 class Notes(strangers.Nothing):
@@ -55,8 +63,63 @@ def placed(caches):
     }
 
 
+HYBRID = compat.Shape(ranks=4, heads=2, windows=(None, compat.STATE))
+MORE_IN_WINDOWS = compat.Shape(ranks=4, heads=1, window_heads=2, windows=(None, 6))
+LATENT = compat.Shape(ranks=4, heads=8, latent=True)
+LATENT_HYBRID = dataclasses.replace(LATENT, windows=(None, compat.STATE))
+
+
 @pytest.mark.parametrize(
-    "shape", [compat.Shape(), compat.Shape(heads=4, ranks=2), compat.Shape(windows=(None, compat.STATE))]
+    ("shape", "holders"),
+    [
+        (compat.Shape(ranks=4), ["abcd", "abcd"]),
+        (compat.Shape(ranks=4, heads=2), ["aabb", "aabb"]),
+        (HYBRID, ["aabb", "abcd"]),
+        (MORE_IN_WINDOWS, ["aaaa", "aabb"]),
+        (LATENT_HYBRID, ["aaaa", "abcd"]),
+    ],
+)
+def test_ranks_hold_equal_bytes_only_where_they_have_the_same_head(shape, holders):
+    """`holders` has a word for each layer, and in it a letter for each rank. Equal letters stand for equal bytes."""
+    with driving(Target("hybrid", __name__, "Hybrid"), shape) as driver:
+        driver.run([{"do": "add", "name": "a", "blocks": "a", "tail": 0, "tokens": 4}, {"do": "step"}])
+        tables = driver.engine.tables_by_group()["a"]
+        for layer, expected in enumerate(holders):
+            block = tables[shape.group(layer)][0]
+            held = [rank.tensors[shape.layers[layer]][block].numpy().tobytes() for rank in driver.engine.ranks]
+            distinct = list(dict.fromkeys(held))
+            assert "".join("abcd"[distinct.index(one)] for one in held) == expected
+
+
+@pytest.mark.parametrize(
+    ("shape", "named_heads", "replicas"),
+    [(HYBRID, 2, 1), (MORE_IN_WINDOWS, 1, 1), (LATENT, 8, 4), (LATENT_HYBRID, 8, 1)],
+)
+def test_a_connector_is_told_of_the_model_what_vllm_would_tell(shape, named_heads, replicas):
+    with driving(Target("hybrid", __name__, "Hybrid"), shape) as driver:
+        for connector in (driver.engine.connector, driver.engine.ranks[-1].connector):
+            config = connector._vllm_config
+            model = config.model_config
+            assert model.get_total_num_kv_heads() == named_heads
+            assert model.get_num_kv_heads(config.parallel_config) == 1
+            assert model.use_mla == shape.latent
+            assert getattr(model.hf_text_config, "swa_num_key_value_heads", 0) == shape.window_heads
+            assert connector._kv_cache_config.kv_tp_replicas == replicas
+
+
+def test_layers_of_two_sizes_are_refused():
+    with pytest.raises(ValueError, match=r"window_heads=4 .* heads=2 .* at least as many ranks as heads"):
+        compat.Shape(ranks=2, heads=2, window_heads=4, windows=(None, 6))
+
+
+def test_a_connector_for_one_cache_group_gets_no_model_with_two():
+    with pytest.raises(Impossible, match="SupportsHMA"), driving(strangers.of(strangers.Nothing), HYBRID):
+        pass
+
+
+@pytest.mark.parametrize(
+    "shape",
+    [compat.Shape(), compat.Shape(heads=4, ranks=2), compat.Shape(windows=(None, compat.STATE)), HYBRID, LATENT_HYBRID],
 )
 def test_the_caches_are_those_that_vllm_would_allocate(shape):
     with driving(KVLEDGER, shape) as driver:

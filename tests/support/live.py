@@ -145,30 +145,35 @@ class LiveEngine(Engine):
         most = max(1, self.shape.heads) * (len(oracle.LAYERS) * self.shape.block_size + 2)
         buffer = torch.zeros(most, dtype=torch.int64)
         reader.register(buffer.data_ptr(), buffer.nbytes)
-        wrong, divided = [], self.shape.context_ranks
+        wrong = []
         for key in self.stored_keys():
             parsed = parse_key(key)
             tokens = self.names.get(parsed.block_hash)
-            shards = parsed.shards or (self.shape.tp if divided == 1 else self.shape.ranks // self.shape.stages)
-            width, (stage, shard) = max(1, self.shape.heads // shards), divmod(parsed.shard, shards)
+            writer, rank = self._writer_of(parsed)
             group = list(self.shape.groups.values())[parsed.group]
-            layers = [layer for layer in self.shape.layers_of(stage) if layer in group]
+            layers = [layer for layer in writer.places_of(rank) if layer in group]
+            mine, width = writer.heads_of(rank, group[0]), writer.rank_heads
             size = width * (len(layers) * self.shape.slots * 8 or PLACE_BYTES)
             size += 0 if key.startswith(("kvl0", "kvl1")) else 16 * (width if parsed.shards else 1)
-            place = shard // divided
             read = reader.get([key], [[buffer.data_ptr()]], [[size]])
-            mine = range(place * width, (place + 1) * width)
             by_layer, by_head = itertools.product(layers, mine), ((x, head) for head in mine for x in layers)
             right = [
                 cell
                 for layer, head in (by_layer if self.direct else by_head)
-                for cell in self.shape.held(shard, self._whole(parsed.block_hash, layer, head))
+                for cell in writer.held(rank, self._whole(parsed.block_hash, layer, head))
             ]
             stored = buffer[: len(right)].tolist()
             if read != [size] or tokens is None or any(r not in (None, s) for r, s in zip(right, stored, strict=True)):
                 wrong.append(key)
         reader.unregister(buffer.data_ptr())
         return wrong
+
+    def _writer_of(self, key: Any) -> tuple[Shape, int]:
+        """The shape of the engine that has stored an object, and the first rank that holds its bytes."""
+        shape = self.shape
+        if key.shards:  # any tensor parallel size may have written it
+            return dataclasses.replace(shape, ranks=key.shards * shape.stages, prefill_ranks=1), key.shard
+        return shape, key.shard * (shape.prefill_ranks if shape.context_ranks == 1 else 1)
 
     def _whole(self, name: bytes, layer: int, head: int) -> tuple[int | None, ...]:
         """The right cells of a block; None: whatever is there."""

@@ -7,6 +7,7 @@ import contextlib
 import copy
 import dataclasses
 import functools
+import importlib
 import json
 import os
 import pickle
@@ -43,7 +44,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 
 from kvledger_conformance import stream
 from kvledger_conformance.engine.oracle import LAYERS
-from kvledger_conformance.properties import Impossible
+from kvledger_conformance.properties import Impossible, require
 
 STATE = 0
 """As a window: the layer has a recurrent state in place of KV."""
@@ -62,6 +63,8 @@ ONE_ALLOCATION = RELEASE >= (0, 32)
 """Whether all layers are views of one allocation. Earlier releases allocate each layer apart."""
 LAYOUT = "LBHNC"
 """Layers, blocks, heads, tokens, content: how `Rank.build` lays the cache out."""
+QUERY_HEADS = 8
+"""Of a model with few KV heads: each of its ranks needs a query head of its own."""
 TINY_MODEL = {
     "architectures": ["LlamaForCausalLM"],
     "model_type": "llama",
@@ -106,7 +109,13 @@ class Shape:
     cell_floats: int = 1
     """A token of a layer takes two times as many floats: its keys and its values."""
     heads: int = 0
-    """KV heads of the model, divided among the ranks of a stage; 0: each has one of its own."""
+    """KV heads of the model, divided among the ranks of a stage; 0: each has one of its own. With more ranks than heads,
+    neighbouring ranks hold copies of one head. A recurrent state is never copied: each rank has its own share."""
+    window_heads: int = 0
+    """KV heads of the layers with a sliding window; 0: as `heads`. The model's configuration has them under a second key,
+    which vLLM's `get_total_num_kv_heads` does not read. A rank must get as many heads in these layers as in the others."""
+    latent: bool = False
+    """Whether attention is MLA: all ranks hold the same latent vector of a token, whatever `heads` says."""
     stages: int = 1
     """Of pipeline parallelism. The ranks of one follow each other; with more stages than layers some have none. Each stage may
     have a step in flight, so `depth` is as large, or 1 more with asynchronous scheduling."""
@@ -128,6 +137,11 @@ class Shape:
         object.__setattr__(self, "layers", tuple(self.layers))  # a finding's file has lists
         object.__setattr__(self, "windows", tuple(self.windows))
         object.__setattr__(self, "settings", tuple(map(tuple, self.settings)))
+        if self.window_heads and max(1, self.window_heads // self.tp) != self.rank_heads:
+            raise ValueError(
+                f"window_heads={self.window_heads} gives a rank another number of heads than heads={self.heads} does, "
+                "but the suite's layers are all of one size; use at least as many ranks as heads"
+            )
 
     @property
     def tp(self) -> int:
@@ -138,11 +152,25 @@ class Shape:
         """Stage and tensor parallel rank of a rank."""
         return divmod(rank // self.prefill_ranks, self.tp)
 
-    def heads_of(self, rank: int) -> range:
-        """The KV heads of a rank."""
-        alike = max(1, self.context_ranks // self.prefill_ranks)  # tensor parallel ranks with the same heads
-        width, place = max(1, self.heads // self.tp), self.place_of(rank)[1] // alike
-        return range(place * width, (place + 1) * width)
+    @property
+    def rank_heads(self) -> int:
+        """How many KV heads a rank has in each layer."""
+        return 1 if self.latent else max(1, self.heads // self.tp)
+
+    def copies(self, layer: int) -> int:
+        """How many neighbouring tensor parallel ranks hold the same heads of a layer."""
+        if self.is_state(layer):
+            return 1
+        if self.latent:
+            return self.tp
+        heads = self.window_heads if self.window_heads and self.window(layer) else self.heads
+        ranks_per_head = self.tp // heads if heads else 1
+        return max(1, ranks_per_head, self.context_ranks // self.prefill_ranks)
+
+    def heads_of(self, rank: int, layer: int = 0) -> range:
+        """The KV heads that a rank holds of a layer. The shares of a recurrent state are numbered in the same way."""
+        first = self.place_of(rank)[1] // self.copies(layer) * self.rank_heads
+        return range(first, first + self.rank_heads)
 
     @property
     def slots(self) -> int:
@@ -196,13 +224,36 @@ class Shape:
         return list(self.groups).index(self.window(layer))
 
 
+def _model_file(shape: Shape) -> dict[str, Any]:
+    """The model's `config.json`."""
+    model: dict[str, Any] = dict(TINY_MODEL)
+    if shape.heads:  # nothing here depends on the ranks, so that engines of several sizes serve one model
+        model["num_attention_heads"] = max(QUERY_HEADS, shape.heads, shape.window_heads)
+        model["num_key_value_heads"] = shape.heads
+        model["head_dim"] = shape.cell_floats
+    else:
+        model["num_attention_heads"] = model["num_key_value_heads"] = max(2, shape.tp // shape.copies(0))
+    if shape.window_heads:
+        model["swa_num_key_value_heads"] = shape.window_heads  # the key of MiMo-V2
+    if shape.latent:
+        model["kv_lora_rank"] = 2 * shape.cell_floats
+    return model
+
+
+def _make_latent(config: VllmConfig) -> None:
+    """Let `use_mla` be true. This comes after vLLM's own checks, which switch prefix caching off for MLA on a CPU."""
+    config.model_config.model_arch_config.is_deepseek_mla = True
+    if config.speculative_config is not None:
+        config.speculative_config.draft_model_config.model_arch_config.is_deepseek_mla = True
+
+
 @functools.cache
 def _base_config(shape: Shape) -> VllmConfig:
     """A vLLM configuration without devices or processes; slow to make, so made once per shape."""
+    require(HAS_STATES or not (shape.latent or STATE in shape.windows), "state and MLA need vLLM 0.32 or later")
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory(prefix="conformance-") as folder:
-        heads = {"num_attention_heads": shape.heads, "num_key_value_heads": shape.heads} if shape.heads else {}
-        Path(folder, "config.json").write_text(json.dumps(TINY_MODEL | heads))
+        Path(folder, "config.json").write_text(json.dumps(_model_file(shape)))
         draft = {"method": "eagle", "model": folder, "num_speculative_tokens": 1}
         config = EngineArgs(
             model=folder,
@@ -221,6 +272,8 @@ def _base_config(shape: Shape) -> VllmConfig:
     config.model_config.model = "tiny"  # connectors name objects after it: engines of several shapes share a store
     if shape.draft:
         config.speculative_config.draft_model_config.model = "tiny-draft"
+    if shape.latent:
+        _make_latent(config)
     config.parallel_config.tensor_parallel_size = shape.tp
     config.parallel_config.pipeline_parallel_size = shape.stages
     config.parallel_config.world_size = shape.ranks
@@ -275,26 +328,33 @@ def make_config(
         kv_load_failure_policy=shape.load_failures,
     )
     if not KVConnectorFactory.supports_hma_config(config.kv_transfer_config):  # as vLLM decides it at its start
+        require(len(shape.groups) == 1, "vLLM gives several cache groups only to a connector with SupportsHMA")
         config.scheduler_config = copy.copy(config.scheduler_config)
         config.scheduler_config.disable_hybrid_kv_cache_manager = True
     return config
 
 
-def make_group(names: list[str], window: int | None, **cell: Any) -> Any:
+def make_group(names: list[str], window: int | None, *, latent: bool = False, **cell: Any) -> Any:
     """A cache group. Up to 0.34 the class of its spec says what it is; from 0.35 on its manager does."""
     floats = 2 * cell["block_size"] * cell["num_kv_heads"] * cell["head_size"]
     state = {"shapes": ((floats,),), "dtypes": (torch.float32,), "block_size": cell["block_size"]}
+    if latent:  # one vector in place of keys and values
+        cell |= {"head_size": 2 * cell["head_size"], "max_tp_shards": 1}
     if RELEASE < (0, 35):
         if window == STATE:
-            return specs.KVCacheGroupSpec(names, specs.MambaSpec(**state, mamba_cache_mode="align"))
-        spec = specs.SlidingWindowSpec(**cell, sliding_window=window) if window else specs.FullAttentionSpec(**cell)
+            spec = specs.MambaSpec(**state, mamba_cache_mode="align")
+        elif window:
+            spec = (specs.SlidingWindowMLASpec if latent else specs.SlidingWindowSpec)(**cell, sliding_window=window)
+        else:
+            spec = (specs.MLAAttentionSpec if latent else specs.FullAttentionSpec)(**cell)
         return specs.KVCacheGroupSpec(names, spec)
+    attention = specs.MLAAttentionSpec if latent else specs.AttentionSpec
     if window == STATE:
         layer = managers.MambaManager.layer_config(specs.MambaSpec(**state), enable_prefix_caching=True)
     elif window:
-        layer = managers.SlidingWindowManager.layer_config(specs.AttentionSpec(**cell), sliding_window=window)
+        layer = managers.SlidingWindowManager.layer_config(attention(**cell), sliding_window=window)
     else:
-        layer = managers.FullAttentionManager.layer_config(specs.AttentionSpec(**cell))
+        layer = managers.FullAttentionManager.layer_config(attention(**cell))
     group = specs.KVCacheGroup.from_layers(dict.fromkeys(names or ["on another stage"], layer))
     return group if names else dataclasses.replace(group, kv_cache_specs={}, unprojected_specs=group.distinct_specs)
 
@@ -312,7 +372,7 @@ def make_cache_config(shape: Shape, rank: int = 0) -> KVCacheConfig:
     here = shape.layers_of(shape.place_of(rank)[0])
     cell: dict[str, Any] = {
         "block_size": shape.slots,
-        "num_kv_heads": len(shape.heads_of(0)),
+        "num_kv_heads": shape.rank_heads,
         "head_size": shape.cell_floats,
         "dtype": torch.float32,
     }
@@ -320,12 +380,14 @@ def make_cache_config(shape: Shape, rank: int = 0) -> KVCacheConfig:
         num_blocks=shape.num_blocks,
         kv_cache_tensors=_cache_tensors(shape, rank) if ONE_ALLOCATION else [],
         kv_cache_groups=[
-            make_group([shape.layers[i] for i in layers if i in here], window, **cell)
+            make_group([shape.layers[i] for i in layers if i in here], window, latent=shape.latent, **cell)
             for window, layers in shape.groups.items()
         ],
     )
     if hasattr(made, "kv_cache_layout"):
         made.kv_cache_layout = LAYOUT
+    if hasattr(made, "kv_tp_replicas"):
+        made.kv_tp_replicas = _tp_replicas(made.kv_cache_groups, shape)
     if shape.unit:
         made.hash_block_size = made.cache_hit_alignment_tokens = shape.unit
     if shape.windows and hasattr(made, "prefix_cache_retention_interval"):
@@ -333,10 +395,18 @@ def make_cache_config(shape: Shape, rank: int = 0) -> KVCacheConfig:
     return made
 
 
+def _tp_replicas(groups: list[Any], shape: Shape) -> int:
+    """vLLM's own count of the ranks that hold the same KV in every layer. 0.35 has the function in another module."""
+    module: Any = kv_cache_utils
+    if not hasattr(module, "kv_cache_groups_tp_replicas"):
+        module = importlib.import_module("vllm.v1.core.kv_cache_planning")
+    return int(module.kv_cache_groups_tp_replicas(groups, shape.tp, shape.context_ranks))
+
+
 def _cache_tensors(shape: Shape, rank: int) -> list[Any]:
     """Where the layers of each cache group lie in the rank's allocation."""
     places = shape.places_of(rank)
-    page = 8 * shape.cell_floats * shape.slots * len(shape.heads_of(rank))
+    page = 8 * shape.cell_floats * shape.slots * shape.rank_heads
     layer = page * shape.num_blocks
     size = layer * (1 + max(places.values(), default=0))
     groups = ([shape.layers[x] for x in layers if x in places] for layers in shape.groups.values())

@@ -295,9 +295,9 @@ class Engine:
         if name is None:
             wrong = any(c in (-7, 0) for image in got for c in image)
         else:
-            head = self.shape.heads_of(rank).start
             wrong = True
             for layers in self.shape.groups.values():
+                head = self.shape.heads_of(rank, layers[0]).start
                 right = sorted(self.shape.held(rank, self.image(name, layer, head, weights)) for layer in layers)
                 wrong = wrong and sorted(one[: len(right[0])] for one in got) != right
         self.odd_objects += wrong or name is None

@@ -155,7 +155,7 @@ class Forward:
         for work in flight.works:
             guesses = self.engine.guesses.setdefault(id(work.request), {})
             tokens = (*work.known, *(guesses[p] for p in range(len(work.known), work.stop)))[: work.stop]
-            for head in self.engine.shape.heads_of(self.rank.index):
+            for head in self.engine.shape.heads_of(self.rank.index, layer):
                 if self.engine.shape.is_draft(layer):
                     following = work.known[work.stop] if work.stop < len(work.known) else guesses[work.stop]
                     self._draft(flight, work, (*tokens, following), layer, head)
@@ -211,7 +211,7 @@ class Forward:
             state = int(cells[table[(work.start - 1) // size], 0])
         for token in tokens[work.start : work.stop]:
             state = oracle.cell(state, token)
-        cells[table[(work.stop - 1) // size], 0] = state
+        cells[table[(work.stop - 1) // size]] = state
         return state
 
     def _read(self, place: tuple[int, int], table: tuple[int, ...], position: int) -> int:
@@ -249,7 +249,22 @@ class Forward:
         why = ", which an earlier load should have filled" if loaded else ""
         if loaded and not old and self.engine.reading_back:
             name, why = "stored-bytes-right", ", as it came back from a store that works"
+        owner = self._owner(tokens, index, block, place)
+        if owner is not None:
+            name, why = "computes-on-right-bytes", f": in {shape.layers[place[0]]} it holds the share of rank {owner}"
         return name, f"{work.request.request_id} {what}{why}"
+
+    def _owner(self, tokens: tuple[int, ...], index: int, block: int, place: tuple[int, int]) -> int | None:
+        """The other rank whose KV of these tokens lies in a block, if there is such a rank."""
+        shape, (layer, _) = self.engine.shape, place
+        found = int(self.rank.cells[place][block, 0])
+        positions = slice(index * shape.block_size, (index + 1) * shape.block_size)
+        for other in self.engine.ranks:
+            for head in shape.heads_of(other.index, layer):
+                is_foreign = (layer, head) in other.cells and (layer, head) not in self.rank.cells
+                if is_foreign and found in oracle.cells(tokens, layer, head, self.engine.weights)[positions]:
+                    return other.index
+        return None
 
     def _check_writes(self, work: Work) -> None:
         written = work.written(self.engine.shape.block_size)

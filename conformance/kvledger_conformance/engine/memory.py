@@ -36,8 +36,8 @@ class Rank:
 
         As in vLLM, the layers of several cache groups lie on one another: a block belongs to one group at a time.
         """
-        places, heads = shape.places_of(index), shape.heads_of(index)
-        size = (shape.num_blocks, len(heads), shape.slots, shape.cell_floats)
+        places = shape.places_of(index)
+        size = (shape.num_blocks, shape.rank_heads, shape.slots, shape.cell_floats)
         memory = torch.full((1 + max(places.values(), default=0), *size), GARBAGE, dtype=torch.int64)
         parts = list(memory) if compat.ONE_ALLOCATION else [part.clone() for part in memory]
         whole = [memory] if compat.ONE_ALLOCATION else parts
@@ -45,7 +45,11 @@ class Rank:
         tensors = {shape.layers[x]: compat.layer_view(parts[at], state=shape.is_state(x)) for x, at in places.items()}
         layers = {name: SimpleNamespace(layer_name=name, kv_cache=view) for name, view in tensors.items()}
         config.compilation_config.static_forward_context = layers
-        cells = {(x, head): parts[at].numpy()[:, i, :, 0] for x, at in places.items() for i, head in enumerate(heads)}
+        cells = {
+            (layer, head): parts[at].numpy()[:, i, :, 0]
+            for layer, at in places.items()
+            for i, head in enumerate(shape.heads_of(index, layer))
+        }
         return cls(index, connector, attach(connector, config, tensors), tensors, cells, layers=layers)
 
     def blocks_at(self, segments: Sequence[Sequence[tuple[int, int]]]) -> set[int]:

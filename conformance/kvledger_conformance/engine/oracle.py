@@ -3,7 +3,8 @@
 The forward of the harness is arithmetic that behaves like attention where it matters: the KV of a position is a
 function of its token and of the KV *found in the cache* one position before. Wrong bytes therefore spread into all
 that is computed on them and into the sampled tokens; and what is right is a pure function of the token prefix, the
-layer, the rank and the weights (a number that changes when a cache reset stands for new weights).
+layer, the KV head and the weights (a number that changes when a cache reset stands for new weights).
+The argument `rank` is the number of that head, see `Shape.heads_of`: ranks that hold copies of a head have equal KV.
 """
 
 import functools

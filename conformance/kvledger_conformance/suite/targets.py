@@ -114,13 +114,14 @@ def running(
         try:
             engine = build_engine(kind, shape, world, clock, connector_class, config)
         except Exception as error:
-            if shape.depth == 1:
+            if shape.depth == 1 or isinstance(error, Impossible):
                 raise
             raise Impossible(f"the connector refuses two steps in flight: {error}") from error
         engine.refine, engine.lose, engine.replaced = target.refine, setup.lose, setup.replaced
         engine.longest_call_s = target.longest_call_s or math.inf
         engine.follows_clock = setup.follows_clock or target.longest_call_s is not None
-        engine.plain_objects = bool(target.plain_objects) and not (shape.draft or shape.settings)
+        order_is_known = not (shape.draft or shape.settings or shape.rank_heads > 1)
+        engine.plain_objects = bool(target.plain_objects) and order_is_known
         engine.late_forwards = target.late_forwards is not False
         if real:
             engine.rest = lambda: None  # steps go on while transfers run
