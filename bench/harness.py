@@ -1,5 +1,6 @@
 """How two connectors are compared: their repetitions alternate, medians are compared, the ratio comes with its spread."""
 
+import itertools
 import statistics
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
@@ -31,7 +32,7 @@ class Measure(Row):
     ratio: float | None
     """How many times better kvledger is, whichever way is better: above 1 kvledger wins."""
     spread: tuple[float, float] | None
-    """The lowest and the highest ratio of one repetition."""
+    """The lowest and the highest ratio of one repetition. `ratio` lies between them."""
     raw: float | None
     """What the machine does without a connector."""
     repetitions: int
@@ -96,17 +97,27 @@ class Samples:
     def measure(self) -> Measure:
         """The line of the result."""
         in_tree, kvledger, raw = map(self.medians().get, (IN_TREE, KVLEDGER, RAW))
-        pairs = zip(self._values[IN_TREE], self._values[KVLEDGER], strict=False)
-        ratios = [ratio for ratio in (self._ratio(a, b) for a, b in pairs) if ratio is not None]
         return Measure(
             **asdict(self.row),
             in_tree=in_tree,
             kvledger=kvledger,
             ratio=self._ratio(in_tree, kvledger),
-            spread=(min(ratios), max(ratios)) if ratios else None,
+            spread=self._spread(),
             raw=raw,
             repetitions=max(len(values) for values in self._values.values()),
         )
+
+    def _spread(self) -> tuple[float, float] | None:
+        """None if a repetition has no ratio, or a figure is negative: the other ratios would not enclose that of the medians."""
+        in_tree, kvledger = self._values[IN_TREE], self._values[KVLEDGER]
+        if len(in_tree) == len(kvledger):
+            pairs = list(zip(in_tree, kvledger, strict=True))
+        else:  # the sides did not alternate, so each figure meets each figure of the other side
+            pairs = list(itertools.product(in_tree, kvledger))
+        ratios = [ratio for ratio in itertools.starmap(self._ratio, pairs) if ratio is not None]
+        if not pairs or len(ratios) < len(pairs) or min(in_tree + kvledger) < 0:
+            return None
+        return min(ratios), max(ratios)
 
     def _ratio(self, in_tree: float | None, kvledger: float | None) -> float | None:
         return _quotient(in_tree, kvledger) if self.row.better == "lower" else _quotient(kvledger, in_tree)

@@ -39,6 +39,23 @@ def test_a_ratio_is_of_medians_and_its_spread_of_single_repetitions() -> None:
     assert found.repetitions == 3
 
 
+def test_the_spread_has_every_repetition_of_the_side_that_ran_more_often() -> None:
+    found = measured(Row("cost", "ms"), [12.0], [2.0, 4.0])
+    assert (found.ratio, found.spread) == (4.0, (3.0, 6.0))
+
+
+def test_there_is_no_spread_that_could_leave_the_ratio_out() -> None:
+    assert measured(Row("refused", "puts"), [4.0, 4.0], [0.0, 2.0]).spread is None
+    assert measured(Row("longer", "%"), [4.0, 4.0], [-1.0, 2.0]).spread is None
+
+
+def test_each_published_ratio_lies_within_its_spread() -> None:
+    results = ROOT / "bench" / "results"
+    measures = [Measure(**one) for one in json.loads((results / "result.json").read_text())["measures"]]
+    assert [m.name for m in measures if m.ratio and m.spread and not m.spread[0] <= m.ratio <= m.spread[1]] == []
+    assert (results / "result.md").read_text() == report.table(measures) + "\n"
+
+
 def test_above_one_kvledger_is_better_whichever_way_is_better() -> None:
     assert measured(Row("cost", "ms"), [4.0], [2.0]).ratio == 2.0
     assert measured(Row("goodput", "GB/s", better="higher"), [2.0], [4.0]).ratio == 2.0
