@@ -6,11 +6,12 @@ import urllib.parse
 import urllib.request
 from collections.abc import Callable
 
+from prometheus_client import Metric as MetricFamily
 from prometheus_client.parser import text_string_to_metric_families
 from rich.markup import escape
 from rich.table import Table
 
-from kvledger.errors import StoreError
+from kvledger.errors import KvledgerError
 from kvledger.observe import metrics
 from kvledger.observe.metrics import Metric
 
@@ -18,6 +19,10 @@ TIMEOUT_S = 10.0
 Samples = dict[tuple[str, str], float]
 """Values by engine, and by metric with its last label: what several ranks or threads say is added up."""
 
+WAITING = (
+    "The server has no metric of kvledger yet. The figures come with its first request. If they do not, the server runs "
+    "without kvledger, or with --disable-log-stats."
+)
 MIB, GIB = 1 << 20, 1 << 30
 _LOOPBACK = re.compile(r"127\.[\d.]+|::1|(.*\.)?localhost", re.ASCII)
 
@@ -108,13 +113,13 @@ ROWS: dict[str, Callable[[Samples, Samples, str, float], str]] = {
 
 
 def scrape(url: str) -> Samples:
-    """kvledger's samples of a server.
+    """kvledger's samples of a server. A server that has served nothing has none.
 
     Raises:
-        StoreError: there is no server, or none with kvledger.
+        KvledgerError: no server with metrics answers.
     """
     found: Samples = {}
-    for family in text_string_to_metric_families(_page(url)):
+    for family in _families(url):
         for sample in family.samples:
             metric = metrics.METRICS.get(sample.name.removeprefix(metrics.PREFIX))
             if metric is None or not sample.name.startswith(metrics.PREFIX):
@@ -123,22 +128,25 @@ def scrape(url: str) -> Samples:
             label = "" if last is None or last in ("fault", "store") else sample.labels.get(last, "")
             key = sample.labels.get("engine", ""), metric.series(label)
             found[key] = found.get(key, 0.0) + sample.value
-    if not found:
-        raise StoreError(
-            "metrics", None, f"{url} has no metric of kvledger yet: it serves without kvledger, has served nothing, or runs "
-            "with --disable-log-stats",
-        )  # fmt: skip
     return found
 
 
 def models(url: str) -> set[tuple[str, str]]:
-    """Namespace and model name of each engine of the server. Raises StoreError if there is no server."""
+    """Namespace and model name of each engine of the server. Raises KvledgerError if there is no server."""
     return {
         (sample.labels["namespace"], sample.labels.get("model_name", ""))
-        for family in text_string_to_metric_families(_page(url))
+        for family in _families(url)
         for sample in family.samples
         if sample.name == metrics.INFO.full_name and sample.value
     }
+
+
+def _families(url: str) -> list[MetricFamily]:
+    page = _page(url)
+    try:
+        return list(text_string_to_metric_families(page))
+    except ValueError as error:
+        raise KvledgerError(f"{url} answers, but not with Prometheus metrics; name vLLM's address") from error
 
 
 def _page(url: str) -> str:
@@ -156,9 +164,7 @@ def _ask(url: str) -> str:
     except (OSError, ValueError) as error:
         through = f" through the proxy {proxy}, which the environment names" if proxy else ""
         remedy = "add the host to no_proxy, or name" if proxy else "name"
-        raise StoreError(
-            "metrics", None, f"no answer from {url}{through} ({error}); {remedy} vLLM's address"
-        ) from error
+        raise KvledgerError(f"no answer from {url}{through} ({error}); {remedy} vLLM's address") from error
 
 
 def _proxy_for(url: urllib.parse.SplitResult) -> str | None:
@@ -171,7 +177,11 @@ def _proxy_for(url: urllib.parse.SplitResult) -> str | None:
 
 
 def table(now: Samples, before: Samples, seconds: float) -> Table:
-    """One column per engine."""
+    """One column per engine. Until the server has figures, the table says why it has none."""
+    if not now:
+        waiting = Table("kvledger")
+        waiting.add_row(WAITING)
+        return waiting
     engines = sorted({engine for engine, _ in now})
     shown = Table("kvledger", *(f"engine {engine}" for engine in engines))
     for name, value in ROWS.items():

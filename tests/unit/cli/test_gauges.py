@@ -6,9 +6,11 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
+from typer.testing import CliRunner
 
 from kvledger.cli import gauges
-from kvledger.errors import StoreError
+from kvledger.cli.app import app
+from kvledger.errors import KvledgerError
 from kvledger.observe.metrics import LOOKUP_TOKENS
 
 PAGE = f"""\
@@ -27,10 +29,13 @@ vllm:kvledger_store_evicted_bytes_per_second{{engine="0",store="a:1"}} {3 << 20}
 class Metrics(BaseHTTPRequestHandler):
     """A server's `/metrics`."""
 
+    def page(self) -> str:
+        return PAGE
+
     def do_GET(self) -> None:
         self.send_response(200)
         self.end_headers()
-        self.wfile.write(PAGE.encode())
+        self.wfile.write(self.page().encode())
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the name is the library's
         """Nothing."""
@@ -64,10 +69,28 @@ def test_this_host_is_asked_directly_whatever_the_proxy(port: int, host: str) ->
 
 
 def test_a_failure_through_a_proxy_names_the_proxy_but_not_its_password(site_proxy: str) -> None:
-    with pytest.raises(StoreError) as failure:
+    with pytest.raises(KvledgerError) as failure:
         gauges.scrape("http://engine.invalid:8000")
-    assert site_proxy in failure.value.remedy
-    assert "secret" not in failure.value.remedy
+    assert site_proxy in str(failure.value)
+    assert "secret" not in str(failure.value)
+    assert "Mooncake" not in str(failure.value)
+
+
+@pytest.mark.parametrize(("updates", "shown"), [(1, "no metric of kvledger yet"), (2, "75.0%")])
+def test_watch_waits_for_the_first_request_of_a_new_server(monkeypatch, port, updates, shown):
+    new = "vllm:num_requests_running 0\n"
+    pages = iter([new, new, PAGE])
+    monkeypatch.setattr(Metrics, "page", lambda _self: next(pages))
+    result = CliRunner().invoke(app, ["watch", f"127.0.0.1:{port}", "--every-s", "0.1", "--times", str(updates)])
+    assert result.exit_code == 0, result.output
+    assert shown in result.output
+
+
+def test_watch_says_when_another_program_has_the_port(monkeypatch, port):
+    monkeypatch.setattr(Metrics, "page", lambda _self: "<html>It works, thank you.</html>")
+    result = CliRunner().invoke(app, ["watch", f"127.0.0.1:{port}", "--times", "1"])
+    assert result.exit_code == 1
+    assert "not with Prometheus metrics" in result.output
 
 
 def test_the_hit_rate_counts_what_was_not_answered(port: int) -> None:
