@@ -1,10 +1,14 @@
 """Objects that real Mooncake has evicted to disk are hits, with the right bytes."""
 
+import json
 import os
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
+from kvledger.cli.app import app
+from kvledger.mooncake.selftest import MARK
 from kvledger.mooncake.ssd_folder import SsdFolder
 from tests.support.disks import QUICK_TIER, disk_store
 from tests.support.live import PROMPT, live_engine
@@ -72,3 +76,23 @@ def test_a_rank_has_the_buffer_that_reads_from_disk_need(tmp_path, disk, flag, s
         cold.serve("cold", PROMPT)
         store.await_eviction(cold.stored_keys())
         assert_loads_everything(warm)
+
+
+@pytest.mark.parametrize(
+    ("flag", "settings"),
+    [
+        pytest.param("--enable_offload=true", {"enable_offload": True}, id="the SSD tier"),
+        pytest.param("--root_fs_dir={}", {"local_buffer_size": "16MiB"}, id="files of the master"),
+    ],
+)
+def test_keys_knows_the_size_of_objects_on_disk_and_reads_them_back(tmp_path, disk, flag, settings):
+    with disk_store(tmp_path, flag.format(disk)) as store, live_engine(store, **OWNER, **settings) as engine:
+        engine.serve("cold", PROMPT)
+        keys = [key for key in engine.stored_keys() if MARK not in key]  # a self-test's objects may stay on a disk
+        store.await_eviction(keys)
+        asked = ["keys", "--json", "--sample", "5", "--master-http", f"127.0.0.1:{store.metrics_port}"]
+        shown = CliRunner().invoke(app, asked, env={"MOONCAKE_MASTER": store.master_address})
+        stored_bytes = sum(store.client.get_size(key) for key in keys)
+    (row,) = json.loads(shown.stdout)["namespaces"]
+    assert (shown.exit_code, row["read_back"], row["broken"]) == (0, 5, 0)
+    assert row["bytes"] == stored_bytes > 0

@@ -157,10 +157,10 @@ def _master(settings: Settings, master_http: str | None) -> Iterator[tuple[Setti
 
 
 @contextlib.contextmanager
-def _client(settings: Settings) -> Iterator[MooncakeClient]:
+def _client(settings: Settings, buffer_bytes: int = 0) -> Iterator[MooncakeClient]:
     if settings.master_server_address is None:
         raise typer.BadParameter("to reach objects, name the master's own port, too: MOONCAKE_MASTER=HOST:PORT")
-    client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="kvledger command")
+    client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=buffer_bytes, name="kvledger command")
     try:
         yield client
     finally:
@@ -222,7 +222,7 @@ def _described(
     sampled = dict(list(size_of.items())[:sample])
     lost: list[str] = []
     if sampled:
-        with _client(settings) as client:
+        with _client(settings, stored.buffer_for(sampled)) as client:
             lost = stored.read_back(client, sampled)
     return {
         "namespace": name,

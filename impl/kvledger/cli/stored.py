@@ -8,6 +8,7 @@ import urllib.parse
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Any
 
 from kvledger.errors import StoreError
 from kvledger.keys import FORMATS, parse_key
@@ -15,6 +16,7 @@ from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import join_address, read_page
 
 CLEAR_PAUSE_S = 1.0
+SMALLEST_BUFFER = 16 << 20
 
 
 @dataclass(slots=True)
@@ -60,7 +62,7 @@ def fingerprint_in(namespace: str) -> str:
 
 
 def sizes(host: str, port: int, keys: list[str]) -> dict[str, int]:
-    """Bytes of these objects, by the master.
+    """Bytes of these objects, by the master. An object that is gone, or is still being written, is left out.
 
     Raises:
         StoreError: it does not answer.
@@ -71,7 +73,15 @@ def sizes(host: str, port: int, keys: list[str]) -> dict[str, int]:
         answer = json.loads(read_page(address, f"batch_query_keys?keys={query}"))
     except ValueError as error:
         raise StoreError("batch_query_keys", None, f"{address} is no Mooncake master ({error})") from error
-    return {key: sum(v["size_"] for v in one["values"] or ()) for key, one in answer["data"].items() if one["ok"]}
+    found = {key: _size(one) for key, one in answer["data"].items() if one["ok"]}
+    return {key: size for key, size in found.items() if size}
+
+
+def _size(copies: dict[str, Any]) -> int:
+    """Bytes of one object. The master lists its copies by tier, and each copy holds all of it."""
+    in_memory = [copy["size_"] for copy in copies.get("values") or ()]
+    on_disk = [copy["object_size"] for tier in ("local_disk_values", "disk_values") for copy in copies.get(tier) or ()]
+    return int(max(in_memory + on_disk, default=0))
 
 
 def sample(space: Namespace, most: int) -> list[str]:
@@ -79,11 +89,16 @@ def sample(space: Namespace, most: int) -> list[str]:
     return random.sample(space.keys, min(most, len(space.keys)))
 
 
+def buffer_for(size_of: dict[str, int]) -> int:
+    """Bytes of the client's buffer for `read_back`. Mooncake reads the master's files through that buffer."""
+    return max(SMALLEST_BUFFER, 2 * max(size_of.values()))
+
+
 def read_back(client: StoreClient, size_of: dict[str, int]) -> list[str]:
     """Keys of those objects that the store does not give back whole."""
     lost = []
     for key, size in size_of.items():
-        memory = (ctypes.c_char * max(1, size))()  # the master names no size for an object on disk
+        memory = (ctypes.c_char * size)()
         address = ctypes.addressof(memory)
         client.register(address, len(memory))  # RDMA reads only into registered memory
         if client.get([key], [[address]], [[size]]) != [size]:
