@@ -26,6 +26,13 @@ groups:
           summary: "{{ $labels.instance }}: a KV block was released while it was being stored"
           runbook: docs/alerts.md#kvledgerrulebroken
 
+      - alert: KvledgerRanksDiffer
+        expr: vllm:kvledger_faults_total{fault="ranks are not copies"} > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }}: ranks that should hold the same KV differ, so the engine neither saves nor loads"
+          runbook: docs/alerts.md#kvledgerranksdiffer
+
       - alert: KvledgerLaneDown
         expr: vllm:kvledger_lane_up == 0
         for: 1m

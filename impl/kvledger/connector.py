@@ -200,6 +200,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def update_connector_output(self, connector_output: "KVConnectorOutput") -> None:
         meta = connector_output.kv_connector_worker_meta
         if isinstance(meta, LedgerWorkerMetadata):
+            self.scheduler_side.compare_copies(meta.samples)
             self.scheduler_side.time_loads(meta.load_seconds)
             self.scheduler_side.apply_reports(meta.reports(), meta.copied(), meta.abandoned)
             self.scheduler_side.lose(meta.dead_kinds)
@@ -226,6 +227,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         check_one_store(self._sides.joined, [rank.joined for rank in ranks])
         for rank in ranks:
             rank.check_namespace(self._sides.keys.namespace)
+            rank.check_replicas(self._sides.replicas)
 
     def has_pending_block_frees(self) -> bool:
         return self.scheduler_side.has_pending_block_frees()
@@ -248,7 +250,8 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     def get_handshake_metadata(self) -> KVConnectorHandshakeMetadata | None:
         """This rank's store and namespace. MultiConnector passes on what its first child says, so a child says nothing."""
-        return None if self._sides.is_child else RankHandshake(self._sides.joined, self._sides.keys.namespace)
+        sides = self._sides
+        return None if sides.is_child else RankHandshake(sides.joined, sides.keys.namespace, sides.replicas)
 
     def on_kv_cache_ready(self) -> None:
         self.rank_side.check_memory()
@@ -295,9 +298,10 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def build_connector_worker_meta(self) -> KVConnectorWorkerMetadata | None:
         side = self.rank_side
         reports, copied, abandoned = side.take_reports(), side.take_copied(), side.take_abandoned()
-        if not (reports or copied or abandoned):
+        samples = side.take_samples()
+        if not (reports or copied or abandoned or samples):
             return None
-        return LedgerWorkerMetadata.of(reports, copied, side.dead_kinds(), abandoned, side.take_load_seconds())
+        return LedgerWorkerMetadata.of(reports, copied, side.dead_kinds(), abandoned, side.take_load_seconds(), samples)
 
     # -- what others see ---------------------------------------------------
 

@@ -103,11 +103,13 @@ class Form(NamedTuple):
     def keys(self, space: "KeySpace", names: Iterable[bytes], *, shard: int, epoch: str) -> list[str]:
         """The key of one shard of each block."""
         divided = f"of{self.of or space.heads.shards}" if space.heads is not None else ""
-        start = f"kvl{self.format}@{space.name(epoch)}@r{shard}{divided}@g"
-        if space.group is None:
-            return [f"{start}{name[-1]}@{name[:-1].hex()}" for name in names]
-        start = f"{start}{space.group}@"
-        return [start + name.hex() for name in names]
+        space_name = f"kvl{self.format}@{space.name(epoch)}"
+        if space.group is not None:
+            start = f"{space_name}@r{space.shard_of(space.group, shard)}{divided}@g{space.group}@"
+            return [start + name.hex() for name in names]
+        start = f"{space_name}@r{shard}{divided}@g"
+        starts = {group: f"{space_name}@r{space.shard_of(group, shard)}{divided}@g" for group, _ in space.copies}
+        return [f"{starts.get(name[-1], start)}{name[-1]}@{name[:-1].hex()}" for name in names]
 
 
 def by_form(blocks: Iterable[T], forms: Iterable[Form]) -> dict[Form, list[T]]:
@@ -132,6 +134,19 @@ class KeySpace:
     """The format that this engine writes."""
     reads_old: bool = False
     """Whether lookups also find objects of format 1."""
+    copies: tuple[tuple[int, int], ...] = ()
+    """Each group in which several shards, one after the other, have the same bytes; and how many shards do."""
+
+    def copies_in(self, group: int) -> int:
+        """How many shards have the same bytes in this group."""
+        return next((count for index, count in self.copies if index == group), 1)
+
+    def shard_of(self, group: int, shard: int) -> int:
+        """The shard number in the keys of this group: that of the first shard with the same bytes.
+
+        Earlier releases stored such a group for every shard. With this rule their objects are still found (model `Copies`).
+        """
+        return shard - shard % self.copies_in(group) if self.copies else shard
 
     def group_of(self, name: bytes) -> int:
         """The cache group of a block."""

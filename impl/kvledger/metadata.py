@@ -10,6 +10,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorWorkerMetadata,
 )
 
+from kvledger.cache.samples import Sample
 from kvledger.errors import ConfigError, ProtocolError
 from kvledger.protocol import Abandoned, Copied, Kind, Report, Result, StepPlan
 from kvledger.settings.place import Joined
@@ -21,6 +22,19 @@ class RankHandshake(KVConnectorHandshakeMetadata):
 
     joined: Joined
     namespace: str
+    replicas: tuple[int, ...] = ()
+    """For each stored cache group, how many ranks count as copies."""
+
+    def check_replicas(self, of_scheduler: tuple[int, ...]) -> None:
+        """Raise ConfigError if the scheduler would compare other ranks than those that share their objects."""
+        if self.replicas != of_scheduler:
+            raise ConfigError(
+                "store_copies_once",
+                True,
+                f"this rank counts {list(self.replicas)} ranks as copies in its cache groups, and the scheduler "
+                f"{list(of_scheduler)}; set store_copies_once to false, and report the model",
+                f"a rank on {self.joined.place.host}",
+            )
 
     def check_namespace(self, of_scheduler: str) -> None:
         """Raise ConfigError if the scheduler would never find what this rank stores."""
@@ -62,6 +76,8 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
     """Rare, so each rank's word travels as it is."""
     load_seconds: tuple[tuple[int, float], ...] = ()
     """A reported load, and the time that a rank needed for it. No rule of the protocol depends on this."""
+    samples: tuple[Sample, ...] = ()
+    """The answers to `StepPlan.samples`."""
 
     @classmethod
     def of(
@@ -71,6 +87,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         dead_kinds: frozenset[Kind] = frozenset(),
         abandoned: Iterable[Abandoned] = (),
         load_seconds: Iterable[tuple[int, float]] = (),
+        samples: Iterable[Sample] = (),
     ) -> "LedgerWorkerMetadata":
         """What one rank has to say after a step."""
         said, copies = (
@@ -89,6 +106,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             dead_kinds,
             tuple(abandoned),
             tuple(load_seconds),
+            tuple(samples),
         )
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> KVConnectorWorkerMetadata:
@@ -105,6 +123,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             self.dead_kinds | other.dead_kinds,
             self.abandoned + other.abandoned,
             self.load_seconds + other.load_seconds,
+            self.samples + other.samples,
         )
 
     def reports(self) -> list[Report]:

@@ -96,6 +96,8 @@ class Sides:
         return is_child
 
     def _build_keys(self, kv_cache_config: "KVCacheConfig", engine_core: object) -> KeySpace:
+        if not self.settings.store_copies_once:
+            self._plan = self._plan.with_replicas(1)
         self._plan, heads = share_heads(self._plan, self._vllm_config, kv_cache_config, self.settings)
         of_ranks = None if engine_core is None else reach.ask_first_rank(engine_core, facts_of_worker)
         return build_keys(self._vllm_config, kv_cache_config, self._plan, self.settings, heads, of_ranks=of_ranks)
@@ -127,6 +129,11 @@ class Sides:
             lease=parts.local_store,
             self_tests=parts.self_tests,
         )
+
+    @property
+    def replicas(self) -> tuple[int, ...]:
+        """For each stored cache group, how many ranks count as copies."""
+        return tuple(group.replicas for group in self._plan.groups)
 
     def bind_manager(self, side: SchedulerSide, manager: "KVCacheManager") -> None:
         bind_manager(side, manager, self.settings, self._plan, self.lease)

@@ -2,10 +2,12 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
+from vllm.config.model_arch import ModelArchitectureConfig
 from vllm.v1 import kv_cache_interface as specs
 from vllm.v1.core import single_type_kv_cache_manager as managers
 
@@ -71,3 +73,24 @@ def group_of(layers: dict[str, Any]) -> Any:
 
 def cache_of(*groups: Any, num_blocks: int = 15) -> Any:
     return specs.KVCacheConfig(num_blocks=num_blocks, kv_cache_tensors=[], kv_cache_groups=list(groups))
+
+
+def model_config(kv_heads: int = 32, *, layers: Sequence[tuple[int, int]] = (), named: Any = None, **more: Any) -> Any:
+    """What kvledger reads of vLLM's `ModelConfig`. `layers` has the head size and KV heads of each layer, if layers differ.
+    `named` are further fields of the model's `config.json`."""
+    sizes = {"hidden_size": 256, "total_num_hidden_layers": len(layers) or 2, "total_num_attention_heads": 32}
+    unused = dict.fromkeys(("text_model_type", "quantization_config", "rswa_window"))
+    unused |= dict.fromkeys(("vocab_size", "num_experts", "num_experts_per_token"), 0)
+    unused |= dict.fromkeys(("is_deepseek_mla", "is_mm_prefix_lm"), False)
+    unused |= {"architectures": [], "model_type": "test", "derived_max_model_len_and_key": (64, None)}
+    each = [
+        ModelArchitectureConfig(head_size=size, total_num_kv_heads=heads, **sizes, **unused)
+        for size, heads in layers or [(8, kv_heads)] * 2
+    ]
+    architecture = ModelArchitectureConfig.from_layers(each)
+    return SimpleNamespace(
+        model_arch_config=architecture,
+        get_total_num_kv_heads=lambda: architecture.total_num_kv_heads,
+        hf_text_config=SimpleNamespace(to_dict=lambda: named or {}),
+        **{"use_mla": False, "max_model_len": 100} | more,
+    )

@@ -1,7 +1,7 @@
 """The cache groups that are stored, and which blocks of each group a hit needs."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 from kvledger.cache.block_order import Order, Woven
@@ -24,12 +24,18 @@ class Group:
     """A block is the layers' state at its end, in place of KV: the next token needs the last one (`window` is 1)."""
     reads_ahead: bool = False
     """Whether a draft model has layers in it that read tokens behind the block, which vLLM's hash does not cover."""
+    replicas: int = 1
+    """Ranks, one after the other, that hold the same bytes of this group. They store one object for a block."""
+    only_last_window: bool = False
+    """The layers read only the window at the end of a request, however early its hit ends (a DFlash draft model)."""
+    request_tokens: int = 0
+    """With `only_last_window`: the length of the request that a lookup is for (`GroupPlan.for_request`)."""
 
     def first_seen(self, tokens: int) -> int:
         """Index of the first block that is looked at once so many tokens are computed; vLLM has freed those before it."""
         if self.chunk is not None:
             return tokens // self.chunk * self.chunk // self.block_size
-        return 0 if self.window is None else max(0, tokens - self.window) // self.block_size
+        return 0 if self.window is None else max(0, max(tokens, self.request_tokens) - self.window) // self.block_size
 
     @property
     def slides(self) -> bool:
@@ -53,11 +59,15 @@ class GroupPlan:
     shard_bytes: int = 0
     """Bytes of one block in the cache of the first rank. An object in the store has about this size."""
     replicas: int = 1
-    """Ranks that hold the same KV, one after the other: with MLA all, with few KV heads some."""
+    """Ranks, one after the other, that have one shard number in keys. They hold the same bytes of every group.
+
+    A group may have more copies than that. Stored keys depend on this number."""
     other_layers: frozenset[str] = frozenset()
     """Layers of groups that nobody stores, because vLLM makes what they hold anew."""
     other_groups: int = 0
     """How many such groups there are. A pipeline stage may have no layer of them."""
+    replay_tokens: int = 0
+    """To make these groups anew, vLLM runs so many tokens at the end of a hit through the model again."""
     ahead: int = 0
     """How many tokens behind a block its content depends on, in groups that read ahead."""
     core_unit: int = 0
@@ -67,8 +77,31 @@ class GroupPlan:
 
     @property
     def num_shards(self) -> int:
-        """Objects that a block has in the store."""
+        """The shard numbers that keys may have. A block of a group with more copies uses only some of them."""
         return self.num_ranks // self.replicas
+
+    @property
+    def copies(self) -> tuple[tuple[int, int], ...]:
+        """For `KeySpace.copies`: each group in which several shards are the same, and how many are."""
+        return tuple((g.index, g.replicas // self.replicas) for g in self.groups if g.replicas > self.replicas)
+
+    @property
+    def stored_bytes(self) -> int:
+        """The bytes that an average block takes in the store, over all its objects."""
+        places = [self.place(index)[0] for index in range(self.order.width)] if self.groups else []
+        objects = sum(self.num_ranks // max(group.replicas, self.replicas) for group in places)
+        return self.shard_bytes * objects // max(1, len(places))
+
+    def with_replicas(self, replicas: int) -> "GroupPlan":
+        """The plan in which so many ranks count as copies, in every group."""
+        return replace(self, replicas=replicas, groups=tuple(replace(g, replicas=replicas) for g in self.groups))
+
+    def for_request(self, tokens: int) -> "GroupPlan":
+        """The plan that says which blocks the hits of a request with so many tokens need."""
+        if not any(group.only_last_window for group in self.groups):
+            return self
+        groups = tuple(replace(g, request_tokens=tokens) if g.only_last_window else g for g in self.groups)
+        return replace(self, groups=groups)
 
     @cached_property
     def order(self) -> Order:

@@ -5,7 +5,8 @@ from typing import TYPE_CHECKING
 
 from kvledger.cache.drafts import drafting_groups
 from kvledger.cache.groups import Group, GroupPlan
-from kvledger.cache.ranks import check_launcher, num_ranks, replicas
+from kvledger.cache.ranks import check_launcher, num_ranks
+from kvledger.cache.replicas import replicas_of_all, replicas_of_group
 from kvledger.errors import ConfigError
 from kvledger.vllm_glue.compat import CacheGroup, block_bytes, cache_groups, hashed_ahead
 
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
     from vllm.v1.kv_cache_interface import KVCacheConfig
 
 
-def _group(index: int, group: CacheGroup, *, reads_ahead: bool, context_ranks: int) -> Group:
+def _group(index: int, group: CacheGroup, *, reads_ahead: bool, context_ranks: int, replicas: int) -> Group:
     """`context_ranks` divide the tokens of an attention block among them (decode-context parallelism)."""
     if group.state_mode not in (None, "align"):
         remedy = 'must be "align": vLLM chooses it where enable_prefix_caching is on'
@@ -27,6 +28,8 @@ def _group(index: int, group: CacheGroup, *, reads_ahead: bool, context_ranks: i
         recurrent=group.state_mode is not None,
         reads_ahead=reads_ahead,
         chunk=group.chunk,
+        replicas=replicas,
+        only_last_window=group.only_last_window,
     )
 
 
@@ -68,10 +71,18 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
     ahead = vllm_config.num_prefill_lookahead_tokens
     drafting = drafting_groups(theirs) if ahead > hashed_ahead(vllm_config) else frozenset()
     context_ranks = parallel.decode_context_parallel_size
+    replicas = replicas_of_all(vllm_config, kv_cache_config, theirs)
     groups = tuple(
-        _group(index, group, reads_ahead=index in drafting, context_ranks=context_ranks) for index, group in numbered
+        _group(
+            index,
+            group,
+            reads_ahead=index in drafting,
+            context_ranks=context_ranks,
+            replicas=max(replicas, replicas_of_group(vllm_config, kv_cache_config, group)),
+        )
+        for index, group in numbered
     )
-    if all(group.chunk is not None for group in groups):
+    if all(group.chunk is not None or group.only_last_window for group in groups):
         raise ConfigError(
             field="model",
             value=[group.kind for _, group in numbered],
@@ -95,10 +106,11 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
         num_blocks=kv_cache_config.num_blocks,
         num_ranks=num_ranks(parallel),
         shard_bytes=block_bytes(kv_cache_config),
-        replicas=replicas(parallel, kv_cache_config.kv_tp_replicas),
+        replicas=replicas,
         max_blocks_per_request=sum(_most_blocks(g, theirs[g.index].extra_states, longest, in_flight) for g in groups),
         other_layers=frozenset(layers.difference(*(group.layer_names for group in groups))),
         other_groups=len(theirs) - len(groups),
+        replay_tokens=max(group.replay_tokens for group in theirs),
         ahead=ahead,
         core_unit=core_unit,
         tail_unit=core_unit if not ahead and _have_tails(groups) else 0,

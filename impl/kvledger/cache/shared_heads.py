@@ -5,7 +5,6 @@ is. So an engine writes as many objects as it has ranks. An engine with another 
 from one object or from several (`Heads.pieces`).
 """
 
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvledger.cache.drafts import heads_differ
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 def share_heads(
     plan: GroupPlan, vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig", settings: Settings
 ) -> tuple[GroupPlan, Heads | None]:
-    """How objects are shared with engines of other tensor parallel sizes, and the plan with the ranks that hold the same heads.
+    """How objects are shared with engines of other tensor parallel sizes, and the plan with the shards that such keys have.
 
     None: they are not, for a reason that the log names.
 
@@ -44,10 +43,16 @@ def share_heads(
         return plan, Heads(1, 1)  # MLA: every rank holds all of it
     total = vllm_config.model_config.get_total_num_kv_heads()
     heads = [group.heads for group in groups]
+    shards = min(tp, total)
     obstacle = _obstacle(vllm_config, kv_cache_config, settings, heads, total)
+    if not obstacle and any(group.replicas % (ranks // shards) for group in plan.groups):
+        # With as many ranks as heads, a recurrent state passes here. Its shape is in the namespace, so no other size reads it.
+        obstacle = (
+            "ranks with the same KV head do not count as copies in every cache group (recurrent state, layers with more "
+            "heads, or store_copies_once: false)"
+        )
     if not obstacle:
-        shards = min(tp, total)
-        return replace(plan, replicas=ranks // shards), Heads(total, shards)
+        return plan.with_replicas(ranks // shards), Heads(total, shards)
     if settings.share_tp == "on":
         raise ConfigError(field="share_tp", value="on", remedy=f"{obstacle}; set share_tp to auto or off")
     return plan, None
@@ -67,9 +72,7 @@ def _obstacle(
         return f"the KV cache has the layout {layout}, in which only transfer_mode staged can separate the heads"
     if settings.integrity == "crc32c":
         return "integrity crc32c keeps the namespace of earlier releases, in which a checksum covers a whole object"
-    if tp > total and any(group.state_mode for group in cache_groups(kv_cache_config)):
-        return "each rank has its own share of the recurrent state"
-    if max(tp, total) % min(tp, total) or any(n != max(1, total // tp) for n in heads):
+    if not total or max(tp, total) % min(tp, total) or any(n != max(1, total // tp) for n in heads):
         return f"not every cache group has the model's {total} KV heads, divided among ranks"
     if len({tensor.layer_stride for tensor in kv_cache_config.kv_cache_tensors}) > 1:
         return "layers have caches of different sizes"

@@ -191,6 +191,7 @@ def namespace_facts(
             "others": _others(vllm_config),
         }
         | ({"integrity": "crc32c"} if settings.integrity == "crc32c" else {})
+        | ({} if settings.store_copies_once else {"copies": "none"})
     )
 
 
@@ -229,6 +230,7 @@ def build_keys(
         cache_prefix=settings.cache_prefix,
         group=group,
         heads=heads,
+        copies=plan.copies,
         format=(COMPRESSED if compresses else CHECKED) if checked else UNCHECKED,
         reads_old=settings.read_format_1 or not checked,  # with integrity: off, the engine stored format 1 before
     )

@@ -25,7 +25,7 @@ def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None,
     """The two sizes are those of the local store, if the engine uses that store. Waits at most a few seconds."""
     tiers = {"memory": local_bytes, "disk": disk_bytes} if local_bytes else capacities(settings)
     capacity, disk_bytes = tiers.get("memory", 0), tiers.get("disk", 0)
-    block_bytes = plan.shard_bytes * plan.num_shards
+    block_bytes = plan.stored_bytes
     if not block_bytes or not plan.groups:
         return
     own = plan.end(plan.num_blocks)

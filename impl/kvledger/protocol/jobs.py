@@ -154,3 +154,5 @@ class StepPlan(Struct, frozen=True, gc=False):
     """Finished store jobs whose blocks changed while they were pinned. The ranks remove their objects."""
     forward: bool = True
     """Whether anything is computed in the step; False in an `EmptyStep`, in which a rank may wait a moment for a report."""
+    samples: tuple[tuple[int, int], ...] = ()
+    """Cache groups, each with a block that this step fills. Every rank answers once with a sample of it (model `Copies`)."""

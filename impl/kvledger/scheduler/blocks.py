@@ -9,6 +9,7 @@ from kvledger.protocol import Job, Released
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
+    from vllm.v1.request import Request
 
 
 class Blocks:
@@ -20,6 +21,7 @@ class Blocks:
         self._hashes: dict[int, tuple[Sequence[Any], list[object]]] = {}  # job -> its blocks and their hashes
         self.tables: Callable[[str], Sequence[Sequence[int]]] = lambda _: ()
         """The block tables of a request id, one per cache group."""
+        self.free_before_last_window: Callable[[int, Request], None] = lambda _group, _request: None
 
     def bind(self, pool: "BlockPool") -> None:
         self._pool = pool
@@ -33,6 +35,12 @@ class Blocks:
     def table(self, request_id: str) -> Sequence[int]:
         """The request's blocks as they are now, over all groups that are stored."""
         return self._plan.table(self.tables(request_id))
+
+    def free_unread(self, request: "Request") -> None:
+        """Before a load: give back the blocks that vLLM has allocated for the hit, and that the request will never read."""
+        for group in self._plan.groups:
+            if group.only_last_window:
+                self.free_before_last_window(group.index, request)
 
     def cached_as(self, block_id: int) -> object | None:
         """The block's hash in vLLM's prefix cache; None if the block is not cached."""

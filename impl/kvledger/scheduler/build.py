@@ -5,6 +5,7 @@ import logging
 import os
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvledger.cache.groups import GroupPlan
@@ -102,6 +103,7 @@ def bind_manager(
     if manager.block_pool.enable_kv_cache_events:
         observer.events = StoreEvents(manager, plan)
     side.blocks.tables = lambda request_id: [*map(BlockIds, manager.get_blocks(request_id).blocks)]
+    side.blocks.free_before_last_window = partial(reach.free_before_last_window, manager)
 
 
 def pin_budget(settings: Settings, plan: GroupPlan) -> int:

@@ -11,6 +11,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from kvledger.cache.groups import GroupPlan
+from kvledger.cache.samples import Sample
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.changes import Changes
 from kvledger.identity.media import Media
@@ -21,11 +22,12 @@ from kvledger.observe.observer import Observer
 from kvledger.observe.savings import TokenTime
 from kvledger.observe.sharing import Sharing
 from kvledger.observe.trace import TraceRecorder
-from kvledger.protocol import Abandoned, Copied, Job, Kind, Ledger, Released, Report, Settled, StepPlan
+from kvledger.protocol import Abandoned, Copied, Job, Kind, Ledger, Released, Report, Result, Settled, StepPlan
 from kvledger.protocol.views import SideView
 from kvledger.scheduler._legacy import OldSchedulerCalls
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
+from kvledger.scheduler.copy_check import NOT_COPIES, CopyCheck
 from kvledger.scheduler.epochs import Epoch, Epochs, ToldVersion
 from kvledger.scheduler.lookup.hits import AcceptedLoad, Hits
 from kvledger.scheduler.lookup.rechecks import EVERY_S
@@ -73,7 +75,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._lookups = lookups
         self._clock = clock
         self._never = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
-        """Kinds of jobs that are not made: by role, or because a rank cannot run them any more."""
+        """Kinds of jobs that are not made: by role, because a rank cannot run them any more, or after `CopyCheck`."""
         self.meter = meter or Meter(clock)
         self.observer = Observer(ledger, self.meter, recorder, lambda request: names.of(request))  # noqa: PLW0108
         media = None if settings.trust_media_names else Media(self.observer.faults)
@@ -86,6 +88,7 @@ class SchedulerSide(OldSchedulerCalls):
         self.changes = Changes(self.adapters, self.epochs, self.observer.faults)
         self.sharing = Sharing(keys)
         self._admissions = Admissions()
+        self._copy_check = CopyCheck(plan, keys.group_of)
         self._other_connectors = OtherConnectors(plan)
         self._retention = Retention(
             settings=settings,
@@ -186,6 +189,8 @@ class SchedulerSide(OldSchedulerCalls):
     def admitted(self, request: "Request", num_external_tokens: int) -> AcceptedLoad | None:
         """`AdmitCompute`, or `AdmitLoad` of so many tokens: any number up to the answer of `match`."""
         self._names.note(request)  # a streaming-input session may have new media
+        if num_external_tokens > 0:
+            self.blocks.free_unread(request)
         load = self._hits.accept(request, num_external_tokens, self.blocks.table)
         # Nothing computed: a first admission, or one after a load of which nothing arrived (vLLM has freed its blocks).
         if request.num_computed_tokens == 0 or not self._admissions.is_current(request):
@@ -218,21 +223,59 @@ class SchedulerSide(OldSchedulerCalls):
             if Kind.STORE not in self._never and not self._ledger.mute:
                 self.observer.faults.record("another connector loads", SIBLING_LOADS)
             self._ledger.sibling_loads()
-        jobs = self._emit_loads(now) if self._accepted else []
+        loads = self._emit_loads(now) if self._accepted else []
         if Kind.STORE in self._never:
             self._saves.pending.clear()
+            stores = []
         else:
-            jobs += self._saves.emit(output, now)
-        jobs += self._saves.take_tails()
-        if jobs:
-            self.observer.step(jobs, now)
+            stores = self._saves.emit(output, now)
+        stores += self._saves.take_tails()
+        if loads or stores:
+            self.observer.step([*loads, *stores], now)
         self.observer.begin_step(output, now)
+        samples = self._choose_samples(output) if self._copy_check.wants_blocks else ()
+        stores, dropped = self._copy_check.sort(stores)
+        if dropped:
+            self._drop(dropped)
         cancelled, self._cancelled = tuple(self._cancelled), []
         discard, self._saves.discard = tuple(self._saves.discard), []
         forward = bool(output.num_scheduled_tokens)
         return StepPlan(
-            namespace=self.keys.namespace, jobs=tuple(jobs), cancelled=cancelled, discard=discard, forward=forward
+            namespace=self.keys.namespace,
+            jobs=(*loads, *stores),
+            cancelled=cancelled,
+            discard=discard,
+            forward=forward,
+            samples=samples,
         )
+
+    def _choose_samples(self, output: "SchedulerOutput") -> tuple[tuple[int, int], ...]:
+        chosen: list[tuple[int, int]] = []
+        for request_id, scheduled in output.num_scheduled_tokens.items():
+            if (request := self._admissions.request(request_id)) is not None:
+                chosen += self._copy_check.choose(request, scheduled, self.blocks.tables(request_id))
+        return tuple(chosen)
+
+    def compare_copies(self, samples: Sequence[Sample]) -> None:
+        """The ranks' samples of this step. If copies differ, the engine stores and loads nothing more."""
+        if not samples:
+            return
+        known_before = self._copy_check.difference
+        self._copy_check.answer(samples)
+        if self._copy_check.difference and not known_before:
+            self._never = frozenset(Kind)
+            meaning = (
+                f"{self._copy_check.difference}, although vLLM's configuration makes them copies. This engine has "
+                "stored nothing of that group, and neither stores nor loads any more. Restart it with "
+                "store_copies_once: false, and report the model"
+            )
+            self.observer.faults.record(NOT_COPIES, meaning, level=logging.ERROR)
+
+    def _drop(self, stores: Sequence[Job]) -> None:
+        """`RankDrop` in the name of every rank, for store jobs that no rank has heard of."""
+        ranks = tuple(range(self._plan.num_ranks))
+        reports = [Report(job.job_id, ranks, Result.DROPPED, tuple(range(len(job.hashes)))) for job in stores]
+        self.apply_reports(reports)
 
     def _emit_loads(self, now: float) -> list[Job]:
         accepted, self._accepted, jobs = self._accepted, [], []
@@ -338,7 +381,7 @@ class SchedulerSide(OldSchedulerCalls):
 
     def has_open_jobs(self) -> bool:
         """`HasPendingPushWork`: while this holds vLLM makes an `EmptyStep` even without requests."""
-        return self._ledger.has_open_jobs() or bool(self._saves.discard)
+        return self._ledger.has_open_jobs() or bool(self._saves.discard) or self._copy_check.awaits_samples
 
     def reset(self, *, refused: bool) -> bool:
         """`Reset`, or `ResetRefused` if vLLM kept its prefix cache. False if any request may go on with the old KV."""

@@ -110,6 +110,8 @@ def _setting(default: object, parse: config_values.Parser, doc: str) -> Any:
 
 _MIB = 1024**2
 _GIB = 1024**3
+_STAGED_BLOCKS = 8
+"""Four for saves and four for loads: one block is copied while another moves, also beside a transfer that hangs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,6 +234,12 @@ class Settings:
         config_values.choice("auto", "on", "off"),
         "share with other tensor parallel sizes where possible; on: refuse to start otherwise",
     )
+    store_copies_once: bool = _setting(
+        True,
+        config_values.flag,
+        "Ranks that hold the same KV, as with MLA, store it once. Set this to false if the log says `ranks are not copies`: "
+        "each rank then stores its own objects, under new keys",
+    )
     transfer_mode: Literal["auto", "staged", "direct"] = _setting(
         "auto",
         config_values.choice("auto", "staged", "direct"),
@@ -242,9 +250,13 @@ class Settings:
         True, config_values.flag, "use shared memory instead of TCP between ranks and the store of their host"
     )
     staging_bytes: int = _setting(
-        384 * _MIB, config_values.size(), "each rank's staging memory: half for saves, half for loads"
+        384 * _MIB,
+        config_values.size(),
+        "Each rank's staging memory: half for saves, half for loads. The default grows to hold 8 of the rank's blocks",
     )
-    max_batch_bytes: int = _setting(64 * _MIB, config_values.size(), "most bytes in one call to the store")
+    max_batch_bytes: int = _setting(
+        64 * _MIB, config_values.size(), "The most bytes in one call to the store. The default grows to hold one block"
+    )
     max_segments_in_flight: int = _setting(
         1536,
         config_values.count(at_least=1),
@@ -415,6 +427,14 @@ class Settings:
     def kept_bytes(self) -> int:
         """`max_kept_bytes`, or its default."""
         return (self.global_segment_size // 4 or _GIB) if self.max_kept_bytes is None else self.max_kept_bytes
+
+    def fitted_to(self, object_bytes: int) -> "Settings":
+        """The settings of a rank whose largest object has this size. Defaults grow, and values that somebody gave stay."""
+        least = {"max_batch_bytes": object_bytes, "staging_bytes": _STAGED_BLOCKS * object_bytes}
+        grown: dict[str, Any] = {
+            name: max(size, getattr(self, name)) for name, size in least.items() if name not in self.sources
+        }
+        return dataclasses.replace(self, **grown)
 
     def attached_to(self, master_address: str) -> "Settings":
         """The settings of a process that uses the local store whose master is at `master_address`."""

@@ -29,6 +29,11 @@ _NEEDED_FROM = {
         "vllm.distributed.kv_events:BlockStored": "lookahead_token_ids",
         "vllm.v1.core.block_pool:BlockPool": "num_hash_lookahead_tokens generate_event_extra_keys/5 get_lookahead_token_ids/3",
     },
+    "0.35": {
+        "vllm.v1.core.kv_cache_manager:KVCacheManager": "coordinator",
+        "vllm.v1.core.kv_cache_coordinator:KVCacheCoordinator": "single_type_managers",
+        "vllm.v1.core.single_type_kv_cache_manager:SlidingWindowManager": "remove_skipped_blocks/3",
+    },
 }
 
 
@@ -47,6 +52,7 @@ KINDS = {
     # Up to 0.34, the class of a layer's spec says what the layer looks back at.
     "FullAttentionSpec": "all",
     "MLAAttentionSpec": "all",
+    "HiddenStateCacheSpec": "all",
     "SinkFullAttentionSpec": "all",
     "SlidingWindowSpec": "window",
     "SlidingWindowMLASpec": "window",
@@ -55,9 +61,12 @@ KINDS = {
     # From 0.35 on, the group's manager says so.
     "FullAttentionManager of AttentionSpec": "all",
     "FullAttentionManager of MLAAttentionSpec": "all",
+    "FullAttentionManager of SelfAddressedMLASpec": "all",
+    "FullAttentionManager of HiddenStateCacheSpec": "all",
     "SinkFullAttentionManager of AttentionSpec": "all",
     "SlidingWindowManager of AttentionSpec": "window",
     "SlidingWindowManager of MLAAttentionSpec": "window",
+    "DFlashSlidingWindowManager of AttentionSpec": "last window",
     "ChunkedLocalAttentionManager of AttentionSpec": "chunk",
     "MambaManager of MambaSpec": "state",
 }
@@ -65,17 +74,35 @@ KINDS = {
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class LayerKind:
+    """What a layer's spec says about the bytes that each tensor parallel rank holds."""
+
+    max_shards: int | None = None
+    """The ranks hold at most so many different parts, such as 1 with MLA. None: vLLM does not say."""
+    is_one_kv_head: bool = False
+    """Whether a rank holds the keys and values of one ordinary attention head."""
+    head_size: int = 0
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class CacheGroup:
-    """One of vLLM's cache groups. Only the first four fields have a meaning unless the kind is `known`."""
+    """One of vLLM's cache groups. The fields behind `known` have a meaning only if the kind is known."""
 
     kind: str
     layer_names: tuple[str, ...]
     stored: bool
     """False if vLLM rebuilds the content, so that no connector stores it."""
+    replay_tokens: int = 0
+    """vLLM rebuilds the content by running so many tokens at the end of a hit through the model again."""
+    layer_kinds: tuple[LayerKind, ...] = ()
+    names_every_kind: bool = False
+    """Whether `layer_kinds` covers all layers of the group, in every process of the engine (from 0.35 on)."""
     known: bool = False
     block_size: int = 0
     dcp_sharded: bool = False
     window: int | None = None
+    only_last_window: bool = False
+    """Whether only the window at the end of a request is ever read, as by a DFlash or DSpark draft model."""
     chunk: int | None = None
     state_mode: str | None = None
     """Recurrent state only: "align" if vLLM caches the states at the ends of blocks."""
@@ -113,7 +140,12 @@ def _specified(group: Any) -> CacheGroup:
     specs = list(whole.kv_cache_specs.values()) if type(whole).__name__ == "UniformTypeKVCacheSpecs" else [whole]
     kinds = [_name(type(spec)) + (" (non-causal)" if _fields(spec).get("non_causal") else "") for spec in specs]
     found = _translated(group, kinds, specs[0], _fields(specs[0]), cacheable=whole.prefix_cacheable)
-    return dataclasses.replace(found, has_draft=group.is_eagle_group)
+    return dataclasses.replace(
+        found,
+        has_draft=group.is_eagle_group,
+        replay_tokens=whole.prefix_replay_tokens,
+        layer_kinds=tuple(map(_layer_kind, specs)),
+    )
 
 
 def _managed(group: Any) -> CacheGroup:
@@ -124,7 +156,26 @@ def _managed(group: Any) -> CacheGroup:
     values |= {"block_size": group.block_size, "dcp_sharded": group.dcp_sharded}
     if KINDS.get(kinds[0]) == "state":
         values["mamba_cache_mode"] = "align" if values["enable_prefix_caching"] else "none"
-    return _translated(group, kinds, specs[0], values, cacheable=group.prefix_cacheable)
+    return dataclasses.replace(
+        _translated(group, kinds, specs[0], values, cacheable=group.prefix_cacheable),
+        replay_tokens=group.prefix_replay_tokens,
+        layer_kinds=tuple(map(_layer_kind, specs)),
+        names_every_kind=True,
+    )
+
+
+def _layer_kind(spec: Any) -> LayerKind:
+    """A recurrent state says `num_heads = 1`, and an indexer `num_kv_heads = 1`. Neither is one of the model's KV heads."""
+    values = _fields(spec)
+    if values.get("tp_replicated"):
+        return LayerKind(max_shards=1)
+    is_latent = any("MLA" in kind.__name__ for kind in type(spec).__mro__)
+    has_keys_and_values = bool(values.get("head_size_v")) and values.get("tokens_per_state") == 1 and not is_latent
+    return LayerKind(
+        max_shards=values.get("max_tp_shards"),
+        is_one_kv_head=has_keys_and_values and values.get("num_kv_heads") == 1,
+        head_size=values.get("head_size", 0),
+    )
 
 
 def _translated(group: Any, kinds: list[str], spec: Any, values: dict[str, Any], *, cacheable: bool) -> CacheGroup:
@@ -134,13 +185,14 @@ def _translated(group: Any, kinds: list[str], spec: Any, values: dict[str, Any],
     back = KINDS.get(kinds[0])
     if back is None or any(KINDS.get(kind) != back for kind in kinds):
         return found
-    state = back == "state"
+    state, has_window = back == "state", back in ("window", "last window")
     return dataclasses.replace(
         found,
         known=True,
         block_size=values["block_size"],
         dcp_sharded=values["dcp_sharded"],
-        window=values["sliding_window"] + values["extra_retained_tokens"] - 1 if back == "window" else None,
+        window=values["sliding_window"] + values["extra_retained_tokens"] - 1 if has_window else None,
+        only_last_window=back == "last window",
         chunk=values["attention_chunk_size"] if back == "chunk" else None,
         state_mode=values["mamba_cache_mode"] if state else None,
         extra_states=values["num_speculative_blocks"] + values["num_prefill_checkpoint_blocks"] if state else 0,

@@ -26,7 +26,9 @@ NEEDED: Mapping[str, str] = {
         cache_dtype kv_cache_dtype_skip_layers prefix_caching_hash_algo enable_prefix_caching user_specified_block_size""",
     "vllm.config:ModelConfig": """
         architecture model_class_overrides quantization_config model_weights multimodal_config is_hybrid is_attention_free use_mla
-        get_sliding_window/1 enable_cumem_allocator __post_init__>original_max_model_len get_and_verify_max_len/2""",
+        get_sliding_window/1 enable_cumem_allocator __post_init__>original_max_model_len get_and_verify_max_len/2
+        get_total_num_kv_heads/1""",
+    "vllm.config.model_arch:ModelArchitectureConfig": "per_layer_overrides total_num_attention_heads __getitem__/2",
     "vllm.config:MultiModalConfig": "mm_processor_kwargs video_pruning_rate video_pruning_method mm_encoder_attn_dtype",
     "vllm.config:LoRAConfig": "lora_dtype target_modules enable_mixed_moe_lora_format",
     "vllm.device_allocator.alloc_conf": "expandable_segments_enabled_from_env/0",
@@ -59,7 +61,7 @@ NEEDED: Mapping[str, str] = {
     "vllm.v1.request:Request": """
         request_id block_hashes all_token_ids num_tokens num_prompt_tokens num_computed_tokens num_output_tokens num_preemptions
         max_tokens resumable kv_transfer_params lora_request mm_features prompt_embeds trace_headers __weakref__
-        kv_hints shared_prefix_boundary skip_reading_external_kv|skip_reading_prefix_cache""",
+        kv_hints shared_prefix_boundary replay_start skip_reading_external_kv|skip_reading_prefix_cache""",
 }
 """Names by module or class. `a|b`: either name. `f/2`: kvledger calls `f` with two arguments, `self` included."""
 

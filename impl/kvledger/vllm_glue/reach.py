@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
+    from vllm.v1.core.kv_cache_manager import KVCacheManager
     from vllm.v1.request import Request
 
 T = TypeVar("T")
@@ -81,6 +82,15 @@ def on_reset(pool: "BlockPool", callback: Callable[[], None]) -> None:
         return done
 
     pool.reset_prefix_cache = reset_and_tell
+
+
+def free_before_last_window(manager: "KVCacheManager", group: int, request: "Request") -> None:
+    """Give back the blocks of a DFlash group that lie before the window at the request's end (contract G28).
+
+    vLLM allocates a window before the end of a connector's hit, but the draft model never reads that much, and so the store
+    does not have it. Blocks that stay unloaded could get a hash in vLLM's cache. vLLM's own hits have no such blocks either.
+    """
+    manager.coordinator.single_type_managers[group].remove_skipped_blocks(request.request_id, request.num_tokens)
 
 
 def hash_again(request: "Request", salt: str) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from kvledger.background import WorkerThread
+from kvledger.cache.samples import LayerSample, Sample
 from kvledger.errors import ConfigError
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace
@@ -33,6 +34,7 @@ from kvledger.worker.memory.copy_loop import Unusable
 from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.memory.sampling import take_sample
 from kvledger.worker.transfer.context import RANGES_PER_CALL, RankContext
 from kvledger.worker.transfer.direct_threads import DirectThreads
 from kvledger.worker.transfer.load_times import LoadTimes
@@ -61,6 +63,7 @@ class StepResults:
     """Finished loads of which vLLM must take nothing: abandoned loads, and failures with `GroupPlan.whole_loads`."""
     bad_blocks: set[int] = field(default_factory=set)
     load_seconds: list[tuple[int, float]] = field(default_factory=list)
+    samples: list[Sample] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,7 +119,8 @@ class RankSide:
         self.meter = Meter(clock)
         self._threads: TransferThreads | None = None
         self._device = torch.device("cpu")
-        self._layouts: list[CacheLayout] = []
+        self._layouts: dict[int, CacheLayout] = {}
+        self._to_sample: tuple[tuple[int, int], ...] = ()
         self._fences: dict[int, Fence] = {}
         self._before_forward = Fence(None)
         self._told: dict[int, Job] = {}
@@ -151,13 +155,17 @@ class RankSide:
             layouts = {group: HeadsByLayer(layout.layers, heads.per_shard) for group, layout in layouts.items()}
         elif heads is not None and heads.per_shard > 1:
             layouts = {group: HeadsFirst(layout.layers, heads.per_shard) for group, layout in layouts.items()}
-        shard = self._rank // self._replicas
+        shard, integrity = self._rank // self._replicas, self._settings.integrity
         context = RankContext(
             ledger=self._ledger,
             client=self._client,
             layouts=layouts,
-            checksum=make_checksum(self._keys, shard, self._settings.integrity),
-            old_checksum=make_checksum(replace(self._keys, format=1), shard, self._settings.integrity),
+            checksum=make_checksum(self._keys, shard, integrity),
+            old_checksum=make_checksum(replace(self._keys, format=1), shard, integrity),
+            checksums_of_copies={
+                group: make_checksum(self._keys, self._keys.shard_of(group, shard), integrity)
+                for group, _ in self._keys.copies
+            },
             key_space=self._keys,
             rank=self._rank,
             replicas=self._replicas,
@@ -174,11 +182,12 @@ class RankSide:
             load_times=self._load_times,
             locations=self._locations,
         )
-        self._device, self._layouts = context.device, list(layouts.values())
+        self._device, self._layouts = context.device, layouts
+        settings = self._settings.fitted_to(context.largest.object_bytes + context.checksum.trailer_bytes)
         if self._direct:
-            self._threads = DirectThreads(self._settings, context, self._take_fence)
+            self._threads = DirectThreads(settings, context, self._take_fence)
         else:
-            self._threads = StagedThreads(self._settings, context, self._take_fence, self._load_threads)
+            self._threads = StagedThreads(settings, context, self._take_fence, self._load_threads)
         if self._shared is not None:
             self._shared.start()
         for group, layout in layouts.items():
@@ -214,7 +223,7 @@ class RankSide:
 
     def check_memory(self) -> None:
         """Raise ConfigError if vLLM has moved the KV cache since `register` (vLLM hook `on_kv_cache_ready`)."""
-        for layer in (layer for layout in self._layouts for layer in layout.layers):
+        for layer in (layer for layout in self._layouts.values() for layer in layout.layers):
             if layer.tensor.data_ptr() != layer.base:
                 remedy = "vLLM moved this cache after it was registered; start with --no-enable-extensible-kv-cache"
                 raise ConfigError(field="kv_caches", value=layer.name, remedy=remedy)
@@ -250,6 +259,8 @@ class RankSide:
                 "different model files, settings or hardware; make them equal, or set weights_version",
             )
         self._drop_told("never submitted")
+        self._answer_samples(computed=False)
+        self._to_sample = plan.samples
         self._forward = plan.forward
         self._told = {job.job_id: job for job in plan.jobs}
         if plan.jobs:
@@ -276,10 +287,25 @@ class RankSide:
 
         After a forward that raised, nothing of the step may be published: its stores are dropped.
         """
+        self._answer_samples(computed=not forward_failed)
         if forward_failed:
             self._drop_told("the forward failed")
             return
         self._accept(Kind.STORE)
+
+    def _answer_samples(self, *, computed: bool) -> None:
+        """`Answer` of the model `Copies`: each question gets one answer, also if the step has computed nothing."""
+        asked, self._to_sample = self._to_sample, ()
+        for group, block_id in asked:
+            layers = self._sample(group, block_id) if computed else ()
+            self._results.samples.append(Sample(group, self._rank, layers))
+
+    def _sample(self, group: int, block_id: int) -> tuple[LayerSample, ...]:
+        """This waits for the device, once for each group. The block needs no pin, because no later step has begun."""
+        with self._faults.contained("sampling a block"):
+            self._record_fence(self._device).wait(self._settings.transfer_timeout_s)
+            return take_sample(self._layouts[group].layers, block_id)
+        return ()
 
     def _accept(self, kind: Kind) -> None:
         jobs = [j for j in self._told.values() if j.kind is kind]
@@ -422,6 +448,11 @@ class RankSide:
     def take_load_seconds(self) -> list[tuple[int, float]]:
         """Job id and transfer time of each reported load, once."""
         out, self._results.load_seconds = self._results.load_seconds, []
+        return out
+
+    def take_samples(self) -> list[Sample]:
+        """The samples that the scheduler side has asked for, each once."""
+        out, self._results.samples = self._results.samples, []
         return out
 
     def take_copied(self) -> list[Copied]:

@@ -14,7 +14,7 @@ from kvledger.cache.plan import plan_groups
 from kvledger.identity.names import group_names, tail_names
 from kvledger.worker.memory.layout import CacheLayout
 from tests.support import plans
-from tests.support.releases import Layer, cache_of, state
+from tests.support.releases import Layer, cache_of, model_config, since, state
 from tests.unit.refusals import refuses
 
 FULL = Layer()
@@ -45,7 +45,8 @@ def make_plan(
     cache.cache_hit_alignment_tokens = hit_unit
     config = SimpleNamespace(
         parallel_config=ParallelConfig(**parallel),
-        model_config=SimpleNamespace(max_model_len=max_model_len),
+        model_config=model_config(max_model_len=max_model_len),
+        speculative_config=None,
         cache_config=SimpleNamespace(enable_prefix_caching=caching),
         max_in_flight_tokens=32,
         num_prefill_lookahead_tokens=0,
@@ -147,11 +148,19 @@ def test_a_hit_needs_the_state_at_its_end_and_no_other():
 
 @pytest.mark.parametrize(
     "spec",
-    [FULL, Layer("MLAAttention"), Layer("SinkFullAttention", {"sink_len": 16}), SLIDING, STATE],
+    [FULL, Layer("MLAAttention"), Layer("SinkFullAttention", {"sink_len": 16}), HIDDEN, SLIDING, STATE],
     ids=lambda s: s.kind,
 )
 def test_what_vllm_reuses_by_prefix_is_stored(spec):
     assert make_plan(specs=[spec]).groups[0].layer_names == ("layer0", "other0")
+
+
+@since(35)
+def test_a_dflash_draft_needs_only_the_window_at_the_end_of_the_request():
+    """With 100 tokens and a window of 32, the draft reads from token 69 on, which is in the fifth block."""
+    plan = make_plan(specs=[FULL, Layer("DFlashSlidingWindow", {"sliding_window": 32})]).for_request(100)
+    needed = {tokens: [plan.place(i)[1] for i in plan.seen_back(plan.hit(tokens))] for tokens in (48, 64, 80, 96)}
+    assert needed == {48: [], 64: [], 80: [4], 96: [5, 4]}
 
 
 def test_chunked_layers_are_stored_beside_others():
@@ -197,7 +206,6 @@ def test_a_block_is_named_by_its_last_hash(hash_block_size, per_block):
         ({"specs": [FULL, RSWA]}, "model", [FULL.name, RSWA.name]),
         ({"specs": [FULL, state(cached=False)]}, "mamba_cache_mode", "none"),
         ({"specs": [RSWA]}, "model", [RSWA.name]),
-        ({"specs": [HIDDEN]}, "model", [HIDDEN.name]),
         ({"specs": [CHUNKED]}, "model", [CHUNKED.name]),
         ({"caching": False}, "enable_prefix_caching", False),
         ({"transfer": False}, "model", [FULL.name]),

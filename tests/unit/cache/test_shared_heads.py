@@ -10,8 +10,8 @@ import torch
 from kvledger.cache.shared_heads import share_heads
 from kvledger.keys import Heads
 from kvledger.settings.config import load_settings
-from kvledger_conformance.engine.compat import STATE, make_group
-from tests.support.plans import make_plan
+from kvledger_conformance.engine.compat import make_group
+from tests.support.plans import full, make_plan
 from tests.unit.refusals import refuses
 
 
@@ -21,7 +21,6 @@ def shared(
     *,
     draft: int | None = None,
     mla: bool = False,
-    state: bool = False,
     divided: int = 1,
     layout: str = "LBNHC",
     **extra: Any,
@@ -43,9 +42,8 @@ def shared(
     )
     heads = {"num_kv_heads": max(1, total // tp), "max_tp_shards": 1 if mla else None}
     group = make_group(["layer"], None, block_size=4, head_size=8, dtype=torch.float32, **heads)
-    states = [make_group(["state"], STATE, block_size=4, head_size=8, num_kv_heads=1)] * state
-    cache: Any = SimpleNamespace(kv_cache_groups=[group, *states], kv_cache_tensors=[], kv_cache_layout=layout)
-    plan = replace(make_plan(), num_ranks=tp)
+    cache: Any = SimpleNamespace(kv_cache_groups=[group], kv_cache_tensors=[], kv_cache_layout=layout)
+    plan = replace(make_plan(replace(full(), replicas=max(1, tp // total))), num_ranks=tp)
     settings = load_settings({"master_server_address": "h:1", "protocol": "tcp", **extra}, {})
     return share_heads(plan, config, cache, settings)[1]
 
@@ -54,11 +52,6 @@ def test_ranks_that_divide_the_tokens_of_mla_share_with_nobody_else():
     """One tensor parallel rank holds all heads, and still not all of a block."""
     assert shared(1, 1, mla=True) == Heads(1, 1)
     assert shared(1, 1, mla=True, divided=2) is None
-
-
-def test_ranks_with_the_same_kv_head_do_not_share_their_recurrent_state():
-    assert shared(8, 2, state=True) is None
-    assert shared(2, 2, state=True) == Heads(2, 2), "these objects were always right, and keep their keys"
 
 
 def test_a_draft_model_with_as_many_heads_is_shared_with_the_rest():

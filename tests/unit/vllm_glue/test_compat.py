@@ -75,7 +75,8 @@ def test_a_derived_class_of_a_plugin_is_unknown_even_under_the_name_of_vllm():
 
 
 @pytest.mark.parametrize(("second", "known"), [("FullAttention", True), ("HiddenStateCache", False)])
-def test_every_layer_of_a_group_counts(second, known):
+def test_every_layer_of_a_group_counts(monkeypatch, second, known):
+    monkeypatch.delitem(compat.KINDS, Layer("HiddenStateCache").name)
     group = translated(group_of({"a": Layer().make(), "b": Layer(second).make(head_size=16)}))
     assert (group.known, group.layer_names) == (known, ("a", "b"))
 

@@ -131,7 +131,9 @@ class WholeLookup(Lookup):
         The list stops at an end that needs no such block, for example the end of a chunk.
         """
         plan, width = self.plan, self.plan.order.width
-        last = next(i for i in reversed(range(width)) if plan.place(i)[0].slides)
+        sliding = [i for i in reversed(range(width)) if plan.place(i)[0].slides]
+        # Most ends need no block of a group that has only its last window, so such a group cannot tell them apart.
+        last = min(sliding, key=lambda i: plan.place(i)[0].only_last_window)
         group = plan.place(last)[0]
 
         def needs_it(end: int) -> bool:

@@ -163,7 +163,7 @@ class RequestLookups:
         if self._plan.tail_unit:
             make = partial(TailLookup, plan=self._plan, first=first, tails=partial(self._tails, request, most))
         elif self._plan.slides:
-            make = partial(WholeLookup, plan=self._plan, first=first)
+            make = partial(WholeLookup, plan=self._plan.for_request(request.num_tokens), first=first)
         lookup = self._lookups.ask(names[first : self._plan.hit(most)], self._ledger.epoch, make)
         asked = PendingLookup(request, request.num_preemptions, first, lookup, local=first)
         self._asked[request.request_id] = asked

@@ -307,7 +307,15 @@ class LookupService:
             one.on_answer([list(islice(answers, len(one.names))) for _ in one.shards])
 
     def _exists(self, names: list[str], *, lease: bool) -> list[int]:
-        """The store's answer for each key. An exception becomes an error code for every key."""
+        """The store's answer for each key. Shards that are copies have the same key, which is asked for once."""
+        if not self._keys.copies:
+            return self._call(names, lease=lease)
+        distinct = list(dict.fromkeys(names))
+        answers = dict(zip(distinct, self._call(distinct, lease=lease), strict=True))
+        return [answers[name] for name in names]
+
+    def _call(self, names: list[str], *, lease: bool) -> list[int]:
+        """One call to the store. An exception becomes an error code for every key."""
         try:
             answers = self._client.exists(names) if lease else self._client.probe(names)
         except Exception as e:  # noqa: BLE001 - a lookup must never end the thread: it is a miss

@@ -43,9 +43,7 @@ class Retention:
         self._running: dict[str, tuple[Hints, Hold]] = {}
         self._soft_pins = SoftPins()
         shards = self.plan.num_shards
-        self._max_blocks = min(
-            self.settings.kept_bytes // max(1, self.plan.shard_bytes * shards), MAX_OBJECTS // shards
-        )
+        self._max_blocks = min(self.settings.kept_bytes // max(1, self.plan.stored_bytes), MAX_OBJECTS // shards)
         meaning = (
             f"a prefix is not kept as asked: this engine keeps at most {self._max_blocks} blocks, and fewer if the store "
             "has no room; ask for shorter times, or raise max_kept_bytes and the size of the store"

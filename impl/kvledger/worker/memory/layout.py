@@ -40,6 +40,12 @@ class LayerLayout:
     offsets: tuple[int, ...]
     run: int
 
+    def block(self, block_id: int) -> torch.Tensor:
+        """A view of one block, with the layer's own type."""
+        dim = _block_dim(self.name, tuple(self.tensor.shape), self.num_blocks)
+        kernel_blocks = self.tensor.shape[dim] // self.num_blocks
+        return self.tensor.narrow(dim, block_id * kernel_blocks, kernel_blocks)
+
 
 @dataclass(frozen=True, slots=True)
 class _Run:

@@ -108,7 +108,7 @@ class RankContext:
     key_space: KeySpace
     rank: int
     replicas: int
-    """Ranks that hold the same KV as this one, itself included: they share one object per block, and the work of storing it."""
+    """Ranks with this rank's shard number, itself included. They share one object per block, and the work of storing it."""
     faults: Faults
     meter: Meter
     clock: Callable[[], float]
@@ -116,6 +116,8 @@ class RankContext:
     """The longest wait for the forward pass. It is below `transfer_timeout_s`, so that the fault names the right cause."""
     slot_timeout_s: float
     """The longest wait for staging memory. It is below `transfer_timeout_s`, and at most `stall_timeout_s`."""
+    checksums_of_copies: Mapping[int, Checksum] = field(default_factory=dict)
+    """For each group of `KeySpace.copies`. A checksum covers the shard number, which is another one there."""
     shared: SharedMemory | None = None
     """The fast path to the store of this host."""
     placement: Placement | None = None
@@ -150,35 +152,42 @@ class RankContext:
     def share(self, job: Job) -> Sequence[int]:
         """The positions in the job that this rank moves. Every rank loads all positions.
 
-        If n ranks hold the same KV, each saves every n-th position. The rank that takes the first position changes from job to
-        job, because most jobs have only one block.
+        If n ranks hold the same bytes of a group, each saves every n-th block of that group. The rank that takes the first
+        block changes from job to job, because most jobs have only one block.
         """
-        first = 0 if job.kind is Kind.LOAD else (self.rank - job.job_id) % self.replicas
-        return range(first, len(job.hashes), 1 if job.kind is Kind.LOAD else self.replicas)
+        positions, turn = range(len(job.hashes)), self.rank - job.job_id
+        if job.kind is Kind.LOAD:
+            return positions
+        if not self.key_space.copies:
+            return positions[turn % self.replicas :: self.replicas]
+        mine: list[int] = []
+        for group, alike in self._by_group(job, positions).items():
+            replicas = self.replicas * self.key_space.copies_in(group)
+            mine += alike[turn % replicas :: replicas]
+        return sorted(mine)
 
     def object_groups(self, job: Job) -> list[ObjectGroup]:
         """This rank's share of the job, by cache group and form."""
         share = self.share(job)
         forms = by_form(share, (self.form_of(job, p) for p in share)) if job.forms else {self.key_space.form: share}
         return [
-            ObjectGroup(
-                positions,
-                layout,
-                self.old_checksum if form.format == RETIRED else self.checksum,
-                form,
-                self.one_pass.get(layout),
-            )
+            self._object_group(group, form, positions)
             for form, alike in forms.items()
-            for layout, positions in self._by_group(job, alike)
+            for group, positions in self._by_group(job, alike).items()
         ]
 
-    def _by_group(self, job: Job, positions: Sequence[int]) -> list[tuple[CacheLayout, Sequence[int]]]:
+    def _object_group(self, group: int, form: Form, positions: Sequence[int]) -> ObjectGroup:
+        layout = self.layouts[group]
+        checksum = self.old_checksum if form.format == RETIRED else self.checksums_of_copies.get(group, self.checksum)
+        return ObjectGroup(positions, layout, checksum, form, self.one_pass.get(layout))
+
+    def _by_group(self, job: Job, positions: Sequence[int]) -> Mapping[int, Sequence[int]]:
         if len(self.layouts) == 1:
-            return [(self.largest, positions)]
+            return dict.fromkeys(self.layouts, positions)
         groups: defaultdict[int, list[int]] = defaultdict(list)
         for position in positions:
             groups[self.key_space.group_of(job.hashes[position])].append(position)
-        return [(self.layouts[group], alike) for group, alike in groups.items()]
+        return groups
 
     def check_active(self, job: Job, *, guarded: bool = False) -> None:
         """Ask before each stage of a job; see `RankLedger.proceed`.
