@@ -22,6 +22,7 @@ from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.direct_save import DirectSave
 from kvledger.worker.transfer.load_queue import LoadPiece
 from kvledger.worker.transfer.staged_save import StagedSave
+from kvledger.worker.transfer.streams import ThreadStreams
 
 logger = logging.getLogger(__name__)
 
@@ -49,6 +50,7 @@ class TransferThreads(abc.ABC):
         self._fence_of = fence_of
         self._silent: dict[WorkerThread[Any], Kind] = {}
         """Threads in a silent call, replaced or not."""
+        self._streams = ThreadStreams()
 
     # -- what differs between the transfer modes -----------------------------
 
@@ -95,7 +97,7 @@ class TransferThreads(abc.ABC):
         if device.type not in ("cpu", "meta"):
             accelerator = torch.get_device_module(device)
             accelerator.set_device(device)
-            accelerator.set_stream(accelerator.Stream(device))
+            accelerator.set_stream(self._streams.of_this_thread(lambda: accelerator.Stream(device)))
 
     def _breaker(self) -> Breaker:
         return Breaker(threshold=self._settings.breaker_failures, initial_s=self._settings.breaker_open_s)
