@@ -14,6 +14,7 @@ from vllm.v1.request import Request
 
 from bench import transfer
 from bench.connectors import Deployment, by_default, remote
+from bench.copies import EngineOfCopies, timing_the_check
 from bench.engine import BOUND_S, BenchEngine
 from bench.harness import IN_TREE, KVLEDGER, RAW, SIDES, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
@@ -117,6 +118,8 @@ def run(options: Options) -> Findings:
                 for side in order:
                     _add(rows, side, sites[side])
         found.measures.extend(row.measure() for row in rows)
+    options.say("  two ranks that are copies")
+    found.measures.extend(row.measure() for row in _check_of_copies(requests, options.repetitions(3, 1)))
     options.say("  a store that is slower than computing")
     with _slow_link(), _sites(remote, 1, requests) as sites:
         first, later = _rows("slow store, first round"), _rows("slow store, later rounds")
@@ -128,6 +131,24 @@ def run(options: Options) -> Findings:
             _add(rows, KVLEDGER, sites[KVLEDGER])
     found.measures.extend(row.measure() for row in (*first, *later))
     return found
+
+
+def _check_of_copies(requests: int, repetitions: int) -> list[Samples]:
+    """A stopwatch measures the check, because two rounds differ by far more than it costs. Each repetition has a new engine."""
+    milliseconds = Samples(Row("busy engine, two ranks that are copies: time to compare them", "ms"))
+    share = Samples(Row("busy engine, two ranks that are copies: the same, of the first two rounds", "%"))
+    for _ in range(repetitions):
+        with by_default(KVLEDGER) as deployment, deployment.environment():
+            engine = EngineOfCopies(shape_for(2 * CLIENTS, TOKENS), forward, **deployment.settings)
+            with contextlib.closing(engine), timing_the_check() as stopwatch:
+                begin = time.perf_counter()
+                *_, loaded = Site(engine, requests).round()
+                seconds = time.perf_counter() - begin
+        if not loaded:
+            raise RuntimeError("the engine with two ranks loaded nothing, so its ranks have not passed the check")
+        milliseconds.add(KVLEDGER, 1000 * stopwatch.seconds)
+        share.add(KVLEDGER, 100 * stopwatch.seconds / seconds)
+    return [milliseconds, share]
 
 
 def _rows(title: str) -> list[Samples]:
