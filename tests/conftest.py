@@ -41,6 +41,7 @@ CHOICES = {
     "vllm_interface": {
         **CONTRACT,
         **{f"tests/integration/test_{name}.py": "" for name in ("events", "media", "token_data", "weight_versions")},
+        "tests/integration/test_copies.py": "",
         "tests/integration/test_retention.py": "::test_hints_",
         "tests/unit/cache/": "",
         "tests/unit/worker/memory/test_kernel_launches.py": "",

@@ -27,14 +27,15 @@ class Namespace:
     keys: list[str] = field(default_factory=list)
     shards: dict[tuple[int, bytes], Counter[tuple[str, int]]] = field(default_factory=lambda: defaultdict(Counter))
     """By cache group and block hash: how many shards there are, by format and by the number of shards of the writer."""
-    ranks: dict[int, set[int]] = field(default_factory=lambda: defaultdict(set))
-    """Shards that are seen at all, by that number."""
+    ranks: dict[tuple[int, int], set[int]] = field(default_factory=lambda: defaultdict(set))
+    """Shards that are seen at all, by cache group and that number. A group whose ranks are copies has fewer shards."""
 
     @property
     def whole(self) -> int:
         """Blocks of which every rank's shard is there, of one engine or another: what can be hit."""
         return sum(
-            any(count == len(self.ranks[of]) for (_, of), count in counts.items()) for counts in self.shards.values()
+            any(count == len(self.ranks[group, of]) for (_, of), count in counts.items())
+            for (group, _), counts in self.shards.items()
         )
 
 
@@ -52,7 +53,7 @@ def by_namespace(keys: Iterable[str]) -> tuple[dict[str, Namespace], int]:
         space = found.setdefault(name, Namespace(name))
         space.keys.append(key)
         space.shards[parsed.group, parsed.block_hash][key.partition("@")[0], parsed.shards] += 1
-        space.ranks[parsed.shards].add(parsed.shard)
+        space.ranks[parsed.group, parsed.shards].add(parsed.shard)
     return found, others
 
 

@@ -454,3 +454,16 @@ def test_settings_are_values() -> None:
     assert settings != Settings()
     with pytest.raises(dataclasses.FrozenInstanceError):
         settings.cache_prefix = "q"  # type: ignore[misc]
+
+
+def test_the_defaults_for_staging_grow_with_the_block():
+    """A block of Kimi K3 on one rank has 152 MiB."""
+    block, defaults = 152 << 20, load_settings({}, {})
+    assert defaults.fitted_to(2 << 20) == defaults
+    grown = defaults.fitted_to(block)
+    assert (grown.max_batch_bytes, grown.staging_bytes) == (block, 8 * block)
+
+
+def test_a_size_that_somebody_gave_does_not_grow():
+    fitted = load_settings({"staging_bytes": "384MiB"}, {}).fitted_to(152 << 20)
+    assert (fitted.max_batch_bytes, fitted.staging_bytes) == (152 << 20, 384 << 20)

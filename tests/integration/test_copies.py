@@ -1,0 +1,142 @@
+"""Engines in which some cache groups are copies and others are shares, under vLLM's scheduler and on a real store."""
+
+import collections
+import logging
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvledger.cli.stored import by_namespace
+from kvledger.keys import parse_key
+from kvledger_conformance.engine.compat import STATE
+from kvledger_conformance.suite.properties import Violation
+from tests.support.earlier import unpack
+from tests.support.live import live_engine
+from tests.twins.shares_as_copies import put_back
+
+PROMPT = list(range(100, 117))
+HYBRID = {"windows": (None, STATE), "ranks": 4, "heads": 2}
+LATENT_HYBRID = {"windows": (None, STATE), "ranks": 4, "heads": 8, "latent": True}
+MORE_WINDOW_HEADS = {"windows": (None, 6), "ranks": 4, "heads": 1, "window_heads": 2}
+
+
+def shards_by_group(engine):
+    shards = collections.defaultdict(set)
+    for key in map(parse_key, engine.stored_keys()):
+        shards[key.group].add(key.shard)
+    return [sorted(shards[group]) for group in sorted(shards)]
+
+
+@pytest.mark.parametrize(
+    ("facts", "shards"),
+    [
+        (HYBRID, [[0, 2], [0, 1, 2, 3]]),
+        (HYBRID | {"transfer_mode": "direct"}, [[0, 2], [0, 1, 2, 3]]),
+        (HYBRID | {"depth": 2}, [[0, 2], [0, 1, 2, 3]]),
+        (HYBRID | {"heads": 1, "stages": 2, "depth": 2}, [[0, 2], [0, 1, 2, 3]]),
+        (LATENT_HYBRID, [[0], [0, 1, 2, 3]]),
+        (MORE_WINDOW_HEADS, [[0, 2], [0, 2]]),
+        (HYBRID | {"store_copies_once": False}, [[0, 1, 2, 3]] * 2),
+        ({"ranks": 2, "latent": True, "store_copies_once": False}, [[0, 1]]),
+    ],
+    ids=["hybrid", "direct", "two steps", "pipeline", "MLA", "more heads", "switched off", "MLA, switched off"],
+)
+def test_copies_are_stored_once_and_every_rank_loads_its_own_bytes(engines, facts, shards):
+    """The one request ends in its first step, so its save must outlast the comparison of the samples."""
+    cold, warm = engines(**facts), engines(**facts)
+    cold.serve("a", PROMPT, max_tokens=1)
+    assert shards_by_group(cold) == shards
+    assert warm.serve("b", PROMPT) == 16
+    cold.assert_right()
+    warm.assert_right()
+
+
+def test_kvledger_keys_counts_a_block_of_copies_as_whole(engines):
+    engine = engines(**HYBRID)
+    engine.serve("a", PROMPT, max_tokens=1)
+    (space,) = by_namespace(engine.stored_keys())[0].values()
+    assert space.whole == len(space.shards) == 4 + 1  # the blocks of attention, and the last state
+
+
+def test_without_the_check_a_share_that_is_taken_for_a_copy_gives_wrong_bytes(engines):
+    with put_back(checked=False):
+        cold, warm = engines(**HYBRID), engines(**HYBRID)
+    cold.serve("a", PROMPT)
+    with pytest.raises(Violation):
+        warm.serve("b", PROMPT)
+
+
+@pytest.mark.parametrize("facts", [HYBRID, HYBRID | {"depth": 2}, MORE_WINDOW_HEADS], ids=["state", "steps", "heads"])
+def test_the_check_finds_a_share_that_is_taken_for_a_copy(engines, caplog, facts):
+    with put_back(checked=True):
+        cold, warm = engines(**facts), engines(**facts)
+    with caplog.at_level(logging.ERROR, logger="kvledger"):
+        for number in range(3):
+            cold.add(f"r{number}", [number, *PROMPT])
+        cold.run_to_idle()
+    assert cold.stored_keys() == []
+    assert cold.connector.snapshot()["never"] == ["load", "store"]
+    assert "ranks are not copies: ranks 0 and " in caplog.text
+    assert "store_copies_once: false" in caplog.text
+    assert warm.serve("b", [0, *PROMPT]) == 0
+    cold.assert_right()
+    warm.assert_right()
+
+
+def test_loaded_blocks_do_not_pass_the_check(engines):
+    """Copies load the same object, so they agree on a loaded block whatever they would compute."""
+    engines(ranks=2, heads=1).serve("a", PROMPT)
+    warm = engines(ranks=2, heads=1)
+    assert warm.serve("b", PROMPT, max_tokens=1) == 16
+    assert warm.connector.scheduler_side._copy_check.wants_blocks
+    warm.serve("c", [7, *PROMPT])
+    assert not warm.connector.scheduler_side._copy_check.wants_blocks
+
+
+# -- objects of 0.3.0 --------------------------------------------------------
+
+OF_0_3_0 = {  # the engine, and the tokens that it hits after the upgrade
+    "hybrid": (HYBRID, 0),
+    "more heads": (MORE_WINDOW_HEADS, 0),
+    "hybrid with the cure": (HYBRID | {"share_tp": "off"}, 16),
+    "a rank for each head": (HYBRID | {"ranks": 2}, 16),
+    "MLA beside state": (LATENT_HYBRID, 16),
+    "MLA": ({"ranks": 4, "latent": True}, 16),
+    "MLA, not shared": ({"ranks": 4, "latent": True, "share_tp": "off"}, 16),
+    "few heads": ({"ranks": 4, "heads": 2}, 16),
+    "few heads, not shared": ({"ranks": 4, "heads": 2, "share_tp": "off"}, 16),
+}
+OLD_ENGINES = """
+import ast, sys, types
+import kvledger
+from tests.support.live import live_engine
+assert kvledger.__version__ == "0.3.0"
+store = types.SimpleNamespace(master_address=sys.argv[1])
+for name, (facts, _) in ast.literal_eval(sys.argv[2]).items():
+    with live_engine(store, cache_prefix=name, **facts) as engine:
+        engine.serve("a", ast.literal_eval(sys.argv[3]))
+        assert engine.connector.snapshot()["store_jobs"]["done"], name
+"""
+
+
+@pytest.fixture(scope="module")
+def old_store(store, tmp_path_factory):
+    """The connector of 0.3.0 fills the store, in today's test engine: that of 0.3.0 had no such shapes."""
+    old, root = tmp_path_factory.mktemp("old"), Path(__file__).parents[2]
+    unpack("a9fd6cd", old)
+    path = os.pathsep.join(map(str, (old / "impl", root / "conformance", root)))
+    command = [sys.executable, "-c", OLD_ENGINES, store.master_address, repr(OF_0_3_0), repr(PROMPT)]
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, check=True, timeout=600)
+    return store
+
+
+@pytest.mark.parametrize("name", OF_0_3_0)
+def test_only_engines_that_had_the_fault_lose_their_objects_of_0_3_0(old_store, name):
+    facts, hit = OF_0_3_0[name]
+    with live_engine(old_store, cache_prefix=name, **facts) as engine:
+        assert engine.serve("b", PROMPT) == hit
+        engine.assert_right()
+        assert engine.connector.snapshot()["load_jobs"]["done"] == bool(hit)
