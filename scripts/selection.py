@@ -26,6 +26,7 @@ COVERS = {
     "tests/e2e/test_ssd_tier.py": ("mooncake/ssd_folder.py", "scheduler/lookup/tiers.py"),
     "tests/e2e/test_served.py::test_a_scrape": ("observe/",),
     "tests/e2e/test_served.py::test_a_router": ("observe/events.py",),
+    "tests/e2e/test_verify.py": ("cli/verify/", "cli/serve.py"),
     "tests/integration/test_failover.py": ("mooncake/leader.py",),
     "tests/integration/test_frozen.py": ("worker/transfer/staged_save.py", "worker/memory/checksum.py"),
     "tests/integration/test_store_upgrade.py": (

@@ -60,6 +60,7 @@ FIXED = {
     "tests/e2e/test_new_user.py": r"::test_\w+\[wheel\]",
     "tests/e2e/test_restart.py": "",
     "tests/e2e/test_hybrid_ranks.py": "",
+    "tests/e2e/test_verify.py": "::test_a_right_engine_passes",
 }
 """Long tests that CI runs every time, in the form of QUICK. The first follows the README's install lines."""
 OUTCOMES = ("passed", "failed", "error", "skipped", "xfailed", "xpassed")

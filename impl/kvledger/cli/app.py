@@ -93,6 +93,46 @@ def serve(
     start(arguments, context.obj or os.environ)
 
 
+@app.command(context_settings={"ignore_unknown_options": True})
+def verify(
+    context: typer.Context,
+    arguments: Annotated[
+        list[str], typer.Argument(metavar="MODEL", help="The model, and then the arguments of `kvledger serve`.")
+    ],
+    as_json: AsJson = False,
+    private_store: Annotated[
+        bool, typer.Option("--private-store", help="Use a temporary store on this host, even if a master is set.")
+    ] = False,
+    allow_eviction: Annotated[
+        bool, typer.Option("--allow-eviction", help="Use the master even if other objects may have to make room.")
+    ] = False,
+    start_timeout_s: Annotated[float, typer.Option(min=1, help="Seconds that the engine may take to start.")] = 3600.0,
+) -> None:
+    """Check that hits from the store give the right answers.
+
+    The command starts your engine on a free port of 127.0.0.1, and compares hits from the store with hits from vLLM's own
+    cache. It also measures the time to the first token. Without a master, it uses a temporary store. With a master, it uses
+    only free memory, and removes its objects.
+
+    The exit code is 0 for a pass, 1 if answers are wrong or kvledger has stopped its saves and loads, and 3 if the command
+    could not check.
+    """
+    if "-h" in arguments:
+        console.print(context.get_help(), markup=False)
+        return
+    from kvledger.cli.verify import command
+
+    choices = command.Choices(
+        private_store=private_store, allow_eviction=allow_eviction, start_timeout_s=start_timeout_s
+    )
+    report = command.verify(arguments, context.obj or os.environ, choices)
+    if as_json:
+        console.print(json.dumps(report.as_json()), markup=False, emoji=False)
+    else:
+        report.show()
+    raise typer.Exit(report.exit_code())
+
+
 @app.command()
 def doctor(
     model: Annotated[str | None, typer.Argument(help="Also check that this model's configuration can be read.")] = None,

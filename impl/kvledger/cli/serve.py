@@ -16,7 +16,7 @@ import runpy
 import shutil
 import sys
 import sysconfig
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -57,8 +57,7 @@ def start(arguments: list[str], environ: Mapping[str, str]) -> NoReturn:
     try:
         given, others = split_arguments(arguments)
         config = {"kv_connector": NAME, "kv_role": "kv_both", **given}
-        model = others[0] if others and not others[0].startswith("-") else None
-        lease = None if _asks_for_help(others) else _prepared(config, environ, model)
+        lease = None if _asks_for_help(others) else _prepared(config, environ, model_in(others))
     except KvledgerError as error:
         _say(f"wrong {error}")
         raise SystemExit(1) from error
@@ -67,6 +66,11 @@ def start(arguments: list[str], environ: Mapping[str, str]) -> NoReturn:
         os.execve(sys.executable, program, dict(environ))
     finally:
         del lease  # held until here
+
+
+def model_in(arguments: list[str]) -> str | None:
+    """The model, if the first argument names it."""
+    return arguments[0] if arguments and not arguments[0].startswith("-") else None
 
 
 def _asks_for_help(arguments: list[str]) -> bool:
@@ -177,8 +181,11 @@ def _put(config: dict[str, Any], path: str, value: object) -> None:
 # -- as vLLM's server ---------------------------------------------------------------
 
 
-def _serve(arguments: list[str]) -> None:
-    """Go on as `vllm serve` with these arguments. The last one is the connector's configuration."""
+def run_server(arguments: list[str], adjust: Callable[[Any], None] | None = None) -> None:
+    """Go on as `vllm serve` with these arguments. The last one is the connector's configuration.
+
+    `adjust` may change vLLM's parsed options, after the checks and before the server starts.
+    """
     config = json.loads(arguments[-1])
     _refuse_if_wrong(with_vllm(config))
     from vllm import AsyncEngineArgs
@@ -199,6 +206,8 @@ def _serve(arguments: list[str]) -> None:
         _refuse_if_wrong(memory_fits(settings, max(1, ranks)))
     _refuse_if_wrong(model_is_known(options.model, engine_args))
     arguments = [*arguments, *_needed_on_cpu(engine_args)]
+    if adjust is not None:
+        _before_the_server(type(command), adjust)
     sys.argv = ["vllm", "serve", *arguments]
     if any(importlib.metadata.distributions(name="vllm")):
         runpy.run_module("vllm.entrypoints.cli.main", run_name="__main__")
@@ -215,6 +224,17 @@ def _check_hosts(settings: Settings, engine_args: Any) -> None:
         raise SystemExit(1) from error
     if warning:
         _say(f"warn  {warning}")
+
+
+def _before_the_server(command_class: Any, adjust: Callable[[Any], None]) -> None:
+    """vLLM's command parses the arguments once more, so only its sub-command sees the options that count."""
+    start_server = command_class.cmd
+
+    def adjust_and_start(options: Any) -> None:
+        adjust(options)
+        start_server(options)
+
+    command_class.cmd = staticmethod(adjust_and_start)
 
 
 def _run_vllm_cpu(command: Any, options: Any) -> None:
@@ -275,4 +295,4 @@ def _can_compile() -> bool:
 
 
 if __name__ == "__main__":
-    _serve(sys.argv[1:])
+    run_server(sys.argv[1:])

@@ -128,7 +128,7 @@ def served(tmp_path, monkeypatch):
 
     def run(*arguments: str):
         given, others = split_arguments([str(tmp_path), *arguments])
-        serve._serve([*others, serve.OPTION, json.dumps({"kv_connector": NAME, "kv_role": "kv_both", **given})])
+        serve.run_server([*others, serve.OPTION, json.dumps({"kv_connector": NAME, "kv_role": "kv_both", **given})])
         return started[0]
 
     return run

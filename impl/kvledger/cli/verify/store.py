@@ -1,0 +1,166 @@
+"""Which store the check uses, and how it leaves a production store as it was.
+
+Without a master, the check starts a temporary local store. With a master it uses that master, so that the transport is checked,
+too. Its objects then have a prefix of their own, fit into free memory, and are removed after each prompt.
+"""
+
+import contextlib
+import dataclasses
+import secrets
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from kvledger.cli.doctor import kept, ours, settings_in
+from kvledger.cli.verify.server import PREFIX
+from kvledger.cli.verify.stopping import NotChecked, stop_if_wrong
+from kvledger.errors import StoreError
+from kvledger.keys import FORMATS
+from kvledger.local_store.lease import ensure_local_store
+from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.host.devices import without_transfers
+from kvledger.mooncake.host.memory import readable
+from kvledger.mooncake.master_http import read_metrics
+from kvledger.mooncake.master_metrics import http_address
+from kvledger.settings.config import EXTRA_CONFIG, Settings
+
+EVICTS_FROM = 0.8
+"""A master does not tell from which fill level on it evicts. Mooncake's default and kvledger's advice are both above this."""
+SELF_TEST_BYTES = 64 << 20
+"""Room for the objects with which an engine tests the store at its start."""
+_WAYS_OUT = (
+    "add --private-store to check with a temporary store on this host, or --allow-eviction to go on with this master"
+)
+
+_FOR_THE_CHECK: dict[str, Any] = {
+    "enable_lookup": True,
+    "decline_slow_loads": False,
+    "min_load_tokens": 0,
+    "fixed_weights": True,  # the check's calls to the ranks would look like new weights
+}
+_TEMPORARY_STORE: dict[str, Any] = {
+    "master_server_address": None,
+    "mode": "embedded",
+    "protocol": "tcp",
+    "metadata_server": "P2PHANDSHAKE",
+    "master_http": "auto",
+    "tenant_id": "default",
+    "preferred_segment": None,
+    "disk_dir": None,
+    "enable_offload": False,
+    "embedded_linger_s": 0,
+}
+
+
+def config_for_check(
+    config: dict[str, Any], environ: Mapping[str, str], folder: Path, *, private: bool
+) -> dict[str, Any]:
+    """The user's configuration of the connector, with the few changes that the check needs.
+
+    Other connectors under MultiConnector are left out: they would take the hits, and write into their own stores.
+
+    Raises:
+        ConfigError: a setting cannot be used.
+    """
+    settings, own = settings_in(config, environ), ours(config)
+    extra = {**(own.get(EXTRA_CONFIG) or {}), **_FOR_THE_CHECK, "cache_prefix": PREFIX + secrets.token_hex(8)}
+    if private or settings.uses_local_store:
+        extra |= _TEMPORARY_STORE | {"embedded_dir": str(folder / "store")}
+        if not settings.global_segment_size:
+            extra["global_segment_size"] = Settings().global_segment_size
+    return {**own, "kv_role": "kv_both", EXTRA_CONFIG: extra}
+
+
+class Store:
+    """The store of the check. `settings` name its master. With `guarded`, no other object may have to make room."""
+
+    def __init__(self, settings: Settings, *, guarded: bool, temporary: bool = False) -> None:
+        self.settings = settings
+        self.temporary = temporary
+        self._guarded = guarded
+
+    def describe(self) -> str:
+        if self.temporary:
+            return "a temporary local store"
+        return f"the store at {self.settings.master_server_address}, over {self.settings.protocol}"
+
+    def _memory(self) -> tuple[float, float] | None:
+        """The capacity and the used bytes, if the master tells them."""
+        address = http_address(self.settings)
+        if address is None:
+            return None
+        try:
+            found = read_metrics(address)
+        except StoreError:
+            return None
+        return found.get("total_capacity_bytes", 0.0), found.get("allocated_bytes", 0.0)
+
+    def has_memory(self) -> bool:
+        """Whether other processes are known to give the store memory."""
+        memory = self._memory()
+        return memory is not None and memory[0] > 0
+
+    def room(self) -> int | None:
+        """The bytes that the check may store. None if the master does not tell."""
+        if (memory := self._memory()) is None:
+            return None
+        capacity, used = memory
+        return max(0, int(EVICTS_FROM * capacity - (used if self._guarded else 0)))
+
+    def check_room_at_start(self) -> None:
+        """Like `check_room`. A store without memory has no objects to lose, and the engine may bring the memory."""
+        if self._memory() is None or self.has_memory():
+            self.check_room(SELF_TEST_BYTES)
+
+    def check_room(self, needed: int) -> None:
+        """Raises NotChecked if so many bytes could evict other objects."""
+        if not self._guarded:
+            return
+        room, master = self.room(), self.settings.master_server_address
+        if room is None:
+            raise NotChecked(
+                f"the master at {master} does not tell how full it is, so the check might evict objects; check that the "
+                f"master runs, and set KVLEDGER_MASTER_HTTP=HOST:PORT to its HTTP port. Or {_WAYS_OUT}"
+            )
+        if room < needed:
+            raise NotChecked(
+                f"the check needs {readable(needed)}, and the store at {master} may evict objects after {readable(room)}; "
+                + _WAYS_OUT
+            )
+
+    def remove(self, prefix: str) -> None:
+        """Remove the check's objects. Raises StoreError."""
+        settings = without_transfers(self.settings)
+        client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="kvledger verify")
+        try:
+            codes = [client.remove_by_prefix(f"{start}@{prefix}@", force=True) for start in FORMATS]
+        finally:
+            client.close(5.0)
+        if min(codes) < 0:
+            raise StoreError("remove_by_regex", min(codes), "see the master's log")
+
+
+@contextlib.contextmanager
+def opened(config: dict[str, Any], environ: Mapping[str, str], *, allow_eviction: bool) -> Iterator[Store]:
+    """The store that `config` names, tested. This may change the mode in `config`. A temporary store ends with the block.
+
+    Raises:
+        KvledgerError: the store cannot be used.
+    """
+    settings = settings_in(config, environ)
+    with contextlib.ExitStack() as stack:
+        if settings.uses_local_store:
+            lease = ensure_local_store(settings)
+            stack.callback(lease.stop)
+            attached = dataclasses.replace(
+                settings.attached_to(lease.master_address), master_http=f"127.0.0.1:{lease.metrics_port}"
+            )
+            store = Store(attached, guarded=False, temporary=True)
+        else:
+            store = Store(settings, guarded=not allow_eviction)
+            store.check_room_at_start()
+            if store.has_memory():
+                # The master would put other engines' objects into this engine's memory, and they would end with the check.
+                config[EXTRA_CONFIG]["mode"] = "standalone-store"
+        stop_if_wrong(kept(settings_in(config, environ)))
+        yield store

@@ -1,0 +1,141 @@
+"""`kvledger verify` with a real engine: a tiny Qwen3-Next that has one KV head and recurrent state, on two ranks."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+import requests
+
+from harness.cluster import running_cluster
+from harness.model import default_model
+from kvledger.mooncake.master_http import list_keys
+from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, ROOT
+from tests.support.families import make_family
+from tests.support.processes import wait_until
+from tests.support.stores import Objects
+
+ENGINE = ["--dtype=bfloat16", "--max-model-len=2048", "--block-size=32", "--enforce-eager", "--max-num-seqs=8"]
+ENGINE += ["--max-num-batched-tokens=512", "--kv-cache-memory-bytes=67108864"]
+VARIABLES = ONE_THREAD_PER_RANK | {
+    "TORCHDYNAMO_DISABLE": "1",
+    "HF_HUB_OFFLINE": "1",
+    "VLLM_NO_USAGE_STATS": "1",
+    "VLLM_HOST_IP": "127.0.0.1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "KVLEDGER_GLOBAL_SEGMENT_SIZE": "256MiB",
+    "PYTHONPATH": str(ROOT),
+}
+WITH_THE_FAULT = "--kv-transfer-config.kv_connector_module_path=tests.twins.served_shares_as_copies"
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return make_family("qwen3_next_one_head", tmp_path_factory.mktemp("model"), default_model(1))
+
+
+@pytest.fixture
+def temporary(tmp_path_factory):
+    """The command's folder for temporary files. Its path is short, because vLLM puts sockets there."""
+    return tmp_path_factory.mktemp("t")
+
+
+@pytest.fixture
+def start(temporary):
+    with contextlib.ExitStack() as stack:
+
+        def started(*arguments, **variables):
+            command = [sys.executable, "-m", "kvledger", "verify", *map(str, arguments), "--json"]
+            environ = os.environ | VARIABLES | {"TMPDIR": str(temporary)} | variables
+            process = stack.enter_context(subprocess.Popen(command, env=environ, stdout=subprocess.PIPE))
+            stack.callback(process.terminate)
+            return process
+
+        yield started
+
+
+def outcome(process):
+    output, _ = process.communicate(timeout=BOUND_S)
+    return process.returncode, json.loads(output)
+
+
+@pytest.fixture
+def production(tmp_path):
+    """A master that holds the objects "0" and "1", and the variables that name it."""
+    with (
+        running_cluster(tmp_path, 256 << 20) as cluster,
+        contextlib.closing(Objects(cluster.master_address)) as objects,
+    ):
+        objects.put(range(2))
+        http = f"127.0.0.1:{cluster.metrics_port}"
+        yield cluster, {"MOONCAKE_MASTER": cluster.master_address, "KVLEDGER_MASTER_HTTP": http}
+
+
+def test_a_right_engine_passes_and_leaves_the_store_as_it_was(start, model, production, temporary):
+    cluster, variables = production
+    server = ["--api-key", "secret", "--served-model-name", "mine", "--port", cluster.metrics_port]
+
+    code, report = outcome(start(model, "-tp", "2", *ENGINE, *server, **variables))
+
+    assert (code, report["verdict"], report["faults"], report["warnings"]) == (0, "pass", {}, []), report
+    assert cluster.master_address in report["store"]
+    assert report["engine"]["has_state"]
+    assert len({prompt["hit_tokens"] for prompt in report["prompts"]}) >= 3
+    assert all(prompt["store_hit_s"] > 0 and prompt["same_tokens"] for prompt in report["prompts"])
+    assert list_keys(cluster.metrics_port) == ["0", "1"]
+    assert not list(temporary.glob("kvledger-verify-*"))
+
+
+def test_fault_ranks_that_load_each_others_state_fail(start, model):
+    code, report = outcome(start(model, "-tp", "2", *ENGINE, WITH_THE_FAULT, KVLEDGER_TEST_CHECKED="0"))
+    assert (code, report["verdict"], report["faults"]) == (1, "fail", {}), report
+    assert "differ from vLLM's own hits" in report["reason"]
+    print(report)
+
+
+def test_fault_that_the_engine_finds_itself_fails_too(start, model):
+    code, report = outcome(start(model, "-tp", "2", *ENGINE, WITH_THE_FAULT, KVLEDGER_TEST_CHECKED="1"))
+    assert (code, report["verdict"]) == (1, "fail"), report
+    assert "stopped all saves and loads" in report["reason"]
+    assert "store_copies_once" in report["reason"]
+
+
+def test_ctrl_c_ends_the_engine_and_removes_its_objects(start, model, production, temporary):
+    cluster, variables = production
+    process = start(model, *ENGINE, **variables)
+
+    def has_stored_a_block():
+        return any("kvledger-verify-" in key and "@g" in key for key in list_keys(cluster.metrics_port))
+
+    wait_until(lambda: has_stored_a_block() or process.poll() is not None, BOUND_S, pause_s=0.05)
+    family = psutil.Process(process.pid).children(recursive=True)
+    [server] = psutil.Process(process.pid).children()
+    [(host, port)] = {one.laddr for one in server.net_connections() if one.status == psutil.CONN_LISTEN}
+    assert host == "127.0.0.1"
+    assert requests.post(f"http://{host}:{port}/reset_prefix_cache", timeout=60).status_code == 401
+    process.send_signal(signal.SIGINT)
+
+    code, report = outcome(process)
+    assert (code, report["verdict"]) == (130, "not checked"), report
+    wait_until(lambda: all(map(has_ended, family)), 30)
+    assert list_keys(cluster.metrics_port) == ["0", "1"]
+    assert not list(temporary.glob("kvledger-verify-*"))
+
+
+def has_ended(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def test_an_engine_that_does_not_start_is_not_checked_and_shows_the_cause(start, model):
+    code, report = outcome(start(model, *ENGINE, "--kv-cache-memory-bytes=4096"))
+    assert (code, report["verdict"]) == (3, "not checked"), report
+    assert "KV cache" in report["reason"]
+    assert "Traceback" in Path(report["log"]).read_text()
