@@ -8,4 +8,5 @@ Instead, each rank writes marks into the blocks that a step would fill.
 - `shares` asks the model's layers which ranks hold the same bytes. `marks` writes and checks these bytes.
 - `engine` runs requests, and `trial` has the requests that each deployment gets.
 - `server` runs each trial in a process of its own, and `client` asks for trials.
+- `table` writes the table of docs/models.md.
 """

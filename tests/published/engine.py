@@ -33,7 +33,7 @@ class Answer:
     """What happened to a request."""
 
     hit_tokens: int | None = None
-    """The tokens that the request did not compute."""
+    """The tokens that the request found in a cache."""
     hit_blocks: list[tuple[int, int]] = field(default_factory=list)
     """Group and position of each block that the request had when it began to compute."""
     wrong: list[str] = field(default_factory=list)
@@ -133,10 +133,12 @@ class Engine:
             stop = request.num_computed_tokens  # the scheduler has already counted this step
             start = stop - count
             if answer.hit_tokens is None:
-                hit = self._blocks(request, 0, start)
-                answer.hit_tokens = start
+                # DeepSeek V4.1 computes the end of a hit again, for windows that vLLM does not cache.
+                # That replay leaves the hit's blocks as they are.
+                answer.hit_tokens = start + self.scheduler.prefix_replay_tokens if start else 0
+                hit = self._blocks(request, 0, answer.hit_tokens)
                 answer.hit_blocks = [(block.group, block.position) for block in hit]
-            computed = self._blocks(request, start, stop)
+            computed = self._blocks(request, max(start, answer.hit_tokens), stop)
             sampled[request.request_id] = [SAMPLED_TOKEN] if compat.samples(request) else []
         else:
             time.sleep(IDLE_PAUSE_S)  # the transfer threads need the interpreter

@@ -2,13 +2,14 @@
 
 import pytest
 
+from tests.published import table
 from tests.published.catalog import DEPLOYMENTS
 from tests.published.client import running_trials
 from tests.support.releases import since
 
 pytestmark = since(35)
-AWAITS_FIX = ("kimi-k3-dspark", "kimi-k3.1", "kimi-k3-tp1", "qwen3.5-397b-tp1", "mimo")
-awaits_fix = pytest.mark.xfail(strict=False, reason="a known fault; --runxfail shows it")
+FALSE_COPIES = ["qwen3.5-397b-tp8", "mimo-v2-flash-tp8"]
+"""They have more ranks than KV heads, but each rank has its own recurrent state, or its own heads in the window layers."""
 
 
 @pytest.fixture(scope="module")
@@ -17,7 +18,7 @@ def trials(tmp_path_factory):
         yield trials
 
 
-@pytest.fixture(params=[pytest.param(name, marks=[awaits_fix] * name.startswith(AWAITS_FIX)) for name in DEPLOYMENTS])
+@pytest.fixture(params=DEPLOYMENTS)
 def report(request, trials):
     return trials.report(request.param)
 
@@ -53,7 +54,6 @@ def test_a_lost_object_costs_only_a_computation(report):
     assert lost["tokens"] == 1
 
 
-@awaits_fix
 @pytest.mark.parametrize(
     ("deployment", "objects_per_block", "token_bytes"),
     [
@@ -69,3 +69,25 @@ def test_copies_beside_recurrent_state_are_stored_once(trials, deployment, objec
     assert attention["objects"] == attention["blocks"] * objects_per_block
     assert attention["bytes"] / attention["tokens"] == pytest.approx(token_bytes, rel=0.001)  # checksums add a little
     assert {group["objects"] / group["blocks"] for group in stored if group["kind"] == "state"} == {8}
+
+
+@pytest.mark.parametrize("deployment", FALSE_COPIES)
+def test_the_marks_show_shares_that_are_taken_for_copies(trials, deployment):
+    report = trials.report(deployment, fault={"checked": False})
+    assert report["own_hit"]["wrong"] == []
+    assert report["store_hit"]["wrong"]
+
+
+@pytest.mark.parametrize("deployment", FALSE_COPIES)
+def test_ranks_that_compare_their_bytes_store_and_load_no_false_copy(trials, deployment):
+    report = trials.report(deployment, fault={"checked": True})
+    assert report["stored"] == []
+    assert not report["store_hit"]["loaded"]
+    assert report["store_hit"]["wrong"] == []
+    assert report["store_hit"]["tokens"] == 1
+
+
+def test_the_table_of_the_docs_is_up_to_date(trials, tmp_path):
+    renewed = tmp_path / table.PAGE.name
+    renewed.write_text(table.renewed_page(trials.report), encoding="utf-8")
+    assert table.PAGE.read_text(encoding="utf-8") == renewed.read_text(encoding="utf-8"), f"cp {renewed} {table.PAGE}"
