@@ -82,7 +82,7 @@ class Driver:
         """Whether the store has lost its objects before a load."""
         self.recalled = 0
         """Tokens that the last `recall` loaded."""
-        self.expected = Expectations(engine, target.longest_wait_s)
+        self.expected = Expectations(engine, target.longest_wait_s, binding=bool(target.variants))
         if engine.shape.token_s:
             engine.launched = self.expected.launched
 

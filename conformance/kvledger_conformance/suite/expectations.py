@@ -33,10 +33,14 @@ class _Open:
 
 
 class Expectations:
-    """Watches each step of one engine, and passes its time. `longest_wait_s` applies while the store fails."""
+    """Watches each step of one engine, and passes its time. `longest_wait_s` applies while the store fails.
 
-    def __init__(self, engine: Engine, longest_wait_s: float) -> None:
+    Unless the expectations are `binding`, hits and waits are only counted.
+    """
+
+    def __init__(self, engine: Engine, longest_wait_s: float, *, binding: bool = True) -> None:
         self._engine = engine
+        self._binding = binding
         self._longest_wait_s = longest_wait_s
         self._open: list[_Open] = []
         self._stored: list[tuple[int, ...]] = []
@@ -109,7 +113,7 @@ class Expectations:
     def _check_hit(self, one: _Open, start: int) -> None:
         hit, one.hit, one.waited_s = one.hit, 0, 0.0
         self.hits += 0 < hit <= start
-        if start < hit:
+        if self._binding and start < hit:
             what = f"{one.request.request_id} hits {start} tokens, and a large cache would have had {hit}"
             self._engine.breach("store-is-used", what)
 
@@ -118,6 +122,6 @@ class Expectations:
             return  # the GPU hangs, and no connector can help that
         one.waited_s += seconds
         self.longest_wait_s = max(self.longest_wait_s, one.waited_s)
-        if one.waited_s > (HEALTHY_WAIT_S if one.counts else self._longest_wait_s):
+        if self._binding and one.waited_s > (HEALTHY_WAIT_S if one.counts else self._longest_wait_s):
             what = f"{one.request.request_id} has waited for {one.waited_s:.1f} s while the engine computed nothing"
             self._engine.breach("bounded-pins", what)

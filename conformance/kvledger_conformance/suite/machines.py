@@ -21,7 +21,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.properties import Impossible, Violation
-from kvledger_conformance.suite import driver, targets, workloads
+from kvledger_conformance.suite import driver, targets, verdicts, workloads
 from kvledger_conformance.suite.damage import DAMAGES
 
 PROFILES: dict[str, dict[str, Any]] = {
@@ -79,6 +79,8 @@ class Tally:
     impossible: Counter[str] = field(default_factory=Counter)
     runs: int = 0
     seen: Counter[str] = field(default_factory=Counter)
+    left_out: Counter[str] = field(default_factory=Counter)
+    """Drawn engines in which the connector does not start, by reason."""
 
 
 class Machine(RuleBasedStateMachine):
@@ -113,9 +115,9 @@ class Machine(RuleBasedStateMachine):
 
     def build(self, shape: compat.Shape) -> None:
         """The engine of this run."""
-        self.tally.runs += 1
         self._context = driver.driving(self.target, shape, self.past)
         self._driver = self._context.__enter__()
+        self.tally.runs += 1
 
     def warm_up(self) -> None:
         """A prompt is in the store and not in the local cache."""
@@ -303,7 +305,7 @@ class Everything(Stores, Loads, Faults, Late, Resets):
 
 
 class Whole(Everything):
-    """A busy engine as users run it: any model family, mostly default settings, and steps that take a realistic time.
+    """A busy engine as users run it: any model family, ranks and KV heads, mostly default settings, and realistic times.
 
     Clients come before the faults and after them. `expectations.py` checks their hits and waits. A seed stands for each large
     choice, because Hypothesis prefers small values, and `shrinking.py` works on the script anyway.
@@ -315,10 +317,26 @@ class Whole(Everything):
     def start(self, seed: int) -> None:
         self._seed = seed = seed + (self.batch_seed << 33)
         draw = random.Random(seed)
-        self.build(workloads.draw_shape(draw, self.target.variants, self.shapes[0].reuse_ids))
+        shape = workloads.draw_shape(draw, self.target.variants, self.shapes[0].reuse_ids, turn=self.batch_seed)
+        try:
+            self.build(shape)
+        except Exception as error:
+            verdict = verdicts.failed(error)
+            if verdict.is_error or verdict.violation is not None:
+                raise
+            self.tally.left_out[verdict.why] += 1  # a connector may refuse a model
+            return
         self.clients(seed, workloads.FIRST_REQUESTS)
         if draw.random() < 0.5:  # swarm testing seldom chooses this rule among so many
             self.hang_under_load(seed + 2, 0, "before")
+
+    def act(self, action: str, **arguments: Any) -> None:
+        """Without Mooncake, a busy engine forgets by real traffic. That takes too long in a pool of this size."""
+        if action == "forget" and not self.target.uses_store:
+            super().act("steps", count=workloads.HANG_STEPS)
+            if self.knows("work"):
+                return
+        super().act(action, **arguments)
 
     @rule(seed=SEEDS, requests=st.integers(1, 6))
     def clients(self, seed: int, requests: int) -> None:

@@ -112,7 +112,6 @@ def run(
         for scenario in SCENARIOS:
             of_one.scenario(scenario)
         left_out = (*([] if target.damages else ["damage"]), *([] if target.uses_store else NEED_MOONCAKE))
-        left_out += () if target.variants else ("whole",)
         of_one.machines([m for m in chosen if m not in left_out], machines.shapes_of(depth, windows=windows), seconds)
     result.seconds = round(time.monotonic() - begin, 1)
     reasons = {name: _why_not_checked(name, result) for name in PROPERTIES if name not in result.broken}
@@ -197,12 +196,15 @@ class _Run:
                     "by_action": dict(sorted(tally.actions.items())),
                     "refused": tally.impossible.total(),
                     "seen": dict(tally.seen),
+                    "left_out": dict(tally.left_out),
                     "seconds": round(took, 1),
                     "broke": None if violation is None else violation.name,
                 }
             )
             effort = f"{tally.runs} runs, {tally.actions.total()} actions, {took:.1f} s"
             self.say(f"machine   {name}: {effort}: {violation or 'nothing found'}")
+            for why, count in tally.left_out.items():
+                self.say(f"machine   {name}: {count} engine(s) left out: {why}")
             if violation is None:
                 return
             self.keep(violation, f"machine: {name}", "", past)

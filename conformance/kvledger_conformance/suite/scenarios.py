@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, get_origin
 
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.properties import PROPERTIES
@@ -120,6 +120,8 @@ def _value(word: str, kind: Any) -> Any:
         literal = ast.literal_eval(word)
     except (SyntaxError, ValueError):
         literal = word
+    if get_origin(kind) is tuple:  # isinstance refuses a type with parameters
+        kind = tuple
     for value in (literal, word):
         if isinstance(value, kind):
             return value

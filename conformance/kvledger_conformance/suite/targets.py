@@ -70,7 +70,8 @@ class Target:
     late_s: int = 18
     """Seconds on the suite's clock after which the bytes of a call that gave up stop moving."""
     variants: tuple[tuple[str, Any], ...] = ()
-    """Settings and values that the machine "whole" draws from. That machine runs only for a target that has some."""
+    """Settings and values that the machine "whole" draws from. Only a target that has some is held to that machine's
+    expectations of hits and waits."""
     longest_wait_s: float = math.inf
     """For that machine: how long a store that fails may keep a request waiting on an engine that computes nothing."""
 

@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.engine import Engine
@@ -15,21 +15,54 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "state": {"windows": (None, compat.STATE)},
     "state, hits within a block": {"windows": (None, compat.STATE), "unit": 4},
 }
+
+
+class Models(NamedTuple):
+    """Any of these `FAMILIES`, with any of these ways to divide it among ranks."""
+
+    families: tuple[str, ...]
+    divisions: tuple[dict[str, Any], ...]
+
+
+_WINDOWS = ("window", "window only")
+_STATES = ("state", "state, hits within a block")
+_OWN_HEADS = ({"ranks": 1}, {"ranks": 1}, {"ranks": 2}, {"ranks": 2, "heads": 4})
+_COPIED_HEADS = ({"ranks": 2, "heads": 1}, {"ranks": 4, "heads": 2})
+_MLA = ({"ranks": 2, "heads": 8, "latent": True},)
+_MORE_HEADS_IN_WINDOWS = (
+    {"ranks": 2, "heads": 1, "window_heads": 2},
+    {"ranks": 4, "heads": 1, "window_heads": 2},
+    {"ranks": 4, "heads": 2, "window_heads": 4},
+)
+TURNS = (
+    Models(_STATES, _COPIED_HEADS),  # as Qwen3-Next
+    Models(("window",), _MORE_HEADS_IN_WINDOWS),  # as MiMo-V2
+    Models(("attention",), (*_OWN_HEADS, *_COPIED_HEADS, *_MLA)),
+    Models(_WINDOWS, (*_OWN_HEADS, *_COPIED_HEADS)),
+    Models(_STATES, (*_OWN_HEADS, *_MLA, *_MLA)),  # with MLA as Kimi K3
+)
+"""The machine's batches take these in turn. A short search builds few engines, and chance alone would leave kinds out."""
 FIRST_REQUESTS, LAST_REQUESTS = 24, 8
 HANG_STEPS = 32
 Action = tuple[str, dict[str, Any]]
 
 
-def draw_shape(draw: random.Random, variants: tuple[tuple[str, Any], ...], reuse_ids: str) -> compat.Shape:
-    """The pool is so large that no save is left out for lack of room. The clients empty the local cache with `forget`."""
-    family = FAMILIES[draw.choice([name for name in FAMILIES if compat.HAS_STATES or "state" not in name])]
+def draw_shape(
+    draw: random.Random, variants: tuple[tuple[str, Any], ...], reuse_ids: str, turn: int | None = None
+) -> compat.Shape:
+    """An engine for one of the models of a turn, or of any turn.
+
+    The pool is so large that no save is left out for lack of room. The clients empty the local cache with `forget`.
+    """
+    models = draw.choice(TURNS) if turn is None else TURNS[turn % len(TURNS)]
+    family = FAMILIES[draw.choice(models.families)]
     # The suite's forward has no draft tokens to verify, which asynchronous scheduling would reserve places for.
     draft = compat.STATE not in family.get("windows", ()) and draw.random() < 0.3
     return compat.Shape(
         **family,
+        **draw.choice(models.divisions),
         draft=draft,
         depth=1 if draft or compat.RELEASE < compat.DEPTH_FROM else draw.choice((1, 2)),
-        ranks=draw.choice((1, 1, 2)),
         policy=draw.choice(("fcfs", "fcfs", "priority")),
         max_num_batched_tokens=draw.choice((64, 256, 256)),
         settings=tuple(dict(draw.sample(variants, min(len(variants), draw.choice((0, 0, 1, 1, 2))))).items()),
@@ -49,7 +82,16 @@ def traits(shape: compat.Shape) -> list[str]:
         if (facts.get("windows", ()), facts.get("unit", 0)) == (shape.windows, shape.unit)
     )
     settings = [name for name, _ in shape.settings] or ["default settings"]
-    return [family, shape.policy, f"depth {shape.depth}", *settings, *["draft"] * shape.draft]
+    has_copies = shape.copies(0) > 1
+    facts = {
+        "draft": shape.draft,
+        "MLA": shape.latent,
+        "copied heads": has_copies,
+        "state beside copied heads": has_copies and compat.STATE in shape.windows,
+        "more heads in windows": shape.window_heads > shape.heads,
+    }
+    true = [name for name, holds in facts.items() if holds]
+    return [family, shape.policy, f"depth {shape.depth}", f"{shape.ranks} rank(s)", *settings, *true]
 
 
 def clients(draw: random.Random, engine: Engine, requests: int) -> Iterator[Action]:
