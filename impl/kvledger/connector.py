@@ -6,10 +6,8 @@ from kvledger.vllm_glue.interface import check_hooks, check_names
 # below or an AttributeError at the first request.
 check_names()
 
-import inspect
 import logging
 import os
-import traceback
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -61,15 +59,6 @@ _HIT_SOURCES = {metrics.MEMORY: CacheHitSource.HOST, metrics.DISK: CacheHitSourc
 
 # The front end never builds a connector. It imports this module while it checks its configuration.
 watch_front_end()
-
-
-def _parallel_config_of_caller() -> Any:
-    """No hook gets vLLM's whole configuration before weights load, but that configuration itself calls a hook."""
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        caller: Any = frame.f_locals.get("self")
-        if type(caller).__name__ == "VllmConfig":
-            return caller.parallel_config
-    return None
 
 
 class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
@@ -151,7 +140,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         """
         share_vllm_logging()
         decide_in(extra_config, os.environ)
-        settings, parallel = settings_here(extra_config, os.environ), _parallel_config_of_caller()
+        settings, parallel = settings_here(extra_config, os.environ), reach.parallel_config()
         if parallel is not None and is_decided_here(extra_config):
             warning = check_hosts(settings, parallel)
             if warning:

@@ -28,6 +28,13 @@ def engine_core() -> Any:
     return next((caller for caller in selves if hasattr(type(caller), "get_weight_version")), None)
 
 
+def parallel_config() -> Any:
+    """The parallel sizes of the configuration that vLLM is checking, or None. No hook gets them before weights load."""
+    selves = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    config: Any = next((caller for caller in selves if type(caller).__name__ == "VllmConfig"), None)
+    return None if config is None else config.parallel_config
+
+
 def handled_exception() -> int | None:
     """Identifies the exception that this thread is handling, if any, without keeping its frames alive."""
     return None if (error := sys.exception()) is None else id(error)
