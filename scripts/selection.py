@@ -21,6 +21,10 @@ SEED_VARIABLE = "TEST_SEED"
 COVERS = {
     "tests/e2e/test_chaos.py": ("protocol/", "scheduler/", "worker/", "local_store/", "connector.py"),
     "tests/e2e/test_families.py::test_family[granite4]": ("cache/", "scheduler/", "worker/", "vllm_glue/"),
+    "tests/e2e/test_families.py::test_served_family": ("cache/groups.py",),
+    "tests/e2e/test_topologies.py::test_pipeline": ("cache/plan.py",),
+    "tests/e2e/test_topologies.py::test_a_data_parallel": ("settings/place.py",),
+    "tests/e2e/test_topologies.py::test_ranks_on_two_hosts": ("settings/place.py", "scheduler/copy_check.py"),
     "tests/e2e/test_changed_engine.py": ("identity/", "scheduler/epochs.py", "plugin.py"),
     "tests/e2e/test_second_host.py": ("mooncake/host/addresses.py", "mooncake/loopback.py", "cli/store.py"),
     "tests/e2e/test_ssd_tier.py": ("mooncake/ssd_folder.py", "scheduler/lookup/tiers.py"),
@@ -38,6 +42,8 @@ COVERS = {
     "tests/schedules/": ("worker/", "protocol/rank.py", "local_store/shared_memory.py", "local_store/memory_server.py"),
 }
 """How the names of long tests begin, and the parts of `impl/kvledger/` whose change starts them."""
+ON_NEWEST_VLLM = "tests/e2e/test_topologies.py::test_pipeline"
+"""How the name of the long test begins that the release in .venv cannot run. The test has the marker `needs_newest_vllm`."""
 
 
 def is_concerned(test: str, changed: Collection[str]) -> bool:
@@ -79,16 +85,20 @@ def changed_files(root: Path = ROOT) -> frozenset[str]:
     )
 
 
-def other_releases(*, deep: bool) -> list[tuple[str, str, str]]:
+def other_releases(*, deep: bool, changed: Collection[str] = ()) -> list[tuple[str, str, str]]:
     """Option of `./dev test`, release and markers, for each supported release beside those in .venv."""
     *older, newest = VLLM
+    on_newest = "vllm_interface or main_job or published"
+    if deep or is_concerned(ON_NEWEST_VLLM, changed):
+        on_newest += " or needs_newest_vllm"
     return [
-        ("--vllm", newest, "vllm_interface or main_job or published"),
+        ("--vllm", newest, on_newest),
         *(("--vllm", release, "vllm_interface" if deep else "vllm_contract") for release in older),
         ("--mooncake", MOONCAKE, "mooncake_interface"),
     ]
 
 
 if __name__ == "__main__":
-    for run in other_releases(deep="--deep" in sys.argv):
+    everything = "--deep" in sys.argv
+    for run in other_releases(deep=everything, changed=() if everything else changed_files()):
         print(*run)

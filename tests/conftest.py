@@ -52,6 +52,7 @@ CHOICES = {
     },
     "main_job": {"tests/e2e/test_demo.py": r"::test_main_job\["},
     "published": {"tests/published/": ""},
+    "needs_newest_vllm": {"tests/e2e/test_topologies.py": "::test_pipeline"},
 }
 """Markers that follow from names, in the form of QUICK. `scripts/selection.py` says which release runs which marker."""
 LONG = ("tests/e2e/", "tests/proof/test_wrong.py")

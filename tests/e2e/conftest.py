@@ -19,6 +19,7 @@ def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
         "VLLM_HOST_IP": "127.0.0.1",
         "GLOO_SOCKET_IFNAME": "lo",
         "HF_HUB_OFFLINE": "1",
+        "VLLM_LOGGING_LEVEL": "INFO",  # the test engine of other tests sets CRITICAL when it is imported
     }
     yield values
     stop = [sys.executable, "-m", "kvledger", "store", "stop"]

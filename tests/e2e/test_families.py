@@ -12,9 +12,10 @@ from harness.children import run_module
 from harness.model import default_model
 from kvledger.cli.doctor import vllm_version
 from kvledger.local_store.lease import running_local_store
+from tests.support import processes
 from tests.support.demos import ONE_THREAD_PER_RANK, assert_all_holds, run_demo
 from tests.support.families import FAMILIES, make_draft, make_family
-from tests.support.processes import environment
+from tests.support.tiny_servers import TinyModel, assert_store_hits_equal, fill_store
 
 RELEASE = Version(vllm_version()).release[:2]
 ORDINARY = {"gemma3": {"PYTHONOPTIMIZE": "1"}, "granite4": {}}
@@ -32,6 +33,17 @@ def test_family(family: str, tmp_path: Path) -> None:
     sizes = ["--pool-blocks", str(POOL_BLOCKS), "--new-tokens", str(NEW_TOKENS)]
     variables = ORDINARY.get(family, {})
     assert_all_holds(*run_demo(tmp_path, tmp_path / "references", "--model", str(model), *sizes, **variables))
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("family", ["qwen3_next", "gemma4"])
+def test_served_family(family: str, tmp_path: Path, environment: dict[str, str]) -> None:
+    """After a restart, hits from the store answer as vLLM's own hits did."""
+    model = TinyModel.make(family, tmp_path)
+    with model.serving(tmp_path / "first.log", environment) as served:
+        own_hits = fill_store(served)
+    with model.serving(tmp_path / "second.log", environment) as served:
+        assert_store_hits_equal(served, own_hits, model.dtype)
 
 
 @pytest.mark.deep
@@ -56,7 +68,10 @@ def talk(folder: Path, prompts: list[list[int]], **engine: Any) -> dict[str, Any
     """What an engine of its own says to these."""
     variables = ONE_THREAD_PER_RANK | {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", "VLLM_CPU_KVCACHE_SPACE": "1"}
     return run_module(
-        "tests.support.talk", {"prompts": prompts, "engine": engine}, folder / "talk", environment(**variables)
+        "tests.support.talk",
+        {"prompts": prompts, "engine": engine},
+        folder / "talk",
+        processes.environment(**variables),
     )
 
 

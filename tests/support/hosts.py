@@ -4,6 +4,7 @@ Nothing leaves them: they have no way to this machine's own network. Needs root 
 """
 
 import contextlib
+import ctypes
 import os
 import shutil
 import subprocess
@@ -15,6 +16,7 @@ from pathlib import Path
 
 LOCALHOST = "127.0.0.1 localhost\n::1 localhost ip6-localhost\n"
 """As Debian installs it."""
+CLONE_NEWNET = 0x40000000
 
 
 @dataclass(frozen=True)
@@ -38,6 +40,16 @@ class Host:
     def command(self, *command: str) -> list[str]:
         """The command, for this host. It becomes the process itself, so that ending one ends the other."""
         return ["ip", "netns", "exec", self.namespace, *command]
+
+    @contextlib.contextmanager
+    def entered(self) -> Iterator[None]:
+        """During the block, this thread and the threads that it starts use this host's network, with its 127.0.0.1."""
+        with open("/proc/thread-self/ns/net", "rb") as outside, open(f"/run/netns/{self.namespace}", "rb") as inside:
+            _enter_network(inside.fileno())
+            try:
+                yield
+            finally:
+                _enter_network(outside.fileno())
 
     def await_master(self, address: str) -> None:
         """Wait until a Mooncake master answers there, seen from this host. Raises CalledProcessError after 30 s."""
@@ -71,6 +83,12 @@ while not self_test(client, KeySpace(namespace="await")):  # asks for two second
         sys.exit("no memory at " + sys.argv[1])
 client.close(5)
 """
+
+
+def _enter_network(descriptor: int) -> None:
+    """Python has `os.setns` only from 3.12 on."""
+    if ctypes.CDLL(None, use_errno=True).setns(descriptor, CLONE_NEWNET) != 0:
+        raise OSError(ctypes.get_errno(), "setns has failed")
 
 
 def _ip(*arguments: str) -> None:

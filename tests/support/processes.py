@@ -20,9 +20,9 @@ def python(
 
 
 @contextlib.contextmanager
-def running(command: list[str], log: Path) -> Iterator[None]:
+def running(command: list[str], log: Path, **variables: str) -> Iterator[None]:
     """The command runs during the block."""
-    process = start_session(command, log, env=environment())
+    process = start_session(command, log, env=environment(**variables))
     try:
         yield
     finally:

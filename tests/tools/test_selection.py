@@ -142,6 +142,16 @@ def test_every_supported_release_runs_every_time():
     assert set(" or ".join(runs.values()).split(" or ")) <= conftest.CHOICES.keys()
 
 
+@pytest.mark.parametrize(
+    ("deep", "files", "runs"),
+    [(True, set(), True), (False, {"tests/e2e/test_topologies.py"}, True), (False, {"README.md"}, False)],
+)
+def test_a_long_test_that_needs_the_newest_vllm_runs_there(deep, files, runs):
+    markers = {release: markers for _, release, markers in selection.other_releases(deep=deep, changed=files)}
+    choices = [conftest.CHOICES[marker] for marker in markers[selection.VLLM[-1]].split(" or ")]
+    assert any(conftest.is_in(choice, selection.ON_NEWEST_VLLM) for choice in choices) == runs
+
+
 def test_what_always_runs_exists() -> None:
     for start in (
         *("".join(pair) for choice in (conftest.FIXED, *conftest.CHOICES.values()) for pair in choice.items()),
