@@ -95,7 +95,6 @@ def test_fault_ranks_that_load_each_others_state_fail(start, model):
     code, report = outcome(start(model, "-tp", "2", *ENGINE, WITH_THE_FAULT, KVLEDGER_TEST_CHECKED="0"))
     assert (code, report["verdict"], report["faults"]) == (1, "fail", {}), report
     assert "differ from vLLM's own hits" in report["reason"]
-    print(report)
 
 
 def test_fault_that_the_engine_finds_itself_fails_too(start, model):
@@ -137,5 +136,5 @@ def has_ended(process):
 def test_an_engine_that_does_not_start_is_not_checked_and_shows_the_cause(start, model):
     code, report = outcome(start(model, *ENGINE, "--kv-cache-memory-bytes=4096"))
     assert (code, report["verdict"]) == (3, "not checked"), report
-    assert "KV cache" in report["reason"]
+    assert "No available memory for the cache blocks" in report["reason"]
     assert "Traceback" in Path(report["log"]).read_text()

@@ -22,6 +22,7 @@ from kvledger.cli.verify.store import Store
 from kvledger.cli.verify.verdict import Answer, Trial, Verdict, is_store_hit
 from kvledger.errors import KvledgerError
 from kvledger.plugin import NAME
+from kvledger.scheduler.copy_check import NOT_COPIES
 from kvledger.settings.config import EXTRA_CONFIG
 from kvledger.settings.place import decided
 
@@ -29,8 +30,6 @@ OWN_HITS = 4
 STORE_HITS = 3
 MOST_LOADS = 5
 """On a busy host a lookup or a load may take too long, and the engine then computes the prompt."""
-NOT_COPIES = "ranks are not copies"
-"""The fault with which an engine stops all saves and loads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
