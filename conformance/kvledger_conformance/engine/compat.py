@@ -63,6 +63,7 @@ ONE_ALLOCATION = RELEASE >= (0, 32)
 """Whether all layers are views of one allocation. Earlier releases allocate each layer apart."""
 LAYOUT = "LBHNC"
 """Layers, blocks, heads, tokens, content: how `Rank.build` lays the cache out."""
+MANY_HEADS = 4
 QUERY_HEADS = 8
 """Of a model with few KV heads: each of its ranks needs a query head of its own."""
 TINY_MODEL = {
@@ -227,7 +228,9 @@ class Shape:
 def _model_file(shape: Shape) -> dict[str, Any]:
     """The model's `config.json`."""
     model: dict[str, Any] = dict(TINY_MODEL)
-    if shape.heads:  # nothing here depends on the ranks, so that engines of several sizes serve one model
+    if shape.heads >= MANY_HEADS and not shape.window_heads:  # as in earlier releases, whose stored objects must hit
+        model["num_attention_heads"] = model["num_key_value_heads"] = shape.heads
+    elif shape.heads:  # nothing here depends on the ranks, so that engines of several sizes serve one model
         model["num_attention_heads"] = max(QUERY_HEADS, shape.heads, shape.window_heads)
         model["num_key_value_heads"] = shape.heads
         model["head_dim"] = shape.cell_floats
