@@ -113,7 +113,9 @@ def _try_prompts(engine: Engine, store: Store, role: Role, report: Report) -> No
         report.trials.append(trial)
         report.faults = engine.faults()
         if NOT_COPIES in report.faults:
-            report.stopped_by = next((line for line in engine.log_lines() if NOT_COPIES in line), NOT_COPIES)
+            # The log has the ranks and the layer, unless VLLM_LOGGING_LEVEL hides errors.
+            without_log = f"{NOT_COPIES}; serve this model with store_copies_once: false"
+            report.stopped_by = next((line for line in engine.log_lines() if NOT_COPIES in line), without_log)
             return
         store.remove(role.cache_prefix)
 
