@@ -36,7 +36,8 @@ def shards_by_group(engine):
         (HYBRID, [[0, 2], [0, 1, 2, 3]]),
         (HYBRID | {"transfer_mode": "direct"}, [[0, 2], [0, 1, 2, 3]]),
         (HYBRID | {"depth": 2}, [[0, 2], [0, 1, 2, 3]]),
-        (HYBRID | {"heads": 1, "stages": 2, "depth": 2}, [[0, 2], [0, 1, 2, 3]]),
+        # vLLM 0.35 hands over states only if its first stage has a recurrent layer, as every published hybrid does.
+        (HYBRID | {"windows": (STATE, None), "heads": 1, "stages": 2, "depth": 2}, [[0, 1, 2, 3], [0, 2]]),
         (LATENT_HYBRID, [[0], [0, 1, 2, 3]]),
         (MORE_WINDOW_HEADS, [[0, 2], [0, 2]]),
         (HYBRID | {"store_copies_once": False}, [[0, 1, 2, 3]] * 2),

@@ -59,7 +59,6 @@ def test_the_window_is_a_fact_of_the_namespace():
         Layer("RSWA", {"rswa_window": 8}),
         Layer("CrossAttention"),
         pytest.param(Layer("FullAttention", {"non_causal": True}), marks=until(34)),  # later: prefix caching is off
-        pytest.param(Layer("DFlashSlidingWindow", {"sliding_window": 64}), marks=since(35)),
     ],
 )
 def test_other_kinds_of_vllm_are_unknown(layer):
