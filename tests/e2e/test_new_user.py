@@ -49,7 +49,7 @@ class NewUser:
         self.port = free_ports(1)[0]
         self.log = home / "server.log"
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("KVLEDGER_", "MOONCAKE_"))}
-        for name in ("PYTHONPATH", "VIRTUAL_ENV", "XDG_RUNTIME_DIR"):
+        for name in ("PYTHONPATH", "VIRTUAL_ENV", "XDG_RUNTIME_DIR", "VLLM_LOGGING_LEVEL"):
             kept.pop(name, None)
         cache = os.environ.get("HF_HOME", str(Path("~/.cache/huggingface").expanduser()))
         self._environ = kept | {"HOME": str(home), "HF_HOME": cache, "VLLM_CPU_OMP_THREADS_BIND": "nobind"}

@@ -9,12 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from harness.serving import Served
+from kvledger.cli.doctor import vllm_version
 from kvledger.mooncake.host.installed import master_binary
 from tests.support.hosts import Host, two_hosts, why_not
 from tests.support.processes import running
-from tests.support.releases import since
 from tests.support.tiny_servers import VARIABLES, TinyModel, assert_store_hits_equal, fill_store
 
 NO_HOSTS = why_not()
@@ -22,7 +23,7 @@ needs_hosts = pytest.mark.skipif(bool(NO_HOSTS), reason=NO_HOSTS)
 MASTER = "alpha:50051"
 
 
-@since(35)
+@pytest.mark.skipif(Version(vllm_version()).release[:2] < (0, 35), reason="needs vLLM 0.35")
 def test_pipeline_stages_load_their_layers_after_a_restart(tmp_path: Path, environment: dict[str, str]) -> None:
     """On vLLM 0.32, the second stage fails on a CPU, also without a connector.
 
