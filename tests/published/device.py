@@ -12,6 +12,7 @@ import types
 from unittest import mock
 
 import torch
+from torch import library
 
 KERNEL_PACKAGES = (
     "cuda",
@@ -138,10 +139,10 @@ def _replace_cuda_calls():
 
 def _replace_kernels():
     """Replaces what the models call while they are imported or built."""
-    for library in ("_C", "_C_cache_ops", "_moe_C"):
-        setattr(torch.ops, library, mock.MagicMock())
+    for kernels in ("_C", "_C_cache_ops", "_moe_C"):
+        setattr(torch.ops, kernels, mock.MagicMock())
     torch.ops._flashkda_C = mock.MagicMock(get_workspace_size=_returning(1024))
-    torch.library.register_fake = _returning(lambda function: function)
+    library.register_fake = _returning(lambda function: function)
 
     from vllm.triton_utils import triton
 
