@@ -1,7 +1,19 @@
 """The ground floor: the part that `spec/MooncakeStore.tla` specifies. Pure Python, sans I/O, threads and clocks."""
 
 from kvledger.protocol.breaker import Breaker
-from kvledger.protocol.jobs import NO_BLOCK, RANK_LIFE, Abandoned, Copied, Job, Kind, Life, Report, Result, StepPlan
+from kvledger.protocol.jobs import (
+    NO_BLOCK,
+    RANK_LIFE,
+    Abandoned,
+    Copied,
+    Job,
+    Kind,
+    Life,
+    Report,
+    Result,
+    StepPlan,
+    Use,
+)
 from kvledger.protocol.ledger import Emission, Ledger, LedgerSnapshot, Released, Settled
 from kvledger.protocol.pins import PinSnapshot, PinTable
 from kvledger.protocol.rank import RankLedger, RankSnapshot
@@ -38,4 +50,5 @@ __all__ = [
     "StepPlan",
     "Tracker",
     "TrackerView",
+    "Use",
 ]

@@ -95,6 +95,8 @@ class Job(Struct, frozen=True, gc=False):
     """Loads: the `keys.Form` in which the store has each block. Empty if all blocks have the form that this engine writes."""
     sync: bool = False
     """Only programs for 0.1 set this: the forward of the same step reads the blocks."""
+    from_disk: tuple[int, ...] = ()
+    """Loads: the positions of which the lookup found a shard only in the folder. A hint for where to read first."""
 
     def __post_init__(self) -> None:
         if not self.block_ids or len(self.block_ids) != len(self.hashes):
@@ -144,6 +146,17 @@ class Report(Struct, frozen=True, gc=False):
     bad: tuple[int, ...] = ()
 
 
+class Use(Struct, frozen=True, gc=False):
+    """A request has used these blocks, in this order. A hint for the folder (`worker/transfer/keeper.py`)."""
+
+    epoch: str
+    names: tuple[bytes, ...]
+    from_disk: tuple[bytes, ...] = ()
+    """Those that were loaded from the folder, and shall return to the store's memory."""
+    forms: tuple[tuple[bytes, int, int], ...] = ()
+    """Name and `keys.Form` of those that were loaded in another form than this engine writes."""
+
+
 class StepPlan(Struct, frozen=True, gc=False):
     """The jobs emitted in one step, and ids of loads that nobody waits for any more (a rank may drop them, `RankDrop`)."""
 
@@ -156,3 +169,4 @@ class StepPlan(Struct, frozen=True, gc=False):
     """Whether anything is computed in the step; False in an `EmptyStep`, in which a rank may wait a moment for a report."""
     samples: tuple[tuple[int, int], ...] = ()
     """Cache groups, each with a block that this step fills. Every rank answers once with a sample of it (model `Copies`)."""
+    uses: tuple[Use, ...] = ()

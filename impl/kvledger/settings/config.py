@@ -152,17 +152,17 @@ class Settings:
     local_buffer_size: int = _setting(
         512 * _MIB,
         config_values.size(),
-        "a rank's buffer for objects on disk; allocated only if this is set or the store has a disk",
+        "A rank's buffer for objects in Mooncake's SSD tier. It is allocated only if this is set or the store has that tier",
     )
     disk_dir: str | None = _setting(
         None,
-        config_values.optional(config_values.text),
-        "folder for the disk of the local store, or of `kvledger store`",
+        config_values.optional(config_values.folder),
+        "A folder that keeps the blocks behind the store's memory. Engines and hosts may share it",
     )
     disk_size: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=16 * _MIB)),
-        "the limit of that disk; not set: half of the free space, and at most 256 GiB",
+        "The limit of that folder, for all who share it. If nobody sets it: half of the free space, and at most 256 GiB",
     )
     enable_offload: bool = _setting(False, config_values.flag, "use Mooncake's SSD tier, as its own variables say")
     tenant_id: str = _setting(
@@ -377,7 +377,7 @@ class Settings:
     old_master_address: str | None = None
     """The first address of "OLD to NEW". `master_server_address` then holds only the second address."""
     found_disks: bool = False
-    """Whether the store has said at the engine's start that it has a disk."""
+    """Whether the store has said at the engine's start that it has Mooncake's SSD tier."""
     sources: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False, compare=False)
     ignored: tuple[str, ...] = dataclasses.field(default=(), repr=False, compare=False)
     """One line for each thing that was given and has no effect."""

@@ -12,6 +12,8 @@ import math
 import re
 from collections.abc import Callable
 
+from kvledger.disk.place import folder_path
+
 P2P_HANDSHAKE = "P2PHANDSHAKE"
 UPGRADE_WORD = " to "
 LOCATOR_SCHEMES = ("etcd", "k8s", "redis")
@@ -62,6 +64,16 @@ def text(raw: object) -> object:
     if not isinstance(raw, str):
         raise UnusableError("use text, in quotes")
     return raw.strip()
+
+
+def folder(raw: object) -> object:
+    """A path as it was written, or the path of a `file:` address."""
+    written = str(text(raw))
+    try:
+        path = folder_path(written)
+    except ValueError as error:
+        raise UnusableError(str(error)) from error
+    return str(path) if written.startswith("file:") else written
 
 
 def optional(parse: Parser) -> Parser:

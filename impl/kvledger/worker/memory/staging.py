@@ -9,6 +9,7 @@ none.
 import contextlib
 import logging
 import math
+import mmap
 import threading
 import time
 import weakref
@@ -41,6 +42,10 @@ class Slot:
         """Some of the rows. Only the whole slot is given back."""
         return Slot(self.first + first, self.address + first * self.pitch, self.rows[first : first + count], self.pitch)
 
+    def memory(self, row: int) -> memoryview:
+        """The whole of one row, for the calls of the operating system."""
+        return self.rows[row].numpy().data
+
     def pointer(self, row: int) -> list[int]:
         """The one address where an object lies, as the store's client takes it."""
         return [self.address + row * self.pitch]
@@ -61,8 +66,13 @@ class StagingArea:
         clock: Callable[[], float] = time.monotonic,
         allocate_shared: Callable[[int], Any] | None = None,
         threads: int = 1,
+        page_aligned: bool = False,
     ) -> None:
-        """`allocate_shared` gives memory that the local store can read, as a buffer, or None. `threads` take rows at once."""
+        """`allocate_shared` gives memory that the local store can read, as a buffer, or None. `threads` take rows at once.
+
+        With `page_aligned` each row is whole pages, so that files can be read and written past the page cache.
+        """
+        self._page_aligned = page_aligned
         self._threads = threads
         self.batch_objects = batch_bytes // object_bytes
         if min(batch_bytes, total_bytes) < object_bytes:
@@ -73,6 +83,8 @@ class StagingArea:
                 f"(and staging_bytes, of which a thread has {total_bytes}) so that at least one fits",
             )
         pitch = object_bytes + trailer_bytes  # settings that just fit the KV of one block are enough
+        if page_aligned:
+            pitch += -pitch % mmap.PAGESIZE
         self._count = max(1, total_bytes // pitch)
         with torch.inference_mode(
             mode=False
@@ -94,8 +106,10 @@ class StagingArea:
             if not pin_memory or _page_lock(buffer, self):
                 return buffer
         try:
+            if self._page_aligned and not pin_memory:  # CUDA's page-locked memory begins at a page by itself
+                return _pages(size)
             return torch.empty(size, dtype=torch.uint8, pin_memory=pin_memory)
-        except (RuntimeError, MemoryError) as error:
+        except (RuntimeError, MemoryError, OSError) as error:
             raise ConfigError("staging_bytes", 2 * size, "this host cannot allocate so much; use less") from error
 
     def __len__(self) -> int:
@@ -168,6 +182,14 @@ class StagingArea:
         with self._changed:
             self._closed = True
             self._changed.notify_all()
+
+
+def _pages(size: int) -> torch.Tensor:
+    """Memory that begins at a page. The kernel pins each page for a direct read, so huge pages save much of its time."""
+    memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    with contextlib.suppress(OSError):
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return torch.frombuffer(memory, dtype=torch.uint8)
 
 
 def _page_lock(buffer: torch.Tensor, owner: object) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from kvledger.disk.folder import Folder
 from kvledger.faults import Faults
 from kvledger.keys import COMPRESSED, RETIRED, Form, Heads, KeySpace, Piece, by_form
 from kvledger.local_store.shared_memory import SharedMemory
@@ -120,6 +121,8 @@ class RankContext:
     """For each group of `KeySpace.copies`. A checksum covers the shard number, which is another one there."""
     shared: SharedMemory | None = None
     """The fast path to the store of this host."""
+    folder: Folder | None = None
+    """The disk tier behind the store's memory."""
     placement: Placement | None = None
     ranges_per_call: int = RANGES_PER_CALL
     one_pass: Mapping[CacheLayout, OnePass] = field(default_factory=dict)

@@ -1,0 +1,268 @@
+"""Reads, writes and removes the files of a folder. `layout.py` says where they lie, and `limit.py` which files go first.
+
+A file has exactly the bytes of its object, so the object's own checksum covers the file. The time of a file's last change is
+its last use.
+"""
+
+import contextlib
+import errno
+import fcntl
+import os
+import re
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cached_property
+from pathlib import Path
+from typing import NamedTuple
+
+from kvledger.disk import layout
+from kvledger.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP, Access
+from kvledger.disk.limit import PAGE, Limit
+from kvledger.disk.locks import locked
+
+CLEAR_WAIT_S = 30.0
+TIDY_EVERY_S = 60.0
+ABANDONED_S = 600.0
+"""A file in `new` that has not changed for so long belongs to a writer that was killed."""
+_UNFINISHED = re.compile(r"[0-9a-f]{32}\.part")
+
+
+class Entry(NamedTuple):
+    key: str
+    size: int
+    used_at: float
+
+
+class Folder:
+    """Thread-safe. Each method may raise OSError, and may hang as long as the disk does. `size` is the setting `disk_size`."""
+
+    def __init__(self, root: Path, size: int | None = None) -> None:
+        self.root = root
+        self.limit_bytes = 0
+        """Known after `open`."""
+        self._size = size
+        self._top = str(root / TOP)
+        self._tidied_at = time.monotonic()
+
+    @cached_property
+    def _access(self) -> Access:
+        return Access.of(self.root)
+
+    @cached_property
+    def _limit(self) -> Limit:
+        return Limit(self._top, self._access, self._size)
+
+    def open(self) -> None:
+        """Make the folder if need be, and set its limit. This looks at no object's file."""
+        self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._make_folders()
+        self._limit.announce()
+        _, self.limit_bytes = self._limit.figures()
+        self._remove_unfinished()
+
+    def _make_folders(self) -> None:
+        """Never `root` itself: if a volume has gone, the files must not fill the file system below it."""
+        for path in (self._top, f"{self._top}/{NEW}", f"{self._top}/{PREFIXES}"):
+            self._access.make_folder(path)
+
+    def usage(self) -> tuple[int, int]:
+        """The bytes that the folder takes, and its limit."""
+        return self._limit.figures()
+
+    def path(self, key: str) -> str:
+        """Raises ValueError if `key` is not the key of a KV block."""
+        return f"{self._top}/{layout.subfolder_of(key):02x}/{layout.file_name(key)}"
+
+    # -- reading ---------------------------------------------------------------
+
+    def has(self, key: str) -> bool:
+        return os.access(self.path(key), os.R_OK)
+
+    def touch(self, key: str) -> bool:
+        """Note a use. False if there is no such file."""
+        path, now = self.path(key), time.time_ns()
+        try:
+            try:
+                os.utime(path, ns=(now, now))  # the kernel's own time is too coarse to order the blocks of a prompt
+            except PermissionError:  # only a file's owner may name a time
+                os.utime(path)
+        except FileNotFoundError:
+            return False
+        return True
+
+    def read_into(self, key: str, row: memoryview) -> int:
+        """Read as much of the file as fits. Returns the file's size. Raises FileNotFoundError.
+
+        The read bypasses the page cache if the row begins at a page, and has room for the file's last page.
+        """
+        file = os.open(self.path(key), os.O_RDONLY | os.O_NOFOLLOW)
+        try:
+            size = os.fstat(file).st_size
+            wanted = min(size, len(row))
+            done = _direct(file, os.preadv, row, size)
+            while done < wanted:
+                if not (more := os.preadv(file, [row[done:wanted]], done)):
+                    return done  # somebody has cut the file meanwhile
+                done += more
+            return size
+        finally:
+            os.close(file)
+
+    def read(self, key: str) -> bytes:
+        with open(os.open(self.path(key), os.O_RDONLY | os.O_NOFOLLOW), "rb", buffering=0) as file:
+            return file.readall()
+
+    def entries(self) -> Iterator[Entry]:
+        """All objects. This looks at every file."""
+        prefixes: dict[str, str] = {}
+        for subfolder in range(SUBFOLDERS):
+            for file, facts in layout.objects_in(self._top, subfolder):
+                yield Entry(layout.key_of(file.name, self._top, prefixes), facts.st_size, facts.st_mtime)
+
+    # -- writing ---------------------------------------------------------------
+
+    def write(self, key: str, row: memoryview, size: int, *, durable: bool = False) -> None:
+        """Store the first `size` bytes of the row. The file appears whole or not at all.
+
+        After a power cut the file may be torn, which the object's checksum shows. An object without one must be `durable`.
+        """
+        try:
+            self._write(key, row, size, durable=durable)
+        except FileNotFoundError:  # somebody has emptied `disk_dir`
+            self._make_folders()
+            self._write(key, row, size, durable=durable)
+
+    def _write(self, key: str, row: memoryview, size: int, *, durable: bool) -> None:
+        path, subfolder = self.path(key), layout.subfolder_of(key)
+        if cache_prefix := layout.cache_prefix_of(key):
+            self._note_prefix(cache_prefix)
+        self._limit.reserve(subfolder, size)
+        try:
+            self._publish(path, row, size, durable=durable)
+        except OSError:
+            self._limit.release(subfolder, size)
+            raise
+
+    def _note_prefix(self, cache_prefix: str) -> None:
+        path = f"{self._top}/{PREFIXES}/{layout.digest(cache_prefix)}"
+        if not os.access(path, os.F_OK):
+            text = cache_prefix.encode(errors="surrogatepass")
+            self._publish(path, memoryview(text), len(text), durable=True)
+
+    def _publish(self, path: str, row: memoryview, size: int, *, durable: bool) -> None:
+        unfinished = f"{self._top}/{NEW}/{uuid.uuid4().hex}.part"
+        file = self._access.create(unfinished, os.O_WRONLY)
+        try:
+            try:
+                _fill(file, row, size)
+                if durable:
+                    os.fdatasync(file)
+            finally:
+                os.close(file)
+            try:
+                os.rename(unfinished, path)
+            except FileNotFoundError:
+                self._access.make_folder(os.path.dirname(path))
+                os.rename(unfinished, path)
+        except OSError:
+            with contextlib.suppress(OSError):
+                os.unlink(unfinished)
+            raise
+
+    def tidy(self) -> None:
+        """Remove what killed writers have left, and correct some counters. A writer calls this often; it acts once a minute."""
+        if time.monotonic() >= self._tidied_at + TIDY_EVERY_S:
+            self._tidied_at = time.monotonic()
+            self._limit.correct()
+            self._remove_unfinished()
+
+    def _remove_unfinished(self) -> None:
+        now = os.stat(f"{self._top}/usage").st_mtime  # just written, so this is the file server's clock
+        with os.scandir(f"{self._top}/{NEW}") as files:
+            for file in files:
+                with contextlib.suppress(FileNotFoundError):
+                    if _UNFINISHED.fullmatch(file.name) and file.stat().st_mtime < now - ABANDONED_S:
+                        os.unlink(file.path)
+
+    # -- removing --------------------------------------------------------------
+
+    def remove(self, key: str) -> bool:
+        """False if there is no such file."""
+        path = self.path(key)
+        try:
+            size = os.lstat(path).st_size
+            os.unlink(path)
+        except FileNotFoundError:
+            return False
+        self._limit.release(layout.subfolder_of(key), size)
+        return True
+
+    def clear(self, prefix: str) -> int:
+        """Remove the objects whose keys begin with `prefix`, and return their number. Call this within `clearing`."""
+        prefixes: dict[str, str] = {}
+        removed = 0
+        for subfolder in range(SUBFOLDERS):
+            files = layout.objects_in(self._top, subfolder)
+            paths = [file.path for file, _ in files if layout.key_of(file.name, self._top, prefixes).startswith(prefix)]
+            for path in paths:
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(path)
+            if paths:
+                self._limit.recount(subfolder)
+            removed += len(paths)
+        return removed
+
+    @contextmanager
+    def clearing(self) -> Iterator[None]:
+        """Nobody copies between memory and folder meanwhile, so no copy brings a removed object back. Raises TimeoutError.
+
+        The first lock keeps new copies from starting. Without it, a busy fleet would never let go of the second lock.
+        """
+        if not os.path.isdir(self._top):
+            yield
+            return
+        with (
+            locked(f"{self._top}/clear.lock", self._access, CLEAR_WAIT_S),
+            locked(f"{self._top}/copy.lock", self._access, CLEAR_WAIT_S),
+        ):
+            yield
+
+    @contextmanager
+    def copying(self) -> Iterator[bool]:
+        """Whether the caller may copy objects between memory and folder. A copy must read and write within this block."""
+        with contextlib.ExitStack() as held:
+            allowed = False
+            if not os.path.isdir(self._top):
+                self._make_folders()
+            with contextlib.suppress(TimeoutError), locked(f"{self._top}/clear.lock", self._access, 0, shared=True):
+                held.enter_context(locked(f"{self._top}/copy.lock", self._access, 0, shared=True))
+                allowed = True
+            yield allowed
+
+
+def _fill(file: int, row: memoryview, size: int) -> None:
+    done = _direct(file, os.pwritev, row, size)
+    if done > size:
+        os.ftruncate(file, size)
+    while done < size:
+        done += os.pwritev(file, [row[done:size]], done)
+
+
+def _direct(file: int, move: Callable[[int, list[memoryview], int], int], row: memoryview, size: int) -> int:
+    """Move `size` bytes past the page cache, in whole pages. Returns how many were moved; the caller moves the rest."""
+    pages = size + -size % PAGE
+    if pages > len(row):
+        return 0
+    done = 0
+    try:
+        fcntl.fcntl(file, fcntl.F_SETFL, os.O_DIRECT)
+        done = move(file, [row[:pages]], 0)
+    except OSError as error:
+        # The file system has no O_DIRECT, the row does not begin at a page, or the kernel cannot pin this memory.
+        if error.errno not in (errno.EINVAL, errno.EFAULT, errno.EOPNOTSUPP):
+            raise
+    if done < size:
+        fcntl.fcntl(file, fcntl.F_SETFL, 0)
+    return done

@@ -1,0 +1,45 @@
+"""Reads `disk_dir` as people write it, and says what is wrong with the place."""
+
+import re
+from pathlib import Path
+from urllib.parse import unquote
+
+IN_MEMORY = ("tmpfs", "ramfs")
+_SCHEME = re.compile(r"[A-Za-z][\w+.-]*://")
+_LIST = re.compile(r"^\s*\[|[,;:]\s*(/|~/)")
+
+
+def folder_path(text: str) -> Path:
+    """The absolute path that `disk_dir` names. Does not touch the disk. Raises ValueError with the remedy."""
+    if local := re.fullmatch(r"file:(?://(?:localhost)?)?(/(?!/).*)", text):
+        text = unquote(local[1])
+    elif _SCHEME.match(text):
+        raise ValueError("name a folder of this host, such as /mnt/ssd/kvledger; mount a remote volume first")
+    if _LIST.search(text):
+        raise ValueError("name one folder; to use several disks, join them in one file system (RAID 0 or LVM)")
+    try:
+        return Path(text).expanduser().absolute()
+    except RuntimeError as error:
+        raise ValueError("this home folder is unknown; write the whole path") from error
+
+
+def warnings(path: Path, mounts: Path = Path("/proc/self/mounts")) -> list[str]:
+    """One line for each thing that makes this a bad place for the folder."""
+    kind = _file_system(path.resolve(), mounts)
+    if kind in IN_MEMORY:
+        return [
+            f"disk_dir = {path} lies in memory ({kind}), so it takes RAM and a reboot empties it; name a folder on a disk"
+        ]
+    if kind == "overlay":
+        return [f"disk_dir = {path} lies within the container, so it ends with the container; mount a volume there"]
+    return []
+
+
+def _file_system(path: Path, mounts: Path) -> str:
+    """The type of the file system that has this path; empty if it is unknown."""
+    try:
+        rows = [line.split() for line in mounts.read_text(errors="replace").splitlines()]
+    except OSError:
+        return ""
+    kinds = {Path(row[1].replace("\\040", " ")): row[2] for row in rows if len(row) > 2}
+    return next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")
