@@ -27,48 +27,68 @@ BENCHMARKS = {
     "checksum": "kvledger with and (column raw) without checksums, on a remote store",
     "compression": "ratio and speed of `compression: zstd` on one core, with a real model's KV",
     "owners": "four memory owners: speed of many hits, and the hits that stay when one owner stops",
-    "host_store": "the store of a host: shared memory in a cluster against TCP, what a disk costs, hits from the disk",
+    "host_store": "the store of a host: shared memory in a cluster against TCP",
     "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector",
     "hung_owner": "one of two owners hangs for 200 s under traffic with hits: longest wait, hits of the other owner",
     "replay": "a published request trace (--trace): hits by store size, time, cost when nothing hits",
+    "folder": "the folder on a disk: its hits against Mooncake's SSD tier, what writing costs, a start beside many files",
+    "folder_replay": "a request trace (--trace) with a full folder and little memory, against an exact LRU cache",
+    "peers": "real engines with kvledger, LMCache and vLLM's offloading: first token from memory and from the disk",
 }
+APART = {
+    "replay": "bench.replay.runs",
+    "folder": "bench.folder.runs",
+    "folder_replay": "bench.folder.replay",
+    "peers": "bench.peers.runs",
+}
+"""These benchmarks run only if they are named, and alone. Each has this module, and its own subfolder for results."""
+REPLAYS = ("replay", "folder_replay")
+PARTS = {"folder": ("hits", "writes", "busy", "start"), "peers": ("kvledger", "lmcache", "offloading")}
+"""What `--only` can choose."""
 REQUESTS, QUICK_REQUESTS = 2000, 50
 REMOVED = ("objects", "observing", "prefill", "rank", "slow_stores")
 """Benchmarks of earlier releases. Their names are accepted, and nothing is measured."""
 
 
-def main() -> int:
-    """Exit code 0; 1 if a benchmark failed, 2 if the call is wrong."""
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="./dev bench",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog=_listing(),
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="which of them; all but replay, if none is named")
+    parser.add_argument(
+        "names", nargs="*", metavar="NAME", help=f"which of them; by default all but {', '.join(APART)}"
+    )
     parser.add_argument("--quick", action="store_true", help="few repetitions: does everything run? Not for figures")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the result there")
     parser.add_argument("--results", type=Path, metavar="DIR", help="write result.json, result.md and plots there")
-    parser.add_argument("--trace", type=Path, metavar="FILE", help="for replay; its results go to DIR/replay")
+    parser.add_argument("--trace", type=Path, metavar="FILE", help="the request trace of a replay")
     parser.add_argument("--requests", type=int, metavar="N", help=f"replay the first N requests (default: {REQUESTS})")
+    parser.add_argument("--rounds", type=int, metavar="N", help="repeat each measurement N times")
+    parser.add_argument("--only", metavar="A,B", help="these systems of peers, or these parts of folder")
+    parser.add_argument("--files", type=int, metavar="N", help="for folder: start beside N files (default: 1000000)")
     parser.add_argument("--list", action="store_true", help="name the benchmarks and do nothing")
+    return parser
+
+
+def main() -> int:
+    """Exit code 0; 1 if a benchmark failed, 2 if the call is wrong."""
+    parser = _parser()
     arguments = parser.parse_args()
     if arguments.list:
         print(_listing())
         return 0
-    unknown = [name for name in arguments.names if name not in (*BENCHMARKS, *REMOVED)]
-    if unknown:
-        parser.error(f"unknown benchmark {unknown[0]!r}; there are: {' '.join(BENCHMARKS)}")
-    removed = [name for name in arguments.names if name in REMOVED]
-    if removed:
-        print(f"removed, so not measured: {' '.join(removed)}", file=sys.stderr)
-    if trace := _trace(parser, arguments):
-        names = ["replay"]
-        arguments.results = arguments.results and arguments.results / "replay"
-    else:
-        names = [name for name in arguments.names or BENCHMARKS if name not in (*REMOVED, "replay")]
+    for option in ("requests", "rounds", "files"):
+        if (value := getattr(arguments, option)) is not None and value < 1:
+            parser.error(f"--{option} is {value}; give 1 or more")
+    names = _names(parser, arguments)
+    only = _only(parser, arguments.only, names)
+    trace = _trace(parser, arguments, names)
     if not names:
         return 0
+    if arguments.results and names[0] in APART:
+        arguments.results /= names[0]
 
     def keep(found: Findings) -> None:
         if arguments.json:
@@ -77,21 +97,49 @@ def main() -> int:
             write_results(arguments.results, found)
 
     with logged(arguments.results) as say:
-        found = measure(names, quick=arguments.quick, say=say, keep=keep, trace=trace)
-    print(report.table(found.measures))
+        options = Options(quick=arguments.quick, say=say, rounds=arguments.rounds, only=only, files=arguments.files)
+        found = measure(names, options=options, keep=keep, trace=trace)
+    print(report.page(found))
     return 1 if found.notes["failed"] else 0
 
 
-def _trace(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> Trace | None:
+def _names(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> list[str]:
+    """The benchmarks to run."""
+    unknown = [name for name in arguments.names if name not in (*BENCHMARKS, *REMOVED)]
+    if unknown:
+        parser.error(f"unknown benchmark {unknown[0]!r}; there are: {' '.join(BENCHMARKS)}")
+    removed = [name for name in arguments.names if name in REMOVED]
+    if removed:
+        print(f"removed, so not measured: {' '.join(removed)}", file=sys.stderr)
+    if not arguments.names:
+        return ["replay"] if arguments.trace else [name for name in BENCHMARKS if name not in APART]
+    names = [name for name in dict.fromkeys(arguments.names) if name not in REMOVED]
+    apart = [name for name in names if name in APART]
+    if apart and len(names) > 1:
+        parser.error(f"{apart[0]} runs alone; run the other benchmarks with a second command")
+    return names
+
+
+def _only(parser: argparse.ArgumentParser, text: str | None, names: list[str]) -> tuple[str, ...]:
+    """The systems or parts that `--only` names."""
+    if text is None:
+        return ()
+    if not names or names[0] not in PARTS:
+        parser.error(f"--only is for {' and '.join(PARTS)}; leave it out")
+    only = tuple(dict.fromkeys(text.split(",")))
+    if not set(only) <= set(PARTS[names[0]]):
+        parser.error(f"--only is {text!r}; give some of {','.join(PARTS[names[0]])}")
+    return only
+
+
+def _trace(parser: argparse.ArgumentParser, arguments: argparse.Namespace, names: list[str]) -> Trace | None:
     """The trace to replay, if the call asks for a replay. A wrong call ends here, before vLLM is imported."""
     if arguments.trace is None:
-        if "replay" in arguments.names or arguments.requests is not None:
+        if set(names) & set(REPLAYS) or arguments.requests is not None:
             parser.error("a replay needs --trace FILE; bench/README.md says where to get a trace")
         return None
-    if others := [name for name in arguments.names if name != "replay"]:
-        parser.error(f"--trace is only for replay; run {' '.join(others)} with a second command")
-    if arguments.requests is not None and arguments.requests < 1:
-        parser.error(f"--requests is {arguments.requests}; give 1 or more")
+    if others := [name for name in arguments.names if name not in REPLAYS]:
+        parser.error(f"--trace is only for a replay; run {' '.join(others)} with a second command")
     try:
         return read(arguments.trace, arguments.requests or (QUICK_REQUESTS if arguments.quick else REQUESTS))
     except TraceError as error:
@@ -131,8 +179,7 @@ def logged(folder: Path | None) -> Iterator[Callable[[str], None]]:
 def measure(
     names: list[str],
     *,
-    quick: bool,
-    say: Callable[[str], None],
+    options: Options,
     keep: Callable[[Findings], None],
     trace: Trace | None = None,
 ) -> Findings:
@@ -140,20 +187,21 @@ def measure(
 
     `keep` gets what there is after each, so a crash does not lose the earlier results.
     """
+    say = options.say
     failed: list[str] = []
     seconds: dict[str, int] = {}
-    found = Findings(notes=report.configuration(names, quick=quick) | {"failed": failed, "seconds": seconds})
+    found = Findings(notes=report.configuration(names, quick=options.quick) | {"failed": failed, "seconds": seconds})
     for name in names:
         say(f"{name}: {BENCHMARKS[name]}")
         begin = time.monotonic()
         try:
-            module = importlib.import_module("bench.replay.runs" if trace else f"bench.{name}")
+            module = importlib.import_module(APART.get(name, f"bench.{name}"))
             gc.collect()
             gc.freeze()  # as vLLM's engine does once it is up: later collections skip what was imported
-            options = Options(quick=quick, say=say)
             part: Findings = module.run(trace, options) if trace else module.run(options)
             found.measures.extend(part.measures)
             found.curves.extend(part.curves)
+            found.tables.extend(part.tables)
             found.notes.update(part.notes)
         except Exception as error:  # noqa: BLE001 - what the others have found in minutes is not lost with it
             traceback.print_exc()
@@ -171,7 +219,7 @@ def write_results(folder: Path, found: Findings) -> None:
     from bench import plots
 
     report.write_json(folder / "result.json", found)
-    (folder / "result.md").write_text(report.table(found.measures) + "\n")
+    (folder / "result.md").write_text(report.page(found) + "\n")
     for curve in found.curves:
         plots.write(curve, folder / f"{curve.name}.svg")
 

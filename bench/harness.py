@@ -65,6 +65,8 @@ class Findings:
     curves: list[Curve] = field(default_factory=list)
     notes: dict[str, Any] = field(default_factory=dict)
     """Configuration, and what else a reader should see."""
+    tables: list[str] = field(default_factory=list)
+    """Markdown, from a benchmark that does not compare the two connectors. Its figures stand in `notes`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,10 +75,15 @@ class Options:
 
     quick: bool
     say: Callable[[str], None]
+    rounds: int | None = None
+    only: tuple[str, ...] = ()
+    """The systems or parts to measure; all, if none is named."""
+    files: int | None = None
+    """How many files lie in the folder beside which a connector starts."""
 
     def repetitions(self, thorough: int, quick: int = 2) -> int:
         """How often to repeat."""
-        return quick if self.quick else thorough
+        return self.rounds or (quick if self.quick else thorough)
 
 
 class Samples:

@@ -46,6 +46,11 @@ def write_json(path: Path, found: Findings) -> None:
     path.write_text(json.dumps(values, indent=2, ensure_ascii=False) + "\n")
 
 
+def page(found: Findings) -> str:
+    """All tables of a run."""
+    return "\n\n".join(found.tables or [table(found.measures)])
+
+
 def table(measures: list[Measure]) -> str:
     """Markdown, one line per measure."""
     lines = [
@@ -53,19 +58,19 @@ def table(measures: list[Measure]) -> str:
         "| --- | --- | --- | --- | --- |",
     ]
     for m in measures:
-        spread = f" ({_figure(m.spread[0])}–{_figure(m.spread[1])})" if m.spread and m.repetitions > 1 else ""
+        spread = f" ({figure(m.spread[0])}–{figure(m.spread[1])})" if m.spread and m.repetitions > 1 else ""
         cells = [
             f"{m.name}, {m.unit}",
-            _figure(m.in_tree),
-            _figure(m.kvledger),
-            f"{_figure(m.ratio)}{spread}",
-            _figure(m.raw),
+            figure(m.in_tree),
+            figure(m.kvledger),
+            f"{figure(m.ratio)}{spread}",
+            figure(m.raw),
         ]
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
-def _figure(value: float | None) -> str:
+def figure(value: float | None) -> str:
     """Three significant digits."""
     if value is None:
         return "–"

@@ -4,7 +4,7 @@ import contextlib
 import ctypes
 import itertools
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, cast
 
@@ -12,7 +12,7 @@ import torch
 
 from bench.connectors import Deployment, by_default, remote
 from bench.engine import SCHEDULER_CLOCK, BenchEngine
-from bench.harness import RAW, SIDES, Findings, Options, Row, Samples, alternating
+from bench.harness import KVLEDGER, RAW, SIDES, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
 from harness.audit import store_client
 from kvledger_conformance.engine import compat
@@ -29,6 +29,8 @@ START_S = 5.0
 """From the start of a store to its first save. A real engine needs longer to start."""
 DEPLOYMENTS = {"defaults": by_default, "remote store": remote}
 LONG, SHORT = "one long hit", f"{MANY} hits at once"
+HITS = {LONG: 1, SHORT: MANY}
+"""Each kind of hit, and its number of prompts."""
 NEW, USED = "one long save into a new store", "one long save into a used store"
 USED_SHORT = f"{MANY} saves at once into a used store"
 
@@ -129,6 +131,13 @@ def start(
     return Site(engine, deployment, blocks)
 
 
+def start_on(
+    stack: contextlib.ExitStack, store: contextlib.AbstractContextManager[Deployment], block_bytes: int
+) -> Site:
+    """The same for kvledger on this store."""
+    return start(stack, KVLEDGER, lambda _: store, block_bytes)
+
+
 def shape_of(block_bytes: int, **sizes: int) -> compat.Shape:
     """An engine whose blocks have so many bytes, in 32 layers."""
     heads = max(1, HEADS * block_bytes // BLOCK_BYTES[0])
@@ -158,10 +167,15 @@ def _plain_copy() -> Callable[[], object]:
     return lambda: ctypes.memmove(target.data_ptr(), source.data_ptr(), ROUND_BYTES)
 
 
-def timed(work: Callable[[], object], pids: Iterable[int]) -> tuple[float, float]:
+def timed(work: Callable[[], object], pids: Sequence[int]) -> tuple[float, float]:
     """GB/s of work that moves `ROUND_BYTES`, and CPU seconds per GB of this process and the others together."""
-    clocks = [time.CLOCK_PROCESS_CPUTIME_ID, *(~pid << 3 | 2 for pid in pids)]  # as clock_getcpuclockid numbers them
-    cpu, begin = sum(map(time.clock_gettime, clocks)), time.perf_counter()
+    cpu, begin = cpu_seconds(pids), time.perf_counter()
     work()
     seconds, gigabytes = time.perf_counter() - begin, ROUND_BYTES / 1e9
-    return gigabytes / seconds, (sum(map(time.clock_gettime, clocks)) - cpu) / gigabytes
+    return gigabytes / seconds, (cpu_seconds(pids) - cpu) / gigabytes
+
+
+def cpu_seconds(pids: Iterable[int]) -> float:
+    """The CPU time that this process and the others have used since they began."""
+    clocks = [time.CLOCK_PROCESS_CPUTIME_ID, *(~pid << 3 | 2 for pid in pids)]  # as clock_getcpuclockid numbers them
+    return sum(map(time.clock_gettime, clocks))

@@ -87,6 +87,12 @@ def speed_table() -> str:
     return "\n".join(lines) + "\n"
 
 
+def result_tables(benchmark: str) -> str:
+    """The published tables of a benchmark that has its own subfolder for results."""
+    path = ROOT / "bench" / "results" / benchmark / "result.md"
+    return path.read_text(encoding="utf-8") if path.exists() else "No run of this benchmark is published.\n"
+
+
 def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
     """A table of lives as a Mermaid state diagram: its steps in the table's order, from `first` to where no step leads on."""
     steps: dict[tuple[L, L], list[str]] = {}
@@ -104,6 +110,8 @@ PARTS: list[tuple[str, str, Callable[[], str]]] = [
     *(("settings.md", group, functools.partial(settings_table, group)) for group in (*GROUPS, "tuning")),
     ("metrics.md", "metrics", metrics_table),
     ("../README.md", "speed", speed_table),
+    ("../README.md", "peers", functools.partial(result_tables, "peers")),
+    *(("../bench/README.md", name, functools.partial(result_tables, name)) for name in ("folder", "folder_replay")),
     ("protocol.md", "RANK_LIFE", lambda: life_diagram(Life.QUEUED, RANK_LIFE)),
     ("protocol.md", "LOAD_LIFE", lambda: life_diagram(Load.NONE, LOAD_LIFE)),
 ]

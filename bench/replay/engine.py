@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 
@@ -56,6 +57,8 @@ class Tally:
     refused: int = 0
     """Puts of one object that found the store full."""
     stored: int = 0
+    declined: int = 0
+    """Hits that kvledger computed, because loads were too slow."""
     late_s: float = 0.0
     """How far the engine was behind the pace at most."""
 
@@ -77,9 +80,11 @@ def shape_for(arrivals: Sequence[Arrival], layout: Layout) -> compat.Shape:
 
 
 class ReplayEngine(BenchEngine):
-    """A full step sleeps `forward_s`."""
+    """A full step sleeps `forward_s`. The connector gets `settings`."""
 
-    def __init__(self, side: str, arrivals: Sequence[Arrival], layout: Layout, forward_s: float = FORWARD_S) -> None:
+    def __init__(
+        self, side: str, arrivals: Sequence[Arrival], layout: Layout, forward_s: float = FORWARD_S, **settings: Any
+    ) -> None:
         compresses = side == COMPRESSING
 
         def memory(shape: compat.Shape) -> torch.Tensor:
@@ -94,6 +99,7 @@ class ReplayEngine(BenchEngine):
             lambda tokens: time.sleep(forward_s * tokens / STEP_TOKENS),
             memory,
             **({"compression": "zstd"} if compresses else {}),
+            **settings,
         )
 
     def serve(self, arrivals: Sequence[Arrival], tally: Tally) -> None:

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from bench.connectors import new_cluster, on_store
 from bench.harness import EMPTY, KVLEDGER, RAW, SIDES, Curve, Findings, Options, Row, Samples, alternating
@@ -105,14 +105,16 @@ class Setting(NamedTuple):
     pace: float
 
 
-def replay(side: str, arrivals: Sequence[Arrival], layout: Layout, setting: Setting, options: Options) -> Tally:
-    """One connector on a store of its own."""
+def replay(
+    side: str, arrivals: Sequence[Arrival], layout: Layout, setting: Setting, options: Options, **settings: Any
+) -> Tally:
+    """One connector on a store of its own. The connector gets `settings`."""
     stored: set[str] = set()
     tally, done, codes = Tally(), 0, Counter[int]()
     with (
         _store(setting.store_blocks * layout.block_bytes, setting.lease_s) as address,
         installed(counted(import_store().MooncakeDistributedStore, stored, codes)),
-        _engines([side], arrivals, layout, address) as [engine],
+        _engines([side], arrivals, layout, address, **settings) as [engine],
     ):
         begin = told_at = time.monotonic()
         for group in _groups(arrivals):
@@ -124,6 +126,8 @@ def replay(side: str, arrivals: Sequence[Arrival], layout: Layout, setting: Sett
             if done == len(arrivals) or time.monotonic() > told_at + PROGRESS_S:
                 told_at = time.monotonic()
                 options.say(f"    {side}: {done:,} of {len(arrivals):,} requests, {tally.hits:,} blocks hit")
+        if engine.side == KVLEDGER:
+            tally.declined = engine.connector.snapshot()["loads_declined"]
     tally.stored = sum(MARK not in key for key in stored)
     tally.refused = sum(count for code, count in codes.items() if is_no_space(code))
     return tally
@@ -190,8 +194,8 @@ def _store(size: int, lease_s: float = DEFAULT_LEASE_S) -> Iterator[str]:
 
 @contextmanager
 def _engines(
-    sides: Sequence[str], arrivals: Sequence[Arrival], layout: Layout, address: str
+    sides: Sequence[str], arrivals: Sequence[Arrival], layout: Layout, address: str, **settings: Any
 ) -> Iterator[list[ReplayEngine]]:
     with on_store(address), ExitStack() as stack:
         gc.collect()  # the KV memory of earlier engines
-        yield [stack.enter_context(closing(ReplayEngine(side, arrivals, layout))) for side in sides]
+        yield [stack.enter_context(closing(ReplayEngine(side, arrivals, layout, **settings))) for side in sides]

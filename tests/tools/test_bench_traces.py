@@ -141,5 +141,5 @@ def test_the_replay_runs_only_with_a_trace_and_keeps_the_other_results(file, tmp
         monkeypatch.setattr(sys, "argv", ["bench", *call, "--results", str(tmp_path)])
         assert command.main() == 0
     others, replay = (json.loads((tmp_path / name).read_text()) for name in ("result.json", "replay/result.json"))
-    assert set(others["configuration"]["names"]) == command.BENCHMARKS.keys() - {"replay"}
+    assert set(others["configuration"]["names"]) == command.BENCHMARKS.keys() - command.APART.keys()
     assert replay["configuration"]["names"] == ["replay"]

@@ -1,0 +1,96 @@
+"""What the writing of files costs: hits from memory, and a busy engine, each with and without a folder."""
+
+import contextlib
+import time
+from pathlib import Path
+
+from bench import busy, files, transfer
+from bench.engine import BenchEngine
+from bench.folder.comparison import BASELINE, FOLDER, Comparison, in_turns
+from bench.folder.stores import SMALL_STORE_BYTES, local_store, with_folder
+from bench.harness import KVLEDGER, Options
+
+NAMES = {FOLDER: "with a folder", BASELINE: "without"}
+WRITTEN = "files written meanwhile, MiB"
+BUSY_ROWS = (
+    "requests/s",
+    "first token, median, ms",
+    "first token, 99th percentile, ms",
+    "stored tokens that were loaded, %",
+)
+"""The figures of `busy.Site.round`."""
+QUIET_S = 0.2
+
+
+def measure_hits(work: Path, options: Options) -> Comparison:
+    """Each hit follows a long save at once, so the files of that save are still on their way to the disk."""
+    comparison = Comparison("hits from memory after a save", NAMES[FOLDER], NAMES[BASELINE])
+    stores = {FOLDER: with_folder(work, SMALL_STORE_BYTES), BASELINE: local_store(SMALL_STORE_BYTES)}
+    rounds = options.repetitions(7, 1)
+    with contextlib.ExitStack() as stack:
+        sites = {side: transfer.start_on(stack, store, transfer.BLOCK_BYTES[0]) for side, store in stores.items()}
+        time.sleep(0 if options.quick else transfer.START_S)
+        for number, side in in_turns(rounds):
+            options.say(f"    {NAMES[side]}: round {number + 1} of {rounds}")
+            for kind, count in transfer.HITS.items():
+                speed, written_mib = _hit_after_save(sites[side], count)
+                comparison.add(f"{kind}, GB/s", side, speed)
+                if side == FOLDER:
+                    comparison.add(f"{kind}, {WRITTEN}", side, written_mib)
+    return comparison
+
+
+def _hit_after_save(site: transfer.Site, count: int) -> tuple[float, float]:
+    """The speed of the hit in GB/s, and the MiB that were written during the hit."""
+    prompts = site.prompts(count)
+    site.serve(prompts, hit=False)
+    _await_last_write()
+    site.serve(site.prompts(1), hit=False)
+    before = _written_mib()
+    speed, _ = site.serve(prompts, hit=True)
+    written_mib = _written_mib() - before
+    _await_last_write()
+    site.empty_store()
+    return speed, written_mib
+
+
+def measure_busy_engine(work: Path, options: Options) -> Comparison:
+    """The engine of `bench/busy.py`. Each fourth prompt is new, so its files are written during the round."""
+    comparison = Comparison("busy engine", NAMES[FOLDER], NAMES[BASELINE])
+    rounds = options.repetitions(5, 1)
+    shape = busy.shape_for(2 * busy.CLIENTS, busy.TOKENS)
+    with contextlib.ExitStack() as stack:
+        sites = {}
+        for side, store in {FOLDER: with_folder(work), BASELINE: local_store()}.items():
+            options.say(f"    {NAMES[side]}: storing the prompts")
+            deployment = stack.enter_context(store)
+            with deployment.environment():
+                engine = BenchEngine(KVLEDGER, shape, busy.forward, **deployment.settings)
+                stack.enter_context(contextlib.closing(engine))
+            sites[side] = busy.Site(engine, 24 if options.quick else busy.REQUESTS)
+        for number, side in in_turns(rounds):
+            options.say(f"    {NAMES[side]}: round {number + 1} of {rounds}")
+            _await_last_write()
+            before = _written_mib()
+            for row, value in zip(BUSY_ROWS, sites[side].round(), strict=True):
+                comparison.add(row, side, value)
+            if side == FOLDER:
+                comparison.add(WRITTEN, side, _written_mib() - before)
+    return comparison
+
+
+def _written_mib() -> float:
+    """What this process has sent to a disk. Both ranks run in this process."""
+    counters = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
+    return int(counters["write_bytes"]) / (1 << 20)
+
+
+def _await_last_write() -> None:
+    """The writes of one side must not slow the next measurement of the other side."""
+
+    def is_quiet() -> bool:
+        before = _written_mib()
+        time.sleep(QUIET_S)
+        return _written_mib() == before
+
+    files.wait_until(is_quiet, "the last write", pause_s=0)

@@ -1,0 +1,1 @@
+"""kvledger, LMCache and vLLM's offloading, each in a real engine on the CPU. bench/README.md has the method."""

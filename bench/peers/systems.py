@@ -1,0 +1,138 @@
+"""How each system is started. When its block ends, its processes and its memory are gone, and only its files stay."""
+
+import contextlib
+import json
+import os
+import sys
+import uuid
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from bench.peers import lmcache_environment
+from harness.children import end_session, start_session
+from harness.serving import NAME, Served, free_port, running
+from kvledger.local_store.lease import find_local_store
+from kvledger.settings.config import load_settings
+
+API_SERVER = "vllm.entrypoints.openai.api_server"
+ENGINE_ARGUMENTS = (
+    "--host=127.0.0.1",
+    f"--served-model-name={NAME}",
+    "--dtype=float32",
+    "--max-model-len=2112",
+    "--block-size=32",
+    "--max-num-seqs=4",
+    "--max-num-batched-tokens=512",
+    f"--kv-cache-memory-bytes={640 << 20}",
+    "--enforce-eager",
+    "--skip-tokenizer-init",
+    "--enable-prefix-caching",
+    "--enable-prompt-tokens-details",
+)
+VARIABLES = {
+    "DO_NOT_TRACK": "1",
+    "LMCACHE_TRACK_USAGE": "false",
+    "HF_HUB_OFFLINE": "1",
+    "OMP_NUM_THREADS": "1",
+    "OMP_WAIT_POLICY": "passive",
+    "TORCHDYNAMO_DISABLE": "1",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the rank stays in the engine's process, as with one GPU
+    "VLLM_HOST_IP": "127.0.0.1",
+}
+SHARED_MEMORY = Path("/dev/shm")
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """What a system gets. `work` takes its logs, and `disk` its files."""
+
+    model: Path
+    work: Path
+    disk: Path
+    memory_gib: int
+    say: Callable[[str], None]
+
+
+@contextlib.contextmanager
+def kvledger(setup: Setup) -> Iterator[Served]:
+    """`kvledger serve` with a local store of its own."""
+    store_folder = str(setup.work / "store")
+    variables = {
+        "KVLEDGER_GLOBAL_SEGMENT_SIZE": f"{setup.memory_gib}GiB",
+        "KVLEDGER_DISK_DIR": str(setup.disk),
+        "KVLEDGER_EMBEDDED_DIR": store_folder,
+    }
+    try:
+        with _engine([sys.executable, "-m", "kvledger", "serve", str(setup.model)], setup, variables) as served:
+            yield served
+    finally:
+        if store := find_local_store(load_settings({"embedded_dir": store_folder}, {})):
+            store.stop()
+
+
+@contextlib.contextmanager
+def lmcache(setup: Setup) -> Iterator[Served]:
+    """LMCache's server with its native file adapter. Without a GPU the engine copies, through shared memory."""
+    programs = lmcache_environment.programs(setup.say)
+    port, memory_name = free_port(), f"lmcache_l1_pool_{uuid.uuid4().hex}"
+    variables = {"LMCACHE_MP_TRANSFER_MODE": "engine_driven"}
+    server_command = [
+        str(programs / "lmcache"),
+        "server",
+        "--host=127.0.0.1",
+        f"--port={port}",
+        "--http-host=127.0.0.1",
+        f"--http-port={free_port()}",
+        f"--l1-size-gb={setup.memory_gib}",
+        "--no-l1-use-lazy",
+        f"--shm-name={memory_name}",
+        "--eviction-policy=LRU",
+        "--supported-transfer-mode=engine_driven",
+        f"--l2-adapter={json.dumps({'type': 'fs_native', 'base_path': str(setup.disk)})}",
+    ]
+    extra = {"lmcache.mp.host": "tcp://127.0.0.1", "lmcache.mp.port": port}
+    command = _vllm_command(str(programs / "python"), setup, "LMCacheMPConnector", extra)
+    server = start_session(server_command, setup.work / "server.log", env=os.environ | VARIABLES | variables)
+    try:
+        with _engine(command, setup, variables) as served:
+            yield served
+    finally:
+        end_session(server)
+        (SHARED_MEMORY / memory_name).unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def offloading(setup: Setup) -> Iterator[Served]:
+    """vLLM's `OffloadingConnector` with a file system tier."""
+    engine_id = uuid.uuid4().hex
+    extra = {
+        "cpu_bytes_to_use": setup.memory_gib << 30,
+        "secondary_tiers": [{"type": "fs", "root_dir": str(setup.disk)}],
+        "spec_module_path": "bench.peers.offloading_on_cpu",
+        "spec_name": "SpecOnCpu",
+    }
+    command = _vllm_command(sys.executable, setup, "OffloadingConnector", extra, engine_id=engine_id)
+    try:
+        with _engine(command, setup, {}) as served:
+            yield served
+    finally:
+        for path in SHARED_MEMORY.glob(f"vllm_offload_{engine_id}*"):
+            path.unlink(missing_ok=True)
+
+
+def _vllm_command(python: str, setup: Setup, connector: str, extra: dict[str, Any], **more: str) -> list[str]:
+    config = {"kv_connector": connector, "kv_role": "kv_both", "kv_connector_extra_config": extra, **more}
+    return [python, "-m", API_SERVER, f"--model={setup.model}", f"--kv-transfer-config={json.dumps(config)}"]
+
+
+def _engine(command: list[str], setup: Setup, variables: dict[str, str]) -> contextlib.AbstractContextManager[Served]:
+    port = free_port()
+    command = [*command, *ENGINE_ARGUMENTS, f"--port={port}"]
+    return running(command, port, setup.work / "engine.log", **VARIABLES, **variables)
+
+
+SYSTEMS = {"kvledger": kvledger, "lmcache": lmcache, "offloading": offloading}
+TITLES = {"kvledger": "kvledger", "lmcache": "LMCache", "offloading": "vLLM's offloading"}
