@@ -1,7 +1,6 @@
-"""`disk_dir` with default settings: objects reach the disk and survive the store, and a bad disk costs only hits."""
+"""Mooncake's SSD tier behind `kvledger store`: objects reach the disk and survive the store, and a bad disk costs only hits."""
 
 import contextlib
-import json
 import os
 import shutil
 import signal
@@ -9,13 +8,12 @@ import stat
 import subprocess
 
 import pytest
-from typer.testing import CliRunner
 
 from harness.cluster import running_master
-from kvledger.cli.app import app
-from kvledger.local_store.lease import ensure_local_store, resize_local_store
+from kvledger.local_store.lease import ensure_local_store, resize_local_store, show_local_store
 from kvledger.mooncake.codes import is_final
 from kvledger.mooncake.master_metrics import read_space
+from kvledger.mooncake.ssd_folder import VARIABLE
 from kvledger.settings.config import load_settings
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import wait_until
@@ -26,39 +24,32 @@ SOME = list(range(8))
 
 
 class Host:
-    """The local store of one test, with a disk."""
+    """`kvledger store` with a disk. Each start has a new master, so only the files outlive a store."""
 
     def __init__(self, folder, stack):
-        self.disk, self.log, self.stack = folder / "disk", folder / "store" / "daemon.log", stack
-        self.values = {
-            "embedded_dir": str(folder / "store"),
-            "global_segment_size": "16MiB",
-            "disk_dir": str(self.disk),
-        }
+        self.folder, self.disk, self.log, self.stack = folder, folder / "disk", folder / "store.log", stack
 
     def start(self, **values):
-        self.settings = load_settings(self.values | values, {})
-        self.lease = ensure_local_store(self.settings)
-        self.stack.callback(self.kill)
-        return self.lease
+        # Mooncake leases an object to write it. A short lease lets a small memory take many objects.
+        flags = "--enable_offload=true", "--default_kv_lease_ttl=4s"
+        self.values = self.stack.enter_context(cluster(self.folder, *flags)) | values
+        self.process = self.stack.enter_context(store_service(self.log, **self.values))
 
     def objects(self, **facts):
-        return self.stack.enter_context(contextlib.closing(Objects(self.lease.master_address, **facts)))
+        return self.stack.enter_context(contextlib.closing(Objects(self.values["master_server_address"], **facts)))
 
-    def kill(self):
-        if self.lease.alive():
-            os.kill(self.lease.pid, signal.SIGKILL)
-        assert self.lease.wait_ended(30)
+    def end(self, how):
+        self.process.send_signal(how)
+        self.process.wait(60)
 
     def fill_and_kill(self):
         self.start()
         self.objects().put(SOME)
         wait_until(lambda: len(files_in(self.disk)) == len(SOME) and files_in(self.disk)[-1].stat().st_size)
-        self.kill()
+        self.end(signal.SIGKILL)
 
-    def shown(self):
-        config = json.dumps({"kv_connector_extra_config": self.values})
-        return json.loads(CliRunner().invoke(app, ["store", "show", "--json", "--kv-transfer-config", config]).stdout)
+    def info(self):
+        return show_local_store(load_settings(self.values, {}))
 
 
 @pytest.fixture
@@ -67,27 +58,72 @@ def host(tmp_path):
         yield Host(tmp_path, stack)
 
 
-def test_an_engine_needs_no_setting_to_hit_what_a_killed_store_left_on_its_disk(host, tmp_path):
-    with live_engine(host.start(), around=on_embedded(tmp_path / "store")) as cold:
+@pytest.fixture
+def start_local_store(tmp_path, monkeypatch):
+    """Starts the local store with `enable_offload`."""
+    (tmp_path / "disk").mkdir()
+    monkeypatch.setenv(VARIABLE, str(tmp_path / "disk"))
+    monkeypatch.setenv("MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES", str(256 * MIB))
+    values = {"embedded_dir": str(tmp_path / "store"), "global_segment_size": "16MiB", "enable_offload": True}
+    with contextlib.ExitStack() as stack:
+
+        def start(**changes):
+            lease = ensure_local_store(load_settings(values | changes, {}))
+            stack.callback(lease.stop)
+            return lease
+
+        yield start
+
+
+def test_an_engine_needs_no_setting_to_hit_what_a_killed_local_store_left_in_its_tier(start_local_store, tmp_path):
+    first = start_local_store()
+    with live_engine(first, around=on_embedded(tmp_path / "store")) as cold:
         cold.serve("cold", PROMPT)
-        wait_until(lambda: host.shown()["disk_used_bytes"] == host.shown()["used_bytes"])
-    host.kill()
-    with live_engine(host.start(), around=on_embedded(tmp_path / "store")) as warm:
+
+        def all_is_written():
+            used = read_space(f"127.0.0.1:{first.metrics_port}").used
+            return used.get("disk") == used["memory"]
+
+        wait_until(all_is_written)
+    os.kill(first.pid, signal.SIGKILL)
+    assert first.wait_ended(30)
+    second = start_local_store(enable_offload=False)
+    assert second.info.ssd_tier
+    with live_engine(second, around=on_embedded(tmp_path / "store")) as warm:
         assert warm.serve("warm", PROMPT) == 16
         assert warm.ranks[0].connector.rank_side._settings.rank_buffer_bytes, "other tensor parallel sizes need it"
         warm.assert_outputs()
-    assert stat.S_IMODE((host.disk / "kvledger-0").stat().st_mode) == 0o700
-    assert {stat.S_IMODE(file.stat().st_mode) for file in files_in(host.disk)} == {0o600}
 
 
 @pytest.mark.deep
-def test_a_stop_keeps_the_last_objects_also_those_in_added_memory(host):
-    host.start()
-    resize_local_store(host.settings, 48 * MIB)
-    host.objects(size=MIB).put(range(36))
-    host.lease.stop()
-    host.start()
-    assert host.objects(size=MIB).right(range(36)) == list(range(36))
+def test_a_stop_keeps_the_last_objects_also_those_in_added_memory(start_local_store, tmp_path):
+    first = start_local_store()
+    resize_local_store(load_settings({"embedded_dir": str(tmp_path / "store")}, {}), 48 * MIB)
+    with contextlib.closing(Objects(first.master_address, size=MIB)) as objects:
+        objects.put(range(36))
+    first.stop()
+    with contextlib.closing(Objects(start_local_store().master_address, size=MIB)) as objects:
+        assert objects.right(range(36)) == list(range(36))
+
+
+@pytest.mark.deep
+def test_a_changed_file_costs_a_hit_and_no_answer(start_local_store, tmp_path):
+    first = start_local_store()
+    with live_engine(first, around=on_embedded(tmp_path / "store")) as cold:
+        cold.serve("cold", PROMPT)
+    first.stop()
+    for file in files_in(tmp_path / "disk"):
+        file.write_bytes(file.read_bytes()[:-24] + b"x" * 8 + file.read_bytes()[-16:])
+    with live_engine(start_local_store(), around=on_embedded(tmp_path / "store")) as warm:
+        warm.serve("warm", PROMPT)
+        warm.assert_outputs()
+        assert list(warm.ranks[0].connector.rank_side.snapshot().faults) == ["get wrong checksum"]
+
+
+def test_a_running_store_without_the_tier_is_said(start_local_store, tmp_path, caplog):
+    start_local_store(enable_offload=False)
+    start_local_store()
+    assert f"the SSD tier in {tmp_path / 'disk'} is not used" in caplog.text
 
 
 @pytest.mark.deep
@@ -100,8 +136,8 @@ def test_the_folder_stays_within_its_size_and_keeps_the_youngest_objects(host):
         wait_until(lambda count=first + 64: written.update(files_in(host.disk)) or len(written) == count, pause_s=0.1)
         used = subprocess.run(["du", "-sB1", host.disk], capture_output=True, check=False).stdout.split()[0]
         most = max(most, int(used))
-    assert read_space(f"127.0.0.1:{host.lease.metrics_port}").capacity["disk"] == 64 * MIB
-    host.lease.stop()
+    assert read_space(host.values["master_http"]).capacity["disk"] == 64 * MIB
+    host.end(signal.SIGTERM)
     host.start(disk_size="64MiB")
     assert 56 * MIB < most <= 64 * MIB
     assert len(host.objects().right(range(2496, 2560))) == 64
@@ -109,6 +145,7 @@ def test_the_folder_stays_within_its_size_and_keeps_the_youngest_objects(host):
 
 def test_a_cut_file_costs_only_its_own_object_and_only_once(host):
     host.fill_and_kill()
+    assert stat.S_IMODE((host.disk / "kvledger-0").stat().st_mode) == 0o700
     os.truncate(files_in(host.disk)[3], 1000)
     files_in(host.disk)[5].with_suffix(".meta").write_bytes(b"\xff" * 9)
     host.start()
@@ -122,19 +159,6 @@ def test_a_cut_file_costs_only_its_own_object_and_only_once(host):
 
 
 @pytest.mark.deep
-def test_a_changed_file_costs_a_hit_and_no_answer(host, tmp_path):
-    with live_engine(host.start(), around=on_embedded(tmp_path / "store")) as cold:
-        cold.serve("cold", PROMPT)
-    host.lease.stop()
-    for file in files_in(host.disk):
-        file.write_bytes(file.read_bytes()[:-24] + b"x" * 8 + file.read_bytes()[-16:])
-    with live_engine(host.start(), around=on_embedded(tmp_path / "store")) as warm:
-        warm.serve("warm", PROMPT)
-        warm.assert_outputs()
-        assert list(warm.ranks[0].connector.rank_side.snapshot().faults) == ["get wrong checksum"]
-
-
-@pytest.mark.deep
 def test_a_disk_that_goes_costs_its_objects_and_one_line(host):
     host.fill_and_kill()
     host.start()
@@ -144,7 +168,7 @@ def test_a_disk_that_goes_costs_its_objects_and_one_line(host):
     objects.put(SOME)
     assert objects.right(SOME) == SOME
     assert host.log.read_text().count("costs hits: its folder is gone") == 1
-    assert "gone" in host.shown()["disk_problem"]
+    assert "gone" in host.info().disk_problem
 
 
 @pytest.mark.deep
@@ -158,40 +182,15 @@ def test_a_full_or_read_only_disk_costs_one_line_and_the_memory_goes_on(host, op
     objects = host.objects()
     objects.put(range(160))
     assert objects.right(range(152, 160)) == list(range(152, 160))
-    wait_until(lambda: said in (host.shown()["disk_problem"] or ""))
+    wait_until(lambda: said in host.info().disk_problem)
     assert host.log.read_text().count("costs hits") == 1
 
 
-def test_a_folder_that_cannot_be_made_costs_one_line_in_the_engine(host, caplog):
+def test_a_folder_that_cannot_be_made_costs_one_line(host):
     host.disk.write_text("a file")
     host.start()
-    assert caplog.text.count(f"the disk at {host.disk} costs hits") == 1
-    assert host.shown()["memory_bytes"] == 16 * MIB
-
-
-def test_a_running_store_without_the_disk_is_said(host, caplog):
-    host.start(disk_dir=None)
-    host.start()
-    assert f"the disk in {host.disk} is not used" in caplog.text
-
-
-def test_an_engine_does_not_wait_for_a_long_scan(host, tmp_path):
-    """The daemon is frozen in its scan, as it is while Mooncake keeps the interpreter lock."""
-    (host.disk / "kvledger-0").mkdir(parents=True)
-    for number in range(20_000):
-        (host.disk / "kvledger-0" / f"{number}.bucket").touch()
-    lease = host.start()
-    os.kill(lease.pid, signal.SIGSTOP)
-    assert host.shown()["scanning"]
-    with live_engine(lease, around=on_embedded(tmp_path / "store"), retry_backoff_s=0.01) as engine:
-        assert engine.serve("while it scans", PROMPT) == 0
-        os.kill(lease.pid, signal.SIGCONT)
-        wait_until(lambda: not host.shown()["scanning"] and engine.ranks[0].connector.rank_side._shared.owners())
-        assert lease.alive()
-        engine.serve("afterwards", [7, *PROMPT])
-        assert engine.scheduler.kv_cache_manager.reset_prefix_cache()
-        assert engine.serve("again", [7, *PROMPT]) == 20
-        engine.assert_outputs()
+    assert host.log.read_text().count(f"the disk at {host.disk} costs hits") == 1
+    assert host.info().segment_bytes == 16 * MIB
 
 
 @contextlib.contextmanager

@@ -54,6 +54,7 @@ def test_show_says_what_there_is_to_people_and_programs(store: Command, tmp_path
             "disk_bytes": None,
             "disk_used_bytes": 0,
             "disk_problem": None,
+            "ssd_tier": False,
             "scanning": False,
             "owners": 1,
             "processes": [os.getpid()],

@@ -418,9 +418,6 @@ def kept(settings: Settings) -> Findings:
                 dataclasses.replace(settings, embedded_linger_s=0.0)
             )  # a question leaves no store behind
             settings = settings.attached_to(lease.master_address)
-            if lease.info.scanning:
-                yield Finding(True, f"the store at {lease.master_address} still reads its disk; engines do not wait")
-                return
         # Memory only as a last resort: the master would put other engines' objects there, and they would leave with it.
         stored = _tested(settings, 0)
         if not stored and settings.rank_segment_bytes:

@@ -1,6 +1,7 @@
 """`kvledger store`: run a store, and look after the one that engines on this host have started."""
 
 import contextlib
+import dataclasses
 import json
 import logging
 import os
@@ -12,11 +13,12 @@ from typing import Annotated
 
 import typer
 
+from kvledger.cli import disk_check
 from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import ours, read_config
 from kvledger.cli.probe import write_status
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store import daemon, disk, owners
+from kvledger.local_store import daemon, disk, owners, restart
 from kvledger.local_store.daemon import ENDS
 from kvledger.local_store.lease import (
     differences,
@@ -24,6 +26,7 @@ from kvledger.local_store.lease import (
     find_local_store,
     resize_local_store,
     show_local_store,
+    store_directory,
 )
 from kvledger.local_store.lease_socket import DaemonInfo
 from kvledger.mooncake import ssd_folder
@@ -59,7 +62,8 @@ def run(
     If an address is set, the process joins that master, and gives it global_segment_size bytes of memory. This memory outlives
     the engines, which then run in mode standalone-store.
 
-    With disk_dir, either store also has a disk.
+    The local store passes disk_dir on to engines that have none. With an address, disk_dir is Mooncake's SSD tier, which
+    also serves other hosts.
     """
     if context.invoked_subcommand is not None:
         if kv_transfer_config != DEFAULT:
@@ -92,11 +96,11 @@ def _hold(settings: Settings, status_file: Path | None) -> None:
     try:
         info = lease.info
         grows = info.segment_bytes + SMALLEST_SEGMENT <= settings.global_segment_size
-        if grows and "global_segment_size" in settings.sources and info.takes_requests and not info.scanning:
+        if grows and "global_segment_size" in settings.sources and info.takes_requests:
             info = resize_local_store(settings, settings.global_segment_size) or info
         with _status(status_file, lease.alive) as renew_status:
             ending = f"lets it go: it ends {settings.embedded_linger_s:g} s after the last engine that uses it"
-            _say_up(info, ending, *differences(info, settings))
+            _say_up(_with_folder_checked(info), ending, *differences(info, settings))
             while signal.sigpending().isdisjoint(ENDS):  # `sigtimedwait` invents a signal when a paused process goes on
                 time.sleep(LOOK_S)
                 renew_status()
@@ -107,11 +111,18 @@ def _hold(settings: Settings, status_file: Path | None) -> None:
         lease.release()
 
 
+def _with_folder_checked(info: DaemonInfo) -> DaemonInfo:
+    """The local store only remembers its folder, so the command looks at the folder itself."""
+    if not info.disk or info.ssd_tier:
+        return info
+    return dataclasses.replace(info, disk_problem=disk_check.problem(Path(info.disk)))
+
+
 def _say_up(info: DaemonInfo, ending: str, *remarks: str) -> None:
     """One write, because a script may close the pipe after the first line."""
     up = f"the store is up; its master is at {info.master_address}. Ctrl-C {ending}"
-    owners_line = [] if info.scanning else [f"memory owners: {info.owners or _UNKNOWN}"]
-    console.print("\n".join([up, info.describe(), *remarks, *owners_line]), markup=False)
+    owners_line = f"memory owners: {info.owners or _UNKNOWN}"
+    console.print("\n".join([up, info.describe(), *remarks, owners_line]), markup=False)
 
 
 @contextlib.contextmanager
@@ -176,6 +187,9 @@ def show(
         None if metrics is None else int(metrics.get(name, 0))
         for name in ("allocated_bytes", "allocated_file_size_bytes")
     )
+    found = _with_folder_checked(found)
+    if found.disk and not found.ssd_tier:
+        on_disk = None  # only a scan of the folder would tell, as `kvledger keys` does
     has_leases = found.takes_requests and settings.uses_local_store
     if as_json:
         values = {
@@ -188,7 +202,8 @@ def show(
             "disk_bytes": found.disk_bytes or None,
             "disk_used_bytes": on_disk,
             "disk_problem": found.disk_problem or None,
-            "scanning": found.scanning,
+            "ssd_tier": found.ssd_tier,
+            "scanning": False,  # for programs that were written for 0.3.0
             "owners": found.owners,
             "processes": found.users if has_leases else None,
             "stays_s": found.stays_s if has_leases else None,
@@ -200,15 +215,13 @@ def show(
         "address": found.master_address,
         "memory": readable(found.segment_bytes) + ("" if used is None else f", {readable(used)} used"),
         "disk": found.describe_disk() + (f", {readable(on_disk)} used" if on_disk and not found.disk_problem else ""),
+        "owners": found.owners or _UNKNOWN,
     }
-    if not found.scanning:
-        lines["owners"] = found.owners or _UNKNOWN
-    if settings.uses_local_store and not found.scanning:
+    if settings.uses_local_store:
         users = ", ".join(str(pid) if pid else "one in another container" for pid in found.users)
         stays = f"{found.stays_s / 60:.0f} min {'after the last of them' if users else 'from now on'}"
         lines["used by"] = (f"processes {users}" if users else "nobody") if has_leases else _UNKNOWN
         lines["stays"] = stays if has_leases else _UNKNOWN
-    if settings.uses_local_store:
         lines["log"] = found.log or "none: its folder cannot be written"
     for name, value in lines.items():
         console.print(f"{name:8} {value}", markup=False)
@@ -218,9 +231,12 @@ def show(
 def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
     """End the local store now. Only the objects on its disk stay. An engine that still runs will start a new store."""
     with told():
-        lease = find_local_store(_local_settings(kv_transfer_config))
+        settings = _local_settings(kv_transfer_config)
+        lease = find_local_store(settings)
         if lease is not None:
             lease.stop()
+        else:
+            restart.forget(store_directory(settings))  # a store that has crashed does not come back either
     console.print("no store runs here" if lease is None else f"the store at {lease.master_address} has ended")
 
 

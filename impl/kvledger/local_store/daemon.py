@@ -1,4 +1,4 @@
-"""The store of a host: the process that keeps the host's memory and disk, and shares the memory with the host's ranks.
+"""The store of a host: the process that keeps the host's memory, and shares the memory with the host's ranks.
 
 Without a master's address it is the local store. `lease.py` then starts this module as a daemon, which runs `mooncake_master`
 on loopback and ends when nobody is left. With an address, `kvledger store` runs it (`joined`).
@@ -31,11 +31,11 @@ from types import FrameType
 from kvledger.background import call_in_thread
 from kvledger.errors import ConfigError, StoreError
 from kvledger.faults import Faults
+from kvledger.local_store import restart
 from kvledger.local_store.disk import FLUSH_S, Disk, buffer_bytes, disk_root
 from kvledger.local_store.lease_socket import (
     LONGEST_LINE,
     MEMORY_REQUEST,
-    SCAN_NOTICE,
     DaemonInfo,
     Request,
     host_socket,
@@ -69,10 +69,10 @@ STARTER_TIMEOUT_S = 5.0  # whoever has started the daemon asks it at once
 FIRST_LEASE_S = 30.0  # how long a fresh daemon waits for its first engine, whatever the linger time
 EVICTION_FLAGS = ("--eviction_high_watermark_ratio=0.865", "--eviction_ratio=0.003")
 """Objects with a trailer can fill the store at 89 %, below Mooncake's default watermark. Small evictions keep it nearly full."""
-DISK_FLAGS = ("--enable_offload=true", "--default_kv_lease_ttl=4s", "--offloading_queue_limit=1000000")
-"""To write an object, its owner leases it. The memory must hold all saves of one lease time, which is 10 s by default.
-An object that finds the queue full is never written."""
-SHORT_SCAN_S, SCAN_TIMEOUT_S = 20.0, 1800.0
+SSD_TIER_FLAGS = ("--enable_offload=true", "--offloading_queue_limit=1000000")
+"""An object that finds the queue full is never written."""
+SCAN_TIMEOUT_S = 1800.0
+"""Mooncake's SSD tier reads the record of each object at its start, and the daemon cannot answer meanwhile."""
 TICK_S = 1.0
 ENDS = (signal.SIGTERM, signal.SIGINT)
 _PORT_ATTEMPTS = 5
@@ -85,16 +85,20 @@ _WAITING = 1024  # guests that have not been accepted yet
 
 
 class Store:
-    """The memory and the disk of this process, at the master that `settings` name, or else at a master of its own."""
+    """The memory and the SSD tier of this process, at the master that `settings` name, or else at a master of its own.
 
-    def __init__(self, settings: Settings) -> None:
+    `directory` is the local store's folder, where it notes its settings.
+    """
+
+    def __init__(self, settings: Settings, directory: Path | None = None) -> None:
         self._settings = settings
+        self._directory = directory
         self.master: subprocess.Popen[bytes] | None = None
         self.metrics_port = 0
         root = disk_root(settings, os.environ)
         self.disk = None if root is None else Disk(root)
         if settings.uses_local_store:
-            self.master, rpc_port, self.metrics_port = _start_master(*DISK_FLAGS if root else ())
+            self.master, rpc_port, self.metrics_port = _start_master(*SSD_TIER_FLAGS if root else ())
             settings = settings.attached_to(f"127.0.0.1:{rpc_port}")
         self.address = str(settings.master_server_address)
         # A network card moves the bytes without the processor, and needs memory that Mooncake has registered itself.
@@ -171,6 +175,23 @@ class Store:
             more = segment_bytes
         if more:
             self.give_memory(more)
+        self.remember_settings(segment_bytes)
+
+    def remember_settings(self, segment_bytes: int) -> None:
+        """Note what the next local store needs if this store crashes."""
+        if self._directory is None:
+            return
+        settings = restart.StoreSettings(
+            segment_bytes=segment_bytes,
+            owners=self._settings.store_owners,
+            disk_dir=self._settings.disk_dir,
+            disk_size=self._settings.disk_size,
+            ssd_tier_dir=str(self.disk.root) if self.disk else None,
+        )
+        restart.remember(self._directory, settings)
+
+    def master_has_ended(self) -> bool:
+        return self.master is not None and self.master.poll() is not None
 
     def watch_disk(self) -> None:
         """Call it about once a second. The master must not offer objects whose files are gone."""
@@ -181,8 +202,7 @@ class Store:
 
     def info(self, log: str = "") -> DaemonInfo:
         """The store without its guests."""
-        disk = self.disk
-        return DaemonInfo(
+        info = DaemonInfo(
             pid=os.getpid(),
             master_pid=self.master.pid if self.master else 0,
             master_address=self.address,
@@ -194,11 +214,14 @@ class Store:
             stays_s=0.0,
             shares_memory=self.shares_memory,
             endpoints=self.owners.endpoints(),
-            disk=str(disk.root) if disk else "",
-            disk_bytes=disk.size if disk and not disk.is_gone else 0,
-            disk_problem=disk.problem if disk else "",
             inherited=self.inherited,
         )
+        if (tier := self.disk) is not None:
+            size = 0 if tier.is_gone else tier.size
+            return replace(info, disk=str(tier.root), disk_bytes=size, ssd_tier=True, disk_problem=tier.problem)
+        if self._settings.disk_dir is not None:
+            return replace(info, disk=self._settings.disk_dir, disk_bytes=self._settings.disk_size or 0)
+        return info
 
     def _flush(self) -> None:
         if self.disk is not None and self.owners:
@@ -498,43 +521,29 @@ def _take_host_socket(settings: Settings) -> socket.socket | None:
     return None
 
 
-@contextlib.contextmanager
-def _scan_notice(directory: Path, info: DaemonInfo, disk: Disk) -> Iterator[None]:
-    """See SCAN_NOTICE. Engines wait for a short scan, and for any scan if the file cannot be written."""
-    with contextlib.suppress(OSError):
-        (directory / SCAN_NOTICE).write_bytes(to_line(replace(info, scanning=True)))
-        os.utime(directory / SCAN_NOTICE, (0, time.time() + SHORT_SCAN_S))  # first, because the disk may hang
-        if disk.has_many_files():
-            os.utime(directory / SCAN_NOTICE)
-    try:
-        yield
-    finally:
-        with contextlib.suppress(OSError):
-            (directory / SCAN_NOTICE).unlink()
-
-
-def _serve(listener: socket.socket, log: str, settings: Settings, start_timeout_s: float) -> None:
+def _serve(listener: socket.socket, directory: Path, log: str, settings: Settings, start_timeout_s: float) -> None:
     """The daemon's life, from its own process on. Does not return."""
     store: Store | None = None
     status = 1
     try:
         inherited = drop_inherited_limits()
         with _bounded(start_timeout_s):
-            store = Store(settings)
+            store = Store(settings, directory)
         store.inherited = inherited
+        store.remember_settings(settings.global_segment_size)
         end_first_without_memory()
-        with _bounded(start_timeout_s + SCAN_TIMEOUT_S * bool(store.disk)), contextlib.ExitStack() as scan:
-            if store.disk is not None and log:
-                expected = replace(store.info(log), segment_bytes=settings.global_segment_size, owners=None)
-                scan.enter_context(_scan_notice(Path(log).parent, expected, store.disk))
+        with _bounded(start_timeout_s + SCAN_TIMEOUT_S * bool(store.disk)):
             store.open_disk()
             store.give_memory(settings.global_segment_size)
         logger.info("local store is up: %s, %s", store.address, store.info().describe())
         reason = Daemon(listener=listener, store=store, log=log).run(lambda: bound_log(log))
         logger.info("local store ends: %s", reason)
+        if not store.master_has_ended():
+            restart.forget(directory)
         status = 0
     except (ConfigError, StoreError) as error:
         logger.error("local store did not start: %s", error)
+        restart.forget(directory)  # the settings of a crashed store must not fail every later start
         if isinstance(error, StoreError) and log:
             error = StoreError(error.operation, error.code, f"{error.remedy}; what Mooncake says is in {log}")
         _refuse_all(listener, refusal(error))
@@ -618,7 +627,7 @@ def main(arguments: list[str] | None = None) -> None:
     os.close(options.report)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # whoever started it may have blocked some, `kvledger store` for one
     settings = Settings(global_segment_size=options.segment_bytes, store_owners=options.owners, **options.disk)
-    _serve(listener, path, settings, options.start_timeout_s)
+    _serve(listener, options.directory, path, settings, options.start_timeout_s)
 
 
 if __name__ == "__main__":

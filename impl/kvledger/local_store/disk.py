@@ -1,11 +1,12 @@
-"""The disk behind a host's memory: its folders, its size, and whether it still works.
+"""Mooncake's SSD tier behind a host's memory: its folders, its size, and whether it still works.
+
+`kvledger store` with a master's address uses this tier for `disk_dir`. The local store uses it only for `enable_offload`.
 
 Mooncake's SSD tier writes each object about a second after its put, and removes the oldest files when the disk is full.
 A disk that does not work costs hits: the store then goes on with its memory, and `problem` says why.
 """
 
 import contextlib
-import itertools
 import logging
 import os
 import shutil
@@ -26,7 +27,6 @@ MOST_BY_DEFAULT = 256 << 30
 """The master keeps a record of each object in its memory, and a start reads a file for each object."""
 KEPT_FREE = 256 << 20
 """Mooncake removes its own files to leave so much of the file system free."""
-MANY_FILES = 10_000
 CHECK_S = 5.0
 SLOW_S = 10.0
 QUIET_S, FLUSH_S = 1.5, 10.0
@@ -40,7 +40,9 @@ _FOR_BYTES = 0.95
 
 
 def disk_root(settings: Settings, environ: Mapping[str, str]) -> Path | None:
-    """The folder that these settings ask for. Mooncake's variable wins."""
+    """The folder of the SSD tier that these settings ask for. Mooncake's variable wins."""
+    if settings.uses_local_store and settings.disk_dir is not None:
+        return None  # the engines read and write that folder themselves
     if settings.disk_dir is not None and not environ.get(VARIABLE):
         return Path(settings.disk_dir).expanduser().resolve()
     return named_root(environ) if settings.disk_dir is not None or settings.enable_offload else None
@@ -70,14 +72,6 @@ class Disk:
         self.is_gone = False
         self._check: Future[None] | None = None
         self._checked_at = time.monotonic()
-
-    def has_many_files(self) -> bool:
-        """Whether Mooncake may need more than a second to read them."""
-        for folder in self.root.glob("kvledger-*/"):
-            with contextlib.suppress(OSError), os.scandir(folder) as files:
-                if any(itertools.islice(files, MANY_FILES, None)):
-                    return True
-        return False
 
     def open(self, settings: Settings, owners: int, environ: MutableMapping[str, str]) -> None:
         """Claim the folders, and set those variables of Mooncake that the user has not set. Raises OSError."""

@@ -9,7 +9,7 @@ Invariants: the daemon that has the socket's name is the only one; every wait ha
 
 Master, daemon and engines serve on loopback only (`mooncake/loopback.py`).
 
-In the folder: `daemon.log` (of the last start; kept), open to this user only.
+In the folder: `daemon.log` (of the last start; kept) and the store's settings (`restart.py`), open to this user only.
 """
 
 import contextlib
@@ -28,13 +28,12 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvledger.errors import StoreError
-from kvledger.local_store import earlier_daemon
-from kvledger.local_store.daemon import LISTENS, NAME_IS_TAKEN
+from kvledger.errors import ConfigError, StoreError
+from kvledger.local_store import earlier_daemon, restart
+from kvledger.local_store.daemon import LISTENS, NAME_IS_TAKEN, SCAN_TIMEOUT_S
 from kvledger.local_store.disk import buffer_bytes, disk_root
 from kvledger.local_store.lease_socket import (
     LONGEST_LINE,
-    SCAN_NOTICE,
     DaemonInfo,
     Request,
     host_socket,
@@ -44,7 +43,6 @@ from kvledger.local_store.lease_socket import (
     short,
     socket_name,
     to_line,
-    why_not_private,
 )
 from kvledger.local_store.owners import CLOSE_S, NO_GPUS, UNCACHED_COPIES, check_owners
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment, memory_available, readable
@@ -130,7 +128,7 @@ class LocalStore:
             self.info, self._connection = following.hand_over()
 
     def connect_for_memory(self) -> socket.socket | None:
-        """A new connection to the daemon, for `SharedMemory`. None if the daemon has ended, or still reads its disk.
+        """A new connection to the daemon, for `SharedMemory`. None if the daemon has ended.
 
         Raises:
             StoreError: the daemon shares no memory.
@@ -139,8 +137,6 @@ class LocalStore:
             raise StoreError(
                 "shared memory", None, "an earlier release started this store; `kvledger store stop` ends it"
             )
-        if self.info.scanning and (self.directory / SCAN_NOTICE).exists():
-            return None
         return _connect(socket_name(self.directory), ANSWER_TIMEOUT_S)
 
     def hand_over(self) -> tuple[DaemonInfo, socket.socket]:
@@ -180,7 +176,7 @@ def ensure_local_store(settings: Settings) -> LocalStore:
     """
     directory = store_directory(settings)
     request = Request(ask="lease", linger_s=settings.embedded_linger_s)
-    deadline = time.monotonic() + JOIN_TIMEOUT_S
+    deadline = time.monotonic() + _join_timeout_s(directory, settings)
     _drop_rpc_protocol()
     found = _ask(directory, request, deadline)
     while found is None:
@@ -195,6 +191,13 @@ def ensure_local_store(settings: Settings) -> LocalStore:
     store = LocalStore(*found, directory)
     _say_state(store, settings)
     return store
+
+
+def _join_timeout_s(directory: Path, settings: Settings) -> float:
+    """A store with Mooncake's SSD tier answers only when it has read its disk."""
+    noted = restart.recall(directory)
+    has_tier = disk_root(settings, os.environ) is not None or (noted is not None and noted.ssd_tier_dir is not None)
+    return JOIN_TIMEOUT_S + (SCAN_TIMEOUT_S if has_tier else 0.0)
 
 
 def inherit_lease(settings: Settings) -> LocalStore:
@@ -278,7 +281,7 @@ def _answer_of(settings: Settings, request: Request, timeout_s: float) -> Daemon
         found = _ask(directory, request, deadline)
     else:
         connection = connect_to_host(settings)
-        found = None if connection is None else _talk(connection, directory, request, deadline)
+        found = None if connection is None else _talk(connection, request, deadline)
     if found is None:
         return None
     info, connection = found
@@ -327,17 +330,14 @@ def _ask(directory: Path, request: Request, deadline: float) -> tuple[DaemonInfo
     if connection is None:
         is_default = directory == Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
         return earlier_daemon.join(None if is_default else directory)
-    return _talk(connection, directory, request, deadline)
+    return _talk(connection, request, deadline)
 
 
-def _talk(
-    connection: socket.socket, directory: Path, request: Request, deadline: float
-) -> tuple[DaemonInfo, socket.socket] | None:
+def _talk(connection: socket.socket, request: Request, deadline: float) -> tuple[DaemonInfo, socket.socket] | None:
     try:
         with contextlib.suppress(BrokenPipeError):  # a daemon that did not start has told why, and may be gone already
             connection.sendall(to_line(request))
-        notice = _await_answer(connection, directory, deadline) if request.ask in ("lease", "show") else b""
-        line = notice or _read_line(connection, deadline)
+        line = _read_line(connection, deadline)
         if line:
             info = read_answer(line)
             connection.settimeout(None)
@@ -357,24 +357,6 @@ def _talk(
         raise
     connection.close()
     return None
-
-
-def _await_answer(connection: socket.socket, directory: Path, deadline: float) -> bytes:
-    """Wait until the daemon says something. If it reads its disk for long, the answer in its SCAN_NOTICE instead."""
-    notice = directory / SCAN_NOTICE
-    while not _happens(connection, select.POLLIN, 0.1) and time.monotonic() < deadline:
-        with contextlib.suppress(OSError, ValueError):
-            if not why_not_private(directory) and time.time() > notice.stat().st_mtime:
-                line = notice.read_bytes()
-                if read_answer(line).pid == peer(connection)[0]:  # a killed daemon leaves its notice
-                    return line
-    return b""
-
-
-def _happens(connection: socket.socket, event: int, timeout_s: float) -> bool:
-    events = select.poll()
-    events.register(connection, event)
-    return bool(events.poll(1000 * timeout_s))
 
 
 def _connect(name: str, timeout_s: float) -> socket.socket | None:
@@ -418,7 +400,9 @@ def _read_line(connection: socket.socket, deadline: float) -> bytes:
 
 def _at_end(connection: socket.socket, timeout_s: float) -> bool:
     """Whether the peer has closed the connection, or does so within the time."""
-    return _happens(connection, select.POLLRDHUP, timeout_s)
+    events = select.poll()
+    events.register(connection, select.POLLRDHUP)
+    return bool(events.poll(1000 * timeout_s))
 
 
 def differences(info: DaemonInfo, settings: Settings) -> Iterator[str]:
@@ -430,11 +414,11 @@ def differences(info: DaemonInfo, settings: Settings) -> Iterator[str]:
             f"the local store runs with {info.segment_bytes} bytes, {'less' if info.segment_bytes < wanted else 'more'} than "
             f"the {wanted} asked for (global_segment_size); to change that: kvledger store resize {wanted}"
         )
-    if (info.owners or 1) < (settings.store_owners or 1) and not info.scanning:
+    if (info.owners or 1) < (settings.store_owners or 1):
         yield f"store_owners = {settings.store_owners} has no effect: the local store already runs with fewer; {anew}"
-    if root is not None and str(root) != info.disk:
-        yield f"the disk in {root} is not used: the local store already runs with {info.disk or 'no disk'}; {anew}"
-    elif info.disk_bytes and settings.disk_size not in (None, info.disk_bytes):
+    if root is not None and not (info.ssd_tier and str(root) == info.disk):
+        yield f"the SSD tier in {root} is not used: the local store already runs with {info.disk or 'no disk'}; {anew}"
+    elif root is not None and info.disk_bytes and settings.disk_size not in (None, info.disk_bytes):
         yield f"disk_size has no effect: the local store already runs with {readable(info.disk_bytes)}; {anew}"
     if info.disk_problem:
         yield f"the disk at {info.disk} costs hits: {info.disk_problem}"
@@ -491,19 +475,55 @@ def _launched_daemon(directory: Path, settings: Settings) -> Iterator[socket.soc
                 launcher.kill()
 
 
+def _store_settings(directory: Path, settings: Settings) -> restart.StoreSettings:
+    """What the next store starts with: the settings of a crashed store, and otherwise the starter's."""
+    tier = disk_root(settings, os.environ)
+    # The daemon has another working folder. `resolve` would wait for a disk that hangs.
+    disk_dir = settings.disk_dir and os.path.abspath(os.path.expanduser(settings.disk_dir))
+    disk_size, ssd_tier_dir = settings.disk_size, str(tier) if tier else None
+    crashed = restart.recall(directory)
+    if crashed is not None:
+        logger.warning(
+            "kvledger: the local store had crashed, and comes back with the settings that it had; "
+            "`kvledger store stop` ends it and forgets them"
+        )
+        if crashed.disk_dir or crashed.ssd_tier_dir:
+            disk_dir, disk_size, ssd_tier_dir = crashed.disk_dir, crashed.disk_size, crashed.ssd_tier_dir
+    if crashed is not None and _fits_again(crashed):
+        segment_bytes, owners = crashed.segment_bytes, crashed.owners
+    else:
+        segment_bytes, owners = _segment_bytes(settings), settings.store_owners
+        check_owners(settings, segment_bytes)
+    return restart.StoreSettings(
+        segment_bytes=segment_bytes, owners=owners, disk_dir=disk_dir, disk_size=disk_size, ssd_tier_dir=ssd_tier_dir
+    )
+
+
+def _fits_again(crashed: restart.StoreSettings) -> bool:
+    """Whether this host still has the memory. A lack of memory may be what has killed the store."""
+    try:
+        check_segment(crashed.segment_bytes, beside_engine=True)
+    except ConfigError:
+        logger.warning(
+            "kvledger: this host no longer has %s for its store, so global_segment_size counts instead",
+            readable(crashed.segment_bytes),
+        )
+        return False
+    return True
+
+
 def _start_launcher(directory: Path, settings: Settings, report: int) -> "subprocess.Popen[bytes]":
-    segment_bytes = _segment_bytes(settings)
-    check_owners(settings, segment_bytes)
-    disk = {name: getattr(settings, name) for name in ("disk_dir", "disk_size", "enable_offload")}
+    store = _store_settings(directory, settings)
+    disk = {"disk_dir": store.disk_dir, "disk_size": store.disk_size, "enable_offload": store.ssd_tier_dir is not None}
     environment = _daemon_environment()
-    if (root := disk_root(settings, os.environ)) is not None:  # the daemon has another working folder
-        environment[VARIABLE] = str(root)
+    if store.ssd_tier_dir is not None:
+        environment[VARIABLE] = store.ssd_tier_dir
     return subprocess.Popen(
         [
             sys.executable, "-m", "kvledger.local_store.daemon",
             "--directory", str(directory),
-            "--segment-bytes", str(segment_bytes),
-            *(["--owners", str(settings.store_owners)] if settings.store_owners else []),
+            "--segment-bytes", str(store.segment_bytes),
+            *(["--owners", str(store.owners)] if store.owners else []),
             "--disk", json.dumps(disk),
             "--start-timeout-s", repr(START_TIMEOUT_S),
             "--report", str(report),

@@ -30,9 +30,6 @@ from kvledger.settings.config import Settings
 LONGEST_LINE = 65536
 MEMORY_REQUEST = b'{"ask": "memory"}\n'
 """After this line the connection goes on as `memory_server.py` says."""
-SCAN_NOTICE = "scanning.json"
-"""Mooncake keeps Python's interpreter lock while it reads a disk, so the daemon cannot answer. This file in the store's folder
-has the answer meanwhile. Guests use the file from its time of modification on."""
 
 
 def socket_name(directory: Path) -> str:
@@ -133,11 +130,13 @@ class DaemonInfo:
     endpoints: Sequence[str] = ()
     """How the master names the memory owners of this process."""
     disk: str = ""
-    """The folder of the disk; empty if the store has none."""
+    """The folder of the disk; empty if the store has none. Engines without a `disk_dir` use it, unless it is an `ssd_tier`."""
     disk_bytes: int = 0
+    """The limit that the store was given; 0 if the folder or Mooncake chooses it."""
+    ssd_tier: bool = False
+    """Whether the disk is Mooncake's SSD tier, which the store's own process reads and writes."""
     disk_problem: str = ""
-    scanning: bool = False
-    """Whether the store still reads its disk. It has no memory until then."""
+    """What is wrong with the SSD tier."""
     inherited: str = ""
     """Limits of the first engine that the daemon could not undo."""
 
@@ -149,8 +148,9 @@ class DaemonInfo:
         if not self.disk:
             return "none (disk_dir)"
         size = f"{readable(self.disk_bytes)} " if self.disk_bytes else ""
-        state = "the store still reads it, and has no hits until then" if self.scanning else self.disk_problem
-        return f"{size}in {self.disk}" + (f": {state}" if state else "")
+        kind = " (Mooncake's SSD tier)" if self.ssd_tier else ""
+        problem = f": {self.disk_problem}" if self.disk_problem else ""
+        return f"{size}in {self.disk}{kind}{problem}"
 
 
 def to_line(message: Request | DaemonInfo) -> bytes:
@@ -180,6 +180,7 @@ def read_answer(line: bytes) -> DaemonInfo:
     values = json.loads(line)
     if "error" in values:
         raise {"ConfigError": ConfigError, "StoreError": StoreError}[values["error"]](*values["about"])
+    values.setdefault("ssd_tier", bool(values.get("disk")))  # a daemon of 0.3.0 has no other kind of disk
     return DaemonInfo(**_known_fields(DaemonInfo, values))
 
 

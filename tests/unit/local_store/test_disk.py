@@ -1,4 +1,4 @@
-"""The size of a store's disk, Mooncake's variables, and what is said when the disk does not work."""
+"""The size of a store's SSD tier, Mooncake's variables, and what is said when the disk does not work."""
 
 import shutil
 import threading
@@ -11,6 +11,7 @@ from kvledger.mooncake.ssd_folder import VARIABLE
 from kvledger.settings.config import load_settings
 
 GIB = 1 << 30
+CLUSTER = {"master_server_address": "127.0.0.1:50051"}
 LIMIT = "MOONCAKE_OFFLOAD_BUCKET_MAX_TOTAL_SIZE"
 BUFFER = "MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES"
 
@@ -21,7 +22,7 @@ def opened(tmp_path):
 
     def open_disk(environ, owners=1, **values):
         disks.append(Disk(tmp_path))
-        disks[-1].open(load_settings({"disk_dir": str(tmp_path), **values}, {}), owners, environ)
+        disks[-1].open(load_settings({**CLUSTER, "disk_dir": str(tmp_path), **values}, {}), owners, environ)
         return disks[-1]
 
     yield open_disk
@@ -48,8 +49,20 @@ def test_the_variables_of_mooncake_win(opened, tmp_path):
     given = {LIMIT: str(GIB), "MOONCAKE_DISK_EVICTION_HIGH_WATERMARK_RATIO": "0.85", BUFFER: "7"}
     assert opened(environ := dict(given), disk_size="4GiB").size == GIB
     assert environ == given | {"MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES": str(GIB)}
-    assert disk_root(load_settings({"disk_dir": "/ours"}, {}), {VARIABLE: str(tmp_path)}) == tmp_path
+    assert disk_root(load_settings(CLUSTER | {"disk_dir": "/ours"}, {}), {VARIABLE: str(tmp_path)}) == tmp_path
     assert disk_root(load_settings({}, {}), {VARIABLE: str(tmp_path)}) is None
+
+
+@pytest.mark.parametrize(
+    ("values", "has_tier"),
+    [
+        ({"disk_dir": "/ours"}, False),
+        ({"disk_dir": "/ours", "enable_offload": True}, False),
+        ({"enable_offload": True}, True),
+    ],
+)
+def test_the_local_store_has_the_tier_only_for_enable_offload(tmp_path, values, has_tier):
+    assert disk_root(load_settings(values, {}), {VARIABLE: str(tmp_path)}) == (tmp_path if has_tier else None)
 
 
 def test_a_folder_of_enable_offload_keeps_the_limit_of_mooncake(opened):
