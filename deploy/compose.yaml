@@ -19,6 +19,9 @@ services:
       - --eviction_high_watermark_ratio=0.865  # with Mooncake's default, the store refuses puts before it starts to evict
       - --eviction_ratio=0.003
       - --enable_offload=true  # owners may have a disk
+      - --promotion_on_hit=true  # a hit from that disk returns to memory
+      - --promotion_admission_threshold=1
+      - --promotion_max_per_heartbeat=256
     environment:
       NVIDIA_VISIBLE_DEVICES: void  # where NVIDIA's runtime is the default, a CUDA image sees all GPUs
     healthcheck:

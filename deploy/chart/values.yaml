@@ -57,6 +57,7 @@ engines:
   gpus: 1  # nvidia.com/gpu of each pod; for more than 1, add --tensor-parallel-size to args
   startSeconds: 1800  # how long an engine may take to download and load its model
   drainSeconds: 60  # how long running requests may take when the pod stops
+  diskClaim: ""  # an existing PersistentVolumeClaim for the engines' folder; pods on several nodes need ReadWriteMany
   settings: {}
   maxUnavailable: 1
   resources:

@@ -106,6 +106,7 @@ VALUES = {
     "enabled": False,
     "restricted": True,
     "sharedMemory": True,
+    "engines.diskClaim": "kv-files",
 }
 """Every value of the chart, each different from its default."""
 
@@ -532,6 +533,91 @@ def test_with_shared_memory_each_node_has_an_owner_whose_socket_its_engines_see(
     assert "--enable_offload=true" in container(manifests, "master")["args"]
     with pytest.raises(RefusedError, match="restricted forbids the hostPath"):
         render({"sharedMemory": True, "restricted": True})
+
+
+def with_empty_dir(role, limit):
+    """An emptyDir at /mnt/disk, between a volume above it and a volume whose path only begins alike."""
+    volumes = [{"name": name, "emptyDir": {"sizeLimit": "20Mi"}} for name in ("alike", "above")]
+    paths = {"alike": "/mnt/disk/k", "disk": "/mnt/disk/", "above": "/mnt"}
+    return {
+        f"{role}.volumes": [*volumes, {"name": "disk", "emptyDir": {"sizeLimit": limit}}],
+        f"{role}.volumeMounts": [{"name": name, "mountPath": path} for name, path in paths.items()],
+    }
+
+
+def test_engines_keep_their_folder_on_a_claim_and_leave_the_store_alone():
+    common = {"settings": {"disk_dir": "/of-owners"}}
+    manifests = render(common | {"engines.diskClaim": "123", "engines.settings": {"disk_size": "1TiB"}})
+    validate(manifests)
+    [volume] = [one for one in pod(manifests, "engines")["volumes"] if "persistentVolumeClaim" in one]
+    [mount] = [one for one in container(manifests, "engines")["volumeMounts"] if one["name"] == volume["name"]]
+    engines = settings(manifests, "engines")
+    assert volume["persistentVolumeClaim"] == {"claimName": "123"}
+    assert (str(engines.disk_dir), engines.disk_size) == (mount["mountPath"], 1024 * GIB)
+    assert pod(manifests, "owners") == pod(render(common), "owners")
+
+
+@pytest.mark.parametrize(
+    ("values", "group", "policy"),
+    [
+        ({}, None, None),
+        ({"restricted": True}, 1000, "OnRootMismatch"),
+        ({"engines.securityContext": {"runAsUser": 7, "runAsGroup": 8}}, 8, "OnRootMismatch"),
+        ({"restricted": True, "engines.securityContext": {"fsGroup": 0}}, 0, "OnRootMismatch"),
+        ({"engines.podSecurityContext": {"fsGroup": 5, "fsGroupChangePolicy": "Always"}}, 5, "Always"),
+    ],
+)
+def test_an_engine_without_root_may_write_to_its_claim(values, group, policy):
+    manifests = render(values | {"engines.diskClaim": "kv-files"})
+    validate(manifests)
+    context = pod(manifests, "engines").get("securityContext", {})
+    assert (context.get("fsGroup"), context.get("fsGroupChangePolicy")) == (group, policy)
+
+
+def test_a_common_disk_that_only_owners_have_mounted_stays_theirs(default):
+    manifests = render(with_empty_dir("owners", "9Gi") | {"settings": {"disk_dir": "/mnt/disk", "disk_size": "9GiB"}})
+    assert pod(manifests, "engines") == pod(default, "engines")
+    assert settings(manifests, "owners").disk_size == 9 * GIB
+
+
+@pytest.mark.parametrize(
+    ("role", "limit", "values", "mib"),
+    [
+        ("engines", "10Gi", {"engines.settings": {"disk_dir": "/mnt/disk"}}, 9216),
+        ("engines", "1G", {"engines.settings": {"disk_dir": "file:///mnt/disk/kv"}}, 858),
+        ("engines", 10 * GIB, {"engines.env": [{"name": "KVLEDGER_DISK_DIR", "value": "/mnt/disk"}]}, 9216),
+        ("engines", "10Gi", {"engines.settings": {"disk_dir": "/mnt/disk", "disk_size": "9 GB"}}, 9216),
+        ("engines", "10Gi", {"engines.settings": {"disk_dir": "/mnt/disk", "disk_size": GIB}}, 1024),
+        ("engines", "10Gi", {"settings": {"disk_dir": "/mnt/disk", "disk_size": "1TiB"}}, 9216),
+        ("owners", "10Gi", {"settings": {"disk_dir": "/mnt/disk"}}, 9216),
+    ],
+)
+def test_a_disk_stays_within_its_empty_dir(role, limit, values, mib):
+    assert settings(render(with_empty_dir(role, limit) | values), role).disk_size == mib << 20
+
+
+@pytest.mark.parametrize(
+    ("role", "limit", "size", "remedy"),
+    [
+        ("engines", "10Gi", "10GiB", "lower it to 9216MiB"),
+        ("engines", "10G", "9G", "lower it to 8583MiB"),
+        ("engines", "10Gi", 10 * GIB, "lower it to 9216MiB"),
+        ("owners", "10Gi", "0.5TiB", "lower it to 9216MiB"),
+        ("engines", "17Mi", None, "raise sizeLimit"),
+    ],
+)
+def test_a_disk_that_would_exceed_its_empty_dir_is_refused(role, limit, size, remedy):
+    with pytest.raises(RefusedError, match=remedy):
+        render(with_empty_dir(role, limit) | {f"{role}.settings": {"disk_dir": "/mnt/disk", "disk_size": size}})
+
+
+def test_every_master_for_owners_with_disks_brings_hits_back_into_memory(default):
+    flags = {"--promotion_on_hit=true", "--promotion_admission_threshold=1", "--promotion_max_per_heartbeat=256"}
+    for values in ({"owners.settings": {"disk_dir": "/disk"}}, {"master.args": ["--enable_offload=true"]}):
+        assert flags <= set(container(render(values), "master")["args"])
+    assert flags <= set(compose()["master"]["command"])
+    assert flags <= set((DEPLOY / "mooncake-master.service").read_text().split())
+    assert container(render({"engines.diskClaim": "kv-files"}), "master") == container(default, "master")
 
 
 @pytest.mark.parametrize(("size", "disk"), [("", (None, None)), ("9GiB", ("/var/cache/kvledger", 9 * GIB))])

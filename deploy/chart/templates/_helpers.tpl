@@ -33,8 +33,8 @@ metadata:
 {{- define "kvledger.number" -}}
 {{- $text := kindIs "string" . | ternary . (toJson .) }}
 {{- $unit := regexFind "[A-Za-z]*$" $text }}
-{{- $scales := dict "" 1 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 }}
-{{- if not (hasKey $scales $unit) }}{{ fail (printf "resources has %q; use a unit of Kubernetes, as in 500m or 8Gi" $text) }}{{ end }}
+{{- $scales := dict "" 1 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 "Pi" 0x1p50 }}
+{{- if not (hasKey $scales $unit) }}{{ fail (printf "a resource or a sizeLimit is %q; use a unit of Kubernetes, as in 500m or 8Gi" $text) }}{{ end }}
 {{- mulf (trimSuffix $unit $text) (get $scales $unit) }}
 {{- end }}
 
@@ -67,6 +67,7 @@ spec:
 {{- range list $chart $values.settings $own.settings }}
   {{- range $name, $value := . }}{{ $_ := set $variables (print "KVLEDGER_" (upper $name)) $value }}{{ end }}
 {{- end }}
+{{- include "kvledger.fitDisk" (dict "top" .top "role" .role "variables" $variables) }}
 {{- range $named }}{{ $_ := unset $variables . }}{{ end }}
 {{- /* With IPVS a Service's address belongs to the node, so the route to the master would not give the node's own address. */}}
 {{- if and $values.hostNetwork (not (has "MOONCAKE_LOCAL_HOSTNAME" $named)) }}
@@ -142,6 +143,9 @@ template:
       {{- if $shares }}
       - {name: kvledger-socket, hostPath: {path: /run/kvledger/{{ .top.Release.Namespace }}, type: DirectoryOrCreate}}
       {{- end }}
+      {{- with $own.diskClaim }}
+      - {name: kvledger-disk, persistentVolumeClaim: {claimName: {{ quote . }}}}
+      {{- end }}
       {{- range $own.volumes }}
       - {{ toJson . }}
       {{- end }}
@@ -178,6 +182,9 @@ template:
           {{- end }}
           {{- if $shares }}
           - {name: kvledger-socket, mountPath: /run/kvledger}
+          {{- end }}
+          {{- if $own.diskClaim }}
+          - {name: kvledger-disk, mountPath: {{ include "kvledger.claimPath" . }}}
           {{- end }}
           {{- range $own.volumeMounts }}
           - {{ toJson . }}

@@ -9,7 +9,12 @@
 {{- $args := list "mooncake_master" "--rpc_port=50051" "--metrics_port=9003" "--enable_metric_reporting=false" }}
 {{- /* With Mooncake's default, the store refuses puts before it starts to evict. */}}
 {{- $args = concat $args (list "--eviction_high_watermark_ratio=0.865" "--eviction_ratio=0.003") }}
-{{- if or (.Values.settings).disk_dir (.Values.owners.settings).disk_dir }}{{ $args = append $args "--enable_offload=true" }}{{ end }}
+{{- $ownersHaveDisks := or (.Values.settings).disk_dir (.Values.owners.settings).disk_dir }}
+{{- if $ownersHaveDisks }}{{ $args = append $args "--enable_offload=true" }}{{ end }}
+{{- if or $ownersHaveDisks (regexMatch `(?m)^--?enable[_-]offload(=true|=1)?$` (join "\n" $ownArgs)) }}
+  {{- /* Without these flags, a hit from an owner's disk never returns to memory. */}}
+  {{- $args = concat $args (list "--promotion_on_hit=true" "--promotion_admission_threshold=1" "--promotion_max_per_heartbeat=256") }}
+{{- end }}
 {{- $part = dict "top" . "role" "master" "args" (concat $args $ownArgs) "stopSeconds" 30 }}
 apiVersion: apps/v1
 kind: Deployment
