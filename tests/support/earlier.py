@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.support.programs import missing
 
-RELEASES = ("b7d0c5a", "3b29f12", "1a1d6a3")
+RELEASES = ("b7d0c5a", "3b29f12", "1a1d6a3", "a9fd6cd")
 PUBLIC_MODULES = (
     "kvledger",
     "kvledger.assembly",
