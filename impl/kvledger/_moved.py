@@ -159,8 +159,8 @@ MOVED = {
     "worker.layout:LARGE_OBJECT Fetch": REMOVED,
     "worker.load_queue": "worker.transfer.load_queue",
     "worker.loads": "worker.transfer.loads",
-    "worker.loads:Load": "worker.transfer.loads:LoadTransfer",
-    "worker.loads:Place": "worker.transfer.loads:HeadRanges",
+    "worker.loads:Load": "worker.transfer.base:Transfer",
+    "worker.loads:Place": "worker.transfer.head_ranges:HeadRanges",
     "worker.loads:get_batch get_elsewhere": REMOVED,
     "worker.locked_ledger": "worker.transfer.locked_ledger",
     "worker.means": "worker.transfer.context",
@@ -183,6 +183,10 @@ MOVED = {
     "worker.threads:load_lanes": "worker.transfer.threads:load_threads",
     "worker.transfer:Run": "worker.transfer.base:JobRun",
     "worker.transfer:Transfer": "worker.transfer.base",
+    "worker.transfer.load_queue:MOST_BATCHES OLDEST_EVERY": "worker.transfer.load_tier",
+    "worker.transfer.loads:HeadRanges Range": "worker.transfer.head_ranges",
+    "worker.transfer.loads:LoadTransfer": "worker.transfer.base:Transfer",
+    "worker.transfer.loads:NO_PROOF": "worker.transfer.from_shared_memory",
     "worker.upgrade": "worker.transfer.upgrade",
 }
 

@@ -15,7 +15,7 @@ from kvledger.worker.memory.checksum import KeyedChecksum
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.transfer import staged_threads
-from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer.into_blocks import BlockWriter
 from tests.gpu import scenarios
 from tests.support.ranks import LAYERS, OBJECT_BYTES, SHAPE, make_caches
 
@@ -60,7 +60,7 @@ def test_the_store_is_read_before_the_wait_for_the_previous_step(rank, simulated
 
 def test_the_next_piece_is_read_while_the_device_copies_the_last_piece(rank, simulated, monkeypatch):
     assert scenarios.store(rank, 1) == [Result.DONE]
-    synchronize, fill = CacheLayout._synchronize, StagedLoad._fill
+    synchronize, fill = CacheLayout._synchronize, BlockWriter.fill
     pieces, next_is_ready, first, overlapped = itertools.count(1), threading.Event(), threading.Lock(), []
 
     def counted_fill(*arguments):
@@ -73,7 +73,7 @@ def test_the_next_piece_is_read_while_the_device_copies_the_last_piece(rank, sim
             overlapped.append(next_is_ready.wait(20))
         synchronize(layout)
 
-    monkeypatch.setattr(StagedLoad, "_fill", counted_fill)
+    monkeypatch.setattr(BlockWriter, "fill", counted_fill)
     monkeypatch.setattr(CacheLayout, "_synchronize", slow_first_copy)
     assert scenarios.load(rank, 1) == [Result.DONE]
     assert overlapped == [True]

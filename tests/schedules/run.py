@@ -45,8 +45,8 @@ from tests.schedules.store import (
 )
 from tests.schedules.turns import Turns
 
-IN_TRANSFER = """base direct_save direct_threads load_queue load_times loads locations locked_ledger send_queue silence
-staged_save staged_threads threads"""
+IN_TRANSFER = """base direct_save direct_threads from_shared_memory from_store into_blocks load_queue load_tier load_times
+loads locations locked_ledger send_queue silence staged_save staged_threads threads"""
 ELSEWHERE = """background local_store.memory_server local_store.shared_memory worker.memory.one_pass worker.memory.staging
 worker.side"""
 CONCURRENT = [*ELSEWHERE.split(), *(f"worker.transfer.{name}" for name in IN_TRANSFER.split())]

@@ -1,15 +1,15 @@
-# ruff: noqa: SLF001 - reaches into kvledger's private names on purpose
 """Bugs in the check of a loaded object: what the checksum covers, and when it is compared."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger.worker.memory.checksum import ALL_BITS, KeyedChecksum
-from kvledger.worker.memory.staging import Slot
-from kvledger.worker.transfer.base import JobRun
-from kvledger.worker.transfer.context import ObjectGroup, RankContext
+from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.decode import decode
+from kvledger.worker.transfer.into_blocks import check_rows
+from kvledger.worker.transfer.load_batch import Batch
 from kvledger.worker.transfer.loads import StagedLoad
 
 CHECKSUM_PATCHES: dict[str, Patch] = {}
@@ -44,16 +44,14 @@ def checksum_without_bytes() -> Iterator[Swap]:
 @named_patch(CHECKSUM_PATCHES, "checked-after-use")
 def checked_after_use() -> Iterator[Swap]:
     """A load fills its blocks and counts them as loaded. The check comes later, and can only remove the object."""
-    verified = StagedLoad._verified
 
-    def late(
-        self: StagedLoad, run: JobRun, part: ObjectGroup, batch: Sequence[int], arrived: Sequence[int], slot: Slot
-    ) -> Sequence[int]:
-        if arrived:
-            self._fill(run, part, batch, arrived, slot)
-        result = run.outcome.result
-        verified(self, run, part, batch, arrived, slot)
-        run.outcome.result = result
-        return []
+    def late(self: StagedLoad, batch: Batch) -> None:
+        whole = list(decode(batch, self._store.read(batch)))
+        self._writer.fill(batch, whole)
+        outcome = batch.run.outcome
+        outcome.prove(whole)
+        result, right = outcome.result, check_rows(self.context, batch, whole, settled=True)
+        self._store.reject(batch, [position for position in whole if position not in right])
+        outcome.result = result
 
-    yield StagedLoad, "_verified", late
+    yield StagedLoad, "_load_by_get", late

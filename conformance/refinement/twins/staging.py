@@ -8,10 +8,10 @@ from typing import Any
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger.protocol import Breaker, Job, RankLedger, Result
 from kvledger.worker.memory.layout import CacheLayout
-from kvledger.worker.memory.staging import Slot, StagingArea
-from kvledger.worker.transfer.base import JobRun
+from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import ObjectGroup, RankContext
-from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer.into_blocks import BlockWriter
+from kvledger.worker.transfer.load_batch import Batch
 from kvledger.worker.transfer.send_queue import SaveProgress, SlotBatch
 from kvledger.worker.transfer.staged_save import StagedSave
 
@@ -25,15 +25,15 @@ STAGING_PATCHES: dict[str, Patch] = {}
 def load_told_before_copy() -> Iterator[Swap]:
     """A load is reported when the store has answered, and then copied into its blocks."""
 
-    def fill(
-        self: StagedLoad, run: JobRun, group: ObjectGroup, batch: Sequence[int], arrived: Sequence[int], slot: Slot
-    ) -> None:
-        self.context.ledger.finish(run.job.job_id, Result.DONE, ())
-        rows = slot.some([batch.index(p) for p in arrived])[:, : group.layout.object_bytes]
-        group.layout.scatter([run.job.block_ids[p] for p in arrived], rows)
-        run.outcome.prove(arrived)
+    def fill(self: BlockWriter, batch: Batch, checked: Sequence[int]) -> None:
+        if not checked:
+            return
+        job, layout = batch.run.job, batch.group.layout
+        self.context.ledger.finish(job.job_id, Result.DONE, ())
+        rows = batch.slot.some(batch.rows_of(checked))[:, : layout.object_bytes]
+        layout.scatter([job.block_ids[p] for p in checked], rows)
 
-    yield StagedLoad, "_fill", fill
+    yield BlockWriter, "fill", fill
 
 
 @named_patch(STAGING_PATCHES, "copied-told-before-copy")

@@ -33,14 +33,21 @@ class JobRun:
     """A transfer call is out, or ended without saying that its bytes have stopped moving."""
     store_down: bool = False
     given_up: bool = False
+    without_file: set[int] = field(default_factory=set)
+    """Positions that the folder lacks. They have not failed yet, because the store's memory may have them."""
 
     def __post_init__(self) -> None:
         self.outcome = Outcome({position for group in self.groups for position in group.positions})
 
+    @property
+    def has_failed(self) -> bool:
+        """Of a piece that has ended."""
+        return self.outcome.result is not Result.DONE or not self.outcome.unproven <= self.without_file
+
     def absorb(self, piece: "JobRun") -> None:
         """Take over the results of a piece that has ended."""
         self.outcome.prove(p for group in piece.groups for p in group.positions if p not in piece.outcome.unproven)
-        self.outcome.worsen(Result.FAILED if piece.outcome.unproven else Result.DONE)
+        self.outcome.worsen(Result.FAILED if piece.has_failed else Result.DONE)
         self.outcome.worsen(piece.outcome.result)
         self.store_down |= piece.store_down
         self.given_up |= piece.given_up
@@ -66,7 +73,7 @@ class Transfer(abc.ABC):
         """Most objects in one call to the store."""
 
     @abc.abstractmethod
-    def _move_batch(self, run: JobRun, group: ObjectGroup, batch: Sequence[int], slot: Slot) -> None:
+    def _move_batch(self, run: JobRun, group: ObjectGroup, positions: Sequence[int], slot: Slot, /) -> None:
         """Move the objects at these positions of the job. The slot has one row for each."""
 
     def run(self, job: Job, fence: Fence) -> None:
@@ -76,13 +83,21 @@ class Transfer(abc.ABC):
         self.end(run)
 
     def begin(self, job: Job, fence: Fence) -> JobRun:
-        """The job as a whole. It has failed already if the breaker is open."""
+        """The job as a whole. It has failed already if it needs the store and the breaker is open."""
         run = JobRun(job, fence, self.context.object_keys(job), self.context.object_groups(job))
         faults, kind = self.context.faults, job.kind.value
-        if not faults.allowed(kind, self.breaker, self.context.clock()):
-            faults.record(f"{kind} not tried", "the store is left alone for a while (breaker)")
-            run.outcome.worsen(Result.UNAVAILABLE)
+        if self._needs_store(job) and not faults.allowed(kind, self.breaker, self.context.clock()):
+            self.leave_store_alone(run)
         return run
+
+    def leave_store_alone(self, run: JobRun) -> None:
+        """The breaker is open, so the job fails."""
+        self.context.faults.record(f"{run.job.kind.value} not tried", "the store is left alone for a while (breaker)")
+        run.outcome.worsen(Result.UNAVAILABLE)
+
+    def _needs_store(self, job: Job) -> bool:
+        """A load that only reads files is not held back by the breaker, and its success says nothing about the store."""
+        return len(self.context.in_files(job)) < len(job.hashes)
 
     def attempt(self, run: JobRun) -> None:
         """Move the objects, and note in `run` what went wrong."""
@@ -115,7 +130,7 @@ class Transfer(abc.ABC):
         result, bad = run.outcome.close()
         if run.store_down:
             self.context.faults.failed(job.kind.value, self.breaker, self.context.clock())
-        elif result in (Result.DONE, Result.REFUSED):
+        elif result in (Result.DONE, Result.REFUSED) and self._needs_store(job):
             self.context.faults.worked(job.kind.value, self.breaker)
         if self.touches_blocks and run.moving:
             self.context.ledger.quarantine(job.job_id, bad)

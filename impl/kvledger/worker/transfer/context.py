@@ -169,6 +169,10 @@ class RankContext:
             mine += alike[turn % replicas :: replicas]
         return sorted(mine)
 
+    def in_files(self, job: Job) -> Sequence[int]:
+        """The positions that this rank reads from the folder. A rank without a folder asks the store for them."""
+        return () if self.folder is None else job.from_disk
+
     def object_groups(self, job: Job) -> list[ObjectGroup]:
         """This rank's share of the job, by cache group and form."""
         share = self.share(job)

@@ -1,73 +1,81 @@
-"""Staged loads as a pipeline: a job is cut into pieces, and each free thread takes the next piece.
+"""Starts staged loads, divides each between the store's memory and the folder, and reports it when its last piece has ended.
 
-So one thread fetches while another checks or copies into blocks, and a short hit passes a long one.
-A job is reported when its last running piece has ended. After a failed piece no further piece of that job starts.
+Each tier has its own threads and pieces (`load_tier.py`), so a slow disk keeps no hit from memory waiting. After a failed piece
+its tier starts no further piece of that job. The other tier goes on, because vLLM can use the blocks before the first bad block.
 """
 
-import itertools
 import threading
-from collections import deque
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import dataclass
 
 from kvledger.protocol import Job, Kind, Result
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.base import JobRun, Transfer
-from kvledger.worker.transfer.context import ObjectGroup
+from kvledger.worker.transfer.load_tier import LoadPiece, Part, Tier
 
 LOOK_AHEAD = 32
 """Most jobs that a short job passes. Each of them must start first, and then vLLM cannot cancel it any more."""
-MOST_BATCHES = 3
-"""In one piece of a long job. Each piece costs interpreter time, but a short hit must wait for a piece to end."""
-OLDEST_EVERY = 4
-"""Each fourth piece is the oldest job's, so that short hits cannot starve a long one."""
 
 
-@dataclass(slots=True, eq=False)
-class _Started:
-    """`blocks` are those of the waiting pieces."""
+@dataclass(frozen=True, slots=True)
+class FolderTier:
+    """`is_stuck` says whether none of the folder's threads can take a piece."""
 
-    run: JobRun
-    waiting: deque[ObjectGroup]
-    blocks: int
-    running: int = 0
-
-
-@dataclass(slots=True, eq=False)
-class LoadPiece:
-    """What one thread moves at a time."""
-
-    run: JobRun
-    load: _Started
-    over: bool = False
+    tier: Tier
+    is_stuck: Callable[[], bool]
 
 
 class LoadQueue:
-    """Thread-safe. A piece is one batch, or a few in a long job. A batch has at most `batch_bytes` bytes, or one object."""
+    """Thread-safe. The threads of the store's memory start all jobs, also those that only read files."""
 
-    def __init__(self, load: Transfer, fence_of: Callable[[int], Fence], *, threads: int, batch_bytes: int) -> None:
+    def __init__(
+        self,
+        load: Transfer,
+        fence_of: Callable[[int], Fence],
+        *,
+        threads: int,
+        batch_bytes: int,
+        folder: FolderTier | None = None,
+    ) -> None:
         self._load = load
+        self._context = load.context
         self._ledger = load.context.ledger
         self._fence_of = fence_of
-        self._threads_per_job = max(2, threads - 1)  # a job on a slow memory owner leaves a thread to the others
-        self._batch_bytes = batch_bytes
+        # A job on a slow memory owner leaves a thread to the other jobs.
+        self._memory = Tier(load, threads_per_job=max(2, threads - 1), batch_bytes=batch_bytes)
+        self._folder = folder
+        self._tiers = [self._memory] if folder is None else [self._memory, folder.tier]
         self._lock = threading.Lock()
-        self._started: list[_Started] = []
-        self._starts = 0
-        self._turns = itertools.count(1)
+        self._files_wait = threading.Condition(self._lock)
+        self._wakes = 0
 
     def take(self, stopping: Callable[[], bool]) -> LoadPiece | None:
-        """Wait for the next piece. None when `stopping()`."""
+        """Wait for the next piece from the store's memory. None when `stopping()`."""
         while not stopping():
             with self._lock:
-                piece, starts = self._next(), self._starts
+                self._start_jobs()
+                piece, wakes = self._memory.next_piece(), self._wakes
             if piece is not None:
                 return piece
-            self._ledger.wait_queued(Kind.LOAD, lambda seen=starts: stopping() or self._starts != seen)  # type: ignore[misc]
+            self._ledger.wait_queued(Kind.LOAD, lambda seen=wakes: stopping() or self._wakes != seen)  # type: ignore[misc]
         return None
 
+    def take_files(self, stopping: Callable[[], bool]) -> LoadPiece | None:
+        """Wait for the next piece from the folder. None when `stopping()`."""
+        with self._files_wait:
+            while self._folder is not None and not stopping():
+                if (piece := self._folder.tier.next_piece()) is not None:
+                    return piece
+                self._files_wait.wait(timeout=1.0)
+        return None
+
+    def wake_folder_threads(self) -> None:
+        """Make them look whether they shall stop."""
+        with self._files_wait:
+            self._files_wait.notify_all()
+
     def run(self, piece: LoadPiece) -> None:
-        self._load.attempt(piece.run)
+        piece.tier.load.attempt(piece.run)
         self._end(piece)
 
     def lost(self, piece: LoadPiece) -> None:
@@ -76,28 +84,32 @@ class LoadQueue:
         self._end(piece)
 
     def give_up_waiting(self) -> None:
-        """No thread will take the waiting pieces, so their jobs fail."""
+        """No thread will take the pieces that wait for the store's memory, so their jobs fail."""
         with self._lock:
-            for load in list(self._started):
-                load.waiting.clear()
-                self._report_if_over(load)
+            self._drop_waiting(self._memory)
 
-    def _next(self) -> LoadPiece | None:
-        queued = self._ledger.queued_blocks(Kind.LOAD, max(1, LOOK_AHEAD - len(self._started)))
-        if queued and all(min(queued) < load.blocks for load in self._ready()):
+    def give_up_waiting_files(self) -> None:
+        """The same for the folder."""
+        if self._folder is None:
+            return
+        with self._lock:
+            self._note_unread(sum(part.blocks for part in self._folder.tier.parts.values()))
+            self._drop_waiting(self._folder.tier)
+
+    def _drop_waiting(self, tier: Tier) -> None:
+        for part in list(tier.parts.values()):
+            part.drop_waiting()
+            self._close_if_over(tier, part)
+
+    # -- the start of a job ----------------------------------------------------
+
+    def _start_jobs(self) -> None:
+        """Start the shortest queued job, unless a job that has started is at least as short."""
+        queued = self._ledger.queued_blocks(Kind.LOAD, max(1, LOOK_AHEAD - len(self._memory.parts)))
+        if queued and all(min(queued) < part.blocks for part in self._memory.ready()):
             for _ in range(queued.index(min(queued)) + 1):  # `RankStart` takes the jobs in their order
                 if (job := self._ledger.start(Kind.LOAD)) is not None:
                     self._start(job)
-        if not (ready := self._ready()):
-            return None
-        load = min(ready, key=lambda one: one.blocks) if next(self._turns) % OLDEST_EVERY else ready[0]
-        group, whole = load.waiting.popleft(), load.run
-        load.blocks -= len(group.positions)
-        load.running += 1
-        return LoadPiece(JobRun(whole.job, whole.fence, whole.keys, [group]), load)
-
-    def _ready(self) -> list[_Started]:
-        return [load for load in self._started if load.waiting and load.running < self._threads_per_job]
 
     def _start(self, job: Job) -> None:
         try:
@@ -105,40 +117,64 @@ class LoadQueue:
         except BaseException:
             self._ledger.give_up(job.job_id)
             raise
-        load = _Started(run, deque(self._cut(run) if run.outcome.result is Result.DONE else ()), len(job.hashes))
-        self._started.append(load)
-        self._report_if_over(load)
-        if sum(len(one.waiting) for one in self._started) > 1:
-            self._starts += 1
-            self._ledger.wake(Kind.LOAD)
+        in_files = set(self._context.in_files(job))
+        if run.outcome.result is Result.DONE:  # otherwise the store's breaker is open
+            self._memory.add(run, run.outcome.unproven - in_files)
+        if in_files:
+            self._add_files(run, in_files)
+        self._report_if_over(run)
+        if sum(len(part.waiting) for part in self._memory.parts.values()) > 1:
+            self._wake_memory_threads()
 
-    def _cut(self, run: JobRun) -> Iterator[ObjectGroup]:
-        for group in run.groups:
-            most = max(1, min(self._load.batch_objects, self._batch_bytes // group.layout.object_bytes))
-            total = len(group.positions)
-            count, threads = -(-total // most), self._threads_per_job
-            if count > 2 * threads:
-                count = max(2 * threads, -(-count // MOST_BATCHES))
-            if count > 1:  # each thread gets as many equal pieces, so no thread ends long after the others
-                count = min(total, count + -count % threads)
-            for first, end in itertools.pairwise(total * number // count for number in range(count + 1)):
-                yield replace(group, positions=group.positions[first:end])
+    def _add_files(self, run: JobRun, positions: set[int]) -> None:
+        if self._folder is None or self._folder.is_stuck():
+            self._note_unread(len(positions))
+            return
+        self._folder.tier.add(run, positions)
+        self._files_wait.notify_all()
+
+    def _note_unread(self, blocks: int) -> None:
+        if blocks:
+            meaning = "no thread can read the folder now, so these blocks are computed; check the disk of disk_dir"
+            self._context.faults.record("read_file not tried", meaning, count=blocks)
+
+    def _wake_memory_threads(self) -> None:
+        self._wakes += 1
+        self._ledger.wake(Kind.LOAD)
+
+    # -- the end of a piece ------------------------------------------------------
 
     def _end(self, piece: LoadPiece) -> None:
         with self._lock:
             if piece.over:
                 return
-            piece.over, load = True, piece.load
-            load.running -= 1
-            load.run.absorb(piece.run)
-            # This call also ends the thread's guard, and shows that the jobs which wait for a thread are not stuck.
-            for one in [one for one in self._started if one is load or not one.running]:
-                one.run.given_up |= not self._ledger.proceed(one.run.job.job_id)
-                if one.run.given_up or one.run.outcome.result is not Result.DONE:
-                    one.waiting.clear()
-                self._report_if_over(one)
+            piece.over = True
+            piece.part.running -= 1
+            piece.part.run.absorb(piece.run)
+            if piece.run.has_failed:
+                piece.part.drop_waiting()
+            if piece.run.without_file:
+                self._ask_memory(piece.part.run, piece.run.without_file)
+            # `proceed` also ends the thread's guard, and shows that the jobs which wait for a thread are not stuck.
+            for part in [part for part in piece.tier.parts.values() if part is piece.part or not part.running]:
+                part.run.given_up |= not self._ledger.proceed(part.run.job.job_id)
+                if part.run.given_up:
+                    part.drop_waiting()
+                self._close_if_over(piece.tier, part)
 
-    def _report_if_over(self, load: _Started) -> None:
-        if not load.waiting and not load.running:
-            self._started.remove(load)
-            self._load.end(load.run)
+    def _ask_memory(self, run: JobRun, positions: set[int]) -> None:
+        """The folder lacks these files. It may have had only the shard of another rank, or it was trimmed since the lookup."""
+        if self._load.breaker.rests(self._context.clock()):
+            self._load.leave_store_alone(run)
+            return
+        self._memory.add(run, positions)
+        self._wake_memory_threads()
+
+    def _close_if_over(self, tier: Tier, part: Part) -> None:
+        if not part.waiting and not part.running:
+            del tier.parts[part.run.job.job_id]
+            self._report_if_over(part.run)
+
+    def _report_if_over(self, run: JobRun) -> None:
+        if not any(run.job.job_id in tier.parts for tier in self._tiers):
+            self._load.end(run)

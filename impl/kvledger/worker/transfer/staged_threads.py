@@ -1,10 +1,11 @@
 """The threads of a rank with staged transfers.
 
 The thread `store` copies blocks into slots, and `put` sends the slots. Two or more threads load pieces of jobs (`load_queue.py`).
-A new thread takes the place of a thread whose call has gone silent (`silence.py`).
+A new thread takes the place of a thread whose call has gone silent (`silence.py`). Loads from the folder have their own threads
+(`folder_threads.py`).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from kvledger.background import WorkerThread
@@ -13,14 +14,16 @@ from kvledger.settings.config import Settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.load_queue import LoadPiece, LoadQueue
+from kvledger.worker.transfer.folder_threads import FOLDER_THREADS, FolderThreads
+from kvledger.worker.transfer.load_queue import LoadQueue
+from kvledger.worker.transfer.load_tier import LoadPiece
 from kvledger.worker.transfer.loads import StagedLoad
 from kvledger.worker.transfer.send_queue import SendQueue, SlotBatch
 from kvledger.worker.transfer.staged_save import StagedSave
 from kvledger.worker.transfer.threads import LOAD_THREADS, Stage, TransferThreads, load_thread_name, ranges_in_flight
 
 PIECE_BYTES = 32 << 20
-"""Of a load that is not long (`load_queue.py`). Smaller pieces spread better over the threads, but cost more calls."""
+"""Of a load that is not long (`load_tier.py`). Smaller pieces spread better over the threads, but cost more calls."""
 SPARES_PER_THREAD = {Kind.LOAD: 3, Kind.STORE: 1}
 """So many threads may hang in the place of one thread. More puts could overflow the TCP queue of the silent owner."""
 
@@ -38,7 +41,7 @@ class StagedThreads(TransferThreads):
         self.save = StagedSave(
             context,
             self._breaker(),
-            self._staging(context.shared.allocate if context.shared else None),
+            self._staging(context.shared.allocate if context.shared else None, page_aligned=context.folder is not None),
             SendQueue(context.clock),
             refused_retry_s=settings.refused_retry_s,
         )
@@ -46,13 +49,27 @@ class StagedThreads(TransferThreads):
         self.loads = [load]
         rows, ranges = len(load.staging) // (2 * load_threads), ranges_in_flight(settings) // 3 // load_threads
         load.batch_objects = max(1, min(load.batch_objects, rows, ranges))
-        self._load_queue = LoadQueue(load, fence_of, threads=load_threads, batch_bytes=PIECE_BYTES)
+        self._folder = (
+            None if context.folder is None else FolderThreads(settings, context, context.folder, load.breaker)
+        )
+        self._load_queue = LoadQueue(
+            load,
+            fence_of,
+            threads=load_threads,
+            batch_bytes=PIECE_BYTES,
+            folder=self._folder.tier if self._folder else None,
+        )
+        if self._folder is not None:
+            self._areas.append(self._folder.staging)
+            self._folder.threads += [self._folder_thread(f"read {number + 1}") for number in range(FOLDER_THREADS)]
         self.stages = {
             Kind.STORE: [[self._job_thread("store", Kind.STORE, self.save.gather)], [self._put_thread()]],
             Kind.LOAD: [[self._load_thread(load_thread_name(number)) for number in range(load_threads)]],
         }
 
-    def _staging(self, allocate_shared: Callable[[int], Any] | None = None, threads: int = 1) -> StagingArea:
+    def _staging(
+        self, allocate_shared: Callable[[int], Any] | None = None, threads: int = 1, *, page_aligned: bool = False
+    ) -> StagingArea:
         ranges = max(1, ranges_in_flight(self._settings) // (1 + LOAD_THREADS))  # a staged object is one range
         area = StagingArea(
             total_bytes=self._settings.staging_bytes // len(Kind),
@@ -64,6 +81,7 @@ class StagedThreads(TransferThreads):
             clock=self._context.clock,
             allocate_shared=allocate_shared,
             threads=threads,
+            page_aligned=page_aligned,
         )
         area.register(self._context.client.register)
         self._areas.append(area)
@@ -82,6 +100,18 @@ class StagedThreads(TransferThreads):
                 queue.give_up_waiting()
 
         return WorkerThread(name, take=queue.take, run=queue.run, prepare=self._prepare, lost=lost)
+
+    def _folder_thread(self, name: str) -> WorkerThread[LoadPiece]:
+        queue = self._load_queue
+
+        def lost(
+            thread: WorkerThread[LoadPiece], piece: LoadPiece | None, error: BaseException, for_good: bool
+        ) -> None:
+            if piece is not None:
+                queue.lost(piece)
+            self._died(Kind.LOAD, thread, error, for_good)
+
+        return WorkerThread(name, take=queue.take_files, run=queue.run, prepare=self._prepare, lost=lost)
 
     def _put_thread(self) -> WorkerThread[list[SlotBatch]]:
         save = self.save
@@ -108,6 +138,20 @@ class StagedThreads(TransferThreads):
     def quarantined_rows(self) -> int:
         return sum(area.quarantined() for area in self._areas)
 
+    def current(self) -> Iterator[WorkerThread[Any]]:
+        # The folder's threads are no stage, because loads from memory go on without them.
+        yield from super().current()
+        if self._folder is not None:
+            yield from self._folder.threads
+
+    def silent_loads(self) -> set[int]:
+        silent = super().silent_loads()
+        if self._folder is not None:
+            silent |= self._folder.silent_loads()
+            if self._folder.is_stuck():
+                self._load_queue.give_up_waiting_files()
+        return silent
+
     def every(self) -> list[WorkerThread[Any]]:
         return [*self.current(), *(thread for replaced in self._replaced.values() for thread in replaced)]
 
@@ -130,9 +174,11 @@ class StagedThreads(TransferThreads):
         for area in self._areas:
             area.close()
         self.save.send_queue.wake()
+        self._load_queue.wake_folder_threads()
 
     def end_waiting(self) -> None:
         self._load_queue.give_up_waiting()
+        self._load_queue.give_up_waiting_files()
         self._end_waiting_saves()
 
     def _end_waiting_saves(self) -> None:

@@ -20,7 +20,7 @@ from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.direct_save import DirectSave
-from kvledger.worker.transfer.load_queue import LoadPiece
+from kvledger.worker.transfer.load_tier import LoadPiece
 from kvledger.worker.transfer.staged_save import StagedSave
 from kvledger.worker.transfer.streams import ThreadStreams
 

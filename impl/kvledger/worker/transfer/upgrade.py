@@ -9,28 +9,26 @@ from collections.abc import Sequence
 from kvledger.mooncake.codes import is_indeterminate
 from kvledger.mooncake.two_stores import TwoStores
 from kvledger.protocol import Result
-from kvledger.worker.memory.staging import Slot
-from kvledger.worker.transfer.base import JobRun, Transfer
-from kvledger.worker.transfer.context import ObjectGroup
+from kvledger.worker.transfer.base import Transfer
+from kvledger.worker.transfer.load_batch import Batch
 
 
-def store_again(
-    load: Transfer, run: JobRun, group: ObjectGroup, batch: Sequence[int], verified: Sequence[int], slot: Slot
-) -> Sequence[int]:
+def store_again(load: Transfer, batch: Batch, verified: Sequence[int]) -> Sequence[int]:
     """Put the `verified` positions that the new store lacks. Returns the positions that still count as loaded."""
     context, client = load.context, load.context.client
+    run, group, positions, slot = batch.run, batch.group, batch.positions, batch.slot
     if not (isinstance(client, TwoStores) and client.loads_store and client.old.usable) or run.moving or not verified:
         return verified
     answers = context.exists([run.keys[p] for p in verified])
     lacking = {p for p, answer in zip(verified, answers, strict=True) if answer == 0}
-    rows = [row for row, position in enumerate(batch) if position in lacking]
+    rows = batch.rows_of(lacking)
     if not rows:
         return verified
     if load.touches_blocks:
-        pointers, sizes = group.segments([run.job.block_ids[p] for p in batch], slot)
+        pointers, sizes = group.segments([run.job.block_ids[p] for p in positions], slot)
     else:
-        pointers, sizes = [slot.pointer(row) for row in range(len(batch))], [[group.object_bytes]] * len(batch)
-    keys = [run.keys[batch[row]] for row in rows]
+        pointers, sizes = [slot.pointer(row) for row in range(len(positions))], [[group.object_bytes]] * len(positions)
+    keys = [run.keys[positions[row]] for row in rows]
     context.check_active(run.job)
     run.moving = True
     codes = context.put(keys, [pointers[row] for row in rows], [sizes[row] for row in rows], keep=False)

@@ -17,7 +17,8 @@ from kvledger.mooncake.two_stores import TwoStores
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import pack
-from kvledger.worker.transfer.loads import NO_PROOF, StagedLoad
+from kvledger.worker.transfer.from_shared_memory import NO_PROOF
+from kvledger.worker.transfer.loads import StagedLoad
 from tests.support.two_stores import old_store
 from tests.unit.worker.ranks import PASSED, Store, before
 from tests.unit.worker.two_layers import OWN, WAYS, TwoLayerRank, stored

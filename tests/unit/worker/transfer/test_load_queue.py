@@ -135,6 +135,6 @@ def test_the_work_for_one_load_does_not_grow_with_the_loads_that_wait():
 def test_a_long_job_has_larger_pieces_and_as_many_for_each_thread(blocks, pieces):
     rank = Pipeline()
     rank.accept(1, *range(blocks))
-    cut = [rank.take().run.groups[0], *rank.queue._started[0].waiting]
+    cut = [rank.take().run.groups[0], *rank.queue._memory.parts[1].waiting]
     assert [len(group.positions) for group in cut] == pieces
     assert [position for group in cut for position in group.positions] == list(range(blocks))

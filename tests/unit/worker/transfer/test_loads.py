@@ -115,7 +115,7 @@ def test_an_object_is_removed_if_its_get_may_have_failed_for_its_size_and_the_si
 def test_the_wait_for_the_gpu_is_not_counted_as_time_of_the_load(direct):
     rank = Loader(direct)
     times = LoadTimes(rank.clock)
-    rank.lane.context = replace(rank.context, load_times=times)
+    rank.lane = type(rank.lane)(replace(rank.context, load_times=times), rank.breaker, rank.staging)
 
     def takes(seconds: float) -> bool:
         rank.now += seconds

@@ -1,0 +1,97 @@
+"""A source of loads: the memory that the store of this host shares with the rank.
+
+The store may give that memory to another object at any time, so only the sum of the rank's own copy proves an object. A mismatch
+is no fault of the store, which may have evicted the object meanwhile. The get that follows decides that.
+"""
+
+import ctypes
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from kvledger.local_store.shared_memory import Located, SharedMemory
+from kvledger.worker.memory.checksum import ENTRY_BYTES
+from kvledger.worker.memory.one_pass import Objects
+from kvledger.worker.transfer.base import JobRun
+from kvledger.worker.transfer.context import ObjectGroup, RankContext
+from kvledger.worker.transfer.head_ranges import head_bytes, ranges_into_row, source_bytes
+from kvledger.worker.transfer.load_batch import Batch, Sizes, stored_keys
+
+NO_PROOF = "objects without a matching checksum of their bytes are read over TCP"
+ABSENT = (0, 0)
+"""The address and size of an object that is not in shared memory."""
+
+
+@dataclass(frozen=True, slots=True)
+class SharedSource:
+    """Serves the positions for which `locate` has made it."""
+
+    context: RankContext
+    shared: SharedMemory
+    located: Located
+    begun: float
+
+    def read(self, batch: Batch) -> Sizes:
+        """Copy each object into its row."""
+        sizes = {}
+        for row, position in enumerate(batch.positions):
+            if batch.group.form.of:
+                ranges = ranges_into_row(self.context, batch, row)
+                size = sum(self.located.read(*one) for one in ranges)
+            else:
+                size = self.located.read(batch.run.keys[position], batch.address(row), batch.group.object_bytes)
+            if size:
+                sizes[position] = size
+        return sizes
+
+    def find(self, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> tuple[list[int], Objects]:
+        """For the copy loop, which reads the objects where they lie. It must never read an object of another size."""
+        if group.form.of:
+            return self._find_heads(run, group, positions)
+        found, addresses = [], []
+        for position in positions:
+            address, size = self.located.objects.get(run.keys[position], ABSENT)
+            if size == group.object_bytes:
+                found.append(position)
+                addresses.append(address)
+        return found, Objects.at(addresses, group.layout.object_bytes, group.checksum.trailer_bytes)
+
+    def _find_heads(self, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> tuple[list[int], Objects]:
+        """The same for heads that lie in the objects of another tensor parallel size."""
+        one_head = head_bytes(self.context, group)
+        found, bases, trailers = [], [], []
+        for position in positions:
+            sources = [
+                (*self.located.objects.get(key, ABSENT), piece, width)
+                for key, piece, width in self.context.sources(run.job, position)
+            ]
+            if any(size != source_bytes(self.context, group, width) for _, size, _, width in sources):
+                continue
+            found.append(position)
+            for address, _, piece, width in sources:
+                bases += [address + (piece.skip - piece.at) * one_head] * piece.heads
+                entries = address + width * one_head + piece.skip * ENTRY_BYTES
+                trailers.append(ctypes.string_at(entries, piece.heads * ENTRY_BYTES))
+        return found, Objects(np.array(bases, np.int64).reshape(len(found), group.layout.parts), b"".join(trailers))
+
+    def count(self, checked: Sizes, right: Sequence[int]) -> None:
+        """Count the objects that have proved themselves like a get."""
+        if right:
+            self.context.count_shared_get([checked[p] for p in right], self.context.clock() - self.begun)
+        if len(right) < len(checked):
+            self.shared.say_once(NO_PROOF)
+
+
+def locate(context: RankContext, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> SharedSource | None:
+    """Ask where the objects lie. None if shared memory cannot serve them."""
+    shared, begun = context.shared, context.clock()
+    if shared is None:
+        return None
+    if not group.checksum.can_prove:
+        shared.say_once(NO_PROOF)
+        return None
+    keys = stored_keys(context, run, group, positions)
+    with context.silence.call():
+        located = context.locations.of(run.job.job_id, keys, shared.locate, context.object_keys)
+    return None if located is None else SharedSource(context, shared, located, begun)

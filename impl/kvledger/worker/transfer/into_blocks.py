@@ -1,0 +1,91 @@
+"""The last steps of a load: check the objects, and copy them into KV blocks. No other code of a staged load writes a block.
+
+On a CPU the copy into the blocks also takes the sum (`one_pass.py`). Otherwise a row is checked before it is copied.
+`settled` says that nobody could change the bytes while they were read. Only then may an object without a sum pass by its tag.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import compress
+
+from kvledger.worker.memory.one_pass import Objects, OnePass
+from kvledger.worker.transfer.base import JobRun
+from kvledger.worker.transfer.context import ObjectGroup, RankContext
+from kvledger.worker.transfer.load_batch import Batch
+
+
+def await_blocks(context: RankContext, run: JobRun) -> None:
+    """An earlier step may still write the target blocks. That wait is the GPU's time, not the load's."""
+    with context.load_times.counting(run.job.job_id, -1):
+        run.fence.wait(context.fence_timeout_s)
+
+
+def check_rows(context: RankContext, batch: Batch, positions: Sequence[int], *, settled: bool) -> list[int]:
+    """`DmaAnything`: the positions whose rows have the right trailer."""
+    checksum, keys = batch.group.checksum, context.block_keys(batch.run.job, positions)
+    if settled:
+        wrong = checksum.wrong(batch.slot.some(batch.rows_of(positions))[:, : batch.group.object_bytes], keys)
+        return [position for index, position in enumerate(positions) if index not in wrong]
+    rows = batch.slot.rows[:, : batch.group.object_bytes].numpy()
+    proven = [checksum.proves(rows[row], key) for row, key in zip(batch.rows_of(positions), keys, strict=True)]
+    return list(compress(positions, proven))
+
+
+class BlockWriter:
+    """Thread-safe. `positions` are in the order of their batch. Each `from_` method returns those whose blocks are right now."""
+
+    def __init__(self, context: RankContext) -> None:
+        self.context = context
+
+    def from_rows(self, batch: Batch, positions: Sequence[int], *, settled: bool) -> list[int]:
+        """The objects lie in their staging rows."""
+        group = batch.group
+        if group.one_pass is not None and group.one_pass.reaches_blocks:
+            addresses = [batch.address(row) for row in batch.rows_of(positions)]
+            objects = Objects.at(addresses, group.layout.object_bytes, group.checksum.trailer_bytes)
+            return self.from_memory(batch.run, group, group.one_pass, positions, objects, settled=settled)
+        right = check_rows(self.context, batch, positions, settled=settled)
+        self.fill(batch, right)
+        return right
+
+    def from_memory(
+        self,
+        run: JobRun,
+        group: ObjectGroup,
+        loop: OnePass,
+        positions: Sequence[int],
+        objects: Objects,
+        *,
+        settled: bool,
+    ) -> list[int]:
+        """The objects lie anywhere in host memory, and the loop copies and checks them in one pass."""
+        if not positions:
+            return []
+        block_ids, keys = [run.job.block_ids[p] for p in positions], self.context.block_keys(run.job, positions)
+        with self._guarded(run):
+            right = loop.load(objects, block_ids, group.checksum, keys, settled=settled)
+        return list(compress(positions, right))
+
+    def from_memory_through_rows(self, batch: Batch, loop: OnePass, objects: Objects) -> list[int]:
+        """The same beside a GPU, whose blocks the loop cannot reach. The loop checks while it copies into the rows."""
+        keys = self.context.block_keys(batch.run.job, batch.positions)
+        right = list(compress(batch.positions, loop.load_rows(objects, batch.slot, batch.group.checksum, keys)))
+        self.fill(batch, right)
+        return right
+
+    def fill(self, batch: Batch, checked: Sequence[int]) -> None:
+        """Copy checked rows into the blocks."""
+        if not checked:
+            return
+        run, layout = batch.run, batch.group.layout
+        rows = batch.slot.some(batch.rows_of(checked))[:, : layout.object_bytes]
+        with self._guarded(run):
+            layout.scatter([run.job.block_ids[p] for p in checked], rows)
+
+    @contextmanager
+    def _guarded(self, run: JobRun) -> Iterator[None]:
+        """The blocks may be written. The job is not given up meanwhile, so nothing in here may wait for the store or a disk."""
+        await_blocks(self.context, run)
+        self.context.check_active(run.job, guarded=True)
+        yield
+        self.context.check_active(run.job)
