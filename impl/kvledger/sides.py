@@ -7,6 +7,7 @@ import dataclasses
 import logging
 import os
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
@@ -16,6 +17,7 @@ from kvledger.assembly import Parts
 from kvledger.cache.plan import plan_groups, plan_nothing
 from kvledger.cache.shared_heads import share_heads
 from kvledger.cache.token_data import without_unsafe_loads
+from kvledger.disk.place import folder_path
 from kvledger.identity.namespace import build_keys, facts_of_worker
 from kvledger.keys import KeySpace
 from kvledger.local_store.lease import LocalStore, ensure_local_store
@@ -69,8 +71,7 @@ class Sides:
                 self.settings = settings.attached_to(self.lease.master_address)
                 connect = rejoining(parts.connect_store, self.lease, settings)
                 self._parts = dataclasses.replace(parts, connect_store=connect, local_store=self.lease)
-            found_disks = bool(self.lease.info.disk) if self.lease else "disk" in capacities(settings)
-            self.settings = dataclasses.replace(self.settings, found_disks=found_disks)
+            self.settings = with_disks(self.settings, self.lease)
             self.joined = Joined(self.settings.master_server_address, settings.uses_local_store, HostId.here())
             check_sleep_mode(self.settings, vllm_config, tells=compat.tells_of_sleep())
             engine_core = reach.engine_core() if is_scheduler else None
@@ -157,6 +158,17 @@ class Sides:
         if self.lease is not None:
             self.lease.release()
             self.lease = None
+
+
+def with_disks(settings: Settings, lease: LocalStore | None) -> Settings:
+    """Add what the store says of its disk. An engine without its own `disk_dir` uses the folder of the local store."""
+    if lease is None:
+        return dataclasses.replace(settings, found_disks="disk" in capacities(settings))
+    if lease.info.ssd_tier:
+        # A running store of 0.3.0 has its SSD tier in `disk_dir`. Files beside that tier would take the room twice.
+        is_taken = settings.disk_dir is not None and folder_path(settings.disk_dir).resolve() == Path(lease.info.disk)
+        return dataclasses.replace(settings, found_disks=True, disk_dir=None if is_taken else settings.disk_dir)
+    return dataclasses.replace(settings, disk_dir=settings.disk_dir or lease.info.disk or None)
 
 
 def moves_nothing(settings: Settings, config: "KVTransferConfig") -> bool:

@@ -224,10 +224,18 @@ class Folder:
             yield
             return
         with (
-            locked(f"{self._top}/clear.lock", self._access, CLEAR_WAIT_S),
+            locked(f"{self._top}/clear.lock", self._access, CLEAR_WAIT_S) as lock,
             locked(f"{self._top}/copy.lock", self._access, CLEAR_WAIT_S),
         ):
+            os.pwrite(lock, uuid.uuid4().hex.encode(), 0)
             yield
+
+    def last_clear(self) -> bytes:
+        """A value that changes with each `clearing`."""
+        try:
+            return Path(self._top, "clear.lock").read_bytes()
+        except FileNotFoundError:
+            return b""
 
     @contextmanager
     def copying(self) -> Iterator[bool]:

@@ -22,16 +22,17 @@ GIB = 1 << 30
 
 
 def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None, disk_bytes: float = 0) -> None:
-    """The two sizes are those of the local store, if the engine uses that store. Waits at most a few seconds."""
-    tiers = {"memory": local_bytes, "disk": disk_bytes} if local_bytes else capacities(settings)
-    capacity, disk_bytes = tiers.get("memory", 0), tiers.get("disk", 0)
+    """`local_bytes` is the memory of the local store, if the engine uses that store. Waits at most a few seconds."""
+    tiers = {"memory": float(local_bytes)} if local_bytes else capacities(settings)
+    capacity, disk_bytes = tiers.get("memory", 0), disk_bytes or tiers.get("disk", 0)
+    has_disk = settings.has_disks or settings.disk_dir is not None
     block_bytes = plan.stored_bytes
     if not block_bytes or not plan.groups:
         return
     own = plan.end(plan.num_blocks)
     wanted = math.ceil(ENOUGH * plan.num_blocks * block_bytes / USABLE / GIB)
     remedy = (
-        _local_remedy(wanted, local_bytes, has_disk=settings.has_disks)
+        _local_remedy(wanted, local_bytes, has_disk=has_disk)
         if local_bytes
         else f"give the store {wanted} GiB for each such engine (global_segment_size of its memory owners)"
     )
@@ -45,7 +46,7 @@ def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None,
     if disk_bytes:  # the disk also has what is in memory
         held = max(held, on_disk := plan.end(int(USABLE_ON_DISK * disk_bytes / block_bytes)))
         line += f"; the store's disk of {disk_bytes / GIB:.4g} GiB holds about {on_disk:,}"
-    if held >= ENOUGH * own or (settings.has_disks and not disk_bytes):
+    if held >= ENOUGH * own or (has_disk and not disk_bytes):
         logger.info("kvledger: %s", line)
     else:
         logger.warning("kvledger: %s, so the store adds few hits between restarts; %s", line, remedy)

@@ -7,10 +7,12 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 
+from kvledger.disk.folder import Folder
 from kvledger.errors import StoreError
 from kvledger.local_store.lease import LocalStore
 from kvledger.mooncake.master_metrics import http_address, read_space
 from kvledger.observe import metrics
+from kvledger.observe.folder import FolderUsage
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
 
@@ -28,7 +30,8 @@ _UNKNOWN = (
 class StoreWatch:
     """`store` is a name that all engines of a store agree on. `address` may change: a local store comes back elsewhere."""
 
-    def __init__(self, store: str, address: Callable[[], str | None]) -> None:
+    def __init__(self, store: str, address: Callable[[], str | None], folder: Folder | None = None) -> None:
+        self._folder = None if folder is None else FolderUsage(folder)
         self.readings: Mapping[str, float] = {}
         """Empty while the master does not answer. Replaced as a whole, so readers need no lock."""
         self.uses_disks = False
@@ -60,6 +63,9 @@ class StoreWatch:
         readings = {metrics.STORE_READ_AT.series(self._store): time.time()}
         for metric, tiers in ((metrics.STORE_USED, space.used), (metrics.STORE_CAPACITY, space.capacity)):
             readings |= {metric.series(self._store, tier): size for tier, size in tiers.items()}
+        if self._folder is not None and (usage := self._folder.read()) is not None:
+            for metric, size in zip((metrics.STORE_USED, metrics.STORE_CAPACITY), usage, strict=True):
+                readings[metric.series(self._store, "disk")] = size
         if self._evicted and space.evicted < self._evicted[-1][1]:  # the master has restarted
             self._evicted.clear()
         self._evicted.append((now, space.evicted))
@@ -80,10 +86,12 @@ def watch_store(settings: Settings, lease: LocalStore | None) -> StoreWatch | No
         return None
     if lease is not None:
         name = f"{socket.gethostname()}:{lease.directory}"
-        watch = StoreWatch(name, lambda: f"127.0.0.1:{lease.metrics_port}" if lease.alive() else None)
+        watch = StoreWatch(
+            name, lambda: f"127.0.0.1:{lease.metrics_port}" if lease.alive() else None, settings.folder()
+        )
     elif address := http_address(settings):
         master = str(settings.master_server_address)
-        watch = StoreWatch(store_name(address if is_locator(master) else master), lambda: address)
+        watch = StoreWatch(store_name(address if is_locator(master) else master), lambda: address, settings.folder())
     else:
         logger.info(_UNKNOWN, "the master is not at its default port, so the port of its metrics is unknown")
         return None

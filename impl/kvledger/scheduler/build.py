@@ -18,6 +18,7 @@ from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.join import ConnectStore, join_old_store, join_store
 from kvledger.mooncake.two_stores import TwoStoreLookups
 from kvledger.observe.events import StoreEvents
+from kvledger.observe.folder import open_folder
 from kvledger.observe.meter import Meter
 from kvledger.observe.store_size import say_store_size
 from kvledger.observe.store_watch import watch_store
@@ -53,7 +54,8 @@ def make_scheduler_side(
     config, steps_in_flight = vllm_config.kv_transfer_config, vllm_config.max_concurrent_batches
     recompute_failed_loads(config)
     say_compression(settings, keys)
-    say_store_size(settings, plan, lease.info.segment_bytes if lease else None, lease.info.disk_bytes if lease else 0)
+    disk_bytes = open_folder(settings) or (lease.info.disk_bytes if lease else 0)
+    say_store_size(settings, plan, lease.info.segment_bytes if lease else None, disk_bytes)
     if settings.trace_dir is not None:
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
     loads = settings.enable_lookup and may_load(consumer=config.is_kv_consumer, steps_in_flight=steps_in_flight)
@@ -148,6 +150,7 @@ def make_lookups(
         shards=plan.num_shards,
         chunk_blocks=settings.lookup_chunk_blocks,
         has_disks=settings.has_disks,
+        folder=settings.folder(),
         timeout_s=settings.lookup_timeout_s,
         breaker=Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s),
         clock=clock,

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.samples import Sample
 from kvledger.identity.adapters import Adapters
@@ -37,6 +39,7 @@ from kvledger.scheduler.other_connectors import SIBLING_LOADS, OtherConnectors
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.requests import Retention
 from kvledger.scheduler.saves import Handed, Saves
+from kvledger.scheduler.uses import Uses
 from kvledger.settings.config import Settings
 
 if TYPE_CHECKING:
@@ -112,6 +115,7 @@ class SchedulerSide(OldSchedulerCalls):
             decoded=settings.save_decode_cache,
             soft_pin=self._retention.soft_pin,
         )
+        self._uses = Uses(plan, names, keys.form, decoded=settings.save_decode_cache) if settings.disk_dir else None
         asked = None
         if lookups is not None:
             asked = RequestLookups(
@@ -232,6 +236,8 @@ class SchedulerSide(OldSchedulerCalls):
         stores += self._saves.take_tails()
         if loads or stores:
             self.observer.step([*loads, *stores], now)
+            if self._uses is not None:
+                self._uses.emitted(loads, stores)
         self.observer.begin_step(output, now)
         samples = self._choose_samples(output) if self._copy_check.wants_blocks else ()
         stores, dropped = self._copy_check.sort(stores)
@@ -247,6 +253,7 @@ class SchedulerSide(OldSchedulerCalls):
             discard=discard,
             forward=forward,
             samples=samples,
+            uses=() if self._uses is None else self._uses.take(),
         )
 
     def _choose_samples(self, output: "SchedulerOutput") -> tuple[tuple[int, int], ...]:
@@ -281,6 +288,8 @@ class SchedulerSide(OldSchedulerCalls):
         accepted, self._accepted, jobs = self._accepted, [], []
         for load in accepted:
             job = self._ledger.emit_load(load.request.request_id, load.blocks, load.names, now=now, forms=load.forms)
+            if load.from_disk:
+                job = replace(job, from_disk=load.from_disk)
             self._hits.emitted(load, job)
             self.observer.emit_load(load.request, job, load.indices, load.tokens)
             jobs.append(job)
@@ -329,6 +338,8 @@ class SchedulerSide(OldSchedulerCalls):
     def _settle(self, settled: Settled) -> None:
         with self._contained("retention"):
             self._retention.settled(settled)
+        if self._uses is not None:
+            self._uses.settled(settled)
         if settled.job.kind is Kind.LOAD:
             self._hits.loaded(settled)
             if self._from_old_store is not None and (old := self._from_old_store(settled.job.hashes)):
@@ -356,6 +367,9 @@ class SchedulerSide(OldSchedulerCalls):
     def finished(self, request: "Request") -> None:
         """`Finish` and `Abort`. The request's jobs run on and keep their pins; only a queued load is cancelled."""
         self._saves.finished(request)
+        if self._uses is not None:
+            with self._contained("noting a use"):
+                self._uses.finished(request, self._ledger.epoch)
         with self._contained("retention"):
             self._retention.finished(request)
         if self._admissions.end(request):
@@ -381,7 +395,8 @@ class SchedulerSide(OldSchedulerCalls):
 
     def has_open_jobs(self) -> bool:
         """`HasPendingPushWork`: while this holds vLLM makes an `EmptyStep` even without requests."""
-        return self._ledger.has_open_jobs() or bool(self._saves.discard) or self._copy_check.awaits_samples
+        has_news = bool(self._saves.discard) or (self._uses is not None and self._uses.are_ready)
+        return self._ledger.has_open_jobs() or has_news or self._copy_check.awaits_samples
 
     def reset(self, *, refused: bool) -> bool:
         """`Reset`, or `ResetRefused` if vLLM kept its prefix cache. False if any request may go on with the old KV."""

@@ -15,6 +15,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from kvledger.disk.folder import Folder
+from kvledger.disk.place import folder_path
 from kvledger.errors import ConfigError
 from kvledger.settings import config_values
 
@@ -389,8 +391,11 @@ class Settings:
 
     @property
     def resolved_transfer_mode(self) -> Literal["staged", "direct"]:
-        """`transfer_mode` with `auto` decided. Direct transfers have not run on a GPU, so they are never the default."""
-        return "staged" if self.transfer_mode == "auto" else self.transfer_mode
+        """`transfer_mode` with `auto` decided. Direct transfers have not run on a GPU, so they are never the default.
+
+        Files are written from staging memory and read into it, so an engine with a folder is always staged.
+        """
+        return "staged" if self.transfer_mode == "auto" or self.disk_dir is not None else self.transfer_mode
 
     @property
     def objects_by_layer(self) -> bool:
@@ -398,7 +403,7 @@ class Settings:
 
         `auto` meant direct for every protocol but tcp in earlier releases. Those engines keep their objects.
         """
-        return self.is_direct or (self.transfer_mode == "auto" and self.protocol != "tcp")
+        return self.transfer_mode == "direct" or (self.transfer_mode == "auto" and self.protocol != "tcp")
 
     @property
     def is_direct(self) -> bool:
@@ -414,8 +419,12 @@ class Settings:
 
     @property
     def has_disks(self) -> bool:
-        """Whether the store has a disk, or is asked to have one."""
-        return self.enable_offload or self.disk_dir is not None or self.found_disks
+        """Whether the store has Mooncake's SSD tier, or is asked to have it."""
+        return self.enable_offload or self.found_disks
+
+    def folder(self) -> Folder | None:
+        """The folder behind the store's memory, if `disk_dir` is set. Does not touch the disk."""
+        return None if self.disk_dir is None else Folder(folder_path(self.disk_dir), self.disk_size)
 
     @property
     def rank_buffer_bytes(self) -> int:

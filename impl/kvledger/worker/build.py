@@ -83,6 +83,7 @@ def make_rank_side(
             clock=clock,
             record_fence=record_fence,
             shared=shared,
+            folder=settings.folder(),
             placement=make_placement(lease, settings, client, rank // plan.replicas, shared),
             load_threads=load_threads(settings, plan.num_ranks),
         )

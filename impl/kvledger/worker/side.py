@@ -16,6 +16,7 @@ import torch
 
 from kvledger.background import WorkerThread
 from kvledger.cache.samples import LayerSample, Sample
+from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace
@@ -37,6 +38,7 @@ from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.sampling import take_sample
 from kvledger.worker.transfer.context import RANGES_PER_CALL, RankContext
 from kvledger.worker.transfer.direct_threads import DirectThreads
+from kvledger.worker.transfer.keeper import Keeper
 from kvledger.worker.transfer.load_times import LoadTimes
 from kvledger.worker.transfer.locations import Locations
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
@@ -97,7 +99,10 @@ class RankSide:
         shared: SharedMemory | None = None,
         placement: Placement | None = None,
         load_threads: int = LOAD_THREADS,
+        folder: Folder | None = None,
     ) -> None:
+        self._folder = folder
+        self.keeper: Keeper | None = None
         self._placement = placement
         self._shared = shared
         self._load_threads = load_threads
@@ -175,6 +180,7 @@ class RankSide:
             fence_timeout_s=0.9 * self._settings.transfer_timeout_s,
             slot_timeout_s=min(self._settings.transfer_timeout_s / 2, self._settings.stall_timeout_s),
             shared=self._shared,
+            folder=self._folder,
             placement=self._placement,
             ranges_per_call=RANGES_PER_CALL * LOAD_THREADS // max(LOAD_THREADS, self._load_threads),
             one_pass={} if self._direct else self._one_pass(layouts),
@@ -187,7 +193,11 @@ class RankSide:
         if self._direct:
             self._threads = DirectThreads(settings, context, self._take_fence)
         else:
-            self._threads = StagedThreads(settings, context, self._take_fence, self._load_threads)
+            self._threads = threads = StagedThreads(settings, context, self._take_fence, self._load_threads)
+            if self._folder is not None:
+                self.keeper = Keeper(context, self._folder, threads.save.staging, lambda: bool(self._loads))
+                threads.save.lend = self.keeper.take_over
+                self.keeper.start()
         if self._shared is not None:
             self._shared.start()
         for group, layout in layouts.items():
@@ -277,6 +287,11 @@ class RankSide:
             self._ledger.cancel(job_id)  # no fault: a client has hung up
         if plan.discard and self._threads is not None:
             self._threads.discard(plan.discard)
+        if self.keeper is not None:
+            for job in plan.discard:
+                self.keeper.discard(job)
+            for use in plan.uses:
+                self.keeper.used(use)
 
     def start_loads(self) -> None:
         """`RankAccept` for the step's loads (vLLM hook `start_load_kv`)."""
@@ -530,6 +545,8 @@ class RankSide:
                 if not thread.join(max(0.1, deadline - time.monotonic())):
                     self._leave(thread)
             self._threads.end_waiting()
+        if self.keeper is not None:
+            self.keeper.close(max(0.0, deadline - time.monotonic()) / 2)  # the client needs the rest
         if self._shared is not None:
             self._shared.close()
         self._client.close(max(0.1, deadline - time.monotonic()))

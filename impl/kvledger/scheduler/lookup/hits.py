@@ -13,7 +13,7 @@ from kvledger.keys import Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import NO_BLOCK, Job, Ledger, Settled
-from kvledger.scheduler.lookup.load_cost import LoadCost
+from kvledger.scheduler.lookup.load_cost import SLOW_DISK, LoadCost
 from kvledger.scheduler.lookup.loads_in_flight import LoadsInFlight
 from kvledger.scheduler.lookup.questions import TailLookup
 from kvledger.scheduler.lookup.request_lookups import PendingLookup, RequestLookups
@@ -43,6 +43,8 @@ class AcceptedLoad(NamedTuple):
     on_disk: int | None = 0
     """How many of the tokens come from the store's disk tier. None if the store did not say."""
     in_old_store: AbstractSet[bytes] = frozenset()
+    from_disk: tuple[int, ...] = ()
+    """The positions in `names` that are read from the folder."""
 
 
 class Hits:
@@ -76,8 +78,9 @@ class Hits:
         self._meter = meter
         self._forget = forget
         self._in_flight = LoadsInFlight(settings.shared_load_wait_s)
-        self._cost = LoadCost(token_s)
-        self._costs: dict[int, tuple[int, float]] = {}  # by job: tokens, and the seconds of the slowest rank so far
+        self._memory_cost, self._disk_cost = LoadCost(token_s), LoadCost(token_s, SLOW_DISK)
+        self._costs: dict[int, tuple[LoadCost, int, float]] = {}
+        """By job: its tier, its tokens, and the seconds of the slowest rank so far."""
         self.declined = 0
         """The number of requests that loaded nothing although the store had blocks for them."""
 
@@ -132,7 +135,12 @@ class Hits:
             shared = self._plan.end(asked.first + asked.lookup.reach)
             request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
         tokens = asked.tokens(self._plan)
-        asked.declined = not self._pays(tokens)
+        needs_folder = asked.needs_folder()
+        asked.declined = not self._pays(tokens, from_disk=needs_folder)
+        if asked.declined and needs_folder and tokens >= self._settings.min_load_tokens:
+            self._meter.add(metrics.LOOKUP_TOKENS, tokens_on_disk(asked.lookup, asked.found(), tokens) or 0, "declined")
+            self._asked.leave_out_folder(request.request_id)
+            return self.match(request, num_computed_tokens, accepted)
         return (0, False) if asked.declined else (tokens, True)
 
     def _note(self, asked: PendingLookup, names: Sequence[bytes]) -> None:
@@ -154,11 +162,15 @@ class Hits:
         limit = self._settings.max_loads_in_flight
         return limit is None or self._ledger.loads_in_flight() + accepted < limit
 
-    def _pays(self, tokens: int) -> bool:
+    def _cost(self, *, from_disk: bool) -> LoadCost:
+        """Each tier is judged alone, so that a slow disk does not stop the hits from memory."""
+        return self._disk_cost if from_disk else self._memory_cost
+
+    def _pays(self, tokens: int, *, from_disk: bool) -> bool:
         """Whether a hit of this length is better loaded than computed."""
         if tokens == 0 or tokens < self._settings.min_load_tokens:
             return False
-        return not self._settings.decline_slow_loads or self._cost.pays(tokens, self._clock())
+        return not self._settings.decline_slow_loads or self._cost(from_disk=from_disk).pays(tokens, self._clock())
 
     def accept(self, request: "Request", tokens: int, table: Callable[[str], Sequence[int]]) -> AcceptedLoad | None:
         """vLLM has admitted the request, and wants `tokens` tokens loaded. Returns the load, or None for 0 tokens.
@@ -179,7 +191,6 @@ class Hits:
                 f"vLLM accepted {tokens} tokens for {request_id!r}, none were offered", action="EmitLoad"
             )
         self._in_flight.begin(request_id, names, self._clock(), request.priority)
-        self._cost.begin(tokens, self._clock())
         first, others = asked.local, asked.lookup.forms
         # vLLM allocates no block that lies before a sliding window, and such blocks are not loaded.
         places = enumerate(zip(table(request_id)[first : first + len(names)], names, strict=True), first)
@@ -188,20 +199,22 @@ class Hits:
         whole = first + self._plan.count(tokens)
         disk = tokens_on_disk(asked.lookup, names, tokens)
         in_old_store = asked.lookup.in_old_store
-        return AcceptedLoad(
-            request, tokens, first, [i for i in indices if i < whole], blocks, names, forms, disk, in_old_store
-        )
+        in_folder = asked.lookup.in_folder
+        from_disk = tuple(position for position, name in enumerate(names) if name in in_folder) if in_folder else ()
+        self._cost(from_disk=bool(from_disk)).begin(tokens, self._clock())
+        full = [i for i in indices if i < whole]
+        return AcceptedLoad(request, tokens, first, full, blocks, names, forms, disk, in_old_store, from_disk)
 
     def emitted(self, load: AcceptedLoad, job: Job) -> None:
         """The scheduler side has made `job` for this load."""
         self._again.begin(job, load.in_old_store)
-        self._costs[job.job_id] = load.tokens, 0.0
+        self._costs[job.job_id] = self._cost(from_disk=bool(load.from_disk)), load.tokens, 0.0
 
     def took(self, job_id: int, seconds: float) -> None:
         """Note the transfer time that one rank reports for a load. Call this before `loaded`."""
         if job_id in self._costs:
-            tokens, slowest = self._costs[job_id]
-            self._costs[job_id] = tokens, max(slowest, seconds)
+            tier, tokens, slowest = self._costs[job_id]
+            self._costs[job_id] = tier, tokens, max(slowest, seconds)
 
     def is_more_urgent_loading(self, request: "Request") -> bool:
         """Whether a request with a higher priority waits for its load."""
@@ -218,7 +231,8 @@ class Hits:
             if settled.current and self._asked is not None:
                 self._asked.forget()  # earlier answers may promise the same missing blocks
         elif cost is not None:
-            self._cost.took(*cost)
+            tier, tokens, seconds = cost
+            tier.took(tokens, seconds)
         if again := self._again.end(settled, now):
             self._forget(again, now, ())
 

@@ -21,9 +21,11 @@ UNMEASURED_S, UNMEASURED_TOKEN_S = 1.0, 0.001
 TRIAL_SHARE, LONGEST_PAUSE_S = 0.05, 300.0
 """While hits are declined, single trial loads take this share of the time. They show when the store is fast again."""
 WARN_EVERY_S = 600.0
+SLOW_STORE = "The store or the network is too slow: add memory owners (store_owners), or use rdma"
+SLOW_DISK = "This concerns only hits from the disk: put disk_dir on a faster disk"
 _SLOW_LOADS = (
-    "kvledger: hits of about %d tokens are declined, because loading took %.3f s and computing takes %.3f s. The store or "
-    "the network is too slow: add memory owners (store_owners), or use rdma. To load every hit, set decline_slow_loads to false"
+    "kvledger: hits of about %d tokens are declined, because loading took %.3f s and computing takes %.3f s. %s. "
+    "To load every hit, set decline_slow_loads to false"
 )
 
 
@@ -36,13 +38,14 @@ class _Recent:
 
 
 class LoadCost:
-    """Compares the time of recent loads with the time to compute the same tokens.
+    """Compares the time of one tier's recent loads with the time to compute the same tokens.
 
     Each size of hit is judged by itself, in powers of two. A distant store may be too slow for short hits and still pay for
     long hits. `token_s` gives the seconds that the engine needs for a prompt token, or None if that is unknown.
     """
 
-    def __init__(self, token_s: Callable[[], float | None]) -> None:
+    def __init__(self, token_s: Callable[[], float | None], remedy: str = SLOW_STORE) -> None:
+        self._remedy = remedy
         self._token_s = token_s
         self._by_size: defaultdict[int, _Recent] = defaultdict(_Recent)
         self._warned = -math.inf
@@ -65,7 +68,7 @@ class LoadCost:
             return True
         if now >= self._warned + WARN_EVERY_S:
             self._warned = now
-            logger.warning(_SLOW_LOADS, size, seconds, self._compute_s(size))
+            logger.warning(_SLOW_LOADS, size, seconds, self._compute_s(size), self._remedy)
         return False
 
     def _compute_s(self, tokens: int) -> float:

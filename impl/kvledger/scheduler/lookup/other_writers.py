@@ -12,6 +12,9 @@ from kvledger.scheduler.lookup.questions import Lookup, leading
 
 Forms = Mapping[Form, range]
 """The forms that this engine can read, each with its shards. The engine's own form comes first (`KeySpace.forms`)."""
+IN_FOLDER = IN_OLD_STORE + 1
+"""The answer for an object that only the folder has (`files.py`)."""
+_THERE = STORED | {IN_FOLDER}
 
 
 @dataclass(slots=True, eq=False)
@@ -25,6 +28,7 @@ class KeyQuery:
     found: list[int] = field(default_factory=list)
     """For each name: 1 if the store has every shard, 0 if it lacks a shard, and a negative code after an error."""
     in_old_store: set[bytes] = field(default_factory=set)
+    in_folder: set[bytes] = field(default_factory=set)
 
     def keys(self, space: KeySpace) -> list[str]:
         """The keys to ask for: all names for the first shard, then all names for the next shard, and so on."""
@@ -32,12 +36,17 @@ class KeyQuery:
         return [key for s in self.shards for key in self.form.keys(space, self.names, shard=s, epoch=epoch)]
 
     def on_answer(self, answers: Sequence[Sequence[int]]) -> None:
-        """Fill `found` and `in_old_store`. `answers` has one list for each shard, with the store's answer for each name."""
+        """Fill `found`, and note where the blocks are. `answers` has one list for each shard, with an answer for each name."""
         blocks = list(zip(*answers, strict=True))
-        self.found = [1 if STORED.issuperset(each) else min(0, *each) for each in blocks]
-        if any(IN_OLD_STORE in shard for shard in answers):
+        self.found = [1 if _THERE.issuperset(each) else min(0, *each) for each in blocks]
+
+        def names_with(answer: int) -> set[bytes]:
+            if not any(answer in shard for shard in answers):
+                return set()
             each_name = zip(self.names, blocks, self.found, strict=True)
-            self.in_old_store = {name for name, each, found in each_name if found == 1 and IN_OLD_STORE in each}
+            return {name for name, each, found in each_name if found == 1 and answer in each}
+
+        self.in_old_store, self.in_folder = names_with(IN_OLD_STORE), names_with(IN_FOLDER)
 
     def note(self, name: bytes) -> None:
         """Tell the lookup that the load must read this block in this query's form, and from which store."""
@@ -45,6 +54,9 @@ class KeyQuery:
         self.lookup.in_old_store.discard(name)
         if name in self.in_old_store:
             self.lookup.in_old_store.add(name)
+        self.lookup.in_folder.discard(name)
+        if name in self.in_folder:
+            self.lookup.in_folder.add(name)
 
     @property
     def leading(self) -> int:

@@ -37,6 +37,9 @@ class Lookup:
     """The form of each block that the store has only in another form than this engine writes."""
     in_old_store: set[bytes] = field(default_factory=set)
     """During an upgrade of the store: the names of which the new store lacks a shard."""
+    in_folder: set[bytes] = field(default_factory=set)
+    """The names of which the store's memory lacks a shard that the folder has."""
+    asks_folder: bool = True
     begun: bool = False
     """Whether the store has been asked about any of the hashes."""
     done: bool = False
@@ -48,7 +51,7 @@ class Lookup:
     keeps: bool = False
     """Whether each question protects all blocks that it finds from eviction. Otherwise only the `needed` blocks get a lease."""
     on_disk: set[bytes] | None = field(default_factory=set)
-    """Names that were found, and that the store has only on disk. None if the store did not say."""
+    """Names that were found, and that only Mooncake's SSD tier has. None if the store did not say."""
 
     reach: int = 0
     """With sliding groups: what `found` would be if only the full-attention groups counted."""

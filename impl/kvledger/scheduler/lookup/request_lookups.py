@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from kvledger.cache.groups import GroupPlan
 from kvledger.identity.names import BlockNames
 from kvledger.protocol import Ledger
-from kvledger.scheduler.lookup.questions import Lookup, MakeLookup, Tail, TailLookup, WholeLookup
+from kvledger.scheduler.lookup.questions import Lookup, Tail, TailLookup, WholeLookup
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.request_options import Options
@@ -68,6 +68,10 @@ class PendingLookup:
         """The partly filled blocks with which the hit ends, if it has any."""
         return self.lookup.tail if isinstance(self.lookup, TailLookup) else None
 
+    def needs_folder(self) -> bool:
+        """Whether a load of the hit reads files."""
+        return bool(self.lookup.in_folder) and not self.lookup.in_folder.isdisjoint(self.found())
+
     def tokens(self, plan: GroupPlan) -> int:
         """The number of tokens that the store adds to vLLM's own hit."""
         whole = plan.end(self.first + self.lookup.found - self.local)
@@ -106,6 +110,7 @@ class RequestLookups:
         self.rechecks = Rechecks(lookups, ledger, clock, self._wait, recheck_s)
         self._arrived: dict[str, Request] = {}  # requests whose lookup has not started
         self._asked: dict[str, PendingLookup] = {}
+        self._without_folder: set[str] = set()
 
     def new_step(self) -> None:
         """At the end of a step, start the lookups of new requests, and renew the allowance."""
@@ -159,11 +164,13 @@ class RequestLookups:
         return found
 
     def _ask(self, request: "Request", names: Sequence[bytes], first: int, most: int) -> PendingLookup:
-        make: MakeLookup = Lookup
+        make: Callable[..., Lookup] = Lookup
         if self._plan.tail_unit:
             make = partial(TailLookup, plan=self._plan, first=first, tails=partial(self._tails, request, most))
         elif self._plan.slides:
             make = partial(WholeLookup, plan=self._plan.for_request(request.num_tokens), first=first)
+        if request.request_id in self._without_folder:
+            make = partial(make, asks_folder=False)
         lookup = self._lookups.ask(names[first : self._plan.hit(most)], self._ledger.epoch, make)
         asked = PendingLookup(request, request.num_preemptions, first, lookup, local=first)
         self._asked[request.request_id] = asked
@@ -201,8 +208,14 @@ class RequestLookups:
             return 0
         return bisect_left(range(last // width), True, key=is_missing) * width
 
+    def leave_out_folder(self, request_id: str) -> None:
+        """The disk is too slow for this request's hit. Its next lookup finds what the store's memory alone has."""
+        self._without_folder.add(request_id)
+        del self._asked[request_id]
+
     def take(self, request_id: str) -> PendingLookup | None:
         """Remove and return the lookup of a request that vLLM has admitted."""
+        self._without_folder.discard(request_id)
         self._arrived.pop(request_id, None)
         return self._asked.pop(request_id, None)
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from kvledger.background import WorkerThread
+from kvledger.disk.folder import Folder
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace
 from kvledger.mooncake.answers import count_bad_answers
@@ -26,6 +27,7 @@ from kvledger.mooncake.codes import STORED, Code
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Breaker
+from kvledger.scheduler.lookup.files import FileQuestions
 from kvledger.scheduler.lookup.other_writers import KeyQuery, as_found, find_elsewhere
 from kvledger.scheduler.lookup.questions import Lookup, MakeLookup
 from kvledger.scheduler.lookup.tiers import note_tiers
@@ -74,6 +76,7 @@ class LookupService:
         clock: Callable[[], float] = time.monotonic,
         meter: Meter | None = None,
         has_disks: bool = False,
+        folder: Folder | None = None,
     ) -> None:
         self._client = client
         self._keys = keys
@@ -92,6 +95,7 @@ class LookupService:
         self.counters = LookupCounters()
         self._faults = Faults("lookups")
         client.count_faults_in(self._faults)
+        self._files = None if folder is None else FileQuestions(folder, keys, timeout_s, self._faults)
         self._meter = meter or Meter(clock)
         self._thread = WorkerThread("lookup", take=self._take, run=self._serve, prepare=lambda: None, lost=self._lost)
         self._thread.start()
@@ -288,8 +292,11 @@ class LookupService:
     def _probe(self, batch: LookupBatch) -> list[KeyQuery]:
         """Ask for every shard of these blocks: first in this engine's own form, and after a miss in the other forms."""
         asked = [KeyQuery(lookup, hashes, self._keys.form, range(self._shards)) for lookup, hashes in batch]
+        if self._files is not None:
+            self._files.new_round()
         self._ask(asked)
         for one in asked:
+            one.lookup.in_folder |= one.in_folder
             one.lookup.in_old_store |= one.in_old_store
         find_elsewhere(asked, self._forms, self._ask)
         if self._has_disks and self._meter.on:
@@ -303,8 +310,11 @@ class LookupService:
         self.counters.calls += bool(names)
         lease = any(one.lookup.keeps for one in queries)
         answers = iter(self._exists(names, lease=lease) if names else ())
-        for one in queries:
-            one.on_answer([list(islice(answers, len(one.names))) for _ in one.shards])
+        by_query = [[list(islice(answers, len(one.names))) for _ in one.shards] for one in queries]
+        if self._files is not None:
+            self._files.add(queries, by_query)
+        for one, its_answers in zip(queries, by_query, strict=True):
+            one.on_answer(its_answers)
 
     def _exists(self, names: list[str], *, lease: bool) -> list[int]:
         """The store's answer for each key. Shards that are copies have the same key, which is asked for once."""

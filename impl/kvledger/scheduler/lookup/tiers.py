@@ -1,4 +1,4 @@
-"""Which blocks of a hit the store has only on disk. This is for the metrics, and never changes a hit."""
+"""Which blocks of a hit only Mooncake's SSD tier has. This is for the metrics, and never changes a hit."""
 
 from collections.abc import Sequence
 from itertools import cycle
@@ -19,7 +19,8 @@ def note_tiers(client: StoreClient, space: KeySpace, answers: Sequence[KeyQuery]
         lookup = answer.lookup
         if lookup.keeps or lookup.done or lookup.scanning:  # no load follows
             continue
-        for alike in as_found(lookup, answer.names[: answer.leading], forms):
+        in_store = [name for name in answer.names[: answer.leading] if name not in lookup.in_folder]
+        for alike in as_found(lookup, in_store, forms):
             asked += [(key, name, lookup) for key, name in zip(alike.keys(space), cycle(alike.names))]
     if not asked:
         return
@@ -38,4 +39,5 @@ def tokens_on_disk(lookup: Lookup, names: Sequence[bytes], tokens: int) -> int |
     """How many of a load's `tokens` come from the disk, by the share of its blocks there. None if the store did not say."""
     if lookup.on_disk is None:
         return None
-    return tokens * len(lookup.on_disk.intersection(names)) // len(names) if lookup.on_disk else 0
+    on_disk = lookup.on_disk | lookup.in_folder
+    return tokens * len(on_disk.intersection(names)) // len(names) if on_disk else 0

@@ -44,7 +44,7 @@ class Slot:
 
     def memory(self, row: int) -> memoryview:
         """The whole of one row, for the calls of the operating system."""
-        return self.rows[row].numpy().data
+        return memoryview(self.rows[row].numpy())
 
     def pointer(self, row: int) -> list[int]:
         """The one address where an object lies, as the store's client takes it."""
@@ -138,6 +138,16 @@ class StagingArea:
                     return None
                 self._changed.wait(left)
             return None
+
+    def take_spare(self, most: int) -> Slot | None:
+        """Rows for work in the background: at most an eighth of all, and only while more than half are free. Never waits."""
+        with self._changed:
+            stretches, _ = self._free()
+            if 2 * sum(map(len, stretches)) <= self._count:
+                return None
+            last = max(reversed(stretches), key=len)
+            count = min(most, len(last), max(1, self._count // 8))
+            return self._take(last.stop - count, count)
 
     def _free(self) -> tuple[list[range], int]:
         """The free stretches, and how many rows are not in quarantine."""

@@ -9,7 +9,9 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from kvledger.keys import COMPRESSED
 from kvledger.protocol import Job, Result
+from kvledger.worker.memory.compression import pack
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.outcome import Outcome
 
@@ -91,6 +93,12 @@ class SlotBatch:
     def order(self) -> tuple[int, int]:
         """Its place among batches: as vLLM computed the blocks."""
         return self.job.job_id, self.positions[0]
+
+    def stored_size(self, row: int, object_format: int) -> int:
+        """The size to send or write. A row is compressed only now, because now it holds up no KV block."""
+        if object_format == COMPRESSED and row not in self.packed:
+            self.packed[row] = pack(self.slot.rows[row, : self.object_bytes].numpy())
+        return self.packed.get(row, self.object_bytes)
 
     def note(self, row: int, result: Result) -> None:
         """The row's object has its result, and is not sent (again)."""

@@ -6,14 +6,12 @@ the store has no room for waits in its slot, not in a KV block.
 
 import logging
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from kvledger.errors import ProtocolError
-from kvledger.keys import COMPRESSED
 from kvledger.mooncake.codes import is_indeterminate, is_no_space
 from kvledger.protocol import Breaker, Job, Kind, Result
 from kvledger.worker.fence import Fence, FenceTimeoutError
-from kvledger.worker.memory.compression import pack
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.context import GivenUpError, NoSlotError, ObjectGroup, RankContext, StoreCallError
 from kvledger.worker.transfer.outcome import classify_probe, classify_put, says_store_down
@@ -52,6 +50,8 @@ class StagedSave:
         """How long all refused batches together may still wait. Each stored object gives a part back."""
         self._last_call_failed = False
         self._careful_until = -math.inf
+        self.lend: Callable[[SlotBatch], bool] = lambda _batch: False
+        """Offers the slot of a batch that is over to the folder (`Keeper.take_over`)."""
 
     # -- blocks to slots -----------------------------------------------------
 
@@ -201,7 +201,7 @@ class StagedSave:
 
     def _put(self, objects: list[tuple[SlotBatch, int]]) -> list[int]:
         """Send each object out of its slot. What is refused stays in its batch."""
-        sizes = [[self._pack(batch, row)] for batch, row in objects]
+        sizes = [[batch.stored_size(row, self.context.key_space.format)] for batch, row in objects]
         before = {batch: batch.moving for batch, _ in objects}
         for batch in before:
             batch.moving = True
@@ -216,12 +216,6 @@ class StagedSave:
             if result is not Result.REFUSED:
                 batch.note(row, result)
         return codes
-
-    def _pack(self, batch: SlotBatch, row: int) -> int:
-        """The size to send. Compression runs in this thread, because here it holds up no KV block."""
-        if self.context.key_space.format == COMPRESSED and row not in batch.packed:
-            batch.packed[row] = pack(batch.slot.rows[row, : batch.object_bytes].numpy())
-        return batch.packed.get(row, batch.object_bytes)
 
     def _settle(self, batches: list[SlotBatch], *, makes_room: bool) -> None:
         """After a call each batch is over, or refused in part and tried again a little later, while the budget lasts.
@@ -264,7 +258,7 @@ class StagedSave:
         batch.progress.worsen(result)
         if batch.moving:
             self.staging.quarantine(batch.slot)
-        else:
+        elif not self.lend(batch):
             self.staging.give_back(batch.slot)
         self._end_batch(batch.progress)
 

@@ -1,0 +1,227 @@
+"""The folder through the real connector, behind vLLM's scheduler and on real stores."""
+
+import contextlib
+import os
+import random
+import threading
+
+import pytest
+
+from harness.faults import Fault
+from kvledger.disk.folder import Folder
+from kvledger.local_store.lease import running_local_store
+from kvledger.mooncake.codes import Code
+from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
+from tests.support.live import PROMPT, live_engine
+from tests.support.processes import wait_until
+
+HIT, BLOCKS = 16, 5
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return Folder(tmp_path / "disk")
+
+
+@pytest.fixture
+def with_folder(engines, folder):
+    return lambda **facts: engines(disk_dir=str(folder.root), **facts)
+
+
+def serve(engine, prompt, name=None):
+    """Returns the tokens that came from the store, once the files are up to date."""
+    hit = engine.serve(name or f"r{len(engine.requests)}", prompt)
+    assert all(rank.connector.rank_side.keeper.wait_idle(30.0) for rank in engine.ranks)
+    return hit
+
+
+def empty_memory(engine):
+    client = engine.clients["rank0"]._inner
+    assert client.remove_by_prefix(f"kvl{engine.format}@{engine.cache_prefix}@", force=True) > 0
+    assert engine.stored_keys() == []
+
+
+def files(folder):
+    return {entry.key for entry in folder.entries()}
+
+
+def prompt(seed):
+    return random.Random(seed).choices(range(100, 400), k=len(PROMPT))
+
+
+@contextlib.contextmanager
+def hanging(monkeypatch, method):
+    """Every call of this method of a folder waits until the block ends."""
+    reached, over, real = threading.Event(), threading.Event(), getattr(Folder, method)
+
+    def waits(*arguments, **named):
+        reached.set()
+        over.wait(60)
+        return real(*arguments, **named)
+
+    monkeypatch.setattr(Folder, method, waits)
+    try:
+        yield reached
+    finally:
+        over.set()
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [{}, {"ranks": 2}, {"compression": "zstd"}, {"integrity": "off"}, {"transfer_mode": "direct"}],
+    ids=str,
+)
+def test_a_prompt_comes_from_its_files_and_then_lies_in_memory_again(with_folder, folder, facts):
+    first = with_folder(**facts)
+    serve(first, PROMPT)
+    saved = set(first.stored_keys())
+    assert files(folder) == saved and len(saved) >= BLOCKS
+    empty_memory(first)
+
+    second = with_folder(**facts)
+    assert serve(second, PROMPT) == HIT
+    second.assert_outputs()
+    assert set(second.stored_keys()) == saved
+    assert "compression" in facts or second.poisoned() == []
+
+
+def test_two_pods_with_separate_stores_hit_each_others_prompts(with_folder, folder, tmp_path):
+    here = with_folder()
+    with (
+        running_local_store(tmp_path / "other", 64 << 20) as store,
+        live_engine(store, cache_prefix=here.cache_prefix, disk_dir=str(folder.root), ranks=2) as there,
+    ):
+        serve(here, prompt(1))
+        serve(there, prompt(2))
+        assert (serve(there, prompt(1)), serve(here, prompt(2))) == (HIT, HIT)
+        here.assert_right()
+        there.assert_right()
+
+
+def test_a_hit_may_begin_in_memory_and_go_on_in_the_folder(with_folder):
+    first = with_folder()
+    serve(first, PROMPT, "a")
+    later = [key for key in first.stored_keys() if key.endswith(first.requests["a"].block_hashes[2].hex())]
+    assert first.clients["rank0"].remove_by_prefix(later[0], force=True) == 1
+    second = with_folder()
+    assert serve(second, PROMPT) == HIT
+    second.assert_right()
+
+
+def test_what_a_full_store_refuses_still_gets_its_files(with_folder, folder):
+    engine = with_folder(refused_retry_s=0.0)
+    engine.clients["rank0"].add(Fault(operation="put", code=int(Code.NO_AVAILABLE_HANDLE)))
+    serve(engine, PROMPT)
+    assert (engine.stored_keys(), len(files(folder))) == ([], BLOCKS)
+
+
+class TestUse:
+    def test_a_hit_in_vllms_own_cache_counts_and_the_first_block_is_the_newest(self, with_folder, folder):
+        engine = with_folder()
+        serve(engine, PROMPT, "a")
+        serve(engine, prompt(1))
+        assert serve(engine, PROMPT) == 0
+        newest = sorted(files(folder), key=lambda key: -os.stat(folder.path(key)).st_mtime_ns)[:BLOCKS]
+        assert [key.rpartition("@")[2] for key in newest] == [
+            h.hex() for h in engine.requests["a"].block_hashes[:BLOCKS]
+        ]
+
+    @pytest.mark.parametrize("writer", [{}, {"transfer_mode": "direct", "share_tp": "off"}], ids=str)
+    def test_a_hit_in_memory_writes_the_missing_files(self, engines, with_folder, folder, writer):
+        engines(**writer).serve("a", PROMPT)
+        second = with_folder(**writer)
+        assert serve(second, PROMPT) == HIT
+        assert files(folder) == set(second.stored_keys())
+        empty_memory(second)
+        assert serve(third := with_folder(**writer), PROMPT) == HIT
+        third.assert_right()
+
+    def test_a_damaged_object_in_memory_gets_no_file(self, with_folder, folder):
+        engine = with_folder()
+        serve(engine, PROMPT)
+        damaged, *others = sorted(files(folder))
+        client, row = engine.clients["rank0"]._inner, engine.ranks[0].connector.rank_side.threads.save.staging
+        slot = row.take(1, 1.0)
+        size = folder.read_into(others[0], slot.memory(0))
+        assert client.remove_by_prefix(damaged, force=True) == 1
+        assert client.put([damaged], [slot.pointer(0)], [[size]]) == [0]
+        row.give_back(slot)
+        folder.clear("")
+        serve(engine, PROMPT)
+        assert files(folder) == set(others)
+
+
+class TestRemoval:
+    @pytest.mark.parametrize("damage", ["zeros", "cut", "longer", "swapped"])
+    def test_a_changed_file_is_computed_and_written_again(self, with_folder, folder, damage):
+        first = with_folder()
+        serve(first, PROMPT, "a")
+        key, other = (
+            next(k for k in files(folder) if k.endswith(h.hex())) for h in first.requests["a"].block_hashes[1:3]
+        )
+        right = folder.read(key)
+        wrong = {"zeros": bytes(len(right)), "cut": right[:-1], "longer": right + b"x", "swapped": folder.read(other)}
+        with open(folder.path(key), "wb") as file:
+            file.write(wrong[damage])
+        empty_memory(first)
+        serve(second := with_folder(), PROMPT)
+        second.assert_right()
+        assert folder.read(key) == right
+
+    def test_a_save_that_waits_for_the_disk_does_not_outlive_a_clear(self, with_folder, folder, monkeypatch):
+        engine = with_folder()
+        serve(engine, prompt(1))
+        with hanging(monkeypatch, "tidy") as reached:
+            engine.serve("holds the keeper", prompt(1))
+            assert reached.wait(30)
+            engine.serve("a", PROMPT)
+            with folder.clearing():
+                empty_memory(engine)
+                folder.clear("")
+        assert engine.ranks[0].connector.rank_side.keeper.wait_idle(30.0)
+        assert (files(folder), engine.stored_keys()) == (set(), [])
+
+
+class TestBadDisk:
+    def test_hung_writes_hold_no_block_and_stop_no_save(self, with_folder, folder, monkeypatch):
+        engine = with_folder(staging_bytes="128KiB", max_batch_bytes="16KiB")
+        rows = len(engine.ranks[0].connector.rank_side.threads.save.staging)
+        count = 2 * rows // BLOCKS + 1
+        with hanging(monkeypatch, "write") as reached:
+            for seed in range(count):
+                engine.serve(f"r{seed}", prompt(seed))
+            assert reached.is_set()
+            engine.assert_right()
+            assert len(engine.stored_keys()) == count * BLOCKS
+        wait_until(lambda: len(files(folder)) == count * BLOCKS, 30.0, 0.01)
+
+    def test_a_hung_lookup_costs_only_the_folders_hits(self, with_folder, monkeypatch):
+        serve(with_folder(), PROMPT)
+        engine = with_folder()
+        with hanging(monkeypatch, "has") as reached:
+            assert serve(engine, [*PROMPT[:HIT], *prompt(1)]) == HIT
+            assert reached.is_set()
+            assert serve(engine, prompt(2)) == 0
+        lookups = engine.connector.snapshot()["lookups"]
+        assert (lookups["timed_out"], lookups["breakers"], lookups["faults"]) == (0, {}, {"disk slow": 1})
+
+    def test_slow_loads_from_the_disk_leave_the_hits_from_memory_alone(self, with_folder):
+        first = with_folder()
+        serve(first, prompt(1), "disk")
+        empty_memory(first)
+        serve(first, prompt(2))
+        engine = with_folder()
+        disk = engine.connector.scheduler_side._hits._cost(from_disk=True)
+        disk.begin(HIT, float("inf"))
+        for _ in range(SLOW_IN_A_ROW):
+            disk.took(HIT, 100.0)
+        assert (serve(engine, prompt(1)), serve(engine, prompt(2))) == (0, HIT)
+        engine.assert_right()
+
+    def test_a_folder_that_cannot_be_made_costs_only_its_hits(self, engines, tmp_path, caplog):
+        (tmp_path / "file").touch()
+        serve(engines(disk_dir=str(tmp_path / "file" / "disk")), PROMPT)
+        engine = engines(disk_dir=str(tmp_path / "file" / "disk"))
+        assert serve(engine, PROMPT) == HIT
+        engine.assert_right()
+        assert engine.ranks[0].connector.rank_side.snapshot().faults == {"disk error": 1}
