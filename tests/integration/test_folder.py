@@ -75,7 +75,8 @@ def test_a_prompt_comes_from_its_files_and_then_lies_in_memory_again(with_folder
     first = with_folder(**facts)
     serve(first, PROMPT)
     saved = set(first.stored_keys())
-    assert files(folder) == saved and len(saved) >= BLOCKS
+    assert files(folder) == saved
+    assert len(saved) >= BLOCKS
     empty_memory(first)
 
     second = with_folder(**facts)
@@ -86,10 +87,11 @@ def test_a_prompt_comes_from_its_files_and_then_lies_in_memory_again(with_folder
 
 
 def test_two_pods_with_separate_stores_hit_each_others_prompts(with_folder, folder, tmp_path):
-    here = with_folder()
+    """The pods also have different tensor parallel sizes."""
+    here = with_folder(heads=4)
     with (
         running_local_store(tmp_path / "other", 64 << 20) as store,
-        live_engine(store, cache_prefix=here.cache_prefix, disk_dir=str(folder.root), ranks=2) as there,
+        live_engine(store, cache_prefix=here.cache_prefix, disk_dir=str(folder.root), heads=4, ranks=2) as there,
     ):
         serve(here, prompt(1))
         serve(there, prompt(2))
@@ -133,7 +135,8 @@ class TestUse:
         assert serve(second, PROMPT) == HIT
         assert files(folder) == set(second.stored_keys())
         empty_memory(second)
-        assert serve(third := with_folder(**writer), PROMPT) == HIT
+        third = with_folder(**writer)
+        assert serve(third, PROMPT) == HIT
         third.assert_right()
 
     def test_a_damaged_object_in_memory_gets_no_file(self, with_folder, folder):

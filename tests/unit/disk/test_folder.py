@@ -119,7 +119,8 @@ class TestLimit:
         (small := Folder(tmp_path, LIMIT)).open()
         for number in range(1000, 1005):
             small.write(key(number), row(), SIZE)
-        assert small.has(key(1000)) and taken(tmp_path) <= LIMIT
+        assert small.has(key(1000))
+        assert taken(tmp_path) <= LIMIT
 
     def test_the_folder_leaves_half_of_the_inodes(self, folder, monkeypatch):
         real, inodes = os.statvfs(folder.root), 600
@@ -131,7 +132,8 @@ class TestLimit:
         monkeypatch.setattr(os, "statvfs", few_inodes)
         for number in range(250):
             folder.write(key(number), row(0, 16), 16)
-        assert folder.has(key(249)) and few_inodes(None).f_favail >= inodes / 2 - 50
+        assert folder.has(key(249))
+        assert few_inodes(None).f_favail >= inodes / 2 - 50
 
     def test_a_full_file_system_is_named(self, folder, monkeypatch):
         real = os.statvfs(folder.root)
@@ -157,7 +159,8 @@ class TestLimit:
         shutil.rmtree(folder.root)
         with pytest.raises(FileNotFoundError):
             folder.write(key(1), row(), SIZE)
-        assert not folder.root.exists() and not folder.has(key(1))
+        assert not folder.root.exists()
+        assert not folder.has(key(1))
 
 
 WRITER = """
@@ -233,7 +236,8 @@ def test_a_clear_and_a_copy_exclude_each_other(folder, monkeypatch):
     assert folder.last_clear() != before
     with folder.copying() as allowed, folder.copying() as second, pytest.raises(TimeoutError), folder.clearing():
         pass
-    assert allowed and second
+    assert allowed
+    assert second
 
 
 class TestPlace:
