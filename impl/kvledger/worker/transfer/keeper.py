@@ -4,7 +4,6 @@ It writes the files of saves (`file_writes.py`). For the blocks that a request h
 missing files again, and returns what was loaded from the folder to the store's memory (`tier_copies.py`).
 """
 
-import logging
 import math
 import threading
 import time
@@ -18,7 +17,7 @@ from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.context import ObjectGroup, RankContext, StoreCallError
 from kvledger.worker.transfer.file_writes import FileWrites
 from kvledger.worker.transfer.send_queue import SlotBatch
-from kvledger.worker.transfer.tier_copies import Batch, TierCopies
+from kvledger.worker.transfer.tier_copies import CopyBatch, TierCopies
 
 MOST_WAITING_BLOCKS = 1 << 18
 """Above this the oldest errands are dropped, so that a hung disk does not fill the rank's memory."""
@@ -30,7 +29,8 @@ LOADS_FIRST_S = 2.0
 SPARE_ROWS_WAIT_S = 5.0
 """Longest wait of a copy for staging rows that the saves do not need."""
 SLOW_S = 10.0
-REOPEN_S = 5.0
+REST_S = 5.0
+"""After an error of the disk. A copy leases its objects in the store, so copies that fail must not follow each other."""
 _POLL_S = 0.01
 
 
@@ -68,7 +68,7 @@ class Keeper:
         self._moved_at = math.inf
         """When the thread last made progress; infinite while it has no work."""
         self._is_open = False
-        self._open_at = 0.0
+        self._rests_until = 0.0
         self._closed = False
 
     def start(self) -> None:
@@ -152,29 +152,31 @@ class Keeper:
                 self._work(errand)
 
     def _work(self, errand: _Errand | None) -> None:
+        is_removal = errand is not None and errand.remove
+        if time.monotonic() < self._rests_until and not is_removal:
+            self._writes.drop_waiting()
+            return
         try:
-            if self._open():
-                self._writes.write_waiting()
-                if errand is not None:
-                    self._do(errand)
-                self._folder.tidy()
-            else:
-                self._writes.drop_waiting()
+            self._open()
+            self._writes.write_waiting()
+            if errand is not None:
+                self._do(errand)
+            self._folder.tidy()
         except StoreCallError:  # counted there
             return
         except OSError as error:
+            self._rests_until = time.monotonic() + REST_S
+            self._writes.drop_waiting()
             meaning = (
                 f"disk_dir = {self._folder.root} takes no new blocks ({error}); this costs hits; repair that folder"
             )
-            self._context.faults.record("disk error", meaning, level=logging.WARNING)
+            self._context.faults.record("disk error", meaning)
 
-    def _open(self) -> bool:
-        if not self._is_open and time.monotonic() >= self._open_at:
-            self._open_at = time.monotonic() + REOPEN_S
+    def _open(self) -> None:
+        if not self._is_open:
             self._folder.open()
             self._writes.note_clear()
             self._is_open = True
-        return self._is_open
 
     def _do(self, errand: _Errand) -> None:
         job, context = errand.job, self._context
@@ -222,14 +224,16 @@ class Keeper:
             found += [p for p, answer in zip(some, answers, strict=True) if answer == wanted]
         return found
 
-    def _copy(self, errand: _Errand, keys: Sequence[str], group: ObjectGroup, copy: Callable[[Batch], None]) -> None:
+    def _copy(
+        self, errand: _Errand, keys: Sequence[str], group: ObjectGroup, copy: Callable[[CopyBatch], None]
+    ) -> None:
         """Copy the group's objects batch by batch. The slots of new saves come first."""
         left = group.positions
         most = max(1, min(COPY_BYTES // group.layout.object_bytes, self._staging.batch_objects))
         while left and (slot := self._spare_rows(min(most, len(left)), errand)) is not None:
             positions, left = left[: len(slot.rows)], left[len(slot.rows) :]
             block_keys = self._context.block_keys(errand.job, positions)
-            batch = Batch(errand.job, group, [keys[p] for p in positions], block_keys, slot)
+            batch = CopyBatch(errand.job, group, [keys[p] for p in positions], block_keys, slot)
             try:
                 copy(batch)
             finally:

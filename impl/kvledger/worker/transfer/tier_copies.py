@@ -24,7 +24,7 @@ PAUSES_S = (0.0, 0.01, 0.03, 0.1)
 
 
 @dataclass(slots=True)
-class Batch:
+class CopyBatch:
     """Objects of one group in the rank's own form. Row i of the slot is for `keys[i]`."""
 
     job: Job
@@ -66,7 +66,7 @@ class TierCopies:
         self._folder = folder
         self._writes = writes
 
-    def to_folder(self, batch: Batch) -> None:
+    def to_folder(self, batch: CopyBatch) -> None:
         with self._folder.copying() as allowed:
             if not allowed:
                 return
@@ -75,7 +75,7 @@ class TierCopies:
             for row, size in sorted(sizes.items()):
                 self._writes.write(batch.keys[row], batch.slot.memory(row), size)
 
-    def _read_shared(self, batch: Batch) -> dict[int, int]:
+    def _read_shared(self, batch: CopyBatch) -> dict[int, int]:
         """The size of each row that has arrived and is right. The store may reuse its memory meanwhile, so only a sum counts."""
         shared = self._context.shared
         if shared is None or (located := shared.locate(batch.keys)) is None:
@@ -84,7 +84,7 @@ class TierCopies:
         sizes = [located.read(key, batch.slot.pointer(row)[0], most) for row, key in enumerate(batch.keys)]
         return {row: size for row, size in enumerate(sizes) if batch.is_proven(row, size)}
 
-    def _get(self, batch: Batch, rows: Sequence[int]) -> dict[int, int]:
+    def _get(self, batch: CopyBatch, rows: Sequence[int]) -> dict[int, int]:
         if not rows:
             return {}
         group, keys = batch.group, [batch.keys[row] for row in rows]
@@ -98,12 +98,12 @@ class TierCopies:
                 group.checksum.sign(batch.slot.rows[row, :size].numpy(), batch.block_keys[row])
         return right
 
-    def to_memory(self, batch: Batch) -> None:
+    def to_memory(self, batch: CopyBatch) -> None:
         with self._folder.copying() as allowed:
             if allowed:
                 self._put(batch, self._read_files(batch))
 
-    def _read_files(self, batch: Batch) -> dict[int, int]:
+    def _read_files(self, batch: CopyBatch) -> dict[int, int]:
         right = {}
         for row, key in enumerate(batch.keys):
             try:
@@ -117,7 +117,7 @@ class TierCopies:
                 self._context.faults.record("file wrong checksum", "a file has changed on the disk, and is deleted")
         return right
 
-    def _put(self, batch: Batch, sizes: dict[int, int]) -> None:
+    def _put(self, batch: CopyBatch, sizes: dict[int, int]) -> None:
         rows, owners = list(sizes), self._context.owners_for(batch.job)
         for pause_s in PAUSES_S:
             if not rows or batch.moving:

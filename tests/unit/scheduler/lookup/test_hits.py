@@ -233,7 +233,7 @@ def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, found, forms):
     e = make()
     e.lookups.result(e.a, HASHES, 1, 20).lookup.forms = {HASHES[i]: form for i, form in found.items()}
     accepted = e.accept(e.a, 12, (11, 0, 13, 14, 15))
-    assert accepted == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms, 0, set())
+    assert accepted == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms, 0, set(), ())
 
 
 def test_a_tail_is_loaded_and_is_no_whole_block(make):
