@@ -21,6 +21,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import wait
@@ -29,6 +30,8 @@ from pathlib import Path
 from types import FrameType
 
 from kvledger.background import call_in_thread
+from kvledger.disk.folder import Folder
+from kvledger.disk.migration import migrate
 from kvledger.errors import ConfigError, StoreError
 from kvledger.faults import Faults
 from kvledger.local_store import restart
@@ -69,8 +72,13 @@ STARTER_TIMEOUT_S = 5.0  # whoever has started the daemon asks it at once
 FIRST_LEASE_S = 30.0  # how long a fresh daemon waits for its first engine, whatever the linger time
 EVICTION_FLAGS = ("--eviction_high_watermark_ratio=0.865", "--eviction_ratio=0.003")
 """Objects with a trailer can fill the store at 89 %, below Mooncake's default watermark. Small evictions keep it nearly full."""
-SSD_TIER_FLAGS = ("--enable_offload=true", "--offloading_queue_limit=1000000")
-"""An object that finds the queue full is never written."""
+SSD_TIER_FLAGS = (
+    "--enable_offload=true",
+    "--offloading_queue_limit=1000000",  # an object that finds the queue full is never written
+    "--promotion_on_hit=true",  # a hit from the disk returns to memory
+    "--promotion_admission_threshold=1",
+    "--promotion_max_per_heartbeat=256",
+)
 SCAN_TIMEOUT_S = 1800.0
 """Mooncake's SSD tier reads the record of each object at its start, and the daemon cannot answer meanwhile."""
 TICK_S = 1.0
@@ -536,6 +544,8 @@ def _serve(listener: socket.socket, directory: Path, log: str, settings: Setting
             store.open_disk()
             store.give_memory(settings.global_segment_size)
         logger.info("local store is up: %s, %s", store.address, store.info().describe())
+        if settings.disk_dir is not None:
+            _start_migration(Folder(Path(settings.disk_dir), settings.disk_size))
         reason = Daemon(listener=listener, store=store, log=log).run(lambda: bound_log(log))
         logger.info("local store ends: %s", reason)
         if not store.master_has_ended():
@@ -556,6 +566,11 @@ def _serve(listener: socket.socket, directory: Path, log: str, settings: Setting
         logging.shutdown()
         # Mooncake's own teardown would wait up to 15 s for the master that has just ended, to unmount what ends anyway.
         os._exit(status)
+
+
+def _start_migration(folder: Folder) -> None:
+    """Nobody waits for this thread: the disk may hang, and the migration may end at any point."""
+    threading.Thread(target=migrate, args=(folder,), name="migration", daemon=True).start()
 
 
 def _refuse_all(listener: socket.socket, line: bytes) -> None:

@@ -2,7 +2,7 @@
 
 `kvledger store` with a master's address uses this tier for `disk_dir`. The local store uses it only for `enable_offload`.
 
-Mooncake's SSD tier writes each object about a second after its put, and removes the oldest files when the disk is full.
+Mooncake's SSD tier writes each object about a second after its put, and removes the least used files when the disk is full.
 A disk that does not work costs hits: the store then goes on with its memory, and `problem` says why.
 """
 
@@ -17,6 +17,7 @@ from concurrent.futures import Future
 from pathlib import Path
 
 from kvledger.background import call_in_thread
+from kvledger.mooncake import ssd_files
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.ssd_folder import VARIABLE, SsdFolder, claim_in, named_root
 from kvledger.settings.config import Settings
@@ -87,10 +88,20 @@ class Disk:
         given = next((int(environ[name]) for name in _LIMITS if environ.get(name, "").isdecimal()), 0)
         self.size = given * owners or self._size(settings.disk_size)
         environ.setdefault(_REPORTED, str(self.size // owners))
+        folder_bytes = given or int(_FOR_BYTES * self.size / owners) or 1
         if _LIMITS[1] not in environ:
-            environ.setdefault(_LIMITS[0], str(given or int(_FOR_BYTES * self.size / owners) or 1))
+            environ.setdefault(_LIMITS[0], str(folder_bytes))
+        self._trim(folder_bytes)
         if not any(name.endswith(tuple(_WATERMARKS)) for name in environ):
             environ.update({f"MOONCAKE_OFFLOAD_{name}": ratio for name, ratio in _WATERMARKS.items()})
+
+    def _trim(self, folder_bytes: int) -> None:
+        """In a folder that is far above its limit, Mooncake would write nothing new as long as engines save."""
+        for folder in self.folders:
+            if deleted := ssd_files.trim(folder.path, folder_bytes):
+                logger.warning(
+                    "kvledger: %s was above its limit; its %d oldest files are deleted", folder.path, deleted
+                )
 
     def _size(self, wanted: int | None) -> int:
         """Without `disk_size`, half of the room. The store's own files count as room, or each restart would shrink it."""

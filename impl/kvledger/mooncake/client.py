@@ -1,6 +1,7 @@
 """A Mooncake store client that cannot hang a start, cannot be called after its end, and never believes a short answer.
 
-What may live here: the one native handle of a process role, and what guards it. No retries, no policy, no KV layout.
+What may live here: the one native handle of a process role, and what guards it. No policy, no KV layout. The
+only retries are those of a get from the SSD tier, where one object can fail the others.
 Invariants: once `close` has begun no native call starts (Mooncake's handle crashes the process when used after its
 close); the native close runs only when no call is in flight, otherwise the handle is left open for the life of the
 process; a result list that is not exactly one number per key counts as indeterminate for every key.
@@ -11,7 +12,8 @@ connections without being a master holds `setup` for ten minutes) and before `cl
 about 15 s for a master that is gone). An interpreter that ends while a thread is in a native call is aborted when that
 call returns. Removal skips objects that were read or asked for within the key lease (10 s by default). A tenant is
 ignored by a master without --enable_multi_tenants. Memory of the same process is reached by memcpy, of another one over
-TCP. Of Mooncake's environment variables this module sets REFRESH, WRITE_SOON, and MC_USE_IPV6 for a master without IPv4.
+TCP. Of Mooncake's environment variables this module sets REFRESH, WRITE_SOON, KEEP_USED, and MC_USE_IPV6 for a master
+without IPv4.
 """
 
 import atexit
@@ -40,7 +42,7 @@ from kvledger.mooncake.leader import await_leader
 from kvledger.mooncake.loopback import private_if_loopback
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.native_log import LEVEL, quiet_start
-from kvledger.mooncake.ssd_folder import NOBODY, WRITE_SOON, SsdFolder, claim_ssd_folder
+from kvledger.mooncake.ssd_folder import KEEP_USED, NOBODY, WRITE_SOON, SsdFolder, claim_ssd_folder
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import P2P_HANDSHAKE, is_locator
 
@@ -50,6 +52,8 @@ logger = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 5.0
 EXIT_TIMEOUT_S = 5.0  # with a dead master a call returns after about 4.3 s
+FULL_BUFFER_S, FULL_BUFFER_PAUSE_S = 2.0, 0.02
+"""How long a get waits for room for one object in the buffer of an owner's SSD tier, and how often it asks."""
 HEALTHY, CLOSED, UNREACHABLE = 0, 1, 2  # what `health` answers, as Mooncake does
 REFRESH = "MC_TE_METADATA_REFRESH_INTERVAL_SECONDS"
 """Without it a client keeps an owner's data port for ever, and never reaches a new owner with the same handshake port."""
@@ -214,7 +218,7 @@ class MooncakeClient:
         claims = folder is None and settings.enable_offload and segment_bytes > 0
         folder = claim_ssd_folder(os.environ) if claims else folder
         if folder is not None:
-            os.environ.update(WRITE_SOON | dict(os.environ))
+            os.environ.update(WRITE_SOON | KEEP_USED | dict(os.environ))
             folder.await_forgotten(http_address(settings))
             folder.served_by("")
         try:
@@ -366,11 +370,38 @@ class MooncakeClient:
     def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
         _check_shape("get", keys, ptrs, sizes)
         codes = self._get(keys, ptrs, sizes)
+        if Code.BUFFER_OVERFLOW in codes:
+            self._get_in_smaller_calls(keys, ptrs, sizes, codes)
         suspects = [i for i, code in enumerate(codes) if code in BAD_FILE]
         for i in suspects if len(suspects) > 1 else ():
             (codes[i],) = self._get([keys[i]], [ptrs[i]], [sizes[i]])
         self._remove_bad_files(keys, codes)
         return codes
+
+    def _get_in_smaller_calls(
+        self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], codes: list[int]
+    ) -> None:
+        """Ask again for the objects that had no room in their owner's buffer, and put the new answers into `codes`.
+
+        All ranks share that buffer, and a call needs room for all its objects. A refused call has moved no byte.
+        """
+        waiting = [i for i, code in enumerate(codes) if code == Code.BUFFER_OVERFLOW]
+        per_call = max(1, len(waiting) // 2)
+        deadline = time.monotonic() + FULL_BUFFER_S
+        while waiting and time.monotonic() < deadline:
+            asked = waiting[:per_call]
+            answers = self._get([keys[i] for i in asked], [ptrs[i] for i in asked], [sizes[i] for i in asked])
+            for i, answer in zip(asked, answers, strict=True):
+                codes[i] = answer
+            waiting = [i for i in waiting if codes[i] == Code.BUFFER_OVERFLOW]
+            if any(answer < 0 and answer != Code.BUFFER_OVERFLOW and answer not in BAD_FILE for answer in answers):
+                return  # the store has another fault, and more calls would only take time
+            if Code.BUFFER_OVERFLOW not in answers:
+                deadline = time.monotonic() + FULL_BUFFER_S
+            elif per_call > 1:
+                per_call //= 2
+            else:
+                time.sleep(FULL_BUFFER_PAUSE_S)
 
     def _remove_bad_files(self, keys: list[str], codes: list[int]) -> None:
         """The master would offer these objects for ever, and no rank would store them again."""

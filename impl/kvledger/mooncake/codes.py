@@ -69,7 +69,8 @@ MEANING: dict[Code, str] = {
     Code.REPLICA_IS_NOT_READY: "another client is still writing the object",
     Code.OBJECT_NOT_FOUND: "the object is not in the store",
     Code.OBJECT_ALREADY_EXISTS: "the object is in the store already",
-    Code.OBJECT_HAS_LEASE: "a reader holds the object",
+    Code.OBJECT_HAS_LEASE: "a read from an owner's disk took too long (5 s by default), so check that disk; or a reader "
+    "holds an object that was to be removed",
     Code.LEASE_EXPIRED: "the read took longer than the key lease; the bytes are not proven",
     Code.OBJECT_HAS_REPLICATION_TASK: "the object is being copied",
     Code.REPLICA_IS_GONE: "the segment that held the object is gone",

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from kvledger.errors import StoreError
 from kvledger.mooncake.master_http import read_page
+from kvledger.mooncake.ssd_files import FILE_NAME
 
 logger = logging.getLogger(__name__)
 
@@ -27,13 +28,15 @@ VARIABLE = "MOONCAKE_OFFLOAD_FILE_STORAGE_PATH"
 MOONCAKE_DEFAULT = "/data/file_storage"
 WRITE_SOON = {"MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": "1", "MOONCAKE_OFFLOAD_BUCKET_KEYS_LIMIT": "1"}
 """By default Mooncake writes only full files of 500 objects, and evicts objects that still wait for their file."""
+KEEP_USED = {"MOONCAKE_OFFLOAD_BUCKET_EVICTION_POLICY": "lru"}
+"""By default a full disk loses its oldest files, also those that are read all the time."""
 NOBODY = "nobody"
 """In the lock file: no master knows the folder's objects."""
 FORGOTTEN_S = 33.0
 """With default flags, a master of 0.3.13 forgets a silent owner after 10 s, and a master of 0.3.14 after 30 s."""
 LONGEST_WAIT_S = 300.0
 _POLL_S = 1.0
-_OWN_FILE = re.compile(r"\d+\.(bucket|meta)")
+_FOLDER_NAME = re.compile(r"kvledger-[0-9]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +102,7 @@ def claim_ssd_folder(environ: Mapping[str, str]) -> SsdFolder:
 
 def claim_in(root: Path) -> SsdFolder:
     """A free folder within `root`. Raises OSError."""
-    folder = next(filter(None, (_claim(root / f"kvledger-{number}") for number in itertools.count())))
+    folder = next(filter(None, (claim(root / f"kvledger-{number}") for number in itertools.count())))
     if any(root.glob("*.bucket")):
         logger.warning(
             "kvledger: the bucket files directly in %s are not served. If one process alone wrote them, stop this process and "
@@ -109,7 +112,14 @@ def claim_in(root: Path) -> SsdFolder:
     return folder
 
 
-def _claim(path: Path) -> SsdFolder | None:
+def folders_in(root: Path) -> list[Path]:
+    """The folders that clients have made within `root`."""
+    named = (path for path in root.glob("kvledger-*") if _FOLDER_NAME.fullmatch(path.name))
+    return sorted(path for path in named if not _is_foreign(path, path.with_suffix(".lock")))
+
+
+def claim(path: Path) -> SsdFolder | None:
+    """None if another process has locked the folder, or the name belongs to something else. Raises OSError."""
     # The lock file is beside the folder, because Mooncake removes files in the folder.
     lock_path = path.with_suffix(".lock")
     if _is_foreign(path, lock_path):
@@ -132,4 +142,4 @@ def _is_foreign(path: Path, lock_path: Path) -> bool:
         return False
     if path.is_symlink() or not path.is_dir() or not os.access(path, os.R_OK):
         return True
-    return not lock_path.exists() and not all(map(_OWN_FILE.fullmatch, os.listdir(path)))
+    return not lock_path.exists() and not all(map(FILE_NAME.fullmatch, os.listdir(path)))

@@ -38,6 +38,15 @@ def test_the_default_is_half_of_the_room_and_own_files_are_room(opened, tmp_path
     assert opened({}).size == size
 
 
+def test_a_folder_above_its_limit_loses_its_oldest_files_before_mooncake_opens_it(opened, tmp_path):
+    (own := tmp_path / "kvledger-0").mkdir()
+    for number in range(5, 15):
+        (own / f"{number}.bucket").write_bytes(bytes(1000))
+        (own / f"{number}.meta").touch()
+    opened({LIMIT: "3500"})
+    assert {file.name for file in own.iterdir()} == {f"{n}.{kind}" for n in (12, 13, 14) for kind in ("bucket", "meta")}
+
+
 def test_the_owners_share_the_size(opened):
     disk = opened(environ := {}, owners=4, store_owners=4, disk_size="4GiB")
     assert (disk.size, len(disk.folders)) == (4 * GIB, 4)
