@@ -1,6 +1,8 @@
 """Mooncake's SSD tier behind `kvledger store`: objects reach the disk and survive the store, and a bad disk costs only hits."""
 
 import contextlib
+import ctypes
+import json
 import os
 import shutil
 import signal
@@ -8,8 +10,11 @@ import stat
 import subprocess
 
 import pytest
+from typer.testing import CliRunner
 
 from harness.cluster import running_master
+from kvledger.cli.app import app
+from kvledger.keys import KeySpace
 from kvledger.local_store.lease import ensure_local_store, resize_local_store, show_local_store
 from kvledger.mooncake.codes import is_final
 from kvledger.mooncake.master_metrics import read_space
@@ -29,11 +34,11 @@ class Host:
     def __init__(self, folder, stack):
         self.folder, self.disk, self.log, self.stack = folder, folder / "disk", folder / "store.log", stack
 
-    def start(self, **values):
+    def start(self, variables=None, **values):
         # Mooncake leases an object to write it. A short lease lets a small memory take many objects.
         flags = "--enable_offload=true", "--default_kv_lease_ttl=4s"
         self.values = self.stack.enter_context(cluster(self.folder, *flags)) | values
-        self.process = self.stack.enter_context(store_service(self.log, **self.values))
+        self.process = self.stack.enter_context(store_service(self.log, variables, **self.values))
 
     def objects(self, **facts):
         return self.stack.enter_context(contextlib.closing(Objects(self.values["master_server_address"], **facts)))
@@ -104,6 +109,7 @@ def test_a_stop_keeps_the_last_objects_also_those_in_added_memory(start_local_st
     first.stop()
     with contextlib.closing(Objects(start_local_store().master_address, size=MIB)) as objects:
         assert objects.right(range(36)) == list(range(36))
+        wait_until(lambda: objects.client.on_disk(["0"]) == [0], pause_s=0.2)  # a hit returns to memory
 
 
 @pytest.mark.deep
@@ -141,6 +147,42 @@ def test_the_folder_stays_within_its_size_and_keeps_the_youngest_objects(host):
     host.start(disk_size="64MiB")
     assert 56 * MIB < most <= 64 * MIB
     assert len(host.objects().right(range(2496, 2560))) == 64
+
+
+def test_a_get_that_is_larger_than_the_owners_buffer_arrives(host):
+    host.start(global_segment_size="64MiB")
+    host.objects(size=MIB).put(range(40))
+    host.end(signal.SIGTERM)
+    host.start({"MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES": str(16 * MIB)})
+    assert host.objects(size=MIB).right(range(40)) == list(range(40))
+
+
+def test_clear_fails_while_files_remain_and_its_remedy_removes_them(host):
+    keys = KeySpace(namespace="ns").object_keys(shard=0, names=[b"a", b"b"])
+    host.start()
+    memory = ctypes.create_string_buffer(4096)
+    assert host.objects().client.put(keys, [[ctypes.addressof(memory)]] * 2, [[4096]] * 2) == [0, 0]
+    wait_until(lambda: read_space(host.values["master_http"]).used.get("disk") == 2 * 4096)
+    config = json.dumps({"kv_connector_extra_config": host.values | {"disk_dir": None}})
+    clear = ["clear", "ns", "--force", "--yes", "--kv-transfer-config", config]
+    first = CliRunner().invoke(app, clear)
+    assert (first.exit_code, "files remain" in first.output, len(files_in(host.disk))) == (1, True, 2)
+    host.end(signal.SIGKILL)
+    CliRunner().invoke(app, [*clear, "--disk-dir", str(host.disk)])
+    assert files_in(host.disk) == []
+
+
+@pytest.mark.deep
+def test_a_full_tier_keeps_an_object_that_is_read(host):
+    host.fill_and_kill()
+    host.start(disk_size="16MiB", global_segment_size="64MiB")
+    objects, written = host.objects(), set(files_in(host.disk))
+    for first in range(8, 136, 16):
+        assert objects.right([0]) == [0]
+        objects.put(range(first, first + 16))
+        wait_until(lambda count=first + 16: written.update(files_in(host.disk)) or len(written) == count, pause_s=0.1)
+    assert objects.right([0]) == [0]
+    assert len(files_in(host.disk)) < 64
 
 
 def test_a_cut_file_costs_only_its_own_object_and_only_once(host):

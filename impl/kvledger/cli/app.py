@@ -6,6 +6,7 @@ import io
 import json
 import logging
 import os
+import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -19,17 +20,17 @@ from rich.table import Table
 from rich.text import Text
 
 from kvledger import __version__
-from kvledger.cli import recorded, stored, timeline
+from kvledger.cli import recorded, stored, stored_files, timeline
 from kvledger.cli import store as store_command
 from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import examine
 from kvledger.cli.probe import probe
-from kvledger.errors import KvledgerError
-from kvledger.local_store.lease import find_local_store
+from kvledger.errors import KvledgerError, StoreError
+from kvledger.local_store.lease import find_local_store, show_local_store
 from kvledger.mooncake.client import MooncakeClient, split_address
 from kvledger.mooncake.host import addresses
 from kvledger.mooncake.host.devices import without_transfers
-from kvledger.mooncake.master_http import list_keys
+from kvledger.mooncake.master_http import join_address, list_keys
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.observe.store_size import capacities
 from kvledger.settings.config import Settings
@@ -43,6 +44,10 @@ MasterHttp = Annotated[
     typer.Option(
         metavar="HOST:PORT", help="The master's HTTP port, which serves its metrics. Default: the setting master_http."
     ),
+]
+DiskDir = Annotated[
+    str | None,
+    typer.Option(metavar="FOLDER", help="The engines' folder. Default: the setting disk_dir, and the local store's."),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object, for programs.")]
 WIDEST = 10_000
@@ -173,7 +178,9 @@ def _attached(settings: Settings) -> Iterator[Settings]:
         return
     lease = find_local_store(settings)
     if lease is None:
-        raise typer.BadParameter("no local store runs here; for another store, set MOONCAKE_MASTER=HOST:PORT")
+        raise typer.BadParameter(
+            "no local store runs here; for another store, set MOONCAKE_MASTER=HOST:PORT; for a folder, add --disk-dir"
+        )
     try:
         yield dataclasses.replace(
             settings.attached_to(lease.master_address), master_http=f"127.0.0.1:{lease.metrics_port}"
@@ -207,6 +214,48 @@ def _client(settings: Settings, buffer_bytes: int = 0) -> Iterator[MooncakeClien
         client.close(5.0)
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Listing:
+    """The keys that one master knows."""
+
+    settings: Settings
+    host: str
+    port: int
+    keys: set[str]
+
+
+def _listing(stack: contextlib.ExitStack, settings: Settings, master_http: str | None) -> _Listing:
+    attached, host, port = stack.enter_context(_master(settings, master_http))
+    return _Listing(attached, host, port, set(list_keys(port, host=host)))
+
+
+def _files(settings: Settings, disk_dir: str | None, master_http: str | None) -> stored_files.Files:
+    return stored_files.Files(stored_files.roots_of(settings, disk_dir, asks_local_store=master_http is None))
+
+
+def _only_files(settings: Settings, master_http: str | None, files: stored_files.Files) -> bool:
+    """Whether the command has a folder, and no store to ask."""
+    return bool(files.folders) and not master_http and settings.uses_local_store and not show_local_store(settings)
+
+
+@contextlib.contextmanager
+def _noting_failure(files: stored_files.Files, failures: list[StoreError]) -> Iterator[None]:
+    """A master that does not answer must not keep a command from the folder. `_end_if_failed` tells the failure later."""
+    try:
+        yield
+    except StoreError as error:
+        if not files.folders:
+            raise
+        failures.append(error)
+
+
+def _end_if_failed(failures: list[StoreError]) -> None:
+    if failures:
+        message = f"error: the command has reached the folder, but not the store's memory: {failures[0]}"
+        Console(stderr=True, highlight=False, soft_wrap=True).print(message, style="red", markup=False)
+        raise typer.Exit(1)
+
+
 @app.command()
 def keys(
     kv_transfer_config: TransferConfig = DEFAULT,
@@ -217,14 +266,22 @@ def keys(
         list[str] | None,
         typer.Option(metavar="URL", help="Ask this vLLM server for its model. Repeat it for each server."),
     ] = None,
+    disk_dir: DiskDir = None,
 ) -> None:
-    """List the store's namespaces and their sizes.
+    """List the namespaces in the store and in the folder, and their sizes.
 
     With --sample, the command also reads objects back. The exit code is then 1 if an object does not arrive whole.
     """
-    with told(), _master(settings_of(kv_transfer_config), master_http) as (settings, host, port):
-        spaces, others = stored.by_namespace(list_keys(port, host=host))
-        rows = [_described(name, space, sample, settings, host, port) for name, space in sorted(spaces.items())]
+    failures: list[StoreError] = []
+    with told(), contextlib.ExitStack() as stack:
+        settings = settings_of(kv_transfer_config)
+        files, memory = _files(settings, disk_dir, master_http), None
+        if not _only_files(settings, master_http, files):
+            with _noting_failure(files, failures):
+                memory = _listing(stack, settings, master_http)
+        files.scan()
+        spaces, others = stored.by_namespace(files.sizes.keys() | (memory.keys if memory else set()))
+        rows = [_described(space, sample, memory, files) for _, space in sorted(spaces.items())]
         served = _models(engine or [])
     for row in rows:
         own = stored.fingerprint_in(row["namespace"])
@@ -232,17 +289,21 @@ def keys(
     if as_json:
         console.print(json.dumps({"namespaces": rows, "other_keys": others}), markup=False)
     else:
-        shown = Table("namespace", "ranks", "blocks", "whole", "objects", "MiB", "read back", *["model"] * bool(engine))
+        columns = ["ranks", "blocks", "whole", "objects", *["files"] * bool(files.folders)]
+        shown = Table("namespace", *columns, "MiB", "read back", *["model"] * bool(engine))
         for row in rows:
             whole = f"{row['read_back']} of {row['sampled']}" if sample else ""
-            counts = [str(row[count]) for count in ("ranks", "blocks", "whole", "objects")]
+            counts = [str(row[column]) for column in columns]
             models = [Text(", ".join(row["models"]))] if engine else []
             shown.add_row(Text(row["namespace"]), *counts, f"{row['bytes'] / (1 << 20):.1f}", whole, *models)
         Console(width=WIDEST).print(shown)  # a name that is cut cannot be given to `clear`
+        if files.folders:
+            console.print(f"the files are in {files.describe()}", markup=False)
         if others:
             console.print(f"{others} other keys")
         if len(rows) > 1 and not engine:
             console.print("to see each namespace's model, add --engine URL for each server")
+    _end_if_failed(failures)
     if any(row["broken"] for row in rows):
         raise typer.Exit(1)
 
@@ -255,21 +316,26 @@ def _models(engines: list[str]) -> set[tuple[str, str]]:
 
 
 def _described(
-    name: str, space: stored.Namespace, sample: int, settings: Settings, host: str, port: int
+    space: stored.Namespace, sample: int, memory: _Listing | None, files: stored_files.Files
 ) -> dict[str, Any]:
-    """One namespace in figures. Its bytes are those of some objects, taken for all."""
-    size_of = stored.sizes(host, port, stored.sample(space, max(sample, 10)))
-    sampled = dict(list(size_of.items())[:sample])
-    lost: list[str] = []
-    if sampled:
-        with _client(settings, stored.buffer_for(sampled)) as client:
-            lost = stored.read_back(client, sampled)
+    """One namespace in figures. Its bytes are those of some objects, taken for all. A sample is read from each tier."""
+    chosen = stored.sample(space, max(sample, 10))
+    in_memory: dict[str, int] = {}
+    if memory is not None and (listed := [key for key in chosen if key in memory.keys]):
+        in_memory = stored.sizes(memory.host, memory.port, listed)
+    size_of = {key: in_memory.get(key) or files.sizes[key] for key in chosen if key in in_memory or key in files.sizes}
+    sampled = list(size_of)[:sample]
+    lost = {key for key in sampled if key in files.sizes and files.is_broken(key)}
+    if memory is not None and (to_get := {key: in_memory[key] for key in sampled if key in in_memory}):
+        with _client(memory.settings, stored.buffer_for(to_get)) as client:
+            lost.update(stored.read_back(client, to_get))
     return {
-        "namespace": name,
+        "namespace": space.name,
         "ranks": max(map(len, space.ranks.values())),
         "blocks": len(space.shards),
         "whole": space.whole,
         "objects": len(space.keys),
+        "files": sum(key in files.sizes for key in space.keys),
         "bytes": round(sum(size_of.values()) / max(1, len(size_of)) * len(space.keys)),
         "sampled": min(sample, len(space.keys)),
         "read_back": len(sampled) - len(lost),
@@ -296,74 +362,122 @@ def clear(
             "direct transfers or without checksums: they do not notice a removal during a load.",
         ),
     ] = False,
+    disk_dir: DiskDir = None,
 ) -> None:
-    """Remove the objects of one namespace.
+    """Remove the objects of one namespace from the store and from the folder.
 
-    Objects that clients read or keep stay in the store, unless you add --force.
+    Objects that clients read or keep stay in the store, unless you add --force. The exit code is 1 if objects stay, or if their
+    files in Mooncake's SSD tier can bring them back.
     """
     with told():
         given = settings_of(kv_transfer_config)
+        files = _files(given, disk_dir, None if force else master_http)
         if force:
-            _clear_by_force(namespace, given, yes=yes)
+            _clear_by_force(namespace, given, files, yes=yes)
             return
         if (given.old_master_address is None) != (old_master_http is None):
             raise typer.BadParameter("--old-master-http HOST:PORT and a master's address 'OLD to NEW' need each other")
         # The old store comes first, because engines copy its objects to the new store.
-        masters = [_master(given.of_old_store(), old_master_http)] if old_master_http else []
-        _clear(namespace, [*masters, _master(given, master_http)], timeout_s, yes=yes)
+        masters: list[tuple[Settings, str | None]] = (
+            [(given.of_old_store(), old_master_http)] if old_master_http else []
+        )
+        if not _only_files(given, master_http, files):
+            masters.append((given, master_http))
+        _clear(namespace, masters, files, timeout_s, yes=yes)
 
 
 def _clear(
     namespace: str,
-    masters: list[contextlib.AbstractContextManager[tuple[Settings, str, int]]],
+    masters: list[tuple[Settings, str | None]],
+    files: stored_files.Files,
     timeout_s: float,
     *,
     yes: bool,
 ) -> None:
+    failures: list[StoreError] = []
     with contextlib.ExitStack() as stack:
-        stores = [
-            (settings, host, port, stored.by_namespace(list_keys(port, host=host))[0])
-            for settings, host, port in map(stack.enter_context, masters)
-        ]
-        found = [(one, host, port, spaces[namespace]) for one, host, port, spaces in stores if namespace in spaces]
-        if not found:
-            names = sorted({name for *_, spaces in stores for name in spaces})
-            raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(names) or 'none'}")
-        left, total = 0, sum(len(space.keys) for *_, space in found)
+        listings = []
+        for settings, master_http in masters:
+            with _noting_failure(files, failures):
+                listings.append(_listing(stack, settings, master_http))
+        files.scan()
+        spaces, _ = stored.by_namespace(set(files.sizes).union(*(listing.keys for listing in listings)))
+        if namespace not in spaces:
+            _end_if_failed(failures)
+            raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(sorted(spaces)) or 'none'}")
+        wanted, left = set(spaces[namespace].keys), set[str]()
         if not yes:
-            typer.confirm(f"remove {total} objects of {namespace}?", abort=True)
-        for settings, host, port, space in found:
-            with _client(without_transfers(settings)) as client:
-                stored.clear(client, space, timeout_s)
+            typer.confirm(f"remove {len(wanted)} objects of {namespace}?", abort=True)
+        with files.clearing():
+            removed_files = files.remove(namespace)
+            for listing in listings:
+                with _client(without_transfers(listing.settings)) as client:
+                    stored.clear(client, stored.Namespace(namespace, list(wanted & listing.keys)), timeout_s)
                 # Counting removals would not do: meanwhile the master evicts objects, and engines store new objects.
-                left += len(set(space.keys).intersection(list_keys(port, host=host)))
-    console.print(f"{total - left} of {total} objects removed")
-    _say_files_stay(stores[-1][0])
+                left |= wanted.intersection(list_keys(listing.port, host=listing.host))
+        has_tier = any(
+            _has_ssd_tier(dataclasses.replace(listing.settings, master_http=join_address(listing.host, listing.port)))
+            for listing in listings
+        )
+    if not failures:
+        console.print(f"{len(wanted) - len(left)} of {len(wanted)} objects removed")
+    _say_files_removed(removed_files, files)
     if left:
         console.print("clients read or keep the other objects, or have stored them again; --force removes them all")
+    if has_tier:
+        _say_tier_stays(namespace)
+    _end_if_failed(failures)
+    if left or has_tier:
         raise typer.Exit(1)
 
 
-def _clear_by_force(namespace: str, given: Settings, *, yes: bool) -> None:
+def _clear_by_force(namespace: str, given: Settings, files: stored_files.Files, *, yes: bool) -> None:
     """Lists no keys, so it also works for any tenant, and where the master's HTTP port is closed."""
+    failures: list[StoreError] = []
     removed = 0
-    with _attached(given) as new:
+    with contextlib.ExitStack() as stack:
+        stores = [given.of_old_store()] if given.old_master_address else []
+        if not _only_files(given, None, files):
+            stores.append(stack.enter_context(_attached(given)))
         if not yes:
             typer.confirm(f"remove all objects of {namespace}, also those in use?", abort=True)
-        for settings in [given.of_old_store(), new] if given.old_master_address else [new]:
-            with _client(without_transfers(settings)) as client:
-                removed += stored.remove(client, namespace, force=True)
-    if not removed:
+        with files.clearing():
+            removed_files = files.remove(namespace)
+            for settings in stores:
+                with _noting_failure(files, failures), _client(without_transfers(settings)) as client:
+                    removed += stored.remove(client, namespace, force=True)
+        has_tier = any(map(_has_ssd_tier, stores))
+    if not removed and not removed_files:
+        _end_if_failed(failures)
         raise typer.BadParameter(f"the store has no object of {namespace!r}; `kvledger keys` lists the namespaces")
-    console.print(f"{removed} objects removed")
-    _say_files_stay(new)
+    if stores and not failures:
+        console.print(f"{removed} objects removed")
+    _say_files_removed(removed_files, files)
+    if has_tier:
+        _say_tier_stays(namespace)
+    _end_if_failed(failures)
+    if has_tier:
+        raise typer.Exit(1)
 
 
-def _say_files_stay(settings: Settings) -> None:
-    if settings.has_disks or "disk" in capacities(settings):
-        console.print(
-            "their files stay, and return when a store restarts; to prevent that, stop it and delete its disk_dir"
-        )
+def _has_ssd_tier(settings: Settings) -> bool:
+    """The master knows. Without its HTTP port, only the setting tells."""
+    tiers = capacities(settings)
+    return "disk" in tiers if tiers else settings.enable_offload
+
+
+def _say_files_removed(count: int, files: stored_files.Files) -> None:
+    if files.folders:
+        console.print(f"{count} files removed from {files.describe()}", markup=False)
+
+
+def _say_tier_stays(namespace: str) -> None:
+    console.print(
+        "but files remain in Mooncake's SSD tier, and bring the objects back when a store or the master restarts. Stop each "
+        f"store that has a disk, and run this on its host: kvledger clear {shlex.quote(namespace)} --force --disk-dir FOLDER",
+        style="red",
+        markup=False,
+    )
 
 
 @app.command()

@@ -7,6 +7,7 @@ from concurrent.futures import wait
 from pathlib import Path
 
 from kvledger.background import call_in_thread
+from kvledger.disk.layout import TOP
 
 TIMEOUT_S = 10.0
 NEARLY_FULL_BYTES = 16 << 20
@@ -22,7 +23,7 @@ def problem(root: Path, timeout_s: float = TIMEOUT_S) -> str:
 
 def _try_writing(root: Path) -> str:
     # The first engine makes a folder that is missing.
-    nearest = next(path for path in (root, *root.absolute().parents) if os.path.lexists(path))
+    nearest = next(path for path in (root / TOP, *(root / TOP).absolute().parents) if os.path.lexists(path))
     try:
         with tempfile.TemporaryFile(dir=nearest, buffering=0) as file:
             file.write(b"\n")

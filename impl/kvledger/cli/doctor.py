@@ -25,6 +25,9 @@ from pathlib import Path
 from typing import Any
 
 from kvledger import __version__
+from kvledger.cli import disk_check
+from kvledger.cli.stored_files import roots_of
+from kvledger.disk import place
 from kvledger.errors import ConfigError, KvledgerError
 from kvledger.identity import hash_seed
 from kvledger.keys import KeySpace
@@ -82,6 +85,7 @@ def examine(text: str, environ: Mapping[str, str], model: str | None = None) -> 
         lambda: model_is_known(model) if model else iter(()),
         lambda: kept(settings_in(config, environ)),
         lambda: old_store(settings_in(config, environ)),
+        lambda: disk(settings_in(config, environ)),
     ]
     for step in steps:
         well = True
@@ -460,3 +464,19 @@ def old_store(settings: Settings) -> Findings:
         )
     else:
         yield Finding(True, f"{where} " + ("can be read" if stored else "answers, but has no space for a test object"))
+
+
+def disk(settings: Settings) -> Findings:
+    """The place of `disk_dir`. `kvledger serve` leaves this out: a bad disk costs an engine only hits."""
+    try:
+        roots = roots_of(settings, None, asks_local_store=settings.disk_dir is None)
+    except KvledgerError as error:
+        yield _wrong(str(error))
+        return
+    for root in roots:
+        if problem := disk_check.problem(root):
+            yield _wrong(f"disk_dir = {root}: {problem}")
+            continue
+        yield Finding(True, f"the folder {root} can be written")
+        for warning in place.warnings(root):
+            yield Finding(True, f"but {warning}")

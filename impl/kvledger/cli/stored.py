@@ -108,14 +108,19 @@ def read_back(client: StoreClient, size_of: dict[str, int]) -> list[str]:
     return lost
 
 
+def key_prefixes(namespace: str) -> tuple[str, ...]:
+    """How the namespace's keys begin, in each format."""
+    # A shard ("r0") follows the namespace. Without the "r", a cache prefix would select all of its namespaces.
+    return tuple(f"{start}@{namespace}@r" for start in FORMATS)
+
+
 def remove(client: StoreClient, namespace: str, *, force: bool = False) -> int:
     """Remove the namespace's objects, with `force` also those that have a lease. Returns how many were removed.
 
     Raises:
         StoreError: the store refuses.
     """
-    # A shard ("r0") follows the namespace. Without the "r", a cache prefix would select all of its namespaces.
-    counts = [client.remove_by_prefix(f"{start}@{namespace}@r", force=force) for start in FORMATS]
+    counts = [client.remove_by_prefix(prefix, force=force) for prefix in key_prefixes(namespace)]
     if min(counts) < 0:
         raise StoreError("remove_by_regex", min(counts), "see the master's log")
     return sum(counts)

@@ -37,6 +37,7 @@ _FOR_THE_CHECK: dict[str, Any] = {
     "decline_slow_loads": False,
     "min_load_tokens": 0,
     "fixed_weights": True,  # the check's calls to the ranks would look like new weights
+    "disk_dir": None,  # files would stay in the user's folder, and their hits would hide a store that loses objects
 }
 _TEMPORARY_STORE: dict[str, Any] = {
     "master_server_address": None,
@@ -46,7 +47,6 @@ _TEMPORARY_STORE: dict[str, Any] = {
     "master_http": "auto",
     "tenant_id": "default",
     "preferred_segment": None,
-    "disk_dir": None,
     "enable_offload": False,
     "embedded_linger_s": 0,
 }

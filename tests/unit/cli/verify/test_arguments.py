@@ -44,9 +44,15 @@ def test_a_master_and_its_transport_are_used_under_a_new_prefix(tmp_path):
 )
 def test_a_temporary_store_shares_neither_folder_nor_disk_with_production(tmp_path, environ, private):
     settings = settings_of_check(environ, tmp_path, private=private)
-    assert (settings.uses_local_store, settings.has_disks, settings.compression) == (True, False, "zstd")
+    assert (settings.uses_local_store, settings.disk_dir, settings.compression) == (True, None, "zstd")
     assert settings.embedded_dir.startswith(str(tmp_path))
     assert settings.global_segment_size > 0
+
+
+def test_the_engine_of_a_check_with_a_master_has_no_folder(tmp_path):
+    environ = PRODUCTION | {"KVLEDGER_DISK_DIR": "/data"}
+    extra = config_for_check({"kv_connector": NAME}, environ, tmp_path, private=False)["kv_connector_extra_config"]
+    assert settings_here(decided(extra, environ), environ).disk_dir is None
 
 
 def test_other_connectors_are_left_out_and_a_consumer_also_saves(tmp_path):

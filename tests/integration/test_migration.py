@@ -1,0 +1,173 @@
+"""The local store converts a disk that kvledger 0.3.0 has filled through real Mooncake."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from concurrent.futures import wait
+
+import pytest
+from typer.testing import CliRunner
+
+from kvledger.background import call_in_thread
+from kvledger.cli.app import app
+from kvledger.disk.folder import Folder
+from kvledger.disk.migration import migrate
+from kvledger.keys import KeySpace
+from kvledger.local_store.lease import ensure_local_store
+from kvledger.mooncake.ssd_folder import claim
+from kvledger.settings.config import load_settings
+from tests.support.earlier import unpack
+from tests.support.processes import python, wait_until
+from tests.support.stores import files_in
+
+RELEASE_0_3_0 = "a9fd6cd"
+SIZE = 70_000
+NAMES = [bytes([number]) * 8 for number in range(6)]
+PLAIN = KeySpace(namespace="plain").object_keys(shard=0, names=NAMES)
+PREFIXED = KeySpace(namespace="ns", cache_prefix="a/b@ü").object_keys(shard=0, names=NAMES)
+SELF_TEST = "kvl2@plain@selftest-0123456789abcdef"
+OLD_STORE = """
+import ctypes, json, os, sys
+from kvledger.local_store.lease import ensure_local_store
+from kvledger.mooncake.client import MooncakeClient
+from kvledger.settings.config import load_settings
+
+values, keys, size = map(json.loads, sys.argv[1:])
+settings = load_settings(values, {})
+lease = ensure_local_store(settings)
+try:
+    client = MooncakeClient.connect(settings.attached_to(lease.master_address), segment_bytes=0, buffer_bytes=0, name="old")
+    for key in keys:
+        memory = ctypes.create_string_buffer((key.encode() * size)[:size], size)
+        assert client.put([key], [[ctypes.addressof(memory)]], [[size]]) == [0]
+finally:
+    lease.stop()
+os._exit(0)
+"""
+KILLED_MIGRATION = """
+import os, pathlib, signal, sys
+from kvledger.disk.folder import Folder
+from kvledger.disk.migration import migrate
+
+steps_left = int(sys.argv[2])
+
+def kill_in_time(event, arguments):
+    global steps_left
+    if event in ("os.rename", "os.remove"):
+        steps_left -= 1
+        if not steps_left:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+sys.addaudithook(kill_in_time)
+migrate(Folder(pathlib.Path(sys.argv[1])))
+"""
+
+
+def bytes_of(keys):
+    return {key: (key.encode() * SIZE)[:SIZE] for key in keys}
+
+
+def objects_in(root):
+    folder = Folder(root)
+    return {entry.key: folder.read(entry.key) for entry in folder.entries()}
+
+
+def bucket_of(key, root):
+    return next(file for file in files_in(root) if key.encode() in file.read_bytes()[:200])
+
+
+@pytest.fixture(scope="module")
+def filled_by_0_3_0(tmp_path_factory):
+    old = tmp_path_factory.mktemp("old")
+    unpack(RELEASE_0_3_0, old)
+    values = {"embedded_dir": str(old / "store"), "disk_dir": str(old / "disk"), "global_segment_size": "16MiB"}
+    arguments = map(json.dumps, (values, [*PLAIN, *PREFIXED, SELF_TEST], SIZE))
+    command = [sys.executable, "-c", OLD_STORE, *arguments]
+    subprocess.run(command, cwd=old, env=os.environ | {"PYTHONPATH": "impl"}, check=True, timeout=120)
+    assert len(files_in(old / "disk")) == 13
+    return old / "disk"
+
+
+@pytest.fixture
+def root(filled_by_0_3_0, tmp_path):
+    return shutil.copytree(filled_by_0_3_0, tmp_path / "disk")
+
+
+def test_the_local_store_converts_each_block_and_leaves_no_old_file(root, tmp_path):
+    saved_at = bucket_of(PLAIN[0], root).stat().st_mtime_ns
+    values = {"embedded_dir": str(tmp_path / "store"), "disk_dir": str(root), "global_segment_size": "16MiB"}
+    lease = ensure_local_store(load_settings(values, {}))
+    try:
+        wait_until(lambda: os.listdir(root) == ["kvledger-files-1"])
+    finally:
+        lease.stop()
+    assert objects_in(root) == bytes_of(PLAIN + PREFIXED)
+    assert os.stat(Folder(root).path(PLAIN[0])).st_mtime_ns == saved_at
+    assert "has ended; objects converted: 12" in (tmp_path / "store" / "daemon.log").read_text()
+
+
+def test_kills_before_each_rename_and_removal_lose_nothing(root):
+    """A bucket takes three such steps, and each run begins with what the last run has left."""
+    for steps in (1, 2, 2, 6, 4):
+        assert python("-c", KILLED_MIGRATION, str(root), str(steps)).returncode == -signal.SIGKILL
+    assert 0 < len(objects_in(root)) < 12
+    migrate(Folder(root))
+    assert objects_in(root) == bytes_of(PLAIN + PREFIXED)
+    assert os.listdir(root) == ["kvledger-files-1"]
+
+
+def test_damage_costs_only_its_objects_and_files_of_others_stay(root):
+    cut, bad_record, other_bytes, no_bytes, tenant = (bucket_of(key, root) for key in PLAIN[:5])
+    os.truncate(cut, 1000)
+    bad_record.with_suffix(".meta").write_bytes(b"\xff" * 9)
+    other_bytes.write_bytes(bytes(2 * SIZE))
+    no_bytes.unlink()
+    for file in (tenant, tenant.with_suffix(".meta")):
+        file.write_bytes(file.read_bytes().replace(b"default\0", b"another\0"))
+    (root / "kvledger-0" / "notes.txt").write_text("a user's")
+    (root / "kvledger-1").mkdir()
+    for name in ("README.md", "1.bucket"):
+        (root / "kvledger-1" / name).write_text("a clone")
+    migrate(Folder(root))
+    assert objects_in(root) == bytes_of(PLAIN[5:] + PREFIXED)
+    assert set(os.listdir(root / "kvledger-0")) == {"notes.txt", tenant.name, f"{tenant.stem}.meta"}
+    assert set(os.listdir(root / "kvledger-1")) == {"README.md", "1.bucket"}
+
+
+def test_a_folder_that_a_store_uses_is_not_touched(root):
+    held = claim(root / "kvledger-0")
+    migrate(Folder(root))
+    held.release()
+    assert (len(files_in(root)), objects_in(root)) == (13, {})
+
+
+def test_a_small_folder_keeps_the_youngest_objects(root):
+    for second, file in enumerate(files_in(root)):  # Mooncake has written several files within one tick of the clock
+        os.utime(file, (second, second))
+    youngest = [key for file in files_in(root) for key in PLAIN + PREFIXED if bucket_of(key, root) == file][-3:]
+    migrate(Folder(root, 1400 << 10))
+    assert set(youngest) <= set(objects_in(root))
+    assert len(objects_in(root)) < 12
+
+
+def test_the_migration_waits_for_a_clear(root):
+    folder = Folder(root)
+    folder.open()
+    with folder.clearing():
+        migration = call_in_thread("migration", lambda: migrate(Folder(root)))
+        assert not wait([migration], 0.5).done
+        assert objects_in(root) == {}
+    migration.result(30)
+    assert len(objects_in(root)) == 12
+
+
+@pytest.mark.parametrize("flags", [[], ["--force"]])
+def test_cleared_objects_do_not_come_back_from_old_files(root, tmp_path, flags):
+    environment = {"KVLEDGER_EMBEDDED_DIR": str(tmp_path / "store"), "KVLEDGER_DISK_DIR": str(root)}
+    result = CliRunner().invoke(app, ["clear", "a/b@ü@ns", "--yes", *flags], env=environment)
+    assert (result.exit_code, "6 files removed" in result.output) == (0, True), result.output
+    migrate(Folder(root))
+    assert objects_in(root) == bytes_of(PLAIN)
