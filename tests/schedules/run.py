@@ -52,6 +52,7 @@ worker.side"""
 CONCURRENT = [*ELSEWHERE.split(), *(f"worker.transfer.{name}" for name in IN_TRANSFER.split())]
 MODULES = [importlib.import_module(f"kvledger.{name}") for name in CONCURRENT]
 """Their threads, locks and clocks are virtual, and a thread may lose its turn at each of their lines."""
+TRANSFER_TIMEOUT_S = 1.0
 STEP_S, BUSY_STEPS, MOST_STEPS = 0.1, 6, 1500
 EARLIER_OWNER, LATER_OWNER = b"\xfe" * KV_BYTES, b"\xff" * KV_BYTES
 SETTINGS = replace(
@@ -126,10 +127,11 @@ class Run:
         keys = KeySpace(namespace="n", format=CHECKED if self.direct else rng.choice([CHECKED, CHECKED, COMPRESSED]))
         self.store = Store(self, keys.format, rng.choice([0.01, 0.05, 0.2]))
         exits.callback(os.close, self.store.file)
-        self._copy_stalls = rng.choice([0, 0.1, 0.3])
+        self._copy_stalls, self._guard_stalls = rng.choice([0, 0.1, 0.3, 0.5]), rng.choice([0, 0.5])
         for patch in self._patches():
             exits.enter_context(patch)
         self.recorder = Silent() if self.direct else Recorder(self, exits)
+        turns.odds_after_lock = self._odds_after_lock
         self.daemon = Daemon(self.store, exits)
         shared = None
         if not self.direct and rng.random() < 0.7:
@@ -142,7 +144,7 @@ class Run:
             transfer_mode="direct" if self.direct else "staged",
             staging_bytes=2 * rng.choice([4, ROWS_PER_AREA]) * ROW_BYTES,
             max_batch_bytes=2 * ROW_BYTES,
-            transfer_timeout_s=60.0 if self.direct else 1.0,  # direct: no call or stall may outlast this bound
+            transfer_timeout_s=60.0 if self.direct else TRANSFER_TIMEOUT_S,  # direct: nothing may outlast this bound
         )
         self.side = RankSide(
             settings=settings,
@@ -185,9 +187,13 @@ class Run:
         if self.mode == "without the loop":
             yield mock.patch.object(OnePass, "of", return_value=Unusable("the seed says so"))
 
+    def _odds_after_lock(self):
+        """A thread that has just got the guard stalls often, so that the job's other threads and the timeouts pass it."""
+        return self._guard_stalls if self.turns.current.number in self.recorder.guards else 0.0
+
     def _slow_copy(self, real, *arguments):
-        """A copy takes time, and the store's memory may change right before and after it."""
-        self.turns.point(self._copy_stalls)
+        """A copy may take longer than its job may live. The store's memory may change right before and after the copy."""
+        self.turns.point(self._copy_stalls, longest_s=2 * TRANSFER_TIMEOUT_S)
         self.turns.meddle()
         result = real(*arguments)
         self.turns.meddle()

@@ -24,6 +24,8 @@ from tests.schedules.turns import Socket
 BLOCKS, KV_BYTES, ROW_BYTES = 48, 256, 256 + 16
 PLACE_BYTES = 2 * ROW_BYTES
 QUARANTINE_S, PUT_TIMEOUT_S, HANG_S = 0.8, 0.6, 2.0
+WRONG_OBJECT_ODDS = 0.08
+"""At least, also in a run with few other faults."""
 OWNERS = ("near", "far")
 """The first owner shares its memory."""
 INFO = lease_socket.DaemonInfo(
@@ -88,7 +90,7 @@ class Store:
     def add(self, block):
         """Another engine has stored the block. Now and then its object is missing, too short or too long."""
         data = self.right(block)
-        if self.rng.random() < self.odds:
+        if self.rng.random() < max(self.odds, WRONG_OBJECT_ODDS):
             if self.rng.random() < 0.2:
                 return
             self.wrong_sizes.add(block)

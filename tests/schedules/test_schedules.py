@@ -18,7 +18,8 @@ from tests.schedules.recordings import refused
 from tests.schedules.run import Run
 
 SCHEDULES, RECORDED, DEEP_SCHEDULES = 250, 40, 1500
-MOST_TRIES = 600
+FINDS, MOST_TRIES = 3, 400
+"""So many seeds must find each wrong version. Any edit changes what a seed does, so a single find could be luck."""
 WRONG = tomllib.loads((Path(__file__).parent / "wrong.toml").read_text(encoding="utf-8"))
 MUST_OCCUR = {
     "one pass", "as on a GPU", "without the loop", "direct", "shutdown", "abandoned", "load DONE", "store DONE", "late load",
@@ -71,9 +72,9 @@ def changed(function, old, new, **_):
 
 
 @functools.cache
-def first_finding(name):
-    """The first schedule that finds the wrong version, always from seed 0 on."""
-    wrong = WRONG[name]
+def finders(name):
+    """The first `FINDS` schedules that find the wrong version, always from seed 0 on."""
+    wrong, found = WRONG[name], []
     with contextlib.ExitStack() as patches:
         for change in (wrong, *filter(None, [wrong.get("also")])):
             patches.enter_context(changed(**change))
@@ -81,8 +82,10 @@ def first_finding(name):
             run = Run(number)
             is_recorded = "refused" not in wrong or not run.seen["shutdown"]  # a recording ends at the shutdown
             if is_recorded and any(wrong["finding"] in finding for finding in run.findings):
-                return run
-    return None
+                found.append(run)
+            if len(found) == FINDS:
+                break
+    return found
 
 
 def test_no_schedule_breaks_a_rule_and_every_kind_of_trouble_occurs():
@@ -96,14 +99,14 @@ def test_a_seed_repeats_its_schedule():
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_a_wrong_version_is_found(name):
-    assert first_finding(name), f"{MOST_TRIES} schedules do not find it"
+def test_several_schedules_find_a_wrong_version(name):
+    assert len(finders(name)) == FINDS, f"too few of {MOST_TRIES} schedules find it; make its trouble more likely"
 
 
 def test_the_model_follows_the_right_code_and_refuses_wrong_versions(tmp_path):
     """One run of TLC serves both."""
     right = dict(list(right_runs()[1].items())[:RECORDED])
-    wrong = {name: first_finding(name).recorder.events for name in WRONG if "refused" in WRONG[name]}
+    wrong = {name: finders(name)[0].recorder.events for name in WRONG if "refused" in WRONG[name]}
     events = refused([*right.values(), *wrong.values()], tmp_path)
     assert_followed(right, events)
     found = {name: event and event[0] for name, event in zip(wrong, events[len(right) :], strict=True)}

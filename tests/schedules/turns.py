@@ -41,11 +41,15 @@ class Task:
 
 
 class Turns:
-    """The thread that makes this object has the first turn. `meddle` is called now and then between two lines."""
+    """The thread that makes this object has the first turn. `meddle` is called now and then between two lines.
+
+    `odds_after_lock` gives the chance that the current thread stalls when it has left a lock.
+    """
 
     def __init__(self, rng: random.Random, traced: Collection[str]):
         self.rng, self.now, self.over = rng, 1.0, False
         self.meddle: Callable[[], None] = lambda: None
+        self.odds_after_lock: Callable[[], float] = lambda: 0.0
         self.crashes: list[BaseException] = []
         self.current = Task(0)
         self._traced = traced
@@ -75,13 +79,13 @@ class Turns:
     def sleep(self, seconds):
         self.wait(lambda: False, seconds)
 
-    def point(self, stall_odds=0.0):
+    def point(self, stall_odds=0.0, longest_s=LONGEST_STALL_S):
         """Here anything may happen."""
         if self.over:
             return
         draw = self.rng.random()
         if draw < stall_odds and self.current.stalls:
-            self.sleep(self.rng.uniform(0, LONGEST_STALL_S))
+            self.sleep(self.rng.uniform(0, longest_s))
         elif draw < self._switch_odds:
             self.wait(lambda: True)
         elif draw > 1 - self._meddle_odds:
@@ -169,7 +173,7 @@ class Lock:
         self.depth -= 1
         if self.depth <= 0:
             self.owner, self.depth = None, 0
-        self.turns.point()
+        self.turns.point(self.turns.odds_after_lock() if self.owner is None else 0.0)
 
     __enter__, __exit__ = acquire, release
 
