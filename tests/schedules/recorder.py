@@ -176,20 +176,20 @@ class Recorder:
                     self._rows[row] = "quarantine"
         real(slot)
 
-    def _read_shared(self, address, block, right):
+    def read_into_row(self, address, block, right):
         row, is_right = self._use(address, block), ctypes.string_at(address, len(right)) == right
         self._rows[row] = "checked" if is_right else "taken"
         self.emit("ReadShared", self._thread, row, block if is_right else JUNK)
 
     def _read(self, real, key, address, *arguments):
         size = real(key, address, *arguments)
-        self._read_shared(address, block_of(key), self.run.store.right(block_of(key)))
+        self.read_into_row(address, block_of(key), self.run.store.right(block_of(key)))
         return size
 
     def _load_rows(self, real, objects, slot, checksum, keys):
         right = real(objects, slot, checksum, keys)
         for row, block in enumerate(map(block_of, keys)):
-            self._read_shared(slot.pointer(row)[0], block, kv(block))
+            self.read_into_row(slot.pointer(row)[0], block, kv(block))
         return right
 
     def _gather(self, address, real, blocks, *arguments):

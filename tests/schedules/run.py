@@ -13,6 +13,7 @@ import os
 import random
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 
@@ -23,6 +24,7 @@ from kvledger.keys import CHECKED, COMPRESSED, KeySpace
 from kvledger.local_store import memory_files, shared_memory
 from kvledger.protocol import Job, Kind, StepPlan
 from kvledger.settings.config import load_settings
+from kvledger.worker import side as rank_side
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory import staging
 from kvledger.worker.memory.copy_loop import CopyLoop, Unusable, compiled_loop
@@ -30,6 +32,8 @@ from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.side import RankSide
 from kvledger.worker.transfer import staged_save
+from kvledger.worker.transfer.staged_threads import StagedThreads
+from tests.schedules.folder import Folder
 from tests.schedules.recorder import ROWS_PER_AREA, Recorder, Silent, around
 from tests.schedules.store import (
     BLOCKS,
@@ -45,8 +49,8 @@ from tests.schedules.store import (
 )
 from tests.schedules.turns import Turns
 
-IN_TRANSFER = """base direct_save direct_threads from_shared_memory from_store into_blocks load_queue load_tier load_times
-loads locations locked_ledger send_queue silence staged_save staged_threads threads"""
+IN_TRANSFER = """base direct_save direct_threads folder_threads from_folder from_shared_memory from_store into_blocks load_queue
+load_tier load_times loads locations locked_ledger send_queue silence staged_save staged_threads threads"""
 ELSEWHERE = """background local_store.memory_server local_store.shared_memory worker.memory.one_pass worker.memory.staging
 worker.side"""
 CONCURRENT = [*ELSEWHERE.split(), *(f"worker.transfer.{name}" for name in IN_TRANSFER.split())]
@@ -84,6 +88,10 @@ class Forward(Fence):
             raise FenceTimeoutError("the forward is late")
 
 
+def _threads_with(folder, settings, context, *arguments):
+    return StagedThreads(settings, replace(context, folder=folder), *arguments)
+
+
 class Run:
     """Runs at once. `findings` says what went wrong, `seen` what occurred, and `recorder.events` is for TLC."""
 
@@ -93,6 +101,7 @@ class Run:
         self.turns = Turns(rng, {module.__file__ for module in MODULES})
         self.mode = rng.choice(["one pass"] * 4 + ["as on a GPU", "without the loop", "direct"])
         self.direct = self.mode == "direct"
+        self.has_folder = not self.direct and rng.random() < 0.2
         self.findings: list[str] = []
         self.seen = Counter([self.mode])
         self.areas, self.closed = [], False
@@ -131,6 +140,8 @@ class Run:
         for patch in self._patches():
             exits.enter_context(patch)
         self.recorder = Silent() if self.direct else Recorder(self, exits)
+        if self.has_folder:
+            self._add_folder(exits)
         turns.odds_after_lock = self._odds_after_lock
         self.daemon = Daemon(self.store, exits)
         shared = None
@@ -160,6 +171,12 @@ class Run:
         self.areas = [] if self.direct else [self.side.threads.save.staging, self.side.threads.loads[0].staging]
         for area in self.areas:
             area.buffer.zero_()
+
+    def _add_folder(self, exits):
+        """Only loads see the folder. `RankTransfers` has no files, so only the bytes of this run are checked."""
+        self.folder = Folder(self)
+        self.recorder.stop()
+        exits.enter_context(mock.patch.object(rank_side, "StagedThreads", partial(_threads_with, self.folder)))
 
     def _close_file(self, shared):
         """A thread that `Over` has ended has not closed it."""
@@ -245,9 +262,10 @@ class Run:
                 blocks = tuple(free.pop(0) for _ in range(rng.randint(1, 4)))
                 job_id = next(numbers) + (1 if kind is Kind.LOAD else 2)  # RankTrace.tla: loads are odd
                 names = tuple(bytes([block]) for block in blocks)
-                jobs.append(Job(job_id=job_id, kind=kind, generation=1, block_ids=blocks, hashes=names))
-                for block in blocks if kind is Kind.LOAD else ():
-                    self.store.add(block)
+                from_disk = self._store_elsewhere(blocks) if kind is Kind.LOAD else ()
+                jobs.append(
+                    Job(job_id=job_id, kind=kind, generation=1, block_ids=blocks, hashes=names, from_disk=from_disk)
+                )
             self._jobs |= {job.job_id: job for job in jobs}
             self._fence = Forward(turns)
             gpu_until = max(gpu_until, turns.now) + (rng.choice([0, 0.05] * 5 + [0.5]) if jobs else 0)
@@ -274,6 +292,16 @@ class Run:
             self._collect()
             if self.seen["bad blocks"] and not side.snapshot().faults and not self.closed:
                 self.wrong("a load has failed, and no fault was counted")
+
+    def _store_elsewhere(self, blocks):
+        """Another engine has stored these blocks. Returns the positions that the lookup finds in the folder."""
+        from_disk = []
+        for position, block in enumerate(blocks):
+            self.store.add(block)
+            if self.has_folder and self.rng.random() < 0.7:
+                self.folder.add(block)
+                from_disk.append(position)
+        return tuple(from_disk)
 
     def _forward(self, fence, jobs):
         """The forward fills the blocks of a store. The targets of a load still get the KV of their earlier owner."""

@@ -63,7 +63,7 @@ def block_of(key) -> int:
 
 @dataclass(eq=False)
 class Transfer:
-    """One object of a call. `address` is in the rank's memory. `kind` is "get", "put" or "daemon"."""
+    """One object of a call. `address` is in the rank's memory. `kind` is "get", "put", "daemon" or "file"."""
 
     kind: str
     block: int

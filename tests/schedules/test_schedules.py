@@ -24,7 +24,8 @@ WRONG = tomllib.loads((Path(__file__).parent / "wrong.toml").read_text(encoding=
 MUST_OCCUR = {
     "one pass", "as on a GPU", "without the loop", "direct", "shutdown", "abandoned", "load DONE", "store DONE", "late load",
     "given up", "load call silent", "store call silent", "get wrong checksum", "get TRANSFER_FAIL", "put TRANSFER_FAIL",
-    "load in this process CopyError", "load lane died", "put lane died",
+    "load in this process CopyError", "load lane died", "put lane died", "read_file EIO", "read_file wrong checksum",
+    "read_file call silent",
 }  # fmt: skip
 
 
@@ -80,8 +81,8 @@ def finders(name):
             patches.enter_context(changed(**change))
         for number in range(MOST_TRIES):
             run = Run(number)
-            is_recorded = "refused" not in wrong or not run.seen["shutdown"]  # a recording ends at the shutdown
-            if is_recorded and any(wrong["finding"] in finding for finding in run.findings):
+            is_recorded = not (run.seen["shutdown"] or run.has_folder)  # a recording ends at the shutdown
+            if (is_recorded or "refused" not in wrong) and any(wrong["finding"] in finding for finding in run.findings):
                 found.append(run)
             if len(found) == FINDS:
                 break
