@@ -27,6 +27,7 @@ COVERS = {
     "tests/e2e/test_topologies.py::test_ranks_on_two_hosts": ("settings/place.py", "scheduler/copy_check.py"),
     "tests/e2e/test_changed_engine.py": ("identity/", "scheduler/epochs.py", "plugin.py"),
     "tests/e2e/test_second_host.py": ("mooncake/host/addresses.py", "mooncake/loopback.py", "cli/store.py"),
+    "tests/e2e/test_disk.py": ("disk/", "worker/transfer/keeper.py", "scheduler/uses.py"),
     "tests/e2e/test_ssd_tier.py": ("mooncake/ssd_folder.py", "scheduler/lookup/tiers.py"),
     "tests/e2e/test_served.py::test_a_scrape": ("observe/",),
     "tests/e2e/test_served.py::test_a_router": ("observe/events.py",),

@@ -180,8 +180,11 @@ class StagedSave:
             keys = self.context.object_keys(progress.job)
             asked += [(progress, position, keys[position]) for position in progress.share]
         answers = self.context.exists([key for _, _, key in asked]) if asked else []
+        by_job: dict[SaveProgress, dict[int, int]] = {}
         for (progress, position, _), answer in zip(asked, answers, strict=True):
-            progress.probed[position] = answer
+            by_job.setdefault(progress, {})[position] = answer
+        for progress, probed in by_job.items():
+            progress.probed = probed  # all at once, because a spare thread may be sending another batch of this job
         for batch in batches:
             for row in list(batch.rows):
                 if answer := batch.progress.probed[batch.positions[row]]:

@@ -56,6 +56,25 @@ def test_one_call_asks_for_all_objects_of_a_job_and_only_the_missing_objects_are
     assert (rank.store.calls, rank.reports()) == ([("exists", [5, 2, 7]), ("put", [5, 2])], [(Result.DONE, ())])
 
 
+def test_a_spare_thread_never_sees_only_some_answers_of_a_job():
+    rank = Storer()
+    rank.gather()
+    first, *waiting = rank.queue.drain()
+
+    class Interrupted(dict):
+        """The spare thread runs as soon as a single answer is there."""
+
+        def __setitem__(self, position, answer):
+            super().__setitem__(position, answer)
+            if waiting:
+                rank.save.send([waiting.pop()])
+
+    first.progress.probed = Interrupted()
+    rank.save.send([first])
+    rank.save.send(waiting)
+    assert rank.reports() == [(Result.DONE, ())]
+
+
 @pytest.mark.parametrize(
     ("spoil", "fence", "result", "fault"),
     [
