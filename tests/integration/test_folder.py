@@ -111,7 +111,7 @@ def test_a_hit_may_begin_in_memory_and_go_on_in_the_folder(with_folder):
 
 
 def test_what_a_full_store_refuses_still_gets_its_files(with_folder, folder):
-    engine = with_folder(refused_retry_s=0.0)
+    engine = with_folder()
     engine.clients["rank0"].add(Fault(operation="put", code=int(Code.NO_AVAILABLE_HANDLE)))
     serve(engine, PROMPT)
     assert (engine.stored_keys(), len(files(folder))) == ([], BLOCKS)
@@ -128,7 +128,7 @@ class TestUse:
             h.hex() for h in engine.requests["a"].block_hashes[:BLOCKS]
         ]
 
-    @pytest.mark.parametrize("writer", [{}, {"transfer_mode": "direct", "share_tp": "off"}], ids=str)
+    @pytest.mark.parametrize("writer", [{}, {"transfer_mode": "direct"}], ids=str)
     def test_a_hit_in_memory_writes_the_missing_files(self, engines, with_folder, folder, writer):
         engines(**writer).serve("a", PROMPT)
         second = with_folder(**writer)

@@ -99,9 +99,12 @@ class Folder:
         """
         file = os.open(self.path(key), os.O_RDONLY | os.O_NOFOLLOW)
         try:
+            done = _direct(file, os.preadv, row[: len(row) - len(row) % PAGE])
+            if done % PAGE:  # only the file's end cuts a page, so the usual read needs no further call
+                return done
             size = os.fstat(file).st_size
             wanted = min(size, len(row))
-            done = _direct(file, os.preadv, row, size)
+            _use_page_cache(file)
             while done < wanted:
                 if not (more := os.preadv(file, [row[done:wanted]], done)):
                     return done  # somebody has cut the file meanwhile
@@ -251,26 +254,26 @@ class Folder:
 
 
 def _fill(file: int, row: memoryview, size: int) -> None:
-    done = _direct(file, os.pwritev, row, size)
+    pages = size + -size % PAGE
+    done = _direct(file, os.pwritev, row[:pages]) if pages <= len(row) else 0
     if done > size:
         os.ftruncate(file, size)
     while done < size:
+        _use_page_cache(file)
         done += os.pwritev(file, [row[done:size]], done)
 
 
-def _direct(file: int, move: Callable[[int, list[memoryview], int], int], row: memoryview, size: int) -> int:
-    """Move `size` bytes past the page cache, in whole pages. Returns how many were moved; the caller moves the rest."""
-    pages = size + -size % PAGE
-    if pages > len(row):
-        return 0
-    done = 0
+def _direct(file: int, move: Callable[[int, list[memoryview], int], int], pages: memoryview) -> int:
+    """Read or write whole pages past the page cache. Returns how many bytes were moved; the caller moves the rest."""
     try:
         fcntl.fcntl(file, fcntl.F_SETFL, os.O_DIRECT)
-        done = move(file, [row[:pages]], 0)
+        return move(file, [pages], 0)
     except OSError as error:
-        # The file system has no O_DIRECT, the row does not begin at a page, or the kernel cannot pin this memory.
+        # The file system has no O_DIRECT, the memory does not begin at a page, or the kernel cannot pin this memory.
         if error.errno not in (errno.EINVAL, errno.EFAULT, errno.EOPNOTSUPP):
             raise
-    if done < size:
-        fcntl.fcntl(file, fcntl.F_SETFL, 0)
-    return done
+        return 0
+
+
+def _use_page_cache(file: int) -> None:
+    fcntl.fcntl(file, fcntl.F_SETFL, 0)

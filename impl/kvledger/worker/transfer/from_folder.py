@@ -34,13 +34,14 @@ class FolderSource:
     def read(self, batch: Batch) -> Sizes:
         """Read each file into its row. Positions without a file go to `JobRun.without_file`. A disk error ends the batch."""
         begun, sizes, codes = self._context.clock(), {}, Counter[str]()
+        rows = batch.slot.rows.numpy()
         for row, position in enumerate(batch.positions):
             try:
                 if batch.group.form.of:
                     sizes[position] = self._read_heads(batch, row)
                 else:
                     with self._silence.call(batch.group.object_bytes):
-                        sizes[position] = self._folder.read_into(batch.run.keys[position], batch.slot.memory(row))
+                        sizes[position] = self._folder.read_into(batch.run.keys[position], rows[row].data)
             except FileNotFoundError:
                 codes[Code.OBJECT_NOT_FOUND.name] += 1
                 batch.run.without_file.add(position)

@@ -114,7 +114,9 @@ class TierCopies:
                 right[row] = size
             else:
                 self._folder.remove(key)
-                self._context.faults.record("read_file wrong checksum", "a file has changed on the disk, and is deleted")
+                self._context.faults.record(
+                    "read_file wrong checksum", "a file has changed on the disk, and is deleted"
+                )
         return right
 
     def _put(self, batch: CopyBatch, sizes: dict[int, int]) -> None:
