@@ -78,6 +78,7 @@ def production(tmp_path):
 
 def test_a_right_engine_passes_and_leaves_the_store_as_it_was(start, model, production, temporary):
     cluster, variables = production
+    variables["KVLEDGER_DISK_DIR"] = str(temporary / "disk")
     server = ["--api-key", "secret", "--served-model-name", "mine", "--port", cluster.metrics_port]
 
     code, report = outcome(start(model, "-tp", "2", *ENGINE, *server, **variables))
@@ -89,6 +90,7 @@ def test_a_right_engine_passes_and_leaves_the_store_as_it_was(start, model, prod
     assert all(prompt["store_hit_s"] > 0 and prompt["same_tokens"] for prompt in report["prompts"])
     assert list_keys(cluster.metrics_port) == ["0", "1"]
     assert not list(temporary.glob("kvledger-verify-*"))
+    assert not (temporary / "disk").exists()
 
 
 def test_fault_ranks_that_load_each_others_state_fail(start, model):

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from kvledger.cli import disk_check, doctor
 from kvledger.cli.app import app
 from kvledger.disk.folder import Folder
-from kvledger.keys import Heads, KeySpace
+from kvledger.keys import Heads, KeySpace, parse_key
 from kvledger.local_store.lease import ensure_local_store, list_keys
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.settings.config import load_settings
@@ -26,8 +26,9 @@ SIZE = 4096 + 64
 
 
 def signed(space, key):
+    block_key = space.object_keys(shard=0, names=[parse_key(key).block_hash], of=1)[0]
     row = torch.ones(SIZE - 64 + make_checksum(space, 1, "on").trailer_bytes, dtype=torch.uint8).numpy()
-    make_checksum(space, 1, "on").sign(row, key)
+    make_checksum(space, 1, "on").sign(row, block_key)
     return row.tobytes()
 
 
@@ -69,7 +70,8 @@ def test_keys_reads_a_folder_without_a_store_and_finds_a_cut_file(folder):
 @pytest.mark.parametrize("flags", [[], ["--force"]])
 def test_clear_takes_one_namespace_from_a_folder_without_a_store(folder, flags):
     assert kvledger("clear", "team", "--yes", *flags, KVLEDGER_DISK_DIR=str(folder.root)).exit_code == 2
-    assert kvledger("clear", "team@ns", "--yes", *flags, KVLEDGER_DISK_DIR=str(folder.root)).exit_code == 0
+    result = kvledger("clear", "team@ns", "--yes", *flags, KVLEDGER_DISK_DIR=str(folder.root))
+    assert (result.exit_code, "if another store shares the folder" in result.output) == (0, True)
     assert keys_in(folder) == set(OTHERS.object_keys(shard=1, names=NAMES[:3]))
 
 

@@ -20,6 +20,7 @@ from kvledger.local_store.lease import ensure_local_store
 from kvledger.mooncake.ssd_folder import claim
 from kvledger.settings.config import load_settings
 from tests.support.earlier import unpack
+from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import python, wait_until
 from tests.support.stores import files_in
 
@@ -46,6 +47,20 @@ try:
 finally:
     lease.stop()
 os._exit(0)
+"""
+OLD_ENGINE = """
+import json, pathlib, sys
+from kvledger.local_store.lease import ensure_local_store
+from kvledger.settings.config import load_settings
+from tests.support.live import PROMPT, live_engine, on_embedded
+
+values = json.loads(sys.argv[1])
+lease = ensure_local_store(load_settings(values, {}))
+try:
+    with live_engine(lease, around=on_embedded(pathlib.Path(values["embedded_dir"])), ranks=2, heads=4) as engine:
+        engine.serve("cold", PROMPT)
+finally:
+    lease.stop()
 """
 KILLED_MIGRATION = """
 import os, pathlib, signal, sys
@@ -107,6 +122,30 @@ def test_the_local_store_converts_each_block_and_leaves_no_old_file(root, tmp_pa
     assert objects_in(root) == bytes_of(PLAIN + PREFIXED)
     assert os.stat(Folder(root).path(PLAIN[0])).st_mtime_ns == saved_at
     assert "has ended; objects converted: 12" in (tmp_path / "store" / "daemon.log").read_text()
+
+
+@pytest.mark.deep
+def test_an_engine_hits_what_an_engine_of_0_3_0_left_on_the_disk(tmp_path):
+    (old := tmp_path / "old").mkdir()
+    unpack(RELEASE_0_3_0, old)
+    root = tmp_path / "disk"
+    values = {"embedded_dir": str(tmp_path / "store"), "disk_dir": str(root), "global_segment_size": "16MiB"}
+    command = [sys.executable, "-c", OLD_ENGINE, json.dumps(values)]
+    subprocess.run(command, cwd=old, env=os.environ | {"PYTHONPATH": "impl:conformance:."}, check=True, timeout=300)
+    lease = ensure_local_store(load_settings(values, {}))
+    try:
+        wait_until(lambda: os.listdir(root) == ["kvledger-files-1"])
+        listed = CliRunner().invoke(
+            app, ["keys", "--json", "--sample", "99"], env={"KVLEDGER_EMBEDDED_DIR": values["embedded_dir"]}
+        )
+        (row,) = json.loads(listed.stdout)["namespaces"]
+        assert (row["files"], row["read_back"], row["broken"]) == (10, 10, 0)
+        with live_engine(lease, around=on_embedded(tmp_path / "store"), ranks=2, heads=4) as warm:
+            assert warm.serve("warm", PROMPT) == 16
+            assert warm.connector.snapshot()["load_jobs"]["done"] == 1
+            warm.assert_outputs()
+    finally:
+        lease.stop()
 
 
 def test_kills_before_each_rename_and_removal_lose_nothing(root):

@@ -469,6 +469,10 @@ def _has_ssd_tier(settings: Settings) -> bool:
 def _say_files_removed(count: int, files: stored_files.Files) -> None:
     if files.folders:
         console.print(f"{count} files removed from {files.describe()}", markup=False)
+        console.print(
+            "if another store shares the folder and has these objects in memory, its engines write them again; "
+            "stop that store, and clear once more"
+        )
 
 
 def _say_tier_stays(namespace: str) -> None:

@@ -114,7 +114,7 @@ def _told(folder: Folder) -> Iterator[None]:
 
 
 def _has_its_end(key: str, data: bytes) -> bool:
-    """An object of format 2 ends with a tag of its key and a sum (`worker/memory/checksum.py`). Other formats show no end.
+    """An object of format 2 ends with a tag of its block and a sum (`worker/memory/checksum.py`). Other formats show no end.
 
     Only an engine knows how many parts an object has. So the tag may be that of any part, and the sums are not checked.
     """
@@ -122,5 +122,11 @@ def _has_its_end(key: str, data: bytes) -> bool:
         return bool(data)
     from xxhash import xxh3_64_intdigest as xxh3  # `kvledger doctor` must start where packages are missing
 
-    tag, name = int.from_bytes(data[-16:-8], "little"), key.encode()
-    return any(xxh3(name, part) == tag for part in range(_MOST_PARTS))
+    tag, block_key = int.from_bytes(data[-16:-8], "little"), _block_key(key).encode()
+    return any(xxh3(block_key, part) == tag for part in range(_MOST_PARTS))
+
+
+def _block_key(key: str) -> str:
+    """The key that the object would have if one shard held the whole block. All shards make their tags from it."""
+    start, shard, group, block_hash = key.rsplit("@", 3)
+    return "@".join([start, "r0of1" if "of" in shard else "r0", group, block_hash])

@@ -64,6 +64,8 @@ def config_for_check(
     """
     settings, own = settings_in(config, environ), ours(config)
     extra = {**(own.get(EXTRA_CONFIG) or {}), **_FOR_THE_CHECK, "cache_prefix": PREFIX + secrets.token_hex(8)}
+    if settings.disk_dir is not None and settings.transfer_mode == "direct":
+        extra["transfer_mode"] = "staged"  # the user's engine has a folder, so that is what it really uses
     if private or settings.uses_local_store:
         extra |= _TEMPORARY_STORE | {"embedded_dir": str(folder / "store")}
         if not settings.global_segment_size:

@@ -49,10 +49,11 @@ def test_a_temporary_store_shares_neither_folder_nor_disk_with_production(tmp_pa
     assert settings.global_segment_size > 0
 
 
-def test_the_engine_of_a_check_with_a_master_has_no_folder(tmp_path):
-    environ = PRODUCTION | {"KVLEDGER_DISK_DIR": "/data"}
+def test_the_engine_of_a_check_with_a_master_has_no_folder_but_the_same_transfers(tmp_path):
+    environ = PRODUCTION | {"KVLEDGER_DISK_DIR": "/data", "KVLEDGER_TRANSFER_MODE": "direct"}
     extra = config_for_check({"kv_connector": NAME}, environ, tmp_path, private=False)["kv_connector_extra_config"]
-    assert settings_here(decided(extra, environ), environ).disk_dir is None
+    settings = settings_here(decided(extra, environ), environ)
+    assert (settings.disk_dir, settings.resolved_transfer_mode) == (None, "staged")
 
 
 def test_other_connectors_are_left_out_and_a_consumer_also_saves(tmp_path):
