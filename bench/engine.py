@@ -150,6 +150,16 @@ class BenchEngine(WithoutModel):
                 raise TimeoutError(f"{self.side}: still busy after {BOUND_S:g} s")
             self.step()
 
+    def await_files(self) -> None:
+        """Wait until kvledger has brought its folder up to date, if it has a folder.
+
+        Raises:
+            TimeoutError: that took too long.
+        """
+        keeper = self._rank.rank_side.keeper if self.side == KVLEDGER else None
+        if keeper is not None and not keeper.wait_idle(BOUND_S):
+            raise TimeoutError(f"{self.side}: still writes files after {BOUND_S:g} s")
+
     def forget(self) -> None:
         """Empty the local prefix cache, not the store's.
 

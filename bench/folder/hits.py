@@ -67,12 +67,10 @@ def _hit(side: str, site: transfer.Site, stored: Stored) -> dict[str, float]:
     speed, cpu_per_gb = site.serve(stored.prompts, hit=True)
     figures = {"GB/s": speed, "CPU s/GB": cpu_per_gb}
     if side == FOLDER:
-        files.wait_until(lambda: _memory_used(site) >= transfer.ROUND_BYTES, "the copy back into memory", pause_s=0.2)
+        site.engine.await_files()
         cpu_s = transfer.cpu_seconds(site.deployment.pids) - cpu_before
         figures["CPU s/GB with the copy into memory"] = cpu_s / (transfer.ROUND_BYTES / 1e9)
+        if (in_memory := used_bytes(site.deployment.metrics_port)) < transfer.ROUND_BYTES:
+            raise RuntimeError(f"only {in_memory:,} of {transfer.ROUND_BYTES:,} bytes were copied into memory")
         site.empty_store()
     return figures
-
-
-def _memory_used(site: transfer.Site) -> int:
-    return used_bytes(site.deployment.metrics_port)

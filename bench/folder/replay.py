@@ -39,6 +39,7 @@ def run(trace: Trace, options: Options) -> Findings:
         "kvledger": tally.hits,
         "exact LRU with as many blocks as fit into the folder": caches.lru_hits(prompts, files_that_fit),
         "exact LRU with the folder's bytes, and no overhead": caches.lru_hits(prompts, folder_bytes // block_bytes),
+        "exact LRU with the memory's bytes alone": caches.lru_hits(prompts, setting.store_blocks),
     }
     possible = max(1, caches.possible_hits(prompts))
     lines = [f"| {title} | possible hits reached |", "| --- | ---: |"]

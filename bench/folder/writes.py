@@ -4,7 +4,7 @@ import contextlib
 import time
 from pathlib import Path
 
-from bench import busy, files, transfer
+from bench import busy, transfer
 from bench.engine import BenchEngine
 from bench.folder.comparison import BASELINE, FOLDER, Comparison, in_turns
 from bench.folder.stores import SMALL_STORE_BYTES, local_store, with_folder
@@ -19,7 +19,6 @@ BUSY_ROWS = (
     "stored tokens that were loaded, %",
 )
 """The figures of `busy.Site.round`."""
-QUIET_S = 0.2
 
 
 def measure_hits(work: Path, options: Options) -> Comparison:
@@ -44,12 +43,12 @@ def _hit_after_save(site: transfer.Site, count: int) -> tuple[float, float]:
     """The speed of the hit in GB/s, and the MiB that were written during the hit."""
     prompts = site.prompts(count)
     site.serve(prompts, hit=False)
-    _await_last_write()
+    site.engine.await_files()
     site.serve(site.prompts(1), hit=False)
     before = _written_mib()
     speed, _ = site.serve(prompts, hit=True)
     written_mib = _written_mib() - before
-    _await_last_write()
+    site.engine.await_files()
     site.empty_store()
     return speed, written_mib
 
@@ -60,22 +59,23 @@ def measure_busy_engine(work: Path, options: Options) -> Comparison:
     rounds = options.repetitions(5, 1)
     shape = busy.shape_for(2 * busy.CLIENTS, busy.TOKENS)
     with contextlib.ExitStack() as stack:
-        sites = {}
+        sites, engines = {}, {}
         for side, store in {FOLDER: with_folder(work), BASELINE: local_store()}.items():
             options.say(f"    {NAMES[side]}: storing the prompts")
             deployment = stack.enter_context(store)
             with deployment.environment():
-                engine = BenchEngine(KVLEDGER, shape, busy.forward, **deployment.settings)
+                engine = engines[side] = BenchEngine(KVLEDGER, shape, busy.forward, **deployment.settings)
                 stack.enter_context(contextlib.closing(engine))
             sites[side] = busy.Site(engine, 24 if options.quick else busy.REQUESTS)
+            engine.await_files()
         for number, side in in_turns(rounds):
             options.say(f"    {NAMES[side]}: round {number + 1} of {rounds}")
-            _await_last_write()
             before = _written_mib()
             for row, value in zip(BUSY_ROWS, sites[side].round(), strict=True):
                 comparison.add(row, side, value)
             if side == FOLDER:
                 comparison.add(WRITTEN, side, _written_mib() - before)
+            engines[side].await_files()  # these writes must not slow the other side's round
     return comparison
 
 
@@ -83,14 +83,3 @@ def _written_mib() -> float:
     """What this process has sent to a disk. Both ranks run in this process."""
     counters = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
     return int(counters["write_bytes"]) / (1 << 20)
-
-
-def _await_last_write() -> None:
-    """The writes of one side must not slow the next measurement of the other side."""
-
-    def is_quiet() -> bool:
-        before = _written_mib()
-        time.sleep(QUIET_S)
-        return _written_mib() == before
-
-    files.wait_until(is_quiet, "the last write", pause_s=0)

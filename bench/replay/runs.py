@@ -122,6 +122,7 @@ def replay(
             tally.late_s = max(tally.late_s, -early_s)
             time.sleep(max(0.0, early_s))
             engine.serve(group, tally)
+            engine.await_files()
             done += len(group)
             if done == len(arrivals) or time.monotonic() > told_at + PROGRESS_S:
                 told_at = time.monotonic()
