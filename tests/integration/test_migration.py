@@ -14,9 +14,9 @@ from typer.testing import CliRunner
 from kvledger.background import call_in_thread
 from kvledger.cli.app import app
 from kvledger.disk.folder import Folder
-from kvledger.disk.migration import migrate
 from kvledger.keys import KeySpace
 from kvledger.local_store.lease import ensure_local_store
+from kvledger.local_store.migration import migrate
 from kvledger.mooncake.ssd_folder import claim
 from kvledger.settings.config import load_settings
 from tests.support.earlier import unpack
@@ -65,7 +65,7 @@ finally:
 KILLED_MIGRATION = """
 import os, pathlib, signal, sys
 from kvledger.disk.folder import Folder
-from kvledger.disk.migration import migrate
+from kvledger.local_store.migration import migrate
 
 steps_left = int(sys.argv[2])
 

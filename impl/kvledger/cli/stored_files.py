@@ -6,12 +6,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kvledger.cli.stored import key_prefixes
-from kvledger.disk import migration
 from kvledger.disk.folder import Folder
 from kvledger.disk.place import folder_path
 from kvledger.errors import ConfigError
 from kvledger.keys import CHECKED, FORMATS
-from kvledger.local_store import restart
+from kvledger.local_store import migration, restart
 from kvledger.local_store.lease import show_local_store, store_directory
 from kvledger.mooncake.ssd_files import Bucket, StoredObject
 from kvledger.settings.config import Settings

@@ -31,7 +31,6 @@ from types import FrameType
 
 from kvledger.background import call_in_thread
 from kvledger.disk.folder import Folder
-from kvledger.disk.migration import migrate
 from kvledger.errors import ConfigError, StoreError
 from kvledger.faults import Faults
 from kvledger.local_store import restart
@@ -50,6 +49,7 @@ from kvledger.local_store.lease_socket import (
     to_line,
 )
 from kvledger.local_store.memory_server import MemoryServer
+from kvledger.local_store.migration import migrate
 from kvledger.local_store.owners import CLOSE_S, NO_GPUS, Host, Owners, local_store_owners, standalone_owners
 from kvledger.local_store.ports import free_ports
 from kvledger.local_store.process import bound_log, drop_inherited_limits, end_first_without_memory, open_log

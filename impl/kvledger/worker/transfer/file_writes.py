@@ -5,7 +5,9 @@ the rows may be lent. What does not fit is written later from the store's memory
 """
 
 import threading
+import time
 from collections import deque
+from collections.abc import Callable
 
 from kvledger.disk.folder import Folder
 from kvledger.observe import metrics
@@ -14,12 +16,19 @@ from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.send_queue import SlotBatch
 
 LENT_SHARE = 3
+LONGEST_PAUSE_S = 0.25
+"""Of a write, while a request waits for a load. Pauses take at most half of the time, so constant loads stop no write."""
+POLL_S = 0.01
 
 
 class FileWrites:
     """Any thread may call `borrow`. Only the keeper's thread calls the other methods."""
 
-    def __init__(self, context: RankContext, folder: Folder, staging: StagingArea) -> None:
+    def __init__(
+        self, context: RankContext, folder: Folder, staging: StagingArea, is_loading: Callable[[], bool]
+    ) -> None:
+        self._is_loading = is_loading
+        self._next_pause_at = 0.0
         self._context = context
         self._folder = folder
         self._staging = staging
@@ -79,8 +88,18 @@ class FileWrites:
 
     def write(self, key: str, row: memoryview, size: int) -> None:
         """Write one file, and count it."""
+        self._let_loads_pass()
         context, begin = self._context, self._context.clock()
         self._folder.write(key, row, size, durable=not context.checksum.can_prove)
         context.meter.observe(metrics.CALL_TIME, context.clock() - begin, str(context.rank), "write_file")
         context.meter.add(metrics.OBJECTS, 1, str(context.rank), "write_file", "OK")
         context.meter.add(metrics.BYTES, size, str(context.rank), "write_file")
+
+    def _let_loads_pass(self) -> None:
+        begin = now = time.monotonic()
+        if begin < self._next_pause_at:
+            return
+        while self._is_loading() and now < begin + LONGEST_PAUSE_S:
+            time.sleep(POLL_S)
+            now = time.monotonic()
+        self._next_pause_at = now + (now - begin)

@@ -15,7 +15,7 @@ from kvledger.disk.folder import Folder
 from kvledger.protocol import Job, Kind, Use
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.context import ObjectGroup, RankContext, StoreCallError
-from kvledger.worker.transfer.file_writes import FileWrites
+from kvledger.worker.transfer.file_writes import POLL_S, FileWrites
 from kvledger.worker.transfer.send_queue import SlotBatch
 from kvledger.worker.transfer.tier_copies import CopyBatch, TierCopies
 
@@ -31,7 +31,6 @@ SPARE_ROWS_WAIT_S = 5.0
 SLOW_S = 10.0
 REST_S = 5.0
 """After an error of the disk. A copy leases its objects in the store, so copies that fail must not follow each other."""
-_POLL_S = 0.01
 
 
 @dataclass(slots=True)
@@ -60,7 +59,7 @@ class Keeper:
         self._folder = folder
         self._staging = staging
         self._is_loading = is_loading
-        self._writes = FileWrites(context, folder, staging)
+        self._writes = FileWrites(context, folder, staging, is_loading)
         self._copies = TierCopies(context, folder, self._writes)
         self._changed = threading.Condition()
         self._errands: deque[_Errand] = deque()
@@ -252,7 +251,7 @@ class Keeper:
             loads_first = self._is_loading() and time.monotonic() < errand.given_at + LOADS_FIRST_S
             if not loads_first and (slot := self._staging.take_spare(most)) is not None:
                 return slot
-            time.sleep(_POLL_S)
+            time.sleep(POLL_S)
         return None
 
 
