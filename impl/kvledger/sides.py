@@ -164,11 +164,15 @@ def with_disks(settings: Settings, lease: LocalStore | None) -> Settings:
     """Add what the store says of its disk. An engine without its own `disk_dir` uses the folder of the local store."""
     if lease is None:
         return dataclasses.replace(settings, found_disks="disk" in capacities(settings))
-    if lease.info.ssd_tier:
-        # A running store of 0.3.0 has its SSD tier in `disk_dir`. Files beside that tier would take the room twice.
-        is_taken = settings.disk_dir is not None and folder_path(settings.disk_dir).resolve() == Path(lease.info.disk)
-        return dataclasses.replace(settings, found_disks=True, disk_dir=None if is_taken else settings.disk_dir)
-    return dataclasses.replace(settings, disk_dir=settings.disk_dir or lease.info.disk or None)
+    info = lease.info
+    is_same = settings.disk_dir is None or folder_path(settings.disk_dir).resolve() == Path(info.disk)
+    if not info.disk or not is_same:
+        return dataclasses.replace(settings, found_disks=info.ssd_tier)
+    if (
+        info.ssd_tier
+    ):  # a running store of 0.3.0 has that tier in `disk_dir`, and files beside it would take the room twice
+        return dataclasses.replace(settings, found_disks=True, disk_dir=None)
+    return dataclasses.replace(settings, disk_dir=info.disk, disk_size=settings.disk_size or info.disk_bytes or None)
 
 
 def moves_nothing(settings: Settings, config: "KVTransferConfig") -> bool:

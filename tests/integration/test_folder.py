@@ -9,10 +9,12 @@ import pytest
 
 from harness.faults import Fault
 from kvledger.disk.folder import Folder
-from kvledger.local_store.lease import running_local_store
+from kvledger.local_store.lease import ensure_local_store, running_local_store
 from kvledger.mooncake.codes import Code
+from kvledger.protocol import Job, Kind, StepPlan
 from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
-from tests.support.live import PROMPT, live_engine
+from kvledger.settings.config import load_settings
+from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import wait_until
 
 HIT, BLOCKS = 16, 5
@@ -117,6 +119,23 @@ def test_what_a_full_store_refuses_still_gets_its_files(with_folder, folder):
     assert (engine.stored_keys(), len(files(folder))) == ([], BLOCKS)
 
 
+def test_an_engine_without_the_settings_uses_the_local_stores_folder_and_limit(store, folder, tmp_path):
+    own = {"embedded_dir": str(tmp_path / "store"), "global_segment_size": "32MiB"}
+    lease = ensure_local_store(load_settings(own | {"disk_dir": str(folder.root), "disk_size": "32MiB"}, {}))
+    try:
+        with live_engine(store, around=on_embedded(tmp_path / "store")) as engine:
+            serve(engine, PROMPT)
+    finally:
+        lease.stop()
+    assert (len(files(folder)), folder.usage()[1]) == (BLOCKS, 32 << 20)
+
+
+def test_an_engine_that_moves_nothing_notes_no_use(with_folder, folder):
+    engine = with_folder(role="kv_consumer", enable_lookup=False)
+    engine.serve("a", PROMPT)
+    assert (engine.connector.snapshot()["faults"], files(folder)) == ({}, set())
+
+
 class TestUse:
     def test_a_hit_in_vllms_own_cache_counts_and_the_first_block_is_the_newest(self, with_folder, folder):
         engine = with_folder()
@@ -170,6 +189,16 @@ class TestRemoval:
         serve(second := with_folder(), PROMPT)
         second.assert_right()
         assert folder.read(key) == right
+
+    def test_a_save_whose_block_changed_under_its_pin_keeps_no_file(self, with_folder, folder):
+        engine = with_folder()
+        serve(engine, PROMPT, "a")
+        hashes = tuple(engine.requests["a"].block_hashes[:BLOCKS])
+        suspect = Job(1, Kind.STORE, 1, tuple(range(1, BLOCKS + 1)), hashes)
+        side = engine.ranks[0].connector.rank_side
+        side.bind(StepPlan(namespace=engine.connector.snapshot()["namespace"], discard=(suspect,)))
+        assert side.keeper.wait_idle(30.0)
+        assert (files(folder), engine.stored_keys()) == (set(), [])
 
     def test_a_save_that_waits_for_the_disk_does_not_outlive_a_clear(self, with_folder, folder, monkeypatch):
         engine = with_folder()
@@ -227,4 +256,4 @@ class TestBadDisk:
         engine = engines(disk_dir=str(tmp_path / "file" / "disk"))
         assert serve(engine, PROMPT) == HIT
         engine.assert_right()
-        assert engine.ranks[0].connector.rank_side.snapshot().faults == {"disk error": 1}
+        assert engine.ranks[0].connector.rank_side.snapshot().faults.keys() == {"disk error"}

@@ -115,7 +115,8 @@ class SchedulerSide(OldSchedulerCalls):
             decoded=settings.save_decode_cache,
             soft_pin=self._retention.soft_pin,
         )
-        self._uses = Uses(plan, names, keys.form, decoded=settings.save_decode_cache) if settings.disk_dir else None
+        has_files = bool(settings.disk_dir and plan.groups)
+        self._uses = Uses(plan, names, keys.form, decoded=settings.save_decode_cache) if has_files else None
         asked = None
         if lookups is not None:
             asked = RequestLookups(

@@ -92,7 +92,7 @@ class Keeper:
         self._add(_Errand(job, from_disk=frozenset(use.from_disk)))
 
     def discard(self, job: Job) -> None:
-        """Remove the files of a save, after any write of them that still waits."""
+        """Remove the files of a save. No write of them that still waits is made."""
         self._add(_Errand(job, remove=True))
 
     def _add(self, errand: _Errand) -> None:
@@ -151,8 +151,9 @@ class Keeper:
                 self._work(errand)
 
     def _work(self, errand: _Errand | None) -> None:
-        is_removal = errand is not None and errand.remove
-        if time.monotonic() < self._rests_until and not is_removal:
+        if errand is not None and errand.remove:
+            self._writes.drop_waiting()  # a write that fails must not keep the removal from running
+        elif time.monotonic() < self._rests_until:
             self._writes.drop_waiting()
             return
         try:
