@@ -5,6 +5,7 @@ Hook → action: `bind` (jobs told; leftovers of a step whose saves were never s
 """
 
 import logging
+import math
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
@@ -48,6 +49,8 @@ from kvledger.worker.transfer.threads import LOAD_THREADS, TransferThreads, runn
 
 logger = logging.getLogger(__name__)
 
+AFTER_LOAD_S = 0.05
+"""So long after a load, the work on the folder still pauses. The loaded request makes its first token in this time."""
 IDLE_WAIT_S = 5e-3
 """Longest wait for a report in a step without a forward. vLLM makes such steps back to back while a transfer is all that
 it waits for, and each takes the interpreter away from the transfer's thread. A new request may wait so long."""
@@ -132,6 +135,7 @@ class RankSide:
         self._forward = True
         self._loads = OrderedDict[int, tuple[Job, float]]()
         """Loads that vLLM waits for, and when each is given up; the earliest first."""
+        self._load_ended_at = -math.inf
         self._load_times = LoadTimes(clock)
         self._locations = Locations()
         self._given_up: set[int] = set()
@@ -195,7 +199,7 @@ class RankSide:
         else:
             self._threads = threads = StagedThreads(settings, context, self._take_fence, self._load_threads)
             if self._folder is not None:
-                self.keeper = Keeper(context, self._folder, threads.save.staging, lambda: bool(self._loads))
+                self.keeper = Keeper(context, self._folder, threads.save.staging, self._is_loading)
                 threads.save.lend = self.keeper.take_over
                 self.keeper.start()
         if self._shared is not None:
@@ -213,6 +217,9 @@ class RankSide:
                 " that copy and check in one pass" if layout in context.one_pass else "",
             )
         self._threads.start(self._rank)
+
+    def _is_loading(self) -> bool:
+        return bool(self._loads) or time.monotonic() < self._load_ended_at + AFTER_LOAD_S
 
     def _take_fence(self, job_id: int) -> Fence:
         return self._fences.pop(job_id, Fence(None))
@@ -397,6 +404,7 @@ class RankSide:
             self._fences.pop(report.job_id, None)
             job, _ = self._loads.pop(report.job_id, (None, 0.0))
             if job is not None:
+                self._load_ended_at = time.monotonic()
                 self._locations.close(job.job_id)
                 self._results.load_seconds.append((job.job_id, self._load_times.close(job.job_id)))
                 if not self._whole_loads:

@@ -17,7 +17,7 @@ from kvledger.worker.transfer.send_queue import SlotBatch
 
 LENT_SHARE = 3
 LONGEST_PAUSE_S = 0.25
-"""Of a write, while a request waits for a load. Pauses take at most half of the time, so constant loads stop no write."""
+"""The longest pause for loads. Pauses take at most half of the time, so constant loads stop no write."""
 POLL_S = 0.01
 
 
@@ -88,14 +88,15 @@ class FileWrites:
 
     def write(self, key: str, row: memoryview, size: int) -> None:
         """Write one file, and count it."""
-        self._let_loads_pass()
+        self.let_loads_pass()
         context, begin = self._context, self._context.clock()
         self._folder.write(key, row, size, durable=not context.checksum.can_prove)
         context.meter.observe(metrics.CALL_TIME, context.clock() - begin, str(context.rank), "write_file")
         context.meter.add(metrics.OBJECTS, 1, str(context.rank), "write_file", "OK")
         context.meter.add(metrics.BYTES, size, str(context.rank), "write_file")
 
-    def _let_loads_pass(self) -> None:
+    def let_loads_pass(self) -> None:
+        """Pause while the rank loads. Each system call of this thread takes the interpreter lock from the engine's threads."""
         begin = now = time.monotonic()
         if begin < self._next_pause_at:
             return

@@ -50,7 +50,7 @@ class _Errand:
 
 
 class Keeper:
-    """Thread-safe. `staging` is the memory of the rank's saves. `is_loading` says whether a request waits for a load."""
+    """Thread-safe. `staging` is the memory of the rank's saves. `is_loading` says whether hits are on their way."""
 
     def __init__(
         self, context: RankContext, folder: Folder, staging: StagingArea, is_loading: Callable[[], bool]
@@ -188,6 +188,7 @@ class Keeper:
                 self._folder.remove(key)
             context.remove(keys)  # a copy may have put the objects back since the rank removed them
             return
+        self._writes.let_loads_pass()
         missing = self._touch(job, keys, groups)
         written = 0
         for group in (group for group in groups if group.form == context.key_space.form):
