@@ -215,7 +215,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         ranks = [rank for rank in metadata.values() if isinstance(rank, RankHandshake)]
         check_one_store(self._sides.joined, [rank.joined for rank in ranks])
         for rank in ranks:
-            rank.check_namespace(self._sides.keys.namespace)
+            rank.check_namespace(self._sides.keys.agreement)
             rank.check_replicas(self._sides.replicas)
 
     def has_pending_block_frees(self) -> bool:
@@ -240,7 +240,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def get_handshake_metadata(self) -> KVConnectorHandshakeMetadata | None:
         """This rank's store and namespace. MultiConnector passes on what its first child says, so a child says nothing."""
         sides = self._sides
-        return None if sides.is_child else RankHandshake(sides.joined, sides.keys.namespace, sides.replicas)
+        return None if sides.is_child else RankHandshake(sides.joined, sides.keys.agreement, sides.replicas)
 
     def on_kv_cache_ready(self) -> None:
         self.rank_side.check_memory()

@@ -7,6 +7,8 @@ name and path; what lies behind these `identity/names.py` has mixed in.
 
 Jobs, ledger and lookups know a block by its *name*: its hash, and in a model with several cache groups one more byte that
 says which. The same tokens have the same hash in each group.
+
+With a secret, keyed digests stand in the place of the prefix, the fingerprint, the epoch and the block hash (`secret.py`).
 """
 
 import hashlib
@@ -15,20 +17,27 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
+from kvledger.secret import Secret
+
 T = TypeVar("T")
 
-UNCHECKED, RETIRED, CHECKED, COMPRESSED = 0, 1, 2, 3
+UNCHECKED, RETIRED, CHECKED, COMPRESSED, SEALED = 0, 1, 2, 3, 4
 """The formats of objects. Formats 2 and 3 have a trailer that binds an object to its key (`worker/memory/checksum.py`).
 
 `compression: zstd` writes format 3 (`worker/memory/compression.py`), and `integrity: off` writes format 0.
+`secret_file` writes format 4, which has an object of format 2 or 3 inside (`worker/memory/sealing.py`).
 No engine writes format 1 any more, and a loaded block of format 1 is stored again.
 """
+
+OLD_SECRET = -SEALED
+"""Only in a `Form`: format 4, under the secret that is being replaced."""
 
 READS = {
     UNCHECKED: (UNCHECKED, RETIRED),
     RETIRED: (RETIRED,),
     CHECKED: (CHECKED, RETIRED),
     COMPRESSED: (COMPRESSED, CHECKED, RETIRED),
+    SEALED: (SEALED, OLD_SECRET),
 }
 """For each format: the formats that an engine which writes this format can read. Its own format comes first."""
 
@@ -103,13 +112,23 @@ class Form(NamedTuple):
     def keys(self, space: "KeySpace", names: Iterable[bytes], *, shard: int, epoch: str) -> list[str]:
         """The key of one shard of each block."""
         divided = f"of{self.of or space.heads.shards}" if space.heads is not None else ""
-        space_name = f"kvl{self.format}@{space.name(epoch)}"
+        secret = space.secret_of(self)
+        space_name = f"kvl{abs(self.format)}@{space.name(epoch, secret)}"
+        if secret is not None:
+            names = _hidden(secret, space_name, list(names), marked=space.group is None)
         if space.group is not None:
             start = f"{space_name}@r{space.shard_of(space.group, shard)}{divided}@g{space.group}@"
             return [start + name.hex() for name in names]
         start = f"{space_name}@r{shard}{divided}@g"
         starts = {group: f"{space_name}@r{space.shard_of(group, shard)}{divided}@g" for group, _ in space.copies}
         return [f"{starts.get(name[-1], start)}{name[-1]}@{name[:-1].hex()}" for name in names]
+
+
+def _hidden(secret: Secret, space_name: str, names: list[bytes], *, marked: bool) -> list[bytes]:
+    if not marked:
+        return secret.hide_blocks(space_name, names)
+    hashes = secret.hide_blocks(space_name, (name[:-1] for name in names))
+    return [hidden + name[-1:] for hidden, name in zip(hashes, names, strict=True)]
 
 
 def by_form(blocks: Iterable[T], forms: Iterable[Form]) -> dict[Form, list[T]]:
@@ -136,6 +155,23 @@ class KeySpace:
     """Whether lookups also find objects of format 1."""
     copies: tuple[tuple[int, int], ...] = ()
     """Each group in which several shards, one after the other, have the same bytes; and how many shards do."""
+    secrets: tuple[Secret, ...] = ()
+    """With format 4: the secret that writes, and perhaps an old secret that only reads."""
+
+    def __post_init__(self) -> None:
+        if bool(self.secrets) != (self.format == SEALED):
+            raise ValueError(f"format = {self.format} with {len(self.secrets)} secrets; only format 4 has secrets")
+
+    def secret_of(self, form: Form) -> Secret | None:
+        """The secret of the objects in this form. An engine with a secret has no unsealed form."""
+        if not self.secrets:
+            return None
+        return self.secrets[READS[SEALED].index(form.format)]
+
+    @property
+    def agreement(self) -> str:
+        """What the scheduler and the ranks of one engine must have in common."""
+        return " with secret ".join([self.namespace, *(secret.fingerprint for secret in self.secrets)])
 
     def copies_in(self, group: int) -> int:
         """How many shards have the same bytes in this group."""
@@ -159,6 +195,8 @@ class KeySpace:
 
     def forms(self, shards: int) -> dict[Form, range]:
         """Each form that an engine with so many `shards` reads, and the shards of a block in that form. The best comes first."""
+        if self.secrets:  # a sealed object can only be read as a whole
+            return {Form(one): range(shards) for one in READS[SEALED][: len(self.secrets)]}
         sizes = {0: range(shards)}
         if self.heads is not None:
             stages = shards // self.heads.shards
@@ -167,14 +205,17 @@ class KeySpace:
         # A head has no fixed place in a compressed object.
         return {Form(one, of): held for one in formats for of, held in sizes.items() if one != COMPRESSED or not of}
 
-    def name(self, epoch: str = "") -> str:
+    def name(self, epoch: str = "", secret: Secret | None = None) -> str:
         """The part of a key between the format and the shard."""
-        name = f"{self.namespace}.{epoch}" if epoch else self.namespace
-        return f"{self.cache_prefix}@{name}" if self.cache_prefix else name
+        cache_prefix, namespace = self.cache_prefix, self.namespace
+        if secret is not None:
+            cache_prefix, namespace, epoch = map(secret.hide_text, (cache_prefix, namespace, epoch))
+        name = f"{namespace}.{epoch}" if epoch else namespace
+        return f"{cache_prefix}@{name}" if cache_prefix else name
 
     def prefix(self, epoch: str = "") -> str:
         """What every key begins with that this engine writes in this epoch."""
-        return f"kvl{self.format}@{self.name(epoch)}@"
+        return f"kvl{self.format}@{self.name(epoch, self.secret_of(self.form))}@"
 
     def object_key(self, *, shard: int, name: bytes, epoch: str = "") -> str:
         """Key of one rank's shard of one block."""

@@ -43,7 +43,7 @@ class RankHandshake(KVConnectorHandshakeMetadata):
                 "namespace",
                 self.namespace,
                 f"the scheduler works in namespace {of_scheduler}; give scheduler and ranks the same model files, "
-                "settings, releases and kind of hardware",
+                "settings, secret, releases and kind of hardware",
                 f"a rank on {self.joined.place.host}",
             )
 

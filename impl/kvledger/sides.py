@@ -27,6 +27,7 @@ from kvledger.scheduler.build import bind_engine, bind_manager, make_scheduler_s
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
 from kvledger.settings.place import HostId, Joined, settings_here
+from kvledger.settings.secret_file import read_secrets
 from kvledger.vllm_glue import compat, reach
 from kvledger.worker.build import check_sleep_mode, make_rank_side, register_caches
 from kvledger.worker.selftest import batch_bytes, check_round_trip
@@ -57,6 +58,7 @@ class Sides:
         self._parts, self._vllm_config = parts, vllm_config
         transfer = vllm_config.kv_transfer_config
         settings = settings_here(transfer.kv_connector_extra_config, os.environ)
+        self._secrets = read_secrets(settings)  # a bad file shall not start a store first
         idle = moves_nothing(settings, transfer)
         self.settings = settings = without_unsafe_loads(settings, vllm_config)
         self._plan = (plan_nothing if idle else plan_groups)(vllm_config, kv_cache_config)
@@ -101,7 +103,15 @@ class Sides:
             self._plan = self._plan.with_replicas(1)
         self._plan, heads = share_heads(self._plan, self._vllm_config, kv_cache_config, self.settings)
         of_ranks = None if engine_core is None else reach.ask_first_rank(engine_core, facts_of_worker)
-        return build_keys(self._vllm_config, kv_cache_config, self._plan, self.settings, heads, of_ranks=of_ranks)
+        return build_keys(
+            self._vllm_config,
+            kv_cache_config,
+            self._plan,
+            self.settings,
+            heads,
+            of_ranks=of_ranks,
+            secrets=self._secrets,
+        )
 
     def _build_scheduler(self, engine_core: object) -> None:
         parts = self._parts

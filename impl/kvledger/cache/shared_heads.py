@@ -63,6 +63,8 @@ def _obstacle(
 ) -> str:
     """Why engines of other tensor parallel sizes cannot read these objects; empty if they can."""
     tp = vllm_config.parallel_config.tensor_parallel_size
+    if settings.secret_file is not None:
+        return "an object that is sealed with secret_file can only be read as a whole"
     if heads_differ(vllm_config):
         return "the draft model has other KV heads than the served one"
     if vllm_config.parallel_config.decode_context_parallel_size > 1:

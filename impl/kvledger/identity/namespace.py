@@ -18,7 +18,8 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.cache.layout_choice import layout_in_namespace
 from kvledger.identity import hash_seed
 from kvledger.identity.model import config_facts, model_facts
-from kvledger.keys import CHECKED, COMPRESSED, UNCHECKED, Heads, KeySpace, fingerprint
+from kvledger.keys import CHECKED, COMPRESSED, SEALED, UNCHECKED, Heads, KeySpace, fingerprint
+from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue.compat import cache_groups, draft_has_kv, newer_facts
 
@@ -203,6 +204,7 @@ def build_keys(
     heads: Heads | None = None,
     *,
     of_ranks: dict[str, Any] | None = None,
+    secrets: tuple[Secret, ...] = (),
 ) -> KeySpace:
     """The key space of this engine. Logs a digest per fact, so that engines that should share can be compared.
 
@@ -223,14 +225,22 @@ def build_keys(
     )
     logger.debug("kvledger: facts of namespace %s: %s", namespace, json.dumps(facts, default=str))
     group = plan.groups[0].index if len(plan.groups) == 1 else None
-    checked = settings.integrity != "off"
-    compresses = settings.compression == "zstd" and not settings.is_direct
     return KeySpace(
         namespace=namespace,
         cache_prefix=settings.cache_prefix,
         group=group,
         heads=heads,
         copies=plan.copies,
-        format=(COMPRESSED if compresses else CHECKED) if checked else UNCHECKED,
-        reads_old=settings.read_format_1 or not checked,  # with integrity: off, the engine stored format 1 before
+        format=_format(settings),
+        reads_old=settings.read_format_1 or settings.integrity == "off",  # such an engine stored format 1 before
+        secrets=secrets,
     )
+
+
+def _format(settings: Settings) -> int:
+    """The format that the engine writes."""
+    if settings.secret_file is not None:
+        return SEALED
+    if settings.integrity == "off":
+        return UNCHECKED
+    return COMPRESSED if settings.compression == "zstd" and not settings.is_direct else CHECKED

@@ -64,11 +64,13 @@ def _metric(kind: Type, name: str, text: str, *labels: str) -> Metric:
 INFO = _metric(
     Type.GAUGE,
     "info",
-    "1. Engines on one store share hits if key_prefix and hash_seed are equal",
+    "1. Engines on one store share hits if key_prefix and hash_seed are equal. secret and old_secret are fingerprints",
     "namespace",
     "version",
     "hash_seed",
     "key_prefix",
+    "secret",
+    "old_secret",
 )
 ALONE = _metric(Type.GAUGE, "alone", "1 while the engine shares with nobody; its log says why")
 PINNED = _metric(Type.GAUGE, "pinned_blocks", "KV blocks that saves keep from being reused")
@@ -95,6 +97,9 @@ UPGRADE_BLOCKS = _metric(
 )
 FORMAT_1_BLOCKS = _metric(
     Type.COUNTER, "old_format_blocks_total", "Loaded blocks of format 1, which kvledger cannot check"
+)
+OLD_SECRET_BLOCKS = _metric(
+    Type.COUNTER, "old_secret_blocks_total", "Loaded blocks that only the old secret of secret_file could open"
 )
 LOOKUP_TIME = _metric(
     Type.HISTOGRAM, "lookup_seconds", "Time from a question to the store's answer, late ones included"

@@ -18,7 +18,9 @@ class Sharing:
     def news(self, epoch: str, *, private: bool) -> Figures:
         """Nothing while the epoch stays. A new epoch has a new series of `info`, and the old series becomes 0."""
         prefix = self._keys.prefix(epoch).removesuffix("@").replace(metrics.SEPARATOR, r"\t")
-        before, self._told = self._told, metrics.INFO.series(self._keys.namespace, __version__, self.hash_seed, prefix)
+        secret, old_secret, *_ = [*(one.fingerprint for one in self._keys.secrets), "", ""]
+        before = self._told
+        self._told = metrics.INFO.series(self._keys.namespace, __version__, self.hash_seed, prefix, secret, old_secret)
         if before == self._told:
             return {}
         news: Figures = {self._told: 1, metrics.ALONE.series(): int(private or self.hash_seed.startswith(RANDOM))}

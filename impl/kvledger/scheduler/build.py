@@ -54,6 +54,7 @@ def make_scheduler_side(
     config, steps_in_flight = vllm_config.kv_transfer_config, vllm_config.max_concurrent_batches
     recompute_failed_loads(config)
     say_compression(settings, keys)
+    say_secrets(settings, keys)
     disk_bytes = open_folder(settings) or (lease.info.disk_bytes if lease else 0)
     say_store_size(settings, plan, lease.info.segment_bytes if lease else None, disk_bytes)
     if settings.trace_dir is not None:
@@ -202,7 +203,7 @@ def recompute_failed_loads(config: "KVTransferConfig", outer: "KVTransferConfig 
 
 def say_compression(settings: Settings, keys: KeySpace) -> None:
     """Name what `compression` cannot do in this engine."""
-    if settings.compression == "off":
+    if settings.compression == "off" or keys.secrets:  # sealed objects are shared with and without compression
         return
     if keys.format != COMPRESSED:
         logger.warning(
@@ -215,3 +216,18 @@ def say_compression(settings: Settings, keys: KeySpace) -> None:
         "kvledger: new objects are compressed (format 3); only engines with compression and the same tensor parallel size "
         "load them"
     )
+
+
+def say_secrets(settings: Settings, keys: KeySpace) -> None:
+    """Name the secrets by their fingerprints."""
+    if not keys.secrets:
+        return
+    new, *old = (secret.fingerprint for secret in keys.secrets)
+    logger.info(
+        "kvledger: objects are sealed with secret %s%s; the store knows this namespace as %s",
+        new,
+        f", and objects of secret {old[0]} are still read" if old else "",
+        keys.name(secret=keys.secrets[0]),
+    )
+    if settings.integrity == "off":
+        logger.warning("kvledger: integrity = 'off' has no effect, because sealed objects are always checked")

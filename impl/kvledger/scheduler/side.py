@@ -248,7 +248,7 @@ class SchedulerSide(OldSchedulerCalls):
         discard, self._saves.discard = tuple(self._saves.discard), []
         forward = bool(output.num_scheduled_tokens)
         return StepPlan(
-            namespace=self.keys.namespace,
+            namespace=self.keys.agreement,
             jobs=(*loads, *stores),
             cancelled=cancelled,
             discard=discard,

@@ -215,6 +215,12 @@ class Settings:
         config_values.flag,
         "share media that the caller has named (uuid); a name must never mean two items",
     )
+    secret_file: str | None = _setting(
+        None,
+        config_values.optional(config_values.text),
+        "A file with a secret. The engine then encrypts its objects, and uses only objects of engines with the same secret. "
+        "Set it if others can reach the store or the disk",
+    )
     integrity: Literal["on", "off", "crc32c"] = _setting(
         "on",
         config_values.choice("on", "off", "crc32c"),
@@ -664,6 +670,11 @@ def _check_transfers(settings: Settings) -> None:
         raise _refuse(
             settings, "staging_bytes", f"use at least max_batch_bytes ({settings.max_batch_bytes}), or lower that"
         )
+    if settings.secret_file is not None and settings.transfer_mode == "direct":
+        remedy = (
+            "direct transfers cannot encrypt KV, and secret_file is set; remove transfer_mode, or set it to 'staged'"
+        )
+        raise _refuse(settings, "transfer_mode", remedy)
     if settings.integrity == "crc32c" and settings.is_direct:
         raise _refuse(
             settings,

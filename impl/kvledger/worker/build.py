@@ -117,7 +117,7 @@ def share_memory(lease: LocalStore | None, settings: Settings, client: StoreClie
         return None
     if settings.protocol != "tcp":
         obstacle = "that is only for tcp"
-    elif settings.is_direct or settings.integrity == "off":
+    elif settings.is_direct or (settings.integrity == "off" and settings.secret_file is None):
         obstacle = "that needs staged transfers with checksums"
     elif lease is not None:
         return SharedMemory(client, lease.connect_for_memory, f"rank {rank}")

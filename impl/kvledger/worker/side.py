@@ -118,6 +118,8 @@ class RankSide:
         self._clock = clock = clock or RunningClock()
         self._record_fence = record_fence
         self._direct = settings.is_direct
+        if self._direct and keys.secrets:
+            raise ConfigError("transfer_mode", "direct", "direct transfers cannot seal objects; set it to staged")
         stuck_after_s = settings.transfer_timeout_s + (settings.quarantine_s if self._direct else 0.0)
         self._ledger = LockedRankLedger(
             RankLedger(rank=rank, stuck_after_s=stuck_after_s, quarantine_s=settings.quarantine_s), clock
@@ -170,7 +172,7 @@ class RankSide:
             client=self._client,
             layouts=layouts,
             checksum=make_checksum(self._keys, shard, integrity),
-            old_checksum=make_checksum(replace(self._keys, format=1), shard, integrity),
+            old_checksum=make_checksum(replace(self._keys, format=1, secrets=()), shard, integrity),
             checksums_of_copies={
                 group: make_checksum(self._keys, self._keys.shard_of(group, shard), integrity)
                 for group, _ in self._keys.copies
@@ -191,9 +193,10 @@ class RankSide:
             silence=Silence(self._clock, self._settings.silence_timeout_s),
             load_times=self._load_times,
             locations=self._locations,
+            compresses_sealed=self._settings.compression == "zstd",
         )
         self._device, self._layouts = context.device, layouts
-        settings = self._settings.fitted_to(context.largest.object_bytes + context.checksum.trailer_bytes)
+        settings = self._settings.fitted_to(context.largest.object_bytes + context.bytes_beside_kv)
         if self._direct:
             self._threads = DirectThreads(settings, context, self._take_fence)
         else:
@@ -268,12 +271,12 @@ class RankSide:
         Raises:
             ConfigError: the scheduler side names objects in another namespace than this rank.
         """
-        if plan.namespace != self._keys.namespace:
+        if plan.namespace != self._keys.agreement:
             raise ConfigError(
                 field="namespace",
                 value=plan.namespace,
-                remedy=f"rank {self._rank} works in namespace {self._keys.namespace}: scheduler and ranks see "
-                "different model files, settings or hardware; make them equal, or set weights_version",
+                remedy=f"rank {self._rank} works in namespace {self._keys.agreement}: scheduler and ranks see "
+                "different model files, settings, secrets or hardware; make them equal, or set weights_version",
             )
         self._drop_told("never submitted")
         self._answer_samples(computed=False)

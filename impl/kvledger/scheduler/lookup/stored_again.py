@@ -1,4 +1,4 @@
-"""Loaded blocks that must be stored again, because the store has them only in format 1, or only in the old store of an upgrade.
+"""Loaded blocks that must be stored again, because the store has them only in format 1, under the old secret, or in the old store.
 
 It also tells the operator how many such blocks are still loaded. Model: `StoresAgain` of `TwoStores`.
 """
@@ -6,7 +6,7 @@ It also tells the operator how many such blocks are still loaded. Model: `Stores
 import logging
 from collections.abc import Set as AbstractSet
 
-from kvledger.keys import RETIRED, Form
+from kvledger.keys import OLD_SECRET, RETIRED, Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Job, Settled
@@ -45,12 +45,15 @@ class StoredAgain:
         in_old_store = self._in_old_store.pop(job.job_id, frozenset[bytes]())
         arrived = [p for p in range(len(job.hashes)) if p not in bad]
         retired = {p for p in arrived if job.forms and Form(*job.forms[p]).format == RETIRED}
+        of_old_secret = {p for p in arrived if job.forms and Form(*job.forms[p]).format == OLD_SECRET}
         moving = {p for p in arrived if job.hashes[p] in in_old_store}
         if retired:
             self._count_format_1(len(retired))
+        if of_old_secret:
+            self._meter.add(metrics.OLD_SECRET_BLOCKS, len(of_old_secret))
         if self._upgrades:
             self._count_upgrade(len(moving), len(arrived), now)
-        return [job.hashes[p] for p in sorted(retired | moving)]
+        return [job.hashes[p] for p in sorted(retired | of_old_secret | moving)]
 
     def _count_format_1(self, blocks: int) -> None:
         self._meter.add(metrics.FORMAT_1_BLOCKS, blocks)

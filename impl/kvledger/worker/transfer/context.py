@@ -20,10 +20,13 @@ from kvledger.mooncake.placement import Placement
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Job, Kind
+from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import Checksum, Crc32c
 from kvledger.worker.memory.head_layouts import HeadsByLayer
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.memory.private_rows import PrivateRows
+from kvledger.worker.memory.sealing import SEAL_BYTES
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.load_times import LoadTimes
 from kvledger.worker.transfer.locations import Locations
@@ -64,6 +67,8 @@ class ObjectGroup:
     form: Form = field(default_factory=Form)
     one_pass: OnePass | None = None
     """None: the objects are copied by PyTorch, and summed by the xxhash library."""
+    secret: Secret | None = None
+    """None: the objects are not sealed."""
 
     def __post_init__(self) -> None:
         if isinstance(self.checksum, Crc32c):
@@ -73,7 +78,7 @@ class ObjectGroup:
 
     @property
     def object_bytes(self) -> int:
-        """The size of one object, before compression."""
+        """The size of one object, before it is compressed or sealed."""
         return self.layout.object_bytes + self.checksum.trailer_bytes
 
     @property
@@ -83,7 +88,13 @@ class ObjectGroup:
     @property
     def stored_sizes(self) -> range:
         """The sizes that an object can have in the store."""
+        if self.secret is not None:  # the content may be compressed
+            return range(1 + SEAL_BYTES, self.object_bytes + SEAL_BYTES + 1)
         return range(1 if self.is_compressed else self.object_bytes, self.object_bytes + 1)
+
+    @property
+    def most_stored_bytes(self) -> int:
+        return self.stored_sizes[-1]
 
     def segments(self, block_ids: Sequence[int], trailers: Slot) -> tuple[list[list[int]], list[list[int]]]:
         """Direct transfers: the addresses and sizes of each block's object."""
@@ -130,6 +141,19 @@ class RankContext:
     silence: Silence = field(default_factory=lambda: Silence(time.monotonic, float("inf")))
     load_times: LoadTimes = field(default_factory=lambda: LoadTimes(time.monotonic))
     locations: Locations = field(default_factory=Locations)
+    compresses_sealed: bool = False
+    """Whether objects are compressed before they are sealed."""
+    _private_rows: PrivateRows = field(default_factory=PrivateRows)
+
+    @property
+    def bytes_beside_kv(self) -> int:
+        """The most that a stored object has beside its KV."""
+        return self.checksum.trailer_bytes + (SEAL_BYTES if self.key_space.secrets else 0)
+
+    def private_slot(self) -> Slot:
+        """This thread's rows for the plain bytes of sealed objects."""
+        object_bytes = self.largest.object_bytes + self.checksum.trailer_bytes
+        return self._private_rows.slot(object_bytes, pin_memory=self.device.type == "cuda")
 
     @property
     def heads(self) -> Heads:
@@ -186,7 +210,7 @@ class RankContext:
     def _object_group(self, group: int, form: Form, positions: Sequence[int]) -> ObjectGroup:
         layout = self.layouts[group]
         checksum = self.old_checksum if form.format == RETIRED else self.checksums_of_copies.get(group, self.checksum)
-        return ObjectGroup(positions, layout, checksum, form, self.one_pass.get(layout))
+        return ObjectGroup(positions, layout, checksum, form, self.one_pass.get(layout), self.key_space.secret_of(form))
 
     def _by_group(self, job: Job, positions: Sequence[int]) -> Mapping[int, Sequence[int]]:
         if len(self.layouts) == 1:
@@ -280,9 +304,12 @@ class RankContext:
         if self.placement is None:
             return ()
         beside = job.beside and self.key_space.object_key(shard=0, name=job.beside, epoch=job.epoch)
+        home = job.home
+        if home and self.key_space.secrets:  # the choice of the owner would tell some bits of a block's hash
+            (home,) = self.key_space.secrets[0].hide_blocks("home", [home])
         try:
             with self.silence.call():
-                owners = self.placement.owners(job.home, beside or "")
+                owners = self.placement.owners(home, beside or "")
         except Exception as error:  # noqa: BLE001 - a preference is only a hint
             self.faults.raised("locate", error)
             return ()

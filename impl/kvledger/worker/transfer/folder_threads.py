@@ -59,7 +59,7 @@ class FolderThreads:
 
 def _staging(settings: Settings, context: RankContext) -> StagingArea:
     """One batch for each thread, so that threads which hang leave rows to the others. The store never sees this memory."""
-    object_bytes, trailer_bytes = context.largest.object_bytes, context.checksum.trailer_bytes
+    object_bytes, trailer_bytes = context.largest.object_bytes, context.bytes_beside_kv
     batch_rows = max(1, min(BATCH_BYTES, settings.max_batch_bytes) // max(object_bytes, mmap.PAGESIZE))
     pages_per_row = -(-(object_bytes + trailer_bytes) // mmap.PAGESIZE)
     return StagingArea(

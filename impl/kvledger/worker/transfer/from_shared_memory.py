@@ -12,6 +12,7 @@ import numpy as np
 
 from kvledger.local_store.shared_memory import Located, SharedMemory
 from kvledger.worker.memory.checksum import ENTRY_BYTES
+from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.one_pass import Objects
 from kvledger.worker.transfer.base import JobRun
 from kvledger.worker.transfer.context import ObjectGroup, RankContext
@@ -44,6 +45,15 @@ class SharedSource:
             if size:
                 sizes[position] = size
         return sizes
+
+    def in_place(self, batch: Batch) -> dict[int, Row]:
+        """The stored bytes of each object, where they lie. They may change at any time."""
+        found = {}
+        for position in batch.positions:
+            address, size = self.located.objects.get(batch.run.keys[position], ABSENT)
+            if size in batch.group.stored_sizes:
+                found[position] = np.frombuffer((ctypes.c_uint8 * size).from_address(address), np.uint8)
+        return found
 
     def find(self, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> tuple[list[int], Objects]:
         """For the copy loop, which reads the objects where they lie. It must never read an object of another size."""

@@ -35,7 +35,7 @@ class StoreSource:
         if self._into_blocks:
             pointers, sizes = group.segments([run.job.block_ids[p] for p in batch.positions], batch.slot)
         else:
-            pointers, sizes = [batch.slot.pointer(row) for row in range(count)], [[group.object_bytes]] * count
+            pointers, sizes = [batch.slot.pointer(row) for row in range(count)], [[group.most_stored_bytes]] * count
         run.moving = True
         codes = self._context.get([run.keys[p] for p in batch.positions], pointers, sizes, group.stored_sizes)
         run.moving = any(map(is_indeterminate, codes))

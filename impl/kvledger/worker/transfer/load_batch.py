@@ -3,6 +3,7 @@
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
+from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.base import JobRun
 from kvledger.worker.transfer.context import ObjectGroup, RankContext
@@ -27,6 +28,11 @@ class Batch:
         """The rows of these positions, in the order of the batch."""
         wanted = set(positions)
         return [row for row, position in enumerate(self.positions) if position in wanted]
+
+    def stored_bytes(self, arrived: Sizes) -> dict[int, Row]:
+        """What has arrived in each row, unless no object can have that size."""
+        rows = zip(self.positions, self.slot.rows.numpy(), strict=True)
+        return {p: row[: arrived[p]] for p, row in rows if arrived.get(p, 0) in self.group.stored_sizes}
 
     def only(self, positions: Sequence[int]) -> "Batch":
         """A smaller batch. It uses the first rows of the slot, whatever they have held so far."""

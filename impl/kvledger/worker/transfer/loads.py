@@ -1,16 +1,18 @@
 """Loads. Every load takes the same steps, batch by batch:
 
 1. Read the stored bytes from a source: `from_shared_memory.py`, `from_store.py` or `from_folder.py`.
-2. Decode them: `decode.py`.
+2. Open them if they are sealed, and decompress them: `decode.py`.
 3. Check them against their trailer, and copy them into KV blocks: `into_blocks.py`.
 4. Tell the source which objects were wrong. The source counts and removes them, and vLLM computes their blocks.
 
 A block counts as loaded only after its check.
 """
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 
 from kvledger.protocol import Breaker
+from kvledger.secret import Secret
+from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.gpudirect import no_flush
 from kvledger.worker.memory.head_layouts import HeadsByLayer
 from kvledger.worker.memory.one_pass import OnePass
@@ -18,7 +20,7 @@ from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer import from_shared_memory
 from kvledger.worker.transfer.base import JobRun, Transfer
 from kvledger.worker.transfer.context import ObjectGroup, RankContext
-from kvledger.worker.transfer.decode import decode
+from kvledger.worker.transfer.decode import decode, open_sealed
 from kvledger.worker.transfer.from_folder import FolderSource
 from kvledger.worker.transfer.from_store import StoreSource
 from kvledger.worker.transfer.into_blocks import BlockWriter, await_blocks, check_rows
@@ -69,6 +71,10 @@ class StagedLoad(Transfer):
             found, objects = source.find(run, group, batch.positions)
             whole = dict.fromkeys(found, group.object_bytes)
             right = self._writer.from_memory_through_rows(batch.only(found), loop, objects) if found else []
+        elif group.secret is not None:
+            sealed = source.in_place(batch)
+            whole = {position: len(stored) for position, stored in sealed.items()}
+            right = _sealed_into_blocks(self._writer, batch, group.secret, sealed)
         else:
             whole = decode(batch, source.read(batch))
             right = self._writer.from_rows(batch, list(whole), settled=False)
@@ -77,10 +83,9 @@ class StagedLoad(Transfer):
 
     def _load_by_get(self, batch: Batch) -> None:
         arrived = self._store.read(batch)
-        whole = decode(batch, arrived)
-        right = self._writer.from_rows(batch, list(whole), settled=True)
+        right = _rows_into_blocks(self._writer, batch, arrived)
         self._store.reject(batch, _others(arrived, set(right)))
-        batch.run.outcome.prove(store_again(self, batch, right))
+        batch.run.outcome.prove(store_again(self, batch, right, arrived))
 
 
 class FolderLoad(Transfer):
@@ -96,8 +101,7 @@ class FolderLoad(Transfer):
     def _move_batch(self, run: JobRun, group: ObjectGroup, positions: Sequence[int], slot: Slot) -> None:
         batch = Batch(run, group, positions, slot)
         arrived = self._folder.read(batch)
-        whole = decode(batch, arrived)
-        right = self._writer.from_rows(batch, list(whole), settled=True)
+        right = _rows_into_blocks(self._writer, batch, arrived)
         self._folder.reject(batch, _others(arrived, set(right)))
         run.outcome.prove(right)
 
@@ -128,13 +132,28 @@ class DirectLoad(Transfer):
         whole = decode(batch, arrived)
         right = check_rows(self.context, batch, list(whole), settled=True)
         self._store.reject(batch, _others(arrived, set(right)))
-        run.outcome.prove(store_again(self, batch, right))
+        run.outcome.prove(store_again(self, batch, right, arrived))
+
+
+def _rows_into_blocks(writer: BlockWriter, batch: Batch, arrived: Sizes) -> list[int]:
+    """Steps 2 and 3 for objects that have arrived in their staging rows. Returns the positions whose blocks are right."""
+    if batch.group.secret is not None:
+        return _sealed_into_blocks(writer, batch, batch.group.secret, batch.stored_bytes(arrived))
+    return writer.from_rows(batch, list(decode(batch, arrived)), settled=True)
+
+
+def _sealed_into_blocks(writer: BlockWriter, batch: Batch, secret: Secret, sealed: Mapping[int, Row]) -> list[int]:
+    """The same for sealed objects, wherever they lie. No byte reaches a block before its object has proved authentic."""
+    right = []
+    for opened in open_sealed(batch, secret, sealed, writer.context.private_slot()):
+        right += writer.from_rows(opened, opened.positions, settled=True)
+    return right
 
 
 def _loop_for_shared_memory(group: ObjectGroup) -> OnePass | None:
-    """The copy loop, unless the objects must be decoded or sorted in staging rows first."""
+    """The copy loop, unless the objects must be opened, decompressed or sorted first."""
     is_scattered = group.form.of and isinstance(group.layout, HeadsByLayer)
-    return None if group.is_compressed or is_scattered else group.one_pass
+    return None if group.secret is not None or group.is_compressed or is_scattered else group.one_pass
 
 
 def _loop_without_rows(group: ObjectGroup) -> OnePass | None:

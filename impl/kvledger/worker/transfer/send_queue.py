@@ -70,7 +70,7 @@ class SlotBatch:
     rows: list[int] = field(default_factory=list)
     """Rows that still have to be sent."""
     packed: dict[int, int] = field(default_factory=dict)
-    """The size of each row that is compressed already."""
+    """The size of each row that is compressed or sealed already."""
     owners: tuple[str, ...] = ()
     """The memory owners that the put prefers."""
     due: float = 0.0

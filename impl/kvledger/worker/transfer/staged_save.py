@@ -11,7 +11,10 @@ from collections.abc import Callable, Iterator, Sequence
 from kvledger.errors import ProtocolError
 from kvledger.mooncake.codes import is_indeterminate, is_no_space
 from kvledger.protocol import Breaker, Job, Kind, Result
+from kvledger.secret import Secret
 from kvledger.worker.fence import Fence, FenceTimeoutError
+from kvledger.worker.memory.compression import pack
+from kvledger.worker.memory.sealing import seal
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.context import GivenUpError, NoSlotError, ObjectGroup, RankContext, StoreCallError
 from kvledger.worker.transfer.outcome import classify_probe, classify_put, says_store_down
@@ -108,18 +111,36 @@ class StagedSave:
         if slot is None:
             raise NoSlotError(timeout_s)
         positions = left[: len(slot.rows)]
+        batch = SlotBatch(progress, positions, [keys[p] for p in positions], slot, group.object_bytes)
         try:
-            self.context.check_active(job)
-            self.context.ledger.check_pinned(job.job_id)
-            _fill(group, [job.block_ids[p] for p in positions], self.context.block_keys(job, positions), slot)
-            self.context.ledger.check_pinned(job.job_id)
-            self.context.check_active(job)  # given up meanwhile: the copied bytes may be another request's
+            if group.secret is None:
+                self._copy_blocks(job, group, positions, slot)
+            else:
+                self._copy_and_seal(batch, group, group.secret)
         except BaseException:
             self.staging.give_back(slot)
             raise
         progress.begin_batch()
-        self.send_queue.add(SlotBatch(progress, positions, [keys[p] for p in positions], slot, group.object_bytes))
+        self.send_queue.add(batch)
         return len(positions)
+
+    def _copy_blocks(self, job: Job, group: ObjectGroup, positions: Sequence[int], slot: Slot) -> None:
+        self.context.check_active(job)
+        self.context.ledger.check_pinned(job.job_id)
+        _fill(group, [job.block_ids[p] for p in positions], self.context.block_keys(job, positions), slot)
+        self.context.ledger.check_pinned(job.job_id)
+        self.context.check_active(job)  # given up meanwhile: the copied bytes may be another request's
+
+    def _copy_and_seal(self, batch: SlotBatch, group: ObjectGroup, secret: Secret) -> None:
+        """Others can read a staging slot. So the blocks go to private rows, and only sealed objects reach the slot."""
+        private, targets = self.context.private_slot(), batch.slot.rows.numpy()
+        for first in range(0, len(batch.positions), len(private.rows)):
+            positions = batch.positions[first : first + len(private.rows)]
+            copies = private.subslot(0, len(positions))
+            self._copy_blocks(batch.job, group, positions, copies)
+            for row, plain in enumerate(copies.rows[:, : group.object_bytes].numpy(), first):
+                size = pack(plain) if self.context.compresses_sealed else len(plain)
+                batch.packed[row] = seal(secret, batch.keys[row], plain[:size], targets[row])
 
     # -- slots to the store --------------------------------------------------
 

@@ -75,7 +75,7 @@ class StagedThreads(TransferThreads):
             total_bytes=self._settings.staging_bytes // len(Kind),
             batch_bytes=min(self._settings.max_batch_bytes, ranges * self._context.largest.object_bytes),
             object_bytes=self._context.largest.object_bytes,
-            trailer_bytes=self._context.checksum.trailer_bytes,
+            trailer_bytes=self._context.bytes_beside_kv,
             pin_memory=self._context.device.type == "cuda",
             quarantine_s=self._settings.quarantine_s,
             clock=self._context.clock,

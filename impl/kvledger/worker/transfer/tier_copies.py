@@ -17,6 +17,7 @@ from kvledger.protocol import Job
 from kvledger.worker.memory.compression import Row, unpack
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.context import ObjectGroup, RankContext
+from kvledger.worker.transfer.decode import open_object
 from kvledger.worker.transfer.file_writes import FileWrites
 
 PAUSES_S = (0.0, 0.01, 0.03, 0.1)
@@ -36,9 +37,12 @@ class CopyBatch:
     """A call of the store is out, or has ended without saying that its bytes have stopped moving."""
 
     def unpacked(self, row: int, size: int) -> Row | None:
-        """The object in this row, of which `size` bytes have arrived. The row stays as it is. None for a wrong size."""
+        """The object in this row, of which `size` bytes have arrived. The row stays as it is. None if it is no object."""
         if size not in self.group.stored_sizes:
             return None
+        if self.group.secret is not None:
+            sealed, plain = self.slot.rows[row, :size].numpy(), np.empty(self.group.object_bytes, np.uint8)
+            return plain if open_object(self.group.secret, self.keys[row], sealed, plain) else None
         stored: Row = self.slot.rows[row, : self.group.object_bytes].numpy()
         if size == self.group.object_bytes:
             return stored
@@ -80,7 +84,7 @@ class TierCopies:
         shared = self._context.shared
         if shared is None or (located := shared.locate(batch.keys)) is None:
             return {}
-        most = batch.group.object_bytes
+        most = batch.group.most_stored_bytes
         sizes = [located.read(key, batch.slot.pointer(row)[0], most) for row, key in enumerate(batch.keys)]
         return {row: size for row, size in enumerate(sizes) if batch.is_proven(row, size)}
 
@@ -90,11 +94,12 @@ class TierCopies:
         group, keys = batch.group, [batch.keys[row] for row in rows]
         pointers = [batch.slot.pointer(row) for row in rows]
         batch.moving = True
-        codes = self._context.get(keys, pointers, [[group.object_bytes]] * len(rows), group.stored_sizes)
+        codes = self._context.get(keys, pointers, [[group.most_stored_bytes]] * len(rows), group.stored_sizes)
         batch.moving = any(map(is_indeterminate, codes))
         right = {row: size for row, size in zip(rows, codes, strict=True) if batch.is_accepted(row, size)}
         for row, size in right.items():
-            if size == group.object_bytes:  # this gives an object of a direct transfer the sum that a file needs
+            if group.secret is None and size == group.object_bytes:
+                # This gives an object of a direct transfer the sum that a file needs.
                 group.checksum.sign(batch.slot.rows[row, :size].numpy(), batch.block_keys[row])
         return right
 

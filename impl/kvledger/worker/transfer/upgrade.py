@@ -10,10 +10,10 @@ from kvledger.mooncake.codes import is_indeterminate
 from kvledger.mooncake.two_stores import TwoStores
 from kvledger.protocol import Result
 from kvledger.worker.transfer.base import Transfer
-from kvledger.worker.transfer.load_batch import Batch
+from kvledger.worker.transfer.load_batch import Batch, Sizes
 
 
-def store_again(load: Transfer, batch: Batch, verified: Sequence[int]) -> Sequence[int]:
+def store_again(load: Transfer, batch: Batch, verified: Sequence[int], arrived: Sizes) -> Sequence[int]:
     """Put the `verified` positions that the new store lacks. Returns the positions that still count as loaded."""
     context, client = load.context, load.context.client
     run, group, positions, slot = batch.run, batch.group, batch.positions, batch.slot
@@ -27,7 +27,9 @@ def store_again(load: Transfer, batch: Batch, verified: Sequence[int]) -> Sequen
     if load.touches_blocks:
         pointers, sizes = group.segments([run.job.block_ids[p] for p in positions], slot)
     else:
-        pointers, sizes = [slot.pointer(row) for row in range(len(positions))], [[group.object_bytes]] * len(positions)
+        pointers = [slot.pointer(row) for row in range(len(positions))]
+        # The row of a sealed object is as it has arrived. Any other row is decompressed by now.
+        sizes = [[group.object_bytes if group.secret is None else arrived.get(p, 0)] for p in positions]
     keys = [run.keys[positions[row]] for row in rows]
     context.check_active(run.job)
     run.moving = True
