@@ -33,12 +33,14 @@ BENCHMARKS = {
     "replay": "a published request trace (--trace): hits by store size, time, cost when nothing hits",
     "folder": "the folder on a disk: its hits against Mooncake's SSD tier, what writing costs, a start beside many files",
     "folder_replay": "a request trace (--trace) with a full folder and little memory, against an exact LRU cache",
+    "sealing": "kvledger with and without secret_file: hits, saves and a busy engine, over TCP and through shared memory",
     "peers": "real engines with kvledger, LMCache and vLLM's offloading: first token from memory and from the disk",
 }
 APART = {
     "replay": "bench.replay.runs",
     "folder": "bench.folder.runs",
     "folder_replay": "bench.folder.replay",
+    "sealing": "bench.sealing",
     "peers": "bench.peers.runs",
 }
 """These benchmarks run only if they are named, and alone. Each has this module, and its own subfolder for results."""

@@ -30,6 +30,13 @@ STEP_S, TOKEN_S = 0.010, 0.0001
 SLOW_LOAD_S = 0.4
 """The simulated slow link needs so long for a prompt: four times as long as computing it."""
 PROMPT_BYTES = TOKENS // transfer.BLOCK * BLOCK_BYTES
+ROUND_FIGURES = (
+    "requests/s",
+    "first token, median, ms",
+    "first token, 99th percentile, ms",
+    "stored tokens that were loaded, %",
+)
+"""The figures of `Site.round`."""
 
 _numbers = itertools.count()
 

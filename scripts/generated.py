@@ -39,7 +39,7 @@ GROUPS = {
     "save_decode_cache cache_prefix",
     "store": "metadata_server device_name device_name_per_gpu local_hostname tenant_id preferred_segment enable_offload "
     "local_buffer_size master_http max_kept_bytes store_owners shared_memory embedded_linger_s embedded_dir",
-    "sharing": "enable_lookup weights_version fixed_weights training_run weights_digest trust_media_names integrity "
+    "sharing": "enable_lookup weights_version fixed_weights training_run weights_digest trust_media_names secret_file integrity "
     "read_format_1 share_tp",
 }
 """The settings in each table of docs/settings.md. The table "tuning" has all others."""
@@ -111,7 +111,10 @@ PARTS: list[tuple[str, str, Callable[[], str]]] = [
     ("metrics.md", "metrics", metrics_table),
     ("../README.md", "speed", speed_table),
     ("../README.md", "peers", functools.partial(result_tables, "peers")),
-    *(("../bench/README.md", name, functools.partial(result_tables, name)) for name in ("folder", "folder_replay")),
+    *(
+        ("../bench/README.md", name, functools.partial(result_tables, name))
+        for name in ("folder", "folder_replay", "sealing")
+    ),
     ("protocol.md", "RANK_LIFE", lambda: life_diagram(Life.QUEUED, RANK_LIFE)),
     ("protocol.md", "LOAD_LIFE", lambda: life_diagram(Load.NONE, LOAD_LIFE)),
 ]

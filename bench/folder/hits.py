@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench import files, transfer
-from bench.folder.comparison import BASELINE, FOLDER, Comparison, in_turns
+from bench.comparison import BASELINE, MEASURED, Comparison, in_turns
 from bench.folder.stores import SMALL_STORE_BYTES, with_folder, with_ssd_tier
 from bench.harness import Options
 from kvledger.mooncake.master_http import used_bytes
 
-STORES = {FOLDER: with_folder, BASELINE: with_ssd_tier}
-NAMES = {FOLDER: "folder", BASELINE: "Mooncake's SSD tier"}
+STORES = {MEASURED: with_folder, BASELINE: with_ssd_tier}
+NAMES = {MEASURED: "folder", BASELINE: "Mooncake's SSD tier"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +24,7 @@ class Stored:
 
 
 def measure(work: Path, options: Options) -> Comparison:
-    comparison = Comparison("hits from the disk", NAMES[FOLDER], NAMES[BASELINE])
+    comparison = Comparison("hits from the disk", NAMES[MEASURED], NAMES[BASELINE])
     rounds = options.repetitions(5, 1)
     for block_bytes in transfer.BLOCK_BYTES:
         title = f"blocks of {block_bytes >> 10:,} KiB"
@@ -66,7 +66,7 @@ def _hit(side: str, site: transfer.Site, stored: Stored) -> dict[str, float]:
     cpu_before = transfer.cpu_seconds(site.deployment.pids)
     speed, cpu_per_gb = site.serve(stored.prompts, hit=True)
     figures = {"GB/s": speed, "CPU s/GB": cpu_per_gb}
-    if side == FOLDER:
+    if side == MEASURED:
         site.engine.await_files()
         cpu_s = transfer.cpu_seconds(site.deployment.pids) - cpu_before
         figures["CPU s/GB with the copy into memory"] = cpu_s / (transfer.ROUND_BYTES / 1e9)

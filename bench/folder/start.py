@@ -7,8 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bench import busy, transfer
+from bench.comparison import BASELINE, MEASURED, Comparison, in_turns
 from bench.engine import BenchEngine
-from bench.folder.comparison import BASELINE, FOLDER, Comparison, in_turns
 from bench.folder.stores import with_folder
 from bench.harness import KVLEDGER, Options
 from bench.prompts import prompt_of
@@ -24,8 +24,8 @@ PROMPT_TOKENS = 4 * transfer.BLOCK
 def measure(work: Path, options: Options) -> Comparison:
     count = options.files or (QUICK_FILES if options.quick else FILES)
     comparison = Comparison("start, until the first request is served", f"{count:,} files", "empty folder")
-    disks = {FOLDER: work / "full", BASELINE: work / "empty"}
-    _make_files(disks[FOLDER], count, options.say)
+    disks = {MEASURED: work / "full", BASELINE: work / "empty"}
+    _make_files(disks[MEASURED], count, options.say)
     _start(work / "warm-up", 0)  # the first start imports modules
     rounds = options.repetitions(3, 1)
     for number, side in in_turns(rounds):

@@ -5,27 +5,20 @@ import time
 from pathlib import Path
 
 from bench import busy, transfer
+from bench.comparison import BASELINE, MEASURED, Comparison, in_turns
 from bench.engine import BenchEngine
-from bench.folder.comparison import BASELINE, FOLDER, Comparison, in_turns
 from bench.folder.stores import SMALL_STORE_BYTES, local_store, with_folder
 from bench.harness import KVLEDGER, Options
 
-NAMES = {FOLDER: "with a folder", BASELINE: "without"}
+NAMES = {MEASURED: "with a folder", BASELINE: "without"}
 WRITTEN = "files written meanwhile, MiB"
-BUSY_ROWS = (
-    "requests/s",
-    "first token, median, ms",
-    "first token, 99th percentile, ms",
-    "stored tokens that were loaded, %",
-)
-"""The figures of `busy.Site.round`."""
 
 
 def measure_hits(work: Path, options: Options) -> Comparison:
     """Each hit follows a long save at once, so the files of that save are still on their way to the disk."""
-    comparison = Comparison("hits from memory after a save", NAMES[FOLDER], NAMES[BASELINE])
-    stores = {FOLDER: with_folder(work, SMALL_STORE_BYTES), BASELINE: local_store(SMALL_STORE_BYTES)}
-    rounds = options.repetitions(7, 1)
+    comparison = Comparison("hits from memory after a save", NAMES[MEASURED], NAMES[BASELINE])
+    stores = {MEASURED: with_folder(work, SMALL_STORE_BYTES), BASELINE: local_store(SMALL_STORE_BYTES)}
+    rounds = options.repetitions(21, 1)  # a hit takes only 50 ms, so single rounds vary much
     with contextlib.ExitStack() as stack:
         sites = {side: transfer.start_on(stack, store, transfer.BLOCK_BYTES[0]) for side, store in stores.items()}
         time.sleep(0 if options.quick else transfer.START_S)
@@ -34,7 +27,7 @@ def measure_hits(work: Path, options: Options) -> Comparison:
             for kind, count in transfer.HITS.items():
                 speed, written_mib = _hit_after_save(sites[side], count)
                 comparison.add(f"{kind}, GB/s", side, speed)
-                if side == FOLDER:
+                if side == MEASURED:
                     comparison.add(f"{kind}, {WRITTEN}", side, written_mib)
     return comparison
 
@@ -55,12 +48,12 @@ def _hit_after_save(site: transfer.Site, count: int) -> tuple[float, float]:
 
 def measure_busy_engine(work: Path, options: Options) -> Comparison:
     """The engine of `bench/busy.py`. Each fourth prompt is new, so its files are written during the round."""
-    comparison = Comparison("busy engine", NAMES[FOLDER], NAMES[BASELINE])
+    comparison = Comparison("busy engine", NAMES[MEASURED], NAMES[BASELINE])
     rounds = options.repetitions(5, 1)
     shape = busy.shape_for(2 * busy.CLIENTS, busy.TOKENS)
     with contextlib.ExitStack() as stack:
         sites, engines = {}, {}
-        for side, store in {FOLDER: with_folder(work), BASELINE: local_store()}.items():
+        for side, store in {MEASURED: with_folder(work), BASELINE: local_store()}.items():
             options.say(f"    {NAMES[side]}: storing the prompts")
             deployment = stack.enter_context(store)
             with deployment.environment():
@@ -71,9 +64,9 @@ def measure_busy_engine(work: Path, options: Options) -> Comparison:
         for number, side in in_turns(rounds):
             options.say(f"    {NAMES[side]}: round {number + 1} of {rounds}")
             before = _written_mib()
-            for row, value in zip(BUSY_ROWS, sites[side].round(), strict=True):
+            for row, value in zip(busy.ROUND_FIGURES, sites[side].round(), strict=True):
                 comparison.add(row, side, value)
-            if side == FOLDER:
+            if side == MEASURED:
                 comparison.add(WRITTEN, side, _written_mib() - before)
             engines[side].await_files()  # these writes must not slow the other side's round
     return comparison

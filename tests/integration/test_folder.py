@@ -257,3 +257,18 @@ class TestBadDisk:
         assert serve(engine, PROMPT) == HIT
         engine.assert_right()
         assert engine.ranks[0].connector.rank_side.snapshot().faults.keys() == {"disk error"}
+
+
+def test_files_are_not_touched_until_a_loaded_request_has_had_time_for_its_first_token(with_folder, monkeypatch):
+    serve(with_folder(), PROMPT)
+    engine, touched, touch = with_folder(), [], Folder.touch
+    keepers = [rank.connector.rank_side.keeper for rank in engine.ranks]
+    monkeypatch.setattr(Folder, "touch", lambda self, key: touched.append(key) or touch(self, key))
+    monkeypatch.setattr("kvledger.worker.transfer.file_writes.LONGEST_PAUSE_S", 60.0)
+    monkeypatch.setattr("kvledger.worker.side.AFTER_LOAD_S", 60.0)
+    assert engine.serve("hit", PROMPT) == HIT
+    assert not keepers[0].wait_idle(0.3)
+    assert touched == []
+    monkeypatch.setattr("kvledger.worker.side.AFTER_LOAD_S", 0.0)
+    assert all(keeper.wait_idle(30.0) for keeper in keepers)
+    assert touched

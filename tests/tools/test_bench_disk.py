@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from bench import __main__ as command
-from bench.folder.comparison import BASELINE, FOLDER, Comparison
+from bench.comparison import BASELINE, MEASURED, Comparison
 from bench.peers.answers import Answer, Answers, table
 
 HIT = Answer(ms=100.0, token="a", logprob=-1.0, hit_share=1.0)
@@ -26,9 +26,9 @@ def test_the_table_of_peers_shows_partial_hits_wrong_answers_and_the_tier():
 def test_a_comparison_divides_the_folder_by_its_baseline():
     comparison = Comparison("title", "folder", "other")
     for own, other in ((2.0, 1.0), (3.0, 1.0), (8.0, 2.0)):
-        comparison.add("speed", FOLDER, own)
+        comparison.add("speed", MEASURED, own)
         comparison.add("speed", BASELINE, other)
-    comparison.add("alone", FOLDER, 5.0)
+    comparison.add("alone", MEASURED, 5.0)
     assert comparison.table().splitlines()[2:] == ["| speed | 3 | 1 | 3.00 (2.00–4.00) |", "| alone | 5 | – | – |"]
 
 

@@ -1,0 +1,79 @@
+"""What `secret_file` costs: hits, saves and a busy engine, each with and without a secret."""
+
+import contextlib
+import secrets
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from bench import busy, transfer
+from bench.comparison import BASELINE, MEASURED, Comparison, in_turns
+from bench.connectors import Deployment, by_default, remote
+from bench.engine import BenchEngine
+from bench.harness import KVLEDGER, Findings, Options
+
+Deploy = Callable[[str], contextlib.AbstractContextManager[Deployment]]
+Settings = dict[str, dict[str, Any]]
+"""What each side sets."""
+WAYS: dict[str, Deploy] = {"over TCP": remote, "through shared memory": by_default}
+NAMES = {MEASURED: "sealed", BASELINE: "unsealed"}
+WORKS = {1: ("one long save", "one long hit"), transfer.MANY: (f"{transfer.MANY} saves", f"{transfer.MANY} hits")}
+"""For each number of prompts that arrive at once."""
+
+
+def run(options: Options) -> Findings:
+    """One table for each way to the store."""
+    torch.set_num_threads(1)
+    found = Findings()
+    with tempfile.TemporaryDirectory(prefix="bench-") as work:
+        secret_file = Path(work, "secret")
+        secret_file.touch(mode=0o600)
+        secret_file.write_text(secrets.token_hex(32))
+        settings: Settings = {MEASURED: {"secret_file": str(secret_file)}, BASELINE: {}}
+        for way, deploy in WAYS.items():
+            comparison = Comparison(way, NAMES[MEASURED], NAMES[BASELINE])
+            for block_bytes in transfer.BLOCK_BYTES[: 1 if options.quick else None]:
+                options.say(f"  {way}, blocks of {block_bytes >> 10:,} KiB")
+                _transfers(comparison, deploy, block_bytes, settings, options)
+            options.say(f"  {way}, busy engine")
+            _busy_engine(comparison, deploy, settings, options)
+            options.say(comparison.table())
+            found.tables.append(comparison.table())
+            found.notes[way] = comparison.rows
+    return found
+
+
+def _transfers(comparison: Comparison, deploy: Deploy, block_bytes: int, settings: Settings, options: Options) -> None:
+    with contextlib.ExitStack() as stack:
+        sites = {side: transfer.start(stack, KVLEDGER, deploy, block_bytes, **own) for side, own in settings.items()}
+        time.sleep(0 if options.quick else transfer.START_S)
+        for site in sites.values():  # the first save into new memory mostly measures page faults
+            site.serve(site.prompts(1), hit=False)
+            site.empty_store()
+        for _, side in in_turns(options.repetitions(7, 1)):
+            site = sites[side]
+            for count, works in WORKS.items():
+                prompts = site.prompts(count)
+                for work, is_hit in zip(works, (False, True), strict=True):
+                    speed, _ = site.serve(prompts, hit=is_hit)
+                    comparison.add(f"blocks of {block_bytes >> 10:,} KiB, {work}, GB/s", side, speed)
+                site.empty_store()
+
+
+def _busy_engine(comparison: Comparison, deploy: Deploy, settings: Settings, options: Options) -> None:
+    shape = busy.shape_for(2 * busy.CLIENTS, busy.TOKENS)
+    with contextlib.ExitStack() as stack:
+        sites = {}
+        for side, own in settings.items():
+            deployment = stack.enter_context(deploy(KVLEDGER))
+            with deployment.environment():
+                engine = BenchEngine(KVLEDGER, shape, busy.forward, **deployment.settings, **own)
+                stack.enter_context(contextlib.closing(engine))
+            sites[side] = busy.Site(engine, 24 if options.quick else busy.REQUESTS)
+        for _, side in in_turns(options.repetitions(5, 1)):
+            for row, value in zip(busy.ROUND_FIGURES, sites[side].round(), strict=True):
+                comparison.add(f"busy engine, {row}", side, value)
