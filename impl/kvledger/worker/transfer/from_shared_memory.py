@@ -52,7 +52,7 @@ class SharedSource:
         for position in batch.positions:
             address, size = self.located.objects.get(batch.run.keys[position], ABSENT)
             if size in batch.group.stored_sizes:
-                found[position] = np.frombuffer((ctypes.c_uint8 * size).from_address(address), np.uint8)
+                found[position] = np.frombuffer(memoryview((ctypes.c_uint8 * size).from_address(address)), np.uint8)
         return found
 
     def find(self, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> tuple[list[int], Objects]:
