@@ -54,7 +54,9 @@ services:
       KVLEDGER_MASTER_SERVER_ADDRESS: master:50051
       KVLEDGER_MODE: standalone-store
       KVLEDGER_EMBEDDED_DIR: /run/kvledger
+      KVLEDGER_SECRET_FILE: ${SECRET_FILE:+/run/secrets/kvledger}
       HF_TOKEN:
+    secrets: [kvledger]
     depends_on:
       owner: {condition: service_healthy}
     healthcheck:
@@ -68,6 +70,10 @@ services:
       resources:
         reservations:
           devices: [{driver: nvidia, count: all, capabilities: [gpu]}]
+
+secrets:
+  kvledger:
+    file: ${SECRET_FILE:-/dev/null}  # Compose has no optional secrets; without SECRET_FILE the engine does not read this file
 
 volumes:
   models:

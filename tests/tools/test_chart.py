@@ -107,6 +107,7 @@ VALUES = {
     "restricted": True,
     "sharedMemory": True,
     "engines.diskClaim": "kv-files",
+    "engines.secret": {"name": "kv-secret"},
 }
 """Every value of the chart, each different from its default."""
 
@@ -309,6 +310,10 @@ def test_text_stays_text(default, text):
         ("settings", {"a: b": 1}, "a: b"),
         ("settings", {"global_segment_size": "1GiB"}, "owners.memoryGiB"),
         ("rdma.enabled", True, "rdma.resources"),
+        ("engines.secret", "kv-secret", "secret"),
+        ("engines.secret", {"name": ""}, "secret"),
+        ("engines.secret", {"key": "a"}, "secret"),
+        ("owners.secret", {"name": "kv-secret"}, "secret"),
     ],
 )
 def test_a_wrong_value_is_refused_by_its_name(name, value, named):
@@ -618,6 +623,67 @@ def test_every_master_for_owners_with_disks_brings_hits_back_into_memory(default
     assert flags <= set(compose()["master"]["command"])
     assert flags <= set((DEPLOY / "mooncake-master.service").read_text().split())
     assert container(render({"engines.diskClaim": "kv-files"}), "master") == container(default, "master")
+
+
+@pytest.mark.parametrize(
+    ("values", "key", "group"),
+    [
+        ({}, "secret", None),
+        ({"restricted": True, "engines.secret": {"name": "123", "key": "1.10"}}, "1.10", 1000),
+        ({"engines.securityContext": {"runAsUser": 7, "runAsGroup": 8}}, "secret", 8),
+        ({"engines.securityContext": {"runAsUser": 7, "fsGroup": 9}}, "secret", 9),
+    ],
+)
+def test_only_the_engines_container_can_read_the_secret(values, key, group):
+    """Kubernetes gives the file to root and to the fsGroup, and adds that group to the pod's processes."""
+    values = {"engines.secret": {"name": "123"}, "engines.initContainers": OF_ROLE["initContainers"]} | values
+    manifests = render(values)
+    validate(manifests)
+    spec, file = pod(manifests, "engines"), Path(settings(manifests, "engines").secret_file or "")
+    [volume] = [one for one in spec["volumes"] if "secret" in one]
+    items = [{"key": key, "path": file.name}]
+    assert volume["secret"] == {"secretName": "123", "items": items, "defaultMode": 0o440}
+    mount = {"name": volume["name"], "mountPath": str(file.parent), "readOnly": True}
+    assert mount in container(manifests, "engines")["volumeMounts"]
+    assert spec.get("securityContext", {}).get("fsGroup") == group
+    assert "volumeMounts" not in spec["initContainers"][0]
+    without = render(values | {"engines.secret": {}})
+    assert {name for name in manifests if manifests[name] != without[name]} == {"Deployment/kv-engines"}
+    assert "secret" not in json.dumps(without).lower()
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"settings": {"secret_file": "/other"}},
+        {"engines.settings": {"secret_file": ""}},
+        {"engines.env": [{"name": "KVLEDGER_SECRET_FILE", "value": "/other"}]},
+    ],
+    ids=str,
+)
+def test_no_setting_leaves_the_secret_unused(values):
+    with pytest.raises(RefusedError, match="secret_file, too"):
+        render(values | {"engines.secret": {"name": "kv-secret"}})
+
+
+def test_compose_gives_a_secret_file_only_to_the_engine(tmp_path):
+    file = str(tmp_path / "my secret")
+    project = json.loads(
+        output("docker-compose", "-f", DEPLOY / "compose.yaml", "config", "--format=json", SECRET_FILE=file)
+    )
+    services, without = project["services"], compose()
+    [mounted] = services["engine"]["secrets"]
+    assert project["secrets"][mounted["source"]]["file"] == file
+    assert load_settings({}, with_values(services["engine"]["environment"])).secret_file == mounted["target"]
+    assert load_settings({}, with_values(without["engine"]["environment"])).secret_file is None
+    for name in ("master", "owner"):
+        assert services[name] == without[name]
+        assert "secrets" not in services[name]
+
+
+def with_values(environment):
+    """Docker leaves out a variable that has no value."""
+    return {name: value for name, value in environment.items() if value is not None}
 
 
 @pytest.mark.parametrize(("size", "disk"), [("", (None, None)), ("9GiB", ("/var/cache/kvledger", 9 * GIB))])

@@ -15,8 +15,10 @@ import yaml
 from prometheus_client import REGISTRY
 from vllm.v1.metrics.loggers import PrometheusStatLogger
 
+from kvledger.keys import SEALED, KeySpace
 from kvledger.observe.metrics import METRICS, PREFIX
 from kvledger.plugin import NAME, register
+from kvledger.secret import Secret
 from kvledger_conformance.engine.compat import Shape, make_config
 from tests.support.programs import program
 from tests.tools.test_references import anchors
@@ -150,6 +152,27 @@ def test_each_alert_fires_when_it_should_and_only_then(tmp_path, scraped):
     tests = [
         situation(name, {scraped(one): values for one, values in (WELL | ill).items()}, {name: 1} if ill else {})
         for name, ill in cases
+    ]
+    file = tmp_path / "tests.yml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests}))
+    assert "SUCCESS" in promtool("test", "rules", file)
+
+
+def test_a_change_of_the_secret_raises_an_alert_only_if_its_restarts_take_over_an_hour(tmp_path):
+    def info(instance: str, *materials: bytes) -> str:
+        keys = KeySpace(namespace="a", format=SEALED, secrets=tuple(map(Secret, materials)))
+        secret, old_secret, *_ = [*(one.fingerprint for one in keys.secrets), ""]
+        labels = f'key_prefix="{keys.prefix()}",secret="{secret}",old_secret="{old_secret}"'
+        return f'info{{instance="{instance}",model_name="m",namespace="a",{labels}}}'
+
+    old, new = b"o" * 32, b"n" * 32
+    began_50_minutes_ago = {info("1", old): "1x180", info("2", new, old): "_x130 1x50"}
+    began_70_minutes_ago = {info("1", old): "1x180", info("2", new, old): "_x110 1x70"}
+    half_retired = {info("1", new): "1x180", info("2", new, old): "1x180"}
+    tests = [
+        situation("quick", began_50_minutes_ago, {}),
+        situation("slow", began_70_minutes_ago, {"KvledgerEnginesDoNotShare": 1}),
+        situation("half retired", half_retired, {}),
     ]
     file = tmp_path / "tests.yml"
     file.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests}))

@@ -92,8 +92,8 @@ image: {{ required "image is empty; name your build of the Dockerfile's target s
   {{- if $values.hostNetwork }}{{ fail "Pod Security's level restricted forbids hostNetwork; turn off one of the two values" }}{{ end }}
   {{- $given = merge $given (dict "runAsNonRoot" true "runAsUser" 1000 "seccompProfile" (dict "type" "RuntimeDefault")) }}
 {{- end }}
-{{- if $own.diskClaim }}
-  {{- /* A new volume belongs to root, so another user needs a group that may write there. */}}
+{{- if or $own.diskClaim $own.secret }}
+  {{- /* A new volume belongs to root, so another user needs a group that may write the claim and read the secret. */}}
   {{- if and $given.runAsUser (not (hasKey $given "fsGroup")) }}{{ $_ := set $given "fsGroup" ($given.runAsGroup | default $given.runAsUser) }}{{ end }}
   {{- /* By default, Kubernetes would visit every file of the folder at each start of a pod. */}}
   {{- if hasKey $given "fsGroup" }}{{ $given = merge $given (dict "fsGroupChangePolicy" "OnRootMismatch") }}{{ end }}

@@ -68,6 +68,7 @@ spec:
   {{- range $name, $value := . }}{{ $_ := set $variables (print "KVLEDGER_" (upper $name)) $value }}{{ end }}
 {{- end }}
 {{- include "kvledger.fitDisk" (dict "top" .top "role" .role "variables" $variables) }}
+{{- include "kvledger.fitSecret" (dict "own" $own "variables" $variables "named" $named) }}
 {{- range $named }}{{ $_ := unset $variables . }}{{ end }}
 {{- /* With IPVS a Service's address belongs to the node, so the route to the master would not give the node's own address. */}}
 {{- if and $values.hostNetwork (not (has "MOONCAKE_LOCAL_HOSTNAME" $named)) }}
@@ -146,6 +147,9 @@ template:
       {{- with $own.diskClaim }}
       - {name: kvledger-disk, persistentVolumeClaim: {claimName: {{ quote . }}}}
       {{- end }}
+      {{- with $own.secret }}
+      - {{ include "kvledger.secretVolume" . }}
+      {{- end }}
       {{- range $own.volumes }}
       - {{ toJson . }}
       {{- end }}
@@ -185,6 +189,9 @@ template:
           {{- end }}
           {{- if $own.diskClaim }}
           - {name: kvledger-disk, mountPath: {{ include "kvledger.claimPath" . }}}
+          {{- end }}
+          {{- if $own.secret }}
+          - {name: kvledger-secret, mountPath: {{ include "kvledger.secretFolder" . }}, readOnly: true}
           {{- end }}
           {{- range $own.volumeMounts }}
           - {{ toJson . }}
