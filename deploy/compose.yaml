@@ -51,11 +51,11 @@ services:
     <<: *service
     command: [kvledger, serve, "${MODEL:-HuggingFaceTB/SmolLM2-135M-Instruct}", --port=8000, --shutdown-timeout=60]
     environment:
-      KVLEDGER_MASTER_SERVER_ADDRESS: master:50051
-      KVLEDGER_MODE: standalone-store
-      KVLEDGER_EMBEDDED_DIR: /run/kvledger
-      KVLEDGER_SECRET_FILE: ${SECRET_FILE:+/run/secrets/kvledger}
-      HF_TOKEN:
+      - KVLEDGER_MASTER_SERVER_ADDRESS=master:50051
+      - KVLEDGER_MODE=standalone-store
+      - KVLEDGER_EMBEDDED_DIR=/run/kvledger
+      - KVLEDGER_SECRET_FILE${SECRET_FILE:+=/run/secrets/kvledger}  # a name without "=" stays unset; an empty path is refused
+      - HF_TOKEN
     secrets: [kvledger]
     depends_on:
       owner: {condition: service_healthy}

@@ -675,7 +675,7 @@ def test_compose_gives_a_secret_file_only_to_the_engine(tmp_path):
     [mounted] = services["engine"]["secrets"]
     assert project["secrets"][mounted["source"]]["file"] == file
     assert load_settings({}, with_values(services["engine"]["environment"])).secret_file == mounted["target"]
-    assert load_settings({}, with_values(without["engine"]["environment"])).secret_file is None
+    assert "KVLEDGER_SECRET_FILE" not in with_values(without["engine"]["environment"])
     for name in ("master", "owner"):
         assert services[name] == without[name]
         assert "secrets" not in services[name]
