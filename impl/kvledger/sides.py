@@ -27,7 +27,7 @@ from kvledger.scheduler.build import bind_engine, bind_manager, make_scheduler_s
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
 from kvledger.settings.place import HostId, Joined, settings_here
-from kvledger.settings.secret_file import read_secrets
+from kvledger.settings.secret_file import permission_warnings, read_secrets
 from kvledger.vllm_glue import compat, reach
 from kvledger.worker.build import check_sleep_mode, make_rank_side, register_caches
 from kvledger.worker.selftest import batch_bytes, check_round_trip
@@ -67,6 +67,8 @@ class Sides:
         if is_scheduler:
             for line in settings.given():
                 logger.info("kvledger: %s", line)
+            for line in permission_warnings(settings.secret_file):
+                logger.warning("kvledger: %s", line)
         try:
             if settings.uses_local_store:  # no store address: the local store, started if nobody has yet
                 self.lease = ensure_local_store(settings)

@@ -1,5 +1,6 @@
 """A new user follows the README: installs kvledger outside the checkout, serves, asks, stops, serves again, and has a hit.
 
+The user of the wheel has a secret and a disk, and then also stops the store and has a hit from the disk.
 The commands are read from the README. Only what a test must choose differs: folders, and a free port.
 """
 
@@ -76,11 +77,11 @@ class NewUser:
         line = command("curl").replace(":8000", f":{self.port}").replace("@docs/", f"@{ROOT}/docs/")
         return str(json.loads(self.run(line, ANSWER_TIMEOUT_S))["choices"][0]["text"])
 
-    def serve_and_ask(self) -> tuple[str, str]:
-        """Start the server, ask, and stop it with Ctrl-C. The answer, and the server's log."""
+    def serve_and_ask(self, variables: str = "") -> tuple[str, str]:
+        """Start the server with these variables, ask, and stop it with Ctrl-C. The answer, and the server's log."""
         (for_a_cpu,) = re.findall(r"On a CPU, add `(.*?)`", (ROOT / "README.md").read_text(encoding="utf-8"))
         serve = f"{command('kvledger serve')} {for_a_cpu} --host 127.0.0.1 --port {self.port}"
-        line = f"{self.activate} && exec {serve}"
+        line = f"{self.activate} && {variables} exec {serve}"
         with self.log.open("wb") as log:
             server = subprocess.Popen(
                 ["bash", "-c", line], cwd=self.home, env=self._environ, stdout=log, stderr=log, start_new_session=True
@@ -116,7 +117,7 @@ class NewUser:
             time.sleep(0.5)
 
 
-@pytest.fixture(params=["wheel", "git"])
+@pytest.fixture
 def user(request, tmp_path: Path) -> Iterator[NewUser]:
     source = f"kvledger[cpu] @ git+file://localhost{ROOT}"
     if request.param == "wheel":
@@ -135,6 +136,7 @@ def user(request, tmp_path: Path) -> Iterator[NewUser]:
         new.run("kvledger store stop || true", 60.0)
 
 
+@pytest.mark.parametrize("user", ["git"], indirect=True)
 def test_the_second_answer_comes_from_the_store(user: NewUser) -> None:
     user.install()
 
@@ -145,5 +147,31 @@ def test_the_second_answer_comes_from_the_store(user: NewUser) -> None:
     assert second == first
     assert re.search(r"KV Transfer metrics: .*hit_tokens=[1-9]", log), log[-6000:]
     assert "copy and check in one pass" in log, log[-6000:]
+    user.run("kvledger store stop", 60.0)
+    wait_until(lambda: not processes_with(str(user.home), "cmdline"), pause_s=0.2)
+
+
+@pytest.mark.parametrize("user", ["wheel"], indirect=True)
+def test_with_a_secret_answers_come_from_the_store_and_then_from_the_disk(user: NewUser) -> None:
+    user.install()
+    made = user.run("kvledger secret new ~/kvledger.secret", 60.0)
+    (fingerprint,) = re.findall(r"fingerprint of the secret: (\w+)", made)
+    (with_secret,) = re.findall(r"KVLEDGER_SECRET_FILE=.*", made)
+    variables = f"{with_secret} KVLEDGER_DISK_DIR=~/.cache/kvledger-disk"
+
+    first, first_log = user.serve_and_ask(variables)
+    assert "hit_tokens=" not in first_log
+    assert f"sealed with secret {fingerprint}" in first_log, first_log[-6000:]
+    second, second_log = user.serve_and_ask(variables)
+    assert re.search(r"KV Transfer metrics: .*from_store_memory=[1-9]", second_log), second_log[-6000:]
+    user.run("kvledger store stop", 60.0)
+    third, third_log = user.serve_and_ask(variables)
+    assert re.search(r"KV Transfer metrics: .*from_store_disk=[1-9]", third_log), third_log[-6000:]
+
+    assert first == second == third
+    assert "copy and check in one pass" in second_log, second_log[-6000:]
+    assert {file.name[:5] for file in (user.home / ".cache/kvledger-disk").rglob("kvl?@*")} == {"kvl4@"}
+    secret = (user.home / "kvledger.secret").read_text(encoding="ascii").strip()
+    assert secret not in made + first_log + second_log + third_log
     user.run("kvledger store stop", 60.0)
     wait_until(lambda: not processes_with(str(user.home), "cmdline"), pause_s=0.2)

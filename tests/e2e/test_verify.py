@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -79,6 +80,8 @@ def production(tmp_path):
 def test_a_right_engine_passes_and_leaves_the_store_as_it_was(start, model, production, temporary):
     cluster, variables = production
     variables["KVLEDGER_DISK_DIR"] = str(temporary / "disk")
+    variables["KVLEDGER_SECRET_FILE"] = str(temporary / "secret")
+    (temporary / "secret").write_text(random.Random(0).randbytes(32).hex())
     server = ["--api-key", "secret", "--served-model-name", "mine", "--port", cluster.metrics_port]
 
     code, report = outcome(start(model, "-tp", "2", *ENGINE, *server, **variables))

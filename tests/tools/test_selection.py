@@ -66,7 +66,11 @@ def test_a_copy_without_the_history_is_refused(repository, tmp_path_factory):
         ("tests/integration/test_hits.py::test_x", False, True),
         ("tests/integration/test_hits.py::test_x", True, False),
         ("tests/e2e/test_served.py::test_x", False, False),
-        ("tests/e2e/test_new_user.py::test_the_second_answer_comes_from_the_store[wheel]", True, True),
+        (
+            "tests/e2e/test_new_user.py::test_with_a_secret_answers_come_from_the_store_and_then_from_the_disk[wheel]",
+            True,
+            True,
+        ),
     ],
 )
 def test_a_test_runs_if_it_is_fixed_or_its_file_has_changed(name, deep, always):

@@ -25,6 +25,7 @@ from kvledger.cli import store as store_command
 from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import examine
 from kvledger.cli.probe import probe
+from kvledger.cli.secret import secret
 from kvledger.errors import KvledgerError, StoreError
 from kvledger.local_store.lease import find_local_store, show_local_store
 from kvledger.mooncake.client import MooncakeClient, split_address
@@ -533,6 +534,7 @@ def show(
 
 app.add_typer(traces, name="trace")
 app.add_typer(probe, name="probe")
+app.add_typer(secret, name="secret")
 store_command.register(app)
 
 

@@ -30,7 +30,7 @@ from kvledger.cli.stored_files import roots_of
 from kvledger.disk import place
 from kvledger.errors import ConfigError, KvledgerError
 from kvledger.identity import hash_seed
-from kvledger.keys import KeySpace
+from kvledger.keys import CHECKED, SEALED, KeySpace
 from kvledger.local_store.lease import ensure_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.addresses import own_address
@@ -41,6 +41,8 @@ from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings, load_settings
 from kvledger.settings.releases import check_vllm
+from kvledger.settings.secret_file import permission_warnings, read_secrets
+from kvledger.settings.secret_text import without_secrets
 
 SERVER = "vllm.entrypoints.cli.serve"
 """The module of `vllm serve`."""
@@ -111,6 +113,7 @@ def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str 
         yield _wrong(str(error))
         return
     yield Finding(True, "every setting can be used")
+    yield from secret(settings)
     hashes = hash_seed.describe("sha256", environ)
     yield Finding(
         True, f"block hashes: {hashes}, unless vLLM gets another function; engines share only if this is equal"
@@ -188,7 +191,7 @@ def _why_not_loaded(error: BaseException) -> str:
 
 
 def _one_line(error: BaseException) -> str:
-    return " ".join(str(error).split())[:_LONGEST_REFUSAL] or type(error).__name__
+    return without_secrets(" ".join(str(error).split()))[:_LONGEST_REFUSAL] or type(error).__name__
 
 
 # -- the configuration, as vLLM reads it -----------------------------------------
@@ -204,9 +207,9 @@ def read_config(text: str) -> dict[str, Any]:
         config = json.loads(text)
     except ValueError as error:
         remedy = f"this is not valid JSON ({error}); put it in single quotes in a shell"
-        raise ConfigError("--kv-transfer-config", text, remedy) from error
+        raise ConfigError("--kv-transfer-config", without_secrets(text), remedy) from error
     if not isinstance(config, dict):
-        raise ConfigError("--kv-transfer-config", text, "this must be a JSON object")
+        raise ConfigError("--kv-transfer-config", without_secrets(text), "this must be a JSON object")
     return config
 
 
@@ -229,9 +232,8 @@ def settings_in(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
     """
     extra = ours(config).get(EXTRA_CONFIG) or {}
     if not isinstance(extra, dict):
-        raise ConfigError(
-            EXTRA_CONFIG, extra, 'write a JSON object without quotes around it, like {"cache_prefix": "a"}'
-        )
+        remedy = 'write a JSON object without quotes around it, like {"cache_prefix": "a"}'
+        raise ConfigError(EXTRA_CONFIG, without_secrets(str(extra)), remedy)
     return load_settings(extra, environ)
 
 
@@ -325,6 +327,23 @@ def _refusal_of_model(error: Exception) -> str:
 
 
 # -- this host ------------------------------------------------------------------
+
+
+def secret(settings: Settings) -> Findings:
+    """The fingerprints of the secrets in `secret_file`."""
+    try:
+        fingerprints = [one.fingerprint for one in read_secrets(settings)]
+    except ConfigError as error:
+        yield _wrong(str(error))
+        return
+    if not fingerprints:
+        yield Finding(True, "no secret is set (secret_file), so whoever reaches the store can read and change KV")
+        return
+    yield Finding(True, f"objects are sealed with secret {fingerprints[0]}; engines share only if this is equal")
+    for old in fingerprints[1:]:
+        yield Finding(True, f"objects of the old secret {old} are still read")
+    for warning in permission_warnings(settings.secret_file):
+        yield Finding(True, f"but {warning}")
 
 
 def mooncake(settings: Settings) -> Findings:
@@ -444,9 +463,13 @@ def kept(settings: Settings) -> Findings:
 
 def _tested(settings: Settings, segment_bytes: int) -> bool:
     """Whether the store had room for the test's object."""
+    secrets = read_secrets(settings)  # with a secret, the store shall not learn the cache prefix
+    keys = KeySpace(
+        namespace="doctor", cache_prefix=settings.cache_prefix, format=SEALED if secrets else CHECKED, secrets=secrets
+    )
     client = MooncakeClient.connect(settings, segment_bytes=segment_bytes, buffer_bytes=0, name="doctor")
     try:
-        return self_test(client, KeySpace(namespace="doctor", cache_prefix=settings.cache_prefix))
+        return self_test(client, keys)
     finally:
         client.close(5.0)
 

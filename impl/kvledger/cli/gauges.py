@@ -17,7 +17,10 @@ from kvledger.observe.metrics import Metric
 
 TIMEOUT_S = 10.0
 Samples = dict[tuple[str, str], float]
-"""Values by engine, and by metric with its last label: what several ranks or threads say is added up."""
+"""Values by engine, and by metric with its last label: what several ranks or threads say is added up.
+
+`info` has one entry for each of its labels, as NAME=VALUE.
+"""
 
 WAITING = (
     "The server has no metric of kvledger yet. The figures come with its first request. If they do not, the server runs "
@@ -80,15 +83,28 @@ def _fullness(tier: str) -> Callable[[Samples, Samples, str, float], str]:
 def _shares_with(now: Samples, _before: Samples, engine: str, _seconds: float) -> str:
     if now.get((engine, metrics.ALONE.series(""))):
         return "nobody (the log says why)"
-    info = metrics.INFO.series("")
-    prefixes = (
-        name.removeprefix(info) for (of, name), on in now.items() if on and of == engine and name.startswith(info)
+    return _info(now, engine, "key_prefix") or "-"
+
+
+def _secret(now: Samples, _before: Samples, engine: str, _seconds: float) -> str:
+    present, old = _info(now, engine, "secret"), _info(now, engine, "old_secret")
+    if old:
+        return f"{present} (old: {old})"
+    return present or ("none" if _info(now, engine, "key_prefix") else "-")
+
+
+def _info(now: Samples, engine: str, label: str) -> str:
+    """One label of the engine's current `info`. Empty if the engine has not told it."""
+    start = metrics.INFO.series(f"{label}=")
+    values = (
+        name.removeprefix(start) for (of, name), on in now.items() if on and of == engine and name.startswith(start)
     )
-    return escape(next(prefixes, "")) or "-"
+    return escape(next(values, ""))
 
 
 ROWS: dict[str, Callable[[Samples, Samples, str, float], str]] = {
     "shares with": _shares_with,
+    "secret's fingerprint": _secret,
     "hit rate": _hit_rate,
     "tokens from vLLM's own cache": _source(metrics.OWN_CACHE),
     "tokens from the store's memory": _source(metrics.MEMORY),
@@ -124,17 +140,27 @@ def scrape(url: str) -> Samples:
             metric = metrics.METRICS.get(sample.name.removeprefix(metrics.PREFIX))
             if metric is None or not sample.name.startswith(metrics.PREFIX):
                 continue
-            last = metric.labels[-1] if metric.labels else None
-            label = "" if last is None or last in ("fault", "store") else sample.labels.get(last, "")
-            key = sample.labels.get("engine", ""), metric.series(label)
-            found[key] = found.get(key, 0.0) + sample.value
+            for label in _labels(metric, sample.labels):
+                key = sample.labels.get("engine", ""), metric.series(label)
+                found[key] = found.get(key, 0.0) + sample.value
     return found
 
 
+def _labels(metric: Metric, values: dict[str, str]) -> list[str]:
+    """Under which labels a sample counts in `Samples`."""
+    if metric is metrics.INFO:
+        return [f"{name}={values.get(name, '')}" for name in metric.labels]
+    last = metric.labels[-1] if metric.labels else None
+    return ["" if last is None or last in ("fault", "store") else values.get(last, "")]
+
+
 def models(url: str) -> set[tuple[str, str]]:
-    """Namespace and model name of each engine of the server. Raises KvledgerError if there is no server."""
+    """Namespace and model name of each engine of the server. Raises KvledgerError if there is no server.
+
+    The namespace comes from the key prefix, because a secret hides its name in the store. Earlier releases tell no key prefix.
+    """
     return {
-        (sample.labels["namespace"], sample.labels.get("model_name", ""))
+        (sample.labels.get("key_prefix") or sample.labels["namespace"], sample.labels.get("model_name", ""))
         for family in _families(url)
         for sample in family.samples
         if sample.name == metrics.INFO.full_name and sample.value

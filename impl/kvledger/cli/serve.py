@@ -40,6 +40,7 @@ from kvledger.mooncake.host.memory import memory_available
 from kvledger.plugin import NAME
 from kvledger.settings.config import Settings
 from kvledger.settings.place import check_hosts, decided, settings_here
+from kvledger.settings.secret_text import without_secrets
 
 OPTION = "--kv-transfer-config"
 _FILE = "--config"
@@ -140,8 +141,9 @@ def _from_file(path: str) -> list[tuple[str, object]]:
         text = Path(path).read_text(encoding="utf-8")
         content = yaml.safe_load(text)
     except (OSError, ValueError, yaml.YAMLError) as error:
+        cause = without_secrets(str(error))  # YAML quotes the line
         raise ConfigError(
-            _FILE, path, f"vLLM reads its arguments from this file, which cannot be read ({error})"
+            _FILE, path, f"vLLM reads its arguments from this file, which cannot be read ({cause})"
         ) from error
     if not isinstance(content, dict) or not path.endswith((".yaml", ".yml")):
         raise ConfigError(_FILE, path, "vLLM needs a file named *.yaml or *.yml, with lines like 'port: 8000'")

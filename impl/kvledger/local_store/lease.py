@@ -558,11 +558,12 @@ def _await_launch(launcher: "subprocess.Popen[bytes]", report: socket.socket, di
 
 
 def _daemon_environment() -> dict[str, str]:
-    """The same environment without GPUs, and with this very package first on the path."""
+    """The same environment without GPUs and the secret's path, and with this very package first on the path."""
     package_root = str(Path(__file__).resolve().parents[2])
     inherited = [part for part in os.environ.get("PYTHONPATH", "").split(os.pathsep) if part]
     absolute = [os.path.abspath(part) for part in inherited]
-    return {**UNCACHED_COPIES, **os.environ, **NO_GPUS, "PYTHONPATH": os.pathsep.join([package_root, *absolute])}
+    own = {name: value for name, value in os.environ.items() if not name.upper().startswith("KVLEDGER_SECRET")}
+    return {**UNCACHED_COPIES, **own, **NO_GPUS, "PYTHONPATH": os.pathsep.join([package_root, *absolute])}
 
 
 def _how_it_ended(status: int) -> str:

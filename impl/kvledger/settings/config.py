@@ -19,6 +19,7 @@ from kvledger.disk.folder import Folder
 from kvledger.disk.place import folder_path
 from kvledger.errors import ConfigError
 from kvledger.settings import config_values
+from kvledger.settings.secret_text import HIDDEN, shown_path
 
 CONFIG_PATH_VARIABLE = "MOONCAKE_CONFIG_PATH"
 ENVIRONMENT_PREFIX = "KVLEDGER_"
@@ -217,7 +218,7 @@ class Settings:
     )
     secret_file: str | None = _setting(
         None,
-        config_values.optional(config_values.text),
+        config_values.secret_path,
         "A file with a secret. The engine then encrypts its objects, and uses only objects of engines with the same secret. "
         "Set it if others can reach the store or the disk",
     )
@@ -495,6 +496,8 @@ class Settings:
 
     def _shown(self, name: str) -> str:
         """Name and value; without the password that a locator may carry."""
+        if name == "secret_file" and self.secret_file is not None:
+            return f"{name} = {shown_path(self.secret_file)!r}"
         return f"{name} = {_PASSWORD.sub('…', repr(self.written(name)))}"
 
 
@@ -595,21 +598,35 @@ def _why_without_effect(name: str, raw: object, source: str) -> str | None:
     if name in _SPECS:
         if shared and raw in _NOT_SET_ELSEWHERE.get(name, ()):
             return "for other programs this means: not set"
+        if name == "secret_file":  # null leaves what a weaker source says, and the parser refuses an empty text
+            return "it is empty" if raw is None else None
         return "it is empty" if config_values.is_empty(raw) and not _SPECS[name].metadata["clears"] else None
     if name in _WITHOUT_EFFECT:
         return _WITHOUT_EFFECT[name]
     near = difflib.get_close_matches(str(name).lower(), _SPECS, n=1, cutoff=_MISSPELT if shared else 0.6)
+    if _means_secret_file(str(name)):
+        raise ConfigError(
+            str(name), HIDDEN, "unknown setting; did you mean 'secret_file'? It takes a file's path", source
+        )
     if shared and not near:
         return "kvledger has no setting of this name"
     hint = f"did you mean {near[0]!r}?" if near else "no setting has a name like it; remove it"
-    raise ConfigError(str(name), raw, f"unknown setting; {hint}", source)
+    raise ConfigError(str(name), HIDDEN, f"unknown setting; {hint}", source)  # the value may be a secret
+
+
+def _means_secret_file(name: str) -> bool:
+    """To ignore such a name would leave KV unencrypted. An object store's `secret_access_key` is another program's."""
+    letters = re.sub("[^a-z]", "", name.lower()).removeprefix("kvledger")
+    begins_like_secret = difflib.SequenceMatcher(None, letters[: len("secret")], "secret").ratio() >= 0.8
+    return begins_like_secret and "access" not in letters
 
 
 def _parsed(name: str, raw: object, source: str) -> object:
     try:
         return _SPECS[name].metadata["parse"](raw)
     except config_values.UnusableError as error:
-        raise ConfigError(name, raw, str(error), source) from None
+        may_be_secret = name == "secret_file" and not config_values.is_empty(raw)
+        raise ConfigError(name, HIDDEN if may_be_secret else raw, str(error), source) from None
 
 
 # -- what must fit together ------------------------------------------------

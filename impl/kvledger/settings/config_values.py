@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable
 
 from kvledger.disk.place import folder_path
+from kvledger.settings.secret_text import MAKE_ONE, is_secret_itself
 
 P2P_HANDSHAKE = "P2PHANDSHAKE"
 UPGRADE_WORD = " to "
@@ -74,6 +75,21 @@ def folder(raw: object) -> object:
     except ValueError as error:
         raise UnusableError(str(error)) from error
     return str(path) if written.startswith("file:") else written
+
+
+def secret_path(raw: object) -> object:
+    """An empty value is usually a shell variable that is not set. It must not switch encryption off."""
+    if is_empty(raw):
+        raise UnusableError(
+            "the value is empty; name the secret's file, or remove the setting to store KV without encryption"
+        )
+    path = str(text(raw))
+    if is_secret_itself(path):
+        raise UnusableError(
+            "no file has this name, and it looks like a secret; give the path of a file that holds the secret. "
+            f"Others may have seen the value, so {MAKE_ONE}"
+        )
+    return path
 
 
 def optional(parse: Parser) -> Parser:

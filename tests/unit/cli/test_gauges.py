@@ -123,3 +123,12 @@ vllm:kvledger_info{{engine="of 0.2",namespace="7f"}} 1
     monkeypatch.setattr(gauges, "_page", lambda _: page)
     found = gauges.scrape("")
     assert [gauges.ROWS["shares with"](found, found, engine, 1.0) for engine in ("0", "of 0.2")] == [shown, "-"]
+
+
+@pytest.mark.parametrize(("secret", "old", "shown"), [("", "", "none"), ("1a", "", "1a"), ("1a", "2b", "1a (old: 2b)")])
+def test_it_shows_the_fingerprints_beside_the_key_prefix(monkeypatch, secret, old, shown):
+    page = f'vllm:kvledger_info{{engine="0",key_prefix="kvl4@7f",secret="{secret}",old_secret="{old}"}} 1\n'
+    monkeypatch.setattr(gauges, "_page", lambda _: page)
+    found = gauges.scrape("")
+    rows = dict(zip(gauges.ROWS, gauges.table(found, found, 1.0).columns[1].cells, strict=True))
+    assert (rows["shares with"], rows["secret's fingerprint"]) == ("kvl4@7f", shown)

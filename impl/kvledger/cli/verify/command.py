@@ -92,6 +92,7 @@ def _remove_or_tell(store: Store, prefix: str, report: Report) -> None:
     try:
         store.remove(prefix)
     except KvledgerError as error:
+        prefix = store.stored_prefix(prefix)
         report.warnings.append(f"objects with the prefix {prefix} may stay until the store evicts them: {error}")
 
 

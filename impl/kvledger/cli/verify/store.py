@@ -23,6 +23,7 @@ from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.settings.config import EXTRA_CONFIG, Settings
+from kvledger.settings.secret_file import read_secrets
 
 EVICTS_FROM = 0.8
 """A master does not tell from which fill level on it evicts. Mooncake's default and kvledger's advice are both above this."""
@@ -80,6 +81,7 @@ class Store:
         self.settings = settings
         self.temporary = temporary
         self._guarded = guarded
+        self._secrets = read_secrets(settings)
 
     def describe(self) -> str:
         if self.temporary:
@@ -130,9 +132,13 @@ class Store:
                 + _WAYS_OUT
             )
 
+    def stored_prefix(self, prefix: str) -> str:
+        """What stands in the keys for this `cache_prefix`."""
+        return self._secrets[0].hide_text(prefix) if self._secrets else prefix
+
     def remove(self, prefix: str) -> None:
         """Remove the check's objects. Raises StoreError."""
-        settings = without_transfers(self.settings)
+        settings, prefix = without_transfers(self.settings), self.stored_prefix(prefix)
         client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="kvledger verify")
         try:
             codes = [client.remove_by_prefix(f"{start}@{prefix}@", force=True) for start in FORMATS]

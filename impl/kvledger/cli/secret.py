@@ -1,0 +1,182 @@
+"""`kvledger secret`: makes and changes the file that `secret_file` names. The commands print fingerprints, never a secret."""
+
+import contextlib
+import fcntl
+import os
+import secrets
+import shlex
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, BinaryIO
+
+import typer
+
+from kvledger.cli.common import console, told
+from kvledger.errors import KvledgerError
+from kvledger.secret import SECRET_BYTES, Secret
+from kvledger.settings.secret_file import permission_warnings, read_materials
+from kvledger.settings.secret_text import BadSecretError, shown_path
+
+secret = typer.Typer(
+    help="Make, change and identify the secret with which engines encrypt their KV (secret_file).", no_args_is_help=True
+)
+File = Annotated[str, typer.Argument(metavar="FILE", help="The file that the setting secret_file names.")]
+_SPREAD = "copy the file to every host, and restart the engines one after the other"
+
+
+@secret.command()
+def new(file: File) -> None:
+    """Write a new secret into a file that only you can read. An existing file is never overwritten."""
+    materials = [secrets.token_bytes(SECRET_BYTES)]
+    with _explained(file):
+        path = Path(os.path.abspath(os.path.expanduser(file)))
+        _create(path, materials)
+    _say(file, materials, f"start each engine with KVLEDGER_SECRET_FILE={shlex.quote(str(path))}")
+    console.print("engines on other hosts need a copy of this file")
+
+
+@secret.command()
+def rotate(file: File) -> None:
+    """Begin a change: add a new secret, and keep the present secret for reading."""
+    with _explained(file), _locked(file) as path:
+        present = read_materials(str(path))
+        if len(present) > 1:
+            raise BadSecretError(
+                "the file still has an old secret, which engines may need; when all engines write with secret "
+                f"{Secret(present[0]).fingerprint}, run `{_retire_command(file)}`, and then rotate again"
+            )
+        materials = [secrets.token_bytes(SECRET_BYTES), *present]
+        _replace(path, materials)
+    _say(file, materials, f"{_SPREAD}. {_when_to_retire(file)}")
+
+
+@secret.command()
+def retire(file: File) -> None:
+    """End a change: drop the old secret. Engines can then no longer read its objects."""
+    with _explained(file), _locked(file) as path:
+        present, *old = read_materials(str(path))
+        if old:
+            _replace(path, [present])
+    if old:
+        console.print(f"secret {Secret(old[0]).fingerprint} is retired")
+        _say(file, [present], _SPREAD)
+    else:
+        console.print("the file has no old secret, so nothing was changed")
+        _say(file, [present])
+
+
+@secret.command()
+def show(file: File) -> None:
+    """Check the file, and print its fingerprints. The exit code is 1 if an engine would refuse the file."""
+    with _explained(file):
+        materials = read_materials(file)
+    _say(file, materials, f"{_SPREAD}. {_when_to_retire(file)}" if len(materials) > 1 else "")
+
+
+def _retire_command(file: str) -> str:
+    return f"kvledger secret retire {shlex.quote(os.path.expanduser(file))}"
+
+
+def _when_to_retire(file: str) -> str:
+    return f"When kvledger_old_secret_blocks_total has stopped growing, run `{_retire_command(file)}`"
+
+
+def _say(file: str, materials: list[bytes], next_step: str = "") -> None:
+    present, *old = (Secret(material).fingerprint for material in materials)
+    lines = [f"fingerprint of the secret: {present}"]
+    lines += [f"fingerprint of the old secret, which only reads: {fingerprint}" for fingerprint in old]
+    lines += [f"warning: {warning}" for warning in permission_warnings(file)]
+    if next_step:
+        lines.append(f"next: {next_step}")
+    console.print("\n".join(lines), markup=False, emoji=False)
+
+
+@contextlib.contextmanager
+def _explained(file: str) -> Iterator[None]:
+    """A failure becomes one line with the remedy, and exit code 1."""
+    with told():
+        if not file.strip():
+            raise KvledgerError("FILE is empty; name a file, and check that your shell variable is set")
+        try:
+            yield
+        except BadSecretError as error:
+            raise KvledgerError(f"{shown_path(file)}: {error}") from None
+        except OSError as error:
+            raise KvledgerError(
+                f"{shown_path(file)}: the file cannot be written ({error.strerror}); run the command as the owner of the "
+                "file and its folder. If the file is mounted into a container, change the original"
+            ) from None
+
+
+def _create(path: Path, materials: list[bytes]) -> None:
+    umask = os.umask(0o077)  # also for the folders
+    try:
+        if not os.path.lexists(path.parent):
+            path.parent.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except FileExistsError:
+        raise BadSecretError(
+            "this exists already, and is left as it is; name another file, or change its secret with "
+            "`kvledger secret rotate FILE`"
+        ) from None
+    finally:
+        os.umask(umask)
+    try:
+        with open(descriptor, "wb") as file:
+            _write(file, materials)
+    except BaseException:
+        path.unlink()
+        raise
+    _sync(path.parent)
+
+
+@contextlib.contextmanager
+def _locked(file: str) -> Iterator[Path]:
+    """Yields the file behind any links. Of two commands at once, one would otherwise print a secret that is lost."""
+    read_materials(file)  # names the remedy for a wrong path
+    path = Path(os.path.realpath(os.path.expanduser(file)))
+    folder = os.open(path.parent, os.O_RDONLY)  # the file itself gets replaced
+    try:
+        try:
+            fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise BadSecretError("another command is changing a secret in this folder; try again") from None
+        except OSError:  # NFS cannot lock a folder
+            pass
+        yield path
+    finally:
+        os.close(folder)
+
+
+def _replace(path: Path, materials: list[bytes]) -> None:
+    """An engine that starts meanwhile reads the whole old file or the whole new file. Who may read it stays the same."""
+    before = path.stat()
+    descriptor, draft = tempfile.mkstemp(prefix=".kvledger-secret-", dir=path.parent)
+    try:
+        with open(descriptor, "wb") as file:
+            os.fchown(descriptor, before.st_uid, before.st_gid)
+            shutil.copystat(path, draft)  # the mode, and an access control list
+            _write(file, materials)
+        os.replace(draft, path)
+    except BaseException:
+        Path(draft).unlink(missing_ok=True)
+        raise
+    _sync(path.parent)
+
+
+def _write(file: BinaryIO, materials: list[bytes]) -> None:
+    file.write("".join(f"{material.hex()}\n" for material in materials).encode())
+    file.flush()
+    os.fsync(file.fileno())
+
+
+def _sync(folder: Path) -> None:
+    """The file's name shall outlast a power failure. The file is in place already, so a failure here is no error."""
+    with contextlib.suppress(OSError):
+        descriptor = os.open(folder, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
