@@ -44,6 +44,21 @@ def test_scenario_breaks_nothing(mode, depth, scenario):
     assert violation is None, violation.story
 
 
+@pytest.mark.deep
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.name)
+def test_scenario_breaks_nothing_with_a_secret(scenario, tmp_path):
+    """The suite cannot look into a sealed object, so it reads each object back through the connector."""
+    secret_file = tmp_path / "secret"
+    secret_file.touch(mode=0o600)
+    secret_file.write_text("5e" * 32)
+    target = dataclasses.replace(find("kvledger"), options={"secret_file": str(secret_file)}, plain_objects=False)
+    try:
+        violation = replay(target, scenario.shape, scenario.script)
+    except Impossible as error:
+        pytest.skip(str(error))
+    assert violation is None, violation.story
+
+
 @pytest.mark.parametrize(("mode", "name", "depth"), MACHINE_RUNS)
 def test_machine_finds_nothing(mode, name, depth):
     machine = machines.machine_for(name, find(mode), shapes=machines.shapes_of(depth))

@@ -17,8 +17,8 @@ class Folder:
     def add(self, block):
         """The lookup has found the block here. Now and then its file is gone since, or is wrong."""
         right = self.store.right(block)
-        fates = [right, None, right[:-9], bytes(len(right))]
-        if (data := self.rng.choices(fates, weights=[16, 3, 1, 1])[0]) is not None:
+        wrong = [right[:-9], bytes(len(right)), *self.store.forgeries(block)]
+        if (data := self.rng.choices([right, None, *wrong], weights=[16, 3, *[1] * len(wrong)])[0]) is not None:
             self.files[block] = data
 
     def read_into(self, key, row):

@@ -2,6 +2,8 @@
 
 The recorder judges nothing: it names each step where the code takes it, and TLC decides whether the model allows the step.
 A slot of the model is one row of staging memory. The row counts as taken from its first use on.
+With a secret, the private row of a load is a slot too: opening an object is `ReadShared`, because others can change the source.
+The private row of a save and the staging row that gets its sealed object are one slot.
 """
 
 import contextlib
@@ -14,11 +16,13 @@ from kvledger.local_store.shared_memory import Located
 from kvledger.protocol import Kind, Life, RankLedger
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.memory.private_rows import PrivateRows
 from kvledger.worker.memory.staging import StagingArea
+from kvledger.worker.transfer import decode
 from kvledger.worker.transfer.loads import StagedLoad
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 from kvledger.worker.transfer.staged_save import StagedSave
-from tests.schedules.store import KV_BYTES, ROW_BYTES, block_of, kv
+from tests.schedules.store import KV_BYTES, block_of, kv
 
 JUNK, SHARED_MEMORY = -1, 0
 ROWS_PER_AREA = 12
@@ -52,6 +56,12 @@ class Recorder:
         self._rows: dict[int, str] = {}
         """For each row in use: "taken", "checked" or "quarantine"."""
         self._row_of: dict[int, int] = {}
+        self._private_slots = []
+        """They stay allocated, so that no other rows get their addresses."""
+        self._private_rows: dict[int, int] = {}
+        """The number of each private row, by its address."""
+        self._sealed_into: dict[int, int] = {}
+        """For each block of a sealed save: the address of its staging row."""
         self._gathered: defaultdict[int, list[int]] = defaultdict(list)
         self._copying: set[int] = set()
         self._clearing: set[int] = set()
@@ -66,6 +76,8 @@ class Recorder:
             (StagedSave, "gather", lambda real, job, fence: self._piece(job.block_ids, real, job, fence)),
             (StagingArea, "give_back", functools.partial(self._let_go, "Release")),
             (StagingArea, "quarantine", functools.partial(self._let_go, "Quarantine")),
+            (PrivateRows, "slot", self._private_slot),
+            (StagedSave, "_copy_and_seal", self._copy_and_seal),
             (Located, "read", self._read),
             (OnePass, "load", self._load),
             (OnePass, "load_rows", self._load_rows),
@@ -75,6 +87,7 @@ class Recorder:
             (CacheLayout, "clear", self._clear),
         ):
             exits.enter_context(around(owner, name, wrapper))
+        exits.enter_context(mock.patch.object(decode, "open_object", functools.partial(self._open, decode.open_object)))
 
     @property
     def _thread(self):
@@ -156,8 +169,16 @@ class Recorder:
     def _row(self, address):
         for number, area in enumerate(self.run.areas):
             if 0 <= (offset := address - area.buffer.data_ptr()) < area.buffer.nbytes:
-                return 1 + number * ROWS_PER_AREA + offset // ROW_BYTES
-        return SHARED_MEMORY
+                return 1 + number * ROWS_PER_AREA + offset // self.run.row_bytes
+        return self._private_rows.get(address, SHARED_MEMORY)
+
+    def _private_slot(self, real, *arguments, **options):
+        slot = real(*arguments, **options)
+        if slot.address not in self._private_rows:
+            self._private_slots.append(slot)
+            for row in range(len(slot.rows)):
+                self._private_rows[slot.pointer(row)[0]] = 1 + 2 * ROWS_PER_AREA + len(self._private_rows)
+        return slot
 
     def _use(self, address, block):
         row = self._row_of[block] = self._row(address)
@@ -177,7 +198,10 @@ class Recorder:
         real(slot)
 
     def read_into_row(self, address, block, right):
-        row, is_right = self._use(address, block), ctypes.string_at(address, len(right)) == right
+        self._filled(address, block, is_right=ctypes.string_at(address, len(right)) == right)
+
+    def _filled(self, address, block, *, is_right):
+        row = self._use(address, block)
         self._rows[row] = "checked" if is_right else "taken"
         self.emit("ReadShared", self._thread, row, block if is_right else JUNK)
 
@@ -185,6 +209,16 @@ class Recorder:
         size = real(key, address, *arguments)
         self.read_into_row(address, block_of(key), self.run.store.right(block_of(key)))
         return size
+
+    def _open(self, real, secret, key, sealed, row):
+        opened, block = real(secret, key, sealed, row), block_of(key)
+        self._filled(row.ctypes.data, block, is_right=opened and row[:KV_BYTES].tobytes() == kv(block))
+        return opened
+
+    def _copy_and_seal(self, real, batch, *arguments):
+        for row, position in enumerate(batch.positions):
+            self._sealed_into[batch.job.block_ids[position]] = batch.slot.pointer(row)[0]
+        real(batch, *arguments)
 
     def _load_rows(self, real, objects, slot, checksum, keys):
         right = real(objects, slot, checksum, keys)
@@ -195,7 +229,7 @@ class Recorder:
     def _gather(self, address, real, blocks, *arguments):
         real(blocks, *arguments)
         for index, block in enumerate(blocks):
-            row = self._use(address + index * ROW_BYTES, block)
+            row = self._use(self._sealed_into.get(block, address + index * self.run.row_bytes), block)
             self._gathered[self._thread].append(row)
             self.emit("Gather", self._thread, row)
 

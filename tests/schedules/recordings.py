@@ -4,7 +4,6 @@ import re
 from pathlib import Path
 
 from conformance.tla import cfg, tlc
-from tests.schedules.recorder import ROWS_PER_AREA
 from tests.schedules.store import BLOCKS
 
 CONFIGURATION = cfg.Cfg(
@@ -31,10 +30,11 @@ def _tla(value) -> str:
 def refused(recordings: list[list[tuple]], folder: Path) -> list[tuple | None]:
     """For each recording the first event that the model does not allow, or None."""
 
-    def last(*actions):
-        return max(event[1] for events in recordings for event in events if event[0] in actions)
+    def last(*actions, argument=1):
+        return max(event[argument] for events in recordings for event in events if event[0] in actions)
 
-    bounds = {"Job": last("Submit"), "Thread": last("TakePiece", "Call"), "Block": BLOCKS, "Slot": 2 * ROWS_PER_AREA}
+    slots = last("TakeSlot", argument=2)
+    bounds = {"Job": last("Submit"), "Thread": last("TakePiece", "Call"), "Block": BLOCKS, "Slot": slots}
     lines = [f"Last{name} == {number}" for name, number in bounds.items()]
     lines.append("Recordings == <<\n  " + ",\n  ".join(map(_tla, recordings)) + ">>")
     text = "\n".join(["---- MODULE RankTraceData ----", "EXTENDS Integers", *lines, "====\n"])

@@ -51,11 +51,12 @@ from tests.schedules.turns import Turns
 
 IN_TRANSFER = """base direct_save direct_threads folder_threads from_folder from_shared_memory from_store into_blocks load_queue
 load_tier load_times loads locations locked_ledger send_queue silence staged_save staged_threads threads"""
-ELSEWHERE = """background local_store.memory_server local_store.shared_memory worker.memory.one_pass worker.memory.staging
-worker.side"""
+ELSEWHERE = """background local_store.memory_server local_store.shared_memory worker.memory.one_pass worker.memory.sealing
+worker.memory.staging worker.side"""
 CONCURRENT = [*ELSEWHERE.split(), *(f"worker.transfer.{name}" for name in IN_TRANSFER.split())]
 MODULES = [importlib.import_module(f"kvledger.{name}") for name in CONCURRENT]
 """Their threads, locks and clocks are virtual, and a thread may lose its turn at each of their lines."""
+MODES = (*["one pass"] * 4, "as on a GPU", "without the loop", "direct")
 TRANSFER_TIMEOUT_S = 1.0
 STEP_S, BUSY_STEPS, MOST_STEPS = 0.1, 6, 1500
 EARLIER_OWNER, LATER_OWNER = b"\xfe" * KV_BYTES, b"\xff" * KV_BYTES
@@ -95,11 +96,15 @@ def _threads_with(folder, settings, context, *arguments):
 class Run:
     """Runs at once. `findings` says what went wrong, `seen` what occurred, and `recorder.events` is for TLC."""
 
+    modes = MODES
+    row_bytes, batch_rows = ROW_BYTES, 2
+    ends_at_a_finding = True
+
     def __init__(self, seed):
         compiled_loop()  # its first call copies, which would draw from this run's seed
         self.rng = rng = random.Random(seed)
         self.turns = Turns(rng, {module.__file__ for module in MODULES})
-        self.mode = rng.choice(["one pass"] * 4 + ["as on a GPU", "without the loop", "direct"])
+        self.mode = rng.choice(self.modes)
         self.direct = self.mode == "direct"
         self.has_folder = not self.direct and rng.random() < 0.2
         self.findings: list[str] = []
@@ -133,8 +138,7 @@ class Run:
 
     def _build(self, exits):
         rng, turns = self.rng, self.turns
-        keys = KeySpace(namespace="n", format=CHECKED if self.direct else rng.choice([CHECKED, CHECKED, COMPRESSED]))
-        self.store = Store(self, keys.format, rng.choice([0.01, 0.05, 0.2]))
+        self.keys, self.store = self._keys_and_store()
         exits.callback(os.close, self.store.file)
         self._copy_stalls, self._guard_stalls = rng.choice([0, 0.1, 0.3, 0.5]), rng.choice([0, 0.5])
         for patch in self._patches():
@@ -150,17 +154,10 @@ class Run:
             shared = shared_memory.SharedMemory(self.store, self.daemon.connect, "rank")
             exits.callback(self._close_file, shared)
             turns.meddle = self.store.churn
-        settings = replace(
-            SETTINGS,
-            transfer_mode="direct" if self.direct else "staged",
-            staging_bytes=2 * rng.choice([4, ROWS_PER_AREA]) * ROW_BYTES,
-            max_batch_bytes=2 * ROW_BYTES,
-            transfer_timeout_s=60.0 if self.direct else TRANSFER_TIMEOUT_S,  # direct: nothing may outlast this bound
-        )
         self.side = RankSide(
-            settings=settings,
+            settings=self._settings(),
             rank=0,
-            keys=keys,
+            keys=self.keys,
             client=self.store,
             clock=lambda: turns.now,
             record_fence=lambda _: self._fence,
@@ -171,6 +168,19 @@ class Run:
         self.areas = [] if self.direct else [self.side.threads.save.staging, self.side.threads.loads[0].staging]
         for area in self.areas:
             area.buffer.zero_()
+
+    def _keys_and_store(self):
+        number = CHECKED if self.direct else self.rng.choice([CHECKED, CHECKED, COMPRESSED])
+        return KeySpace(namespace="n", format=number), Store(self, number, self.rng.choice([0.01, 0.05, 0.2]))
+
+    def _settings(self):
+        return replace(
+            SETTINGS,
+            transfer_mode="direct" if self.direct else "staged",
+            staging_bytes=2 * self.rng.choice([4, ROWS_PER_AREA]) * self.row_bytes,
+            max_batch_bytes=self.batch_rows * self.row_bytes,
+            transfer_timeout_s=60.0 if self.direct else TRANSFER_TIMEOUT_S,  # direct: nothing may outlast this bound
+        )
 
     def _add_folder(self, exits):
         """Only loads see the folder. `RankTransfers` has no files, so only the bytes of this run are checked."""
@@ -213,6 +223,7 @@ class Run:
         self.turns.point(self._copy_stalls, longest_s=2 * TRANSFER_TIMEOUT_S)
         self.turns.meddle()
         result = real(*arguments)
+        self.turns.watch()
         self.turns.meddle()
         if result is not None and self.rng.random() < self.store.odds / 4:
             raise CopyError
@@ -227,7 +238,7 @@ class Run:
     def _read_shared(self, target, source, size):
         offsets = [target - area.buffer.data_ptr() for area in self.areas]
         (offset,) = (o for o, area in zip(offsets, self.areas, strict=True) if 0 <= o < area.buffer.nbytes)
-        if size > (room := ROW_BYTES - offset % ROW_BYTES):
+        if size > (room := self.row_bytes - offset % self.row_bytes):
             self.wrong("a read of shared memory goes beyond its row")
         ctypes.memmove(target, source, min(size, room))
 
@@ -263,14 +274,13 @@ class Run:
                 job_id = next(numbers) + (1 if kind is Kind.LOAD else 2)  # RankTrace.tla: loads are odd
                 names = tuple(bytes([block]) for block in blocks)
                 from_disk = self._store_elsewhere(blocks) if kind is Kind.LOAD else ()
-                jobs.append(
-                    Job(job_id=job_id, kind=kind, generation=1, block_ids=blocks, hashes=names, from_disk=from_disk)
-                )
+                places = {"from_disk": from_disk, "forms": self._forms(kind, blocks)}
+                jobs.append(Job(job_id=job_id, kind=kind, generation=1, block_ids=blocks, hashes=names, **places))
             self._jobs |= {job.job_id: job for job in jobs}
             self._fence = Forward(turns)
             gpu_until = max(gpu_until, turns.now) + (rng.choice([0, 0.05] * 5 + [0.5]) if jobs else 0)
             turns.after(gpu_until - turns.now, lambda fence=self._fence, new=jobs: self._forward(fence, new))
-            side.bind(StepPlan(namespace="n", jobs=tuple(jobs)))
+            side.bind(StepPlan(namespace=self.keys.agreement, jobs=tuple(jobs)))
             side.start_loads()
             side.submit_stores(forward_failed=False)
             if step == resize:
@@ -282,7 +292,8 @@ class Run:
                 self.recorder.stop()
                 side.close()
             self._collect()
-            if self.findings or (step >= BUSY_STEPS and not self._jobs and not side.threads.running()):
+            is_idle = step >= BUSY_STEPS and not self._jobs and not side.threads.running()
+            if is_idle or (self.findings and self.ends_at_a_finding):
                 break
             turns.sleep(STEP_S)
         else:
@@ -292,6 +303,10 @@ class Run:
             self._collect()
             if self.seen["bad blocks"] and not side.snapshot().faults and not self.closed:
                 self.wrong("a load has failed, and no fault was counted")
+
+    def _forms(self, _kind, _blocks):
+        """Every object has the rank's own form."""
+        return ()
 
     def _store_elsewhere(self, blocks):
         """Another engine has stored these blocks. Returns the positions that the lookup finds in the folder."""

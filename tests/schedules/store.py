@@ -1,6 +1,6 @@
 """The store of a seeded schedule: it evicts, refuses, hangs, times out and moves bytes late.
 
-The daemon's `MemoryServer` and its socket are real. Each block has its own key, and the key ends with the block's number.
+The daemon's `MemoryServer` and its socket are real. Each block has its own key, and `block_of` gives the key's block.
 """
 
 import contextlib
@@ -11,12 +11,13 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from kvledger.keys import COMPRESSED, KeySpace
+from kvledger.keys import COMPRESSED, SEALED, KeySpace
 from kvledger.local_store import lease_socket, memory_files
 from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.owners import Owner
 from kvledger.mooncake.client import NOWHERE, Location
 from kvledger.mooncake.codes import Code
+from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.compression import pack
 from tests.schedules.turns import Socket
@@ -32,6 +33,7 @@ INFO = lease_socket.DaemonInfo(
     pid=1, master_pid=1, master_address="", metrics_port=0, segment_bytes=1, log="", users=[], stays_s=0.0,
     shares_memory=True, endpoints=OWNERS[:1],
 )  # fmt: skip
+SEALED_KEYS = KeySpace(namespace="n", format=SEALED, secrets=(Secret(b"new" * 11), Secret(b"old" * 11)))
 
 
 class Death(BaseException):
@@ -57,8 +59,16 @@ def right_object(block, number, *, direct) -> bytes:
     return data[: pack(data) if number == COMPRESSED else len(data)].tobytes()
 
 
+@functools.cache
+def sealed_key(block, form) -> str:
+    return form.keys(SEALED_KEYS, [bytes([block])], shard=0, epoch="")[0]
+
+
+HIDDEN_BLOCKS = {sealed_key(block, form): block for block in range(1, BLOCKS + 1) for form in SEALED_KEYS.forms(1)}
+
+
 def block_of(key) -> int:
-    return int(key[-2:], 16)
+    return HIDDEN_BLOCKS[key] if key.startswith(f"kvl{SEALED}@") else int(key[-2:], 16)
 
 
 @dataclass(eq=False)
@@ -78,14 +88,27 @@ class Store:
 
     def __init__(self, run, number, odds):
         self.run, self.turns, self.rng, self.odds = run, run.turns, run.turns.rng, odds
-        self.right = lambda block: right_object(block, number, direct=run.direct)
+        self.format = number
         self.file = memory_files.create("store", (BLOCKS + 1) * PLACE_BYTES)
         self.memory = memory_files.Mapping(self.file, writable=True)
         self.objects: dict[int, bytes] = {}
         self.places = list(range(BLOCKS + 1))
-        self.wrong_sizes: set[int] = set()
+        self.damaged: set[int] = set()
+        self.registered: list[tuple[int, int]] = []
+        """The address and size of each part of the rank's memory that others can reach."""
         self.moving: list[Transfer] = []
         self.hung_until = 0.0
+
+    def right(self, block) -> bytes:
+        """The object that another engine stores."""
+        return right_object(block, self.format, direct=self.run.direct)
+
+    def is_right_put(self, block, data):
+        return data == self.right(block)
+
+    def forgeries(self, _block) -> list[bytes]:
+        """Without a secret, the model assumes that the store computes no checksum."""
+        return []
 
     def add(self, block):
         """Another engine has stored the block. Now and then its object is missing, too short or too long."""
@@ -93,8 +116,11 @@ class Store:
         if self.rng.random() < max(self.odds, WRONG_OBJECT_ODDS):
             if self.rng.random() < 0.2:
                 return
-            self.wrong_sizes.add(block)
+            self.damaged.add(block)
             data = self.rng.choice([data[:-9], data.ljust(PLACE_BYTES, b"\xee"), data.ljust(PLACE_BYTES, b"\xee")])
+        self._hold(block, data)
+
+    def _hold(self, block, data):
         self.objects[block] = data
         self._write(block, data)
 
@@ -173,7 +199,7 @@ class Store:
 
     def take(self, block, pointers, sizes):
         """The bytes of a put move."""
-        if b"".join(map(ctypes.string_at, pointers, sizes)) != self.right(block):
+        if not self.is_right_put(block, b"".join(map(ctypes.string_at, pointers, sizes))):
             self.run.wrong(f"a put reads other bytes than those of block {block}")
         return Code.NO_AVAILABLE_HANDLE if self.rng.random() < 2 * self.odds else 0
 
@@ -197,15 +223,18 @@ class Store:
     def remove(self, keys):
         self.run.check_call()
         for block in map(block_of, keys):
-            if block not in self.wrong_sizes:
+            if block not in self.damaged:
                 self.run.wrong(f"the right object of block {block} is removed")
             self.objects.pop(block, None)
         return [0] * len(keys)
 
-    def register(self, *_):
+    def register(self, address, size):
+        self.registered.append((address, size))
+
+    def close(self, *_):
         """Nothing to do."""
 
-    count_faults_in = close = register
+    count_faults_in = close
 
 
 class Daemon:

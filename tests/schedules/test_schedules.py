@@ -8,7 +8,6 @@ import textwrap
 import tomllib
 from collections import Counter
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
@@ -16,60 +15,80 @@ from conformance.tla import tlc
 from scripts.selection import SEED_VARIABLE, seed
 from tests.schedules.recordings import refused
 from tests.schedules.run import Run
+from tests.schedules.sealed_run import SealedRun
 
-SCHEDULES, RECORDED, DEEP_SCHEDULES = 250, 40, 1500
+SCHEDULES, RECORDED, DEEP_SCHEDULES = {Run: 250, SealedRun: 60}, {Run: 40, SealedRun: 15}, 1500
+KINDS = pytest.mark.parametrize("kind", SCHEDULES, ids=["unsealed", "sealed"])
 FINDS, MOST_TRIES = 3, 400
 """So many seeds must find each wrong version. Any edit changes what a seed does, so a single find could be luck."""
 WRONG = tomllib.loads((Path(__file__).parent / "wrong.toml").read_text(encoding="utf-8"))
-MUST_OCCUR = {
+TROUBLE = {
     "one pass", "as on a GPU", "without the loop", "direct", "shutdown", "abandoned", "load DONE", "store DONE", "late load",
     "given up", "load call silent", "store call silent", "get wrong checksum", "get TRANSFER_FAIL", "put TRANSFER_FAIL",
     "load in this process CopyError", "load lane died", "put lane died", "read_file EIO", "read_file wrong checksum",
     "read_file call silent",
 }  # fmt: skip
+WITH_A_SECRET = {
+    "one pass", "as on a GPU", "without the loop", "load DONE", "store DONE", "late load", "sealed", "sealed and compressed",
+    "opened from a get", "opened from shared memory", "opened from a file", "opened under the old secret",
+    "opened and decompressed", "refused from a get", "refused from shared memory", "refused from a file",
+    "get wrong checksum", "read_file wrong checksum", "get TRANSFER_FAIL", "put TRANSFER_FAIL",
+}  # fmt: skip
+MUST_OCCUR = {Run: TROUBLE, SealedRun: WITH_A_SECRET}
 
 
 def repeat(number):
     return f"Repeat it with: {SEED_VARIABLE}={number} ./dev test tests/schedules"
 
 
-def passing(seeds):
+def passing(kind, seeds):
     """What occurred in these schedules, and the recording of each."""
     seen, recordings = Counter(), {}
     for number in seeds:
         try:
-            run = Run(number)
+            run = kind(number)
         except Exception as error:
             error.add_note(repeat(number))
             raise
-        assert not run.findings, f"seed {number} ({run.mode}): {run.findings[0]}. {repeat(number)}"
+        assert not run.findings, f"seed {number} of {kind.__name__} ({run.mode}): {run.findings[0]}. {repeat(number)}"
         seen += run.seen
         if run.recorder.events:
-            recordings[number] = run.recorder.events
+            recordings[kind, number] = run.recorder.events
     return seen, recordings
 
 
 def assert_followed(recordings, events):
-    for number, event in zip(recordings, events, strict=False):
-        assert event is None, f"seed {number}: the model does not allow {event}. {repeat(number)}"
+    for (kind, number), event in zip(recordings, events, strict=False):
+        assert event is None, f"seed {number} of {kind.__name__}: the model does not allow {event}. {repeat(number)}"
 
 
 @functools.cache
-def right_runs():
-    return passing(range(seed(), seed() + SCHEDULES))
+def right_runs(kind):
+    return passing(kind, range(seed(), seed() + SCHEDULES[kind]))
 
 
+def first(count, recordings):
+    return dict(list(recordings.items())[:count])
+
+
+@contextlib.contextmanager
 def changed(function, old, new, **_):
-    """A patch that puts the function in with one change of its source. Its lines keep their file, so they are still traced."""
+    """Puts the function in with one change of its source. Its lines keep their file, so they are still traced."""
     module_name, _, path = function.partition(":")
-    module, (class_name, name) = importlib.import_module(f"kvledger.{module_name}"), path.split(".")
-    lines, first = inspect.getsourcelines(getattr(getattr(module, class_name), name))
+    module = importlib.import_module(f"kvledger.{module_name}")
+    real = inspect.unwrap(functools.reduce(getattr, path.split("."), module))
+    lines, first_line = inspect.getsourcelines(real)
     source = "".join(lines)
     assert source.count(old) == 1, f"{function} has changed: update wrong.toml"
     made = {}
-    code = compile("\n" * (first - 1) + textwrap.dedent(source.replace(old, new)), module.__file__, "exec")
+    code = compile("\n" * (first_line - 1) + textwrap.dedent(source.replace(old, new)), module.__file__, "exec")
     exec(code, vars(module), made)
-    return mock.patch.object(getattr(module, class_name), name, made[name])
+    # The function itself changes, because other modules may have imported it by name.
+    right_code, real.__code__ = real.__code__, inspect.unwrap(made[real.__name__]).__code__
+    try:
+        yield
+    finally:
+        real.__code__ = right_code
 
 
 @functools.cache
@@ -80,7 +99,7 @@ def finders(name):
         for change in (wrong, *filter(None, [wrong.get("also")])):
             patches.enter_context(changed(**change))
         for number in range(MOST_TRIES):
-            run = Run(number)
+            run = SealedRun(number) if wrong.get("sealed") else Run(number)
             is_recorded = not (run.seen["shutdown"] or run.has_folder)  # a recording ends at the shutdown
             if (is_recorded or "refused" not in wrong) and any(wrong["finding"] in finding for finding in run.findings):
                 found.append(run)
@@ -89,14 +108,16 @@ def finders(name):
     return found
 
 
-def test_no_schedule_breaks_a_rule_and_every_kind_of_trouble_occurs():
-    seen, _ = right_runs()
-    assert MUST_OCCUR - seen.keys() == set()
+@KINDS
+def test_no_schedule_breaks_a_rule_and_every_kind_of_trouble_occurs(kind):
+    seen, _ = right_runs(kind)
+    assert MUST_OCCUR[kind] - seen.keys() == set()
 
 
-def test_a_seed_repeats_its_schedule():
-    recordings = dict(list(right_runs()[1].items())[:20])
-    assert passing(recordings)[1] == recordings
+@KINDS
+def test_a_seed_repeats_its_schedule(kind):
+    recordings = first(RECORDED[kind] // 2, right_runs(kind)[1])
+    assert passing(kind, [number for _, number in recordings])[1] == recordings
 
 
 @pytest.mark.parametrize("name", WRONG)
@@ -106,7 +127,7 @@ def test_several_schedules_find_a_wrong_version(name):
 
 def test_the_model_follows_the_right_code_and_refuses_wrong_versions(tmp_path):
     """One run of TLC serves both."""
-    right = dict(list(right_runs()[1].items())[:RECORDED])
+    right = first(RECORDED[Run], right_runs(Run)[1]) | first(RECORDED[SealedRun], right_runs(SealedRun)[1])
     wrong = {name: finders(name)[0].recorder.events for name in WRONG if "refused" in WRONG[name]}
     events = refused([*right.values(), *wrong.values()], tmp_path)
     assert_followed(right, events)
@@ -116,11 +137,12 @@ def test_the_model_follows_the_right_code_and_refuses_wrong_versions(tmp_path):
 
 def test_every_action_of_the_model_is_recorded():
     actions = {line.split('"')[1] for line in tlc.find("RankTrace.tla").read_text().splitlines() if "e[1] =" in line}
-    assert {event[0] for events in right_runs()[1].values() for event in events} == actions
+    assert {event[0] for events in right_runs(Run)[1].values() for event in events} == actions
 
 
 @pytest.mark.deep
-def test_many_more_schedules(tmp_path):
-    _, recordings = passing(range(seed() + SCHEDULES, seed() + DEEP_SCHEDULES))
-    some = dict(list(recordings.items())[: 5 * RECORDED])
+@KINDS
+def test_many_more_schedules(kind, tmp_path):
+    _, recordings = passing(kind, range(seed() + SCHEDULES[kind], seed() + DEEP_SCHEDULES))
+    some = first(5 * RECORDED[kind], recordings)
     assert_followed(some, refused(list(some.values()), tmp_path))

@@ -41,7 +41,7 @@ class Task:
 
 
 class Turns:
-    """The thread that makes this object has the first turn. `meddle` is called now and then between two lines.
+    """The thread that makes this object has the first turn. `meddle` is called now and then between two lines, and `watch` always.
 
     `odds_after_lock` gives the chance that the current thread stalls when it has left a lock.
     """
@@ -49,6 +49,7 @@ class Turns:
     def __init__(self, rng: random.Random, traced: Collection[str]):
         self.rng, self.now, self.over = rng, 1.0, False
         self.meddle: Callable[[], None] = lambda: None
+        self.watch: Callable[[], None] = lambda: None
         self.odds_after_lock: Callable[[], float] = lambda: 0.0
         self.crashes: list[BaseException] = []
         self.current = Task(0)
@@ -83,6 +84,7 @@ class Turns:
         """Here anything may happen."""
         if self.over:
             return
+        self.watch()
         draw = self.rng.random()
         if draw < stall_odds and self.current.stalls:
             self.sleep(self.rng.uniform(0, longest_s))

@@ -39,6 +39,6 @@ def open_sealed(batch: Batch, secret: Secret, sealed: Mapping[int, Row], private
 
 
 def open_object(secret: Secret, key: str, sealed: Row, row: Row) -> bool:
-    """Whether `row` now holds the whole object. Only authentic bytes reach the decompressor."""
+    """`DmaAnything`: whether `row` now holds the whole object. Only authentic bytes reach the decompressor."""
     size = unseal(secret, key, sealed, row)
     return size > 0 and unpack(row, size)
