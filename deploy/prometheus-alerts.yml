@@ -7,9 +7,9 @@ groups:
         # Its series begins with the first such object, which increase() alone would not see.
         expr: >-
           sum by (job, instance, engine) (
-          increase(vllm:kvledger_faults_total{fault="get wrong checksum"}[1h]) > 0
-          or (vllm:kvledger_faults_total{fault="get wrong checksum"}
-          unless vllm:kvledger_faults_total{fault="get wrong checksum"} offset 1h))
+          increase(vllm:kvledger_faults_total{fault=~"(get|read_file) wrong checksum"}[1h]) > 0
+          or (vllm:kvledger_faults_total{fault=~"(get|read_file) wrong checksum"}
+          unless vllm:kvledger_faults_total{fault=~"(get|read_file) wrong checksum"} offset 1h))
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: the store returned bytes that were not stored"

@@ -149,6 +149,7 @@ def test_each_alert_fires_when_it_should_and_only_then(tmp_path, scraped):
     assert {rule["alert"] for rule in ALERTS} == set(ILL), "each alert needs series that make it fire"
     apart = [{f'info{{model_name="m",namespace="a",{labels}}}': "1x180"} for labels in OTHER_KEYS]
     cases = [("well", {}), *ILL.items(), *(("KvledgerEnginesDoNotShare", ill) for ill in apart)]
+    cases.append(("KvledgerWrongBytes", {'faults_total{rank="0",fault="read_file wrong checksum"}': "_x170 1x10"}))
     tests = [
         situation(name, {scraped(one): values for one, values in (WELL | ill).items()}, {name: 1} if ill else {})
         for name, ill in cases
