@@ -604,7 +604,9 @@ def _why_without_effect(name: str, raw: object, source: str) -> str | None:
     if name in _WITHOUT_EFFECT:
         return _WITHOUT_EFFECT[name]
     near = difflib.get_close_matches(str(name).lower(), _SPECS, n=1, cutoff=_MISSPELT if shared else 0.6)
-    if _means_secret_file(str(name)):
+    if _begins_like_secret(str(name)):
+        if shared and not re.search("fi|path", str(name).lower()):  # such a name may be another program's
+            return "kvledger has no setting of this name, and encrypts KV only with secret_file"
         raise ConfigError(
             str(name), HIDDEN, "unknown setting; did you mean 'secret_file'? It takes a file's path", source
         )
@@ -614,11 +616,10 @@ def _why_without_effect(name: str, raw: object, source: str) -> str | None:
     raise ConfigError(str(name), HIDDEN, f"unknown setting; {hint}", source)  # the value may be a secret
 
 
-def _means_secret_file(name: str) -> bool:
-    """To ignore such a name would leave KV unencrypted. An object store's `secret_access_key` is another program's."""
+def _begins_like_secret(name: str) -> bool:
+    """To ignore a misspelt `secret_file` would leave KV unencrypted."""
     letters = re.sub("[^a-z]", "", name.lower()).removeprefix("kvledger")
-    begins_like_secret = difflib.SequenceMatcher(None, letters[: len("secret")], "secret").ratio() >= 0.8
-    return begins_like_secret and "access" not in letters
+    return difflib.SequenceMatcher(None, letters[: len("secret")], "secret").ratio() >= 0.8
 
 
 def _parsed(name: str, raw: object, source: str) -> object:

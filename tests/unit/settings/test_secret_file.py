@@ -221,13 +221,20 @@ def test_a_path_is_no_secret_even_on_a_host_that_lacks_the_file(path):
     assert f"secret_file = {path!r}" in load_settings({"secret_file": path}, {}).given()[0]
 
 
-@pytest.mark.parametrize(
-    "name", ["secret", "secrets", "secret_path", "secretFile", "secret-file", "secert_file", "kvledger_secret_file"]
-)
+@pytest.mark.parametrize("name", ["secret_path", "secretFile", "secret-file", "secert_file", "kvledger_secret_file"])
 def test_a_misspelt_name_is_refused_from_each_source_without_its_value(tmp_path, name):
     for said in refusals(tmp_path, name, NEW.hex()):
         assert "did you mean 'secret_file'" in said
         assert not shows_a_secret(said)
+
+
+@pytest.mark.parametrize("name", ["secret", "secrets", "secret_key"])
+def test_a_shared_file_may_still_have_another_programs_secret(tmp_path, name):
+    (line,) = load_settings({}, shared_file(tmp_path, {name: NEW.hex()})).ignored
+    assert "only with secret_file" in line
+    assert not shows_a_secret(line)
+    with pytest.raises(ConfigError, match="did you mean 'secret_file'"):
+        load_settings({name: NEW.hex()}, {})
 
 
 def test_no_unknown_setting_shows_its_value(tmp_path):
