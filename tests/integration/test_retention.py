@@ -27,6 +27,7 @@ from kvledger_conformance.engine.oracle import LAYERS
 from tests.support.live import PROMPT, SHAPE, FaultyConnector, LiveEngine
 from tests.support.processes import wait_until
 from tests.support.releases import since
+from tests.support.secret_files import FIRST, SECOND, write_secrets
 
 NUMBERS = itertools.count()
 LONGER = [*PROMPT, *range(8)]
@@ -128,6 +129,15 @@ def test_states_tails_and_the_shards_of_another_engine_are_kept(engines, evict):
     assert serve(reader, [*PROMPT, 1], "10m") == set()
     evict()
     assert (stored(hybrid), stored(reader), len(shards)) == (states, shards, 10)
+
+
+def test_sealed_objects_are_kept_and_a_change_of_the_secret_keeps_the_new_objects(engines, evict, tmp_path):
+    before = engines(secret_file=write_secrets(tmp_path / "before", FIRST))
+    during = engines(secret_file=write_secrets(tmp_path / "during", SECOND, FIRST))
+    kept, usual = serve(before, PROMPT, "10m"), serve(before, [1, *PROMPT])
+    moved = serve(during, [1, *PROMPT], "10m")
+    evict(usual)
+    assert (stored(before), stored(during), len(kept), len(moved)) == (kept, moved, 5, 5)
 
 
 def test_hints_retain_and_release(engines, evict):

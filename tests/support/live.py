@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
+import numpy as np
 import torch
 from vllm import SamplingParams
 from vllm.lora.request import LoRARequest
@@ -20,7 +21,10 @@ from kvledger.connector import MooncakeLedgerConnector
 from kvledger.keys import KeySpace, parse_key
 from kvledger.local_store.lease import LocalStore, list_keys
 from kvledger.mooncake.client import MooncakeClient, StoreClient
+from kvledger.secret import Secret
 from kvledger.settings.config import Settings
+from kvledger.worker.memory.sealing import SEAL_BYTES
+from kvledger.worker.transfer.decode import open_object
 from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.engine import Engine
@@ -55,6 +59,7 @@ class LiveEngine(Engine):
     clients: dict[str, FaultyStore]
     cache_prefix: str
     format: int
+    secrets: tuple[Secret, ...]
     direct: bool
     """Whether objects have the order of direct transfers: one layer of a block after the other."""
     slowest_step_s = 0.0
@@ -133,21 +138,28 @@ class LiveEngine(Engine):
 
     def stored_keys(self) -> list[str]:
         """Keys of this engine's key space in the store, of every epoch of it."""
-        space = KeySpace(
-            namespace=self.connector.snapshot()["namespace"], cache_prefix=self.cache_prefix, format=self.format
-        )
+        namespace = self.connector.snapshot()["namespace"]
+        space = KeySpace(namespace=namespace, cache_prefix=self.cache_prefix, format=self.format, secrets=self.secrets)
         start = space.prefix().removesuffix("@")
         return [k for k in list_keys(self.store.metrics_port) if k.startswith(start)]
+
+    def hash_in(self, key: str) -> bytes:
+        """vLLM's hash of the block of a key. With a secret it is empty if no request of this engine has had that block."""
+        shown = parse_key(key).block_hash
+        if not self.secrets:
+            return shown
+        hidden = self.secrets[0].hide_blocks(key.rsplit("@", 3)[0], self.names)
+        return dict(zip(hidden, self.names, strict=True)).get(shown, b"")
 
     def poisoned(self) -> list[str]:
         """Keys whose stored bytes are not what their block hash stands for."""
         reader = self.clients["rank0"]._inner  # faults are for the engine
-        most = max(1, self.shape.heads) * (len(oracle.LAYERS) * self.shape.block_size + 2)
+        most = max(1, self.shape.heads) * (len(oracle.LAYERS) * self.shape.block_size + 2) + SEAL_BYTES // 8
         buffer = torch.zeros(most, dtype=torch.int64)
         reader.register(buffer.data_ptr(), buffer.nbytes)
         wrong = []
         for key in self.stored_keys():
-            parsed = parse_key(key)
+            parsed = dataclasses.replace(parse_key(key), block_hash=self.hash_in(key))
             tokens = self.names.get(parsed.block_hash)
             writer, rank = self._writer_of(parsed)
             group = list(self.shape.groups.values())[parsed.group]
@@ -155,7 +167,7 @@ class LiveEngine(Engine):
             mine, width = writer.heads_of(rank, group[0]), writer.rank_heads
             size = width * (len(layers) * self.shape.slots * 8 or PLACE_BYTES)
             size += 0 if key.startswith(("kvl0", "kvl1")) else 16 * (width if parsed.shards else 1)
-            read = reader.get([key], [[buffer.data_ptr()]], [[size]])
+            is_whole = self._read(key, buffer, size)
             by_layer, by_head = itertools.product(layers, mine), ((x, head) for head in mine for x in layers)
             right = [
                 cell
@@ -163,10 +175,19 @@ class LiveEngine(Engine):
                 for cell in writer.held(rank, self._whole(parsed.block_hash, layer, head))
             ]
             stored = buffer[: len(right)].tolist()
-            if read != [size] or tokens is None or any(r not in (None, s) for r, s in zip(right, stored, strict=True)):
+            if not is_whole or tokens is None or any(r not in (None, s) for r, s in zip(right, stored, strict=True)):
                 wrong.append(key)
         reader.unregister(buffer.data_ptr())
         return wrong
+
+    def _read(self, key: str, buffer: torch.Tensor, size: int) -> bool:
+        """Whether `buffer` now begins with the plain object, and the object has this size."""
+        reader = self.clients["rank0"]._inner
+        if not self.secrets:
+            return reader.get([key], [[buffer.data_ptr()]], [[size]]) == [size]
+        (arrived,) = reader.get([key], [[buffer.data_ptr()]], [[size + SEAL_BYTES]])
+        row = buffer.numpy().view(np.uint8)
+        return arrived > 0 and open_object(self.secrets[0], key, row[:arrived].copy(), row[:size])
 
     def _writer_of(self, key: Any) -> tuple[Shape, int]:
         """The shape of the engine that has stored an object, and the first rank that holds its bytes."""
@@ -215,6 +236,7 @@ def live_engine(
         assert isinstance(engine, LiveEngine)
         engine.store, engine.clients, engine.cache_prefix = store, clients, cache_prefix
         engine.format = engine.connector.scheduler_side.keys.format
+        engine.secrets = engine.connector.scheduler_side.keys.secrets
         engine.direct = settings.get("transfer_mode") == "direct" or "protocol" in settings
         yield engine
 

@@ -5,7 +5,7 @@ A soft pin cannot do this job on Mooncake 0.3.13: only a write of the whole obje
 
 from collections.abc import Callable, Collection, Sequence
 
-from kvledger.keys import Form, KeySpace, by_form
+from kvledger.keys import OLD_SECRET, Form, KeySpace, by_form
 from kvledger.mooncake.codes import STORED
 
 KEYS_PER_CALL = 4096
@@ -24,9 +24,14 @@ class Leases:
         """Blocks that the store had at the last question."""
 
     def search(self, names: Collection[bytes]) -> None:
-        """Lease these blocks, whichever engine has stored them."""
+        """Lease these blocks, whichever engine has stored them.
+
+        A block of the old secret is searched again: a save may have stored it under the new secret, and that object must stay.
+        """
+        left = [name for name in names if name not in self.found or self._seen_as.get(name) == Form(OLD_SECRET)]
         for form in self._forms:
-            found = self._lease([name for name in names if name not in self.found], form)
+            found = set(self._lease(left, form))
+            left = [name for name in left if name not in found]
             self._seen_as.update(dict.fromkeys(found, form))
             self.found.update(found)
 
