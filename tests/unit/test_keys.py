@@ -1,11 +1,27 @@
 """Keys: everything that decides the bytes is in the name, and names can be read back."""
 
+import re
 from itertools import product
 from pathlib import PurePosixPath
 
 import pytest
 
-from kvledger.keys import COMPRESSED, Form, Heads, KeySpace, Piece, by_form, fingerprint, mark, old_key, parse_key
+from kvledger.keys import (
+    COMPRESSED,
+    OLD_SECRET,
+    SEALED,
+    Form,
+    Heads,
+    KeySpace,
+    Piece,
+    by_form,
+    fingerprint,
+    mark,
+    old_key,
+    parse_key,
+)
+from kvledger.secret import Secret
+from tests.support.secret_files import FIRST, SECOND
 
 
 def test_fingerprint_depends_on_every_fact_and_not_on_their_order():
@@ -135,3 +151,62 @@ def test_a_name_has_no_epoch_unless_one_is_given():
 def test_blocks_are_sorted_by_their_form_and_keep_their_order():
     own, other = KeySpace(namespace="n", format=COMPRESSED).form, Form(of=4)
     assert by_form("abc", [own, other, own]) == {Form(COMPRESSED): ["a", "c"], other: ["b"]}
+
+
+def sealed(*materials, **facts):
+    return KeySpace(**{"namespace": "llama"} | facts, format=SEALED, secrets=tuple(map(Secret, materials)))
+
+
+def test_a_sealed_key_shows_only_its_shard_and_its_group():
+    keys, name = sealed(FIRST, cache_prefix="team@prod", group=2), bytes(range(32))
+    key = keys.object_key(shard=3, name=name, epoch="run7")
+    assert re.fullmatch(r"kvl4@[0-9a-f]{16}@[0-9a-f]{16}\.[0-9a-f]{16}@r3@g2@[0-9a-f]{64}", key)
+    assert key.startswith(keys.prefix("run7"))
+    assert parse_key(key).block_hash != name
+
+
+def test_one_prompt_has_unrelated_hashes_under_each_secret_model_prefix_and_epoch():
+    spaces = product([FIRST, SECOND], ["llama", "qwen"], ["", "team"], ["", "run7"], [b"\x07", b"\x08"])
+    hashes = [
+        parse_key(sealed(material, namespace=model, cache_prefix=prefix).object_key(shard=0, name=name, epoch=epoch))
+        for material, model, prefix, epoch, name in spaces
+    ]
+    assert len({one.block_hash for one in hashes}) == 32
+
+
+def test_a_marked_name_keeps_its_group_under_a_secret():
+    marked = sealed(FIRST, group=None, copies=((1, 2),)).object_keys(
+        shard=3, names=[b"\x07" + mark(0), b"\x07" + mark(1)]
+    )
+    assert marked == [
+        sealed(FIRST, group=0).object_key(shard=3, name=b"\x07"),
+        sealed(FIRST, group=1).object_key(shard=2, name=b"\x07"),
+    ]
+
+
+def test_during_a_change_the_new_secret_writes_and_both_secrets_read():
+    during = sealed(SECOND, FIRST, cache_prefix="team")
+    read = [form.keys(during, [b"\x07"], shard=0, epoch="e")[0] for form in during.forms(1)]
+    alone = [sealed(one, cache_prefix="team").object_key(shard=0, name=b"\x07", epoch="e") for one in (SECOND, FIRST)]
+    assert read == alone
+    assert during.object_key(shard=0, name=b"\x07", epoch="e") == alone[0]
+
+
+def test_an_engine_with_a_secret_has_no_unsealed_form():
+    keys = sealed(FIRST, reads_old=True, heads=Heads(4, 2))
+    assert keys.forms(2) == {Form(SEALED): range(2)}
+    assert list(sealed(SECOND, FIRST).forms(1)) == [Form(SEALED), Form(OLD_SECRET)]
+    with pytest.raises(ValueError):  # noqa: PT011 - only a bug can ask for this
+        Form(COMPRESSED).keys(keys, [b"\x07"], shard=0, epoch="")
+
+
+@pytest.mark.parametrize("facts", [{"format": SEALED}, {"secrets": (Secret(FIRST),)}], ids=["no secret", "no format 4"])
+def test_secrets_and_format_4_come_together(facts):
+    with pytest.raises(ValueError, match="only format 4 has secrets"):
+        KeySpace(namespace="n", **facts)
+
+
+def test_scheduler_and_rank_agree_only_with_the_same_secrets_in_the_same_order():
+    spaces = [sealed(FIRST), sealed(SECOND), sealed(FIRST, SECOND), sealed(SECOND, FIRST), KeySpace(namespace="llama")]
+    assert len({keys.agreement for keys in spaces}) == len(spaces)
+    assert sealed(FIRST).agreement == spaces[0].agreement

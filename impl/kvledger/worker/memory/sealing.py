@@ -5,17 +5,21 @@ the salt and on the object's whole key. The random bytes come from the kernel, s
 
 Others can read and write the memory of sealed bytes at any time. The cipher may look at a byte twice, so it never touches that
 memory. Each piece goes through a small buffer of this thread, which stays in the processor's cache.
+
+The library `cryptography` is imported at its first use, because the pack of `scripts/gpu-check.sh` runs a rank without it.
 """
 
 import os
 import threading
+from typing import TYPE_CHECKING
 
 import numpy as np
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from kvledger.secret import Secret
 from kvledger.worker.memory.compression import Row
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers import Cipher, modes
 
 SALT_BYTES, NONCE_BYTES, TAG_BYTES = 20, 12, 16
 SEAL_BYTES = SALT_BYTES + NONCE_BYTES + TAG_BYTES
@@ -51,6 +55,8 @@ def unseal(secret: Secret, key: str, sealed: Row, plain: Row) -> int:
 
     Returns the size of the content. Returns 0 if this secret has not sealed these bytes for this key. Nobody may use `plain` then.
     """
+    from cryptography.exceptions import InvalidTag
+
     size = len(sealed) - SEAL_BYTES
     if not 0 < size <= len(plain):
         return 0
@@ -69,6 +75,8 @@ def unseal(secret: Secret, key: str, sealed: Row, plain: Row) -> int:
     return size
 
 
-def _cipher(secret: Secret, key: str, salt_and_nonce: bytes) -> Cipher[modes.GCM]:
+def _cipher(secret: Secret, key: str, salt_and_nonce: bytes) -> "Cipher[modes.GCM]":
+    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+
     salt, nonce = salt_and_nonce[:SALT_BYTES], salt_and_nonce[SALT_BYTES:]
     return Cipher(algorithms.AES(secret.cipher_key(salt, key.encode())), modes.GCM(nonce))

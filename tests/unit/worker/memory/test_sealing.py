@@ -1,0 +1,127 @@
+"""A sealed object opens only unchanged, with its own secret and under its own key."""
+
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from kvledger.secret import Secret
+from kvledger.worker.memory.sealing import PIECE_BYTES, seal, unseal
+from tests.support.secret_files import FIRST, SECOND
+
+SECRET, KEY = Secret(FIRST), "kvl4@n@r0@g0@07"
+ADDED = 20 + 12 + 16
+SIZES = [1, 15, 16, 17, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 2 * PIECE_BYTES, 2 * PIECE_BYTES + 17]
+
+
+def content(size):
+    return np.random.default_rng(size).integers(0, 256, size, dtype=np.uint8)
+
+
+def sealed(plain):
+    target = np.zeros(len(plain) + ADDED, np.uint8)
+    assert seal(SECRET, KEY, plain, target) == len(target)
+    return target
+
+
+def opens(stored, secret=SECRET, key=KEY):
+    return unseal(secret, key, stored, np.zeros(len(stored), np.uint8)) > 0
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_an_object_comes_back_and_the_bytes_behind_it_stay(size):
+    plain = content(size)
+    target, back = np.full(size + ADDED + 32, 7, np.uint8), np.full(size + 32, 7, np.uint8)
+    assert seal(SECRET, KEY, plain, target) == size + ADDED
+    assert unseal(SECRET, KEY, target[:-32], back[:size]) == size
+    assert back[:size].tobytes() == plain.tobytes() == content(size).tobytes()
+    assert set(target[-32:]) == set(back[-32:]) == {7}
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_the_pieces_make_one_message_of_aes_gcm(size):
+    stored = sealed(content(size)).tobytes()
+    salt, nonce, tag = stored[-48:-28], stored[-28:-16], stored[-16:]
+    cipher = AESGCM(SECRET.cipher_key(salt, KEY.encode()))
+    assert cipher.decrypt(nonce, stored[:size] + tag, None) == content(size).tobytes()
+
+
+def test_each_bit_of_ciphertext_salt_nonce_and_tag_counts():
+    stored = sealed(content(33))
+    for bit in range(8 * len(stored)):
+        changed = stored.copy()
+        changed[bit // 8] ^= 1 << bit % 8
+        assert not opens(changed), bit
+    assert opens(stored)
+
+
+@pytest.mark.parametrize("at", [0, PIECE_BYTES - 1, PIECE_BYTES, 2 * PIECE_BYTES - 1, 2 * PIECE_BYTES])
+def test_each_piece_counts(at):
+    stored = sealed(content(2 * PIECE_BYTES + 1))
+    stored[at] ^= 1
+    assert not opens(stored)
+
+
+def test_an_object_of_another_length_does_not_open():
+    stored = sealed(content(33))
+    assert not any(opens(stored[:size]) for size in range(len(stored)))
+    assert not any(opens(stored[start:]) for start in range(1, len(stored)))
+    assert not opens(np.append(stored, np.uint8(0)))
+
+
+def test_an_object_that_is_larger_than_its_row_leaves_the_row_alone():
+    row = np.zeros(32, np.uint8)
+    assert unseal(SECRET, KEY, sealed(content(33)), row) == 0
+    assert not row.any()
+
+
+def test_an_object_is_bound_to_its_secret_and_to_each_character_of_its_key():
+    stored = sealed(content(33))
+    keys = [KEY[:-1], KEY + "0", *(f"{KEY[:at]}x{KEY[at + 1 :]}" for at in range(len(KEY)))]
+    assert not any(opens(stored, key=key) for key in keys)
+    assert not opens(stored, secret=Secret(SECOND))
+
+
+def test_threads_do_not_disturb_each_other():
+    def comes_back(size):
+        plain, back = content(size), np.zeros(size, np.uint8)
+        return unseal(SECRET, KEY, sealed(plain), back) == size and np.array_equal(plain, back)
+
+    with ThreadPoolExecutor(4) as pool:
+        assert all(pool.map(comes_back, range(2 * PIECE_BYTES, 2 * PIECE_BYTES + 32)))
+
+
+SEALS_AND_FORKS = """
+import os, random
+import numpy as np
+from kvledger.secret import Secret
+from kvledger.worker.memory.sealing import seal
+
+def print_some():
+    target = np.zeros(49, np.uint8)
+    for _ in range(50):
+        seal(Secret(bytes(32)), "key", np.zeros(1, np.uint8), target)
+        os.write(1, f"{target[1:21].tobytes().hex()} {target[21:33].tobytes().hex()}\\n".encode())
+
+random.seed(0)  # vLLM seeds these generators in each rank
+np.random.seed(0)
+print_some()
+os.fork()
+os.fork()
+print_some()
+"""
+
+
+def test_no_salt_and_no_nonce_repeats_after_a_fork_or_a_restart():
+    command = [sys.executable, "-c", SEALS_AND_FORKS]
+    printed = [word for _ in range(2) for word in subprocess.check_output(command, timeout=120).split()]
+    assert len(set(printed)) == len(printed) == 2 * (50 + 4 * 50) * 2
+
+
+def test_a_rank_without_a_secret_needs_no_cryptography():
+    """The pack of the GPU check lacks that library."""
+    code = "import sys; sys.modules['cryptography'] = None; import kvledger.worker.transfer.decode"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
