@@ -74,6 +74,8 @@ class FaultyStore(ForwardingClient):
         self._calls: Counter[str] = Counter()
         self._lock = threading.Lock()
         self._closing = threading.Event()
+        self.registered: dict[int, int] = {}
+        """The address and size of all memory that Mooncake can read and write."""
         if delay_s > 0 or self._faults:
             logger.warning(
                 "kvledger: STORE FAULTS ARE ON: every store operation waits %.0f ms first, %d scripted faults",
@@ -128,9 +130,11 @@ class FaultyStore(ForwardingClient):
 
     def register(self, ptr: int, size: int) -> None:
         self._inner.register(ptr, size)
+        self.registered[ptr] = size
 
     def unregister(self, ptr: int) -> None:
         self._inner.unregister(ptr)
+        self.registered.pop(ptr, None)
 
     def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
         return self._inner.remove_by_prefix(prefix, force=force)

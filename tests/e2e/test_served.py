@@ -74,7 +74,8 @@ def test_a_scrape_shows_what_was_saved_and_loaded(served: Served):
     assert {dict(labels)["source"]: tokens for labels, tokens in by_tier.items() if tokens} == {"host": 192}
     assert value("pinned_blocks") == value("open_jobs", kind="store") == 0
     counted = {m.full_name + ("_count" if m.type is Type.HISTOGRAM else "") for m in METRICS.values()}
-    counted -= {one.full_name for one in (metrics.UPGRADE_BLOCKS, metrics.FORMAT_1_BLOCKS, metrics.SHARED_BYTES)}
+    unused = (metrics.UPGRADE_BLOCKS, metrics.FORMAT_1_BLOCKS, metrics.OLD_SECRET_BLOCKS, metrics.SHARED_BYTES)
+    counted -= {one.full_name for one in unused}
     later = {metrics.COMPUTE_SAVED.full_name, metrics.STORE_EVICTS.full_name}  # these need several measurements
     assert counted - later - scraped.keys() == {metrics.FAULTS.full_name}, (
         "nothing went wrong, and all the rest is there"

@@ -74,7 +74,7 @@ class Rank:
         return self.side._threads
 
     def submit(self, *jobs: Job, forward_failed: bool = False) -> None:
-        self.side.bind(StepPlan(namespace=self.keys.namespace, jobs=jobs))
+        self.side.bind(StepPlan(namespace=self.keys.agreement, jobs=jobs))
         self.side.start_loads()
         self.side.submit_stores(forward_failed=forward_failed)
 
