@@ -21,7 +21,7 @@ def forward(rank: Rank, blocks: range, value: int) -> None:
 
 def step(rank: Rank, work: Job, blocks: range, value: int) -> list[Result]:
     """vLLM's hooks and a forward, in vLLM's order. Returns when the job has ended."""
-    rank.side.bind(StepPlan(namespace=rank.keys.namespace, jobs=(work,)))
+    rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=(work,)))
     forward(rank, blocks, value)
     rank.side.start_loads()
     rank.side.submit_stores(forward_failed=False)

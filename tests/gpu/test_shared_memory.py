@@ -7,9 +7,10 @@ import threading
 
 import pytest
 
-from kvledger.keys import COMPRESSED, KeySpace
+from kvledger.keys import COMPRESSED, SEALED, KeySpace
 from kvledger.observe.metrics import SHARED_BYTES
 from kvledger.protocol import Result
+from kvledger.secret import Secret
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.checksum import KeyedChecksum
 from kvledger.worker.memory.layout import CacheLayout
@@ -18,6 +19,7 @@ from kvledger.worker.transfer import staged_threads
 from kvledger.worker.transfer.into_blocks import BlockWriter
 from tests.gpu import scenarios
 from tests.support.ranks import LAYERS, OBJECT_BYTES, SHAPE, make_caches
+from tests.support.secret_files import FIRST
 
 pytestmark = pytest.mark.skipif(not importlib.util.find_spec("vllm"), reason="a pack has only the rank side's packages")
 
@@ -36,6 +38,12 @@ def test_jobs_wait_for_the_forwards_before_them(rank):
     scenarios.jobs_between_forwards(rank)
     counted = rank.side.meter.take({})
     assert all(counted.get(SHARED_BYTES.series("0", operation)) for operation in ("put", "get")), counted
+
+
+@pytest.mark.parametrize("rank", [{"format": SEALED, "secrets": (Secret(FIRST),)}], ids=["sealed"], indirect=True)
+def test_sealed_jobs_wait_for_the_forwards_before_them_and_run_beside_the_next(rank, simulated):
+    scenarios.jobs_between_forwards(rank)
+    scenarios.copies_beside_the_forward(rank)
 
 
 def test_copies_run_beside_the_forward(rank, simulated):

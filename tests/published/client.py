@@ -25,11 +25,15 @@ class Trials:
         self._server = server
         self._reports: dict[str, dict[str, Any]] = {}
 
-    def report(self, deployment: str, fault: dict[str, Any] | None = None) -> dict[str, Any]:
-        """The report of `trial.run_trial`. `fault` has the arguments of `put_back` in twins/shares_as_copies.py."""
-        key = f"{deployment} {fault}"
+    def report(self, deployment: str, fault: dict[str, Any] | None = None, **settings: str) -> dict[str, Any]:
+        """The report of `trial.run_trial`. `fault` has the arguments of `put_back` in twins/shares_as_copies.py.
+
+        `settings` are those of kvledger that differ from the defaults.
+        """
+        key = f"{deployment} {fault} {settings}"
         if key not in self._reports:
-            self._reports[key] = self._server.ask({"deployment": deployment, "fault": fault}, TRIAL_LIMIT_S)
+            question = {"deployment": deployment, "fault": fault, "settings": settings}
+            self._reports[key] = self._server.ask(question, TRIAL_LIMIT_S)
         report = self._reports[key]
         if report["event"] == "error":
             raise TrialError(f"{deployment}: {report['traceback']}\nThe log is {self._server.log}")

@@ -118,6 +118,11 @@ class Engine:
         answer.tokens = request.num_output_tokens
         return answer
 
+    def wait_for_files(self) -> None:
+        """Until the ranks have ended all copies between memory and folder."""
+        if not all(rank.connector.rank_side.keeper.wait_idle(REQUEST_LIMIT_S) for rank in self._ranks):
+            raise TimeoutError(f"a rank still works on the folder after {REQUEST_LIMIT_S} s")
+
     def forget(self) -> None:
         """Empties vLLM's own cache."""
         if not self.scheduler.reset_prefix_cache():

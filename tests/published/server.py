@@ -42,9 +42,10 @@ def main() -> None:
             progress.send("error", traceback=f"the trial's process ended with code {code}")
 
 
-def _report(deployment: str, fault: dict[str, Any] | None) -> dict[str, Any]:
+def _report(deployment: str, fault: dict[str, Any] | None, settings: dict[str, str]) -> dict[str, Any]:
     from tests.published.trial import run_trial
 
+    os.environ.update({f"KVLEDGER_{name.upper()}": value for name, value in settings.items()})
     with contextlib.ExitStack() as stack:
         if fault is not None:
             from tests.twins.shares_as_copies import put_back

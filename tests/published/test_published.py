@@ -6,6 +6,7 @@ from tests.published import table
 from tests.published.catalog import DEPLOYMENTS
 from tests.published.client import running_trials
 from tests.support.releases import since
+from tests.support.secret_files import FIRST, write_secrets
 
 pytestmark = since(35)
 FALSE_COPIES = ["qwen3.5-397b-tp8", "mimo-v2-flash-tp8"]
@@ -85,6 +86,20 @@ def test_ranks_that_compare_their_bytes_store_and_load_no_false_copy(trials, dep
     assert not report["store_hit"]["loaded"]
     assert report["store_hit"]["wrong"] == []
     assert report["store_hit"]["tokens"] == 1
+
+
+@pytest.mark.parametrize(
+    ("deployment", "has_folder"),
+    [("qwen3.5-397b-tp8", False), ("deepseek-v4-flash-tp4", False), ("gpt-oss-120b-tp2", True)],
+)
+def test_a_secret_changes_no_hit(trials, tmp_path, deployment, has_folder):
+    folder = {"disk_dir": str(tmp_path / "disk")} if has_folder else {}
+    report = trials.report(deployment, secret_file=write_secrets(tmp_path / "secret", FIRST), **folder)
+    assert {name for group in report["stored"] for name in group["formats"]} == {"kvl4"}
+    assert report["store_hit"] == report["own_hit"] | {"loaded": True, "wrong": []}
+    lost = report["lost_object"]
+    assert lost["hit_tokens"] < report["store_hit"]["hit_tokens"]
+    assert (lost["loaded"], lost["wrong"], lost["tokens"]) == (True, [], 1)
 
 
 def test_the_table_of_the_docs_is_up_to_date(trials, tmp_path):

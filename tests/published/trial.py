@@ -13,6 +13,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.connector impor
 from vllm.v1.kv_cache_interface import KVCacheGroup, MambaSpec
 
 from kvledger.cli.stored import sizes
+from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError
 from kvledger.keys import parse_key
 from kvledger.local_store.lease import show_local_store
@@ -76,7 +77,11 @@ class Objects:
 
 
 def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
-    """A prompt is computed. Then it goes on three times: from vLLM's cache, from the store, and with a lost object."""
+    """A prompt is computed. Then it goes on three times: from vLLM's cache, from the store, and with a lost object.
+
+    With `disk_dir` the store's memory is emptied first, so the hit comes from files.
+    """
+    disk_dir = load_settings({}, os.environ).disk_dir
     groups = model.rank_cache.kv_cache_groups
     choose = random.Random(0)
 
@@ -93,12 +98,18 @@ def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
     stored = [_stored_group(model, engine, objects, group, keys[group]) for group in sorted(keys)]
     answers["own_hit"] = engine.ask(prompt + tokens(TURN_TOKENS))
     engine.forget()
+    if disk_dir:
+        engine.wait_for_files()
+        objects.remove("kvl")
     answers["store_hit"] = engine.ask(prompt + tokens(TURN_TOKENS))
     engine.forget()
 
     def lose_one_object() -> None:
         """The hit needs each object of full attention. The last key is that of the last share."""
         group = next(entry["group"] for entry in stored if entry["kind"] == "full")
+        if disk_dir:
+            engine.wait_for_files()
+            Folder(Path(disk_dir)).remove(keys[group][-1])
         objects.remove(keys[group][-1])
 
     answers["lost_object"] = engine.ask(prompt + tokens(TURN_TOKENS), before_load=lose_one_object)
@@ -114,6 +125,7 @@ def _stored_group(model: Model, engine: Engine, objects: Objects, number: int, k
         "kind": _kind(model.rank_cache.kv_cache_groups[number]),
         "blocks": blocks,
         "tokens": blocks * engine.block_tokens(number),
+        "formats": sorted({key.partition("@")[0] for key in keys}),
         "objects": len(keys),
         "bytes": objects.total_bytes(keys),
     }
