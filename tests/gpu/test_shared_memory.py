@@ -41,9 +41,9 @@ def test_jobs_wait_for_the_forwards_before_them(rank):
 
 
 @pytest.mark.parametrize("rank", [{"format": SEALED, "secrets": (Secret(FIRST),)}], ids=["sealed"], indirect=True)
-def test_sealed_jobs_wait_for_the_forwards_before_them_and_run_beside_the_next(rank, simulated):
-    scenarios.jobs_between_forwards(rank)
-    scenarios.copies_beside_the_forward(rank)
+@pytest.mark.parametrize("scenario", [scenarios.jobs_between_forwards, scenarios.copies_beside_the_forward])
+def test_sealed_jobs_wait_for_earlier_forwards_and_run_beside_the_next(rank, simulated, scenario):
+    scenario(rank)
 
 
 def test_copies_run_beside_the_forward(rank, simulated):
