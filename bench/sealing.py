@@ -49,7 +49,10 @@ def run(options: Options) -> Findings:
 
 def _transfers(comparison: Comparison, deploy: Deploy, block_bytes: int, settings: Settings, options: Options) -> None:
     with contextlib.ExitStack() as stack:
-        sites = {side: transfer.start(stack, KVLEDGER, deploy, block_bytes, **own) for side, own in settings.items()}
+        sites = {  # a declined hit would have no speed
+            side: transfer.start(stack, KVLEDGER, deploy, block_bytes, decline_slow_loads=False, **own)
+            for side, own in settings.items()
+        }
         time.sleep(0 if options.quick else transfer.START_S)
         for site in sites.values():  # the first save into new memory mostly measures page faults
             site.serve(site.prompts(1), hit=False)
