@@ -90,8 +90,12 @@ class Observer:
     @_contained
     def accept_load(self, request_id: str, tokens: int, on_disk: int | None) -> None:
         if self._savings is not None:
-            unasked = self.store is not None and self.store.uses_disks and not self._asks_for_disks
-            self._savings.accept(request_id, tokens, None if unasked else on_disk)
+            self._savings.accept(request_id, tokens, self.known_on_disk(on_disk))
+
+    def known_on_disk(self, on_disk: int | None) -> int | None:
+        """None if the store has Mooncake's SSD tier, and the lookups do not ask which blocks lie there."""
+        unasked = self.store is not None and self.store.uses_disks and not self._asks_for_disks
+        return None if unasked else on_disk
 
     def hit_sources(self, request_id: str) -> dict[str, int]:
         """Tokens by source of the load that was just accepted; empty without statistics."""

@@ -32,10 +32,12 @@ from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.copy_check import NOT_COPIES, CopyCheck
 from kvledger.scheduler.epochs import Epoch, Epochs, ToldVersion
 from kvledger.scheduler.lookup.hits import AcceptedLoad, Hits
+from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.other_connectors import SIBLING_LOADS, OtherConnectors
+from kvledger.scheduler.request_log import Line, RequestLog
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.requests import Retention
 from kvledger.scheduler.saves import Handed, Saves
@@ -141,6 +143,7 @@ class SchedulerSide(OldSchedulerCalls):
             form=keys.form,
             token_s=lambda: self.observer.token_time.seconds,
         )
+        self._request_log = RequestLog(plan, clock) if settings.log_requests else None
         self._contained = self.observer.faults.contained
         self._places: int | None = None
         self._accepted: list[AcceptedLoad] = []
@@ -167,6 +170,24 @@ class SchedulerSide(OldSchedulerCalls):
 
     def match(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         """`ExternalHit`; see `Hits.match`."""
+        tokens, waits = self._match(request, num_computed_tokens)
+        if self._request_log is not None and tokens is not None:
+            with self._contained("the line of a request"):
+                reason = self._why_not_more(request, num_computed_tokens)
+                lookup_s = self._hits.lookup_seconds(request.request_id)
+                line = Line(request.num_tokens, num_computed_tokens, tokens, reason, lookup_s)
+                self._request_log.offered(request.request_id, line)
+        return tokens, waits
+
+    def _why_not_more(self, request: "Request", num_computed_tokens: int) -> Reason:
+        if Kind.LOAD in self._never:
+            return Reason.LOADS_STOPPED
+        if self._ledger.reserved and not self._ledger.may_reserve():
+            return Reason.BLOCKS_RESERVED
+        reason = self._hits.why_not_more(request, num_computed_tokens, len(self._accepted))
+        return Reason.ENGINE_ALONE if reason is Reason.NOT_STORED and self.epochs.alone else reason
+
+    def _match(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         self._follow_weights(admitting=True)
         self._other_connectors.asked(request.request_id, num_computed_tokens)
         reserved = self._ledger.reserved
@@ -208,6 +229,9 @@ class SchedulerSide(OldSchedulerCalls):
             self._saves.owns_from(request.request_id, load.first)
             self._accepted.append(load)
             self.observer.accept_load(request.request_id, load.tokens, load.on_disk)
+        if self._request_log is not None:
+            from_disk = 0 if load is None else self.observer.known_on_disk(load.on_disk)
+            self._request_log.admitted(request.request_id, num_external_tokens, from_disk)
         self.changes.admitted(request)
         return load
 
@@ -292,6 +316,8 @@ class SchedulerSide(OldSchedulerCalls):
             if load.from_disk:
                 job = replace(job, from_disk=load.from_disk)
             self._hits.emitted(load, job)
+            if self._request_log is not None:
+                self._request_log.emitted(job)
             self.observer.emit_load(load.request, job, load.indices, load.tokens)
             jobs.append(job)
         return jobs
@@ -327,7 +353,12 @@ class SchedulerSide(OldSchedulerCalls):
         if failed is not None:
             self.blocks.pin([failed.job], whole=False)
             self.observer.apply_abandoned(word)
-            self._hits.loaded(failed)
+            self._loaded(failed)
+
+    def _loaded(self, settled: Settled) -> None:
+        self._hits.loaded(settled)
+        if self._request_log is not None:
+            self._request_log.loaded(settled)
 
     def _take_released(self) -> list[Released]:
         released = self._ledger.take_released()
@@ -342,7 +373,7 @@ class SchedulerSide(OldSchedulerCalls):
         if self._uses is not None:
             self._uses.settled(settled)
         if settled.job.kind is Kind.LOAD:
-            self._hits.loaded(settled)
+            self._loaded(settled)
             if self._from_old_store is not None and (old := self._from_old_store(settled.job.hashes)):
                 self._forget(old, self._clock(), ())
         elif not self._saves.settle(settled):
@@ -380,6 +411,8 @@ class SchedulerSide(OldSchedulerCalls):
         else:
             self.observer.end_request(request.request_id)
         self._hits.ended(request)
+        if self._request_log is not None:
+            self._request_log.ended(request.request_id)
         self._other_connectors.ended(request.request_id)
         self._ledger.end_request(request.request_id)
         self.changes.finished(request)

@@ -378,6 +378,12 @@ class Settings:
         config_values.master_http,
         "host:port of the master's HTTP port, or off; auto: the local store's, or 9003 beside port 50051",
     )
+    log_requests: bool = _setting(
+        False,
+        config_values.flag,
+        "The engine logs one line for each request: the tokens from each tier, the time, and why the rest is computed. "
+        "Set it to true to learn why a request did not hit",
+    )
     trace_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),

@@ -16,6 +16,7 @@ from kvledger.protocol import NO_BLOCK, Job, Ledger, Settled
 from kvledger.scheduler.lookup.load_cost import SLOW_DISK, LoadCost
 from kvledger.scheduler.lookup.loads_in_flight import LoadsInFlight
 from kvledger.scheduler.lookup.questions import TailLookup
+from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import PendingLookup, RequestLookups
 from kvledger.scheduler.lookup.stored_again import StoredAgain
 from kvledger.scheduler.lookup.tiers import tokens_on_disk
@@ -142,6 +143,39 @@ class Hits:
             self._asked.leave_out_folder(request.request_id)
             return self.match(request, num_computed_tokens, accepted)
         return (0, False) if asked.declined else (tokens, True)
+
+    def why_not_more(self, request: "Request", num_computed_tokens: int, accepted: int) -> Reason:
+        """Why `match` has just offered no more tokens. This asks the questions of `match` again, and changes nothing."""
+        if self._asked is None:
+            return Reason.LOADS_OFF
+        if (obstacle := self._asked.obstacle(request)) is not None:
+            return obstacle
+        _, most = self._asked.candidates(request)
+        if most <= num_computed_tokens:
+            return Reason.FULL_HIT
+        if self._plan.end(self._plan.count(num_computed_tokens)) < num_computed_tokens:
+            return Reason.WITHIN_BLOCK
+        if not self._may_load(accepted):
+            return Reason.TOO_MANY_LOADS
+        asked = self._asked.pending(request.request_id)
+        return Reason.NO_ANSWER if asked is None else self._why_lookup_ends(asked, most - num_computed_tokens)
+
+    def _why_lookup_ends(self, asked: PendingLookup, wanted_tokens: int) -> Reason:
+        lookup, tokens = asked.lookup, asked.tokens(self._plan)
+        if tokens and asked.declined:
+            return Reason.TOO_SHORT if tokens < self._settings.min_load_tokens else Reason.TOO_SLOW
+        if tokens >= wanted_tokens:
+            return Reason.FULL_HIT
+        if not lookup.asks_folder:
+            return Reason.DISK_TOO_SLOW
+        if lookup.missed is None and lookup.found < len(lookup.hashes):
+            return Reason.NO_ANSWER
+        return Reason.NO_STATE if lookup.reach > lookup.found else Reason.NOT_STORED
+
+    def lookup_seconds(self, request_id: str) -> float:
+        """How long the finished lookup of a waiting request has taken. 0 without such a lookup."""
+        asked = None if self._asked is None else self._asked.pending(request_id)
+        return asked.lookup.done_at - asked.lookup.asked_at if asked is not None and asked.lookup.done else 0.0
 
     def _note(self, asked: PendingLookup, names: Sequence[bytes]) -> None:
         """Forget the blocks that the lookup has missed, and count their tokens.

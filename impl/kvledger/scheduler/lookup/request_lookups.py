@@ -17,6 +17,7 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.identity.names import BlockNames
 from kvledger.protocol import Ledger
 from kvledger.scheduler.lookup.questions import Lookup, Tail, TailLookup, WholeLookup
+from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.request_options import Options
@@ -123,6 +124,19 @@ class RequestLookups:
 
     def may_hit(self, request: "Request") -> bool:
         return self._options.of(request).load and not skips_hits(request) and self._ledger.may_hit(request.request_id)
+
+    def obstacle(self, request: "Request") -> Reason | None:
+        """Why the request has no `candidates`, whatever the store holds."""
+        if not self._options.of(request).load:
+            return Reason.REQUEST_OPTION
+        if skips_hits(request):
+            return Reason.NEEDS_ALL_TOKENS
+        if not self._ledger.may_hit(request.request_id):
+            return Reason.LOAD_FAILED
+        return Reason.UNKNOWN_INPUT if self._names.of(request) is None else None
+
+    def pending(self, request_id: str) -> PendingLookup | None:
+        return self._asked.get(request_id)
 
     def candidates(self, request: "Request") -> tuple[Sequence[bytes], int]:
         """The names of the request's blocks, and the most tokens that a hit may cover.
