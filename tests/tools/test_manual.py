@@ -14,7 +14,7 @@ def test_each_promise_of_the_readme_names_its_test():
     section = text_of("README.md").partition("## What you can rely on\n")[2].partition("\n## ")[0]
     bullets = re.findall(r"^- (.*)", section, re.MULTILINE)
     sentences = [sentence for bullet in bullets for sentence in re.split(r"(?<=\.) (?=[A-Za-z])", bullet)]
-    rows = re.findall(r"^\| (.*) … \| .*test_", text_of("docs/promises.md"), re.MULTILINE)
+    rows = re.findall(r"^\| (.*) … \| .*test_", text_of("tests/README.md"), re.MULTILINE)
     assert len(rows) == len(sentences) > 0
     assert [sentence for sentence, row in zip(sentences, rows, strict=True) if not sentence.startswith(row)] == []
 
