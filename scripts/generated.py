@@ -111,10 +111,6 @@ PARTS: list[tuple[str, str, Callable[[], str]]] = [
     ("metrics.md", "metrics", metrics_table),
     ("../README.md", "speed", speed_table),
     ("../README.md", "peers", functools.partial(result_tables, "peers")),
-    *(
-        ("../bench/README.md", name, functools.partial(result_tables, name))
-        for name in ("folder", "folder_replay", "sealing")
-    ),
     ("protocol.md", "RANK_LIFE", lambda: life_diagram(Life.QUEUED, RANK_LIFE)),
     ("protocol.md", "LOAD_LIFE", lambda: life_diagram(Load.NONE, LOAD_LIFE)),
 ]

@@ -2,14 +2,24 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from bench import plots, report
 from bench.harness import IN_TREE, KVLEDGER, RAW, Curve, Findings, Measure, Row, Samples, alternating
+from bench.sections import SECTIONS
 
 ROOT = Path(__file__).resolve().parent.parent.parent
+RESULTS = ROOT / "bench" / "results"
+
+
+def published(folder: Path) -> Findings:
+    values = json.loads((folder / "result.json").read_text())
+    return Findings([Measure(**one) for one in values["measures"]], notes=values["configuration"])
 
 
 def measured(row: Row, in_tree: list[float], kvledger: list[float], raw: float | None = None) -> Measure:
@@ -50,10 +60,24 @@ def test_there_is_no_spread_that_could_leave_the_ratio_out() -> None:
 
 
 def test_each_published_ratio_lies_within_its_spread() -> None:
-    results = ROOT / "bench" / "results"
-    measures = [Measure(**one) for one in json.loads((results / "result.json").read_text())["measures"]]
+    measures = published(RESULTS).measures
     assert [m.name for m in measures if m.ratio and m.spread and not m.spread[0] <= m.ratio <= m.spread[1]] == []
-    assert (results / "result.md").read_text() == report.table(measures) + "\n"
+
+
+@pytest.mark.parametrize("folder", [RESULTS, RESULTS / "replay"], ids=["main", "replay"])
+def test_the_published_page_shows_each_published_measure_in_a_section(folder: Path) -> None:
+    found = published(folder)
+    text = (folder / "result.md").read_text()
+    assert text == report.page(found) + "\n"
+    assert [m.name for m in found.measures if sum(section.has(m.name) for section in SECTIONS) != 1] == []
+    rows = [line for line in text.splitlines() if line.startswith("| ")]
+    rows_with_figures = [row for row in rows if not row.startswith(("| measure |", "| --- |", "| **"))]
+    assert len(rows_with_figures) == len(found.measures)
+
+
+def test_each_published_benchmark_has_its_own_section() -> None:
+    named = re.findall(r"^## .*\n\n`(\w+)` measures ", (RESULTS / "result.md").read_text(), re.MULTILINE)
+    assert sorted(named) == sorted(published(RESULTS).notes["benchmarks"])
 
 
 def test_above_one_kvledger_is_better_whichever_way_is_better() -> None:
@@ -82,11 +106,39 @@ def test_the_result_file_has_what_its_readers_look_for(tmp_path: Path) -> None:
     assert [Curve(**c) for c in json.loads(file.read_text())["curves"]] == [curve]
 
 
-def test_the_table_shows_both_figures_and_the_ratio() -> None:
-    row = Row("cost", "ms")
-    assert report.table([measured(row, [4.0, 4.0], [2.0, 1.0])]).splitlines()[-1] == (
-        "| cost, ms | 4 | 1.5 | 2.67 (2–4) | – |"
+def page_of(*measures: Measure) -> list[str]:
+    return report.page(Findings(list(measures), notes=report.configuration(["x"], quick=True))).splitlines()
+
+
+def test_rows_repeat_neither_their_heading_nor_their_group() -> None:
+    title = "one of two owners hangs for 200 s, 2 load threads"
+    lines = page_of(
+        measured(Row(f"{title}: wait", "s"), [], [2.0], raw=0.5),
+        measured(Row(f"{title}: wait", "steps"), [], [7.0]),
     )
+    assert "## An owner that hangs" in lines
+    assert lines[-5:] == [
+        "| measure | kvledger | before the fault |",
+        "| --- | ---: | ---: |",
+        "| **2 load threads** |",
+        "| wait, s | 2 | 0.5 |",
+        "| the same, steps | 7 | – |",
+    ]
+
+
+def test_a_group_ends_at_the_first_colon() -> None:
+    lines = page_of(measured(Row("small store: hits (LRU: 52)", "%"), [], [2.0]))
+    assert lines[-2:] == ["| **small store** |", "| hits (LRU: 52), % | 2 |"]
+
+
+def test_a_row_without_a_section_is_shown_with_both_figures_and_the_ratio() -> None:
+    lines = page_of(measured(Row("cost", "ms"), [4.0, 4.0], [2.0, 1.0]))
+    assert [line for line in lines if line.startswith("## ")] == ["## Other measures"]
+    assert lines[-1] == "| cost, ms | 4 | 1.5 | 2.67 (2–4) |"
+
+
+def test_the_page_of_a_quick_run_warns_of_its_figures() -> None:
+    assert "do not use its figures" in page_of()[2]
 
 
 def test_a_plot_is_the_same_file_when_drawn_again(tmp_path: Path) -> None:
@@ -120,3 +172,4 @@ def test_a_measure_runs_with_both_connectors(tmp_path: Path) -> None:
     assert len(values["measures"]) == 11
     assert all(m["in_tree"] > 0 and m["kvledger"] > 0 and m["ratio"] > 0 for m in values["measures"])
     assert (tmp_path / "result.md").read_text() == run.stdout
+    assert re.findall("^## (.*)", run.stdout, re.MULTILINE) == ["Bursts of new requests"]
