@@ -1,4 +1,4 @@
-"""Parts of pages that are generated: tables of settings, metrics and speed, and diagrams of lives.
+"""Parts of pages that are generated: lists of settings, tables of metrics and speed, and diagrams of lives.
 
 A part stands between two marker comments, so that the page and the code cannot drift.
 Usage: python scripts/generated.py [--write]     without --write: exit 1 if a part is out of date
@@ -23,7 +23,7 @@ DOCS = ROOT / "docs"
 
 
 def shown(default: object) -> str:
-    """A setting's default as the table writes it."""
+    """A setting's default as the page writes it."""
     if default is None or default == "":
         return ""
     if isinstance(default, bool):
@@ -42,15 +42,18 @@ GROUPS = {
     "sharing": "enable_lookup weights_version fixed_weights training_run weights_digest trust_media_names secret_file integrity "
     "read_format_1 share_tp",
 }
-"""The settings in each table of docs/settings.md. The table "tuning" has all others."""
+"""The settings in each list of docs/settings.md. The list "tuning" has all others."""
 
 
-def settings_table(group: str) -> str:
+def settings_list(group: str) -> str:
     """The settings of one group, with default and meaning."""
-    rows = {name: f"| `{name}` | {shown(default)} | {meaning} |" for name, default, meaning in reference()}
+    items = {}
+    for name, default, meaning in reference():
+        default_text = f" ({shown(default)})" if shown(default) else ""
+        items[name] = f"- **`{name}`**{default_text}: {meaning}\n"
     grouped = " ".join(GROUPS.values()).split()
-    names = GROUPS[group].split() if group in GROUPS else [name for name in rows if name not in grouped]
-    return "\n".join(["| setting | default | meaning |", "| --- | --- | --- |", *map(rows.__getitem__, names)]) + "\n"
+    names = GROUPS[group].split() if group in GROUPS else [name for name in items if name not in grouped]
+    return "".join(items[name] for name in names)
 
 
 def metrics_table() -> str:
@@ -78,7 +81,7 @@ HEADLINES = {
 def speed_table() -> str:
     """The published medians, and the worst repetition's ratio."""
     measures = json.loads((ROOT / "bench/results/result.json").read_text(encoding="utf-8"))["measures"]
-    lines = ["| | in-tree | kvledger | times better | in the worst round |", "| --- | ---: | ---: | ---: | ---: |"]
+    lines = ["| | in-tree | kvledger | ratio | ratio of the worst round |", "| --- | ---: | ---: | ---: | ---: |"]
     for title, name in HEADLINES.items():
         one = next(measure for measure in measures if measure["name"] == name)
         unit = "requests/s" if one["unit"] == "1/s" else one["unit"]
@@ -107,7 +110,7 @@ def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
 
 
 PARTS: list[tuple[str, str, Callable[[], str]]] = [
-    *(("settings.md", group, functools.partial(settings_table, group)) for group in (*GROUPS, "tuning")),
+    *(("settings.md", group, functools.partial(settings_list, group)) for group in (*GROUPS, "tuning")),
     ("metrics.md", "metrics", metrics_table),
     ("../README.md", "speed", speed_table),
     ("../README.md", "peers", functools.partial(result_tables, "peers")),

@@ -79,8 +79,7 @@ class NewUser:
 
     def serve_and_ask(self, variables: str = "") -> tuple[str, str]:
         """Start the server with these variables, ask, and stop it with Ctrl-C. The answer, and the server's log."""
-        (for_a_cpu,) = re.findall(r"On a CPU, add `(.*?)`", (ROOT / "README.md").read_text(encoding="utf-8"))
-        serve = f"{command('kvledger serve')} {for_a_cpu} --host 127.0.0.1 --port {self.port}"
+        serve = f"{command('kvledger serve')} --host 127.0.0.1 --port {self.port}"
         line = f"{self.activate} && {variables} exec {serve}"
         with self.log.open("wb") as log:
             server = subprocess.Popen(

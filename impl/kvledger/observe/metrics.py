@@ -64,7 +64,8 @@ def _metric(kind: Type, name: str, text: str, *labels: str) -> Metric:
 INFO = _metric(
     Type.GAUGE,
     "info",
-    "1. Engines on one store share hits if key_prefix and hash_seed are equal. secret and old_secret are fingerprints",
+    "The value is always 1. Engines on one store share hits if their key_prefix and hash_seed are equal. The "
+    "secrets are shown as fingerprints",
     "namespace",
     "version",
     "hash_seed",
@@ -73,21 +74,25 @@ INFO = _metric(
     "old_secret",
 )
 ALONE = _metric(Type.GAUGE, "alone", "1 while the engine shares with nobody; its log says why")
-PINNED = _metric(Type.GAUGE, "pinned_blocks", "KV blocks that saves keep from being reused")
-PINNED_LIMIT = _metric(Type.GAUGE, "pinned_blocks_limit", "Most KV blocks that saves may keep")
-OPEN_JOBS = _metric(Type.GAUGE, "open_jobs", "Store and load jobs that some rank has not reported", "kind")
+PINNED = _metric(Type.GAUGE, "pinned_blocks", "KV blocks that vLLM cannot reuse until their saves end")
+PINNED_LIMIT = _metric(Type.GAUGE, "pinned_blocks_limit", "The limit for pinned blocks")
+OPEN_JOBS = _metric(Type.GAUGE, "open_jobs", "Unfinished saves (kind store) and loads", "kind")
 OLDEST_JOB = _metric(Type.GAUGE, "oldest_job_age_seconds", "Age of the oldest open job; 0 without one", "kind")
-RETRY = _metric(Type.GAUGE, "retry_blocks", "KV blocks that wait for another attempt to store them")
+RETRY = _metric(Type.GAUGE, "retry_blocks", "KV blocks whose save will be tried again")
 MUTED = _metric(
     Type.GAUGE,
     "muted",
-    "1 while vLLM may hold wrong KV: nothing is stored until a reset succeeds",
+    "1 while the engine saves nothing, because vLLM may hold wrong KV",
 )
-JOBS = _metric(Type.COUNTER, "jobs_total", "Jobs that every rank has reported, by the worst result", "kind", "result")
-JOB_TIME = _metric(Type.HISTOGRAM, "job_seconds", "Time from a job's step to the report of its last rank", "kind")
-DECLINED = _metric(Type.COUNTER, "declined_total", "Blocks that were not stored, or not yet", "reason")
+JOBS = _metric(
+    Type.COUNTER, "jobs_total", "Finished saves and loads, by the worst result among the ranks", "kind", "result"
+)
+JOB_TIME = _metric(
+    Type.HISTOGRAM, "job_seconds", "Time from the start of a save or load until its last rank has finished", "kind"
+)
+DECLINED = _metric(Type.COUNTER, "declined_total", "Blocks whose save was skipped or put off", "reason")
 LOOKUPS = _metric(
-    Type.COUNTER, "lookups_total", "Lookups by how they ended; all but answered count as misses", "result"
+    Type.COUNTER, "lookups_total", "Lookups by their result. Every result except answered is a miss", "result"
 )
 UPGRADE_BLOCKS = _metric(
     Type.COUNTER,
@@ -101,17 +106,15 @@ FORMAT_1_BLOCKS = _metric(
 OLD_SECRET_BLOCKS = _metric(
     Type.COUNTER, "old_secret_blocks_total", "Loaded blocks that only the old secret of secret_file could open"
 )
-LOOKUP_TIME = _metric(
-    Type.HISTOGRAM, "lookup_seconds", "Time from a question to the store's answer, late ones included"
-)
+LOOKUP_TIME = _metric(Type.HISTOGRAM, "lookup_seconds", "Time of a lookup, also if it has timed out")
 LOOKUP_TOKENS = _metric(
     Type.COUNTER,
     "lookup_tokens_total",
-    "Tokens asked for beyond vLLM's own cache: hit, declined (stored, but computed), miss, or no answer",
+    "Tokens that were looked up: hit, declined (stored, but computed), miss or no_answer",
     "result",
 )
 HITS_DECLINED = _metric(
-    Type.COUNTER, "hits_declined_total", "Requests for which the store had blocks that were not loaded"
+    Type.COUNTER, "hits_declined_total", "Requests that computed blocks although the store had them"
 )
 HIT_TOKENS = _metric(
     Type.COUNTER,

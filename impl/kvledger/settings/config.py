@@ -125,269 +125,347 @@ class Settings:
     master_server_address: str | None = _setting(
         None,
         config_values.optional(config_values.master_addresses),
-        "the master, as host:port, etcd://…, k8s://… or redis://…; `OLD to NEW` also reads an old store; not set: the local "
-        "store",
+        "The engine uses the store of this master: `host:port`, `etcd://…`, `k8s://…` or `redis://…`. Without an "
+        "address it uses the local store. Set it to share between hosts. Write `OLD to NEW`, with two addresses, "
+        "while you replace a store.",
     )
     metadata_server: str = _setting(
-        config_values.P2P_HANDSHAKE, config_values.metadata_server, "P2PHANDSHAKE, or a metadata server's address"
+        config_values.P2P_HANDSHAKE,
+        config_values.metadata_server,
+        "Mooncake's clients find each other through this server. The default needs no server. Change it if your "
+        "cluster has a metadata server.",
     )
     protocol: str = _setting(
         "tcp",
         config_values.choice(*PROTOCOLS),
-        "tcp, rdma, efa, or another transport of the installed Mooncake (vLLM's connector defaults to rdma)",
+        "KV travels over this transport of Mooncake, such as `tcp`, `rdma` or `efa`. Set it to match your network. "
+        "vLLM's in-tree connector defaults to `rdma`.",
     )
-    device_name: str = _setting("", config_values.text, "RDMA devices, comma-separated; empty: found automatically")
+    device_name: str = _setting(
+        "",
+        config_values.text,
+        "RDMA uses these devices, separated by commas. Set it if Mooncake chooses the wrong devices.",
+    )
     device_name_per_gpu: tuple[str, ...] | None = _setting(
         None,
         config_values.optional(config_values.device_names),
-        "instead of device_name: a JSON list with the devices of each physical GPU",
+        "This JSON list names the RDMA devices of each physical GPU. Use it instead of `device_name` if each GPU has "
+        "its own card.",
     )
     mode: Literal["embedded", "standalone-store"] = _setting(
         "embedded",
         config_values.choice("embedded", "standalone-store"),
-        "with a master: embedded, each rank gives memory; standalone-store (or a global_segment_size of 0), only others do",
+        "With `embedded`, each rank gives memory to the master's store. With `standalone-store`, the engine gives "
+        "none; a `global_segment_size` of 0 means the same. Choose `standalone-store` if `kvledger store` gives the "
+        "memory. The mode matters only with a master.",
     )
     global_segment_size: int = _setting(
         4 * _GIB,
         config_values.size(at_least=0),
-        "memory of the local store, or what each rank or `kvledger store` gives to a master",
+        "The local store takes this much memory. With a master, each `kvledger store` gives this much, and so does "
+        "each rank in the mode `embedded`. Raise it if blocks are evicted before their prompts come back.",
     )
     local_buffer_size: int = _setting(
         512 * _MIB,
         config_values.size(),
-        "A rank's buffer for objects in Mooncake's SSD tier. It is allocated only if this is set or the store has that tier",
+        "A rank reads from Mooncake's SSD tier through a buffer of this size. Without that tier, the buffer exists "
+        "only if you set a size. Set it if the master has `--root_fs_dir`.",
     )
     disk_dir: str | None = _setting(
         None,
         config_values.optional(config_values.folder),
-        "A folder that keeps the blocks behind the store's memory. Engines and hosts may share it",
+        "The engine also writes each block to a file in this folder. Set it for a cache that is larger than memory "
+        "and survives a reboot. For `kvledger store` with a master, it names the directory of Mooncake's SSD tier "
+        "instead.",
     )
     disk_size: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=16 * _MIB)),
-        "The limit of that folder, for all who share it. If nobody sets it: half of the free space, and at most 256 GiB",
+        "The files in `disk_dir` may take this much room. By default they take half of the free space, and at most "
+        "256 GiB. Set it if other programs need the disk.",
     )
-    enable_offload: bool = _setting(False, config_values.flag, "use Mooncake's SSD tier, as its own variables say")
+    enable_offload: bool = _setting(
+        False,
+        config_values.flag,
+        "The process uses Mooncake's SSD tier. Turn it on if you configure that tier with `MOONCAKE_OFFLOAD_*`.",
+    )
     tenant_id: str = _setting(
         "default",
         config_values.tenant,
-        "Mooncake's tenant, if the master has --enable_multi_tenants",
+        "The objects belong to this tenant of Mooncake. Set it if the master has `--enable_multi_tenants`.",
     )
     local_hostname: str | None = _setting(
         None,
         config_values.optional(config_values.hostname),
-        "this host as its peers reach it; not set: found automatically",
+        "Other hosts reach this host at this address. Set it if kvledger chooses the wrong network interface.",
     )
     # Behaviour: names of the in-tree connector's extra config.
     lookup_async: bool = _setting(
-        True, config_values.flag, "false: the scheduler waits for each lookup, as in vLLM's connector"
+        True,
+        config_values.flag,
+        "Other requests run while a lookup is open. Turn it off to make the scheduler wait for each lookup.",
     )
-    enable_lookup: bool = _setting(True, config_values.flag, "false: this engine only saves")
+    enable_lookup: bool = _setting(
+        True,
+        config_values.flag,
+        "The engine looks for its prompts in the store. Turn it off for an engine that should only save.",
+    )
     save_decode_cache: bool = _setting(
-        False, config_values.flag, "also store answers; for chats and agents whose next turn may reach another engine"
+        False,
+        config_values.flag,
+        "The engine also saves the KV of generated tokens. Turn it on if the next turn of a chat may reach another "
+        "engine.",
     )
-    cache_prefix: str = _setting("", config_values.text, "separates deployments that share a master")
+    cache_prefix: str = _setting(
+        "", config_values.text, "This text becomes part of each key. Set it to separate deployments that use one store."
+    )
     preferred_segment: str | None = _setting(
-        None, config_values.optional(config_values.text), "the segment (host:port) that puts prefer"
+        None,
+        config_values.optional(config_values.text),
+        "Saves go to this memory owner (`host:port`) while it has room. Set it to choose the owner yourself.",
     )
     # kvledger's own.
     weights_version: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "names weights that neither files nor a commit identify",
+        "This text becomes part of the weights' identity. Set it if neither files nor a commit identify the weights, "
+        "and change it whenever they change.",
     )
     training_run: str = _setting(
         "",
         config_values.text,
-        "engines of one run share again after new weights",
+        "After an update of the weights, engines share if they have this name and the same weight version. Give each "
+        "training run its own name.",
     )
     fixed_weights: bool = _setting(
         False,
         config_values.flag,
-        "the weights never change, so the engine goes on sharing after a pause, sleep or reset",
+        "The engine goes on sharing after a pause, a sleep or a reset. Turn it on only if nothing changes the weights "
+        "of a running engine.",
     )
     weights_digest: Literal["sampled", "full"] = _setting(
         "sampled",
         config_values.choice("sampled", "full"),
-        "sampled: read samples of weights above 256 MiB; full: read every byte once",
+        "`sampled` identifies a checkpoint above 256 MiB by samples of each tensor. `full` reads every byte once. "
+        "Choose `full` if checkpoints may differ in only a few values.",
     )
     trust_media_names: bool = _setting(
         False,
         config_values.flag,
-        "share media that the caller has named (uuid); a name must never mean two items",
+        "The engine shares requests whose media the client has named with a `uuid`. Turn it on only if a name never "
+        "means two different items.",
     )
     secret_file: str | None = _setting(
         None,
         config_values.secret_path,
-        "A file with a secret. The engine then encrypts its objects, and uses only objects of engines with the same secret. "
-        "Set it if others can reach the store or the disk",
+        "The engine encrypts its objects with the secret in this file, and uses only objects with the same secret. "
+        "Set it if others can reach the store or the disk.",
     )
     integrity: Literal["on", "off", "crc32c"] = _setting(
         "on",
         config_values.choice("on", "off", "crc32c"),
-        "on: objects carry a checksum; off: unchecked objects under separate keys; crc32c: like on, in an older namespace "
-        "(needs kvledger[integrity])",
+        "With `on`, each object has a checksum. `off` saves that work, and uses separate keys. `crc32c` needs "
+        "`kvledger[integrity]`; choose it only to reach objects that were saved with it.",
     )
     read_format_1: bool = _setting(
         True,
         config_values.flag,
-        "also load unchecked objects of format 1, and store them again; always true with integrity off",
+        "The engine also loads the unchecked objects of release 0.1, and saves them again. Turn it off when those "
+        "objects are gone. With `integrity: off` it is always on.",
     )
     compression: Literal["off", "zstd"] = _setting(
         "off",
         config_values.choice("off", "zstd"),
-        "zstd: store bf16 KV in about 30 % less memory, without loss; costs CPU time",
+        "With `zstd`, bf16 KV takes about 30 % less memory, without loss. Turn it on if memory is scarcer than CPU "
+        "time.",
     )
     share_tp: Literal["auto", "on", "off"] = _setting(
         "auto",
         config_values.choice("auto", "on", "off"),
-        "share with other tensor parallel sizes where possible; on: refuse to start otherwise",
+        "With `auto`, engines of different tensor parallel sizes share where that is possible. Choose `on` to refuse "
+        "the start where it is not. With `off`, only equal sizes share.",
     )
     store_copies_once: bool = _setting(
         True,
         config_values.flag,
-        "Ranks that hold the same KV, as with MLA, store it once. Set this to false if the log says `ranks are not copies`: "
-        "each rank then stores its own objects, under new keys",
+        "Ranks that hold the same KV, as with MLA, save it once. Turn it off if the log says `ranks are not copies`.",
     )
     transfer_mode: Literal["auto", "staged", "direct"] = _setting(
         "auto",
         config_values.choice("auto", "staged", "direct"),
-        "staged: copy through host memory; direct: the store reads and writes KV blocks; auto: staged, and with another "
-        "protocol than tcp it writes objects that direct engines can read",
+        "`staged` copies KV through host memory. `direct` saves that copy, but checks less and has not run on a GPU. "
+        "An engine with `disk_dir` is always staged. `auto` is staged, too; with another protocol than `tcp`, its "
+        "objects have the byte order of `direct`.",
     )
     shared_memory: bool = _setting(
-        True, config_values.flag, "use shared memory instead of TCP between ranks and the store of their host"
+        True,
+        config_values.flag,
+        "Ranks reach the store of their own host through shared memory. Turn it off to use TCP instead.",
     )
     staging_bytes: int = _setting(
         384 * _MIB,
         config_values.size(),
-        "Each rank's staging memory: half for saves, half for loads. The default grows to hold 8 of the rank's blocks",
+        "Each rank has this much staging memory, half for saves and half for loads. The default grows to hold 8 "
+        "blocks. Lower it if host memory is scarce.",
     )
     max_batch_bytes: int = _setting(
-        64 * _MIB, config_values.size(), "The most bytes in one call to the store. The default grows to hold one block"
+        64 * _MIB,
+        config_values.size(),
+        "One call to the store moves at most this many bytes. The default grows to hold one block. Lower it if loads "
+        "fail with `LEASE_EXPIRED`.",
     )
     max_segments_in_flight: int = _setting(
         1536,
         config_values.count(at_least=1),
-        "most address ranges in a rank's calls to the store; over tcp at most 2048 count",
+        "A rank's open calls have at most this many address ranges. Over TCP, larger values than 2048 act as 2048. "
+        "Raise it if direct transfers refuse your model.",
     )
     load_threads: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1, at_most=32)),
-        "each rank's threads for loads (at most 32); not set: 2 to 8, by the container's cores",
+        "Each rank loads with this many threads, at most 32. The default is 2 to 8, depending on the cores. Raise it "
+        "if loads are slow and cores are idle.",
     )
     refused_retry_s: float = _setting(
         1.0,
         config_values.seconds(may_be_0=True),
-        "a rank's budget for retrying refused puts, which stored objects refill; raise it for a master that evicts slowly",
+        "A rank retries for at most this long when a full store refuses its objects. Saved objects earn that time "
+        "back. Raise it if the master evicts slowly.",
     )
-    lookup_timeout_s: float = _setting(2.0, config_values.seconds(), "a lookup that takes longer is a miss")
+    lookup_timeout_s: float = _setting(
+        2.0, config_values.seconds(), "A lookup that takes longer is a miss. Raise it for a distant or busy master."
+    )
     lookup_wait_s: float = _setting(
         0.01,
         config_values.seconds(may_be_0=True),
-        "longest wait of the scheduler for lookups; raise it to admit hits a step earlier",
+        "The scheduler waits this long for lookups in a step. Raise it if answers just miss their step.",
     )
     lookup_chunk_blocks: int = _setting(
-        256, config_values.count(at_least=1), "blocks in one question; raise it for a distant master"
+        256,
+        config_values.count(at_least=1),
+        "One call to the master asks for this many blocks. Raise it for a distant master.",
     )
     breaker_failures: int = _setting(
         3,
         config_values.count(at_least=1),
-        "failures in a row before the store is left alone (one lookup timeout is enough); raise it for a lossy network",
+        "The breaker opens after this many failures in a row, or after one lookup that times out. Raise it for a "
+        "lossy network.",
     )
-    breaker_open_s: float = _setting(5.0, config_values.seconds(), "how long the store is left alone at first")
+    breaker_open_s: float = _setting(
+        5.0, config_values.seconds(), "The breaker first stays open this long. Lower it to try a failed store sooner."
+    )
     max_pinned_fraction: float = _setting(
-        0.5, config_values.number(above=0, at_most=1), "the part of the KV cache that saves may hold"
+        0.5,
+        config_values.number(above=0, at_most=1),
+        "Saves may pin this part of vLLM's KV cache. Lower it if saves cause preemptions.",
     )
     max_pinned_blocks: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "a strict limit instead of max_pinned_fraction",
+        "Saves may pin this many blocks. Set it to replace `max_pinned_fraction` with a strict limit.",
     )
     stall_timeout_s: float = _setting(
         10.0,
         config_values.seconds(),
-        "longest wait for saves to free blocks; lower it to preempt sooner",
+        "The scheduler waits this long for saves to free their blocks. Lower it to let vLLM preempt sooner.",
     )
     quarantine_s: float = _setting(
         120.0,
         config_values.seconds(),
-        "how long memory stays reserved after a failed transfer; too short a time lets late bytes damage KV",
+        "Memory stays reserved this long after a failed transfer, because late bytes could damage other KV. Raise it "
+        "if your network can deliver bytes even later.",
     )
     transfer_timeout_s: float = _setting(
         90.0,
         config_values.seconds(),
-        "longest wait for a call to the store (Mooncake gives up at 60 s)",
+        "A call to the store fails after this time. Leave it above the 60 s after which Mooncake gives up.",
     )
-    load_timeout_s: float = _setting(60.0, config_values.seconds(), "a load that takes longer is computed instead")
+    load_timeout_s: float = _setting(
+        60.0,
+        config_values.seconds(),
+        "If a load takes longer, vLLM computes the tokens instead. Raise it for long prompts on a slow network.",
+    )
     silence_timeout_s: float = _setting(
         1.5,
         config_values.seconds(),
-        "a load is computed instead if one call gets no answer for so long, plus 1 s for each 64 MiB; raise it for a slow disk",
+        "A load fails if one call gets no answer for this time, plus 1 s for each 64 MiB. Raise it for a slow disk.",
     )
     max_store_attempts: int = _setting(
-        3, config_values.count(at_least=1), "tries to save a block; raise it if saves often fail"
+        3, config_values.count(at_least=1), "The engine tries this often to save a block. Raise it if saves often fail."
     )
-    retry_backoff_s: float = _setting(1.0, config_values.seconds(), "the pause between these tries")
+    retry_backoff_s: float = _setting(
+        1.0,
+        config_values.seconds(),
+        "The engine waits this long before it saves a block again. Raise it if outages outlast all attempts.",
+    )
     min_load_tokens: int = _setting(
-        0, config_values.count(at_least=0), "shorter hits are computed; raise it if short loads do not pay"
+        0,
+        config_values.count(at_least=0),
+        "The engine computes shorter hits instead of loading them. Raise it if short loads do not pay.",
     )
     decline_slow_loads: bool = _setting(
         True,
         config_values.flag,
-        "compute hits while the store is slower than computing; false: load every hit",
+        "The engine computes hits while loading is slower than computing. Turn it off to load every hit.",
     )
     shared_load_wait_s: float = _setting(
         10.0,
         config_values.seconds(may_be_0=True),
-        "longest wait for another request's load of the same blocks; 0: each loads its own",
+        "A request waits this long for another request that loads the same blocks. Set 0 to let each request load for "
+        "itself.",
     )
     max_loads_in_flight: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "most requests that load at once; a further request computes its prompt. Set it if loads crowd the KV cache",
+        "This many requests may load at once, and further requests compute their prompts. Set it if loads crowd the "
+        "KV cache.",
     )
     max_kept_bytes: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=0)),
-        "most bytes that one engine protects for `keep` and hints; not set: a quarter of global_segment_size, "
-        "or 1 GiB with standalone-store",
+        "Requests may keep this many bytes from eviction, for each engine. The default is a quarter of "
+        "`global_segment_size`, or 1 GiB with `standalone-store`. Set it when several engines share a store.",
     )
     shutdown_timeout_s: float = _setting(
         10.0,
         config_values.seconds(),
-        "longest wait for transfers at the end, if vLLM allows it",
+        "An ending engine waits at most this long for its transfers. Raise it together with vLLM's own limits if the "
+        "last saves matter.",
     )
     embedded_linger_s: float = _setting(
         1800.0,  # a restart loads the weights before it asks for the store, which takes many minutes for a large model
         config_values.seconds(may_be_0=True),
-        "how long the local store outlives its last engine",
+        "The local store stays this long after its last engine. Lower it to get the memory back sooner.",
     )
     store_owners: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "memory owners (at most 32) of a store that kvledger starts; not set: by GPUs and cores",
+        "A store that kvledger starts splits its memory among this many memory owners, at most 32. Raise it if "
+        "transfers over TCP are slow and cores are idle.",
     )
     embedded_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "folder of the local store's log (another folder is another store), or of the socket of `kvledger store`",
+        "The local store has its log in this directory, and `kvledger store` with a master has its socket there. Name "
+        "another directory to get a second local store.",
     )
     master_http: str = _setting(
         "auto",
         config_values.master_http,
-        "host:port of the master's HTTP port, or off; auto: the local store's, or 9003 beside port 50051",
+        "kvledger reads the store's figures and memory owners from this `host:port` of the master, unless it is "
+        "`off`. `auto` finds the local store, and assumes 9003 for a master on port 50051. Set it for every other "
+        "master.",
     )
     log_requests: bool = _setting(
         False,
         config_values.flag,
-        "The engine logs one line for each request: the tokens from each tier, the time, and why the rest is computed. "
-        "Set it to true to learn why a request did not hit",
+        "The engine logs one line for each request, with its hits and the reason for its misses. Turn it on to learn "
+        "why a request did not hit.",
     )
     trace_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "folder for a recording of the protocol's events",
+        "The engine records its protocol events in this directory. Set it to investigate a bug.",
     )
     old_master_address: str | None = None
     """The first address of "OLD to NEW". `master_server_address` then holds only the second address."""
