@@ -1,8 +1,28 @@
-"""The manual promises only what a test checks, and shows only commands that every install has."""
+"""The manual promises only what a test checks, shows only commands that parse, and stays short."""
 
+import functools
+import importlib
 import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
 
+import pytest
+import typer
+
+from kvledger.cli.app import app
+from kvledger.cli.doctor import SERVER
+from kvledger.cli.serve import split_arguments
+from kvledger.errors import ConfigError
 from tests.tools.test_references import ROOT, name, pages
+
+MAX_WORDS = 53_000
+FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+INDENTED = re.compile(r"(?:^    .*\n)+", re.MULTILINE)
+INLINE = re.compile(r"`([^`\n]+)`")
+# A command begins a line, follows another command, or follows the name of the image. Variables may come first.
+COMMAND_START = re.compile(r"(?:^|[$&;|] |kvledger-serve\s) *(?:\w+=\S+ +)*kvledger +(?=[a-z-])", re.MULTILINE)
+PLACEHOLDER_FILE = re.compile(r"FILE|[\w-]+\.jsonl?")
 
 
 def text_of(page: str) -> str:
@@ -23,3 +43,92 @@ def test_no_page_shows_vllms_own_command():
     """In vLLM's build for CPUs, the command `vllm` ends with PackageNotFoundError."""
     command = re.compile(r"^    +(\w+=\S+ )*vllm ", re.MULTILINE)
     assert [name(page) for page in pages() if command.search(page.read_text(encoding="utf-8"))] == []
+
+
+def test_all_pages_together_stay_within_their_words():
+    words = sum(len(page.read_text(encoding="utf-8").split()) for page in pages())
+    assert words <= MAX_WORDS
+
+
+# -- every `kvledger` command parses ------------------------------------------------
+
+
+def commands_in(code: str) -> Iterator[list[str]]:
+    """The arguments of each `kvledger` command in a piece of shell code."""
+    code = code.replace("\\\n", " ")
+    for start in COMMAND_START.finditer(code):
+        # A command ends with its line, unless a quote is open there.
+        command = re.match(r"""(?:'[^']*'|"[^"]*"|[^\n#&;|>])*""", code[start.end() :])
+        yield shlex.split(command[0])
+
+
+def commands_of(text: str) -> Iterator[tuple[list[str], bool]]:
+    """The arguments of each command of a page, and whether the command stands within a sentence."""
+    blocks = [code for language, code in FENCED.findall(text) if language in ("", "sh", "bash", "console")]
+    text = FENCED.sub("", text)
+    for block in blocks + INDENTED.findall(text):
+        yield from ((arguments, False) for arguments in commands_in(block))
+    for code in INLINE.findall(text):
+        yield from ((arguments, True) for arguments in commands_in(code))
+
+
+@functools.cache
+def vllms_parser():
+    server = importlib.import_module(SERVER)
+    [command] = server.cmd_init()
+    return command.subparser_init(server.FlexibleArgumentParser(prog="vllm").add_subparsers())
+
+
+def parse(arguments: list[str], *, may_be_a_name: bool) -> None:
+    """Parse as the program does, but run nothing. A sentence may name a command without its arguments."""
+    command = typer.main.get_command(app)
+    while arguments and arguments[0] in getattr(command, "commands", {}):
+        command = command.commands[arguments[0]]
+        arguments = arguments[1:]
+    if arguments in (["--help"], ["--version"]) or (may_be_a_name and not arguments):
+        return
+    if hasattr(command, "commands") and arguments and not arguments[0].startswith("-"):
+        raise typer.BadParameter(f"there is no command {arguments[0]!r}")
+
+    for file in filter(PLACEHOLDER_FILE.fullmatch, arguments):
+        Path(file).touch()  # the parser checks that some files exist
+    context = command.make_context("kvledger", list(arguments))
+    if command.name in ("serve", "verify"):  # these commands leave most options to vLLM
+        _, for_vllm = split_arguments(list(context.params["arguments"] or []))
+        vllms_parser().parse_args(for_vllm)
+
+
+def wrong_commands(text: str) -> list[str]:
+    wrong = []
+    for arguments, inline in commands_of(text):
+        try:
+            parse(arguments, may_be_a_name=inline)
+        except (typer.TyperException, ConfigError, ValueError, SystemExit) as error:
+            wrong.append(f"kvledger {shlex.join(arguments)}: {error!r}")
+    return wrong
+
+
+def test_each_command_of_the_manual_parses(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    texts = {name(page): page.read_text(encoding="utf-8") for page in pages()}
+    assert sum(len(list(commands_of(text))) for text in texts.values()) > 80
+    assert [f"{page}: {wrong}" for page, text in texts.items() for wrong in wrong_commands(text)] == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Run `kvledger clear --force`.",
+        "Run `kvledger store halt`.",
+        "Run `kvledger status`.",
+        "    kvledger clear\n",
+        "    KVLEDGER_DISK_DIR=/mnt kvledger keys --sample many  # a comment\n",
+        "    cd /tmp && kvledger doctor --setting\n",
+        "    docker run \\\n        kvledger-serve kvledger store --size 1\n",
+        "```sh\nkvledger serve MODEL \\\n    --no-such-flag\n```\n",
+        "    kvledger serve MODEL --kv-transfer-config '{\n        \"kv_role\": kv_both}'\n",
+    ],
+)
+def test_a_wrong_command_is_noticed(text, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert len(wrong_commands(text)) == 1
