@@ -258,7 +258,7 @@ class Settings:
     secret_file: str | None = _setting(
         None,
         config_values.secret_path,
-        "The engine encrypts its objects with the secret in this file, and uses only objects with the same secret. "
+        "The engine encrypts its objects with the secret in this file, and uses only objects that this file can open. "
         "Set it if others can reach the store or the disk.",
     )
     integrity: Literal["on", "off", "crc32c"] = _setting(
@@ -295,7 +295,7 @@ class Settings:
         config_values.choice("auto", "staged", "direct"),
         "`staged` copies KV through host memory. `direct` saves that copy, but checks less and has not run on a GPU. "
         "An engine with `disk_dir` is always staged. `auto` is staged, too; with another protocol than `tcp`, its "
-        "objects have the byte order of `direct`.",
+        "objects have the byte order of `direct`. Set `staged` on such engines to share with engines that use `tcp`.",
     )
     shared_memory: bool = _setting(
         True,
@@ -329,8 +329,8 @@ class Settings:
     refused_retry_s: float = _setting(
         1.0,
         config_values.seconds(may_be_0=True),
-        "A rank retries for at most this long when a full store refuses its objects. Saved objects earn that time "
-        "back. Raise it if the master evicts slowly.",
+        "A rank retries for at most this long when a full store refuses its objects. All saves of the rank share this "
+        "time, and each saved object gives a part of it back. Raise it if the master evicts slowly.",
     )
     lookup_timeout_s: float = _setting(
         2.0, config_values.seconds(), "A lookup that takes longer is a miss. Raise it for a distant or busy master."
