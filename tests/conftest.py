@@ -44,11 +44,13 @@ CHOICES = {
         "tests/integration/test_copies.py": "",
         "tests/integration/test_retention.py": "::test_hints_",
         "tests/unit/cache/": "",
+        "tests/unit/test_times.py": "::test_vllm_",
         "tests/unit/worker/memory/test_kernel_launches.py": "",
         "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger-[12]\]",
     },
     "mooncake_interface": {
-        f"tests/integration/test_{name}": "" for name in ("mooncake_", "cleared_store.py", "shared_memory.py")
+        **{f"tests/integration/test_{name}": "" for name in ("mooncake_", "cleared_store.py", "shared_memory.py")},
+        "tests/unit/test_times.py": "::test_mooncake_",
     },
     "main_job": {"tests/e2e/test_demo.py": r"::test_main_job\["},
     "published": {"tests/published/": ""},

@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import math
 import threading
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from kvledger.local_store.lease import list_keys, running_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
 from kvledger.settings.config import load_settings
+from kvledger.times import UNREACHABLE_PEER_S
 from kvledger.worker import selftest
 from kvledger.worker.selftest import MOST_BYTES, batch_bytes, check_round_trip
 from tests.support import ranks
@@ -127,6 +129,20 @@ def test_an_owner_that_is_never_reached_is_named_although_other_owners_work(rank
     assert check_round_trip(rank.threads, MOST_BYTES, "tcp") == BATCH - 1
     assert "same protocol" in caplog.text
     assert {len(keys) for keys in puts} == {BATCH}
+
+
+@pytest.mark.parametrize("mode", ["staged"])
+def test_the_retries_of_some_cache_groups_leave_the_next_group_its_time(rank, monkeypatch):
+    """With an unreachable owner each group repeats its puts, and a real put may take seconds to fail."""
+    slept, allowed, wait = [], [], selftest.wait
+    monkeypatch.setattr(selftest, "time", SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append))
+    monkeypatch.setattr(selftest, "wait", lambda calls, timeout_s: allowed.append(timeout_s) or wait(calls, 30))
+    layouts = rank.threads.save.context.layouts
+    for group in (1, 2):
+        monkeypatch.setitem(layouts, group, layouts[0])
+    failing_first_rows(rank, math.inf)
+    assert check_round_trip(rank.threads, MOST_BYTES, "tcp") == 3 * (BATCH - 1)
+    assert min(allowed) > UNREACHABLE_PEER_S
 
 
 def test_a_store_that_is_smaller_than_a_block_does_not_stop_the_start(tmp_path, keys):

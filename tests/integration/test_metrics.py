@@ -241,7 +241,7 @@ def await_reading(engine: LiveEngine) -> None:
 
 
 def test_a_store_that_evicts_to_its_ssd_tier(tmp_path, monkeypatch):
-    monkeypatch.setattr(store_watch, "EVERY_S", 0.2)
+    monkeypatch.setattr(store_watch, "STORE_READ_EVERY_S", 0.2)
     monkeypatch.setattr(store_watch, "KEPT", 1000)
     (tmp_path / "disk").mkdir()
     tier = {"FILE_STORAGE_PATH": tmp_path / "disk", "TOTAL_SIZE_LIMIT_BYTES": 1 << 30}
@@ -280,7 +280,7 @@ def test_a_store_that_evicts_to_its_ssd_tier(tmp_path, monkeypatch):
 
 
 def test_a_hit_from_the_files_of_the_master_is_not_called_memory(tmp_path, monkeypatch):
-    monkeypatch.setattr(store_watch, "EVERY_S", 0.1)
+    monkeypatch.setattr(store_watch, "STORE_READ_EVERY_S", 0.1)
     with (
         disk_store(tmp_path, f"--root_fs_dir={tmp_path}") as store,
         live_engine(store, mode="embedded", global_segment_size="16MiB", local_buffer_size="16MiB") as cold,
@@ -296,7 +296,7 @@ def test_a_hit_from_the_files_of_the_master_is_not_called_memory(tmp_path, monke
 
 
 def test_the_embedded_store_is_watched_without_a_setting(tmp_path, monkeypatch):
-    monkeypatch.setattr(store_watch, "EVERY_S", 0.1)
+    monkeypatch.setattr(store_watch, "STORE_READ_EVERY_S", 0.1)
     with running_local_store(tmp_path, 32 << 20) as store, live_engine(store, around=on_embedded(tmp_path)) as engine:
         front = FrontEnd(engine)
         engine.serve("a", PROMPT)

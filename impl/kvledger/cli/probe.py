@@ -16,11 +16,10 @@ import typer
 from kvledger.cli.common import console, told
 from kvledger.mooncake.host.addresses import check_master
 from kvledger.observe.metrics import LANE_UP
+from kvledger.times import STATUS_STALE_S
 
 HOST = "127.0.0.1"
 TIMEOUT_S = 5.0
-STALE_S = 10.0
-"""`kvledger store` writes its status every second."""
 
 probe = typer.Typer(help="Check a process on this host. The exit code is 1 if it is not healthy.", no_args_is_help=True)
 
@@ -50,8 +49,8 @@ def owner(
         age_s, reaches_master = time.monotonic() - status["at"], status["joined"]
     except (OSError, ValueError, KeyError, TypeError) as error:
         _fail(f"{file} has no status ({error}); start kvledger store --status-file {file}")
-    if not 0 <= age_s <= STALE_S:  # a negative age comes from before a reboot
-        _fail(f"{file} is older than {STALE_S:g} s; restart kvledger store")
+    if not 0 <= age_s <= STATUS_STALE_S:  # a negative age comes from before a reboot
+        _fail(f"{file} is older than {STATUS_STALE_S:g} s; restart kvledger store")
     if joined and not reaches_master:
         _fail("the memory owner does not reach its master; check the master and the network")
 

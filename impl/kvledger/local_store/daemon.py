@@ -34,7 +34,7 @@ from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError, StoreError
 from kvledger.faults import Faults
 from kvledger.local_store import restart
-from kvledger.local_store.disk import FLUSH_S, Disk, buffer_bytes, disk_root
+from kvledger.local_store.disk import Disk, buffer_bytes, disk_root
 from kvledger.local_store.lease_socket import (
     LONGEST_LINE,
     MEMORY_REQUEST,
@@ -50,7 +50,7 @@ from kvledger.local_store.lease_socket import (
 )
 from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.migration import migrate
-from kvledger.local_store.owners import CLOSE_S, NO_GPUS, Host, Owners, local_store_owners, standalone_owners
+from kvledger.local_store.owners import NO_GPUS, Host, Owners, local_store_owners, standalone_owners
 from kvledger.local_store.ports import free_ports
 from kvledger.local_store.process import bound_log, drop_inherited_limits, end_first_without_memory, open_log
 from kvledger.mooncake.host.addresses import master_answers
@@ -58,6 +58,14 @@ from kvledger.mooncake.host.installed import master_binary
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
 from kvledger.mooncake.ssd_folder import NOBODY, VARIABLE
 from kvledger.settings.config import Settings
+from kvledger.times import (
+    DAEMON_TICK_S,
+    FLUSH_S,
+    MASTER_END_TIMEOUT_S,
+    MASTER_START_TIMEOUT_S,
+    SCAN_TIMEOUT_S,
+    resize_timeout_s,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -65,9 +73,6 @@ NAME_IS_TAKEN = 3
 """Exit status of a launcher that was not the first."""
 LISTENS = b"+"
 """What a new daemon reports to its starter when guests can connect."""
-MASTER_END_TIMEOUT_S = 5.0
-MASTER_START_TIMEOUT_S = 20.0
-RESIZE_TIMEOUT_S = 60.0
 STARTER_TIMEOUT_S = 5.0  # whoever has started the daemon asks it at once
 FIRST_LEASE_S = 30.0  # how long a fresh daemon waits for its first engine, whatever the linger time
 EVICTION_FLAGS = ("--eviction_high_watermark_ratio=0.865", "--eviction_ratio=0.003")
@@ -79,9 +84,6 @@ SSD_TIER_FLAGS = (
     "--promotion_admission_threshold=1",
     "--promotion_max_per_heartbeat=256",
 )
-SCAN_TIMEOUT_S = 1800.0
-"""Mooncake's SSD tier reads the record of each object at its start, and the daemon cannot answer meanwhile."""
-TICK_S = 1.0
 ENDS = (signal.SIGTERM, signal.SIGINT)
 _PORT_ATTEMPTS = 5
 _POLL_S = 0.02
@@ -347,7 +349,7 @@ class Daemon:
             listener.setblocking(False)
             self._selector.register(listener, selectors.EVENT_READ, functools.partial(self._accept_all, listener))
         while not (reason := self._reason_to_end()):
-            for key, _ in self._selector.select(min(self._stays_s() or TICK_S, TICK_S)):
+            for key, _ in self._selector.select(min(self._stays_s() or DAEMON_TICK_S, DAEMON_TICK_S)):
                 key.data()
             self._store.watch_disk()
             tick()
@@ -445,8 +447,7 @@ class Daemon:
         elif request.ask == "stop":
             self._told_to_end = f"process {guest.pid} asked for it"
         elif request.ask == "resize":
-            scan_s = SCAN_TIMEOUT_S if self._store.disk else 0.0
-            with _bounded(RESIZE_TIMEOUT_S + CLOSE_S * len(self._store.owners) + scan_s):
+            with _bounded(resize_timeout_s(len(self._store.owners), ssd_tier=self._store.disk is not None)):
                 self._store.resize(request.segment_bytes, may_empty=request.may_empty)
             logger.info("the store has %d bytes now", self._store.owners.segment_bytes)
         elif request.ask != "show":

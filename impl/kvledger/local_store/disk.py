@@ -21,6 +21,7 @@ from kvledger.mooncake import ssd_files
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.ssd_folder import VARIABLE, SsdFolder, claim_in, named_root
 from kvledger.settings.config import Settings
+from kvledger.times import FLUSH_S
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +31,7 @@ KEPT_FREE = 256 << 20
 """Mooncake removes its own files to leave so much of the file system free."""
 CHECK_S = 5.0
 SLOW_S = 10.0
-QUIET_S, FLUSH_S = 1.5, 10.0
+QUIET_S = 1.5
 _BUFFER = "MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES"
 _LEAST_BUFFER, _MOONCAKE_BUFFER = 256 << 20, 1280 << 20
 _REPORTED = "MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES"

@@ -30,7 +30,7 @@ from pathlib import Path
 
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import earlier_daemon, restart
-from kvledger.local_store.daemon import LISTENS, NAME_IS_TAKEN, SCAN_TIMEOUT_S
+from kvledger.local_store.daemon import LISTENS, NAME_IS_TAKEN
 from kvledger.local_store.disk import buffer_bytes, disk_root
 from kvledger.local_store.lease_socket import (
     LONGEST_LINE,
@@ -44,21 +44,24 @@ from kvledger.local_store.lease_socket import (
     socket_name,
     to_line,
 )
-from kvledger.local_store.owners import CLOSE_S, NO_GPUS, UNCACHED_COPIES, check_owners
+from kvledger.local_store.owners import NO_GPUS, UNCACHED_COPIES, check_owners
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment, memory_available, readable
 from kvledger.mooncake.master_http import list_keys as list_keys
 from kvledger.mooncake.master_http import used_bytes as used_bytes
 from kvledger.mooncake.ssd_folder import VARIABLE
 from kvledger.settings.config import Settings, load_settings
+from kvledger.times import (
+    ANSWER_TIMEOUT_S,
+    JOIN_TIMEOUT_S,
+    SCAN_TIMEOUT_S,
+    START_TIMEOUT_S,
+    STOP_TIMEOUT_S,
+    resize_answer_timeout_s,
+)
 
 logger = logging.getLogger(__name__)
 
-START_TIMEOUT_S = 60.0
-JOIN_TIMEOUT_S = 90.0  # a start by somebody else fits in
 LAUNCH_TIMEOUT_S = 30.0
-ANSWER_TIMEOUT_S = 10.0
-RESIZE_TIMEOUT_S = 70.0  # the daemon gives up before
-END_TIMEOUT_S = 20.0
 HTTP_TIMEOUT_S = 10.0
 _LOG_TAIL_LINES = 20
 _RPC_PROTOCOL = "MC_RPC_PROTOCOL"
@@ -150,7 +153,7 @@ class LocalStore:
                 self._connection.shutdown(socket.SHUT_RDWR)  # also ends copies of it in forked children
             self._connection.close()
 
-    def stop(self, timeout_s: float = END_TIMEOUT_S) -> None:
+    def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """End the daemon and its master now, whoever else uses them, and wait for that."""
         with self._lock, contextlib.suppress(OSError):
             if self.info.takes_requests:
@@ -272,7 +275,7 @@ def resize_local_store(settings: Settings, segment_bytes: int, *, may_empty: boo
             "an earlier release started this store, and its size is fixed; end it with `kvledger store stop`",
         )
     request = Request(ask="resize", segment_bytes=segment_bytes, may_empty=may_empty)
-    return _answer_of(settings, request, RESIZE_TIMEOUT_S + CLOSE_S * (found.owners or 0))
+    return _answer_of(settings, request, resize_answer_timeout_s(found.owners or 0, ssd_tier=found.ssd_tier))
 
 
 def _answer_of(settings: Settings, request: Request, timeout_s: float) -> DaemonInfo | None:

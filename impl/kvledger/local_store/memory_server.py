@@ -21,13 +21,13 @@ import msgspec
 from kvledger.local_store import memory_files
 from kvledger.local_store.owners import Owner
 from kvledger.mooncake.codes import Code
+from kvledger.times import PUTS_END_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 
 LONGEST_PUT = 64 << 20
 MOST_FILES = 253
 """Linux passes no more descriptors in one message. The memory of further owners is read over TCP."""
-END_TIMEOUT_S = 70.0  # Mooncake gives a transfer up after 60 s
 
 
 class Put(msgspec.Struct):
@@ -60,7 +60,7 @@ class MemoryServer:
             with contextlib.suppress(OSError):
                 connection.shutdown(socket.SHUT_RD)
         for thread in self._guests:
-            thread.join(END_TIMEOUT_S)
+            thread.join(PUTS_END_TIMEOUT_S)
 
     def _talk(self, connection: socket.socket, owners: Sequence[Owner]) -> None:
         try:

@@ -26,6 +26,7 @@ from kvledger.mooncake.host.memory import SMALLEST_SEGMENT
 from kvledger.mooncake.loopback import listening_ports
 from kvledger.mooncake.ssd_folder import SsdFolder
 from kvledger.settings.config import Settings
+from kvledger.times import CLOSE_S
 
 logger = logging.getLogger(__name__)
 
@@ -36,8 +37,6 @@ MOST = 32
 """Each owner takes about 20 threads and two ports, and Mooncake closes one owner after the other."""
 SMALLEST_DEFAULT_SHARE = 512 << 20
 """An object must fit into one owner. With this share, a store of 4 GiB can have eight owners."""
-CLOSE_S = 3.0
-"""The time to allow for each owner that is closed. Mooncake needs up to 2 s."""
 NO_GPUS = {"CUDA_VISIBLE_DEVICES": ""}
 """Mooncake's builds for CUDA ask CUDA about every address, which can open a context on GPU 0. An owner needs no GPU."""
 UNCACHED_COPIES = {"GLIBC_TUNABLES": f"glibc.cpu.x86_non_temporal_threshold={128 << 10}"}

@@ -18,11 +18,9 @@ from kvledger.mooncake.codes import Code
 from kvledger.mooncake.forwarding import ForwardingClient
 from kvledger.mooncake.join import ConnectStore, join_store
 from kvledger.settings.config import Settings
+from kvledger.times import REJOIN_CLOSE_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
-
-CLOSE_TIMEOUT_S = 6.0
-"""For calls to the store that has ended: they return after about 4.3 s."""
 
 
 class RejoiningClient(ForwardingClient):
@@ -74,7 +72,7 @@ class RejoiningClient(ForwardingClient):
             )
         finally:
             if ended is not None:
-                ended.close(CLOSE_TIMEOUT_S)
+                ended.close(REJOIN_CLOSE_TIMEOUT_S)
 
     def _joined(self) -> StoreClient:
         """A new handle that knows the memory."""

@@ -26,11 +26,11 @@ from kvledger.local_store.memory_files import Mapping, Span
 from kvledger.local_store.memory_server import LONGEST_PUT, MOST_FILES, Put
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
+from kvledger.times import PUT_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 
 ANSWER_TIMEOUT_S = 5.0
-PUT_TIMEOUT_S = 65.0  # Mooncake gives a transfer up after 60 s
 RETRY_S, LONGEST_RETRY_S = 0.2, 30.0
 
 

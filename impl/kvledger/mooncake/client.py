@@ -10,7 +10,7 @@ Facts about Mooncake 0.3.13 that shape this: its `setup` and `close` keep Python
 process runs meanwhile and no timeout can be put around them. Hence the probe before `setup` (an address that accepts
 connections without being a master holds `setup` for ten minutes) and before `close` (a client that gave memory waits
 about 15 s for a master that is gone). An interpreter that ends while a thread is in a native call is aborted when that
-call returns. Removal skips objects that were read or asked for within the key lease (10 s by default). A tenant is
+call returns. Removal skips objects that were read or asked for within their lease (`times.LEASE_S`). A tenant is
 ignored by a master without --enable_multi_tenants. Memory of the same process is reached by memcpy, of another one over
 TCP. Of Mooncake's environment variables this module sets REFRESH, WRITE_SOON, KEEP_USED, and MC_USE_IPV6 for a master
 without IPv4.
@@ -45,13 +45,13 @@ from kvledger.mooncake.native_log import LEVEL, quiet_start
 from kvledger.mooncake.ssd_folder import KEEP_USED, NOBODY, WRITE_SOON, SsdFolder, claim_ssd_folder
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import P2P_HANDSHAKE, is_locator
+from kvledger.times import EXIT_TIMEOUT_S
 
 __all__ = ["StoreClient"]
 
 logger = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 5.0
-EXIT_TIMEOUT_S = 5.0  # with a dead master a call returns after about 4.3 s
 FULL_BUFFER_S, FULL_BUFFER_PAUSE_S = 2.0, 0.02
 """How long a get waits for room for one object in the buffer of an owner's SSD tier, and how often it asks."""
 HEALTHY, CLOSED, UNREACHABLE = 0, 1, 2  # what `health` answers, as Mooncake does

@@ -14,9 +14,8 @@ import time
 from kvledger.errors import StoreError
 from kvledger.mooncake.host.addresses import master_answers, split_address
 from kvledger.settings.config_values import endpoints
+from kvledger.times import ELECTION_S
 
-ELECTION_S = 30.0
-"""An election takes about 10 s."""
 CLUSTER = "MC_STORE_CLUSTER_ID"
 _ANSWER_S = 2.0
 _PAUSE_S = 0.25

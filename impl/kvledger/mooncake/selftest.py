@@ -17,13 +17,10 @@ from kvledger.errors import StoreError
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, describe, is_missing, is_no_space
+from kvledger.times import DEAD_OWNER_S, SELF_TEST_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 
-TIMEOUT_S = 30.0
-"""Longest time for all of it. A transfer that cannot reach its peer keeps a call for 5 to 10 s."""
-DEAD_OWNER_S = 15.0
-"""A failed test is repeated for so long, because the master hands out the memory of a dead owner for 10 s."""
 RETRY_FOR_S = 2.0
 RETRY_PAUSE_S = 0.25
 OBJECT_BYTES = 4096
@@ -52,7 +49,7 @@ def remedy_for(code: int) -> str:
     return f"{describe(code)}; {_REMEDIES.get(code, 'see the logs of the master and of the memory owners')}"
 
 
-def self_test(client: StoreClient, keys: KeySpace, *, timeout_s: float = TIMEOUT_S) -> bool:
+def self_test(client: StoreClient, keys: KeySpace, *, timeout_s: float = SELF_TEST_TIMEOUT_S) -> bool:
     """Put, ask for, get, compare and remove an object of 4 KiB under `keys`' prefix. Leaves nothing behind.
 
     A store without space is asked again for two seconds, because it may be about to evict. Then it is warned of, no more:

@@ -21,6 +21,7 @@ from pathlib import Path
 from kvledger.errors import StoreError
 from kvledger.mooncake.master_http import read_page
 from kvledger.mooncake.ssd_files import FILE_NAME
+from kvledger.times import FORGOTTEN_S
 
 logger = logging.getLogger(__name__)
 
@@ -32,8 +33,6 @@ KEEP_USED = {"MOONCAKE_OFFLOAD_BUCKET_EVICTION_POLICY": "lru"}
 """By default a full disk loses its oldest files, also those that are read all the time."""
 NOBODY = "nobody"
 """In the lock file: no master knows the folder's objects."""
-FORGOTTEN_S = 33.0
-"""With default flags, a master of 0.3.13 forgets a silent owner after 10 s, and a master of 0.3.14 after 30 s."""
 LONGEST_WAIT_S = 300.0
 _POLL_S = 1.0
 _FOLDER_NAME = re.compile(r"kvledger-[0-9]+")

@@ -16,9 +16,6 @@ SCHEDULER = "scheduler"
 OWN_CACHE, MEMORY, DISK, UNKNOWN_TIER = "own_cache", "store_memory", "store_disk", "store_unknown"
 """Values of the label `source`."""
 
-FRESH_S = 60.0
-"""An older reading of the master's metrics no longer describes the store."""
-
 
 class Type(enum.Enum):
     """How values of one series are put together."""

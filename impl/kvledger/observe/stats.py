@@ -9,6 +9,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorProm
 from kvledger.observe import metrics
 from kvledger.observe.meter import merge
 from kvledger.observe.metrics import METRICS, SECONDS, SEPARATOR, Metric, Type
+from kvledger.times import STORE_READING_FRESH_S
 
 TOLD: dict[str, tuple[Metric, str, int]] = {
     "hit_tokens": (metrics.LOOKUP_TOKENS, "hit", 1),
@@ -65,7 +66,7 @@ class Summary(LedgerStats):
     def _store(self) -> dict[str, float]:
         """Here 0 is news, and an unknown figure is left out."""
         said: dict[str, float] = {}
-        if time.time() - max(self._values(metrics.STORE_READ_AT), default=0.0) > metrics.FRESH_S:
+        if time.time() - max(self._values(metrics.STORE_READ_AT), default=0.0) > STORE_READING_FRESH_S:
             return said
         for name, tier in (("store_full_pct", "memory"), ("disk_full_pct", "disk")):
             if capacity := sum(self._values(metrics.STORE_CAPACITY, tier)):

@@ -15,10 +15,10 @@ from kvledger.observe import metrics
 from kvledger.observe.folder import FolderUsage
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
+from kvledger.times import STORE_READ_EVERY_S
 
 logger = logging.getLogger(__name__)
 
-EVERY_S = 5.0
 KEPT = 13
 """Readings for the eviction rate: one minute, because Mooncake evicts in bursts."""
 _UNKNOWN = (
@@ -45,7 +45,7 @@ class StoreWatch:
         """The thread's work, until `close`."""
         while not self._closed.is_set():
             self.poll(time.monotonic())
-            self._closed.wait(EVERY_S)
+            self._closed.wait(STORE_READ_EVERY_S)
 
     def poll(self, now: float) -> None:
         """Renew `readings`. Logs one line for each outage."""

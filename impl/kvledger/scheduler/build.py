@@ -27,6 +27,7 @@ from kvledger.protocol import Breaker, Ledger, PinTable
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
+from kvledger.times import OLD_STORE_SHARE
 from kvledger.vllm_glue import compat, reach
 
 if TYPE_CHECKING:
@@ -34,9 +35,6 @@ if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
 
 logger = logging.getLogger("kvledger.assembly")  # logging configurations know this name
-
-OLD_STORE_SHARE = 0.1
-"""The share of `lookup_timeout_s` that a lookup waits for an answer of the old store."""
 
 
 def make_scheduler_side(

@@ -8,9 +8,7 @@ import threading
 import time
 from collections.abc import Callable
 
-TICK_S = 0.25
-LONGEST_GAP_S = 1.0
-"""A longer time between two readings counts as this much."""
+from kvledger.times import CLOCK_TICK_S, LONGEST_GAP_S
 
 
 class RunningClock:
@@ -32,7 +30,7 @@ class RunningClock:
             return self._last - self._frozen_s
 
     def _tick(self) -> None:
-        while not self._closed.wait(TICK_S):
+        while not self._closed.wait(CLOCK_TICK_S):
             self()
 
     def close(self) -> None:

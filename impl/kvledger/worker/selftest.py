@@ -17,8 +17,9 @@ import torch
 from kvledger.background import call_in_thread
 from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code, describe, is_final, is_missing, is_no_space
-from kvledger.mooncake.selftest import DEAD_OWNER_S, MARK, UNREACHABLE, remedy_for
+from kvledger.mooncake.selftest import MARK, UNREACHABLE, remedy_for
 from kvledger.settings.config import Settings
+from kvledger.times import BLOCK_TEST_TIMEOUT_S, DEAD_OWNER_S
 from kvledger.worker.memory.gpudirect import choose_flush
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.staging import Slot, StagingArea
@@ -27,8 +28,6 @@ from kvledger.worker.transfer.threads import TransferThreads
 
 logger = logging.getLogger(__name__)
 
-TIMEOUT_S = 40.0
-"""For all calls to the store together. Mooncake itself gives up a call after 60 s."""
 GOOD_PUTS = 16
 """After a failed put, so many objects in a row must arrive. Fewer could all miss an unreachable owner by chance."""
 PAUSE_S = 1.0
@@ -45,15 +44,18 @@ def batch_bytes(settings: Settings, ranks: int) -> int:
     return min(MOST_BYTES, int(per_rank * STORE_FRACTION))
 
 
-def check_round_trip(threads: TransferThreads, most_bytes: int, protocol: str, timeout_s: float = TIMEOUT_S) -> int:
+def check_round_trip(
+    threads: TransferThreads, most_bytes: int, protocol: str, timeout_s: float = BLOCK_TEST_TIMEOUT_S
+) -> int:
     """Store, load and compare about `most_bytes`, and at least one block of each cache group. Restores the blocks.
 
     Returns how many blocks came back. A store may refuse or evict the objects: that costs only hits.
+    Each group has `timeout_s`, because each group repeats its puts while an owner is unreachable.
 
     Raises:
         StoreError: a transfer failed, took too long, or changed bytes. Bytes may still move, so the rank must not start.
     """
-    context, deadline = threads.save.context, time.monotonic() + timeout_s
+    context = threads.save.context
     if context.device.type not in ("cpu", "cuda"):
         logger.warning(
             "kvledger rank %d: no self-test on %s; if staged transfers fail there, set transfer_mode to 'direct'",
@@ -62,7 +64,11 @@ def check_round_trip(threads: TransferThreads, most_bytes: int, protocol: str, t
         )
         return 0
     layouts = context.layouts.values()
-    return sum(_RoundTrip(threads, layout, protocol, deadline).run(most_bytes // len(layouts)) for layout in layouts)
+    blocks = 0
+    for layout in layouts:
+        deadline = time.monotonic() + timeout_s
+        blocks += _RoundTrip(threads, layout, protocol, deadline).run(most_bytes // len(layouts))
+    return blocks
 
 
 @contextmanager

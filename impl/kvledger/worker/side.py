@@ -28,6 +28,7 @@ from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Figures, Meter
 from kvledger.protocol import Abandoned, Copied, Job, Kind, RankLedger, RankSnapshot, RankView, Report, StepPlan
 from kvledger.settings.config import Settings
+from kvledger.times import FENCE_SHARE, SLOT_SHARE
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 from kvledger.worker.clock import RunningClock
 from kvledger.worker.fence import Fence, record_fence
@@ -183,8 +184,8 @@ class RankSide:
             faults=self._faults,
             meter=self.meter,
             clock=self._clock,
-            fence_timeout_s=0.9 * self._settings.transfer_timeout_s,
-            slot_timeout_s=min(self._settings.transfer_timeout_s / 2, self._settings.stall_timeout_s),
+            fence_timeout_s=FENCE_SHARE * self._settings.transfer_timeout_s,
+            slot_timeout_s=min(SLOT_SHARE * self._settings.transfer_timeout_s, self._settings.stall_timeout_s),
             shared=self._shared,
             folder=self._folder,
             placement=self._placement,

@@ -9,8 +9,9 @@ from prometheus_client import CollectorRegistry, Gauge, generate_latest
 from typer.testing import CliRunner
 
 from kvledger.cli.app import app
-from kvledger.cli.probe import STALE_S, write_status
+from kvledger.cli.probe import write_status
 from kvledger.observe.metrics import LANE_UP
+from kvledger.times import STATUS_STALE_S
 from tests.support.processes import python
 
 
@@ -18,7 +19,7 @@ def exit_code(*arguments: object) -> int:
     return CliRunner().invoke(app, ["probe", *map(str, arguments)], catch_exceptions=False).exit_code
 
 
-@pytest.mark.parametrize(("age_s", "code"), [(0, 0), (STALE_S + 1, 1), (-3600, 1)])
+@pytest.mark.parametrize(("age_s", "code"), [(0, 0), (STATUS_STALE_S + 1, 1), (-3600, 1)])
 def test_an_owner_must_renew_its_status(tmp_path, age_s, code):
     write_status(tmp_path / "status", joined=True, now=time.monotonic() - age_s)
     assert exit_code("owner", tmp_path / "status") == code

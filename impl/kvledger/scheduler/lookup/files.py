@@ -13,11 +13,10 @@ from kvledger.disk.folder import Folder
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace
 from kvledger.scheduler.lookup.other_writers import IN_FOLDER, KeyQuery
+from kvledger.times import FOLDER_LOOKUP_SHARE
 
 Answers = list[list[int]]
 """For each shard of a query, the answer for each name."""
-SHARE_OF_TIMEOUT = 0.125
-"""The share of `lookup_timeout_s` that one round of lookups may wait for the folder."""
 REST = 10
 """After a question that came too late, the folder is left alone for so many times the allowed wait."""
 
@@ -29,7 +28,7 @@ class FileQuestions:
         self._folder = folder
         self._keys = keys
         self._faults = faults
-        self._round_s = self._left_s = SHARE_OF_TIMEOUT * lookup_timeout_s
+        self._round_s = self._left_s = FOLDER_LOOKUP_SHARE * lookup_timeout_s
         self._late: Future[None] | None = None
         self._rests_until = 0.0
 

@@ -22,13 +22,11 @@ from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.request_options import Options
 from kvledger.settings.config import Settings
+from kvledger.times import ANSWER_VALID_S
 from kvledger.vllm_glue.compat import skips_hits
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
-
-ANSWER_VALID_S = 5.0
-"""How long a lookup's answer may wait for admission; the store's key lease (10 s by default) is longer."""
 
 
 @dataclass(slots=True)

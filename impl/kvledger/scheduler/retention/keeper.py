@@ -15,11 +15,7 @@ from kvledger.mooncake.codes import is_no_space
 from kvledger.mooncake.selftest import MARK
 from kvledger.scheduler.retention.holds import Hold, Holds
 from kvledger.scheduler.retention.leases import Leases
-
-RENEW_S = 3.0
-"""A lease lasts 10 s by default, so two renewals in a row may fail."""
-STARVED_S = 30.0
-"""If the store has no room for so long, the kept blocks of many engines fill it. Otherwise it would have evicted something."""
+from kvledger.times import RENEW_S, STARVED_S
 
 
 class Keeper:

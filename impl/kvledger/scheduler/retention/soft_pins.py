@@ -3,8 +3,7 @@
 from collections import OrderedDict
 from collections.abc import Sequence
 
-SOFT_PIN_S = 1800.0
-"""How long a soft pin lasts, unless the master has another `--default_kv_soft_pin_ttl`."""
+from kvledger.times import SOFT_PIN_S
 
 
 class SoftPins:
