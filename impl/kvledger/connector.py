@@ -37,7 +37,7 @@ from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.place import check_hosts, check_one_store, decide_in, is_decided_here, settings_here
 from kvledger.sides import Sides
 from kvledger.vllm_glue import compat, reach
-from kvledger.worker.side import RankSide
+from kvledger.worker.side import RankSide, StepResults
 
 if TYPE_CHECKING:
     from prometheus_client.metrics import MetricWrapperBase as PromMetric
@@ -77,6 +77,10 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         share_vllm_logging()
         self._sides = Sides(self.parts, vllm_config, kv_cache_config, is_scheduler=role is KVConnectorRole.SCHEDULER)
         self._before_the_forward = reach.handled_exception()
+        # What the rank has handed out, and vLLM has not asked for yet.
+        self._failed_loads: set[str] = set()
+        self._bad_blocks: set[int] = set()
+        self._message: KVConnectorWorkerMetadata | None = None
 
     @property
     def _lease(self) -> LocalStore | None:
@@ -273,24 +277,41 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         self.rank_side.submit_stores(forward_failed=reach.handled_exception() not in (None, self._before_the_forward))
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        self.rank_side.collect()
-        return None, self.rank_side.take_finished_loads() or None
+        """The rank hands out one result. vLLM asks for its parts through this hook and the next three, so these parts wait."""
+        results = self.rank_side.collect()
+        self._failed_loads |= results.failed_loads
+        self._bad_blocks |= results.bad_blocks
+        if results.concern_the_scheduler_side:
+            self._add_to_message(results)
+        return None, results.finished_loads or None
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
-        results = super().get_transfer_results(finished_req_ids)
-        results.failed_recving = self.rank_side.take_failed_loads()
+        results = super().get_transfer_results(finished_req_ids)  # calls `get_finished`
+        results.failed_recving = self._failed_loads
+        self._failed_loads = set()
         return results
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        return self.rank_side.take_bad_blocks()
+        bad_blocks = self._bad_blocks
+        self._bad_blocks = set()
+        return bad_blocks
 
     def build_connector_worker_meta(self) -> KVConnectorWorkerMetadata | None:
-        side = self.rank_side
-        reports, copied, abandoned = side.take_reports(), side.take_copied(), side.take_abandoned()
-        samples = side.take_samples()
-        if not (reports or copied or abandoned or samples):
-            return None
-        return LedgerWorkerMetadata.of(reports, copied, side.dead_kinds(), abandoned, side.take_load_seconds(), samples)
+        message = self._message
+        self._message = None
+        return message
+
+    def _add_to_message(self, results: StepResults) -> None:
+        """A poll between steps asks for the message only if a load has ended, so the message may hold several results."""
+        news = LedgerWorkerMetadata.of(
+            reports=results.reports,
+            copied=results.copied,
+            dead_kinds=self.rank_side.dead_kinds(),
+            abandoned=results.abandoned,
+            load_seconds=results.load_seconds,
+            samples=results.samples,
+        )
+        self._message = news if self._message is None else self._message.aggregate(news)
 
     # -- what others see ---------------------------------------------------
 

@@ -78,8 +78,7 @@ class Rank:
         forward()
         self._side.start_loads()
         self._side.submit_stores(forward_failed=False)
-        self._side.collect()
-        reports = self._side.take_reports()
+        reports = self._side.collect().reports
         ended = [self.open.pop(report.job_id) for report in reports]
         if failed := [report.result.name for report in reports if report.result is not Result.DONE]:
             raise RuntimeError(f"jobs ended as {failed}; faults: {self._side.snapshot().faults}")

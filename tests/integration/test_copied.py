@@ -33,12 +33,12 @@ def test_a_copy_that_ends_after_its_job_was_given_up_is_thrown_away(make_rank, s
     held = hold_copies(rank, BLOCKS[-1])
     rank.submit(job(1, Kind.STORE, BLOCKS, BLOCKS))
     assert held.reached.wait(10)
-    rank.side.collect()
-    assert rank.side.take_copied() == []
-    while not (reports := rank.side.take_reports()):
+    results = rank.collect()
+    assert results.copied == []
+    while not results.reports:
         rank.side.wait_idle(0.01)
-        rank.side.collect()
-    assert [r.result for r in reports] == [Result.INDETERMINATE]
+        results = rank.collect()
+    assert [r.result for r in results.reports] == [Result.INDETERMINATE]
     rank.overwrite(BLOCKS)
     held.open()
     wait_until(lambda: not rank.threads.running())

@@ -83,8 +83,7 @@ def quarantine_a_put(store, pipe: Connection) -> None:
     wait_until(lambda: rank.side.snapshot().faults and not rank.threads.running())
     pipe.send("in quarantine")
     receive(pipe)
-    rank.side.collect()
-    pipe.send(rank.side.take_reports())
+    pipe.send(rank.collect().reports)
     pipe.send([report.result for report in rank.reports()])
 
 

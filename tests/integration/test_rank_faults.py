@@ -14,6 +14,7 @@ from harness.faults import Fault, Gate
 from kvledger import background
 from kvledger.protocol import Kind, Result, StepPlan
 from kvledger.worker.fence import Fence
+from kvledger.worker.side import StepResults
 from tests.support.processes import wait_until
 from tests.support.ranks import BLOCKS, OBJECT_BYTES, Rank, hold, job, same_block
 
@@ -63,8 +64,7 @@ class TestStoreFaults:
         rank.submit(job(1, Kind.STORE, [0], [0]))
         while not rank.side.snapshot().quarantined:
             assert not rank.side.wait_idle(0.05)
-        rank.side.collect()
-        assert rank.side.take_reports() == []
+        assert rank.collect().reports == []
         assert [r.result for r in rank.reports()] == [Result.INDETERMINATE]
 
     def test_batches_become_smaller_while_late_transfers_hold_staging_memory(self, make_rank):
@@ -135,8 +135,7 @@ class TestRefused:
         rank.submit(job(1, Kind.STORE, [0], [0]))
         wait_until(lambda: rank.client.calls("put") >= 2)
         rank.side.close()
-        rank.side.collect()
-        assert [(r.job_id, r.bad) for r in rank.side.take_reports()] == [(1, (0,))]
+        assert [(r.job_id, r.bad) for r in rank.collect().reports] == [(1, (0,))]
 
 
 class TestLoadFaults:
@@ -164,11 +163,10 @@ class TestLoadFaults:
         reports = rank.run(job(1, Kind.LOAD, [7, 8, 9], [0, 1, 2], reply_to="r"))
 
         assert [(r.result, r.bad) for r in reports] == [(result, bad)]
-        assert rank.side.take_finished_loads() == {"r"}
-        assert rank.side.take_bad_blocks() == {7 + p for p in bad}
+        assert rank.finished_loads == ["r"]
+        assert sorted(rank.bad_blocks) == [7 + p for p in bad]
         assert all(same_block(rank, 7 + p, stored, p) for p in range(3) if p not in bad)
-        assert rank.side.take_finished_loads() == set()
-        assert rank.side.take_bad_blocks() == set()
+        assert rank.collect() == StepResults()
 
     def test_blocks_behind_a_failed_batch_are_bad_too(self, make_rank, stored):
         rank = make_rank(max_batch_bytes=OBJECT_BYTES, load_threads=1)  # two threads call the store in any order
@@ -201,23 +199,25 @@ class TestLoadFaults:
             2: Result.INDETERMINATE,
             3: Result.DROPPED,
         }
-        assert rank.side.take_finished_loads() == {"r1", "r2", "r3"}
-        assert rank.side.take_bad_blocks() == {1, 2, 3}
+        assert sorted(rank.finished_loads) == ["r1", "r2", "r3"]
+        assert sorted(rank.bad_blocks) == [1, 2, 3]
         gate.open()
         wait_until(lambda: not rank.threads.running())
         assert not any(t.any() for t in rank.caches.values())
 
     def test_a_late_direct_load_fails_its_request_and_is_reported_when_its_bytes_have_moved(self, make_rank, stored):
         rank = make_rank(transfer_mode="direct", load_timeout_s=0.1)
-        side, gate = rank.side, hold(rank.client, "get")
+        gate = hold(rank.client, "get")
         rank.submit(job(1, Kind.LOAD, [4], [2], reply_to="r"))
         assert gate.reached.wait(30.0)
-        wait_until(lambda: side.collect() or side.take_abandoned(), 30.0)
-        assert (side.take_finished_loads(), side.take_failed_loads(), side.take_reports()) == ({"r"}, {"r"}, [])
+        steps = []
+        wait_until(lambda: steps.append(rank.collect()) or steps[-1].abandoned, 30.0)
+        assert (steps[-1].finished_loads, steps[-1].failed_loads) == ({"r"}, {"r"})
+        assert not any(results.reports for results in steps)
         gate.open()
         assert [r.result for r in rank.reports()] == [Result.FAILED]
         assert same_block(rank, 4, stored, 2)
-        assert (side.take_finished_loads(), side.take_bad_blocks()) == (set(), set())
+        assert (rank.finished_loads, rank.bad_blocks) == (["r"], [])
 
     @pytest.mark.parametrize(("kind", "mode"), [(Kind.STORE, "staged"), (Kind.STORE, "direct"), (Kind.LOAD, "staged")])
     def test_a_device_that_never_passes_the_fence_fails_the_job_and_not_the_store(
@@ -239,12 +239,11 @@ class TestLoadFaults:
         rank.submit(*(job(n, Kind.LOAD, [n], [1], reply_to=f"r{n}") for n in (1, 2, 3)))
         assert all(gate.reached.wait(10) for gate in gates)
         rank.side.bind(StepPlan(namespace="ns", cancelled=(3,)))
-        rank.side.collect()
-        assert rank.side.take_finished_loads() == {"r3"}
+        assert rank.collect().finished_loads == {"r3"}
         for gate in gates:
             gate.open()
         rank.reports()
-        assert rank.side.take_finished_loads() == {"r1", "r2"}
+        assert sorted(rank.finished_loads) == ["r1", "r2", "r3"]
 
 
 def store_fault(**fault) -> Callable[[Rank], None]:
@@ -359,8 +358,7 @@ class TestNoSilence:
         assert [(r.job_id, r.result, r.bad) for r in reports] == [(1, result, (0,))]
         after = rank.side.snapshot().faults
         assert {k: n - before.get(k, 0) for k, n in after.items() if n != before.get(k)} == {counter: 1}
-        rank.side.collect()
-        assert rank.side.take_reports() == []
+        assert rank.collect().reports == []
 
     @pytest.mark.parametrize("path", UNFINISHED)
     def test_a_job_that_does_not_run_to_its_end_is_one_report_and_one_fault_unless_aborted(self, make_rank, path):
@@ -483,8 +481,7 @@ class TestNoSilence:
         begun = time.monotonic()
         rank.side.close()
         assert time.monotonic() - begun < 30, "shutdown_timeout_s has 60 s"
-        rank.side.collect()
-        assert {r.job_id: r.result for r in rank.side.take_reports()} == {1: Result.INDETERMINATE, 2: Result.FAILED}
+        assert {r.job_id: r.result for r in rank.collect().reports} == {1: Result.INDETERMINATE, 2: Result.FAILED}
         gate.open()
         del rank.client.close
         rank.client.close(5.0)

@@ -32,8 +32,8 @@ def test_every_block_comes_back_bit_exact_and_no_other_block_is_touched(make_ran
     reports = target.run(job(1, Kind.LOAD, names[2:], names[2:], reply_to="r"))
 
     assert reports == [Report(job_id=1, ranks=(0,), result=Result.DONE)]
-    assert target.side.take_finished_loads() == {"r"}
-    assert target.side.take_bad_blocks() == set()
+    assert target.finished_loads == ["r"]
+    assert target.bad_blocks == []
     assert all(same_block(target, n, source, blocks[n]) for n in names[2:])
     untouched = set(range(BLOCKS)) - set(names[2:])
     assert all(not target.caches[n][b].any() for n in target.caches for b in untouched)
@@ -50,12 +50,14 @@ def test_blocks_may_be_overwritten_while_the_store_is_still_busy_with_what_they_
     held = hold(rank.client, "put", call=1)
     rank.submit(job(1, Kind.STORE, blocks, blocks))
     assert held.reached.wait(10)
-    rank.side.collect()
-    assert (rank.side.take_copied(), rank.side.take_reports()) == ([Copied(job_id=1, ranks=(0,))], [])
+    results = rank.collect()
+    assert (results.copied, results.reports) == ([Copied(job_id=1, ranks=(0,))], [])
     rank.overwrite(blocks)
     held.open()
-    assert [(r.result, r.bad) for r in rank.reports()] == [(Result.DONE, ())]
-    assert rank.side.take_copied() == []
+    assert rank.side.wait_idle(30)
+    results = rank.collect()
+    assert [(r.result, r.bad) for r in results.reports] == [(Result.DONE, ())]
+    assert results.copied == []
     reader.run(job(1, Kind.LOAD, blocks, blocks))
     assert all(torch.equal(reader.caches[n][:4], original[n][:4]) for n in original)
 

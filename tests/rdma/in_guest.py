@@ -79,8 +79,7 @@ class Rank:
         reports: list[Report] = []
 
         def step() -> bool:
-            self.side.collect()
-            reports.extend(report for report in self.side.take_reports() if report.job_id == job.job_id)
+            reports.extend(report for report in self.side.collect().reports if report.job_id == job.job_id)
             return bool(reports)
 
         until(step, 0.1)

@@ -36,7 +36,7 @@ def test_the_connector_follows_the_model(name):
 
 
 def no_bad_blocks(connector):
-    connector.rank_side.take_bad_blocks()
+    connector._bad_blocks.clear()
     return set()
 
 

@@ -1,11 +1,15 @@
 """`Poll` on the real rank side, and the twins of the model's wrong polls. A rank without layers fails each job at once."""
 
 from collections.abc import Iterator
+from dataclasses import replace
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole
 
 from conformance.refinement.world import KEYS
+from kvledger.connector import MooncakeLedgerConnector
 from kvledger.metadata import LedgerWorkerMetadata
 from kvledger.protocol import Kind
 from kvledger.worker.side import RankSide, StepResults
@@ -13,6 +17,7 @@ from tests.integration.conftest import store  # noqa: F401 - a fixture
 from tests.support.ranks import Rank, job
 
 COLLECT = RankSide.collect
+GET_FINISHED = MooncakeLedgerConnector.get_finished
 RIGHT = {"finished": {"a", "b"}, "bad blocks": {2, 3}, "reported": [1, 2, 3]}
 
 
@@ -23,18 +28,27 @@ def rank(store) -> Iterator[Rank]:  # noqa: F811
     made.side.close()
 
 
+def connector_of(side: RankSide) -> MooncakeLedgerConnector:
+    """The real hooks in front of this rank."""
+    with (
+        mock.patch.object(KVConnectorBase_V1, "__init__", return_value=None),
+        mock.patch("kvledger.connector.Sides", return_value=SimpleNamespace(rank=side)),
+    ):
+        return MooncakeLedgerConnector(None, KVConnectorRole.WORKER, None)
+
+
 def output_of_polls(rank: Rank) -> dict[str, object]:
     """A store and two loads end, each before a poll. As in vLLM, only a poll that finds a load asks for reports."""
-    side, finished, bad, held = rank.side, set(), set(), LedgerWorkerMetadata.of([], [])
+    connector = connector_of(rank.side)
+    finished, bad, held = set(), set(), LedgerWorkerMetadata.of([], [])
     loads = [job(n, Kind.LOAD, [n], [n], reply_to=request) for n, request in ((2, "a"), (3, "b"))]
     for one in (job(1, Kind.STORE, [1], [1]), *loads):
         rank.submit(one)
-        side.collect()
-        ended = side.take_finished_loads()
-        finished |= ended
-        bad |= side.take_bad_blocks()
+        ended = connector.get_transfer_results(set()).finished_recving
+        bad |= connector.get_block_ids_with_load_errors()
         if ended:
-            held = held.aggregate(LedgerWorkerMetadata.of(side.take_reports(), side.take_copied()))
+            finished |= ended
+            held = held.aggregate(connector.build_connector_worker_meta())
     return {"finished": finished, "bad blocks": bad, "reported": sorted(r.job_id for r in held.reports())}
 
 
@@ -42,21 +56,20 @@ def test_polls_tell_each_job_once_and_each_load_with_its_failure(rank):
     assert output_of_polls(rank) == RIGHT
 
 
-def collect_without_failures(side: RankSide) -> None:
-    COLLECT(side)
-    side.take_bad_blocks()
+def collect_without_failures(side: RankSide) -> StepResults:
+    return replace(COLLECT(side), bad_blocks=set())
 
 
-def collect_afresh(side: RankSide) -> None:
-    side._results = StepResults()
-    COLLECT(side)
+def finished_afresh(connector: MooncakeLedgerConnector, request_ids: set[str]):
+    connector.build_connector_worker_meta()
+    return GET_FINISHED(connector, request_ids)
 
 
 @pytest.mark.parametrize(
     ("swap", "wrong"),
     [
         ((RankSide, "collect", collect_without_failures), {"bad blocks": set()}),
-        ((RankSide, "collect", collect_afresh), {"reported": [2, 3]}),
+        ((MooncakeLedgerConnector, "get_finished", finished_afresh), {"reported": [2, 3]}),
         ((LedgerWorkerMetadata, "aggregate", lambda _self, other: other), {"reported": [3]}),
     ],
     ids=["poll-without-failure", "poll-loses-stores", "poll-replaces-reports"],

@@ -326,14 +326,14 @@ class Run:
         fence.done = True
 
     def _collect(self):
-        self.side.collect()
+        results = self.side.collect()
         for block in sorted(self._released):
             if self.read(block) != LATER_OWNER:
                 self.wrong(f"block {block} is written after its job was reported")
-        self.seen["abandoned"] += len(self.side.take_abandoned())
-        for word in self.side.take_copied():
+        self.seen["abandoned"] += len(results.abandoned)
+        for word in results.copied:
             self._release(self._jobs[word.job_id])
-        for report in self.side.take_reports():
+        for report in results.reports:
             if (job := self._jobs.pop(report.job_id, None)) is None:
                 self.wrong(f"job {report.job_id} is reported twice")
                 continue

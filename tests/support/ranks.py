@@ -12,7 +12,7 @@ from kvledger.local_store.lease import LocalStore
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.protocol import Job, Kind, Report, StepPlan
 from kvledger.settings.config import Settings, load_settings
-from kvledger.worker.side import RankSide
+from kvledger.worker.side import RankSide, StepResults
 from kvledger.worker.transfer.threads import LOAD_THREADS
 
 BLOCKS = 12
@@ -65,12 +65,15 @@ class Rank:
             settings=self.settings, rank=rank, replicas=replicas, keys=keys, client=self.client, load_threads=threads
         )
         self.keys = keys
+        self.finished_loads: list[str] = []
+        self.bad_blocks: list[int] = []
+        """What `collect` has handed out for vLLM so far. Lists, so that a test sees what is told twice."""
         self.caches = make_caches(device, seed, layers, shape) if caches is None else caches
         self.side.register({0: self.caches} if self.caches else {}, shape[0])
 
     @property
     def threads(self) -> Any:
-        """The rank's lanes and what they run, for tests that break a part."""
+        """The rank's threads and what they run, for tests that break a part."""
         return self.side._threads
 
     def submit(self, *jobs: Job, forward_failed: bool = False) -> None:
@@ -78,14 +81,20 @@ class Rank:
         self.side.start_loads()
         self.side.submit_stores(forward_failed=forward_failed)
 
+    def collect(self) -> StepResults:
+        results = self.side.collect()
+        self.finished_loads += results.finished_loads
+        self.bad_blocks += results.bad_blocks
+        return results
+
     def reports(self) -> list[Report]:
         """Steps without work, as vLLM makes them, until no job is open."""
         deadline = time.monotonic() + 30.0
+        reports = []
         while not self.side.wait_idle(0.05):
             assert time.monotonic() < deadline, self.side.snapshot()
-            self.side.collect()
-        self.side.collect()
-        return self.side.take_reports()
+            reports += self.collect().reports
+        return reports + self.collect().reports
 
     def overwrite(self, blocks: list[int]) -> None:
         """Other requests have these blocks now."""

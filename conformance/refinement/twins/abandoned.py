@@ -97,7 +97,7 @@ def abandoned_by_block() -> Iterator[Swap]:
     """The rank names bad blocks instead of the request."""
 
     def name_blocks(side: RankSide, job: Job) -> None:
-        side.take_failed_loads()
+        side._results.failed_loads.clear()
         side._results.bad_blocks.update(job.block_ids)
 
     yield _after(RankSide, "_tell_abandoned", name_blocks)
@@ -106,7 +106,7 @@ def abandoned_by_block() -> Iterator[Swap]:
 @named_patch(ABANDONED_PATCHES, "abandoned-without-failure")
 def abandoned_without_failure() -> Iterator[Swap]:
     """The rank tells vLLM that the load has finished, but not that it has failed."""
-    yield _after(RankSide, "_tell_abandoned", lambda side, _job: side.take_failed_loads())
+    yield _after(RankSide, "_tell_abandoned", lambda side, _job: side._results.failed_loads.clear())
 
 
 @named_patch(ABANDONED_PATCHES, "abandoned-answered-twice")

@@ -9,7 +9,7 @@ from conformance.refinement.world import State
 from kvledger.mooncake import client as mooncake_client
 from kvledger.protocol import Job, Kind, Ledger, RankLedger, Report, Result
 from kvledger.worker.memory.staging import StagingArea
-from kvledger.worker.side import RankSide
+from kvledger.worker.side import RankSide, StepResults
 from kvledger.worker.transfer.base import JobRun
 from kvledger.worker.transfer.loads import StagedLoad
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
@@ -177,7 +177,7 @@ RANK_PATCHES["no-report-on-failure"] = RANK_PATCHES["lost-load-completion"]
 @named_patch(RANK_PATCHES, "failed-load-of-one-rank-lost")
 def failed_load_of_one_rank_lost() -> Iterator[Swap]:
     """Of several ranks' reports of a load only the last one's bad blocks count, on the way to core as in the ledger."""
-    apply, collect = Ledger.apply_report, RankSide.take_bad_blocks
+    apply, collect = Ledger.apply_report, RankSide.collect
 
     def apply_report(self: Ledger, report: Report, now: float) -> Any:
         entry = self._open.get(report.job_id)
@@ -186,12 +186,14 @@ def failed_load_of_one_rank_lost() -> Iterator[Swap]:
             entry.result = Result.DONE
         return apply(self, report, now)
 
-    def but_the_first(self: RankSide) -> set[int]:
-        told = collect(self)
-        return told if self._rank else set()
+    def but_the_first(self: RankSide) -> StepResults:
+        results = collect(self)
+        if self._rank == 0:
+            results.bad_blocks.clear()
+        return results
 
     yield Ledger, "apply_report", apply_report
-    yield RankSide, "take_bad_blocks", but_the_first
+    yield RankSide, "collect", but_the_first
 
 
 @named_patch(RANK_PATCHES, "abort-frees-target")

@@ -20,7 +20,7 @@ from kvledger.scheduler.lookup.rechecks import Rechecks
 from kvledger.scheduler.saves import Saves
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.worker.fence import Fence
-from kvledger.worker.side import RankSide
+from kvledger.worker.side import RankSide, StepResults
 from kvledger.worker.transfer.base import Transfer
 
 SCHEDULER_PATCHES: dict[str, Patch] = {}
@@ -235,11 +235,14 @@ def released_at_copy_and_report() -> Iterator[Swap]:
 @named_patch(SCHEDULER_PATCHES, "report-counted-twice")
 def report_counted_twice() -> Iterator[Swap]:
     """A report that comes a second time, with the next step, counts for a rank that has not reported."""
-    take, said, apply = RankSide.take_reports, WeakKeyDictionary[RankSide, list[Report]](), Ledger.apply_report
+    collect, said, apply = RankSide.collect, WeakKeyDictionary[RankSide, list[Report]](), Ledger.apply_report
 
-    def take_reports(self: RankSide) -> list[Report]:
-        last, said[self] = said.get(self, []), take(self)
-        return [*said[self], *last]
+    def with_the_last_reports(self: RankSide) -> StepResults:
+        results = collect(self)
+        last = said.get(self, [])
+        said[self] = results.reports
+        results.reports = [*results.reports, *last]
+        return results
 
     def apply_report(self: Ledger, report: Report, now: float) -> Any:
         entry = self._open.get(report.job_id)
@@ -251,7 +254,7 @@ def report_counted_twice() -> Iterator[Swap]:
                         entry.reading = entry.reading - {min(entry.reading)} | {rank}
         return apply(self, report, now)
 
-    yield RankSide, "take_reports", take_reports
+    yield RankSide, "collect", with_the_last_reports
     yield Ledger, "apply_report", apply_report
 
 

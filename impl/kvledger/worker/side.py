@@ -59,17 +59,34 @@ it waits for, and each takes the interpreter away from the transfer's thread. A 
 
 @dataclass(slots=True)
 class StepResults:
-    """What one rank answers in one step."""
+    """What one rank has to tell since the last `RankSide.collect`. Everything is told exactly once."""
 
-    reports: list[Report] = field(default_factory=list)
-    copied: list[Copied] = field(default_factory=list)
-    abandoned: list[Abandoned] = field(default_factory=list)
+    # For vLLM.
     finished_loads: set[str] = field(default_factory=set)
+    """The request ids of the loads that have ended on this rank."""
     failed_loads: set[str] = field(default_factory=set)
-    """Finished loads of which vLLM must take nothing: abandoned loads, and failures with `GroupPlan.whole_loads`."""
+    """Finished loads of which vLLM must take nothing: abandoned loads, and failures with `GroupPlan.whole_loads`.
+
+    vLLM must hear of them in the same step as of their end.
+    """
     bad_blocks: set[int] = field(default_factory=set)
+    """The ids of the blocks whose load did not provably arrive. vLLM must hear of them no later than of the load's end."""
+
+    # For the scheduler side.
+    reports: list[Report] = field(default_factory=list)
+    """`TakeReports`: the jobs that have ended."""
+    copied: list[Copied] = field(default_factory=list)
+    """`TakeReports`: the saves that no longer read their blocks."""
+    abandoned: list[Abandoned] = field(default_factory=list)
+    """`RankAbandon`: the abandoned loads. Each message must leave in the same output as the load's end."""
     load_seconds: list[tuple[int, float]] = field(default_factory=list)
+    """The job id and the transfer time of each reported load."""
     samples: list[Sample] = field(default_factory=list)
+    """The samples that the scheduler side has asked for."""
+
+    @property
+    def concern_the_scheduler_side(self) -> bool:
+        return bool(self.reports or self.copied or self.abandoned or self.samples)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -386,10 +403,10 @@ class RankSide:
         self._dropped(why, len(self._told))
         self._told = {}
 
-    def collect(self) -> None:
-        """`TakeReports` and `Poll`: take the reports that are ready (vLLM hook `get_transfer_results`).
+    def collect(self) -> StepResults:
+        """`TakeReports` and `Poll`: hand out all that has happened since the last call (vLLM hook `get_transfer_results`).
 
-        In a step without a forward it waits up to `IDLE_WAIT_S` for one.
+        In a step without a forward it waits up to `IDLE_WAIT_S` for a report.
         """
         if not self._forward:
             self._forward = True  # once per step: a poll between steps must not wait
@@ -403,20 +420,26 @@ class RankSide:
             for kind in Kind:
                 self._drop_if_down(kind)
         self._results.copied += self._ledger.take_copied()
-        reports = self._ledger.take_reports()
-        for report in reports:
+        for report in self._ledger.take_reports():
+            self._results.reports.append(report)
             self._fences.pop(report.job_id, None)
-            job, _ = self._loads.pop(report.job_id, (None, 0.0))
-            if job is not None:
-                self._load_ended_at = time.monotonic()
-                self._locations.close(job.job_id)
-                self._results.load_seconds.append((job.job_id, self._load_times.close(job.job_id)))
-                if not self._whole_loads:
-                    self._results.bad_blocks.update(job.block_ids[p] for p in report.bad)
-                elif report.bad:
-                    self._results.failed_loads.add(job.reply_to)
-                self._results.finished_loads.add(job.reply_to)
-        self._results.reports.extend(reports)
+            if report.job_id in self._loads:
+                self._tell_ended(report)
+        results = self._results
+        self._results = StepResults()
+        return results
+
+    def _tell_ended(self, report: Report) -> None:
+        """A load that vLLM waits for has ended."""
+        load, _ = self._loads.pop(report.job_id)
+        self._load_ended_at = time.monotonic()
+        self._locations.close(load.job_id)
+        self._results.load_seconds.append((load.job_id, self._load_times.close(load.job_id)))
+        if not self._whole_loads:
+            self._results.bad_blocks.update(load.block_ids[position] for position in report.bad)
+        elif report.bad:
+            self._results.failed_loads.add(load.reply_to)
+        self._results.finished_loads.add(load.reply_to)
 
     def _end_late_loads(self) -> None:
         """Fail each load that is in quarantine, in a silent call, or older than `load_timeout_s`."""
@@ -451,46 +474,6 @@ class RankSide:
         self._results.abandoned.append(Abandoned(job_id=load.job_id, ranks=(self._rank,)))
         self._results.failed_loads.add(load.reply_to)
         self._results.finished_loads.add(load.reply_to)
-
-    def take_finished_loads(self) -> set[str]:
-        """Request ids of loads that ended on this rank, each once."""
-        out, self._results.finished_loads = self._results.finished_loads, set()
-        return out
-
-    def take_failed_loads(self) -> set[str]:
-        """The request ids of the loads that may lack a block. Each id is returned once, in the step in which its load ends."""
-        out, self._results.failed_loads = self._results.failed_loads, set()
-        return out
-
-    def take_bad_blocks(self) -> set[int]:
-        """Ids of blocks whose load did not provably arrive, each once, no later than the load's end."""
-        out, self._results.bad_blocks = self._results.bad_blocks, set()
-        return out
-
-    def take_reports(self) -> list[Report]:
-        """`TakeReports`: reports for the scheduler side, each once."""
-        out, self._results.reports = self._results.reports, []
-        return out
-
-    def take_load_seconds(self) -> list[tuple[int, float]]:
-        """Job id and transfer time of each reported load, once."""
-        out, self._results.load_seconds = self._results.load_seconds, []
-        return out
-
-    def take_samples(self) -> list[Sample]:
-        """The samples that the scheduler side has asked for, each once."""
-        out, self._results.samples = self._results.samples, []
-        return out
-
-    def take_copied(self) -> list[Copied]:
-        """`TakeReports`: the messages for saves that no longer read their blocks, each once."""
-        out, self._results.copied = self._results.copied, []
-        return out
-
-    def take_abandoned(self) -> list[Abandoned]:
-        """`RankAbandon`: the messages for abandoned loads, each once. They must leave in the same output as the load's end."""
-        out, self._results.abandoned = self._results.abandoned, []
-        return out
 
     def dead_kinds(self) -> frozenset[Kind]:
         """The kinds of jobs that this rank can never run again.
