@@ -15,7 +15,7 @@ from unittest import mock
 from bench.harness import EMPTY, IN_TREE, KVLEDGER
 from bench.stores import LONG_QUEUE
 from harness.cluster import Cluster, running_cluster
-from kvledger.local_store.lease import LocalStore, running_local_store
+from kvledger.local_store.attachment import LocalStore, running_local_store
 from kvledger_conformance.engine import compat
 
 os.environ.setdefault("VLLM_ALLOW_LONG_MAX_MODEL_LEN", "1")  # the tiny model's own limit is not measured here

@@ -14,7 +14,7 @@ from bench.engine import BenchEngine
 from bench.harness import Curve, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
 from bench.stores import counted, installed
-from kvledger.local_store.lease import LocalStore, list_keys
+from kvledger.local_store.attachment import LocalStore, list_keys
 from kvledger.mooncake.selftest import MARK
 from kvledger_conformance.engine import compat
 

@@ -8,7 +8,7 @@ from typing import Any
 from demo import report
 from harness.driver import Driver
 from harness.plan import SEGMENT_BYTES
-from kvledger.local_store.lease import list_keys, running_local_store
+from kvledger.local_store.attachment import list_keys, running_local_store
 
 
 def run(driver: Driver) -> dict[str, Any]:

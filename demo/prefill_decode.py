@@ -14,7 +14,7 @@ from typing import Any
 from harness.command import say
 from harness.prompts import TEXTS
 from harness.serving import Served, ledger, serving
-from kvledger.local_store.lease import running_local_store
+from kvledger.local_store.attachment import running_local_store
 
 DOCUMENT = TEXTS / "declaration.txt"
 QUESTIONS = ("In short, this text is about", "Its most important word is", "It was written by")

@@ -11,7 +11,7 @@ from typing import Any
 from unittest import mock
 
 from bench.connectors import STORE_BYTES, Deployment
-from kvledger.local_store.lease import ensure_local_store
+from kvledger.local_store.attachment import ensure_local_store
 from kvledger.settings.config import load_settings
 
 SMALL_STORE_BYTES = 1 << 30

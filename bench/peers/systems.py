@@ -13,7 +13,7 @@ from typing import Any
 from bench.peers import lmcache_environment
 from harness.children import end_session, start_session
 from harness.serving import NAME, Served, free_port, running
-from kvledger.local_store.lease import find_local_store
+from kvledger.local_store.attachment import find_local_store
 from kvledger.settings.config import load_settings
 
 API_SERVER = "vllm.entrypoints.openai.api_server"

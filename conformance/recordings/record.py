@@ -68,7 +68,7 @@ def plan_for(scenario: Scenario, model: Path, trace_dir: Path) -> Plan:
 
 def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
     """One engine process, its events in ``target``; what the workload and the connector counted."""
-    from kvledger.local_store.lease import running_local_store
+    from kvledger.local_store.attachment import running_local_store
 
     with (
         tempfile.TemporaryDirectory(prefix="kvledger-record-") as name,

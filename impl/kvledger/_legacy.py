@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvledger.keys import CHECKED, RETIRED, Form, KeySpace, mark, parse_key
-from kvledger.local_store.lease import LocalStore
+from kvledger.local_store.attachment import LocalStore
 from kvledger.local_store.rejoin import rejoining
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import torch
 
-from kvledger.local_store.lease import LocalStore
+from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.join import ConnectStore
 from kvledger.scheduler.side import SchedulerSide
@@ -27,4 +27,4 @@ class Parts:
     self_tests: bool = True
     """Whether ranks test the store at start. A harness that builds thousands of engines turns this off."""
     local_store: LocalStore | None = None
-    """The lease, if the engine uses the local store."""
+    """The attachment, if the engine uses the local store."""

@@ -28,7 +28,7 @@ from kvledger.assembly import Parts
 from kvledger.cache.layout_choice import wanted_layout
 from kvledger.errors import ProtocolError
 from kvledger.identity.front_end import watch_front_end
-from kvledger.local_store.lease import LocalStore, keep_alive
+from kvledger.local_store.attachment import renew_linger
 from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata, RankHandshake
 from kvledger.observe import metrics
 from kvledger.observe.stats import LedgerPromMetrics, LedgerStats, Summary
@@ -81,10 +81,6 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         self._failed_loads: set[str] = set()
         self._bad_blocks: set[int] = set()
         self._message: KVConnectorWorkerMetadata | None = None
-
-    @property
-    def _lease(self) -> LocalStore | None:
-        return self._sides.lease
 
     @property
     def scheduler_side(self) -> SchedulerSide:
@@ -149,7 +145,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             warning = check_hosts(settings, parallel)
             if warning:
                 logger.warning("kvledger: %s", warning)
-        keep_alive(settings)
+        renew_linger(settings)
         return False
 
     @classmethod

@@ -40,7 +40,7 @@ class Faults:
             return dict(self._faults)
 
     def transitions(self) -> dict[str, int]:
-        """How often breakers have opened, probed and closed; a copy."""
+        """How often breakers have opened, allowed a trial, and closed; a copy."""
         with self._lock:
             return dict(self._transitions)
 

@@ -20,7 +20,7 @@ from kvledger.cache.token_data import without_unsafe_loads
 from kvledger.disk.place import folder_path
 from kvledger.identity.namespace import build_keys, facts_of_worker
 from kvledger.keys import KeySpace
-from kvledger.local_store.lease import LocalStore, ensure_local_store
+from kvledger.local_store.attachment import LocalStore, ensure_local_store
 from kvledger.local_store.rejoin import rejoining
 from kvledger.observe.store_size import capacities
 from kvledger.scheduler.build import bind_engine, bind_manager, make_scheduler_side, recompute_failed_loads
@@ -54,14 +54,16 @@ class Sides:
     ) -> None:
         self.scheduler: SchedulerSide | None = None
         self.rank: RankSide | None = None
-        self.lease: LocalStore | None = None
-        self._parts, self._vllm_config = parts, vllm_config
+        self.attachment: LocalStore | None = None
+        self._parts = parts
+        self._vllm_config = vllm_config
         transfer = vllm_config.kv_transfer_config
         settings = settings_here(transfer.kv_connector_extra_config, os.environ)
         self._secrets = read_secrets(settings)  # a bad file shall not start a store first
         idle = moves_nothing(settings, transfer)
         self.settings = settings = without_unsafe_loads(settings, vllm_config)
-        self._plan = (plan_nothing if idle else plan_groups)(vllm_config, kv_cache_config)
+        make_plan = plan_nothing if idle else plan_groups
+        self._plan = make_plan(vllm_config, kv_cache_config)
         self.is_child = self._check_failure_policy()
         self._self_test_bytes = batch_bytes(settings, self._plan.num_ranks)
         if is_scheduler:
@@ -71,11 +73,11 @@ class Sides:
                 logger.warning("kvledger: %s", line)
         try:
             if settings.uses_local_store:  # no store address: the local store, started if nobody has yet
-                self.lease = ensure_local_store(settings)
-                self.settings = settings.attached_to(self.lease.master_address)
-                connect = rejoining(parts.connect_store, self.lease, settings)
-                self._parts = dataclasses.replace(parts, connect_store=connect, local_store=self.lease)
-            self.settings = with_disks(self.settings, self.lease)
+                self.attachment = ensure_local_store(settings)
+                self.settings = settings.attached_to(self.attachment.master_address)
+                connect = rejoining(parts.connect_store, self.attachment, settings)
+                self._parts = dataclasses.replace(parts, connect_store=connect, local_store=self.attachment)
+            self.settings = with_disks(self.settings, self.attachment)
             self.joined = Joined(self.settings.master_server_address, settings.uses_local_store, HostId.here())
             check_sleep_mode(self.settings, vllm_config, tells=compat.tells_of_sleep())
             engine_core = reach.engine_core() if is_scheduler else None
@@ -125,7 +127,7 @@ class Sides:
             side_class=parts.scheduler_side,
             connect=parts.connect_store,
             clock=parts.clock or time.monotonic,
-            lease=parts.local_store,
+            attachment=parts.local_store,
         )
         bind_engine(self.scheduler, self._vllm_config, engine_core)
 
@@ -139,7 +141,7 @@ class Sides:
             connect=parts.connect_store,
             clock=parts.clock,
             record_fence=parts.record_fence,
-            lease=parts.local_store,
+            attachment=parts.local_store,
             self_tests=parts.self_tests,
         )
 
@@ -149,7 +151,7 @@ class Sides:
         return tuple(group.replicas for group in self._plan.groups)
 
     def bind_manager(self, side: SchedulerSide, manager: "KVCacheManager") -> None:
-        bind_manager(side, manager, self.settings, self._plan, self.lease)
+        bind_manager(side, manager, self.settings, self._plan, self.attachment)
 
     def register(self, side: RankSide, kv_caches: dict[str, torch.Tensor]) -> None:
         try:
@@ -167,22 +169,21 @@ class Sides:
             self.rank.close()
         if self.scheduler is not None:
             self.scheduler.close()
-        if self.lease is not None:
-            self.lease.release()
-            self.lease = None
+        if self.attachment is not None:
+            self.attachment.release()
+            self.attachment = None
 
 
-def with_disks(settings: Settings, lease: LocalStore | None) -> Settings:
+def with_disks(settings: Settings, attachment: LocalStore | None) -> Settings:
     """Add what the store says of its disk. An engine without its own `disk_dir` uses the folder of the local store."""
-    if lease is None:
+    if attachment is None:
         return dataclasses.replace(settings, found_disks="disk" in capacities(settings))
-    info = lease.info
+    info = attachment.info
     is_same = settings.disk_dir is None or folder_path(settings.disk_dir).resolve() == Path(info.disk)
     if not info.disk or not is_same:
         return dataclasses.replace(settings, found_disks=info.ssd_tier)
-    if (
-        info.ssd_tier
-    ):  # a running store of 0.3.0 has that tier in `disk_dir`, and files beside it would take the room twice
+    if info.ssd_tier:
+        # A running store of 0.3.0 has that tier in `disk_dir`, and files beside it would take the room twice.
         return dataclasses.replace(settings, found_disks=True, disk_dir=None)
     return dataclasses.replace(settings, disk_dir=info.disk, disk_size=settings.disk_size or info.disk_bytes or None)
 

@@ -11,7 +11,7 @@ import torch
 
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
-from kvledger.local_store.lease import LocalStore, running_local_store
+from kvledger.local_store.attachment import LocalStore, running_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.installed import check_direct, installed_distribution
 from kvledger.protocol import Job, Kind, Result, StepPlan

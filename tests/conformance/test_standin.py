@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from kvledger.local_store.lease import running_local_store
+from kvledger.local_store.attachment import running_local_store
 from kvledger_conformance.store import standin
 from kvledger_conformance.store.transfer import Fault
 from kvledger_conformance.store.world import World

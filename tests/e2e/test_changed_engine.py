@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvledger.local_store.lease import running_local_store
+from kvledger.local_store.attachment import running_local_store
 
 SIZES = {
     "hidden_size": 128,

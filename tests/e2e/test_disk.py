@@ -11,7 +11,7 @@ import pytest
 from harness.model import default_model
 from harness.serving import NAME, free_port, running
 from kvledger.disk.folder import Folder
-from kvledger.local_store.lease import find_local_store, list_keys
+from kvledger.local_store.attachment import find_local_store, list_keys
 from kvledger.observe import metrics
 from kvledger.settings.config import load_settings
 from tests.support.demos import ONE_THREAD_PER_RANK

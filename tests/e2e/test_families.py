@@ -11,7 +11,7 @@ from packaging.version import Version
 from harness.children import run_module
 from harness.model import default_model
 from kvledger.cli.doctor import vllm_version
-from kvledger.local_store.lease import running_local_store
+from kvledger.local_store.attachment import running_local_store
 from tests.support import processes
 from tests.support.demos import ONE_THREAD_PER_RANK, assert_all_holds, run_demo
 from tests.support.families import FAMILIES, make_draft, make_family

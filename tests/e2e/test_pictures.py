@@ -7,7 +7,7 @@ import pytest
 
 from harness.children import end_session, start_session
 from harness.plan import Plan
-from kvledger.local_store.lease import running_local_store
+from kvledger.local_store.attachment import running_local_store
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK
 from tests.support.pictures import make_idefics
 

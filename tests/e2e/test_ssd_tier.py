@@ -7,7 +7,7 @@ import pytest
 from harness.driver import Driver
 from harness.model import default_model
 from harness.plan import Plan
-from kvledger.local_store.lease import list_keys
+from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.settings.config import load_settings
 from tests.support.demos import ONE_THREAD_PER_RANK

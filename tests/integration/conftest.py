@@ -7,7 +7,7 @@ import pytest
 
 from kvledger.keys import KeySpace
 from kvledger.local_store import daemon
-from kvledger.local_store.lease import LocalStore, running_local_store
+from kvledger.local_store.attachment import LocalStore, running_local_store
 from tests.support.ranks import Rank
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from kvledger.errors import StoreError
-from kvledger.local_store.lease import list_keys, running_local_store
+from kvledger.local_store.attachment import list_keys, running_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
 from kvledger.settings.config import load_settings

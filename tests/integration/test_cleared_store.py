@@ -1,7 +1,7 @@
 """An engine stores again what was cleared or evicted, also where vLLM answers the prompt from its own cache."""
 
 from kvledger.cli import stored
-from kvledger.local_store.lease import list_keys
+from kvledger.local_store.attachment import list_keys
 from tests.support.live import PROMPT
 
 

@@ -19,11 +19,11 @@ from typer.testing import CliRunner, Result
 import kvledger as package
 from kvledger.cli import gauges
 from kvledger.cli.app import app
-from kvledger.cli.doctor import kept
+from kvledger.cli.doctor import round_trip
 from kvledger.cli.stored import by_namespace
 from kvledger.keys import KeySpace
-from kvledger.local_store.daemon import FIRST_LEASE_S
-from kvledger.local_store.lease import list_keys, show_local_store
+from kvledger.local_store.attachment import list_keys, show_local_store
+from kvledger.local_store.daemon import FIRST_ENGINE_S
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host import addresses
 from kvledger.plugin import NAME
@@ -85,12 +85,14 @@ def given_bytes(monkeypatch) -> list[int]:
 
 def test_a_check_gives_no_memory_to_a_store_that_has_some(store, given_bytes):
     """Other engines' objects would land there, and leave with the check."""
-    assert [found.well for found in kept(load_settings({"master_server_address": store.master_address}, {}))] == [True]
+    assert [found.well for found in round_trip(load_settings({"master_server_address": store.master_address}, {}))] == [
+        True
+    ]
     assert given_bytes == [0]
 
 
 def test_a_check_tests_a_store_without_memory_with_the_memory_that_the_engine_would_give(bare_master):
-    assert [found.well for found in kept(load_settings({"master_server_address": bare_master}, {}))] == [True]
+    assert [found.well for found in round_trip(load_settings({"master_server_address": bare_master}, {}))] == [True]
 
 
 BROKEN: dict[str, tuple[str, dict[str, str], str]] = {
@@ -310,7 +312,7 @@ def test_the_doctor_leaves_no_store_behind(kvledger, tmp_path):
     here = {"KVLEDGER_EMBEDDED_DIR": str(tmp_path), "KVLEDGER_GLOBAL_SEGMENT_SIZE": "64MiB"}
     assert kvledger("doctor", **here).exit_code == 0
     left = show_local_store(load_settings({"embedded_dir": str(tmp_path)}, {}))
-    assert left is None or left.stays_s <= FIRST_LEASE_S, "not for the half hour that an engine's restart may take"
+    assert left is None or left.stays_s <= FIRST_ENGINE_S, "not for the half hour that an engine's restart may take"
 
 
 def test_the_doctor_answers_programs_too(kvledger):

@@ -14,7 +14,7 @@ from kvledger.cli import disk_check, doctor
 from kvledger.cli.app import app
 from kvledger.disk.folder import Folder
 from kvledger.keys import Heads, KeySpace, parse_key
-from kvledger.local_store.lease import ensure_local_store, list_keys
+from kvledger.local_store.attachment import ensure_local_store, list_keys
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.settings.config import load_settings
 from kvledger.worker.memory.checksum import make_checksum

@@ -15,7 +15,7 @@ from kvledger.cli import doctor, gauges
 from kvledger.cli.app import app
 from kvledger.cli.verify.store import Store
 from kvledger.disk.folder import Folder
-from kvledger.local_store.lease import ensure_local_store, list_keys, show_local_store
+from kvledger.local_store.attachment import ensure_local_store, list_keys, show_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.settings.config import load_settings
 from tests.support.live import PROMPT, live_engine, on_embedded
@@ -123,5 +123,5 @@ def test_the_doctor_hides_the_cache_prefix_from_the_store(store, tmp_path, monke
 
     monkeypatch.setattr(MooncakeClient, "put", watched)
     extra = {"secret_file": secret_file(tmp_path, 1), "cache_prefix": "customer"}
-    [finding] = doctor.kept(load_settings(extra, {}).attached_to(store.master_address))
+    [finding] = doctor.round_trip(load_settings(extra, {}).attached_to(store.master_address))
     assert (finding.well, len(seen), "customer" in seen[0]) == (True, 1, False)

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from kvledger.cli.app import app
 from kvledger.errors import StoreError
-from kvledger.local_store import lease as lease_module
+from kvledger.local_store import attachment
 from kvledger.mooncake.host.installed import import_store
 from kvledger.settings.config import load_settings
 from tests.support.processes import environment
@@ -38,7 +38,7 @@ def test_the_store_outlives_the_old_engine_and_its_successor_is_of_today(
     if archive.returncode:
         pytest.skip(f"this checkout does not have commit {COMMIT}")
     subprocess.run(["tar", "-x", "-C", code], input=archive.stdout, check=True)
-    monkeypatch.setattr(lease_module, "_DEFAULT_DIRECTORY", str(folder / "default"))
+    monkeypatch.setattr(attachment, "_DEFAULT_DIRECTORY", str(folder / "default"))
     monkeypatch.delenv("KVLEDGER_EMBEDDED_DIR", raising=False)
     monkeypatch.setenv(variable, str(folder))
     settings = load_settings({"global_segment_size": 16 << 20, "embedded_linger_s": 0}, {variable: str(folder)})
@@ -47,13 +47,13 @@ def test_the_store_outlives_the_old_engine_and_its_successor_is_of_today(
     with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as old:
         assert old.stdout is not None
         address = old.stdout.readline().strip()
-        lease = lease_module.ensure_local_store(settings)
+        lease = attachment.ensure_local_store(settings)
     try:
         assert lease.master_address == address
         shown = json.loads(CliRunner().invoke(app, ["store", "show", "--json"]).stdout)
         assert (shown["address"], shown["owners"], shown["processes"]) == (address, 1, None)
         with pytest.raises(StoreError):
-            lease_module.resize_local_store(settings, 64 << 20)
+            attachment.resize_local_store(settings, 64 << 20)
         assert CliRunner().invoke(app, ["store", "stop"]).exit_code == 0
         assert lease.wait_ended(30)
         lease.renew(settings)

@@ -19,7 +19,7 @@ ENGINE = """
 import socket, sys
 from pathlib import Path
 from kvledger.settings.config import load_settings
-from kvledger.local_store.lease import resize_local_store, running_local_store
+from kvledger.local_store.attachment import resize_local_store, running_local_store
 from tests.support.live import PROMPT, live_engine, on_embedded
 
 folder = Path(sys.argv[1])

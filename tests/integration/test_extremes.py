@@ -8,7 +8,7 @@ import pytest
 
 from harness.faults import Fault
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store.lease import ensure_local_store, show_local_store
+from kvledger.local_store.attachment import ensure_local_store, show_local_store
 from kvledger.mooncake.codes import Code
 from kvledger.settings.config import load_settings, reference
 from tests.support.live import PROMPT, live_engine

@@ -14,9 +14,9 @@ from tests.support.processes import wait_until
 
 ROUND_TRIP = """
 import os
-from kvledger.cli.doctor import kept
+from kvledger.cli.doctor import round_trip
 from kvledger.settings.config import load_settings
-print([finding.well for finding in kept(load_settings({}, os.environ))])
+print([finding.well for finding in round_trip(load_settings({}, os.environ))])
 """
 """What `kvledger serve` asks of the store before it loads vLLM."""
 
@@ -45,7 +45,7 @@ def test_the_probes_follow_the_store_through_the_death_of_its_master(source, tmp
 SHARE = """
 import os
 from kvledger.settings.config import load_settings
-from kvledger.local_store.lease import connect_to_host
+from kvledger.local_store.attachment import connect_to_host
 from kvledger.local_store.shared_memory import SharedMemory
 shared = SharedMemory(None, lambda: connect_to_host(load_settings({}, os.environ)), "rank")
 shared.start()

@@ -9,7 +9,7 @@ import pytest
 
 from harness.faults import Fault
 from kvledger.disk.folder import Folder
-from kvledger.local_store.lease import ensure_local_store, running_local_store
+from kvledger.local_store.attachment import ensure_local_store, running_local_store
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Job, Kind, StepPlan
 from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW

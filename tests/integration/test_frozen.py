@@ -17,7 +17,7 @@ import torch
 
 from harness.faults import Fault
 from kvledger.keys import KeySpace
-from kvledger.local_store.lease import running_local_store, used_bytes
+from kvledger.local_store.attachment import running_local_store, used_bytes
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.transfer.staged_save import PIECE_BYTES

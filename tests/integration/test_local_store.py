@@ -19,19 +19,19 @@ from pathlib import Path
 import pytest
 
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store import lease as lease_module
-from kvledger.local_store.lease import (
+from kvledger.local_store import attachment
+from kvledger.local_store.attachment import (
     LocalStore,
     ensure_local_store,
     find_local_store,
-    keep_alive,
     list_keys,
+    renew_linger,
     resize_local_store,
     running_local_store,
     show_local_store,
     used_bytes,
 )
-from kvledger.local_store.lease_socket import peer, socket_name
+from kvledger.local_store.daemon_socket import peer, socket_name
 from kvledger.mooncake.client import MooncakeClient, check_master
 from kvledger.settings.config import Settings, load_settings
 from tests.support.processes import environment, python
@@ -83,14 +83,14 @@ def transfer(store: LocalStore, operation: str, key: str, memory: "ctypes.Array[
 
 
 class EngineProcess(subprocess.Popen[str]):
-    """Another process that takes a lease, until it is killed or its input ends."""
+    """Another process that takes an attachment, until it is killed or its input ends."""
 
     def __init__(self, folder: Path, script: str = "") -> None:
         command = [sys.executable, "-c", script or LEASE, str(folder)]
         super().__init__(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment())
 
     def daemon(self) -> int:
-        """The daemon's process id, once the lease is taken."""
+        """The daemon's process id, once the attachment is taken."""
         assert self.stdout is not None
         return int(self.stdout.readline())
 
@@ -98,7 +98,7 @@ class EngineProcess(subprocess.Popen[str]):
 LEASE = f"""
 import sys
 from kvledger.settings.config import load_settings
-from kvledger.local_store.lease import ensure_local_store
+from kvledger.local_store.attachment import ensure_local_store
 values = {{"embedded_dir": sys.argv[1], "embedded_linger_s": 0.0, "global_segment_size": {16 * MIB}}}
 store = ensure_local_store(load_settings(values, {{}}))
 print(store.pid, flush=True)
@@ -125,7 +125,7 @@ def test_objects_outlive_the_engine_that_stored_them_and_later_engines_find_the_
         assert list_keys(first.metrics_port) == ["k"]
         first.release()
         first.release()
-        assert not first.alive()  # as far as this lease knows
+        assert not first.alive()  # as far as this attachment knows
         with ensured(settings_for(tmp_path)) as second:
             assert second.pid == first.pid
             memory = ctypes.create_string_buffer(4)
@@ -234,15 +234,15 @@ def test_rubbish_on_the_socket_costs_only_that_connection(tmp_path: Path) -> Non
 
 def test_leases_that_cannot_be_accepted_cost_no_flood_of_lines_and_come_later(tmp_path: Path) -> None:
     """Out of file descriptors: the connection stays, so a loop that only asks again would say so for ever."""
-    with running_local_store(tmp_path, 16 * MIB) as store, socket.socket(socket.AF_UNIX) as lease:
+    with running_local_store(tmp_path, 16 * MIB) as store, socket.socket(socket.AF_UNIX) as guest:
         daemon = store.pid
         limits = resource.prlimit(daemon, resource.RLIMIT_NOFILE)
         resource.prlimit(daemon, resource.RLIMIT_NOFILE, (3, limits[1]))
-        lease.connect(socket_name(tmp_path))
-        lease.sendall(b'{"ask": "show"}\n')
-        assert not select.select([lease], [], [], 1.0)[0]
+        guest.connect(socket_name(tmp_path))
+        guest.sendall(b'{"ask": "show"}\n')
+        assert not select.select([guest], [], [], 1.0)[0]
         resource.prlimit(daemon, resource.RLIMIT_NOFILE, limits)
-        assert select.select([lease], [], [], 10.0)[0]
+        assert select.select([guest], [], [], 10.0)[0]
         assert (tmp_path / "daemon.log").read_text().count("accept OSError") == 1
 
 
@@ -283,12 +283,12 @@ def test_a_start_that_ends_in_silence_tells_how_and_names_mooncakes_variables(
 
 CLIENT = f"""
 import sys
-from kvledger.local_store import lease
+from kvledger.local_store import attachment
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.settings.config import load_settings
 values = {{"embedded_dir": sys.argv[1], "embedded_linger_s": 0.0, "global_segment_size": {16 * MIB}}}
 settings = load_settings(values, {{}})
-store = getattr(lease, sys.argv[2])(settings)
+store = getattr(attachment, sys.argv[2])(settings)
 client = MooncakeClient.connect(settings.attached_to(store.master_address), segment_bytes=0, buffer_bytes=0, name="test")
 print("health", client.health())
 client.close(5)
@@ -308,7 +308,7 @@ def test_a_variable_that_asks_for_calls_over_rdma_stops_neither_store_nor_client
 
 def test_a_start_that_hangs_is_ended(tmp_path, fake_mooncake, monkeypatch) -> None:
     fake_mooncake("import os, signal\nprint('pid', os.getpid(), flush=True)\nsignal.pause()")
-    monkeypatch.setattr(lease_module, "START_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(attachment, "START_TIMEOUT_S", 2.0)
     with pytest.raises(StoreError, match="import_store"):
         ensure_local_store(settings_for(tmp_path / "store"))
     (pid,) = re.findall(r"pid (\d+)", (tmp_path / "store" / "daemon.log").read_text())
@@ -318,7 +318,7 @@ def test_a_start_that_hangs_is_ended(tmp_path, fake_mooncake, monkeypatch) -> No
 
 def test_a_daemon_that_does_not_answer_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with ensured(settings_for(tmp_path, linger_s=60)) as store:
-        monkeypatch.setattr(lease_module, "JOIN_TIMEOUT_S", 0.3)
+        monkeypatch.setattr(attachment, "JOIN_TIMEOUT_S", 0.3)
         os.kill(store.pid, signal.SIGSTOP)
         try:
             with pytest.raises(StoreError, match=rf"\b{store.pid}\b"):
@@ -372,7 +372,7 @@ with socket.socket() as any_socket:
 JOIN = """
 import os
 from kvledger.settings.config import load_settings
-from kvledger.local_store.lease import ensure_local_store
+from kvledger.local_store.attachment import ensure_local_store
 print(ensure_local_store(load_settings({"global_segment_size": "16MiB"}, os.environ)).pid, flush=True)
 """
 
@@ -391,7 +391,7 @@ for before, environment in ways:
     environment |= {{"PYTHONPATH": os.environ["PYTHONPATH"], "PATH": os.environ["PATH"]}}
     subprocess.run([*before, sys.executable, "-c", {JOIN!r}], env=environment, check=True, timeout=100)
 from kvledger.settings.config import load_settings
-from kvledger.local_store.lease import find_local_store
+from kvledger.local_store.attachment import find_local_store
 find_local_store(load_settings({{}}, {{}})).stop()
 """
 )
@@ -488,29 +488,29 @@ def test_the_longest_linger_time_counts_and_a_look_does_not_renew_it(tmp_path: P
         assert again.stays_s < shown.stays_s
 
 
-def test_a_new_engine_keeps_the_store_alive_before_it_takes_a_lease(tmp_path: Path) -> None:
+def test_a_new_engine_keeps_the_store_alive_before_it_attaches(tmp_path: Path) -> None:
     with ensured(settings_for(tmp_path, linger_s=30)) as store:
         store.release()
-        keep_alive(settings_for(tmp_path, linger_s=600))
+        renew_linger(settings_for(tmp_path, linger_s=600))
         with ensured(settings_for(tmp_path)) as same:
             assert same.pid == store.pid
             assert same.info.stays_s > 500
 
 
-def test_to_keep_alive_what_does_not_run_does_nothing(tmp_path: Path) -> None:
-    keep_alive(settings_for(tmp_path))
-    keep_alive(load_settings({"master_server_address": "127.0.0.1:1"}, {}))
+def test_to_renew_the_linger_of_what_does_not_run_does_nothing(tmp_path: Path) -> None:
+    renew_linger(settings_for(tmp_path))
+    renew_linger(load_settings({"master_server_address": "127.0.0.1:1"}, {}))
     assert show_local_store(settings_for(tmp_path)) is None
     assert os.listdir(tmp_path) == []
 
 
-BECOME = LEASE.replace("ensure_local_store", "inherit_lease").replace(
+BECOME = LEASE.replace("ensure_local_store", "inherit_attachment").replace(
     "sys.stdin.read()",
     "import os; os.execv(sys.executable, [sys.executable, '-c', 'import sys; print(); sys.stdin.read()'])",
 )
 
 
-def test_a_program_that_a_process_becomes_has_its_lease(tmp_path: Path) -> None:
+def test_a_program_that_a_process_becomes_has_its_attachment(tmp_path: Path) -> None:
     with EngineProcess(tmp_path, BECOME) as server:
         exits = Exits(server.daemon())
         assert server.stdout is not None
@@ -522,7 +522,7 @@ def test_a_program_that_a_process_becomes_has_its_lease(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("end", ["store.release(); signal.pause()", "os.kill(os.getpid(), signal.SIGKILL)"])
-def test_a_forked_child_does_not_keep_the_lease(tmp_path: Path, end: str) -> None:
+def test_a_forked_child_does_not_hold_the_attachment(tmp_path: Path, end: str) -> None:
     fork = f"import os, signal\nif not os.fork():\n    sys.stdin.read(); os._exit(0)\n{end}"
     with EngineProcess(tmp_path, LEASE.replace("sys.stdin.read()", fork)) as engine:
         exits = Exits(engine.daemon())
@@ -570,7 +570,7 @@ def test_the_helper_ends_what_it_started(tmp_path: Path, caplog: pytest.LogCaptu
 
 def test_a_guest_that_asks_after_a_failed_daemon_has_ended_hears_why(tmp_path, fake_mooncake, monkeypatch) -> None:
     fake_mooncake("raise ImportError('libibverbs.so.1: cannot open shared object file')")
-    connect = lease_module._connect
+    connect = attachment._connect
 
     def connect_slowly(*arguments):
         if (connection := connect(*arguments)) is not None:
@@ -579,6 +579,6 @@ def test_a_guest_that_asks_after_a_failed_daemon_has_ended_hears_why(tmp_path, f
             assert ended.poll(60_000)
         return connection
 
-    monkeypatch.setattr(lease_module, "_connect", connect_slowly)
+    monkeypatch.setattr(attachment, "_connect", connect_slowly)
     with pytest.raises(StoreError, match=r"libibverbs1.*what Mooncake says is in"):
         ensure_local_store(settings_for(tmp_path / "store"))

@@ -14,7 +14,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorLogg
 from vllm.v1.metrics.prometheus import unregister_vllm_metrics
 
 from harness.faults import Fault
-from kvledger.local_store.lease import running_local_store, used_bytes
+from kvledger.local_store.attachment import running_local_store, used_bytes
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics, store_watch
 from kvledger.observe.metrics import PREFIX
@@ -242,7 +242,7 @@ def await_reading(engine: LiveEngine) -> None:
 
 def test_a_store_that_evicts_to_its_ssd_tier(tmp_path, monkeypatch):
     monkeypatch.setattr(store_watch, "STORE_READ_EVERY_S", 0.2)
-    monkeypatch.setattr(store_watch, "KEPT", 1000)
+    monkeypatch.setattr(store_watch, "READINGS", 1000)
     (tmp_path / "disk").mkdir()
     tier = {"FILE_STORAGE_PATH": tmp_path / "disk", "TOTAL_SIZE_LIMIT_BYTES": 1 << 30}
     for name, value in (QUICK_TIER | {f"MOONCAKE_OFFLOAD_{name}": str(value) for name, value in tier.items()}).items():

@@ -15,7 +15,7 @@ from kvledger.background import call_in_thread
 from kvledger.cli.app import app
 from kvledger.disk.folder import Folder
 from kvledger.keys import KeySpace
-from kvledger.local_store.lease import ensure_local_store
+from kvledger.local_store.attachment import ensure_local_store
 from kvledger.local_store.migration import migrate
 from kvledger.mooncake.ssd_folder import claim
 from kvledger.settings.config import load_settings

@@ -14,7 +14,7 @@ import pytest
 
 from harness.faults import Fault, FaultyStore, Gate
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store.lease import LocalStore, list_keys, running_local_store
+from kvledger.local_store.attachment import LocalStore, list_keys, running_local_store
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import client as client_module
 from kvledger.mooncake.client import (

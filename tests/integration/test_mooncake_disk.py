@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from harness.cluster import running_master
 from kvledger.cli.app import app
 from kvledger.keys import KeySpace
-from kvledger.local_store.lease import ensure_local_store, resize_local_store, show_local_store
+from kvledger.local_store.attachment import ensure_local_store, resize_local_store, show_local_store
 from kvledger.mooncake.codes import is_final
 from kvledger.mooncake.master_metrics import read_space
 from kvledger.mooncake.ssd_folder import VARIABLE

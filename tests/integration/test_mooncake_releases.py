@@ -17,7 +17,7 @@ import sys
 from kvledger.settings.config import load_settings
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.local_store.lease import ensure_local_store
+from kvledger.local_store.attachment import ensure_local_store
 from kvledger.mooncake.host.installed import installed_distribution
 from kvledger.mooncake.selftest import self_test
 

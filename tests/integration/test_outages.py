@@ -11,7 +11,7 @@ import pytest
 from conformance.recordings import check
 from harness.cluster import Cluster, running_cluster
 from harness.faults import Fault
-from kvledger.local_store.lease import running_local_store
+from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
 from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.processes import wait_until
@@ -113,16 +113,16 @@ def test_the_embedded_store_is_killed(tmp_path):
         running_local_store(tmp_path, 32 << 20) as store,
         live_engine(store, ranks=2, around=on_embedded(tmp_path, embedded_linger_s=0.0), **QUICK) as engine,
     ):
-        customer, lease = Customer(engine), engine.connector._lease
-        engine.store = lease
+        customer, attachment = Customer(engine), engine.connector._sides.attachment
+        engine.store = attachment
         assert customer.hits()
-        first = lease.pid
+        first = attachment.pid
         os.kill(first, signal.SIGKILL)
-        assert lease.wait_ended(RECOVERED_S)
+        assert attachment.wait_ended(RECOVERED_S)
         customer.hits_soon()
-        assert lease.pid != first
+        assert attachment.pid != first
         engine.assert_right()
-        lease.stop()
+        attachment.stop()
 
 
 def test_the_network_to_the_master_is_half_open_for_a_while(cluster):

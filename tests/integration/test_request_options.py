@@ -5,7 +5,7 @@ import time
 import pytest
 import torch
 
-from kvledger.local_store.lease import running_local_store
+from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from tests.support.live import PROMPT, LiveEngine, live_engine

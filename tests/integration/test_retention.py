@@ -15,10 +15,10 @@ from vllm.v1.request import Request
 from harness.cluster import running_master
 from harness.faults import Fault
 from kvledger.faults import Faults
-from kvledger.local_store.lease import list_keys
+from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.codes import Code
-from kvledger.scheduler.retention import keeper
+from kvledger.scheduler.retention import renewer
 from kvledger.scheduler.retention.hints import RELEASE, RETAIN, read_hints
 from kvledger.scheduler.retention.soft_pins import SOFT_PIN_S
 from kvledger.settings.config import load_settings
@@ -70,7 +70,7 @@ def skipped(monkeypatch):
     skipped = SimpleNamespace(s=0.0)
     parts = dataclasses.replace(FaultyConnector.parts, clock=lambda: time.monotonic() + skipped.s)
     monkeypatch.setattr(FaultyConnector, "parts", parts)
-    monkeypatch.setattr(keeper, "RENEW_S", 0.05)
+    monkeypatch.setattr(renewer, "RENEW_S", 0.05)
     return skipped
 
 
@@ -183,7 +183,7 @@ def test_a_reset_ends_the_keeping_and_an_outage_does_not(engines, evict):
     new = serve(engine, [1, *PROMPT], "1h")
     wait_until(lambda: "keep not renewed" in faults(engine))
     engine.clients["lookup"].clear()
-    wait_until(lambda: len(engine.connector.scheduler_side._retention._keeper._leases.found) == 5)
+    wait_until(lambda: len(engine.connector.scheduler_side._retention._renewer._leases.found) == 5)
     evict(old)
     assert stored(engine) == new
 
@@ -191,7 +191,7 @@ def test_a_reset_ends_the_keeping_and_an_outage_does_not(engines, evict):
 def test_an_idle_engine_gives_way_if_leases_fill_the_store(engines, evict, skipped):
     engine, content, others = engines(), ctypes.create_string_buffer(1 << 20), []
     first, second = serve(engine, PROMPT, "1h"), serve(engine, [1, *PROMPT], "1h")
-    client, thread = engine.clients["rank0"], engine.connector.scheduler_side._retention._keeper
+    client, thread = engine.clients["rank0"], engine.connector.scheduler_side._retention._renewer
     wait_until(lambda: len(thread._leases.found) == 10)
 
     def fill_and_lease() -> bool:
@@ -206,7 +206,7 @@ def test_an_idle_engine_gives_way_if_leases_fill_the_store(engines, evict, skipp
     wait_until(fill_and_lease)
     assert "keep cut short" not in faults(engine)
 
-    skipped.s += keeper.STARVED_S
+    skipped.s += renewer.STARVED_S
     wait_until(lambda: fill_and_lease() and "keep cut short" in faults(engine))
     client.remove(others)
     evict(first)

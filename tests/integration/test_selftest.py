@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvledger.local_store import daemon
-from kvledger.local_store.lease import list_keys
+from kvledger.local_store.attachment import list_keys
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import selftest
 from kvledger.mooncake.client import MooncakeClient, master_answers

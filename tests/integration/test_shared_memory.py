@@ -20,8 +20,8 @@ import torch
 
 from kvledger.keys import Form, Heads, KeySpace
 from kvledger.local_store import memory_files
-from kvledger.local_store.lease import ensure_local_store, find_local_store, resize_local_store
-from kvledger.local_store.lease_socket import MEMORY_REQUEST, socket_name
+from kvledger.local_store.attachment import ensure_local_store, find_local_store, resize_local_store
+from kvledger.local_store.daemon_socket import MEMORY_REQUEST, socket_name
 from kvledger.local_store.owners import has_spare_core
 from kvledger.local_store.rejoin import rejoining
 from kvledger.mooncake.client import MooncakeClient
@@ -51,11 +51,11 @@ class LocalRank(ranks.Rank):
             "breaker_failures": 99,
         }
         self.own = load_settings({**own, "staging_bytes": "1MiB", "max_batch_bytes": "256KiB", **extra}, {})
-        self.lease = ensure_local_store(self.own)
-        settings = self.own.attached_to(self.lease.master_address)
-        connect = rejoining(MooncakeClient.connect, self.lease, self.own)
+        self.attachment = ensure_local_store(self.own)
+        settings = self.own.attached_to(self.attachment.master_address)
+        connect = rejoining(MooncakeClient.connect, self.attachment, self.own)
         self.client = connect(settings, segment_bytes=0, buffer_bytes=0, name="test")
-        self.shared = share_memory(self.lease, settings, self.client, rank)
+        self.shared = share_memory(self.attachment, settings, self.client, rank)
         self.side = RankSide(
             settings=settings, rank=rank, keys=keys, client=self.client, shared=self.shared, load_threads=3
         )
@@ -74,7 +74,7 @@ class LocalRank(ranks.Rank):
 
     def close(self):
         self.side.close()
-        self.lease.release()
+        self.attachment.release()
 
 
 @pytest.fixture
@@ -116,11 +116,11 @@ def frozen(pid):
 def test_a_save_and_a_hit_cross_no_socket(local):
     writer, reader = local(seed=1), local(load_timeout_s=10)
     assert writer.move(Kind.STORE).result is Result.DONE
-    with frozen(writer.lease.pid):  # only the daemon could send the bytes
+    with frozen(writer.attachment.pid):  # only the daemon could send the bytes
         assert reader.move(Kind.LOAD).result is Result.DONE
     assert equal(writer, reader)
     assert writer.shared_bytes("put") == reader.shared_bytes("get") == len(ALL) * (OBJECT_BYTES + 16)
-    connections = psutil.Process(writer.lease.pid).net_connections("tcp")
+    connections = psutil.Process(writer.attachment.pid).net_connections("tcp")
     listening = {one.laddr.port for one in connections if one.status == psutil.CONN_LISTEN}
     assert [one for one in connections if one.raddr and one.laddr.port in listening] == []
 
@@ -208,8 +208,8 @@ def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no
         found = locate(keys)
         if once.acquire(blocking=False):
             if accident == "killed":
-                os.kill(writer.lease.pid, signal.SIGKILL)
-                wait_until(lambda: not writer.lease.alive())
+                os.kill(writer.attachment.pid, signal.SIGKILL)
+                wait_until(lambda: not writer.attachment.alive())
             else:
                 resize_local_store(writer.own, (16 if accident == "shrunk" else 48) << 20, may_empty=True)
         return found
@@ -222,7 +222,7 @@ def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no
     else:
         wait_until(lambda: not mapped("store") & before)  # the writer is idle, and must let go all the same
     if accident == "shrunk":
-        assert not mapped("store", writer.lease.pid) & before
+        assert not mapped("store", writer.attachment.pid) & before
 
     def works_again():
         reader.overwrite(ALL)
@@ -237,7 +237,7 @@ def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no
 def test_a_put_to_a_frozen_daemon_keeps_its_staging_memory(local, monkeypatch):
     monkeypatch.setattr("kvledger.local_store.shared_memory.PUT_TIMEOUT_S", 0.2)
     writer = local(seed=1)
-    with frozen(writer.lease.pid):
+    with frozen(writer.attachment.pid):
         assert writer.move(Kind.STORE, [1]).result is Result.INDETERMINATE
     assert writer.side.snapshot().quarantined_rows == 1
 
@@ -245,7 +245,7 @@ def test_a_put_to_a_frozen_daemon_keeps_its_staging_memory(local, monkeypatch):
 RANK = """
 import ctypes, sys
 from kvledger.settings.config import load_settings
-from kvledger.local_store.lease import find_local_store
+from kvledger.local_store.attachment import find_local_store
 from kvledger.local_store.shared_memory import SharedMemory
 shared = SharedMemory(None, find_local_store(load_settings({"embedded_dir": sys.argv[1]}, {})).connect_for_memory, "child")
 staging = shared.allocate(96 << 20)
@@ -256,7 +256,7 @@ sys.stdin.read()
 
 
 def test_a_killed_rank_leaves_no_memory_in_the_daemon(local, tmp_path):
-    daemon = local().lease.pid
+    daemon = local().attachment.pid
     wait_until(lambda: len(mapped("staging", daemon)) == 1)
     with subprocess.Popen(
         [sys.executable, "-c", RANK, tmp_path], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -270,7 +270,7 @@ def test_a_killed_rank_leaves_no_memory_in_the_daemon(local, tmp_path):
     subprocess.run(["unshare", "-m", "true"], check=False).returncode != 0, reason="needs a mount namespace"
 )
 def test_the_size_of_dev_shm_does_not_matter(tmp_path):
-    start = "from kvledger.local_store.lease import running_local_store\nimport sys\n"
+    start = "from kvledger.local_store.attachment import running_local_store\nimport sys\n"
     script = f"{start}with running_local_store(sys.argv[1], 128 << 20):\n    exec({RANK!r})"
     line = 'mount -t tmpfs -o size=64m none /dev/shm && exec "$@"'
     command = ["unshare", "-m", "sh", "-c", line, "sh", sys.executable, "-c", script, tmp_path]
@@ -316,9 +316,9 @@ def test_the_daemon_of_an_earlier_release_serves_over_tcp_and_one_line_says_so(l
     real = ensure_local_store
 
     def earlier(settings):
-        lease = real(settings)
-        lease.info = replace(lease.info, shares_memory=False)
-        return lease
+        attachment = real(settings)
+        attachment.info = replace(attachment.info, shares_memory=False)
+        return attachment
 
     monkeypatch.setitem(globals(), "ensure_local_store", earlier)
     reader = local()
@@ -327,7 +327,7 @@ def test_the_daemon_of_an_earlier_release_serves_over_tcp_and_one_line_says_so(l
 
 
 def test_the_daemon_takes_its_pages_before_the_first_put(local):
-    daemon = psutil.Process(local(global_segment_size="256MiB").lease.pid)
+    daemon = psutil.Process(local(global_segment_size="256MiB").attachment.pid)
     wait_until(lambda: daemon.memory_info().shared >= 256 << 20)
 
 
@@ -342,7 +342,7 @@ def test_evictions_do_not_fill_the_log_of_the_store(local, tmp_path):
     rank = local(seed=1, global_segment_size="16MiB", refused_retry_s=1)
     for number in range(80):
         rank.run(job(1000 + number, Kind.STORE, ALL, [100 * number + block for block in ALL]))
-    assert len(list_keys(rank.lease.metrics_port)) < 40 * len(ALL)
+    assert len(list_keys(rank.attachment.metrics_port)) < 40 * len(ALL)
     assert "EVICT" not in (tmp_path / "daemon.log").read_text()
 
 
@@ -361,7 +361,7 @@ def test_a_rank_maps_the_store_in_huge_pages(local):
     if ctypes.CDLL(None).madvise(ctypes.c_void_p(probe.address), probe.size, 25):  # MADV_COLLAPSE
         pytest.skip("this kernel makes no huge pages of shared memory")
     rank = local(seed=1)
-    wait_until(lambda: kilobytes("RssShmem", file=f"/proc/{rank.lease.pid}/status") >= 32 << 10)
+    wait_until(lambda: kilobytes("RssShmem", file=f"/proc/{rank.attachment.pid}/status") >= 32 << 10)
     assert (rank.move(Kind.STORE).result, rank.move(Kind.LOAD).result) == (Result.DONE, Result.DONE)
     assert kilobytes("ShmemPmdMapped", rank.shared._view.spans[0][1]) > 0
 

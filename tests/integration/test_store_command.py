@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from kvledger.cli.app import app
-from kvledger.local_store.lease import running_local_store
+from kvledger.local_store.attachment import running_local_store
 
 MIB = 1 << 20
 Command = Callable[..., Result]

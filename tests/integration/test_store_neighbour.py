@@ -12,7 +12,13 @@ import psutil
 import pytest
 
 from kvledger.errors import StoreError
-from kvledger.local_store.lease import ensure_local_store, find_local_store, inherit_lease, keep_alive, show_local_store
+from kvledger.local_store.attachment import (
+    ensure_local_store,
+    find_local_store,
+    inherit_attachment,
+    renew_linger,
+    show_local_store,
+)
 from kvledger.local_store.process import LONGEST_LOG
 from kvledger.settings.config import load_settings
 from tests.support.processes import environment, wait_until
@@ -22,7 +28,7 @@ MIB = 1 << 20
 START = """
 import os, resource
 from kvledger.settings.config import load_settings
-from kvledger.local_store.lease import ensure_local_store
+from kvledger.local_store.attachment import ensure_local_store
 os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
 os.nice(1)
 resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, resource.RLIM_INFINITY))
@@ -66,9 +72,9 @@ def test_a_store_at_a_master_ends_first_and_refuses_more_memory_than_the_host_ha
 
 
 def test_a_start_that_fails_leaves_no_store(here):
-    lease = inherit_lease(here())  # `kvledger serve`
-    keep_alive(here())  # vLLM has read its arguments, and now fails to load the model
-    lease.release()
+    attachment = inherit_attachment(here())  # `kvledger serve`
+    renew_linger(here())  # vLLM has read its arguments, and now fails to load the model
+    attachment.release()
     wait_until(lambda: show_local_store(here()) is None, 20, pause_s=0.1)
 
 

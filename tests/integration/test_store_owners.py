@@ -18,8 +18,8 @@ from typer.testing import CliRunner
 
 from kvledger.cli.app import app
 from kvledger.errors import ConfigError
-from kvledger.local_store.lease import LocalStore, ensure_local_store, resize_local_store
-from kvledger.local_store.lease_socket import read_answer, to_line
+from kvledger.local_store.attachment import LocalStore, ensure_local_store, resize_local_store
+from kvledger.local_store.daemon_socket import read_answer, to_line
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import read_page
 from kvledger.settings.config import Settings, load_settings

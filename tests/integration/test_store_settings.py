@@ -9,8 +9,8 @@ import pytest
 from typer.testing import CliRunner
 
 from kvledger.cli.app import app
-from kvledger.local_store.lease import ensure_local_store, resize_local_store
-from kvledger.local_store.lease_socket import read_answer, to_line
+from kvledger.local_store.attachment import ensure_local_store, resize_local_store
+from kvledger.local_store.daemon_socket import read_answer, to_line
 from kvledger.mooncake.master_metrics import read_space
 from kvledger.settings.config import load_settings
 

@@ -13,7 +13,7 @@ from harness.cluster import Cluster, running_cluster, running_master
 from harness.faults import Fault
 from kvledger.cli import doctor, stored
 from kvledger.cli.app import app
-from kvledger.local_store.lease import list_keys
+from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.old_store import UNAVAILABLE

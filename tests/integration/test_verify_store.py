@@ -9,7 +9,7 @@ from harness.cluster import running_cluster, running_master
 from kvledger.cli.doctor import settings_in
 from kvledger.cli.verify.stopping import NotChecked
 from kvledger.cli.verify.store import config_for_check, opened
-from kvledger.local_store.lease import find_local_store
+from kvledger.local_store.attachment import find_local_store
 from kvledger.mooncake.master_http import list_keys
 from kvledger.plugin import NAME
 from tests.support.stores import Objects

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.children import Child, running_child
-from kvledger.local_store.lease import running_local_store
+from kvledger.local_store.attachment import running_local_store
 from tests.support.processes import environment
 
 TRIAL_LIMIT_S = 600

@@ -16,7 +16,7 @@ from kvledger.cli.stored import sizes
 from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError
 from kvledger.keys import parse_key
-from kvledger.local_store.lease import show_local_store
+from kvledger.local_store.attachment import show_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import list_keys
 from kvledger.settings.config import load_settings

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from kvledger.keys import COMPRESSED, SEALED, KeySpace
-from kvledger.local_store import lease_socket, memory_files
+from kvledger.local_store import daemon_socket, memory_files
 from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.owners import Owner
 from kvledger.mooncake.client import NOWHERE, Location
@@ -29,7 +29,7 @@ WRONG_OBJECT_ODDS = 0.08
 """At least, also in a run with few other faults."""
 OWNERS = ("near", "far")
 """The first owner shares its memory."""
-INFO = lease_socket.DaemonInfo(
+INFO = daemon_socket.DaemonInfo(
     pid=1, master_pid=1, master_address="", metrics_port=0, segment_bytes=1, log="", users=[], stays_s=0.0,
     shares_memory=True, endpoints=OWNERS[:1],
 )  # fmt: skip
@@ -258,9 +258,9 @@ class Daemon:
 
     def _greet(self, connection):
         with contextlib.suppress(OSError):
-            connection.recv(lease_socket.LONGEST_LINE)
-            connection.sendall(lease_socket.to_line(INFO))
-            if connection.recv(len(lease_socket.MEMORY_REQUEST)) and not self.resizing:
+            connection.recv(daemon_socket.LONGEST_LINE)
+            connection.sendall(daemon_socket.to_line(INFO))
+            if connection.recv(len(daemon_socket.MEMORY_REQUEST)) and not self.resizing:
                 self.server.serve(connection, self.owners)
                 return
         connection.close()

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from kvledger.local_store.lease import LocalStore
+from kvledger.local_store.attachment import LocalStore
 from tests.support.live import LiveEngine, live_engine, on_embedded
 from tests.support.secret_files import write_secrets
 

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from harness.faults import Fault, FaultyStore, Gate, Operation
-from kvledger.local_store.lease import LocalStore
+from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.protocol import Job, Kind, Report, StepPlan
 from kvledger.settings.config import Settings, load_settings

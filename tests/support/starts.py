@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvledger.local_store.lease import running_local_store
+from kvledger.local_store.attachment import running_local_store
 from tests.support.live import PROMPT, live_engine, on_embedded
 
 PER_STORE = 10

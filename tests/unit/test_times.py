@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from kvledger import times
-from kvledger.local_store import daemon, lease
+from kvledger.local_store import attachment, daemon
 from kvledger.mooncake.host.installed import master_binary
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue import shutdown
@@ -57,9 +57,9 @@ def test_the_limits_fit_each_other_and_the_default_settings(relation):
 def test_a_resize_is_awaited_until_the_daemon_gives_up(monkeypatch, ssd_tier):
     """Otherwise the command tells the user to end a healthy daemon, which is still reading its SSD tier."""
     running = SimpleNamespace(takes_requests=True, owners=2, ssd_tier=ssd_tier)
-    monkeypatch.setattr(lease, "show_local_store", lambda _settings: running)
-    monkeypatch.setattr(lease, "_answer_of", lambda _settings, _request, timeout_s: timeout_s)
-    awaited_s = lease.resize_local_store(DEFAULTS, 1 << 30)
+    monkeypatch.setattr(attachment, "show_local_store", lambda _settings: running)
+    monkeypatch.setattr(attachment, "_answer_of", lambda _settings, _request, timeout_s: timeout_s)
+    awaited_s = attachment.resize_local_store(DEFAULTS, 1 << 30)
     assert awaited_s > times.resize_timeout_s(2, ssd_tier=ssd_tier)
     assert (awaited_s > times.SCAN_TIMEOUT_S) == ssd_tier
 

@@ -27,7 +27,7 @@ from kvledger.cli.doctor import examine
 from kvledger.cli.probe import probe
 from kvledger.cli.secret import secret
 from kvledger.errors import KvledgerError, StoreError
-from kvledger.local_store.lease import find_local_store, show_local_store
+from kvledger.local_store.attachment import find_local_store, show_local_store
 from kvledger.mooncake.client import MooncakeClient, split_address
 from kvledger.mooncake.host import addresses
 from kvledger.mooncake.host.devices import without_transfers
@@ -177,17 +177,17 @@ def _attached(settings: Settings) -> Iterator[Settings]:
     if settings.master_server_address is not None:
         yield settings
         return
-    lease = find_local_store(settings)
-    if lease is None:
+    attachment = find_local_store(settings)
+    if attachment is None:
         raise typer.BadParameter(
             "no local store runs here; for another store, set MOONCAKE_MASTER=HOST:PORT; for a folder, add --disk-dir"
         )
     try:
         yield dataclasses.replace(
-            settings.attached_to(lease.master_address), master_http=f"127.0.0.1:{lease.metrics_port}"
+            settings.attached_to(attachment.master_address), master_http=f"127.0.0.1:{attachment.metrics_port}"
         )
     finally:
-        lease.release()
+        attachment.release()
 
 
 @contextlib.contextmanager

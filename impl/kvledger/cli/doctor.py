@@ -31,7 +31,7 @@ from kvledger.disk import place
 from kvledger.errors import ConfigError, KvledgerError
 from kvledger.identity import hash_seed
 from kvledger.keys import CHECKED, SEALED, KeySpace
-from kvledger.local_store.lease import ensure_local_store
+from kvledger.local_store.attachment import ensure_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.addresses import own_address
 from kvledger.mooncake.host.installed import check_direct, check_protocol, import_store, installed_distribution
@@ -85,7 +85,7 @@ def examine(text: str, environ: Mapping[str, str], model: str | None = None) -> 
         lambda: without_vllm(config, environ, model),
         lambda: with_vllm(config),
         lambda: model_is_known(model) if model else iter(()),
-        lambda: kept(settings_in(config, environ)),
+        lambda: round_trip(settings_in(config, environ)),
         lambda: old_store(settings_in(config, environ)),
         lambda: disk(settings_in(config, environ)),
     ]
@@ -432,15 +432,14 @@ def _folders(settings: Settings) -> Findings:
 # -- the store --------------------------------------------------------------------
 
 
-def kept(settings: Settings) -> Findings:
+def round_trip(settings: Settings) -> Findings:
     """Join the store as an engine does, put an object, and get it back."""
-    lease = None
+    attachment = None
     try:
         if settings.uses_local_store:
-            lease = ensure_local_store(
-                dataclasses.replace(settings, embedded_linger_s=0.0)
-            )  # a question leaves no store behind
-            settings = settings.attached_to(lease.master_address)
+            # A check leaves no store behind.
+            attachment = ensure_local_store(dataclasses.replace(settings, embedded_linger_s=0.0))
+            settings = settings.attached_to(attachment.master_address)
         # Memory only as a last resort: the master would put other engines' objects there, and they would leave with it.
         stored = _tested(settings, 0)
         if not stored and settings.rank_segment_bytes:
@@ -449,8 +448,8 @@ def kept(settings: Settings) -> Findings:
         yield _wrong(str(error))
         return
     finally:
-        if lease is not None:
-            lease.release()
+        if attachment is not None:
+            attachment.release()
     where = f"the store at {settings.master_server_address}"
     if stored:
         yield Finding(True, f"{where} keeps an object and gives it back")

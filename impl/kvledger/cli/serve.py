@@ -1,7 +1,7 @@
 """`kvledger serve`: vLLM's server with kvledger, and what would stop it is told within seconds.
 
 Two programs run in one process, one after the other. The first needs no vLLM, so it takes a second or two: it checks settings,
-host and store, decides for all processes of the engine which store they use, and takes a lease on it. By `exec` it becomes the
+host and store, decides for all processes of the engine which store they use, and attaches to it. By `exec` it becomes the
 second, which loads vLLM, checks the model's configuration, and goes on as `vllm serve`. Signals and exit codes are vLLM's then.
 
 What may live here: arguments and the order of things. The checks are those of `doctor.py`.
@@ -24,18 +24,18 @@ from kvledger.cli.doctor import (
     SERVER,
     Finding,
     arguments_fit,
-    kept,
     memory_fits,
     model_is_known,
     ours,
     read_config,
+    round_trip,
     settings_in,
     with_vllm,
     without_vllm,
     without_warnings,
 )
 from kvledger.errors import ConfigError, KvledgerError
-from kvledger.local_store.lease import LocalStore, inherit_lease
+from kvledger.local_store.attachment import LocalStore, inherit_attachment
 from kvledger.mooncake.host.memory import memory_available
 from kvledger.plugin import NAME
 from kvledger.settings.config import Settings
@@ -58,7 +58,7 @@ def start(arguments: list[str], environ: Mapping[str, str]) -> NoReturn:
     try:
         given, others = split_arguments(arguments)
         config = {"kv_connector": NAME, "kv_role": "kv_both", **given}
-        lease = None if _asks_for_help(others) else _prepared(config, environ, model_in(others))
+        attachment = None if _asks_for_help(others) else _prepared(config, environ, model_in(others))
     except KvledgerError as error:
         _say(f"wrong {error}")
         raise SystemExit(1) from error
@@ -66,7 +66,7 @@ def start(arguments: list[str], environ: Mapping[str, str]) -> NoReturn:
     try:
         os.execve(sys.executable, program, dict(environ))
     finally:
-        del lease  # held until here
+        del attachment  # held until here
 
 
 def model_in(arguments: list[str]) -> str | None:
@@ -79,14 +79,14 @@ def _asks_for_help(arguments: list[str]) -> bool:
 
 
 def _prepared(config: dict[str, Any], environ: Mapping[str, str], model: str | None) -> LocalStore | None:
-    """Check what needs no vLLM, and decide where this engine stores. A lease on the local store, if it is that one."""
+    """Check what needs no vLLM, and decide where this engine stores. An attachment to the local store, if it is that one."""
     _refuse_if_wrong(without_vllm(config, environ, model))
     settings = settings_in(config, environ)
-    lease = inherit_lease(settings) if settings.uses_local_store else None
-    _refuse_if_wrong(kept(settings), shown=True)
+    attachment = inherit_attachment(settings) if settings.uses_local_store else None
+    _refuse_if_wrong(round_trip(settings), shown=True)
     own = ours(config)
     own["kv_connector_extra_config"] = decided(own.get("kv_connector_extra_config") or {}, environ)
-    return lease
+    return attachment
 
 
 def _refuse_if_wrong(findings: Iterable[Finding], *, shown: bool = False) -> None:

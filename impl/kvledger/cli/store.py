@@ -19,8 +19,7 @@ from kvledger.cli.doctor import ours, read_config
 from kvledger.cli.probe import write_status
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import daemon, disk, owners, restart
-from kvledger.local_store.daemon import ENDS
-from kvledger.local_store.lease import (
+from kvledger.local_store.attachment import (
     differences,
     ensure_local_store,
     find_local_store,
@@ -28,7 +27,8 @@ from kvledger.local_store.lease import (
     show_local_store,
     store_directory,
 )
-from kvledger.local_store.lease_socket import DaemonInfo
+from kvledger.local_store.daemon import ENDS
+from kvledger.local_store.daemon_socket import DaemonInfo
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, readable
 from kvledger.mooncake.master_http import read_metrics
@@ -92,23 +92,23 @@ def _join(settings: Settings, status_file: Path | None) -> None:
 
 def _hold(settings: Settings, status_file: Path | None) -> None:
     """The local store is a daemon, because it outlives this command."""
-    lease = ensure_local_store(settings)
+    attachment = ensure_local_store(settings)
     try:
-        info = lease.info
+        info = attachment.info
         grows = info.segment_bytes + SMALLEST_SEGMENT <= settings.global_segment_size
         if grows and "global_segment_size" in settings.sources and info.takes_requests:
             info = resize_local_store(settings, settings.global_segment_size) or info
-        with _status(status_file, lease.alive) as renew_status:
+        with _status(status_file, attachment.alive) as renew_status:
             ending = f"lets it go: it ends {settings.embedded_linger_s:g} s after the last engine that uses it"
             _say_up(_with_folder_checked(info), ending, *differences(info, settings))
             while signal.sigpending().isdisjoint(ENDS):  # `sigtimedwait` invents a signal when a paused process goes on
                 time.sleep(LOOK_S)
                 renew_status()
-                if not lease.alive():
+                if not attachment.alive():
                     raise StoreError("local store", None, "somebody has ended it; start it again if it is needed")
             signal.sigwait(ENDS)
     finally:
-        lease.release()
+        attachment.release()
 
 
 def _with_folder_checked(info: DaemonInfo) -> DaemonInfo:
@@ -190,7 +190,7 @@ def show(
     found = _with_folder_checked(found)
     if found.disk and not found.ssd_tier:
         on_disk = None  # only a scan of the folder would tell, as `kvledger keys` does
-    has_leases = found.takes_requests and settings.uses_local_store
+    knows_users = found.takes_requests and settings.uses_local_store
     if as_json:
         values = {
             "running": True,
@@ -205,8 +205,8 @@ def show(
             "ssd_tier": found.ssd_tier,
             "scanning": False,  # for programs that were written for 0.3.0
             "owners": found.owners,
-            "processes": found.users if has_leases else None,
-            "stays_s": found.stays_s if has_leases else None,
+            "processes": found.users if knows_users else None,
+            "stays_s": found.stays_s if knows_users else None,
             "log": found.log or None,
         }
         console.print(json.dumps(values), markup=False)
@@ -220,8 +220,8 @@ def show(
     if settings.uses_local_store:
         users = ", ".join(str(pid) if pid else "one in another container" for pid in found.users)
         stays = f"{found.stays_s / 60:.0f} min {'after the last of them' if users else 'from now on'}"
-        lines["used by"] = (f"processes {users}" if users else "nobody") if has_leases else _UNKNOWN
-        lines["stays"] = stays if has_leases else _UNKNOWN
+        lines["used by"] = (f"processes {users}" if users else "nobody") if knows_users else _UNKNOWN
+        lines["stays"] = stays if knows_users else _UNKNOWN
         lines["log"] = found.log or "none: its folder cannot be written"
     for name, value in lines.items():
         console.print(f"{name:8} {value}", markup=False)
@@ -232,12 +232,12 @@ def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
     """End the local store now. Only the objects on its disk stay. An engine that still runs will start a new store."""
     with told():
         settings = _local_settings(kv_transfer_config)
-        lease = find_local_store(settings)
-        if lease is not None:
-            lease.stop()
+        attachment = find_local_store(settings)
+        if attachment is not None:
+            attachment.stop()
         else:
             restart.forget(store_directory(settings))  # a store that has crashed does not come back either
-    console.print("no store runs here" if lease is None else f"the store at {lease.master_address} has ended")
+    console.print("no store runs here" if attachment is None else f"the store at {attachment.master_address} has ended")
 
 
 @store.command()

@@ -128,7 +128,7 @@ def remove(client: StoreClient, namespace: str, *, force: bool = False) -> int:
 
 def clear(client: StoreClient, space: Namespace, timeout_s: float) -> int:
     """Remove the namespace's objects, but none that is being read; how many were removed. Tries again until the time is up,
-    because an object that was looked up lately is kept for some seconds.
+    because an object that was looked up lately has a lease for some seconds.
 
     Raises:
         StoreError: the store refuses.

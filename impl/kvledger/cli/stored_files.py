@@ -11,7 +11,7 @@ from kvledger.disk.place import folder_path
 from kvledger.errors import ConfigError
 from kvledger.keys import CHECKED, FORMATS
 from kvledger.local_store import migration, restart
-from kvledger.local_store.lease import show_local_store, store_directory
+from kvledger.local_store.attachment import show_local_store, store_directory
 from kvledger.mooncake.ssd_files import Bucket, StoredObject
 from kvledger.settings.config import Settings
 

@@ -19,7 +19,7 @@ from kvledger.disk.locks import locked
 
 PAGE = 4096
 MOST_BY_DEFAULT = 256 << 30
-KEPT_FREE = 256 << 20
+LEFT_FREE = 256 << 20
 """Of the file system, or a twentieth of a small one."""
 OWN_BYTES = (SUBFOLDERS + 8) * PAGE
 """What the empty subfolders and the folder's own files take."""
@@ -75,8 +75,8 @@ class _Usage:
 
 
 def _is_nearly_full(size: int, space: os.statvfs_result) -> bool:
-    kept_free = min(KEPT_FREE, space.f_blocks * space.f_frsize // 20)
-    return space.f_blocks > 0 and space.f_bavail * space.f_frsize < kept_free + size
+    left_free = min(LEFT_FREE, space.f_blocks * space.f_frsize // 20)
+    return space.f_blocks > 0 and space.f_bavail * space.f_frsize < left_free + size
 
 
 class Limit:

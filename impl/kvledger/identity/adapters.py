@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvledger.identity.adapter_numbers import AdapterNumbers
-from kvledger.identity.kept import state_of_file
+from kvledger.identity.digest_cache import state_of_file
 from kvledger.identity.weights import SUFFIXES, weights_digest
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvledger.identity.kept import kept_digest
+from kvledger.identity.digest_cache import cached_digest
 
 SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf", ".tensors", ".ckpt", ".npz")
 
@@ -105,7 +105,7 @@ def weights_digest(files: Sequence[Path], *, full: bool = False) -> str:
         OSError: a file cannot be read.
     """
     if full:
-        return kept_digest(files, lambda: _digest(files, whole=True))
+        return cached_digest(files, lambda: _digest(files, whole=True))
     return _digest(files, whole=sum(p.stat().st_size for p in files) <= FULL_BELOW)
 
 

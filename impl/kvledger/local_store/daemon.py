@@ -1,6 +1,6 @@
 """The store of a host: the process that keeps the host's memory, and shares the memory with the host's ranks.
 
-Without a master's address it is the local store. `lease.py` then starts this module as a daemon, which runs `mooncake_master`
+Without a master's address it is the local store. `attachment.py` then starts this module as a daemon, which runs `mooncake_master`
 on loopback and ends when nobody is left. With an address, `kvledger store` runs it (`joined`).
 
 Invariants: the socket's name is the daemon's from before the master starts until the process has ended, so there is never a
@@ -34,8 +34,7 @@ from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError, StoreError
 from kvledger.faults import Faults
 from kvledger.local_store import restart
-from kvledger.local_store.disk import Disk, buffer_bytes, disk_root
-from kvledger.local_store.lease_socket import (
+from kvledger.local_store.daemon_socket import (
     LONGEST_LINE,
     MEMORY_REQUEST,
     DaemonInfo,
@@ -48,6 +47,7 @@ from kvledger.local_store.lease_socket import (
     socket_name,
     to_line,
 )
+from kvledger.local_store.disk import Disk, buffer_bytes, disk_root
 from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.migration import migrate
 from kvledger.local_store.owners import NO_GPUS, Host, Owners, local_store_owners, standalone_owners
@@ -74,7 +74,7 @@ NAME_IS_TAKEN = 3
 LISTENS = b"+"
 """What a new daemon reports to its starter when guests can connect."""
 STARTER_TIMEOUT_S = 5.0  # whoever has started the daemon asks it at once
-FIRST_LEASE_S = 30.0  # how long a fresh daemon waits for its first engine, whatever the linger time
+FIRST_ENGINE_S = 30.0  # how long a fresh daemon waits for its first engine, whatever the linger time
 EVICTION_FLAGS = ("--eviction_high_watermark_ratio=0.865", "--eviction_ratio=0.003")
 """Objects with a trailer can fill the store at 89 %, below Mooncake's default watermark. Small evictions keep it nearly full."""
 SSD_TIER_FLAGS = (
@@ -305,7 +305,7 @@ def _end_master(master: "subprocess.Popen[bytes]") -> None:
     master.wait(MASTER_END_TIMEOUT_S)
 
 
-# -- leases ----------------------------------------------------------------
+# -- attachments -----------------------------------------------------------
 
 
 class _Guest:
@@ -317,7 +317,7 @@ class _Guest:
         self.process: int | None = None
         self.received = b""
         self.linger_s: float | None = None
-        """How long the store stays after this lease; None: this is no lease."""
+        """How long the store stays after this attachment; None: this is no attachment."""
 
 
 class Daemon:
@@ -329,7 +329,7 @@ class Daemon:
         self._log = log
         self._selector = selectors.DefaultSelector()
         self._guests: set[_Guest] = set()
-        self._keep_until = time.monotonic() + FIRST_LEASE_S
+        self._stays_until = time.monotonic() + FIRST_ENGINE_S
         self._fresh = True
         self._was_used = False
         self._told_to_end = ""
@@ -337,7 +337,7 @@ class Daemon:
 
     def run(self, tick: Callable[[], None]) -> str:
         """Serve, and call `tick` about once a second. Answers the reason to end."""
-        wake_read, self._wake = socket.socketpair()  # kept: signals come until the very end
+        wake_read, self._wake = socket.socketpair()  # stays open: signals come until the very end
         for end in (wake_read, self._wake):
             end.setblocking(False)
         signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
@@ -359,13 +359,13 @@ class Daemon:
         if number != signal.SIGCHLD:
             self._told_to_end = signal.Signals(number).name
 
-    def _leases(self) -> list[_Guest]:
+    def _attached(self) -> list[_Guest]:
         return [guest for guest in self._guests if guest.linger_s is not None]
 
     def _stays_s(self) -> float:
-        """How long the store stays if every lease ends now."""
+        """How long the store stays if every attachment ends now."""
         now = time.monotonic()
-        return max(0.0, self._keep_until - now, *(guest.linger_s or 0.0 for guest in self._guests))
+        return max(0.0, self._stays_until - now, *(guest.linger_s or 0.0 for guest in self._guests))
 
     def _reason_to_end(self) -> str:
         if self._told_to_end:
@@ -375,7 +375,7 @@ class Daemon:
         status = self._store.master.poll()
         if status is not None:
             return f"mooncake_master ended by itself (status {status})"
-        return "" if self._leases() or self._stays_s() else "no engine has used the store for its linger time"
+        return "" if self._attached() or self._stays_s() else "no engine has used the store for its linger time"
 
     def _accept_all(self, listener: socket.socket) -> None:
         while True:
@@ -439,11 +439,13 @@ class Daemon:
     def _obey(self, guest: _Guest, request: Request) -> None:
         if request.ask == "lease":
             if self._fresh:
-                self._fresh, self._keep_until = False, 0.0
-            guest.linger_s = float(request.linger_s) if self._was_used or not request.only_renews else 0.0
+                self._fresh = False
+                self._stays_until = 0.0
+            may_linger = self._was_used or not request.only_renews
+            guest.linger_s = float(request.linger_s) if may_linger else 0.0
             self._was_used |= guest.linger_s > 0
             self._watch(guest)
-            logger.info("process %d has taken a lease; %d now", guest.pid, len(self._leases()))
+            logger.info("process %d has attached; %d now", guest.pid, len(self._attached()))
         elif request.ask == "stop":
             self._told_to_end = f"process {guest.pid} asked for it"
         elif request.ask == "resize":
@@ -454,14 +456,14 @@ class Daemon:
             raise ValueError(f"unknown: {request.ask!r}")
 
     def _watch(self, guest: _Guest) -> None:
-        """The lease ends with its process, also if a child that was forked has a copy of the connection."""
+        """The attachment ends with its process, also if a child that was forked has a copy of the connection."""
         if guest.pid and guest.process is None:  # of another PID namespace: only its connection is seen
             with contextlib.suppress(OSError):  # gone already, as the connection will say
                 guest.process = os.pidfd_open(guest.pid)
                 self._selector.register(guest.process, selectors.EVENT_READ, functools.partial(self._part_from, guest))
 
     def _info(self) -> DaemonInfo:
-        users = sorted({guest.pid for guest in self._leases()})
+        users = sorted({guest.pid for guest in self._attached()})
         return replace(self._store.info(self._log), users=users, stays_s=self._stays_s())
 
     def _part_from(self, guest: _Guest) -> None:
@@ -474,8 +476,8 @@ class Daemon:
             self._selector.unregister(guest.process)
             os.close(guest.process)
         if guest.linger_s is not None:
-            self._keep_until = max(self._keep_until, time.monotonic() + guest.linger_s)
-            logger.info("process %d has ended its lease; %d left", guest.pid, len(self._leases()))
+            self._stays_until = max(self._stays_until, time.monotonic() + guest.linger_s)
+            logger.info("process %d has detached; %d left", guest.pid, len(self._attached()))
 
 
 # -- the process -----------------------------------------------------------

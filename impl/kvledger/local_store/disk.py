@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 MOST_BY_DEFAULT = 256 << 30
 """The master keeps a record of each object in its memory, and a start reads a file for each object."""
-KEPT_FREE = 256 << 20
+LEFT_FREE = 256 << 20
 """Mooncake removes its own files to leave so much of the file system free."""
 CHECK_S = 5.0
 SLOW_S = 10.0
@@ -143,7 +143,7 @@ class Disk:
             with tempfile.TemporaryFile(dir=folder.path, buffering=0) as file:
                 file.write(b"\n")
                 os.fdatasync(file.fileno())
-        if shutil.disk_usage(self.root).free < KEPT_FREE // 2:
+        if shutil.disk_usage(self.root).free < LEFT_FREE // 2:
             raise OSError(0, "its file system is full")
 
     def _say(self, problem: str) -> None:
@@ -155,9 +155,12 @@ class Disk:
 
     def flush(self) -> None:
         """Give Mooncake the time to write the last objects. It has no call for that."""
-        deadline, before = time.monotonic() + FLUSH_S, None
+        deadline = time.monotonic() + FLUSH_S
+        before = None
         with contextlib.suppress(OSError):
             while not self.problem and time.monotonic() < deadline:
-                if before == (before := [folder.path.stat().st_mtime_ns for folder in self.folders]):
+                changed_at = [folder.path.stat().st_mtime_ns for folder in self.folders]
+                if changed_at == before:
                     return
+                before = changed_at
                 time.sleep(QUIET_S)

@@ -1,6 +1,6 @@
 """Finds a local store whose daemon listens on a socket file, so that its objects are still hit after an upgrade.
 
-The first release had such a daemon. It takes no requests: each connection is a lease and gets one line. A signal stops it.
+The first release had such a daemon. It takes no requests: each connection is an attachment and gets one line. A signal stops it.
 """
 
 import json
@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 from kvledger.errors import StoreError
-from kvledger.local_store.lease_socket import LONGEST_LINE, DaemonInfo, peer
+from kvledger.local_store.daemon_socket import LONGEST_LINE, DaemonInfo, peer
 from kvledger.mooncake.host.addresses import master_answers
 
 logger = logging.getLogger(__name__)
@@ -21,7 +21,7 @@ TIMEOUT_S = 5.0
 
 
 def join(directory: Path | None) -> tuple[DaemonInfo, socket.socket] | None:
-    """A lease on this user's earlier store in `directory` (None: its default folder), if that store runs and can be reached."""
+    """Attach to this user's earlier store in `directory` (None: its default folder), if that store runs and can be reached."""
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     connection.settimeout(TIMEOUT_S)
     try:
@@ -43,7 +43,7 @@ def join(directory: Path | None) -> tuple[DaemonInfo, socket.socket] | None:
 
 
 def stop(connection: socket.socket) -> None:
-    """Tell the daemon of this lease to end. Raises StoreError if it is in another PID namespace."""
+    """Tell the daemon of this attachment to end. Raises StoreError if it is in another PID namespace."""
     pid, _ = peer(connection)
     if not pid:
         raise StoreError("local store", None, "an earlier release started it in another container; stop it there")

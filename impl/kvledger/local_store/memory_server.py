@@ -1,6 +1,6 @@
 """The daemon's side of shared memory: it shows a rank the store's memory, and puts objects out of the rank's staging memory.
 
-After `lease_socket.MEMORY_REQUEST`:
+After `daemon_socket.MEMORY_REQUEST`:
 1. The daemon sends the spans of each memory file as a line of JSON, with a read-only descriptor for each file.
 2. The rank sends one byte, with a read-only descriptor of its staging memory if it has any.
 3. The rank sends a `Put` as a line of JSON, and gets a line with one code for each key. This step repeats.

@@ -9,7 +9,7 @@ import resource
 import shutil
 from pathlib import Path
 
-from kvledger.local_store.lease_socket import why_not_private
+from kvledger.local_store.daemon_socket import why_not_private
 
 logger = logging.getLogger(__name__)
 

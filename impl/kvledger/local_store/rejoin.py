@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from kvledger.errors import KvledgerError
 from kvledger.faults import Faults
-from kvledger.local_store.lease import LocalStore
+from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.client import UNREACHABLE, StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.forwarding import ForwardingClient
@@ -24,13 +24,15 @@ logger = logging.getLogger(__name__)
 
 
 class RejoiningClient(ForwardingClient):
-    """A `StoreClient` on the store that `lease` is for. Thread-safe.
+    """A `StoreClient` on the store that `attachment` is for. Thread-safe.
 
-    `connect` joins the store whose master is at an address. `settings` are those that the lease was taken with.
+    `connect` joins the store whose master is at an address. `settings` are those that the attachment was made with.
     """
 
-    def __init__(self, lease: LocalStore, settings: Settings, connect: Callable[[str], StoreClient], name: str) -> None:
-        self._lease = lease
+    def __init__(
+        self, attachment: LocalStore, settings: Settings, connect: Callable[[str], StoreClient], name: str
+    ) -> None:
+        self._attachment = attachment
         self._settings = settings
         self._connect = connect
         self._name = name
@@ -38,13 +40,13 @@ class RejoiningClient(ForwardingClient):
         self._joining = threading.Lock()
         self._closed = False
         self._memory: dict[int, int] = {}
-        self._client: StoreClient | None = connect(lease.master_address)
+        self._client: StoreClient | None = connect(attachment.master_address)
 
     # -- the store that is there now -----------------------------------------
 
     def _reach(self) -> StoreClient | None:
         """The handle of a store that has not ended, as far as anybody knows; None if there is none yet."""
-        if self._closed or (self._client is not None and self._lease.alive()):
+        if self._closed or (self._client is not None and self._attachment.alive()):
             return self._client
         if not self._joining.acquire(blocking=False):
             return None
@@ -58,17 +60,17 @@ class RejoiningClient(ForwardingClient):
 
     def _join_next(self) -> None:
         """Start the next store, unless somebody has, and join it. Bounded by what `ensure_local_store` is."""
-        if self._client is not None and self._lease.alive():  # another caller was faster
+        if self._client is not None and self._attachment.alive():  # another caller was faster
             return
         ended, self._client = self._client, None
         try:
-            if not self._lease.alive():
-                self._lease.renew(self._settings)
+            if not self._attachment.alive():
+                self._attachment.renew(self._settings)
             self._client = self._joined()
             logger.warning(
                 "kvledger %s: the local store had ended, with all that was only in its memory; joined the next one at %s",
                 self._name,
-                self._lease.master_address,
+                self._attachment.master_address,
             )
         finally:
             if ended is not None:
@@ -76,7 +78,7 @@ class RejoiningClient(ForwardingClient):
 
     def _joined(self) -> StoreClient:
         """A new handle that knows the memory."""
-        client = self._connect(self._lease.master_address)
+        client = self._connect(self._attachment.master_address)
         client.count_faults_in(self._faults)
         try:
             for address, size in self._memory.items():
@@ -116,7 +118,7 @@ class RejoiningClient(ForwardingClient):
 
     def health(self) -> int:
         client = self._client
-        return UNREACHABLE if client is None or not self._lease.alive() else client.health()
+        return UNREACHABLE if client is None or not self._attachment.alive() else client.health()
 
     def close(self, timeout_s: float) -> None:
         """See StoreClient. A caller that is joining a store meanwhile is waited for, at most as long."""
@@ -128,7 +130,7 @@ class RejoiningClient(ForwardingClient):
             self._joining.release()
 
 
-def rejoining(connect: ConnectStore, lease: LocalStore, own: Settings) -> ConnectStore:
+def rejoining(connect: ConnectStore, attachment: LocalStore, own: Settings) -> ConnectStore:
     """Like `connect`, but each client outlives the local store. `own` are the settings as they were before there was a store."""
 
     def connect_for_good(settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
@@ -136,6 +138,6 @@ def rejoining(connect: ConnectStore, lease: LocalStore, own: Settings) -> Connec
             there = settings.attached_to(address)
             return join_store(connect, there, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
 
-        return RejoiningClient(lease, own, join, name)
+        return RejoiningClient(attachment, own, join, name)
 
     return connect_for_good

@@ -12,7 +12,7 @@ import socket
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvledger.local_store.lease_socket import why_not_private
+from kvledger.local_store.daemon_socket import why_not_private
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +71,6 @@ def _network() -> str:
     with contextlib.suppress(OSError):
         boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     # A namespace's inode number is used again, but its cookie is not. Linux has the cookie since 5.14.
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
-        namespace = probe.getsockopt(socket.SOL_SOCKET, _SO_NETNS_COOKIE, 8).hex()
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as any_socket:
+        namespace = any_socket.getsockopt(socket.SOL_SOCKET, _SO_NETNS_COOKIE, 8).hex()
     return f"{boot} {namespace}"

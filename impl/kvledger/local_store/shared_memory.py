@@ -21,7 +21,7 @@ import msgspec
 
 from kvledger.errors import KvledgerError, StoreError
 from kvledger.local_store import memory_files
-from kvledger.local_store.lease_socket import LONGEST_LINE, MEMORY_REQUEST, Request, read_answer, to_line
+from kvledger.local_store.daemon_socket import LONGEST_LINE, MEMORY_REQUEST, Request, read_answer, to_line
 from kvledger.local_store.memory_files import Mapping, Span
 from kvledger.local_store.memory_server import LONGEST_PUT, MOST_FILES, Put
 from kvledger.mooncake.client import StoreClient

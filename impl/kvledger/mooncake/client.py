@@ -7,12 +7,12 @@ close); the native close runs only when no call is in flight, otherwise the hand
 process; a result list that is not exactly one number per key counts as indeterminate for every key.
 
 Facts about Mooncake 0.3.13 that shape this: its `setup` and `close` keep Python's interpreter lock, so nothing in this
-process runs meanwhile and no timeout can be put around them. Hence the probe before `setup` (an address that accepts
+process runs meanwhile and no timeout can be put around them. Hence the check of the master before `setup` (an address that accepts
 connections without being a master holds `setup` for ten minutes) and before `close` (a client that gave memory waits
 about 15 s for a master that is gone). An interpreter that ends while a thread is in a native call is aborted when that
 call returns. Removal skips objects that were read or asked for within their lease (`times.LEASE_S`). A tenant is
 ignored by a master without --enable_multi_tenants. Memory of the same process is reached by memcpy, of another one over
-TCP. Of Mooncake's environment variables this module sets REFRESH, WRITE_SOON, KEEP_USED, and MC_USE_IPV6 for a master
+TCP. Of Mooncake's environment variables this module sets REFRESH, WRITE_SOON, EVICT_UNUSED, and MC_USE_IPV6 for a master
 without IPv4.
 """
 
@@ -42,7 +42,7 @@ from kvledger.mooncake.leader import await_leader
 from kvledger.mooncake.loopback import private_if_loopback
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.native_log import LEVEL, quiet_start
-from kvledger.mooncake.ssd_folder import KEEP_USED, NOBODY, WRITE_SOON, SsdFolder, claim_ssd_folder
+from kvledger.mooncake.ssd_folder import EVICT_UNUSED, NOBODY, WRITE_SOON, SsdFolder, claim_ssd_folder
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import P2P_HANDSHAKE, is_locator
 from kvledger.times import EXIT_TIMEOUT_S
@@ -218,7 +218,7 @@ class MooncakeClient:
         claims = folder is None and settings.enable_offload and segment_bytes > 0
         folder = claim_ssd_folder(os.environ) if claims else folder
         if folder is not None:
-            os.environ.update(WRITE_SOON | KEEP_USED | dict(os.environ))
+            os.environ.update(WRITE_SOON | EVICT_UNUSED | dict(os.environ))
             folder.await_forgotten(http_address(settings))
             folder.served_by("")
         try:

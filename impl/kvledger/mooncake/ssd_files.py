@@ -94,11 +94,11 @@ def buckets_in(folder: Path) -> list[Bucket]:
 
 def trim(folder: Path, limit_bytes: int) -> int:
     """Delete the oldest buckets until the rest fits into the limit. Returns their number. No owner may serve the folder."""
-    kept_bytes, deleted = 0, 0
+    newer_bytes, deleted = 0, 0
     for bucket in reversed(buckets_in(folder)):
         with contextlib.suppress(FileNotFoundError):
-            kept_bytes += bucket.data_path.stat().st_size
-        if kept_bytes > limit_bytes:
+            newer_bytes += bucket.data_path.stat().st_size
+        if newer_bytes > limit_bytes:
             bucket.delete()
             deleted += 1
     return deleted

@@ -29,7 +29,7 @@ VARIABLE = "MOONCAKE_OFFLOAD_FILE_STORAGE_PATH"
 MOONCAKE_DEFAULT = "/data/file_storage"
 WRITE_SOON = {"MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": "1", "MOONCAKE_OFFLOAD_BUCKET_KEYS_LIMIT": "1"}
 """By default Mooncake writes only full files of 500 objects, and evicts objects that still wait for their file."""
-KEEP_USED = {"MOONCAKE_OFFLOAD_BUCKET_EVICTION_POLICY": "lru"}
+EVICT_UNUSED = {"MOONCAKE_OFFLOAD_BUCKET_EVICTION_POLICY": "lru"}
 """By default a full disk loses its oldest files, also those that are read all the time."""
 NOBODY = "nobody"
 """In the lock file: no master knows the folder's objects."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 
 from kvledger.disk.folder import Folder
 from kvledger.errors import StoreError
-from kvledger.local_store.lease import LocalStore
+from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.master_metrics import http_address, read_space
 from kvledger.observe import metrics
 from kvledger.observe.folder import FolderUsage
@@ -19,7 +19,7 @@ from kvledger.times import STORE_READ_EVERY_S
 
 logger = logging.getLogger(__name__)
 
-KEPT = 13
+READINGS = 13
 """Readings for the eviction rate: one minute, because Mooncake evicts in bursts."""
 _UNKNOWN = (
     "kvledger: the store's fullness and evictions are not shown: %s. Nothing else is affected. Set master_http to "
@@ -37,7 +37,7 @@ class StoreWatch:
         self.uses_disks = False
         self._store = store
         self._address = address
-        self._evicted: deque[tuple[float, float]] = deque(maxlen=KEPT)
+        self._evicted: deque[tuple[float, float]] = deque(maxlen=READINGS)
         self._failing = False
         self._closed = threading.Event()
 
@@ -80,14 +80,14 @@ class StoreWatch:
         self._closed.set()
 
 
-def watch_store(settings: Settings, lease: LocalStore | None) -> StoreWatch | None:
+def watch_store(settings: Settings, attachment: LocalStore | None) -> StoreWatch | None:
     """Start to watch the engine's store, if the address of its metrics is known."""
     if settings.master_http == "off":
         return None
-    if lease is not None:
-        name = f"{socket.gethostname()}:{lease.directory}"
+    if attachment is not None:
+        name = f"{socket.gethostname()}:{attachment.directory}"
         watch = StoreWatch(
-            name, lambda: f"127.0.0.1:{lease.metrics_port}" if lease.alive() else None, settings.folder()
+            name, lambda: f"127.0.0.1:{attachment.metrics_port}" if attachment.alive() else None, settings.folder()
         )
     elif address := http_address(settings):
         master = str(settings.master_server_address)

@@ -13,7 +13,7 @@ from kvledger.cache.tables import BlockIds
 from kvledger.errors import ConfigError
 from kvledger.identity import hash_seed
 from kvledger.keys import COMPRESSED, KeySpace
-from kvledger.local_store.lease import LocalStore
+from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.join import ConnectStore, join_old_store, join_store
 from kvledger.mooncake.two_stores import TwoStoreLookups
@@ -46,15 +46,15 @@ def make_scheduler_side(
     side_class: type[SchedulerSide],
     connect: ConnectStore,
     clock: Callable[[], float],
-    lease: LocalStore | None,
+    attachment: LocalStore | None,
 ) -> SchedulerSide:
     """Raises StoreError if the client for lookups cannot join the store."""
     config, steps_in_flight = vllm_config.kv_transfer_config, vllm_config.max_concurrent_batches
     recompute_failed_loads(config)
     say_compression(settings, keys)
     say_secrets(settings, keys)
-    disk_bytes = open_folder(settings) or (lease.info.disk_bytes if lease else 0)
-    say_store_size(settings, plan, lease.info.segment_bytes if lease else None, disk_bytes)
+    disk_bytes = open_folder(settings) or (attachment.info.disk_bytes if attachment else 0)
+    say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
     if settings.trace_dir is not None:
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
     loads = settings.enable_lookup and may_load(consumer=config.is_kv_consumer, steps_in_flight=steps_in_flight)
@@ -93,14 +93,14 @@ def bind_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: obj
 
 
 def bind_manager(
-    side: SchedulerSide, manager: "KVCacheManager", settings: Settings, plan: GroupPlan, lease: LocalStore | None
+    side: SchedulerSide, manager: "KVCacheManager", settings: Settings, plan: GroupPlan, attachment: LocalStore | None
 ) -> None:
     """The last step of the start: vLLM has made its KV cache manager."""
     meter, observer = side.meter, side.observer
     meter.on = compat.collects_stats(manager)
     if meter.on and observer.store is None:
         observer.count_savings(manager, asks_for_disks=settings.has_disks)
-        observer.store = watch_store(settings, lease)
+        observer.store = watch_store(settings, attachment)
     if manager.block_pool.enable_kv_cache_events:
         observer.events = StoreEvents(manager, plan)
     side.blocks.tables = lambda request_id: [*map(BlockIds, manager.get_blocks(request_id).blocks)]

@@ -14,7 +14,7 @@ from kvledger.cache.layers import stored_layers
 from kvledger.cache.ranks import rank_number
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
-from kvledger.local_store.lease import LocalStore, connect_to_host
+from kvledger.local_store.attachment import LocalStore, connect_to_host
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.host.devices import for_current_gpu
@@ -45,7 +45,7 @@ def make_rank_side(
     connect: ConnectStore,
     clock: Callable[[], float] | None,
     record_fence: Callable[[torch.device], Fence],
-    lease: LocalStore | None,
+    attachment: LocalStore | None,
     self_tests: bool,
 ) -> RankSide:
     """The side of this process's rank. Rank 0 tests the store for its engine.
@@ -72,7 +72,7 @@ def make_rank_side(
                 connect, settings, buffer_bytes=buffer_bytes, wait_s=settings.lookup_timeout_s, name=name
             )
             client = TwoStores(client, old, loads_store=plan.recurrent)
-        shared = share_memory(lease, settings, client, rank)
+        shared = share_memory(attachment, settings, client, rank)
         return RankSide(
             settings=settings,
             rank=rank,
@@ -84,7 +84,7 @@ def make_rank_side(
             record_fence=record_fence,
             shared=shared,
             folder=settings.folder(),
-            placement=make_placement(lease, settings, client, rank // plan.replicas, shared),
+            placement=make_placement(attachment, settings, client, rank // plan.replicas, shared),
             load_threads=load_threads(settings, plan.num_ranks),
         )
     except BaseException:
@@ -111,7 +111,9 @@ def register_caches(
     side.register(stored, plan.num_blocks)
 
 
-def share_memory(lease: LocalStore | None, settings: Settings, client: StoreClient, rank: int) -> SharedMemory | None:
+def share_memory(
+    attachment: LocalStore | None, settings: Settings, client: StoreClient, rank: int
+) -> SharedMemory | None:
     """The rank's fast path. Without it, one line says why."""
     if not settings.shared_memory:
         return None
@@ -119,8 +121,8 @@ def share_memory(lease: LocalStore | None, settings: Settings, client: StoreClie
         obstacle = "that is only for tcp"
     elif settings.is_direct or (settings.integrity == "off" and settings.secret_file is None):
         obstacle = "that needs staged transfers with checksums"
-    elif lease is not None:
-        return SharedMemory(client, lease.connect_for_memory, f"rank {rank}")
+    elif attachment is not None:
+        return SharedMemory(client, attachment.connect_for_memory, f"rank {rank}")
     elif settings.preferred_segment:
         obstacle = "preferred_segment chooses the memory owner"
     else:
@@ -131,10 +133,14 @@ def share_memory(lease: LocalStore | None, settings: Settings, client: StoreClie
 
 
 def make_placement(
-    lease: LocalStore | None, settings: Settings, client: StoreClient, shard: int, shared: SharedMemory | None = None
+    attachment: LocalStore | None,
+    settings: Settings,
+    client: StoreClient,
+    shard: int,
+    shared: SharedMemory | None = None,
 ) -> Placement | None:
     """None where there is nothing to choose: the owners of the local store end together."""
-    if lease is not None or settings.preferred_segment or settings.master_http == "off":
+    if attachment is not None or settings.preferred_segment or settings.master_http == "off":
         return None
     if address := http_address(settings):
         return Placement(address, client, shard, shared.owners if shared else frozenset)

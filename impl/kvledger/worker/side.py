@@ -40,7 +40,7 @@ from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.sampling import take_sample
 from kvledger.worker.transfer.context import RANGES_PER_CALL, RankContext
 from kvledger.worker.transfer.direct_threads import DirectThreads
-from kvledger.worker.transfer.keeper import Keeper
+from kvledger.worker.transfer.keeper import FolderKeeper
 from kvledger.worker.transfer.load_times import LoadTimes
 from kvledger.worker.transfer.locations import Locations
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
@@ -96,7 +96,7 @@ class RankFigures(RankSnapshot):
     faults: dict[str, int]
     """Occurrences by kind; codes by object. Each failed job raises one kind at least."""
     breakers: dict[str, int]
-    """How often each thread's breaker opened, probed and closed."""
+    """How often each thread's breaker opened, allowed a trial, and closed."""
     lanes: dict[str, bool]
     """Which threads are alive, by the label `lane` of the metrics. None at all: this rank only computes."""
     quarantined_rows: int
@@ -123,7 +123,7 @@ class RankSide:
         folder: Folder | None = None,
     ) -> None:
         self._folder = folder
-        self.keeper: Keeper | None = None
+        self.keeper: FolderKeeper | None = None
         self._placement = placement
         self._shared = shared
         self._load_threads = load_threads
@@ -220,7 +220,7 @@ class RankSide:
         else:
             self._threads = threads = StagedThreads(settings, context, self._take_fence, self._load_threads)
             if self._folder is not None:
-                self.keeper = Keeper(context, self._folder, threads.save.staging, self._is_loading)
+                self.keeper = FolderKeeper(context, self._folder, threads.save.staging, self._is_loading)
                 threads.save.lend = self.keeper.take_over
                 self.keeper.start()
         if self._shared is not None:
@@ -494,12 +494,14 @@ class RankSide:
             **asdict(self._ledger.snapshot()),
             faults=self._faults.counts(),
             breakers=self._faults.transitions(),
-            lanes=self._lanes(),
+            lanes=self._threads_alive(),
             quarantined_rows=self._threads.quarantined_rows() if self._threads is not None else 0,
         )
 
-    def _lanes(self) -> dict[str, bool]:
-        return {thread.name: thread.alive for thread in self._threads.current()} if self._threads is not None else {}
+    def _threads_alive(self) -> dict[str, bool]:
+        if self._threads is None:
+            return {}
+        return {thread.name: thread.alive for thread in self._threads.current()}
 
     def telemetry(self) -> Figures:
         """What vLLM's stats have not heard yet (vLLM hook `get_kv_connector_stats`, after `collect`); mostly nothing."""
@@ -513,7 +515,7 @@ class RankSide:
         rank, threads = str(self._rank), self._threads
         figures = readings.of_jobs(rank, self._ledger.census())
         figures |= readings.of_threads(
-            rank, self._faults, threads.breakers() if threads is not None else {}, self._lanes()
+            rank, self._faults, threads.breakers() if threads is not None else {}, self._threads_alive()
         )
         if threads is not None:
             figures[metrics.QUARANTINED.series(rank, "staging")] = threads.quarantined_rows()

@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from kvledger.identity import kept, weights
+from kvledger.identity import digest_cache, weights
 from kvledger.identity.weights import served_files, weights_digest
 from tests.unit.identity.engines import poke, save_tensors, tensors
 
@@ -108,7 +108,7 @@ def test_a_broken_file_counts_as_a_whole(content: bytes, file: Path) -> None:
     assert weights_digest([file]) != before
 
 
-def test_a_kept_digest_is_used_until_a_file_changes(file: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cached_digest_is_used_until_a_file_changes(file: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = weights_digest([file], full=True)
     reads = counted_reads(monkeypatch)
     assert weights_digest([file], full=True) == first
@@ -119,7 +119,7 @@ def test_a_kept_digest_is_used_until_a_file_changes(file: Path, cache: Path, mon
     assert list(cache.glob("*.json"))
 
 
-def test_a_damaged_kept_digest_is_made_anew(file: Path, cache: Path) -> None:
+def test_a_damaged_cached_digest_is_made_anew(file: Path, cache: Path) -> None:
     first = weights_digest([file], full=True)
     (kept_file,) = cache.glob("*.json")
     for damage in ("", "[]", "{}", '{"state": 1}'):
@@ -144,7 +144,7 @@ def test_a_user_without_a_home_folder_loses_only_the_keeping(file, monkeypatch, 
     assert ["XDG_CACHE_HOME" in line for line in caplog.messages] == [True]
 
 
-def test_a_folder_whose_name_is_not_utf_8_has_a_kept_digest(tmp_path, file, cache):
+def test_a_folder_whose_name_is_not_utf_8_has_a_cached_digest(tmp_path, file, cache):
     (folder := tmp_path / os.fsdecode(b"mod\xe8le")).mkdir()
     moved = file.rename(folder / file.name)
     assert weights_digest([moved], full=True) == weights_digest([moved])
@@ -152,10 +152,10 @@ def test_a_folder_whose_name_is_not_utf_8_has_a_kept_digest(tmp_path, file, cach
 
 
 def test_waiting_for_another_reader_has_a_bound(file: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kept, "LOCK_WAIT_S", 0.0)
+    monkeypatch.setattr(digest_cache, "LOCK_WAIT_S", 0.0)
     first = weights_digest([file], full=True)
     (lock,) = cache.glob("*.lock")
-    with kept._locked(lock):
+    with digest_cache._locked(lock):
         assert weights_digest([file], full=True) == first
 
 

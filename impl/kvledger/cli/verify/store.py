@@ -11,12 +11,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from kvledger.cli.doctor import kept, ours, settings_in
+from kvledger.cli.doctor import ours, round_trip, settings_in
 from kvledger.cli.verify.server import PREFIX
 from kvledger.cli.verify.stopping import NotChecked, stop_if_wrong
 from kvledger.errors import StoreError
 from kvledger.keys import FORMATS
-from kvledger.local_store.lease import ensure_local_store
+from kvledger.local_store.attachment import ensure_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.host.memory import readable
@@ -158,10 +158,10 @@ def opened(config: dict[str, Any], environ: Mapping[str, str], *, allow_eviction
     settings = settings_in(config, environ)
     with contextlib.ExitStack() as stack:
         if settings.uses_local_store:
-            lease = ensure_local_store(settings)
-            stack.callback(lease.stop)
+            attachment = ensure_local_store(settings)
+            stack.callback(attachment.stop)
             attached = dataclasses.replace(
-                settings.attached_to(lease.master_address), master_http=f"127.0.0.1:{lease.metrics_port}"
+                settings.attached_to(attachment.master_address), master_http=f"127.0.0.1:{attachment.metrics_port}"
             )
             store = Store(attached, guarded=False, temporary=True)
         else:
@@ -170,5 +170,5 @@ def opened(config: dict[str, Any], environ: Mapping[str, str], *, allow_eviction
             if store.has_memory():
                 # The master would put other engines' objects into this engine's memory, and they would end with the check.
                 config[EXTRA_CONFIG]["mode"] = "standalone-store"
-        stop_if_wrong(kept(settings_in(config, environ)))
+        stop_if_wrong(round_trip(settings_in(config, environ)))
         yield store

@@ -44,7 +44,7 @@ class Lookup:
     """Whether the store has been asked about any of the hashes."""
     done: bool = False
     done_at: float = math.inf
-    probes: bool = False
+    is_trial: bool = False
     """Whether the store has failed lately, and this lookup tests whether the store works again."""
     deadline: float = math.inf
     """When the lookup becomes a miss. Its time starts with its first full question, or when the scheduler first waits for it."""

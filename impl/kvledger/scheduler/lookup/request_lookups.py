@@ -104,7 +104,7 @@ class RequestLookups:
         self._clock = clock
         self._is_cached = is_cached
         self._step_wait_s = settings.lookup_wait_s if settings.lookup_async else settings.lookup_timeout_s
-        self._probe_wait_s = settings.lookup_wait_s
+        self._trial_wait_s = settings.lookup_wait_s
         self._wait_allowance_s = self._step_wait_s
         self.rechecks = Rechecks(lookups, ledger, clock, self._wait, recheck_s)
         self._arrived: dict[str, Request] = {}  # requests whose lookup has not started
@@ -170,7 +170,9 @@ class RequestLookups:
     def _wait(self, lookup: Lookup) -> int | None:
         """The number of blocks found, or None if the lookup is still open when the step's allowance is used up."""
         before = self._clock()
-        wait_s = min(self._wait_allowance_s, self._probe_wait_s) if lookup.probes else self._wait_allowance_s
+        wait_s = self._wait_allowance_s
+        if lookup.is_trial:
+            wait_s = min(wait_s, self._trial_wait_s)
         found = self._lookups.result(lookup, wait_s)
         self._wait_allowance_s = max(0.0, self._wait_allowance_s - (self._clock() - before))
         return found

@@ -58,7 +58,7 @@ class LookupCounters:
     faults: dict[str, int] = field(default_factory=dict)
     """The number of faults of each kind; an error code counts once for each key. Replaced as a whole, so readers need no lock."""
     breakers: dict[str, int] = field(default_factory=dict)
-    """How often the breaker opened, probed and closed. Also replaced as a whole."""
+    """How often the breaker opened, allowed a trial, and closed. Also replaced as a whole."""
 
 
 class LookupService:
@@ -112,7 +112,7 @@ class LookupService:
             return lookup
         with self._lock:
             allowed = self._faults.allowed("lookup", self._breaker, now)
-            lookup.probes = allowed and self._breaker.is_open
+            lookup.is_trial = allowed and self._breaker.is_open
         if not allowed:
             self._refuse(lookup)
             return lookup
@@ -143,9 +143,9 @@ class LookupService:
     def result(self, lookup: Lookup, wait_s: float) -> int | None:
         """The number of blocks found, or None if the lookup is still open after `wait_s`. After its deadline the result is 0.
 
-        While the breaker is open, this waits only for a lookup that tests the store (`Lookup.probes`), and only once.
+        While the breaker is open, this waits only for a lookup that tests the store (`Lookup.is_trial`), and only once.
         """
-        if not lookup.done and (lookup.probes or not self._breaker.is_open):
+        if not lookup.done and (lookup.is_trial or not self._breaker.is_open):
             self._count_down(lookup)
             with self._answered:
                 self._answered.wait_for(lambda: lookup.done, min(wait_s, lookup.deadline - self._clock()))
@@ -230,7 +230,7 @@ class LookupService:
     def _serve(self, batch: LookupBatch) -> None:
         """Ask the store one round of questions. A lookup that has further questions goes to the end of the queue."""
         begun = self._clock()
-        answers = self._probe(batch)
+        answers = self._ask_all_forms(batch)
         now = self._clock()
         if any(one.failed for one in answers):
             self._failure()
@@ -260,10 +260,12 @@ class LookupService:
 
     def _next_batch(self) -> LookupBatch:
         """The questions for one call: the next names of the oldest open lookups, up to `chunk_blocks` names together."""
-        batch, room, burst = [], self._chunk_blocks, len(self._open) > BURST
+        batch = []
+        room = self._chunk_blocks
+        burst = len(self._open) > BURST
         while room > 0 and self._open:
             lookup = self._open.popleft()
-            if lookup.done and (lookup.begun or not lookup.probes):  # only an answer can close the breaker
+            if lookup.done and (lookup.begun or not lookup.is_trial):  # only an answer can close the breaker
                 continue
             if burst and not lookup.begun:
                 hashes = lookup.next(1)  # starts no deadline, because a hit now waits for a second turn
@@ -289,7 +291,7 @@ class LookupService:
         else:
             self.counters.answered += 1
 
-    def _probe(self, batch: LookupBatch) -> list[KeyQuery]:
+    def _ask_all_forms(self, batch: LookupBatch) -> list[KeyQuery]:
         """Ask for every shard of these blocks: first in this engine's own form, and after a miss in the other forms."""
         asked = [KeyQuery(lookup, hashes, self._keys.form, range(self._shards)) for lookup, hashes in batch]
         if self._files is not None:

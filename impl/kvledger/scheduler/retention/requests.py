@@ -14,7 +14,7 @@ from kvledger.protocol import Job, Kind, Settled
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.hints import Hints, read_hints
 from kvledger.scheduler.retention.holds import Hold
-from kvledger.scheduler.retention.keeper import Keeper
+from kvledger.scheduler.retention.renewer import LeaseRenewer
 from kvledger.scheduler.retention.soft_pins import SoftPins
 from kvledger.settings.config import Settings
 
@@ -49,9 +49,9 @@ class Retention:
             "has no room; ask for shorter times, or raise max_kept_bytes and the size of the store"
         )
         self._give_way = partial(self.faults.record, "keep cut short", meaning)
-        self._keeper: Keeper | None = None
+        self._renewer: LeaseRenewer | None = None
         if self.client is not None:
-            self._keeper = Keeper(
+            self._renewer = LeaseRenewer(
                 self.client,
                 self.keys,
                 shards=shards,
@@ -64,7 +64,7 @@ class Retention:
 
     def soft_pin(self, job: Job) -> bool:
         """Whether the limit has room for soft pins on the blocks of this store job. If so, the blocks count from now on."""
-        room = self._max_blocks - (self._keeper.blocks if self._keeper is not None else 0)
+        room = self._max_blocks - (self._renewer.blocks if self._renewer is not None else 0)
         if self._soft_pins.add(job.hashes, job.epoch, self.clock(), most=room):
             return True
         self._give_way()
@@ -77,20 +77,20 @@ class Retention:
         hints = read_hints(request.kv_hints, self.faults)
         if keep_s := self.options.of(request).keep_s:
             hints.retain[""] = keep_s
-        if self._keeper is None:
+        if self._renewer is None:
             if hints.retain:
                 self.faults.record("keep refused", "a duration needs lookups; use enable_lookup and kv_role kv_both")
             return ()
         if hints.release:
             self._cancel_retains(hints)
-            self._keeper.release(hints.release)
+            self._renewer.release(hints.release)
         if not hints.retain:
             return ()
         hold, earlier = Hold(self._prefix(request)), self._running.get(request.request_id)
         self._running[request.request_id] = hints, hold
         soft_pins = self._soft_pins.count(self.clock())
-        self._keeper.hold([hold], instead_of=earlier[1] if earlier else None, soft_pins=soft_pins)
-        return self._keeper.without_lease(hold.names)
+        self._renewer.hold([hold], instead_of=earlier[1] if earlier else None, soft_pins=soft_pins)
+        return self._renewer.without_lease(hold.names)
 
     def _cancel_retains(self, hints: Hints) -> None:
         for other, _ in self._running.values():
@@ -99,11 +99,11 @@ class Retention:
                     other.retain.pop(lease_id, None)
 
     def finished(self, request: "Request") -> None:
-        if self._keeper is not None and request.request_id in self._running:
+        if self._renewer is not None and request.request_id in self._running:
             hints, running = self._running.pop(request.request_id)
             names, now = self._prefix(request), self.clock()
             holds = [Hold(names, now + keep_s, lease_id) for lease_id, keep_s in hints.retain.items()]
-            self._keeper.hold(holds, instead_of=running, soft_pins=self._soft_pins.count(now))
+            self._renewer.hold(holds, instead_of=running, soft_pins=self._soft_pins.count(now))
 
     def _prefix(self, request: "Request") -> list[bytes]:
         """Names of all blocks that the request may store."""
@@ -117,13 +117,13 @@ class Retention:
         return names
 
     def settled(self, settled: Settled) -> None:
-        if self._keeper is not None and settled.job.kind is Kind.STORE:
-            self._keeper.saved(settled.job.hashes)
+        if self._renewer is not None and settled.job.kind is Kind.STORE:
+            self._renewer.saved(settled.job.hashes)
 
     def reset(self, epoch: str) -> None:
-        if self._keeper is not None:
-            self._keeper.reset(epoch)
+        if self._renewer is not None:
+            self._renewer.reset(epoch)
 
     def close(self) -> None:
-        if self._keeper is not None:
-            self._keeper.close()
+        if self._renewer is not None:
+            self._renewer.close()

@@ -1,4 +1,4 @@
-"""A job from first probe to its result: every load, and saves that read KV blocks directly.
+"""A job from its first call to its result: every load, and saves that read KV blocks directly.
 
 Per block only what provably arrived counts: result list of the right length, code, byte count. Batches bound the bytes
 and segments in flight. After each wait the job asks the ledger whether it may go on: one that was given up touches nothing

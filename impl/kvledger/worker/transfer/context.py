@@ -296,7 +296,7 @@ class RankContext:
             self.meter.add(metrics.BYTES, moved, rank, operation)
 
     def exists(self, keys: list[str]) -> list[int]:
-        """For each key 1, 0 or a code; a probe moves no bytes."""
+        """For each key 1, 0 or a code; the question moves no bytes."""
         return self.call("exists", (0, 1), lambda: self.client.exists(keys))
 
     def owners_for(self, job: Job) -> tuple[str, ...]:

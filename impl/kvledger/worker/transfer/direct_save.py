@@ -6,7 +6,7 @@ from kvledger.mooncake.codes import is_indeterminate
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.base import JobRun, Transfer
 from kvledger.worker.transfer.context import ObjectGroup
-from kvledger.worker.transfer.outcome import classify_probe, classify_put
+from kvledger.worker.transfer.outcome import classify_exists, classify_put
 
 
 class DirectSave(Transfer):
@@ -20,7 +20,7 @@ class DirectSave(Transfer):
         if share := self.context.share(run.job):
             for position, answer in zip(share, self.context.exists([run.keys[p] for p in share]), strict=True):
                 if answer != 0:
-                    run.note(position, classify_probe(answer), answer)
+                    run.note(position, classify_exists(answer), answer)
         super()._move(run)
 
     def _move_batch(self, run: JobRun, group: ObjectGroup, batch: Sequence[int], slot: Slot) -> None:

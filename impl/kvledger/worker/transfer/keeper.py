@@ -2,6 +2,8 @@
 
 It writes the files of saves (`file_writes.py`). For the blocks that a request has used, it marks the files as used, writes
 missing files again, and returns what was loaded from the folder to the store's memory (`tier_copies.py`).
+
+The model `DiskTier` calls this thread the keeper. It has nothing to do with the option `keep`.
 """
 
 import math
@@ -49,7 +51,7 @@ class _Errand:
         return len(self.positions or self.job.hashes)
 
 
-class Keeper:
+class FolderKeeper:
     """Thread-safe. `staging` is the memory of the rank's saves. `is_loading` says whether hits are on their way."""
 
     def __init__(

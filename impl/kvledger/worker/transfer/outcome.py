@@ -18,7 +18,7 @@ def classify_put(code: int) -> Result:
     return Result.UNAVAILABLE if is_store_down(code) else Result.FAILED
 
 
-def classify_probe(answer: int) -> Result:
+def classify_exists(answer: int) -> Result:
     """Result of an object that the store was asked for before a put: nothing moves, whatever the code (1 is stored)."""
     if answer == 1:
         return Result.DONE

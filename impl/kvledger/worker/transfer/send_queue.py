@@ -25,7 +25,7 @@ class SaveProgress:
     def __init__(self, job: Job, share: Sequence[int]) -> None:
         self.job = job
         self.share = share
-        self.probed: dict[int, int] = {}
+        self.stored: dict[int, int] = {}
         """By position: the store's answer to whether it has the object. The first batch asks for the whole job."""
         self._outcome = Outcome(set(share))
         self._open = 1  # the copying, and each batch that is not over

@@ -17,7 +17,7 @@ from kvledger.worker.memory.compression import pack
 from kvledger.worker.memory.sealing import seal
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.context import GivenUpError, NoSlotError, ObjectGroup, RankContext, StoreCallError
-from kvledger.worker.transfer.outcome import classify_probe, classify_put, says_store_down
+from kvledger.worker.transfer.outcome import classify_exists, classify_put, says_store_down
 from kvledger.worker.transfer.send_queue import SaveProgress, SendQueue, SlotBatch
 
 FIRST_PAUSE_S = 0.005
@@ -54,7 +54,7 @@ class StagedSave:
         self._last_call_failed = False
         self._careful_until = -math.inf
         self.lend: Callable[[SlotBatch], bool] = lambda _batch: False
-        """Offers the slot of a batch that is over to the folder (`Keeper.take_over`)."""
+        """Offers the slot of a batch that is over to the folder (`FolderKeeper.take_over`)."""
 
     # -- blocks to slots -----------------------------------------------------
 
@@ -162,9 +162,10 @@ class StagedSave:
         offered = sum(len(batch.rows) for batch in mine)
         size = sum(len(batch.keys) for batch in mine)
         try:
-            codes = self._probe(mine)
+            codes = self._skip_stored(mine)
             for objects in self._calls(mine):
-                codes += (answers := self._put(objects))
+                answers = self._put(objects)
+                codes += answers
                 if any(map(is_no_space, answers)):
                     self._careful_until = self.context.clock() + CAREFUL_S
                     break  # the next call would be refused, too
@@ -194,22 +195,23 @@ class StagedSave:
         self._end(batch, Result.FAILED)
         return False
 
-    def _probe(self, batches: list[SlotBatch]) -> list[int]:
-        """Ask which objects the store holds already: those are not sent. A probe moves no bytes."""
+    def _skip_stored(self, batches: list[SlotBatch]) -> list[int]:
+        """Ask which objects the store holds already: those are not sent. The question moves no bytes."""
         asked: list[tuple[SaveProgress, int, str]] = []
-        for progress in dict.fromkeys(batch.progress for batch in batches if not batch.progress.probed):
+        for progress in dict.fromkeys(batch.progress for batch in batches if not batch.progress.stored):
             keys = self.context.object_keys(progress.job)
             asked += [(progress, position, keys[position]) for position in progress.share]
         answers = self.context.exists([key for _, _, key in asked]) if asked else []
         by_job: dict[SaveProgress, dict[int, int]] = {}
         for (progress, position, _), answer in zip(asked, answers, strict=True):
             by_job.setdefault(progress, {})[position] = answer
-        for progress, probed in by_job.items():
-            progress.probed = probed  # all at once, because a spare thread may be sending another batch of this job
+        for progress, stored in by_job.items():
+            progress.stored = stored  # all at once, because a spare thread may be sending another batch of this job
         for batch in batches:
             for row in list(batch.rows):
-                if answer := batch.progress.probed[batch.positions[row]]:
-                    batch.note(row, classify_probe(answer))
+                answer = batch.progress.stored[batch.positions[row]]
+                if answer != 0:
+                    batch.note(row, classify_exists(answer))
         return answers
 
     def _calls(self, batches: list[SlotBatch]) -> Iterator[list[tuple[SlotBatch, int]]]:

@@ -47,7 +47,8 @@ class StagedThreads(TransferThreads):
         )
         load = StagedLoad(context, self._breaker(), self._staging(threads=load_threads))
         self.loads = [load]
-        rows, ranges = len(load.staging) // (2 * load_threads), ranges_in_flight(settings) // 3 // load_threads
+        rows = len(load.staging) // (2 * load_threads)
+        ranges = ranges_in_flight(settings) // 3 // load_threads
         load.batch_objects = max(1, min(load.batch_objects, rows, ranges))
         self._folder = (
             None if context.folder is None else FolderThreads(settings, context, context.folder, load.breaker)
@@ -89,29 +90,25 @@ class StagedThreads(TransferThreads):
 
     def _load_thread(self, name: str) -> WorkerThread[LoadPiece]:
         queue = self._load_queue
-
-        def lost(
-            thread: WorkerThread[LoadPiece], piece: LoadPiece | None, error: BaseException, for_good: bool
-        ) -> None:
-            if piece is not None:
-                queue.lost(piece)
-            self._died(Kind.LOAD, thread, error, for_good)
-            if not any(other.alive for other in self.stages[Kind.LOAD][0]):
-                queue.give_up_waiting()
-
-        return WorkerThread(name, take=queue.take, run=queue.run, prepare=self._prepare, lost=lost)
+        return WorkerThread(name, take=queue.take, run=queue.run, prepare=self._prepare, lost=self._load_thread_died)
 
     def _folder_thread(self, name: str) -> WorkerThread[LoadPiece]:
         queue = self._load_queue
+        return WorkerThread(name, take=queue.take_files, run=queue.run, prepare=self._prepare, lost=self._piece_lost)
 
-        def lost(
-            thread: WorkerThread[LoadPiece], piece: LoadPiece | None, error: BaseException, for_good: bool
-        ) -> None:
-            if piece is not None:
-                queue.lost(piece)
-            self._died(Kind.LOAD, thread, error, for_good)
+    def _piece_lost(
+        self, thread: WorkerThread[LoadPiece], piece: LoadPiece | None, error: BaseException, for_good: bool
+    ) -> None:
+        if piece is not None:
+            self._load_queue.lost(piece)
+        self._died(Kind.LOAD, thread, error, for_good)
 
-        return WorkerThread(name, take=queue.take_files, run=queue.run, prepare=self._prepare, lost=lost)
+    def _load_thread_died(
+        self, thread: WorkerThread[LoadPiece], piece: LoadPiece | None, error: BaseException, for_good: bool
+    ) -> None:
+        self._piece_lost(thread, piece, error, for_good)
+        if not any(other.alive for other in self.stages[Kind.LOAD][0]):
+            self._load_queue.give_up_waiting()
 
     def _put_thread(self) -> WorkerThread[list[SlotBatch]]:
         save = self.save

@@ -1,7 +1,7 @@
 """The transfer threads of one rank, and what becomes of the work of a thread that died.
 
 `staged_threads.py` and `direct_threads.py` say which threads there are. Loads never wait for saves, nor saves for loads.
-Faults and metrics call a thread a "lane".
+The labels of metrics, and so the kinds of faults, call a thread a "lane".
 """
 
 import abc
@@ -124,7 +124,7 @@ class TransferThreads(abc.ABC):
         for thread in self.current():
             if not thread.start():
                 logger.error(
-                    "kvledger rank %d: the %s lane is not ready (a failure, or longer than %g s); until it is, its jobs "
+                    "kvledger rank %d: the thread %s is not ready (a failure, or longer than %g s); until it is, its jobs "
                     "are dropped",
                     rank,
                     thread.name,

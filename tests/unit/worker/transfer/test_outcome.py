@@ -3,7 +3,7 @@
 import pytest
 
 from kvledger.protocol import Result
-from kvledger.worker.transfer.outcome import Outcome, classify_get, classify_probe, classify_put, says_store_down
+from kvledger.worker.transfer.outcome import Outcome, classify_exists, classify_get, classify_put, says_store_down
 
 WHOLE = 64
 
@@ -27,7 +27,7 @@ WHOLE = 64
 )
 def test_what_a_code_says(code, put, probe, get, down):
     assert classify_put(code) is put
-    assert classify_probe(code) is probe
+    assert classify_exists(code) is probe
     assert classify_get(code, WHOLE) is get
     assert says_store_down(code) is down
 

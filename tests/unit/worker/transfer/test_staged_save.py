@@ -69,7 +69,7 @@ def test_a_spare_thread_never_sees_only_some_answers_of_a_job():
             if waiting:
                 rank.save.send([waiting.pop()])
 
-    first.progress.probed = Interrupted()
+    first.progress.stored = Interrupted()
     rank.save.send([first])
     rank.save.send(waiting)
     assert rank.reports() == [(Result.DONE, ())]

@@ -1,4 +1,4 @@
-"""Digests of whole checkpoints, kept in the user's cache folder as long as the files look unchanged."""
+"""Digests of whole checkpoints, cached in the user's cache folder as long as the files look unchanged."""
 
 import contextlib
 import fcntl
@@ -17,32 +17,32 @@ LOCK_WAIT_S = 600.0
 
 
 def cache_folder() -> Path:
-    """Where digests are kept: `$XDG_CACHE_HOME/kvledger`, by default below `~/.cache`. RuntimeError without both."""
+    """Where digests are cached: `$XDG_CACHE_HOME/kvledger`, by default below `~/.cache`. RuntimeError without both."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvledger"
 
 
-def kept_digest(files: Sequence[Path], compute: Callable[[], str]) -> str:
-    """The kept digest of `files` if their sizes, times and inodes are as they were; else `compute()`, then kept.
+def cached_digest(files: Sequence[Path], compute: Callable[[], str]) -> str:
+    """The cached digest of `files` if their sizes, times and inodes are as they were; else `compute()`, then cached.
 
-    Ranks of one host wait for the first of them. A cache folder that cannot be written costs only the keeping.
+    Ranks of one host wait for the first of them. A cache folder that cannot be written costs only the caching.
     """
     name = hashlib.sha256(b"\n".join(os.fsencode(p.resolve()) for p in files)).hexdigest()[:32]
     digest = None
     try:
-        kept = cache_folder() / f"{name}.json"
-        with _locked(kept.with_suffix(".lock")):
+        entry = cache_folder() / f"{name}.json"
+        with _locked(entry.with_suffix(".lock")):
             state = [state_of_file(p) for p in files]
-            digest = _read(kept, state)
+            digest = _read(entry, state)
             if digest is None:
                 digest = compute()
                 if state == [state_of_file(p) for p in files]:
-                    temporary = kept.with_suffix(f".{os.getpid()}")
+                    temporary = entry.with_suffix(f".{os.getpid()}")
                     temporary.write_text(json.dumps({"state": state, "digest": digest}), encoding="utf-8")
-                    temporary.replace(kept)
+                    temporary.replace(entry)
             return digest
     except (OSError, RuntimeError) as error:  # RuntimeError: a user without a home folder, as in many containers
         logger.warning(
-            "kvledger: the weights' digest cannot be kept (%s), so every start reads all weights; set XDG_CACHE_HOME to a "
+            "kvledger: the weights' digest cannot be cached (%s), so every start reads all weights; set XDG_CACHE_HOME to a "
             "folder that this user can write",
             error,
         )
@@ -55,13 +55,13 @@ def state_of_file(path: Path) -> list[int]:
     return [stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino, stat.st_dev]
 
 
-def _read(kept: Path, state: list[list[int]]) -> str | None:
-    if not kept.is_file():
+def _read(entry: Path, state: list[list[int]]) -> str | None:
+    if not entry.is_file():
         return None
     try:
-        content = json.loads(kept.read_text(encoding="utf-8"))
+        content = json.loads(entry.read_text(encoding="utf-8"))
     except ValueError:
-        logger.warning("kvledger: %s is not readable, made anew", kept)
+        logger.warning("kvledger: %s is not readable, made anew", entry)
         return None
     fits = isinstance(content, dict) and content.get("state") == state and "digest" in content
     return str(content["digest"]) if fits else None

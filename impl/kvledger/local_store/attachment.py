@@ -1,15 +1,15 @@
 """The local store: a Mooncake master and its memory on this host, without configuration.
 
 A daemon, one per user, network namespace and folder, runs `mooncake_master` on loopback and owns the memory, so that objects
-outlive the engine that stored them. An engine holds a lease: an open connection to the daemon's socket, which ends with the
-process however it ends. Each lease says how long the store stays after it; then the daemon ends master and itself.
+outlive the engine that stored them. An engine holds an attachment: an open connection to the daemon's socket, which ends with the
+process however it ends. Each attachment says how long the store stays after it; then the daemon ends master and itself.
 
-What may live here: the engines' side of that arrangement; `daemon.py` is the other, `lease_socket.py` what both agree on.
+What may live here: the engines' side of that arrangement; `daemon.py` is the other, `daemon_socket.py` what both agree on.
 Invariants: the daemon that has the socket's name is the only one; every wait has a bound.
 
 Master, daemon and engines serve on loopback only (`mooncake/loopback.py`).
 
-In the folder: `daemon.log` (of the last start; kept) and the store's settings (`restart.py`), open to this user only.
+In the folder: `daemon.log` (of the last start; it stays) and the store's settings (`restart.py`), open to this user only.
 """
 
 import contextlib
@@ -31,8 +31,7 @@ from pathlib import Path
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import earlier_daemon, restart
 from kvledger.local_store.daemon import LISTENS, NAME_IS_TAKEN
-from kvledger.local_store.disk import buffer_bytes, disk_root
-from kvledger.local_store.lease_socket import (
+from kvledger.local_store.daemon_socket import (
     LONGEST_LINE,
     DaemonInfo,
     Request,
@@ -44,6 +43,7 @@ from kvledger.local_store.lease_socket import (
     socket_name,
     to_line,
 )
+from kvledger.local_store.disk import buffer_bytes, disk_root
 from kvledger.local_store.owners import NO_GPUS, UNCACHED_COPIES, check_owners
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment, memory_available, readable
 from kvledger.mooncake.master_http import list_keys as list_keys
@@ -73,7 +73,7 @@ _DEFAULT_DIRECTORY = "/tmp/kvledger-{}"
 
 
 class LocalStore:
-    """A lease on the running local store. Ends with `release`, or with the process; `renew` gets over the store's end."""
+    """An attachment to the running local store. Ends with `release`, or with the process; `renew` gets over the store's end."""
 
     def __init__(self, info: DaemonInfo, connection: socket.socket, directory: Path) -> None:
         self.info = info
@@ -103,11 +103,11 @@ class LocalStore:
 
     @property
     def segment_bytes(self) -> int:
-        """The store's memory when the lease was taken."""
+        """The store's memory when this process attached."""
         return self.info.segment_bytes
 
     def alive(self) -> bool:
-        """Whether the daemon still runs, as far as this lease knows. Does not wait."""
+        """Whether the daemon still runs, as far as this attachment knows. Does not wait."""
         return not self.wait_ended(0.0)
 
     def wait_ended(self, timeout_s: float) -> bool:
@@ -118,15 +118,15 @@ class LocalStore:
             return _at_end(self._connection, timeout_s)
 
     def renew(self, settings: Settings) -> None:
-        """The daemon has ended: hold a lease on the next one, which is started if nobody has.
+        """The daemon has ended: hold an attachment to the next one, which is started if nobody has.
 
-        Raises StoreError or ConfigError as `ensure_local_store`, and if the lease has been given back.
+        Raises StoreError or ConfigError as `ensure_local_store`, and if the attachment has been given back.
         """
         following = ensure_local_store(settings)
         with self._lock:
             if self._connection.fileno() < 0:
                 following.release()
-                raise StoreError("local store", None, "nobody needs it any more: the lease has been given back")
+                raise StoreError("local store", None, "nobody needs it any more: the attachment has been given back")
             self._connection.close()
             self.info, self._connection = following.hand_over()
 
@@ -143,11 +143,11 @@ class LocalStore:
         return _connect(socket_name(self.directory), ANSWER_TIMEOUT_S)
 
     def hand_over(self) -> tuple[DaemonInfo, socket.socket]:
-        """What the lease consists of; whoever takes it has to end it."""
+        """What the attachment consists of; whoever takes it has to end it."""
         return self.info, self._connection
 
     def release(self) -> None:
-        """Give the lease back. May be repeated."""
+        """Give the attachment back. May be repeated."""
         with self._lock:
             with contextlib.suppress(OSError):
                 self._connection.shutdown(socket.SHUT_RDWR)  # also ends copies of it in forked children
@@ -168,12 +168,12 @@ class LocalStore:
             )
 
     def survive_exec(self) -> None:
-        """The program that this process becomes by `os.exec...` holds the lease from then on, until it ends."""
+        """The program that this process becomes by `os.exec...` holds the attachment from then on, until it ends."""
         os.set_inheritable(self._connection.fileno(), True)
 
 
 def ensure_local_store(settings: Settings) -> LocalStore:
-    """A lease on this user's local store on this host, which is started if it does not run.
+    """An attachment to this user's local store on this host, which is started if it does not run.
 
     Raises ConfigError for a setting that cannot be, StoreError if no daemon starts or answers: with what it has said.
     """
@@ -203,11 +203,11 @@ def _join_timeout_s(directory: Path, settings: Settings) -> float:
     return JOIN_TIMEOUT_S + (SCAN_TIMEOUT_S if has_tier else 0.0)
 
 
-def inherit_lease(settings: Settings) -> LocalStore:
-    """A lease for a program that this process is about to become: it has the lease until it ends, and need not know.
+def inherit_attachment(settings: Settings) -> LocalStore:
+    """An attachment for a program that this process is about to become: it has the attachment until it ends, and need not know.
 
-    Keep what this returns until `os.exec...`: without a reference the lease ends. It ends with the new program, too, whatever
-    children that leaves behind. Only an engine's own lease makes the store stay longer, so a start that fails leaves no
+    Keep what this returns until `os.exec...`: without a reference the attachment ends. It ends with the new program, too, whatever
+    children that leaves behind. Only an engine's own attachment makes the store stay longer, so a start that fails leaves no
     new store behind. Raises as `ensure_local_store`.
     """
     store = ensure_local_store(dataclasses.replace(settings, embedded_linger_s=0.0))
@@ -216,7 +216,7 @@ def inherit_lease(settings: Settings) -> LocalStore:
 
 
 def find_local_store(settings: Settings) -> LocalStore | None:
-    """A lease on this user's local store on this host, if it runs. It does not make the store stay longer.
+    """An attachment to this user's local store on this host, if it runs. It does not make the store stay longer.
 
     Raises ConfigError for a folder that cannot be, StoreError for a daemon that does not answer.
     """
@@ -240,10 +240,10 @@ def _drop_rpc_protocol() -> None:
         )
 
 
-def keep_alive(settings: Settings) -> None:
+def renew_linger(settings: Settings) -> None:
     """If the local store runs, it stays for the linger time from now on. Returns at once, and starts nothing.
 
-    An engine says so first of all: it takes its lease only when its model is loaded. Raises ConfigError for a folder that
+    An engine says so first of all: it attaches only when its model is loaded. Raises ConfigError for a folder that
     cannot be, and nothing else.
     """
     if not settings.uses_local_store:
@@ -279,7 +279,8 @@ def resize_local_store(settings: Settings, segment_bytes: int, *, may_empty: boo
 
 
 def _answer_of(settings: Settings, request: Request, timeout_s: float) -> DaemonInfo | None:
-    directory, deadline = store_directory(settings), time.monotonic() + timeout_s
+    directory = store_directory(settings)
+    deadline = time.monotonic() + timeout_s
     if settings.uses_local_store:
         found = _ask(directory, request, deadline)
     else:
@@ -410,7 +411,8 @@ def _at_end(connection: socket.socket, timeout_s: float) -> bool:
 
 def differences(info: DaemonInfo, settings: Settings) -> Iterator[str]:
     """What a running local store does not have of what `settings` ask for, each with its remedy."""
-    wanted, root = settings.global_segment_size, disk_root(settings, os.environ)
+    wanted = settings.global_segment_size
+    root = disk_root(settings, os.environ)
     anew = "`kvledger store stop` ends that store, and the next store uses the settings of whoever starts it"
     if info.segment_bytes < wanted or (info.segment_bytes > wanted and "global_segment_size" in settings.sources):
         yield (
@@ -450,13 +452,15 @@ def _segment_bytes(settings: Settings) -> int:
     Raises:
         ConfigError: the host cannot give what somebody asked for.
     """
-    wanted, half = settings.global_segment_size, memory_available() // 2
+    wanted = settings.global_segment_size
+    half = memory_available() // 2
     if "global_segment_size" not in settings.sources and half < wanted:
         wanted = half - half % SMALLEST_SEGMENT
         logger.warning(
             "kvledger: this host has little memory left: its store gets %d bytes (global_segment_size)", wanted
         )
-    source, buffers = settings.sources.get("global_segment_size", "default"), buffer_bytes(settings, os.environ)
+    source = settings.sources.get("global_segment_size", "default")
+    buffers = buffer_bytes(settings, os.environ)
     check_segment(wanted, has=-buffers, source=source, beside_engine=True)
     return wanted
 

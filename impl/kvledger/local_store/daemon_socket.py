@@ -93,8 +93,9 @@ def why_not_private(directory: Path) -> str:
 class Request:
     """What a guest wants.
 
-    "lease": the store stays as long as this connection, and `linger_s` after it. "resize": to `segment_bytes`; a smaller
-    store begins empty, which `may_empty` has to allow. A lease that `only_renews` has no effect on a store that no
+    "lease" asks for an attachment (daemons and engines of earlier releases know this word).
+    The store then stays as long as this connection, and `linger_s` after it. "resize": to `segment_bytes`; a smaller
+    store begins empty, which `may_empty` has to allow. An attachment that `only_renews` has no effect on a store that no
     engine has used yet, so a start that fails leaves no store behind.
     """
 
@@ -118,7 +119,7 @@ class DaemonInfo:
     log: str
     """The log file; empty if there is none."""
     users: list[int]
-    """The processes that hold a lease; 0 for one of another PID namespace."""
+    """The processes that hold an attachment; 0 for one of another PID namespace."""
     stays_s: float
     """How long the store stays if nobody uses it from now on."""
     owners: int | None = None

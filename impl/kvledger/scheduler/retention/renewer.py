@@ -1,4 +1,7 @@
-"""The thread that keeps blocks. It must be a thread, because an engine makes no steps while an agent's tool runs."""
+"""The thread that renews the leases of kept blocks.
+
+It must be a thread, because an engine makes no steps while an agent's tool runs.
+"""
 
 import math
 import secrets
@@ -18,7 +21,7 @@ from kvledger.scheduler.retention.leases import Leases
 from kvledger.times import RENEW_S, STARVED_S
 
 
-class Keeper:
+class LeaseRenewer:
     """No public method waits for the store. The thread starts with the first hold."""
 
     def __init__(
