@@ -63,6 +63,8 @@ class LocalRank(ranks.Rank):
         self.keys, self.caches = keys, caches or ranks.make_caches("cpu", seed, ranks.LAYERS, ranks.SHAPE)
         self.side.register({0: self.caches}, ranks.BLOCKS)
         self.ids, self.rank = iter(range(1, 10**6)), rank
+        self.finished_loads = []
+        self.bad_blocks = []
 
     def move(self, kind, blocks=ALL, **extra):
         (report,) = self.run(job(next(self.ids), kind, blocks, blocks, **extra))

@@ -467,7 +467,7 @@ class RankSide:
         return abandoned
 
     def _tell_abandoned(self, load: Job) -> None:
-        """Name the request, not its blocks: only then vLLM computes into other blocks (contract L-06)."""
+        """`RankAbandon`. Name the request, not its blocks: only then vLLM computes into other blocks (contract L-06)."""
         del self._loads[load.job_id]
         self._load_times.close(load.job_id)
         self._locations.close(load.job_id)
