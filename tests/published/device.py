@@ -1,4 +1,4 @@
-"""A simulated H200, on which the CPU build of vLLM 0.35 runs its CUDA model code far enough to build a model.
+"""A simulated H200, on which the CPU build of vLLM 0.35 or later runs its CUDA model code far enough to build a model.
 
 Tensors lie on torch's meta device, and kernels are stand-ins. The simulation changes torch and vLLM for good,
 so it needs a process of its own.

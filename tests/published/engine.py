@@ -144,6 +144,7 @@ class Engine:
                 hit = self._blocks(request, 0, answer.hit_tokens)
                 answer.hit_blocks = [(block.group, block.position) for block in hit]
             computed = self._blocks(request, max(start, answer.hit_tokens), stop)
+            computed += self._checkpoints(output, request, start)
             sampled[request.request_id] = [SAMPLED_TOKEN] if compat.samples(request) else []
         else:
             time.sleep(IDLE_PAUSE_S)  # the transfer threads need the interpreter
@@ -164,6 +165,16 @@ class Engine:
             transfers = rank.hooks.step(output, metadata, forward, lambda: None)
             results.append(compat.runner_output(sampled, transfers()))
         self.scheduler.update_from_output(output, self._aggregator.aggregate(results))
+
+    def _checkpoints(self, output: SchedulerOutput, request: Request, start: int) -> list[Block]:
+        """From vLLM 0.36 on, a step writes a state from within its tokens to a block that is in no block table."""
+        blocks = []
+        for group, by_request in (getattr(output, "mamba_prefill_checkpoints", None) or {}).items():
+            offset, block_id = by_request[request.request_id]
+            end = start + offset
+            position = (end - 1) // self.block_tokens(group)
+            blocks.append(Block(group, position, block_id, digest(request.prompt_token_ids[:end])))
+        return blocks
 
     def _blocks(self, request: Request, start: int, stop: int) -> list[Block]:
         """The blocks that the request has for the tokens from `start` to `stop`, when `stop` tokens are computed."""

@@ -132,6 +132,6 @@ def _stored_group(model: Model, engine: Engine, objects: Objects, number: int, k
 
 
 def _kind(group: KVCacheGroup) -> str:
-    if isinstance(group.distinct_specs[0], MambaSpec):
+    if isinstance(next(iter(group.kv_cache_specs.values())), MambaSpec):
         return "state"
     return "window" if group.sliding_window_reach else "full"

@@ -1,4 +1,4 @@
-"""Differences between vLLM releases from 0.27.1 to 0.35, in one place: configuration, hook order, small APIs.
+"""Differences between vLLM releases from 0.27.1 to 0.36, in one place: configuration, hook order, small APIs.
 
 Nothing here knows a connector. Each function says what differs and since when.
 """
@@ -12,7 +12,7 @@ import json
 import os
 import pickle
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -359,7 +359,11 @@ def make_group(names: list[str], window: int | None, *, latent: bool = False, **
     else:
         layer = managers.FullAttentionManager.layer_config(attention(**cell))
     group = specs.KVCacheGroup.from_layers(dict.fromkeys(names or ["on another stage"], layer))
-    return group if names else dataclasses.replace(group, kv_cache_specs={}, unprojected_specs=group.distinct_specs)
+    if names:
+        return group
+    if RELEASE >= (0, 36):
+        return group.for_layers(())
+    return dataclasses.replace(group, kv_cache_specs={}, unprojected_specs=group.distinct_specs)
 
 
 def idle_core() -> dict[str, Any]:
@@ -371,7 +375,7 @@ def idle_core() -> dict[str, Any]:
 
 
 def make_cache_config(shape: Shape, rank: int = 0) -> KVCacheConfig:
-    """A block of a layer has one cell per token, of 8 bytes unless the shape asks for more. Core has that of rank 0."""
+    """A rank's cache. A block of a layer has one cell per token, of 8 bytes unless the shape asks for more."""
     here = shape.layers_of(shape.place_of(rank)[0])
     cell: dict[str, Any] = {
         "block_size": shape.slots,
@@ -387,10 +391,17 @@ def make_cache_config(shape: Shape, rank: int = 0) -> KVCacheConfig:
             for window, layers in shape.groups.items()
         ],
     )
+    if RELEASE >= (0, 36):
+        made.global_kv_cache_groups = tuple(
+            make_group([shape.layers[i] for i in layers], window, latent=shape.latent, **cell)
+            for window, layers in shape.groups.items()
+        )
+        made.pipeline_stages = tuple(_stage(shape, stage) for stage in range(shape.stages))
+        made.needs_kv_cache_zeroing = STATE in shape.windows
     if hasattr(made, "kv_cache_layout"):
         made.kv_cache_layout = LAYOUT
     if hasattr(made, "kv_tp_replicas"):
-        made.kv_tp_replicas = _tp_replicas(made.kv_cache_groups, shape)
+        made.kv_tp_replicas = _tp_replicas(getattr(made, "global_kv_cache_groups", made.kv_cache_groups), shape)
     if shape.unit:
         made.hash_block_size = made.cache_hit_alignment_tokens = shape.unit
     if shape.windows and hasattr(made, "prefix_cache_retention_interval"):
@@ -398,7 +409,23 @@ def make_cache_config(shape: Shape, rank: int = 0) -> KVCacheConfig:
     return made
 
 
-def _tp_replicas(groups: list[Any], shape: Shape) -> int:
+def _scheduler_cache_config(shape: Shape) -> KVCacheConfig:
+    """Up to 0.35 the scheduler has the cache of rank 0. From 0.36 on it has the layers of all stages, and no tensors."""
+    made = make_cache_config(shape)
+    if RELEASE >= (0, 36):
+        return dataclasses.replace(made, kv_cache_tensors=[], kv_cache_groups=list(made.global_kv_cache_groups))
+    return made
+
+
+def _stage(shape: Shape, stage: int) -> Any:
+    """What every process knows of a pipeline stage's cache, from 0.36 on."""
+    tensors = _cache_tensors(shape, rank=stage * shape.ranks // shape.stages)
+    size = max((tensor.size for tensor in tensors), default=0)
+    layers = frozenset(shape.layers[i] for i in shape.layers_of(stage))
+    return specs.KVCacheStage(bytes_per_block=size // shape.num_blocks, layers=layers)
+
+
+def _tp_replicas(groups: Sequence[Any], shape: Shape) -> int:
     """vLLM's own count of the ranks that hold the same KV in every layer. 0.35 has the function in another module."""
     module: Any = kv_cache_utils
     if not hasattr(module, "kv_cache_groups_tp_replicas"):
@@ -430,7 +457,7 @@ def make_scheduler(shape: Shape, config: VllmConfig) -> Scheduler:
     chosen: Any = config.scheduler_config.get_scheduler_cls() if shape.depth > 1 else Scheduler
     made: Scheduler = chosen(
         vllm_config=config,
-        kv_cache_config=make_cache_config(shape),
+        kv_cache_config=_scheduler_cache_config(shape),
         structured_output_manager=_structured(shape),
         block_size=shape.block_size,
         **({"hash_block_size": shape.unit} if shape.unit else {}),

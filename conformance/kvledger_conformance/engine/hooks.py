@@ -67,7 +67,10 @@ class RunnerHooks(Hooks):
 
         super().__init__(_Interleaved(connector))
         with mock.patch.object(kv_connector, "get_kv_transfer_group", return_value=self._connector):
-            self._runner = kv_connector.ActiveKVConnector(config, caches)
+            if compat.RELEASE >= (0, 36):  # only vLLM's own KV checksums use the other two arguments
+                self._runner = kv_connector.ActiveKVConnector(config, None, caches, None)
+            else:
+                self._runner = kv_connector.ActiveKVConnector(config, caches)
         if compat.WORKS_DURING_STEPS:
             self.polls = self._runner._polls  # noqa: SLF001 - vLLM's decision has no public name
             connector.on_kv_cache_ready()
@@ -77,6 +80,8 @@ class RunnerHooks(Hooks):
         self._connector.forward, self._connector.before_collect = forward, before_collect
         output, take = copy(output), None
         output.kv_connector_metadata = metadata
+        if compat.RELEASE >= (0, 36):  # before, `pre_forward` called this hook
+            self._runner.handle_preemptions(output)
         if output.num_scheduled_tokens:
             self._runner.pre_forward(output)
             self._runner.finish_forward()

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from kvledger.cache.drafts import heads_differ
 from kvledger.cache.ranks import replicas
-from kvledger.vllm_glue.compat import CacheGroup, LayerKind, draft_has_kv
+from kvledger.vllm_glue.compat import CacheGroup, LayerKind, draft_has_kv, layer_sizes_differ
 
 if TYPE_CHECKING:
     from vllm.config import ModelConfig, VllmConfig
@@ -30,7 +30,7 @@ def replicas_of_all(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig",
     parallel = vllm_config.parallel_config
     declared = int(kv_cache_config.kv_tp_replicas)
     if declared > 1 and parallel.pipeline_parallel_size > 1:
-        # vLLM counts only the layers of this pipeline stage, but all stages must number their shards alike.
+        # Up to 0.35 vLLM counts only the layers of this pipeline stage, but all stages must number their shards alike.
         layers = [layer for group in groups for layer in group.layer_kinds]
         if heads_differ(vllm_config) or any(layer.max_shards is None for layer in layers):
             declared = 1
@@ -53,8 +53,7 @@ def _knows_every_layer(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfi
     """Up to vLLM 0.34 the scheduler sees only a group's first layer. That layer stands for all only if all layers are alike."""
     if group.names_every_kind:
         return True
-    sizes = {tensor.layer_stride for tensor in kv_cache_config.kv_cache_tensors}
-    return len(sizes) <= 1 and not heads_differ(vllm_config)
+    return not layer_sizes_differ(kv_cache_config) and not heads_differ(vllm_config)
 
 
 def _shard_counts(vllm_config: "VllmConfig", layer: LayerKind, tp: int) -> list[int]:

@@ -13,7 +13,7 @@ from kvledger.cache.ranks import stage_ranks
 from kvledger.errors import ConfigError
 from kvledger.keys import Heads
 from kvledger.settings.config import Settings
-from kvledger.vllm_glue.compat import cache_groups
+from kvledger.vllm_glue.compat import cache_groups, layer_sizes_differ
 
 HEAD_MAJOR = ("LBHNC", "BLHNC")
 """Layouts of vLLM's in which a block keeps each head in one piece, and a layer's heads side by side."""
@@ -76,6 +76,6 @@ def _obstacle(
         return "integrity crc32c keeps the namespace of earlier releases, in which a checksum covers a whole object"
     if not total or max(tp, total) % min(tp, total) or any(n != max(1, total // tp) for n in heads):
         return f"not every cache group has the model's {total} KV heads, divided among ranks"
-    if len({tensor.layer_stride for tensor in kv_cache_config.kv_cache_tensors}) > 1:
+    if layer_sizes_differ(kv_cache_config):
         return "layers have caches of different sizes"
     return ""

@@ -25,6 +25,7 @@ _HARMLESS_BY_REASON = {
         execute_dummy_batch execute_model next_kv_transfer_poll_time poll_kv_transfers probe_forward randomize_dummy_inputs
         sample_tokens shutdown synchronize_device take_draft_token_ids""",
     "changes adapters, which adapter_numbers.py follows": "add_lora remove_lora",
+    "hands over data of tokens beside the KV": "flush_aux_output",
     "opens or closes a connection to a trainer": "init_weight_transfer_engine shutdown_weight_transfer_engine",
     "gives memory away and takes it back; `effect_of` checks that the weights are kept": """
         checkpoint_prepare checkpoint_restore discard set_kv_cache_reclaimable sleep wake_up""",

@@ -14,7 +14,7 @@ logger = logging.getLogger(__name__)
 
 Number = tuple[int, ...]
 
-VLLM: tuple[Number, Number] = (0, 32), (0, 36)
+VLLM: tuple[Number, Number] = (0, 32), (0, 37)
 """The first release that works, and the first that was never tried."""
 MOONCAKE: tuple[Number, Number] = (0, 3, 13), (0, 3, 15)
 """The first release that works, and the first that was never tried."""

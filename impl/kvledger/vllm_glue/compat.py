@@ -34,6 +34,11 @@ _NEEDED_FROM = {
         "vllm.v1.core.kv_cache_coordinator:KVCacheCoordinator": "single_type_managers",
         "vllm.v1.core.single_type_kv_cache_manager:SlidingWindowManager": "remove_skipped_blocks/3",
     },
+    "0.36": {
+        "vllm.config:CacheConfig": "sliding_window_cache_dtype",
+        "vllm.v1.kv_cache_interface:KVCacheConfig": "global_kv_cache_groups pipeline_stages",
+        "vllm.v1.kv_cache_interface:KVCacheStage": "bytes_per_block",
+    },
 }
 
 
@@ -118,20 +123,49 @@ def cache_groups(kv_cache_config: "KVCacheConfig") -> list[CacheGroup]:
     """All groups, in vLLM's order. Raises ConfigError if this release describes them in a new way."""
     import vllm
 
-    groups = kv_cache_config.kv_cache_groups
     try:
-        return [_managed(group) if hasattr(group, "manager_config") else _specified(group) for group in groups]
+        return [
+            _managed(group, _distinct_specs(kv_cache_config, index))
+            if hasattr(group, "manager_config")
+            else _specified(group)
+            for index, group in enumerate(kv_cache_config.kv_cache_groups)
+        ]
     except (AttributeError, KeyError) as error:
         raise unusable_vllm(vllm.__version__, f"a cache group lacks a field ({error})") from error
 
 
 def block_bytes(kv_cache_config: "KVCacheConfig") -> int:
-    """Bytes of one block of the first rank's pool. If no tensors are listed, each group's first layer gives the size."""
-    sizes = [tensor.size // kv_cache_config.num_blocks for tensor in kv_cache_config.kv_cache_tensors]
-    for group in () if sizes else kv_cache_config.kv_cache_groups:
-        spec = group.distinct_specs[0] if hasattr(group, "manager_config") else group.kv_cache_spec
+    """Bytes of one block of the first rank's pool. If vLLM does not say, each group's first layer gives the size."""
+    if tensors := kv_cache_config.kv_cache_tensors:
+        return int(max(tensor.size for tensor in tensors) // kv_cache_config.num_blocks)
+    if stages := getattr(kv_cache_config, "pipeline_stages", ()):  # from 0.36 on, the scheduler gets no tensors
+        return int(stages[0].bytes_per_block)
+    sizes = []
+    for index, group in enumerate(kv_cache_config.kv_cache_groups):
+        spec = _distinct_specs(kv_cache_config, index)[0] if hasattr(group, "manager_config") else group.kv_cache_spec
         sizes.append(spec.page_size_bytes * len(group.layer_names))
     return int(max(sizes))
+
+
+def layer_sizes_differ(kv_cache_config: "KVCacheConfig") -> bool:
+    """Whether some layers have larger caches than others. The scheduler and the ranks must get the same answer.
+
+    From 0.36 on, the scheduler gets no tensors, but every process gets the specs of all layers.
+    """
+    if groups := getattr(kv_cache_config, "global_kv_cache_groups", ()):
+        sizes = {spec.page_size_bytes for group in groups for spec in group.kv_cache_specs.values()}
+    else:
+        sizes = {tensor.layer_stride for tensor in kv_cache_config.kv_cache_tensors}
+    return len(sizes) > 1
+
+
+def _distinct_specs(kv_cache_config: "KVCacheConfig", index: int) -> list[Any]:
+    """The different specs of a group's layers, on all pipeline stages. 0.36 moved them out of the group."""
+    group = kv_cache_config.kv_cache_groups[index]
+    if hasattr(group, "distinct_specs"):
+        return list(group.distinct_specs)
+    of_all_stages = kv_cache_config.global_kv_cache_groups or kv_cache_config.kv_cache_groups
+    return list(dict.fromkeys(of_all_stages[index].kv_cache_specs.values()))
 
 
 def _specified(group: Any) -> CacheGroup:
@@ -148,9 +182,8 @@ def _specified(group: Any) -> CacheGroup:
     )
 
 
-def _managed(group: Any) -> CacheGroup:
+def _managed(group: Any, specs: list[Any]) -> CacheGroup:
     """From 0.35 on."""
-    specs = group.distinct_specs
     kinds = [f"{_name(group.manager_cls)} of {_name(type(spec))}" for spec in specs]
     values = _fields(specs[0]) | _fields(group.manager_config.params)
     values |= {"block_size": group.block_size, "dcp_sharded": group.dcp_sharded}
@@ -234,6 +267,7 @@ _NEWER_FACTS = (
     ("speculative_config", "draft_decode_context_parallel_size", 1),
     ("speculative_config", "prefill_context_kv_only", False),  # 0.35
     ("lora_config", "enable_embedding_modules", False),
+    ("cache_config", "sliding_window_cache_dtype", None),  # 0.36
 )
 """Settings that change the KV and that 0.32 does not have: section, name and usual value."""
 
@@ -251,7 +285,10 @@ def newer_facts(vllm_config: "VllmConfig") -> dict[str, str]:
 
 
 def skips_hits(request: "Request") -> bool:
-    """Whether vLLM takes no hit of a connector for this request. 0.34 renamed the field."""
+    """Whether vLLM takes no hit of a connector for this request. 0.34 renamed the field.
+
+    From 0.36 on, this also holds after a load of the request has failed (contract R-25).
+    """
     if hasattr(request, "skip_reading_external_kv"):
         return bool(request.skip_reading_external_kv)
     return bool(request.skip_reading_prefix_cache)
