@@ -6,7 +6,7 @@
 # docs/containers.md explains the build arguments and what `docker run` needs. `./dev images` tests this file without Docker.
 
 ARG PYTHON_IMAGE=python:3.12-slim-bookworm
-ARG VLLM_IMAGE=vllm/vllm-openai:v0.35.0
+ARG VLLM_IMAGE=vllm/vllm-openai:v0.36.0
 
 FROM ${PYTHON_IMAGE} AS spec
 ARG TLA2TOOLS_VERSION=""

@@ -64,7 +64,7 @@ take_releases() {
         if [[ " $options " == *" $option "* ]]; then
             if [ "$1" = "$option" ]; then shift && release=${1:-}; else release=${1#*=}; fi
             [[ $release =~ ^[0-9]+\.[0-9]+\.[0-9][.a-z0-9]*$ ]] || fail "$EXIT_USAGE" "$option '$release' is no release" \
-                "a release has three numbers" "for example: --vllm 0.35.0 --mooncake 0.3.14"
+                "a release has three numbers" "for example: --vllm 0.36.0 --mooncake 0.3.14"
             printf -v "${option#--}" %s "$release"
         else
             rest+=("$1")

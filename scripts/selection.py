@@ -14,7 +14,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 CHECKED = ".ci/checked"
 
-VLLM = ("0.33.0", "0.34.0", "0.35.0")
+VLLM = ("0.33.0", "0.34.0", "0.35.0", "0.36.0")
 """The tested releases beside the release in .venv, oldest first."""
 MOONCAKE = "0.3.14"
 SEED_VARIABLE = "TEST_SEED"

@@ -1,4 +1,4 @@
-"""What vLLM 0.34 and 0.35 ask of a connector, behind vLLM's real scheduler, on a real store."""
+"""What vLLM 0.34 and later ask of a connector, behind vLLM's real scheduler, on a real store."""
 
 import copy
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from vllm.v1.request import Request
 
 from kvledger.keys import parse_key
 from kvledger.mooncake.codes import Code
-from kvledger_conformance.engine import compat
+from kvledger_conformance.engine import compat, hooks
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
 from tests.support.releases import since
@@ -59,12 +59,10 @@ def test_a_request_that_cannot_load_does_not_hold_back_the_loads_of_others(engin
 
 def polling(engine: LiveEngine, monkeypatch: pytest.MonkeyPatch) -> Any:
     """The part of vLLM's GPU runner that calls the hooks, around the engine's rank."""
-    from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector
-
     connector = engine.ranks[0].connector
     monkeypatch.setattr(kv_transfer_state, "_KV_CONNECTOR_AGENT", connector)
     monkeypatch.setattr(connector, "register_kv_caches", lambda _: None)  # the engine has done that
-    return ActiveKVConnector(engine.scheduler.vllm_config, {})
+    return hooks.active_connector(engine.scheduler.vllm_config, {})
 
 
 @since(35)

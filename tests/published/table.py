@@ -1,7 +1,7 @@
 """Runs all trials, and writes the table of docs/models.md from their reports.
 
-Usage: PYTHONPATH=conformance .cache/venvs/overlay-0.35.0/bin/python -m tests.published.table
-Needs: vLLM 0.35, which `./dev test --vllm 0.35.0` installs there.
+Usage: PYTHONPATH=conformance .cache/venvs/overlay-0.36.0/bin/python -m tests.published.table
+Needs: vLLM 0.36, which `./dev test --vllm 0.36.0` installs there.
 """
 
 import tempfile

@@ -59,6 +59,15 @@ class _Interleaved:
         self.before_collect()
 
 
+def active_connector(config: Any, caches: dict[str, Any]) -> Any:
+    """The part of vLLM's GPU model runner that calls the hooks of this process's connector."""
+    from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector
+
+    if compat.RELEASE >= (0, 36):  # only vLLM's own KV checksums use the two new arguments
+        return ActiveKVConnector(config, kv_cache_config=None, kv_caches_dict=caches, output_copy_stream=None)
+    return ActiveKVConnector(config, caches)
+
+
 class RunnerHooks(Hooks):
     """The hooks of one rank, called by vLLM's `ActiveKVConnector`."""
 
@@ -67,10 +76,7 @@ class RunnerHooks(Hooks):
 
         super().__init__(_Interleaved(connector))
         with mock.patch.object(kv_connector, "get_kv_transfer_group", return_value=self._connector):
-            if compat.RELEASE >= (0, 36):  # only vLLM's own KV checksums use the other two arguments
-                self._runner = kv_connector.ActiveKVConnector(config, None, caches, None)
-            else:
-                self._runner = kv_connector.ActiveKVConnector(config, caches)
+            self._runner = active_connector(config, caches)
         if compat.WORKS_DURING_STEPS:
             self.polls = self._runner._polls  # noqa: SLF001 - vLLM's decision has no public name
             connector.on_kv_cache_ready()

@@ -19,12 +19,12 @@ logger = logging.getLogger(__name__)
 # fmt: off
 HARMLESS_SECTIONS = frozenset(f"{name}_config" for name in (
     "additional", "attention", "cache", "compilation", "device", "diffusion", "ec_events", "ec_manager", "ec_transfer",
-    "engram", "kernel", "kv_events", "kv_transfer", "load", "logging", "lora", "mamba", "model", "observability",
-    "offload", "parallel", "profiler", "quant", "reasoning", "scheduler", "speculative", "structured_outputs",
-    "watchdog", "watermark", "weight_transfer",
+    "engram", "kernel", "kv_events", "kv_transfer", "load", "logging", "lora", "mamba", "model", "model_share",
+    "observability", "offload", "parallel", "profiler", "quant", "reasoning", "scheduler", "speculative",
+    "structured_outputs", "watchdog", "watermark", "weight_transfer",
 ))
 # fmt: on
-"""The sections of `VllmConfig` in vLLM 0.32 to 0.35, without `aux_output_config`."""
+"""The sections of `VllmConfig` in vLLM 0.32 to 0.36, without `aux_output_config`."""
 HARMLESS_SWITCHES = frozenset({"return_sampling_mask"})
 """These return data of generated tokens only."""
 

@@ -102,6 +102,13 @@ def _weights(model: "ModelConfig", load: "LoadConfig", settings: Settings) -> di
     facts: dict[str, Any] = {"version": settings.weights_version or ""}
     if load_format == "dummy":
         return {**facts, "dummy": True}
+    if load_format == "model_share" and not settings.weights_version:
+        raise ConfigError(
+            field="weights_version",
+            value=None,
+            remedy="this engine copies its weights from a running engine (load_format model_share), and they may differ "
+            "from the files by then; set weights_version to a name that changes whenever the weights do",
+        )
     full = settings.weights_digest == "full"
     path = Path(model.model)
     remote = model.model_weights  # an object store's address; `model` is then a copy without weights

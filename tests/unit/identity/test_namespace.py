@@ -27,6 +27,7 @@ from kvledger.keys import COMPRESSED, Heads, KeySpace, fingerprint
 from kvledger.settings.config import Settings
 from tests.support.plans import full, make_plan
 from tests.unit.identity.engines import make_model
+from tests.unit.refusals import refuses
 
 SPEC = {"kind": "Spec", "num_kv_heads": "2", "head_size": "8"}
 CACHE = {
@@ -204,6 +205,15 @@ def test_an_engine_that_copies_the_weights_of_its_peers_is_no_engine_with_random
     monkeypatch.setenv("VLLM_ELASTIC_EP_SCALE_UP_LAUNCH", "1")
     assert facts(instance_id="1") == facts(**rank) != random_weights
     assert facts(instance_id="2") == of_model("dummy") | USUAL | {"others": {"weights_of_peers": "2"}}
+
+
+def test_weights_that_a_running_engine_shares_need_a_version():
+    """The other engine may have updated its weights, so the files on this host do not identify them."""
+    load = LoadConfig("model_share")
+    with refuses("weights_version", naming="model_share"):
+        facts(load_config=load)
+    first, second = (facts(load_config=load, settings={"weights_version": version}) for version in ("1", "2"))
+    assert first != second
 
 
 def test_start_lines_are_equal_exactly_if_vllm_computes_equal_block_hashes(monkeypatch, caplog):

@@ -91,6 +91,25 @@ def test_a_release_with_another_form_of_groups_is_refused():
         cache_groups(SimpleNamespace(kv_cache_groups=[object()]))
 
 
+@since(36)
+@pytest.mark.parametrize(("head_size", "differ"), [(8, False), (16, True)])
+def test_the_scheduler_and_the_ranks_of_all_stages_see_the_same_cache(head_size, differ):
+    """The scheduler gets no tensors, and a rank's groups have only the layers of its own stage."""
+    from vllm.v1.core.kv_cache_planning import plan_kv_cache
+
+    config = make_config(Shape(ranks=2, stages=2), "MooncakeLedgerConnector", "kvledger.connector", {})
+    layers = {"a": Layer().make(), "b": Layer().make(head_size=head_size)}
+    of_stages = [{name: layer} for name, layer in layers.items()]
+    scheduler, ranks = plan_kv_cache(config, of_stages, [1 << 20] * 2, [group_of(layers)])
+
+    [whole] = cache_groups(scheduler)
+    for cache in (scheduler, *ranks):
+        [group] = cache_groups(cache)
+        assert (group.facts, group.layer_kinds) == (whole.facts, whole.layer_kinds)
+        assert compat.layer_sizes_differ(cache) == differ
+    assert compat.block_bytes(scheduler) == compat.block_bytes(ranks[0]) == layers["a"].spec.page_size_bytes
+
+
 def test_kvledger_names_the_next_tokens_only_where_the_hash_of_vllm_lacks_them(tmp_path):
     plans = []
     engine_facts(
@@ -111,6 +130,7 @@ def test_kvledger_names_the_next_tokens_only_where_the_hash_of_vllm_lacks_them(t
         pytest.param("speculative_config", "draft_decode_context_parallel_size", 2, marks=since(34)),
         pytest.param("speculative_config", "prefill_context_kv_only", True, marks=since(35)),
         pytest.param("lora_config", "enable_embedding_modules", True, marks=since(35)),
+        pytest.param("cache_config", "sliding_window_cache_dtype", "fp8", marks=since(36)),
     ],
 )
 def test_a_newer_setting_is_a_fact_unless_it_has_its_default(part, name, value):
@@ -118,6 +138,7 @@ def test_a_newer_setting_is_a_fact_unless_it_has_its_default(part, name, value):
         attention_config=configs.AttentionConfig(),
         speculative_config=configs.SpeculativeConfig(method="ngram", num_speculative_tokens=2, prompt_lookup_max=3),
         lora_config=configs.LoRAConfig(),
+        cache_config=configs.CacheConfig(),
     )
     assert newer_facts(config) == {}
     assert hasattr(getattr(config, part), name)
