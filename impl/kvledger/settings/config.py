@@ -63,10 +63,11 @@ _TP_SIZES = "share_tp decides what engines of other tensor parallel sizes share"
 
 # Known names that change nothing here: accepted from every source, with a line that says why.
 _WITHOUT_EFFECT: Mapping[str, str] = {
-    # vLLM's in-tree connector, 0.32 to 0.35
+    # vLLM's in-tree connector, 0.32 to 0.36
     "store_tp_size": _TP_SIZES,
     "enable_store_tp_lcm": _TP_SIZES,
     "prefill_tp_sizes": _TP_SIZES,
+    "store_pp_size": "engines share blocks only if they have the same pipeline stages",
     "store_chunk_size": "each object holds one KV block",
     "lookup_rpc_port": "the scheduler asks the store itself, over no port",
     "lookup_prefetch_limit": _NO_PREFETCH,

@@ -229,7 +229,7 @@ def test_a_mistyped_variable_is_no_kubernetes_variable(name: str) -> None:
     assert f"KVLEDGER_{name}" in str(refused({}, {**KUBERNETES, f"KVLEDGER_{name}": value}))
 
 
-# Options of the in-tree MooncakeStoreConnector of vLLM 0.32 to 0.35, of Mooncake's own configuration file and of earlier
+# Options of the in-tree MooncakeStoreConnector of vLLM 0.32 to 0.36, of Mooncake's own configuration file and of earlier
 # releases, with values that work there, and what becomes of them here: the setting's value, or why it has no effect.
 IN_TREE_EXTRA = {
     "lookup_async": False,
@@ -260,6 +260,7 @@ WITHOUT_MEANING: dict[str, list[object]] = {
     "prefill_tp_sizes": [None, [2, 4]],
     "store_tp_size": [None, 4],
     "enable_store_tp_lcm": [False, True],
+    "store_pp_size": [None, 2, [12, 20]],
     "store_chunk_size": [512],
     "lookup_prefetch_limit": [64],
     "lookup_prefetch_ttl_s": [30.0],

@@ -127,10 +127,10 @@ class RequestLookups:
         """Why the request has no `candidates`, whatever the store holds."""
         if not self._options.of(request).load:
             return Reason.REQUEST_OPTION
+        if not self._ledger.may_hit(request.request_id):  # first, because vLLM then skips hits, too (contract R-25)
+            return Reason.LOAD_FAILED
         if skips_hits(request):
             return Reason.NEEDS_ALL_TOKENS
-        if not self._ledger.may_hit(request.request_id):
-            return Reason.LOAD_FAILED
         return Reason.UNKNOWN_INPUT if self._names.of(request) is None else None
 
     def pending(self, request_id: str) -> PendingLookup | None:
