@@ -15,6 +15,7 @@ from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.suite.properties import Violation
 from tests.support.earlier import unpack
 from tests.support.live import live_engine
+from tests.support.releases import until
 from tests.twins.shares_as_copies import put_back
 
 PROMPT = list(range(100, 117))
@@ -134,6 +135,7 @@ def old_store(store, tmp_path_factory):
     return store
 
 
+@until(35)  # kvledger 0.3.0 refuses later releases
 @pytest.mark.parametrize("name", OF_0_3_0)
 def test_only_engines_that_had_the_fault_lose_their_objects_of_0_3_0(old_store, name):
     facts, hit = OF_0_3_0[name]

@@ -22,6 +22,7 @@ from kvledger.scheduler.retention import renewer
 from kvledger.scheduler.retention.hints import RELEASE, RETAIN, read_hints
 from kvledger.scheduler.retention.soft_pins import SOFT_PIN_S
 from kvledger.settings.config import load_settings
+from kvledger_conformance.engine.compat import RELEASE as VLLM_RELEASE
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.engine.oracle import LAYERS
 from tests.support.live import PROMPT, SHAPE, FaultyConnector, LiveEngine
@@ -239,5 +240,10 @@ def test_hints_mean_what_they_mean_to_vllm():
     payloads = [{"lease_id": "a"}, {"lease_id": "a", "ttl_s": 1e6}, {"lease_id": "b", "ttl_s": 5}]
     actions = itertools.product((RETAIN, RELEASE, "other.retain"), payloads)
     for envelope in (*WRONG, *itertools.starmap(hints, itertools.product(actions, repeat=3))):
-        ours, (release, retain) = read_hints(envelope, Faults("test")), parse_cpu_actions(envelope)
+        ours = read_hints(envelope, Faults("test"))
+        if VLLM_RELEASE >= (0, 36):
+            parsed = parse_cpu_actions(envelope, session_id=None)
+            release, retain = parsed.releases, parsed.retains
+        else:
+            release, retain = parse_cpu_actions(envelope)
         assert (ours.release, ours.retain) == (set(release), retain)

@@ -7,6 +7,7 @@ from vllm.config import AuxOutputConfig, VllmConfig
 from vllm.v1.engine import EngineCoreOutput
 
 from kvledger.cache.token_data import HARMLESS_SECTIONS
+from kvledger_conformance.engine.compat import RELEASE
 from tests.support.live import PROMPT, FaultyConnector
 
 
@@ -32,6 +33,7 @@ def test_every_section_and_output_of_this_vllm_is_known():
     sections = {field.name for field in dataclasses.fields(VllmConfig) if field.name.endswith("_config")}
     assert sections - HARMLESS_SECTIONS == {"aux_output_config"}
     of_prompt_tokens = {"routed_experts", "new_prompt_logprobs_tensors", "prompt_token_id_logprobs", "pooling_output"}
+    of_prompt_tokens |= {"aux_objects"} if RELEASE >= (0, 36) else set()  # only with aux_output_config
     others = {
         "request_id", "new_token_ids", "new_logprobs", "finish_reason", "stop_reason", "events", "kv_transfer_params",
         "ec_transfer_params", "trace_headers", "prefill_stats", "num_nans_in_logits", "mm_cache_miss_hashes",

@@ -12,6 +12,7 @@ from kvledger.keys import Heads
 from kvledger.settings.config import load_settings
 from kvledger_conformance.engine.compat import make_group
 from tests.support.plans import full, make_plan
+from tests.support.releases import cache_of
 from tests.unit.refusals import refuses
 
 
@@ -42,7 +43,8 @@ def shared(
     )
     heads = {"num_kv_heads": max(1, total // tp), "max_tp_shards": 1 if mla else None}
     group = make_group(["layer"], None, block_size=4, head_size=8, dtype=torch.float32, **heads)
-    cache: Any = SimpleNamespace(kv_cache_groups=[group], kv_cache_tensors=[], kv_cache_layout=layout)
+    cache = cache_of(group)
+    cache.kv_cache_layout = layout
     plan = replace(make_plan(replace(full(), replicas=max(1, tp // total))), num_ranks=tp)
     settings = load_settings({"master_server_address": "h:1", "protocol": "tcp", **extra}, {})
     return share_heads(plan, config, cache, settings)[1]

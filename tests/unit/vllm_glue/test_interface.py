@@ -95,7 +95,7 @@ def test_a_build_from_source_needs_no_names_of_the_release_that_it_precedes(monk
     start()
 
 
-@since(34)
+@since(36)
 def test_a_newer_release_that_only_adds_starts_with_one_line(monkeypatch, caplog):
     monkeypatch.setattr(vllm, "__version__", "0.98.7")
     monkeypatch.setattr(BlockPool, "touch", lambda self, blocks, reason=None: None)
