@@ -53,4 +53,5 @@ class Secret:
 
     def cipher_key(self, salt: bytes, object_key: bytes) -> bytes:
         """The AES key of one object. All salts must have the same length."""
-        return hmac.digest(self._for_objects, salt + object_key, "sha256")
+        # `hmac.digest` would give up the interpreter lock, which costs more than this sum.
+        return hmac.new(self._for_objects, salt + object_key, "sha256").digest()

@@ -17,9 +17,6 @@ from tests.schedules.run import EARLIER_OWNER, LATER_OWNER, MODES, Run
 from tests.schedules.sealed_store import SealedStore
 from tests.schedules.store import BLOCKS, KV_BYTES, ROW_BYTES, SEALED_KEYS, block_of, kv
 
-CIPHER_PIECE_BYTES = 128
-"""An object has several pieces, and the store can rewrite the object between them."""
-
 
 def _pieces(data) -> list[bytes]:
     return np.frombuffer(data, "V16").tolist()
@@ -56,7 +53,6 @@ class SealedRun(Run):
 
     def _patches(self):
         yield from super()._patches()
-        yield mock.patch.object(sealing, "PIECE_BYTES", CIPHER_PIECE_BYTES)
         yield mock.patch.object(private_rows, "PRIVATE_BYTES", self.rng.randint(1, self.batch_rows) * self.row_bytes)
         yield mock.patch.object(decode, "unseal", self._unseal)
         yield around(SharedSource, "in_place", self._in_place)

@@ -10,8 +10,8 @@ import torch
 
 from kvledger.worker.memory.staging import Slot
 
-PRIVATE_BYTES = 4 << 20
-"""For each thread, or one object if that is larger. The processor's cache still has so many bytes when they are read again."""
+PRIVATE_BYTES = 16 << 20
+"""For each thread, or one object if that is larger. Each copy between these rows and the blocks costs interpreter time."""
 CACHE_LINE = 64
 
 

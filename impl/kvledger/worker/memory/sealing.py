@@ -4,14 +4,15 @@ A sealed object is the ciphertext, a random salt, a random nonce and the tag. Ea
 the salt and on the object's whole key. The random bytes come from the kernel, so a fork or a restart repeats nothing.
 
 Others can read and write the memory of sealed bytes at any time. The cipher may look at a byte twice, so it never touches that
-memory. Each piece goes through a small buffer of this thread, which stays in the processor's cache.
+memory. Each object goes through a buffer of this thread.
 
 The library `cryptography` is imported at its first use, because the pack of `scripts/gpu-check.sh` runs a rank without it.
 """
 
+import functools
 import os
 import threading
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -19,17 +20,25 @@ from kvledger.secret import Secret
 from kvledger.worker.memory.compression import Row
 
 if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers import Cipher, modes
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 SALT_BYTES, NONCE_BYTES, TAG_BYTES = 20, 12, 16
 SEAL_BYTES = SALT_BYTES + NONCE_BYTES + TAG_BYTES
 """What sealing adds to an object."""
-PIECE_BYTES = 512 << 10
+QUICK_COPY_BYTES = 512 << 10
+"""A copy of at most this size keeps the interpreter lock, because it takes less time than getting that lock back."""
 
 
 class _Buffer(threading.local):
+    """New memory for each object would cost as much as the cipher."""
+
     def __init__(self) -> None:
-        self.piece: Row = np.empty(PIECE_BYTES, np.uint8)
+        self._memory: Row = np.empty(0, np.uint8)
+
+    def of(self, size: int) -> Row:
+        if len(self._memory) < size:
+            self._memory = np.empty(size, np.uint8)
+        return self._memory[:size]
 
 
 _buffer = _Buffer()
@@ -39,15 +48,14 @@ def seal(secret: Secret, key: str, plain: Row, target: Row) -> int:
     """Write the sealed object to the start of `target`. Returns its size. `plain` must be the rank's private memory."""
     size = len(plain)
     salt_and_nonce = os.urandom(SALT_BYTES + NONCE_BYTES)
-    encryptor = _cipher(secret, key, salt_and_nonce).encryptor()
-    for start in range(0, size, PIECE_BYTES):
-        stop = min(size, start + PIECE_BYTES)
-        piece = _buffer.piece[: stop - start]
-        encryptor.update_into(plain[start:stop].data, piece.data)
-        target[start:stop] = piece
-    encryptor.finalize()
-    target[size : size + SEAL_BYTES] = np.frombuffer(salt_and_nonce + encryptor.tag, np.uint8)
-    return size + SEAL_BYTES
+    salt, nonce = salt_and_nonce[:SALT_BYTES], salt_and_nonce[SALT_BYTES:]
+    copy = _buffer.of(size + SEAL_BYTES)
+    own = copy.data
+    _cipher(secret, key, salt).encrypt_into(nonce, plain.data, None, own[: size + TAG_BYTES])
+    tag = bytes(own[size : size + TAG_BYTES])  # the library puts the tag right behind the ciphertext
+    own[size:] = salt_and_nonce + tag
+    _copy(copy, target[: len(copy)])
+    return len(own)
 
 
 def unseal(secret: Secret, key: str, sealed: Row, plain: Row) -> int:
@@ -55,28 +63,41 @@ def unseal(secret: Secret, key: str, sealed: Row, plain: Row) -> int:
 
     Returns the size of the content. Returns 0 if this secret has not sealed these bytes for this key. Nobody may use `plain` then.
     """
-    from cryptography.exceptions import InvalidTag
-
     size = len(sealed) - SEAL_BYTES
     if not 0 < size <= len(plain):
         return 0
-    end = sealed[size:].tobytes()
-    salt_and_nonce, tag = end[:-TAG_BYTES], end[-TAG_BYTES:]
-    decryptor = _cipher(secret, key, salt_and_nonce).decryptor()
-    for start in range(0, size, PIECE_BYTES):
-        stop = min(size, start + PIECE_BYTES)
-        piece = _buffer.piece[: stop - start]
-        piece[:] = sealed[start:stop]
-        decryptor.update_into(piece.data, plain[start:stop].data)
+    copy = _buffer.of(len(sealed))
+    _copy(sealed, copy)
+    own = copy.data
+    end = bytes(own[size:])
+    salt, nonce, tag = end[:SALT_BYTES], end[SALT_BYTES:-TAG_BYTES], end[-TAG_BYTES:]
+    own[size : size + TAG_BYTES] = tag  # the library looks for the tag right behind the ciphertext
     try:
-        decryptor.finalize_with_tag(tag)
-    except InvalidTag:
+        _cipher(secret, key, salt).decrypt_into(nonce, own[: size + TAG_BYTES], None, plain[:size].data)
+    except _library().invalid_tag:
         return 0
     return size
 
 
-def _cipher(secret: Secret, key: str, salt_and_nonce: bytes) -> "Cipher[modes.GCM]":
-    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+def _copy(source: Row, target: Row) -> None:
+    if len(source) <= QUICK_COPY_BYTES:
+        target.data[:] = source.data
+    else:
+        target[:] = source
 
-    salt, nonce = salt_and_nonce[:SALT_BYTES], salt_and_nonce[SALT_BYTES:]
-    return Cipher(algorithms.AES(secret.cipher_key(salt, key.encode())), modes.GCM(nonce))
+
+def _cipher(secret: Secret, key: str, salt: bytes) -> "AESGCM":
+    return _library().cipher(secret.cipher_key(salt, key.encode()))
+
+
+class _Library(NamedTuple):
+    cipher: type["AESGCM"]
+    invalid_tag: type[Exception]
+
+
+@functools.cache
+def _library() -> _Library:
+    from cryptography.exceptions import InvalidTag
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+    return _Library(AESGCM, InvalidTag)

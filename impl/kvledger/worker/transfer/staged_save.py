@@ -28,6 +28,8 @@ CAREFUL_OBJECTS, CAREFUL_S = 32, 60.0
 starts to evict only 10 ms later. Small calls leave it the time to keep room free."""
 PIECE_BYTES = 32 << 20
 """Of one slot. The store takes one slot while the rank fills the next, so only the last slot adds to the time of a save."""
+SEALED_PIECE_BYTES = 16 << 20
+"""A slot of sealed objects takes longer to fill, and the store waits for the first slot."""
 
 NAME = Kind.STORE.value
 
@@ -106,7 +108,8 @@ class StagedSave:
         self.context.check_active(job)
         # The job holds KV blocks while it waits, so it waits long only for a store that works.
         timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if self._last_call_failed else math.inf)
-        most = min(len(left), self.staging.batch_objects, max(1, PIECE_BYTES // group.layout.object_bytes))
+        piece_bytes = PIECE_BYTES if group.secret is None else SEALED_PIECE_BYTES
+        most = min(len(left), self.staging.batch_objects, max(1, piece_bytes // group.layout.object_bytes))
         slot = self.staging.take(most, timeout_s)
         if slot is None:
             raise NoSlotError(timeout_s)

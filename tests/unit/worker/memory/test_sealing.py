@@ -9,12 +9,13 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kvledger.secret import Secret
-from kvledger.worker.memory.sealing import PIECE_BYTES, seal, unseal
+from kvledger.worker.memory.sealing import QUICK_COPY_BYTES, seal, unseal
 from tests.support.secret_files import FIRST, SECOND
 
 SECRET, KEY = Secret(FIRST), "kvl4@n@r0@g0@07"
 ADDED = 20 + 12 + 16
-SIZES = [1, 15, 16, 17, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 2 * PIECE_BYTES, 2 * PIECE_BYTES + 17]
+LARGE = QUICK_COPY_BYTES
+SIZES = [1, 15, 16, 17, LARGE - 1, LARGE, LARGE + 1, 2 * LARGE, 2 * LARGE + 17]
 
 
 def content(size):
@@ -42,7 +43,7 @@ def test_an_object_comes_back_and_the_bytes_behind_it_stay(size):
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_the_pieces_make_one_message_of_aes_gcm(size):
+def test_an_object_is_one_message_of_aes_gcm(size):
     stored = sealed(content(size)).tobytes()
     salt, nonce, tag = stored[-48:-28], stored[-28:-16], stored[-16:]
     cipher = AESGCM(SECRET.cipher_key(salt, KEY.encode()))
@@ -58,9 +59,9 @@ def test_each_bit_of_ciphertext_salt_nonce_and_tag_counts():
     assert opens(stored)
 
 
-@pytest.mark.parametrize("at", [0, PIECE_BYTES - 1, PIECE_BYTES, 2 * PIECE_BYTES - 1, 2 * PIECE_BYTES])
-def test_each_piece_counts(at):
-    stored = sealed(content(2 * PIECE_BYTES + 1))
+@pytest.mark.parametrize("at", [0, LARGE - 1, LARGE, 2 * LARGE - 1, 2 * LARGE])
+def test_each_part_of_a_large_object_counts(at):
+    stored = sealed(content(2 * LARGE + 1))
     stored[at] ^= 1
     assert not opens(stored)
 
@@ -91,7 +92,7 @@ def test_threads_do_not_disturb_each_other():
         return unseal(SECRET, KEY, sealed(plain), back) == size and np.array_equal(plain, back)
 
     with ThreadPoolExecutor(4) as pool:
-        assert all(pool.map(comes_back, range(2 * PIECE_BYTES, 2 * PIECE_BYTES + 32)))
+        assert all(pool.map(comes_back, range(2 * LARGE, 2 * LARGE + 32)))
 
 
 SEALS_AND_FORKS = """
