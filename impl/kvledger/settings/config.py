@@ -325,7 +325,7 @@ class Settings:
         None,
         config_values.optional(config_values.count(at_least=1, at_most=32)),
         "Each rank loads with this many threads, at most 32. The default is 2 to 8, depending on the cores. Raise it "
-        "if loads are slow and cores are idle.",
+        "if loads are slow and cores are idle. With a secret, a save seals with as many threads, but with at most 4.",
     )
     refused_retry_s: float = _setting(
         1.0,

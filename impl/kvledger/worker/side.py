@@ -211,7 +211,6 @@ class RankSide:
             silence=Silence(self._clock, self._settings.silence_timeout_s),
             load_times=self._load_times,
             locations=self._locations,
-            compresses_sealed=self._settings.compression == "zstd",
         )
         self._device, self._layouts = context.device, layouts
         settings = self._settings.fitted_to(context.largest.object_bytes + context.bytes_beside_kv)

@@ -141,8 +141,6 @@ class RankContext:
     silence: Silence = field(default_factory=lambda: Silence(time.monotonic, float("inf")))
     load_times: LoadTimes = field(default_factory=lambda: LoadTimes(time.monotonic))
     locations: Locations = field(default_factory=Locations)
-    compresses_sealed: bool = False
-    """Whether objects are compressed before they are sealed."""
     _private_rows: PrivateRows = field(default_factory=PrivateRows)
 
     @property

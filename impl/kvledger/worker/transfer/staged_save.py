@@ -13,11 +13,10 @@ from kvledger.mooncake.codes import is_indeterminate, is_no_space
 from kvledger.protocol import Breaker, Job, Kind, Result
 from kvledger.secret import Secret
 from kvledger.worker.fence import Fence, FenceTimeoutError
-from kvledger.worker.memory.compression import pack
-from kvledger.worker.memory.sealing import seal
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.context import GivenUpError, NoSlotError, ObjectGroup, RankContext, StoreCallError
 from kvledger.worker.transfer.outcome import classify_exists, classify_put, says_store_down
+from kvledger.worker.transfer.sealers import Sealers
 from kvledger.worker.transfer.send_queue import SaveProgress, SendQueue, SlotBatch
 
 FIRST_PAUSE_S = 0.005
@@ -45,7 +44,9 @@ class StagedSave:
         send_queue: SendQueue,
         *,
         refused_retry_s: float,
+        sealers: Sealers | None = None,
     ) -> None:
+        self.sealers = sealers or Sealers(1, compress=False)
         self.context = context
         self.breaker = breaker
         self.staging = staging
@@ -141,9 +142,9 @@ class StagedSave:
             positions = batch.positions[first : first + len(private.rows)]
             copies = private.subslot(0, len(positions))
             self._copy_blocks(batch.job, group, positions, copies)
-            for row, plain in enumerate(copies.rows[:, : group.object_bytes].numpy(), first):
-                size = pack(plain) if self.context.compresses_sealed else len(plain)
-                batch.packed[row] = seal(secret, batch.keys[row], plain[:size], targets[row])
+            plain_rows = enumerate(copies.rows[:, : group.object_bytes].numpy(), first)
+            sizes = self.sealers.seal(secret, [(batch.keys[row], plain, targets[row]) for row, plain in plain_rows])
+            batch.packed.update(enumerate(sizes, first))
 
     # -- slots to the store --------------------------------------------------
 

@@ -18,6 +18,7 @@ from kvledger.worker.transfer.folder_threads import FOLDER_THREADS, FolderThread
 from kvledger.worker.transfer.load_queue import LoadQueue
 from kvledger.worker.transfer.load_tier import LoadPiece
 from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer.sealers import Sealers
 from kvledger.worker.transfer.send_queue import SendQueue, SlotBatch
 from kvledger.worker.transfer.staged_save import StagedSave
 from kvledger.worker.transfer.threads import LOAD_THREADS, Stage, TransferThreads, load_thread_name, ranges_in_flight
@@ -44,6 +45,7 @@ class StagedThreads(TransferThreads):
             self._staging(context.shared.allocate if context.shared else None, page_aligned=context.folder is not None),
             SendQueue(context.clock),
             refused_retry_s=settings.refused_retry_s,
+            sealers=Sealers(load_threads, compress=settings.compression == "zstd"),
         )
         load = StagedLoad(context, self._breaker(), self._staging(threads=load_threads))
         self.loads = [load]
@@ -174,6 +176,7 @@ class StagedThreads(TransferThreads):
         self._load_queue.wake_folder_threads()
 
     def end_waiting(self) -> None:
+        self.save.sealers.close()
         self._load_queue.give_up_waiting()
         self._load_queue.give_up_waiting_files()
         self._end_waiting_saves()
