@@ -181,7 +181,7 @@ def test_the_watch_for_hangs_reads_no_frames_of_a_running_thread(monkeypatch):
 
 
 def test_a_hang_names_the_line_of_the_connector(monkeypatch):
-    monkeypatch.setattr(driver, "HANG_S", 1.0)
+    monkeypatch.setattr(driver, "HANG_S", 5.0)  # on a busy host, a healthy step may take more than a second
     violation = verdicts.control(strangers.of(strangers.Hangs)).verdict.violation
     assert violation is not None
     line = int(violation.what.partition("strangers.py:")[2].split()[0])
