@@ -1,6 +1,7 @@
 """kvledger under the suite, CI profile: scenarios and machines on every mode, contract and refinement level."""
 
 import dataclasses
+import random
 
 import pytest
 
@@ -50,7 +51,7 @@ def test_scenario_breaks_nothing_with_a_secret(scenario, tmp_path):
     """The suite cannot look into a sealed object, so it reads each object back through the connector."""
     secret_file = tmp_path / "secret"
     secret_file.touch(mode=0o600)
-    secret_file.write_text("5e" * 32)
+    secret_file.write_text(random.Random(0).randbytes(32).hex())
     target = dataclasses.replace(find("kvledger"), options={"secret_file": str(secret_file)}, plain_objects=False)
     try:
         violation = replay(target, scenario.shape, scenario.script)

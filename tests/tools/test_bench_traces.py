@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from bench import __main__ as command
+from bench import report
 from bench.harness import Findings
 from bench.replay import caches, trace
 from bench.replay.trace import Arrival, TraceError
@@ -133,7 +134,7 @@ def test_a_wrong_call_ends_with_2(file, call, monkeypatch):
 
 def test_the_replay_runs_only_with_a_trace_and_keeps_the_other_results(file, tmp_path, monkeypatch):
     def measure(names, *, keep, **_):
-        keep(found := Findings(notes={"names": names, "failed": []}))
+        keep(found := Findings(notes={**report.configuration(names, quick=False), "names": names, "failed": []}))
         return found
 
     monkeypatch.setattr(command, "measure", measure)
