@@ -57,7 +57,7 @@ def _transfers(comparison: Comparison, deploy: Deploy, block_bytes: int, setting
         for site in sites.values():  # the first save into new memory mostly measures page faults
             site.serve(site.prompts(1), hit=False)
             site.empty_store()
-        for _, side in in_turns(options.repetitions(7, 1)):
+        for _, side in in_turns(options.repetitions(21, 1)):  # single rounds vary much
             site = sites[side]
             for count, works in WORKS.items():
                 prompts = site.prompts(count)
