@@ -7,42 +7,48 @@ from pathlib import Path
 from bench import busy, transfer
 from bench.comparison import BASELINE, MEASURED, Comparison, in_turns
 from bench.engine import BenchEngine
-from bench.folder.stores import SMALL_STORE_BYTES, local_store, with_folder
+from bench.folder.stores import local_store, with_folder
 from bench.harness import KVLEDGER, Options
 
 NAMES = {MEASURED: "with a folder", BASELINE: "without"}
 WRITTEN = "files written meanwhile, MiB"
+SAVES_IN_A_HIT = 4
+"""The save before a hit has a quarter of the hit's bytes. Longer saves would fill the disk during so many rounds."""
 
 
 def measure_hits(work: Path, options: Options) -> Comparison:
-    """Each hit follows a long save at once, so the files of that save are still on their way to the disk."""
+    """Each hit follows a save at once, so the files of that save are still on their way to the disk."""
     comparison = Comparison("hits from memory after a save", NAMES[MEASURED], NAMES[BASELINE])
-    stores = {MEASURED: with_folder(work, SMALL_STORE_BYTES), BASELINE: local_store(SMALL_STORE_BYTES)}
-    rounds = options.repetitions(21, 1)  # a hit takes only 50 ms, so single rounds vary much
+    stores = {MEASURED: with_folder(work), BASELINE: local_store()}
+    rounds = options.repetitions(81, 1)  # a hit takes only 50 ms, so single rounds vary much
     with contextlib.ExitStack() as stack:
         sites = {side: transfer.start_on(stack, store, transfer.BLOCK_BYTES[0]) for side, store in stores.items()}
         time.sleep(0 if options.quick else transfer.START_S)
-        for number, side in in_turns(rounds):
-            options.say(f"    {NAMES[side]}: round {number + 1} of {rounds}")
-            for kind, count in transfer.HITS.items():
-                speed, written_mib = _hit_after_save(sites[side], count)
+        for kind, count in transfer.HITS.items():
+            options.say(f"    {kind}: {rounds} rounds")
+            prompts = {side: _stored_prompts(site, count) for side, site in sites.items()}
+            for _, side in in_turns(rounds):
+                speed, written_mib = _hit_after_save(sites[side], prompts[side])
                 comparison.add(f"{kind}, GB/s", side, speed)
                 if side == MEASURED:
                     comparison.add(f"{kind}, {WRITTEN}", side, written_mib)
     return comparison
 
 
-def _hit_after_save(site: transfer.Site, count: int) -> tuple[float, float]:
-    """The speed of the hit in GB/s, and the MiB that were written during the hit."""
+def _stored_prompts(site: transfer.Site, count: int) -> list[list[int]]:
     prompts = site.prompts(count)
     site.serve(prompts, hit=False)
     site.engine.await_files()
-    site.serve(site.prompts(1), hit=False)
+    return prompts
+
+
+def _hit_after_save(site: transfer.Site, prompts: list[list[int]]) -> tuple[float, float]:
+    """The speed of the hit in GB/s, and the MiB that were written during the hit."""
+    site.serve(site.prompts(SAVES_IN_A_HIT)[:1], hit=False)
     before = _written_mib()
     speed, _ = site.serve(prompts, hit=True)
     written_mib = _written_mib() - before
     site.engine.await_files()
-    site.empty_store()
     return speed, written_mib
 
 
