@@ -48,6 +48,7 @@ class SealedRun(Run):
         return tuple(self.store.forms[block] for block in blocks) if kind is Kind.LOAD else ()
 
     def _build(self, exits):
+        sealing._library()  # its first call runs more lines, which would change the first schedule of a process
         super()._build(exits)
         self.turns.meddle, self.turns.watch = self.store.churn, self._watch
 

@@ -122,6 +122,11 @@ class SealedStore(Store):
     def _rewritten(self, block):
         return self.rng.choice(self.forgeries(block)) if self.rng.random() < self._rewrite_odds else None
 
+    def begin(self, transfers):
+        for transfer in transfers:  # a rewrite of this row would now harm the new block, and not the earlier block
+            self._arrived.pop(transfer.address, None)
+        super().begin(transfers)
+
     def end(self, transfer):
         if transfer.kind == "get":
             self._arrived[transfer.address] = transfer.block
