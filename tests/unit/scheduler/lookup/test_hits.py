@@ -9,6 +9,7 @@ from vllm import SamplingParams
 from vllm.v1.request import Request
 
 from kvledger.cache.groups import GroupPlan
+from kvledger.disk.folder import Folder
 from kvledger.errors import ProtocolError
 from kvledger.faults import Faults
 from kvledger.identity.adapters import Adapters
@@ -18,12 +19,13 @@ from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled
 from kvledger.scheduler.lookup.hits import Hits
-from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
+from kvledger.scheduler.lookup.load_cost import SLOW_DISK, SLOW_IN_A_ROW
+from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
 from kvledger.scheduler.request_options import Options
 from kvledger.settings.config import Settings
 from tests.support.ledgers import done, load, make_job, make_ledger, settle, store
-from tests.support.lookups import BOUND_S, HASHES, Store
+from tests.support.lookups import BOUND_S, HASHES, KEYS, Store
 from tests.support.plans import full, make_plan, sliding
 from tests.support.processes import wait_until
 from tests.unit.scheduler.lookup.services import OPEN_S, TIMEOUT_S, make_service
@@ -37,12 +39,15 @@ WITH_TAILS = replace(make_plan(full(0, 8), sliding(1, 8, window=1), hash_block_s
 class Engine:
     """Two requests `a` and `b` with the same six hashes. `forgotten` has the names, the time and the missing names."""
 
-    def __init__(self, plan: GroupPlan | None = None, *, asks: bool = True, **settings: Any) -> None:
+    def __init__(
+        self, plan: GroupPlan | None = None, *, asks: bool = True, folder: Folder | None = None, **settings: Any
+    ) -> None:
         self.now, self.store, self.ledger, self.meter = 100.0, Store(), make_ledger("other"), Meter()
         self.meter.on = True
         self.forgotten: list[tuple[Any, ...]] = []
         self.a, self.b = make_request("a"), make_request("b")
-        self.service = make_service(self.store, lambda: self.now)
+        self.service = make_service(self.store, lambda: self.now, folder=folder)
+        self.folder = folder
         plan, settings = plan or make_plan(), {"lookup_wait_s": BOUND_S, **settings}
         shared: Any = {"settings": Settings(**settings), "plan": plan, "ledger": self.ledger, "clock": lambda: self.now}
         names, options = BlockNames(plan, Adapters()), Options(Faults("test"))
@@ -73,6 +78,26 @@ class Engine:
         assert self.match(self.a) == HIT
         self.accept(self.a, 20)
 
+    def move_to_folder(self, *blocks: int) -> None:
+        for block in blocks:
+            self.store.answers[HASHES[block], 0] = 0
+            (key,) = KEYS.form.keys(KEYS, [HASHES[block]], shard=0, epoch=self.ledger.epoch)
+            self.folder.write(key, memoryview(b"kv"), 2)
+
+    def load_slowly(self, tokens: int = 20) -> None:
+        """Afterwards the tier of these loads counts as slow. They take longer than only a measured engine computes."""
+        for job_id in range(1, SLOW_IN_A_ROW + 1):
+            assert self.match(self.a) == (tokens, True)
+            job = make_job(job_id, Kind.LOAD)
+            self.hits.emitted(self.accept(self.a, tokens), job)
+            self.hits.took(job_id, 0.5)
+            self.hits.loaded(Settled(job=job, request_id="a", current=True, result=Result.DONE, bad=()))
+        self.meter.take({})
+
+    def reason(self, request: Request, local: int = 0, accepted: int = 0) -> Reason:
+        self.hits.match(request, local, accepted)
+        return self.hits.why_not_more(request, local, accepted)
+
     def end_load(self, *bad: int, current: bool = True, **fields: Any) -> None:
         job, result = make_job(1, Kind.LOAD, **fields), Result.FAILED if bad else Result.DONE
         self.hits.loaded(Settled(job=job, request_id="a", result=result, bad=bad, current=current))
@@ -90,6 +115,13 @@ def make() -> Iterator[Callable[..., Engine]]:
     for engine in made:
         engine.store.works.set()
         engine.service.close(BOUND_S)
+
+
+@pytest.fixture
+def folder(tmp_path) -> Folder:
+    made = Folder(tmp_path, 1 << 30)
+    made.open()
+    return made
 
 
 def make_request(name: str) -> Request:
@@ -338,3 +370,88 @@ def test_after_the_first_timeout_no_request_waits_for_a_frozen_store(make, looku
     wait_until(lambda: "lookup breaker closed" in e.service.counters.breakers)
     late = make_request("late")
     wait_until(lambda: e.match(late) == HIT)
+
+
+def test_a_load_names_the_blocks_that_come_from_the_folder(make, folder):
+    e = make(folder=folder)
+    e.move_to_folder(2, 4)
+    assert e.match(e.a, 4) == (16, True)
+    accepted = e.accept(e.a, 16)
+    assert (accepted.from_disk, accepted.on_disk) == ((1, 3), 8)
+
+
+@pytest.mark.parametrize(("least", "answer"), [(0, (16, True)), (20, NO_HIT)])
+def test_with_a_slow_disk_a_request_loads_what_the_memory_has(make, folder, caplog, least, answer):
+    e = make(folder=folder, min_load_tokens=least, max_loads_in_flight=1)
+    e.move_to_folder(4)
+    e.load_slowly()
+    assert e.match(e.b) == answer
+    assert e.meter.take({})[metrics.LOOKUP_TOKENS.series("declined")] == 4
+    assert SLOW_DISK in caplog.text
+    assert e.reason(e.b) == (Reason.TOO_SHORT if least else Reason.DISK_TOO_SLOW)
+
+
+def test_a_hit_is_declined_if_the_store_does_not_name_its_tiers(make, folder):
+    e = make(folder=folder)
+    e.move_to_folder(4)
+    e.load_slowly()
+    e.lookups.result(e.b, HASHES, 0, 20).lookup.on_disk = None
+    assert e.match(e.b) == (16, True)
+    assert not e.meter.take({}).get(metrics.LOOKUP_TOKENS.series("declined"))
+
+
+def test_slow_loads_from_memory_do_not_stop_hits_from_the_folder(make, folder):
+    e = make(folder=folder)
+    e.load_slowly()
+    assert (e.match(e.b), e.reason(e.b)) == (NO_HIT, Reason.TOO_SLOW)
+    e.move_to_folder(4)
+    assert e.match(make_request("c")) == HIT
+
+
+@pytest.mark.parametrize(
+    ("answer", "local", "accepted", "settings", "reason"),
+    [
+        (1, 0, 0, {}, Reason.FULL_HIT),
+        (1, 8, 0, {}, Reason.FULL_HIT),
+        (1, 20, 0, {}, Reason.FULL_HIT),
+        (0, 0, 0, {}, Reason.NOT_STORED),
+        (0, 8, 0, {}, Reason.NOT_STORED),
+        (0, 16, 0, {}, Reason.NOT_STORED),
+        (-900, 0, 0, {}, Reason.NO_ANSWER),
+        (1, 7, 0, {}, Reason.WITHIN_BLOCK),
+        (1, 0, 1, {"max_loads_in_flight": 1}, Reason.TOO_MANY_LOADS),
+        (1, 0, 0, {"min_load_tokens": 21}, Reason.TOO_SHORT),
+        (1, 0, 0, {"asks": False}, Reason.LOADS_OFF),
+    ],
+)
+def test_the_reason_says_why_a_hit_ends(make, answer, local, accepted, settings, reason):
+    """`answer` is the store's answer for the last block that may hit."""
+    e = make(**settings)
+    e.store.answers[HASHES[4], 0] = answer
+    assert e.reason(e.a, local, accepted) == reason
+
+
+def test_a_slow_hit_of_just_min_load_tokens_is_not_called_too_short(make):
+    e = make(min_load_tokens=20)
+    e.load_slowly()
+    assert e.reason(e.b) == Reason.TOO_SLOW
+
+
+def test_the_reason_names_a_missing_window_and_a_request_that_forbids_loads(make):
+    plan = make_plan(full(), sliding())
+    e = make(plan)
+    e.store.answers |= {(name, 0): 0 for name in group_names(plan, HASHES)[1::2]}
+    e.b.kv_transfer_params = {"kvledger": {"load": False}}
+    assert (e.reason(e.a), e.reason(e.b)) == (Reason.NO_STATE, Reason.REQUEST_OPTION)
+
+
+def test_only_a_finished_lookup_has_a_time(make):
+    e = make(lookup_wait_s=0.0)
+    assert make(asks=False).hits.lookup_seconds("a") == e.hits.lookup_seconds("a") == 0
+    assert e.hits.why_not_more(e.a, 0, 0) == Reason.NO_ANSWER
+    e.store.works.clear()
+    assert (e.reason(e.a), e.hits.lookup_seconds("a")) == (Reason.NO_ANSWER, 0)
+    e.now += 0.25
+    e.store.works.set()
+    e.await_answers()
+    assert e.hits.lookup_seconds("a") == 0.25
