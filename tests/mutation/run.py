@@ -32,11 +32,14 @@ ALIVE = WORK.parent / "alive.txt"
 """mutmut's names of the mutants that survived their last run."""
 SURVIVORS = HERE / "survivors.toml"
 GETTER = "_property_"
+LOAD_STEPS = ("loads", "load_batch", "head_ranges", "from_shared_memory", "from_store", "decode", "into_blocks")
+"""These modules are tested together, by whole loads."""
 FURTHER_TESTS = {
     "send_queue": ("staged_save",),
+    "staged_save": ("sealed_transfers",),
     "other_writers": ("mixtures",),
     "hits": ("mixtures",),
-    "loads": ("mixtures", "load_paths", "upgrade"),
+    **dict.fromkeys(LOAD_STEPS, ("loads", "load_paths", "sealed_transfers", "mixtures", "upgrade")),
 }
 """Test files beside a module's own file that state its rules."""
 
@@ -68,13 +71,15 @@ def tests_of(module: Path) -> list[Path]:
     """Its unit tests: tests/unit mirrors the package. The protocol is tested as a whole."""
     folder = ROOT / "tests" / "unit" / module.parent
     names = ("*",) if module.parent.name == "protocol" else (module.stem, *FURTHER_TESTS.get(module.stem, ()))
-    return sorted(file for name in names for file in folder.glob(f"test_{name}.py"))
+    return sorted({file for name in names for file in folder.glob(f"test_{name}.py")})
 
 
 def batches(mutated: list[Path]) -> list[list[Path]]:
-    """The protocol as a whole, and each other module alone. Together, the tests of one module would also run for the others."""
-    protocol = [module for module in mutated if module.parent.name == "protocol"]
-    return [batch for batch in (*([module] for module in mutated if module not in protocol), protocol) if batch]
+    """Only modules with the same tests share a batch. Otherwise the tests of one module would also run for the others."""
+    by_tests: dict[tuple[Path, ...], list[Path]] = {}
+    for module in mutated:
+        by_tests.setdefault(tuple(tests_of(module)), []).append(module)
+    return list(by_tests.values())
 
 
 def make_copy(mutated: list[Path]) -> None:
@@ -211,11 +216,11 @@ def main() -> int:
         run_mutmut([] if complete else names, chosen.jobs)
         with contextlib.chdir(WORK):  # where mutmut looks for its settings
             ended |= how_they_ended(chosen.only, names if chosen.again else ["*"])
+        alive = (alive - ended.keys()) | {name for name, (_, status) in ended.items() if status not in KILLED}
+        ALIVE.write_text("\n".join(sorted(alive)), encoding="utf-8")
         print(f"{time.monotonic() - started:5.0f} s: {len(ended)} mutants, up to {batch[-1]}", flush=True)
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     cpu_s, wall_s = usage.ru_utime + usage.ru_stime, time.monotonic() - started
-    alive = (alive - ended.keys()) | {name for name, (_, status) in ended.items() if status not in KILLED}
-    ALIVE.write_text("\n".join(sorted(alive)), encoding="utf-8")
     verdict = judge(list(ended.values()), explained, complete=complete)
     show(verdict, cpu_s, wall_s)
     if chosen.json:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.mutation import run
 from tests.mutation.run import SURVIVORS, function_of, modules, pattern_of, plain_properties
 from tests.mutation.verdict import BadEntry, Mutant, judge, mutant_of, read_survivors
 
@@ -110,3 +111,8 @@ def test_a_zip_that_is_only_less_strict_needs_no_entry(now, holds):
 
 def test_only_the_chosen_modules_are_mutated():
     assert [str(path) for path in modules(["rank.RankLedger.start", "keys.*"])] == ["protocol/rank.py", "keys.py"]
+
+
+def test_each_mutated_module_has_tests():
+    """Otherwise the run ends with an error when it reaches that module."""
+    assert [module for module in modules(["*"]) if not run.tests_of(module)] == []

@@ -176,11 +176,11 @@ def test_one_prompt_has_unrelated_hashes_under_each_secret_model_prefix_and_epoc
 
 def test_a_marked_name_keeps_its_group_under_a_secret():
     marked = sealed(FIRST, group=None, copies=((1, 2),)).object_keys(
-        shard=3, names=[b"\x07" + mark(0), b"\x07" + mark(1)]
+        shard=3, names=[b"hash" + mark(0), b"hash" + mark(1)]
     )
     assert marked == [
-        sealed(FIRST, group=0).object_key(shard=3, name=b"\x07"),
-        sealed(FIRST, group=1).object_key(shard=2, name=b"\x07"),
+        sealed(FIRST, group=0).object_key(shard=3, name=b"hash"),
+        sealed(FIRST, group=1).object_key(shard=2, name=b"hash"),
     ]
 
 
@@ -210,3 +210,13 @@ def test_scheduler_and_rank_agree_only_with_the_same_secrets_in_the_same_order()
     spaces = [sealed(FIRST), sealed(SECOND), sealed(FIRST, SECOND), sealed(SECOND, FIRST), KeySpace(namespace="llama")]
     assert len({keys.agreement for keys in spaces}) == len(spaces)
     assert sealed(FIRST).agreement == spaces[0].agreement
+
+
+def test_the_agreement_names_the_fingerprint():
+    assert sealed(FIRST).agreement == f"llama with secret {Secret(FIRST).fingerprint}"
+
+
+@pytest.mark.parametrize(("group", "shards"), [(1, [0, 0, 2, 2]), (2, [0, 1, 2, 3])])
+def test_only_in_a_group_with_copies_do_shards_share_a_key(group, shards):
+    space = KeySpace(namespace="llama", group=group, copies=((1, 2),))
+    assert [parse_key(space.object_key(shard=shard, name=b"a")).shard for shard in range(4)] == shards

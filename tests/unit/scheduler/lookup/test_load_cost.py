@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvledger.scheduler.lookup.load_cost import LONGEST_PAUSE_S, SLOW_IN_A_ROW, WARN_EVERY_S, LoadCost
+from kvledger.scheduler.lookup.load_cost import LONGEST_PAUSE_S, SLOW_IN_A_ROW, SLOW_STORE, WARN_EVERY_S, LoadCost
 
 TOKENS, TOKEN_S = 1000, 0.001
 
@@ -74,3 +74,4 @@ def test_a_slow_store_costs_little_and_a_store_that_is_fast_again_is_used(load_s
 def test_the_warning_has_both_times_and_is_rare(caplog):
     one_client(after(), 3, 0, 1.5 * WARN_EVERY_S)
     assert ["took 3.000 s and computing takes 1.010 s" in line for line in caplog.messages] == [True, True]
+    assert SLOW_STORE in caplog.text

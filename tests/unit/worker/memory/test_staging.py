@@ -1,8 +1,11 @@
 """Staging memory: who gets which rows, what transfers that never end take out of use, and what they leave to the next."""
 
+import mmap
 import random
+import re
 import threading
 import time
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -311,3 +314,53 @@ def test_one_object_must_fit(rows, batch):
 def test_a_row_has_room_for_the_trailer_even_if_the_settings_fit_only_the_kv(total_bytes, rows):
     area = Area(total_bytes=total_bytes, batch_bytes=64, object_bytes=64, trailer_bytes=16, quarantine_s=1.0)
     assert (area.get(1).pitch, area.buffer.nbytes) == (80, rows * 80)
+
+
+@pytest.mark.parametrize(("object_bytes", "pages"), [(100, 1), (mmap.PAGESIZE, 1), (mmap.PAGESIZE + 1, 2)])
+def test_rows_for_files_are_whole_pages(object_bytes, pages):
+    size = 8 * mmap.PAGESIZE
+    area = Area(total_bytes=size, batch_bytes=size, object_bytes=object_bytes, quarantine_s=1.0, page_aligned=True)
+    slot = area.get(2)
+    assert (len(area), slot.address % mmap.PAGESIZE, len(slot.memory(1))) == (8 // pages, 0, pages * mmap.PAGESIZE)
+
+
+def test_rows_for_files_are_private_and_ask_for_huge_pages():
+    area = Area(total_bytes=4 * MIB, batch_bytes=MIB, object_bytes=MIB, quarantine_s=1.0, page_aligned=True)
+    maps = Path("/proc/self/smaps").read_text(encoding="utf-8")
+    (flags,) = [
+        flags.split()
+        for begin, end, flags in re.findall(r"^(\w+)-(\w+) .*?^VmFlags:(.*?)$", maps, re.MULTILINE | re.DOTALL)
+        if int(begin, 16) <= area.buffer.data_ptr() < int(end, 16)
+    ]
+    assert "sh" not in flags
+    assert ("hg" in flags) == Path("/sys/kernel/mm/transparent_hugepage").exists()
+
+
+def test_a_kernel_without_huge_pages_gives_ordinary_pages(monkeypatch):
+    monkeypatch.setattr(mmap, "MADV_HUGEPAGE", -1)
+    area = Area(total_bytes=MIB, batch_bytes=MIB, object_bytes=MIB, quarantine_s=1.0, page_aligned=True)
+    assert area.buffer.nbytes == MIB
+
+
+@pytest.mark.parametrize(
+    ("rows", "most", "spare"), [(32, 9, (28, 4)), (32, 3, (29, 3)), (17, 9, (15, 2)), (4, 9, (3, 1))]
+)
+def test_work_in_the_background_gets_at_most_an_eighth_of_the_rows_from_the_end(rows, most, spare):
+    slot = make_area(rows).take_spare(most)
+    assert (slot.first, len(slot.rows)) == spare
+
+
+def test_work_in_the_background_gets_rows_only_while_more_than_half_are_free():
+    area = make_area(8)
+    area.get(3)
+    assert (area.take_spare(1).first, area.take_spare(1)) == (7, None)
+
+
+def test_work_in_the_background_gets_the_last_of_the_longest_free_stretches():
+    area = make_area(32)
+    slots = [area.get(1) for _ in range(32)]
+    for slot in slots:
+        if slot.first % 4 != 3 and slot.first != 30:
+            area.give_back(slot)
+    spare = area.take_spare(9)
+    assert (spare.first, len(spare.rows)) == (24, 3)

@@ -18,6 +18,7 @@ from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import pack
 from kvledger.worker.transfer.from_shared_memory import NO_PROOF
+from kvledger.worker.transfer.head_ranges import source_bytes
 from kvledger.worker.transfer.loads import StagedLoad
 from tests.support.two_stores import old_store
 from tests.unit.worker.ranks import PASSED, Store, before
@@ -161,3 +162,10 @@ def test_during_an_upgrade_the_right_objects_of_the_old_store_are_stored_again(w
     rank.context = replace(rank.context, shared=None, client=TwoStores(cast("Any", new), upgrade, loads_store=True))
     assert rank.load() == [(Result.FAILED, (0,))]
     assert new.objects == dict([stored(2).popitem()])
+
+
+@pytest.mark.parametrize("form", [Form(CHECKED, 1), Form(CHECKED, 4), Form(RETIRED, 4)], ids=str)
+def test_the_size_of_another_engines_object_is_known(form):
+    rank = Loader("loop", form, {})
+    (group,) = rank.context.object_groups(rank.start(Kind.LOAD, (2,), forms=(form,)))
+    assert source_bytes(rank.context, group, 4 // form.of) == len(stored(2, form).popitem()[1])

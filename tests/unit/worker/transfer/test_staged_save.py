@@ -236,6 +236,13 @@ def test_the_slots_of_a_dead_lane_are_quarantined_and_end_once():
     assert (rank.reports(), rank.staging.quarantined()) == ([(Result.INDETERMINATE, (2,))], 1)
 
 
+def test_a_slot_that_the_folder_takes_over_is_not_given_back():
+    rank = Storer()
+    rank.save.lend = lambda batch: len(batch.keys) == 1
+    rank.gather()
+    assert (rank.send(), len(rank.given_back)) == ([(Result.DONE, ())], 1)
+
+
 def test_batches_that_nobody_will_send_fail():
     rank = Storer()
     rank.gather()
