@@ -47,6 +47,7 @@ CHOICES = {
         "tests/unit/test_times.py": "::test_vllm_",
         "tests/unit/worker/memory/test_kernel_launches.py": "",
         "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger-[12]\]",
+        "tests/conformance/test_releases.py": "::test_an_offloading_connector_",
     },
     "mooncake_interface": {
         **{f"tests/integration/test_{name}": "" for name in ("mooncake_", "cleared_store.py", "shared_memory.py")},

@@ -61,6 +61,10 @@ class Copier(OffloadingWorker):  # type: ignore[misc]  # mypy does not follow vL
             while any(copy.job in job_ids for copy in queue):
                 self._run_next(operation)
 
+    def make_compute_wait(self, job_ids: set[int]) -> None:
+        """From 0.36 on the next forward waits for these copies, and not the host. Both waits give the same order."""
+        self.wait(job_ids)
+
     def _submit(self, operation: str, job: int, device: Any, host: Any) -> bool:
         blocks = list(zip(host.block_ids.tolist(), self._memory(device), strict=True))
         self._queues[operation].append(_Copy(job, stream.recorded(), blocks))

@@ -282,3 +282,21 @@ def test_a_table_leaves_out_unwanted_blocks_only_in_groups_that_slide():
     assert plans.make_plan(plans.sliding()).table(tables) is tables[1]
     assert list(plans.make_plan(plans.sliding()).table(tables, is_kept)) == [0, 5]
     assert list(plans.make_plan(plans.full(), plans.sliding()).table(tables, is_kept)) == [1, 0, 2, 5]
+
+
+def test_a_group_with_more_copies_has_fewer_objects():
+    """Of 12 ranks, 6 hold the same attention and 2 the same window. Two window blocks go with each attention block."""
+    groups = replace(plans.full(0, 8), replicas=6), replace(plans.sliding(3, 4), replicas=2)
+    plan = replace(plans.make_plan(*groups), num_ranks=12, replicas=2, shard_bytes=100)
+    assert (plan.copies, plan.stored_bytes) == (((0, 3),), (200 + 600 + 600) // 3)
+    each_rank = plan.with_replicas(1)
+    assert (each_rank.copies, each_rank.num_shards, each_rank.stored_bytes) == ((), 12, 1200)
+    assert [type(number) for number in (plan.copies[0][1], plan.stored_bytes)] == [int, int]
+    assert (replace(plans.make_plan(), shard_bytes=100).stored_bytes, replace(plan, groups=()).stored_bytes) == (100, 0)
+
+
+def test_only_a_group_that_reads_the_last_window_depends_on_the_request():
+    usual = plans.make_plan(plans.full(), plans.sliding(1))
+    plan = plans.make_plan(*usual.groups, replace(plans.sliding(2), only_last_window=True))
+    assert usual.for_request(100) is usual
+    assert [group.first_seen(16) for group in plan.for_request(100).groups] == [0, 2, 23]

@@ -10,6 +10,7 @@ import logging
 import platform
 import re
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace as Fields
 from typing import Any, get_args
@@ -24,8 +25,10 @@ from vllm.v1.core import kv_cache_utils
 from kvledger.identity.model import model_facts
 from kvledger.identity.namespace import build_keys, facts_of_worker, namespace_facts
 from kvledger.keys import COMPRESSED, Heads, KeySpace, fingerprint
+from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from tests.support.plans import full, make_plan
+from tests.support.secret_files import FIRST
 from tests.unit.identity.engines import make_model
 from tests.unit.refusals import refuses
 
@@ -232,3 +235,14 @@ def test_start_lines_are_equal_exactly_if_vllm_computes_equal_block_hashes(monke
         promised = line.getMessage() == other_line.getMessage() and line.levelno == logging.INFO
         assert promised == (hashes == other_hashes)
     assert len(namespaces) == len(get_args(PrefixCachingHashAlgo)), "stored objects keep their keys"
+
+
+def test_an_engine_that_stores_each_ranks_copy_has_other_keys():
+    assert facts(settings={"store_copies_once": False}) == facts() | {"copies": "none"}
+
+
+def test_the_key_space_has_the_copies_of_the_plan_and_the_secrets():
+    config, cache, plan, settings, _ = engine(settings={"secret_file": "/run/secret"})
+    plan = replace(plan, groups=(replace(plan.groups[0], replicas=2),))
+    keys = build_keys(config, cache, plan, settings, secrets=(Secret(FIRST),))
+    assert (keys.copies, keys.secrets) == (((1, 2),), (Secret(FIRST),))

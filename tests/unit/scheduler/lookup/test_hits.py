@@ -280,6 +280,7 @@ def test_a_missing_tail_is_forgotten(make):
     e.store.answers[tail[1], 0] = 0
     del e.a.block_hashes[5:]  # the prompt ends within its third block
     assert (e.match(e.a, 16), e.forgotten) == (NO_HIT, [(tail, 100.0, ())])
+    assert e.reason(e.a, 16) == Reason.NOT_STORED
 
 
 @pytest.mark.parametrize("end", [Engine.end_load, lambda e: e.hits.ended(e.a), lambda e: e.hits.reset()])

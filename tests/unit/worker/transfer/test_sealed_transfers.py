@@ -178,11 +178,11 @@ def test_during_an_upgrade_an_object_is_stored_again_as_it_has_arrived():
     assert new.objects == rank.store.objects
 
 
-def test_the_opened_objects_of_a_slot_are_copied_into_their_blocks_together():
+def test_the_blocks_of_a_slot_are_copied_together():
     rank = SealedRank("PyTorch")
+    out_of_blocks, into_blocks = (before(rank.layout, copy, lambda: None) for copy in ("gather", "scatter"))
     rank.save()
-    copies = before(rank.layout, "scatter", lambda: None)
-    assert (rank.load(), len(copies)) == (DONE, 2)
+    assert (rank.load(), len(out_of_blocks), len(into_blocks)) == (DONE, 2, 2)
 
 
 def test_a_sealed_object_is_never_decoded_like_a_plain_object():
