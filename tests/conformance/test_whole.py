@@ -69,6 +69,7 @@ def test_another_connector_gets_the_machine_without_the_models_that_it_cannot_se
 
 
 @pytest.mark.deep
+@pytest.mark.timeout(2700)  # five minutes of CPU time, beside other tests
 def test_nothing_is_found_in_many_runs():
     violation, seen = search(36, seed=100)
     assert violation is None, violation.story

@@ -8,6 +8,7 @@ import pickle
 import struct
 
 import pytest
+import torch
 from prometheus_client import REGISTRY, generate_latest
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
@@ -293,6 +294,11 @@ class TestWhatOthersSee:
         engine = start(FIRST, on=other_store if over_tcp else store, ranks=2, disk_dir=str(folder.root))
         assert self.findings(engine, folder) == set()
         assert (engine.clients["rank0"].calls("get") > 0) == over_tcp
+
+    def test_registered_memory_does_not_show_what_the_process_had_there_before(self, start, folder, monkeypatch):
+        empty = torch.empty
+        monkeypatch.setattr(torch, "empty", lambda *size, **options: empty(*size, **options).fill_(ord("x")))
+        assert b"x" * 16 not in self.public_places(start(FIRST), folder)["registered memory"]
 
     def test_the_search_finds_everything_without_a_secret(self, start, folder):
         assert self.findings(start(ranks=2, disk_dir=str(folder.root)), folder) >= {

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.scheduler.lookup.request_lookups import Asked
+from kvledger.scheduler.lookup.request_lookups import PendingLookup
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.suite.properties import Violation
 
@@ -62,8 +62,8 @@ def hit_as_a_block(asked, plan):
     return plan.end(plan.begun(RIGHT_TOKENS(asked, plan)))
 
 
-RIGHT_TAIL, RIGHT_TOKENS = GroupPlan.tail, Asked.tokens
-WRONG = [(GroupPlan, "tail", state_of_the_table), (Asked, "tokens", hit_as_a_block)]
+RIGHT_TAIL, RIGHT_TOKENS = GroupPlan.tail, PendingLookup.tokens
+WRONG = [(GroupPlan, "tail", state_of_the_table), (PendingLookup, "tokens", hit_as_a_block)]
 
 
 @pytest.mark.parametrize("wrong", WRONG, ids=lambda wrong: wrong[2].__name__)

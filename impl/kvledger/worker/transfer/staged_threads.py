@@ -86,6 +86,8 @@ class StagedThreads(TransferThreads):
             threads=threads,
             page_aligned=page_aligned,
         )
+        if self._context.key_space.secrets:
+            area.buffer.zero_()  # peers can read registered memory, and the allocator may hand out old bytes of this process
         area.register(self._context.client.register)
         self._areas.append(area)
         return area
