@@ -139,8 +139,7 @@ class Hits:
         needs_folder = asked.needs_folder()
         asked.declined = not self._pays(tokens, from_disk=needs_folder)
         if asked.declined and needs_folder and tokens >= self._settings.min_load_tokens:
-            self._meter.add(metrics.LOOKUP_TOKENS, tokens_on_disk(asked.lookup, asked.found(), tokens) or 0, "declined")
-            self._asked.leave_out_folder(request.request_id)
+            self._asked.leave_out_folder(request.request_id, tokens)
             return self.match(request, num_computed_tokens, accepted)
         return (0, False) if asked.declined else (tokens, True)
 
@@ -189,8 +188,9 @@ class Hits:
             self._forget([*names[end:], *not_asked], lookup.asked_at, [lookup.missed])
         if isinstance(lookup, TailLookup) and lookup.gone:
             self._forget(lookup.gone, lookup.asked_at, ())
-        rest = "no_answer" if lookup.missed is None else "miss"
-        self._meter.add(metrics.LOOKUP_TOKENS, self._plan.end(len(lookup.hashes) - lookup.found), rest)
+        if lookup.asks_folder:  # otherwise this is the request's second lookup, and the first has counted the rest
+            rest = "no_answer" if lookup.missed is None else "miss"
+            self._meter.add(metrics.LOOKUP_TOKENS, self._plan.end(len(lookup.hashes) - lookup.found), rest)
 
     def _may_load(self, accepted: int) -> bool:
         limit = self._settings.max_loads_in_flight
@@ -216,7 +216,7 @@ class Hits:
         asked = self._asked.take(request_id) if self._asked is not None else None
         if asked is not None and asked.noted:
             self._meter.add(metrics.LOOKUP_TOKENS, tokens, "hit")
-            self._meter.add(metrics.LOOKUP_TOKENS, asked.tokens(self._plan) * asked.declined, "declined")
+            self._meter.add(metrics.LOOKUP_TOKENS, asked.declined_tokens(self._plan), "declined")
         if tokens <= 0:
             self.declined += asked is not None and asked.noted and len(asked.found()) > 0
             return None

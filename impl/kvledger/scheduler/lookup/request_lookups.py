@@ -46,6 +46,8 @@ class PendingLookup:
     """Whether `Hits` has told the ledger which blocks the lookup missed."""
     declined: bool = False
     """Whether the hit was last judged not to be worth a load."""
+    tokens_with_folder: int = 0
+    """If this lookup leaves out the folder: the tokens of the declined hit that needed the folder."""
 
     def fits(self, request: "Request", local: int, epoch: str, now: float) -> bool:
         """Whether this lookup can still serve the request, of which vLLM's own cache has `local` blocks now."""
@@ -75,6 +77,12 @@ class PendingLookup:
         """The number of tokens that the store adds to vLLM's own hit."""
         whole = plan.end(self.first + self.lookup.found - self.local)
         return whole if self.tail is None else whole + self.tail.tokens
+
+    def declined_tokens(self, plan: GroupPlan) -> int:
+        """The number of tokens that are stored, but that vLLM was not offered."""
+        found = self.tokens(plan)
+        offered = 0 if self.declined else found
+        return max(found, self.tokens_with_folder) - offered
 
 
 class RequestLookups:
@@ -109,7 +117,7 @@ class RequestLookups:
         self.rechecks = Rechecks(lookups, ledger, clock, self._wait, recheck_s)
         self._arrived: dict[str, Request] = {}  # requests whose lookup has not started
         self._asked: dict[str, PendingLookup] = {}
-        self._without_folder: set[str] = set()
+        self._without_folder: dict[str, int] = {}  # by request id, the tokens of its declined hit
 
     def new_step(self) -> None:
         """At the end of a step, start the lookups of new requests, and renew the allowance."""
@@ -187,6 +195,7 @@ class RequestLookups:
             make = partial(make, asks_folder=False)
         lookup = self._lookups.ask(names[first : self._plan.hit(most)], self._ledger.epoch, make)
         asked = PendingLookup(request, request.num_preemptions, first, lookup, local=first)
+        asked.tokens_with_folder = self._without_folder.get(request.request_id, 0)
         self._asked[request.request_id] = asked
         return asked
 
@@ -222,14 +231,14 @@ class RequestLookups:
             return 0
         return bisect_left(range(last // width), True, key=is_missing) * width
 
-    def leave_out_folder(self, request_id: str) -> None:
-        """The disk is too slow for this request's hit. Its next lookup finds what the store's memory alone has."""
-        self._without_folder.add(request_id)
+    def leave_out_folder(self, request_id: str, tokens: int) -> None:
+        """The disk is too slow for this request's hit of `tokens`. Its next lookup finds what the memory alone has."""
+        self._without_folder[request_id] = tokens
         del self._asked[request_id]
 
     def take(self, request_id: str) -> PendingLookup | None:
         """Remove and return the lookup of a request that vLLM has admitted."""
-        self._without_folder.discard(request_id)
+        self._without_folder.pop(request_id, None)
         self._arrived.pop(request_id, None)
         return self._asked.pop(request_id, None)
 

@@ -387,18 +387,21 @@ def test_with_a_slow_disk_a_request_loads_what_the_memory_has(make, folder, capl
     e.move_to_folder(4)
     e.load_slowly()
     assert e.match(e.b) == answer
-    assert e.meter.take({})[metrics.LOOKUP_TOKENS.series("declined")] == 4
     assert SLOW_DISK in caplog.text
     assert e.reason(e.b) == (Reason.TOO_SHORT if least else Reason.DISK_TOO_SLOW)
 
 
-def test_a_hit_is_declined_if_the_store_does_not_name_its_tiers(make, folder):
-    e = make(folder=folder)
-    e.move_to_folder(4)
-    e.load_slowly()
-    e.lookups.result(e.b, HASHES, 0, 20).lookup.on_disk = None
-    assert e.match(e.b) == (16, True)
-    assert not e.meter.take({}).get(metrics.LOOKUP_TOKENS.series("declined"))
+@pytest.mark.parametrize(("least", "hit"), [(0, 8), (12, 0)])
+def test_with_a_slow_disk_each_token_is_counted_once(make, folder, least, hit):
+    """Block 2 is in the folder, block 3 is in memory behind it, and block 4 is nowhere."""
+    e = make(folder=folder, min_load_tokens=least)
+    e.move_to_folder(2)
+    e.store.answers[HASHES[4], 0] = 0
+    e.load_slowly(16)
+    assert e.match(e.b)[0] == hit
+    e.accept(e.b, hit)
+    counts = {"hit": hit, "declined": 16 - hit, "miss": 4}
+    assert e.meter.take({}) == {metrics.LOOKUP_TOKENS.series(result): count for result, count in counts.items()}
 
 
 def test_slow_loads_from_memory_do_not_stop_hits_from_the_folder(make, folder):
