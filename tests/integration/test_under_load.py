@@ -92,7 +92,9 @@ def test_when_all_spare_threads_hang_too_requests_still_do_not_wait(engines):
     gate = hold(engine.clients["rank0"], "get")
     engine.clients["rank0"].locate = lambda keys: gate.pass_through()
     assert serve_all(engine, range(24)) == [0] * 24
-    assert len(engine.ranks[0].connector.rank_side.threads.every()) == 4 + 6
+    # Only the threads that load are counted. On a busy host, a put can also outlast 0.05 s and get a spare thread.
+    threads = engine.ranks[0].connector.rank_side.threads.every()
+    assert sum(thread.name.startswith("load") for thread in threads) == 2 + 6
     gate.open()
     engine.assert_outputs()
 

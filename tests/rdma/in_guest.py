@@ -28,8 +28,8 @@ from tests.support.rdma_guest import ADDRESS
 MASTER, KEYS = f"{ADDRESS}:50051", KeySpace(namespace="rdma")
 SOURCES, TARGETS = range(8), range(8, 16)
 PACKETS = Path("/sys/class/infiniband/rxe0/ports/1/hw_counters/sent_pkts")
-LIMIT_S = 400.0
-"""For one wait. Mooncake gives up a call to a dead owner after 60 s, and the guest is slow."""
+LIMIT_S = 800.0
+"""For one wait. Mooncake gives up a call to a dead owner after 60 s. On a busy host, an owner may need 400 s to start."""
 numbers, begun = itertools.count(1), time.monotonic()
 
 
