@@ -1,56 +1,23 @@
-"""Which checks CI runs: a fixed set, and each long test or model that a change since the last run of everything concerns.
-
-Whoever has run the changed deep checks notes that in `.ci/checked`. The last commit of that file is the base of the comparison,
-so the choice depends on the files alone.
-"""
+"""Which tests run when. `tests/checks.toml` has the lists, and `scripts/passed.py` keeps the record of the long checks."""
 
 import functools
 import os
+import re
 import subprocess
-import sys
-from collections.abc import Collection
+import tomllib
+from collections.abc import Collection, Iterable
 from pathlib import Path
+from typing import Any
 
-ROOT = Path(__file__).resolve().parent.parent
-CHECKED = ".ci/checked"
+from scripts.passed import ROOT, is_among
 
-VLLM = ("0.33.0", "0.34.0", "0.35.0", "0.36.0")
-"""The tested releases beside the release in .venv, oldest first."""
+CHECKS: dict[str, Any] = tomllib.loads((ROOT / "tests" / "checks.toml").read_text(encoding="utf-8"))
+
+VLLM = ("0.32.0", "0.33.0", "0.34.0", "0.35.0", "0.36.0")
+"""The tested releases, oldest first. The oldest is in .venv."""
 MOONCAKE = "0.3.14"
+"""The tested release beside the release in .venv."""
 SEED_VARIABLE = "TEST_SEED"
-COVERS = {
-    "tests/e2e/test_chaos.py": ("protocol/", "scheduler/", "worker/", "local_store/", "connector.py"),
-    "tests/e2e/test_families.py::test_family[granite4]": ("cache/", "scheduler/", "worker/", "vllm_glue/"),
-    "tests/e2e/test_families.py::test_served_family": ("cache/groups.py",),
-    "tests/e2e/test_topologies.py::test_pipeline": ("cache/plan.py",),
-    "tests/e2e/test_topologies.py::test_a_data_parallel": ("settings/place.py",),
-    "tests/e2e/test_topologies.py::test_ranks_on_two_hosts": ("settings/place.py", "scheduler/copy_check.py"),
-    "tests/e2e/test_changed_engine.py": ("identity/", "scheduler/epochs.py", "plugin.py"),
-    "tests/e2e/test_second_host.py": ("mooncake/host/addresses.py", "mooncake/loopback.py", "cli/store.py"),
-    "tests/e2e/test_disk.py": ("disk/", "worker/transfer/keeper.py", "scheduler/uses.py"),
-    "tests/e2e/test_ssd_tier.py": ("mooncake/ssd_folder.py", "scheduler/lookup/tiers.py"),
-    "tests/e2e/test_served.py::test_a_scrape": ("observe/",),
-    "tests/e2e/test_served.py::test_a_router": ("observe/events.py",),
-    "tests/e2e/test_verify.py": ("cli/verify/", "cli/serve.py"),
-    "tests/integration/test_failover.py": ("mooncake/leader.py",),
-    "tests/integration/test_frozen.py": ("worker/transfer/staged_save.py", "worker/memory/checksum.py"),
-    "tests/integration/test_store_upgrade.py": (
-        "mooncake/old_store.py",
-        "mooncake/two_stores.py",
-        "worker/transfer/upgrade.py",
-    ),
-    "tests/rdma/": ("mooncake/host/transport.py", "mooncake/host/devices.py", "worker/memory/gpudirect.py"),
-    "tests/schedules/": ("worker/", "protocol/rank.py", "local_store/shared_memory.py", "local_store/memory_server.py"),
-}
-"""How the names of long tests begin, and the parts of `impl/kvledger/` whose change starts them."""
-ON_NEWEST_VLLM = "tests/e2e/test_topologies.py::test_pipeline"
-"""How the name of the long test begins that the release in .venv cannot run. The test has the marker `needs_newest_vllm`."""
-
-
-def is_concerned(test: str, changed: Collection[str]) -> bool:
-    """Whether the file of a long test has changed, or a part of the product that the test covers."""
-    parts = tuple(f"impl/kvledger/{part}" for start, its in COVERS.items() if test.startswith(start) for part in its)
-    return test.partition("::")[0] in changed or any(file.startswith(parts) for file in changed)
 
 
 def seed() -> int:
@@ -62,44 +29,72 @@ def seed() -> int:
 
 
 @functools.cache
-def changed_files(root: Path = ROOT) -> frozenset[str]:
-    """The files that differ from the last commit of `.ci/checked`, committed or not.
+def _pattern(start: str) -> re.Pattern[str]:
+    return re.compile(".*".join(map(re.escape, start.split("*"))))
+
+
+def is_in(starts: Iterable[str], test: str) -> bool:
+    """Whether the name of a test begins with one of these texts, in which `*` stands for anything."""
+    return any(_pattern(start).match(test) for start in starts)
+
+
+def paths(names: Iterable[str]) -> list[str]:
+    """The files and folders that a list of `checks.toml` names, with those of the sets that it names."""
+    found = []
+    for name in names:
+        if name in CHECKS["sets"]:
+            found += paths(CHECKS["sets"][name])
+        else:
+            found.append(name)
+    return found
+
+
+def is_long(test: str, *, deep: bool) -> bool:
+    """Whether CI runs a test only when the test is due. `deep`: the test has that marker."""
+    return (deep or is_in(CHECKS["long"], test)) and not is_in(CHECKS["always"], test)
+
+
+def inputs(test: str) -> list[str]:
+    """The files and folders whose change makes a long test due."""
+    return _inputs(test, CHECKS["due_after"])
+
+
+def is_concerned(test: str, changed: Collection[str]) -> bool:
+    """Whether `./dev test --changed` runs a short test."""
+    parts = _inputs(test, CHECKS["concerned_by"])
+    return any(is_among(file, parts) for file in changed)
+
+
+def _inputs(test: str, table: dict[str, list[str]]) -> list[str]:
+    own_file = test.partition("::")[0]
+    listed = [name for start, names in table.items() if is_in([start], test) for name in names]
+    return [own_file, *paths(listed)]
+
+
+def default_base(root: Path = ROOT) -> str:
+    """The commit that a change is compared with: the last pushed commit, else the last commit or its parent."""
+    pushed = _git(root, "merge-base", "HEAD", "@{upstream}", check=False)
+    if pushed:
+        return pushed[0]
+    return "HEAD" if changed_files("HEAD", root) else "HEAD~1"
+
+
+def changed_files(base: str, root: Path = ROOT) -> frozenset[str]:
+    """The files that differ from a commit, committed or not.
 
     Raises:
-        SystemExit: the history is missing, so nobody can tell.
+        SystemExit: git does not know the commit.
     """
-
-    def git(*arguments: str) -> list[str]:
-        command = ["git", "-C", str(root), "-c", "core.quotePath=off", *arguments]
-        return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout.splitlines()
-
     try:
-        base = git("log", "-1", "--format=%H", "--", CHECKED)
-        if base and git("rev-parse", "--is-shallow-repository") == ["false"]:
-            changed = git("diff", "--name-only", "--no-renames", base[0])
-            return frozenset(changed + git("ls-files", "--others", "--exclude-standard"))
+        changed = _git(root, "diff", "--name-only", "--no-renames", "--end-of-options", base, "--")
+        new = _git(root, "ls-files", "--others", "--exclude-standard")
     except (OSError, subprocess.SubprocessError) as error:
-        print(error, file=sys.stderr)
-    raise SystemExit(
-        f"error: {root} lacks the history of {CHECKED}, so the changed checks are unknown; "
-        "use a full clone (git fetch --unshallow), or run everything with --deep"
-    )
+        raise SystemExit(
+            f"error: --changed {base}: git finds no such commit in {root}; name a commit or a branch, such as HEAD~3"
+        ) from error
+    return frozenset(changed + new) - {".ci/passed"}
 
 
-def other_releases(*, deep: bool, changed: Collection[str] = ()) -> list[tuple[str, str, str]]:
-    """Option of `./dev test`, release and markers, for each supported release beside those in .venv."""
-    *older, newest = VLLM
-    on_newest = "vllm_interface or main_job or published"
-    if deep or is_concerned(ON_NEWEST_VLLM, changed):
-        on_newest += " or needs_newest_vllm"
-    return [
-        ("--vllm", newest, on_newest),
-        *(("--vllm", release, "vllm_interface" if deep else "vllm_contract") for release in older),
-        ("--mooncake", MOONCAKE, "mooncake_interface"),
-    ]
-
-
-if __name__ == "__main__":
-    everything = "--deep" in sys.argv
-    for run in other_releases(deep=everything, changed=() if everything else changed_files()):
-        print(*run)
+def _git(root: Path, *arguments: str, check: bool = True) -> list[str]:
+    command = ["git", "-C", str(root), "-c", "core.quotePath=off", *arguments]
+    return subprocess.run(command, check=check, capture_output=True, text=True, timeout=60).stdout.splitlines()

@@ -1,74 +1,28 @@
-"""What all tests share: markers that follow from names, which tests run, and pytest's counts as JSON."""
+"""What all tests share: markers that follow from names, which tests run, the record of long tests, and counts as JSON."""
 
 from __future__ import annotations
 
 import contextlib
+import importlib.metadata
 import json
-import re
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from scripts.selection import SEED_VARIABLE, changed_files, is_concerned, seed
+from scripts import selection
+from scripts.passed import Record, hash_files
+from scripts.selection import CHECKS, SEED_VARIABLE, seed
 
 ROOT = Path(__file__).resolve().parent.parent
-MARKED_FOLDERS = ("e2e", "integration", "gpu")
-LONGEST = ("published", "demo", "tours", "outages", "upstream", "prove", "wrong", "check", "bench", "package", "pairs")
-"""Modules that take long begin first: else the last of them runs alone."""
-QUICK = {
-    "tests/unit/": "",
-    "tests/refinement/test_single_slices.py": "",
-    "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger(-direct)?-1\]",
-}
-"""Where the tests are that `./dev test` runs, and how their names go on."""
-CONTRACT = dict.fromkeys(
-    (
-        "tests/integration/test_contract.py",
-        "tests/integration/test_newer_hooks.py",
-        "tests/integration/test_unhashed.py",
-        "tests/unit/identity/test_vllm_inputs.py",
-        "tests/unit/vllm_glue/test_compat.py",
-        "tests/unit/vllm_glue/test_interface.py",
-    ),
-    "",
-)
-CHOICES = {
-    "quick": QUICK,
-    "vllm_contract": CONTRACT,
-    "vllm_interface": {
-        **CONTRACT,
-        **{f"tests/integration/test_{name}.py": "" for name in ("events", "media", "token_data", "weight_versions")},
-        "tests/integration/test_copies.py": "",
-        "tests/integration/test_retention.py": "::test_hints_",
-        "tests/unit/cache/": "",
-        "tests/unit/test_times.py": "::test_vllm_",
-        "tests/unit/worker/memory/test_kernel_launches.py": "",
-        "tests/conformance/test_kvledger.py": r"::test_scenario\w*\[.*-kvledger-[12]\]",
-        "tests/conformance/test_releases.py": "::test_an_offloading_connector_",
-    },
-    "mooncake_interface": {
-        **{f"tests/integration/test_{name}": "" for name in ("mooncake_", "cleared_store.py", "shared_memory.py")},
-        "tests/unit/test_times.py": "::test_mooncake_",
-    },
-    "main_job": {"tests/e2e/test_demo.py": r"::test_main_job\["},
-    "published": {"tests/published/": ""},
-    "needs_newest_vllm": {"tests/e2e/test_topologies.py": "::test_pipeline"},
-}
-"""Markers that follow from names, in the form of QUICK. `scripts/selection.py` says which release runs which marker."""
-LONG = ("tests/e2e/", "tests/proof/test_wrong.py")
-"""Tests that take minutes. Like those with the marker `deep`, CI runs them only if a change concerns them."""
-FIXED = {
-    "tests/e2e/test_new_user.py": r"::test_\w+\[wheel\]",
-    "tests/e2e/test_restart.py": "",
-    "tests/e2e/test_hybrid_ranks.py": "",
-    "tests/e2e/test_verify.py": "::test_a_right_engine_passes",
-}
-"""Long tests that CI runs every time, in the form of QUICK. The first follows the README's install lines."""
 OUTCOMES = ("passed", "failed", "error", "skipped", "xfailed", "xpassed")
 LEFT_OUT = pytest.StashKey[list[str]]()
+INPUTS = pytest.StashKey[str]()
+"""The hash of a long test's inputs at the start of the run."""
+PHASES = pytest.StashKey[list[str]]()
+"""The outcomes of a test's set-up, call and tear-down."""
 
 with contextlib.suppress(ImportError):  # scripts/gpu-check.sh does without it
     from hypothesis import HealthCheck, settings
@@ -84,8 +38,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--json", type=Path, metavar="FILE", help="write the number of tests by outcome there")
     parser.addoption("--deep", action="store_true", help="deep tests, too")
     parser.addoption(
-        "--ci", "--landing", action="store_true", help="as CI: the fixed set, and the long tests of what has changed"
+        "--ci", "--landing", action="store_true", help="as CI: the short tests, and the long tests that are due"
     )
+    parser.addoption("--due", action="store_true", help="only the long tests that are due")
+    parser.addoption("--since", metavar="COMMIT", help="only the short tests that the changes since then concern")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -98,47 +54,109 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """To import all test files takes longer than the quick tests do."""
     markers = set(config.option.markexpr.split(" or "))
-    if collection_path.suffix != ".py" or not markers <= CHOICES.keys():
+    if collection_path.suffix != ".py" or not markers <= CHECKS["markers"].keys():
         return None
-    starts = tuple(start for marker in markers for start in CHOICES[marker])
-    return None if collection_path.relative_to(ROOT).as_posix().startswith(starts) else True
+    files = [start.partition("::")[0] for marker in markers for start in CHECKS["markers"][marker]]
+    return None if selection.is_in(files, collection_path.relative_to(ROOT).as_posix()) else True
 
 
-def is_in(choice: dict[str, str], name: str) -> bool:
-    return any(name.startswith(start) and re.match(rest, name.removeprefix(start)) for start, rest in choice.items())
+def is_long(item: pytest.Item) -> bool:
+    return selection.is_long(item.nodeid, deep=item.get_closest_marker("deep") is not None)
 
 
-def runs(name: str, *, deep: bool, changed: Collection[str]) -> bool:
-    """Whether CI runs a test."""
-    return not (deep or name.startswith(LONG)) or is_in(FIXED, name) or is_concerned(name, changed)
+def other_releases() -> str:
+    """The releases of this run that are not those of .venv. A pass with one release says nothing of another release."""
+    text = ""
+    if (vllm := installed("vllm")) not in (None, selection.VLLM[0]):
+        text += f" on vLLM {vllm}"
+    if installed("mooncake-transfer-engine-cuda13") == selection.MOONCAKE:
+        text += f" on Mooncake {selection.MOONCAKE}"
+    return text
+
+
+def installed(package: str) -> str | None:
+    try:
+        return importlib.metadata.version(package)
+    except importlib.metadata.PackageNotFoundError:
+        return None
+
+
+RELEASES = other_releases()
+
+
+def hash_inputs(long_tests: list[pytest.Item]) -> None:
+    hashes: dict[tuple[str, ...], str] = {}
+    for item in long_tests:
+        inputs = tuple(selection.inputs(item.nodeid))
+        if inputs not in hashes:
+            hashes[inputs] = hash_files(inputs)
+        item.stash[INPUTS] = hashes[inputs]
+
+
+def chosen(config: pytest.Config, items: list[pytest.Item]) -> list[pytest.Item]:
+    """The tests that are to run now."""
+    short = [item for item in items if INPUTS not in item.stash]
+    if config.option.since:
+        changed = selection.changed_files(config.option.since)
+        not_e2e = [item for item in short if not item.get_closest_marker("e2e")]
+        return [item for item in not_e2e if selection.is_concerned(item.nodeid, changed)]
+    if config.option.ci or config.option.due:
+        record = Record().read()
+        long = [item for item in items if INPUTS in item.stash]
+        due = [item for item in long if record.get(item.nodeid + RELEASES) != item.stash[INPUTS]]
+        config.stash[LEFT_OUT] = [item.nodeid for item in set(long) - set(due)]
+        wanted = {*due} if config.option.due else {*due, *short}
+        return [item for item in items if item in wanted]
+    if config.option.deep or "deep" in config.option.markexpr:
+        return items
+    return [item for item in items if item.get_closest_marker("deep") is None]
+
+
+def turn(item: pytest.Item) -> int:
+    """Files that take long begin first: else the last of them runs alone."""
+    file = item.nodeid.partition("::")[0]
+    first = CHECKS["first"]
+    return first.index(file) if file in first else len(first)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
     """Markers first; then, of what `-m` has left, what is to run now."""
     for item in items:
-        for folder in MARKED_FOLDERS:
-            if folder in item.path.relative_to(ROOT).parts[:-1]:
-                item.add_marker(folder)
-        for marker, choice in CHOICES.items():
-            if is_in(choice, item.nodeid):
+        for marker, starts in CHECKS["markers"].items():
+            if selection.is_in(starts, item.nodeid):
                 item.add_marker(marker)
     yield
-    if config.option.ci:
-        changed = changed_files()
-        chosen = [i for i in items if runs(i.nodeid, deep=i.get_closest_marker("deep") is not None, changed=changed)]
-        config.stash[LEFT_OUT] = [item.nodeid for item in items if item not in chosen]
-        items[:] = chosen
-    elif not config.option.deep and "deep" not in config.option.markexpr:
-        items[:] = [item for item in items if item.get_closest_marker("deep") is None]
-    longest = [f"test_{name}.py" for name in LONGEST]
-    items.sort(key=lambda item: longest.index(item.path.name) if item.path.name in longest else len(longest))
+    hash_inputs([item for item in items if is_long(item)])
+    items[:] = sorted(chosen(config, items), key=turn)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    outcomes = item.stash.setdefault(PHASES, [])
+    outcomes.append(report.outcome)
+    if report.when == "teardown" and INPUTS in item.stash:
+        note_long_test(item, outcomes)
+    return report
+
+
+def note_long_test(item: pytest.Item, outcomes: list[str]) -> None:
+    """A skipped test stays due. So does a test whose inputs somebody has edited during the run."""
+    name, inputs = item.nodeid + RELEASES, item.stash[INPUTS]
+    if "failed" in outcomes:
+        Record().note(name, inputs, passed=False)
+    elif outcomes == ["passed"] * 3 and hash_files(selection.inputs(item.nodeid)) == inputs:
+        Record().note(name, inputs, passed=True)
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """With several processes, only these know which tests there are."""
+    options = session.config.option
     if hasattr(session.config, "workeroutput"):
         session.config.workeroutput["left_out"] = session.config.stash.get(LEFT_OUT, [])
+    elif (options.due or options.since) and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+        session.exitstatus = pytest.ExitCode.OK
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -150,8 +168,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatu
     if seed():
         terminalreporter.write_line(f"generated tests ran with {SEED_VARIABLE}={seed()}")
     if left_out := config.stash.get(LEFT_OUT, []):
-        files = Counter(name.partition("::")[0] for name in left_out)
-        terminalreporter.section("long tests that did not run; `./dev test --all --deep` runs them")
+        files = Counter(name.partition("::")[0] for name in sorted(left_out))
+        terminalreporter.section("long tests that did not run, because they have passed with the same inputs")
         terminalreporter.write_line(", ".join(f"{file} ({count})" for file, count in files.items()))
     if path := config.getoption("--json"):
         counts = {outcome: len(terminalreporter.stats.get(outcome, [])) for outcome in OUTCOMES}

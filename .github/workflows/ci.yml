@@ -26,7 +26,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the choice of checks and the tests of earlier releases read the history
+          fetch-depth: 0 # the tests of earlier releases read the history
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - name: Prepare the container
@@ -34,7 +34,7 @@ jobs:
           dirname "$MAMBA_EXE" >>"$GITHUB_PATH"
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update -q && apt-get install -y -q --no-install-recommends gh iproute2
-      - name: The fixed set, and what has changed
+      - name: The short checks, and the long checks that are due
         if: env.DEEP != 'true'
         timeout-minutes: 90
         run: bash .ci/run

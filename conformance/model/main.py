@@ -2,25 +2,24 @@
 
 import argparse
 import concurrent.futures
+import functools
 import json
 import resource
 import sys
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from conformance.model import lint, manifest, readme, story, timeline
 from conformance.model.manifest import Check
 from conformance.tla import java, module, tlc, value
-from scripts.selection import changed_files
+from scripts.passed import Record, hash_texts
 
 JOBS = 2
 TIMEOUT_S, DEEP_TIMEOUT_S = 420.0, 5400.0
 SHORT_STATES = 30_000
 CORE = ("MC", "MCFaults", "MCStaged", "MCLoadRanks", "Canary")
 """CI runs these models every time, with their mutants and reachability checks."""
-LISTS = {"manifest.toml", "registry.toml", "counts.json"}
-"""These files say what each check expects."""
 EXPECTED = {
     "pass": ({"pass"}, "no error"),
     "violated": ({"invariant", "property"}, "{} to fail"),
@@ -52,9 +51,9 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
         "names", nargs="*", metavar="MODEL", help="models, reach checks or mutants; default: all but the long ones"
     )
     p.add_argument("--deep", action="store_true", help="also the long models")
-    p.add_argument(
-        "--ci", "--landing", action="store_true", help="as CI: the fixed set, and checks whose files have changed"
-    )
+    p.add_argument("--ci", "--landing", action="store_true", help="as CI: the core, and the checks that are due")
+    p.add_argument("--due", action="store_true", help="only the checks that have not passed with today's model")
+    p.add_argument("--short", action="store_true", help="with --due: without the long models")
     p.add_argument("--json", type=Path, metavar="FILE", help="write the results there")
     p.add_argument(
         "--timeline",
@@ -80,19 +79,43 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
     unknown = set(names) - {c.name for c in checks}
     if unknown:
         p.error(f"no model, reach check or mutant is named {', '.join(sorted(unknown))}. See: ./dev spec --list")
-    if options.ci and not names:
-        return options, [c for c in checks if runs(c, changed_files())]
+    if (options.ci or options.due) and not names:
+        due = due_checks([c for c in checks if not (c.deep and options.short)], Record().read())
+        return options, [c for c in checks if c in due or (options.ci and is_core(c))]
     return options, [c for c in checks if (c.name in names if names else options.deep or not c.deep)]
 
 
-def runs(check: Check, changed: Collection[str]) -> bool:
-    """Whether CI runs a check. A change of a module starts the checks that are built on it, except the long ones."""
-    spec = {Path(file).name for file in changed if file.startswith("spec/") and not file.endswith(".md")}
-    fixed = check.name in CORE or (check.kind != "model" and check.base in CORE)
-    if check.deep:
-        return f"{check.name}.cfg" in spec
-    own = {f"{check.base}.cfg", *(f"{name}.tla" for name in module.built_on(check.module))}
-    return fixed or bool(spec & (own | LISTS))
+def is_core(check: Check) -> bool:
+    """Whether CI runs a check every time."""
+    return not check.deep and (check.name in CORE or (check.kind != "model" and check.base in CORE))
+
+
+def due_checks(checks: Iterable[Check], passed: dict[str, str]) -> list[Check]:
+    """The checks that have not passed with today's inputs. `passed`: the record of long checks."""
+    kept = manifest.counts()
+    return [c for c in checks if passed.get(f"TLC {c.name}") != inputs(c, kept.get(c.counted(), {}))]
+
+
+def inputs(check: Check, expected: dict[str, int]) -> str:
+    """A hash of all that decides a check: the modules without their comments, the configuration, and what must come out."""
+    modules = [meaning(module_text(name)) for name in sorted(module.built_on(check.module))]
+    outcome = json.dumps([check.expected, check.property, check.traces, expected], sort_keys=True)
+    return hash_texts([*modules, check.cfg_text(), outcome])
+
+
+def module_text(name: str) -> str:
+    """Empty for a module of TLA+ itself."""
+    try:
+        return tlc.find(f"{name}.tla").read_text(encoding="utf-8")
+    except FileNotFoundError:
+        return ""
+
+
+@functools.cache
+def meaning(text: str) -> str:
+    """A module without comments and empty lines. The columns stay, because TLA+ reads them."""
+    lines = [line.rstrip() for line in module.without_comments(text).splitlines()]
+    return "\n".join(line for line in lines if line)
 
 
 def figures(check: Check, run: tlc.Run) -> dict[str, int]:
@@ -226,12 +249,15 @@ def run_all(todo: list[Check], options: argparse.Namespace, jar: str) -> int:
     """Run `todo`, print the table and the complaints."""
     kept, started, done = manifest.counts(), time.monotonic(), Done()
     print(f"{'':5} {'model':30} {'bounds':50} {'expected':31} {'result':12} {'states':>8} {'depth':>5} {'time':>8}")
+    at_start = {check.name: inputs(check, {}) for check in todo}
     longest_first = sorted(todo, key=lambda c: -kept.get(c.counted(), {}).get("distinct", 0))
     for check, run in side_by_side(longest_first, kept, options.jobs):
         if options.record and run.result in EXPECTED[check.expected][0]:
             kept[check.counted()] = figures(check, run)
             manifest.record({check.counted(): kept[check.counted()]})
         wrong = verdict(check, run, kept.get(check.counted(), {}))
+        if inputs(check, {}) == at_start[check.name]:  # else somebody has edited the model during the run
+            Record().note(f"TLC {check.name}", inputs(check, kept.get(check.counted(), {})), passed=not wrong)
         done.append((check, run, wrong))
         show(check, run, wrong, told=bool(options.names))
     if options.record:
@@ -240,8 +266,8 @@ def run_all(todo: list[Check], options: argparse.Namespace, jar: str) -> int:
         draw(done[0][0], done[0][1], options.timeline)
     everything = manifest.load()
     left_out = [c for c in everything if c not in todo]
-    if options.ci and left_out:
-        print(f"{len(left_out)} checks did not run, and their files are unchanged; ./dev spec --deep runs them")
+    if (options.ci or options.due) and left_out:
+        print(f"{len(left_out)} checks did not run, because they have passed with the same inputs")
     can_tell = all(c.deep or c.kind != "reach" for c in left_out)  # an action is dead if no reachability check takes it
     complaints = lint.complaints(everything, done) if can_tell else []
     for line in complaints:

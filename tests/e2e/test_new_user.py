@@ -1,15 +1,15 @@
-"""A new user follows the README: installs kvledger outside the checkout, serves, asks, stops, serves again, and has a hit.
+"""A new user follows the README: installs kvledger, serves, has hits from memory and disk, verifies, and clears the store.
 
-The user of the wheel has a secret and a disk, and then also stops the store and has a hit from the disk.
 The commands are read from the README. Only what a test must choose differs: folders, and a free port.
 """
 
 import json
 import os
 import re
-import shlex
+import shutil
 import signal
 import subprocess
+import sys
 import time
 import urllib.error
 import urllib.request
@@ -30,8 +30,9 @@ pytestmark = [pytest.mark.deep, pytest.mark.timeout(5400)]
 
 
 def commands() -> list[str]:
-    """The indented lines of the README's section "Start"."""
-    section = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Start\n")[2].partition("\n## ")[0]
+    """The indented lines of the README's sections "Start" and "Next steps"."""
+    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    section = text.partition("\n## Start\n")[2].partition("\n## What you can rely on")[0]
     return [line.strip() for line in section.splitlines() if line.startswith("    ")]
 
 
@@ -42,11 +43,10 @@ def command(start: str, part: str = "") -> str:
 
 
 class NewUser:
-    """Somebody with an empty home and a fresh environment. `source` is what they write after `pip install`."""
+    """Somebody with an empty home. Until `install`, they use the environment of the tests."""
 
-    def __init__(self, home: Path, source: str) -> None:
+    def __init__(self, home: Path) -> None:
         self.home = home
-        self.source = source
         self.port = free_ports(1)[0]
         self.log = home / "server.log"
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("KVLEDGER_", "MOONCAKE_"))}
@@ -55,12 +55,11 @@ class NewUser:
         cache = os.environ.get("HF_HOME", str(Path("~/.cache/huggingface").expanduser()))
         self._environ = kept | {"HOME": str(home), "HF_HOME": cache, "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
         self._environ["KVLEDGER_EMBEDDED_DIR"] = str(home / "store")  # the default store may serve another test
-        self.activate = command("python3 -m venv").partition("&&")[2].strip()
+        self.activate = f". {Path(sys.executable).parent / 'activate'}"
 
     def run(self, line: str, timeout_s: float) -> str:
-        """A line in a shell of its own, in the environment once there is one; what it printed."""
-        if (self.home / "kvledger-env").exists():
-            line = f"{self.activate} && {line}"
+        """A line in a shell of its own, in the user's environment; what it printed."""
+        line = f"{self.activate} && {line}"
         done = subprocess.run(
             ["bash", "-c", line], cwd=self.home, env=self._environ, capture_output=True, text=True, timeout=timeout_s, check=False
         )  # fmt: skip
@@ -68,9 +67,18 @@ class NewUser:
         return done.stdout
 
     def install(self) -> None:
-        self.run(command("python3 -m venv").partition("&&")[0], 120.0)
-        line = command("pip install", "[cpu]").replace("'.[cpu]'", shlex.quote(self.source))
-        self.run(line, INSTALL_TIMEOUT_S)
+        """From a copy of the checkout's files. A clone would lack the changes that are not committed."""
+        listed = ["git", "ls-files", "--cached", "--others", "--exclude-standard"]
+        for name in subprocess.check_output(listed, cwd=ROOT, text=True, timeout=60).splitlines():
+            if os.path.lexists(ROOT / name):
+                (self.home / "clone" / name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy(ROOT / name, self.home / "clone" / name, follow_symlinks=False)
+        make, _, activate = command("python3 -m venv").partition("&&")
+        self.activate = "true"
+        self.run(make, 120.0)
+        self.activate = activate.strip()
+        self.run(f"cd clone && {command('pip install', '[cpu]')}", INSTALL_TIMEOUT_S)
+        shutil.rmtree(self.home / "clone")
 
     def ask(self) -> str:
         """The answer to the README's request."""
@@ -117,42 +125,45 @@ class NewUser:
 
 
 @pytest.fixture
-def user(request, tmp_path: Path) -> Iterator[NewUser]:
-    source = f"kvledger[cpu] @ git+file://localhost{ROOT}"
-    if request.param == "wheel":
-        clone, wheels = tmp_path / "clone", tmp_path / "wheel"
-        subprocess.run(["git", "clone", "-q", ROOT, clone], check=True, timeout=120)
-        subprocess.run(
-            ["python3", "-m", "pip", "wheel", "-q", "--no-deps", "-w", wheels, clone], check=True, timeout=300
-        )
-        (wheel,) = wheels.iterdir()
-        source = f"{wheel}[cpu]"
+def user(tmp_path: Path) -> Iterator[NewUser]:
     home = tmp_path / "home"
     home.mkdir()
-    new = NewUser(home, source)
+    new = NewUser(home)
     yield new
-    if (home / "kvledger-env/bin/kvledger").exists():
-        new.run("kvledger store stop || true", 60.0)
+    new.run("kvledger store stop || true", 60.0)
 
 
-@pytest.mark.parametrize("user", ["git"], indirect=True)
-def test_the_second_answer_comes_from_the_store(user: NewUser) -> None:
+def test_the_readme_in_its_order_and_then_a_clear_that_is_final(user: NewUser) -> None:
     user.install()
+    findings = user.run(command("kvledger doctor"), START_TIMEOUT_S).splitlines()
+    assert [line for line in findings if not line.startswith("ok")] == []
 
     first, log = user.serve_and_ask()
     assert "hit_tokens=" not in log
     second, log = user.serve_and_ask()
-
-    assert second == first
     assert re.search(r"KV Transfer metrics: .*hit_tokens=[1-9]", log), log[-6000:]
     assert "copy and check in one pass" in log, log[-6000:]
+
+    with_disk = command("KVLEDGER_DISK_DIR=").split()[0]
+    third, log = user.serve_and_ask(with_disk)
+    folder = user.home / ".cache/kvledger-disk"
+    (namespace,) = {file.name.split("@")[1] for file in folder.rglob("kvl?@*")}
+    assert "PASS" in user.run(command("kvledger verify"), START_TIMEOUT_S)
+
+    user.run(f"kvledger clear {namespace} --force", 120.0)
+    assert list(folder.rglob("kvl?@*")) == []
+    fourth, log = user.serve_and_ask(with_disk)
+    assert "KV Transfer metrics:" in log
+    assert "hit_tokens=" not in log
+
+    assert first == second == third == fourth
     user.run("kvledger store stop", 60.0)
     wait_until(lambda: not processes_with(str(user.home), "cmdline"), pause_s=0.2)
+    user.run(f"pip install --force-reinstall --no-deps 'kvledger @ git+file://localhost{ROOT}'", INSTALL_TIMEOUT_S)
+    user.run("kvledger doctor", START_TIMEOUT_S)
 
 
-@pytest.mark.parametrize("user", ["wheel"], indirect=True)
 def test_with_a_secret_answers_come_from_the_store_and_then_from_the_disk(user: NewUser) -> None:
-    user.install()
     made = user.run("kvledger secret new ~/kvledger.secret", 60.0)
     (fingerprint,) = re.findall(r"fingerprint of the secret: (\w+)", made)
     (with_secret,) = re.findall(r"KVLEDGER_SECRET_FILE=.*", made)

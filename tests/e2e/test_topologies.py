@@ -27,7 +27,7 @@ MASTER = "alpha:50051"
 def test_pipeline_stages_load_their_layers_after_a_restart(tmp_path: Path, environment: dict[str, str]) -> None:
     """On vLLM 0.32, the second stage fails on a CPU, also without a connector.
 
-    So `scripts/selection.py` adds this test to the run on the newest release. That run leaves out tests with the marker `deep`.
+    So the run on the newest release has this test, by the marker `needs_newest_vllm`.
     """
     model, stages = TinyModel.make("gemma3", tmp_path), "--pipeline-parallel-size=2"
     with model.serving(tmp_path / "first.log", environment, stages) as served:

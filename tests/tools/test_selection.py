@@ -1,8 +1,10 @@
-"""What CI runs: a fixed set, and each long check that a change concerns."""
+"""Which checks run when, and the record of the long checks."""
 
 import os
 import re
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,11 +13,18 @@ import pytest
 
 from conformance.model import main, manifest
 from kvledger.settings import releases
-from scripts import selection
+from scripts import selection, stages
+from scripts.passed import Record, hash_files
+from scripts.selection import CHECKS
 from tests import conftest
 from tests.support.programs import VENV, program
 
 ROOT = Path(__file__).resolve().parents[2]
+
+
+def write(folder, file, text="x"):
+    (folder / file).parent.mkdir(parents=True, exist_ok=True)
+    (folder / file).write_text(text)
 
 
 def git(folder, *arguments):
@@ -23,90 +32,144 @@ def git(folder, *arguments):
     subprocess.run(["git", "-C", str(folder), *arguments], check=True, env={**os.environ, **who}, timeout=60)
 
 
-def commit(folder, file, text="x"):
-    (folder / file).parent.mkdir(parents=True, exist_ok=True)
-    (folder / file).write_text(text)
+def commit(folder, file):
+    write(folder, file)
     git(folder, "add", ".")
     git(folder, "commit", "--quiet", "--message", "x")
 
 
-def changed(folder):
-    return selection.changed_files.__wrapped__(folder)
+def test_a_change_is_what_is_not_pushed_or_else_the_last_step(tmp_path_factory):
+    origin, clone = tmp_path_factory.mktemp("origin"), tmp_path_factory.mktemp("clone")
 
+    def changed(folder):
+        return selection.changed_files(selection.default_base(folder), folder)
 
-@pytest.fixture
-def repository(tmp_path):
-    git(tmp_path, "init", "--quiet")
-    commit(tmp_path, "before.py")
-    commit(tmp_path, selection.CHECKED)
-    return tmp_path
+    git(origin, "init", "--quiet")
+    commit(origin, "first.py")
+    commit(origin, "second.py")
+    assert changed(origin) == {"second.py"}
+    write(origin, "new.py")
+    assert changed(origin) == {"new.py"}
 
-
-def test_a_file_counts_as_changed_until_somebody_notes_a_run(repository):
-    commit(repository, "long_test.py")
-    commit(repository, "spec/MC.cfg")
-    assert changed(repository) == {"long_test.py", "spec/MC.cfg"}
-    commit(repository, selection.CHECKED, "a later run")
-    (repository / "new.py").touch()
-    assert changed(repository) == {"new.py"}
-
-
-def test_a_copy_without_the_history_is_refused(repository, tmp_path_factory):
-    commit(repository, "long_test.py")
-    shallow = tmp_path_factory.mktemp("shallow")
-    git(shallow, "clone", "--quiet", "--depth", "1", repository.as_uri(), ".")
-    for copy in (shallow, tmp_path_factory.mktemp("no-repository")):
-        with pytest.raises(SystemExit, match="unshallow"):
-            changed(copy)
+    git(clone, "clone", "--quiet", origin.as_uri(), ".")
+    commit(clone, "third.py")
+    commit(clone, "fourth.py")
+    write(clone, "first.py", "edited")
+    assert changed(clone) == {"first.py", "third.py", "fourth.py"}
+    with pytest.raises(SystemExit, match="--changed nowhere: git finds no such commit"):
+        selection.changed_files("nowhere", clone)
 
 
 @pytest.mark.parametrize(
-    ("name", "deep", "always"),
+    ("file", "counts"),
     [
-        ("tests/integration/test_hits.py::test_x", False, True),
-        ("tests/integration/test_hits.py::test_x", True, False),
-        ("tests/e2e/test_served.py::test_x", False, False),
-        (
-            "tests/e2e/test_new_user.py::test_with_a_secret_answers_come_from_the_store_and_then_from_the_disk[wheel]",
-            True,
-            True,
-        ),
+        ("code/old.py", True),
+        ("code/deep/new.toml", True),
+        ("README.md", True),
+        ("code/README.md", False),
+        ("code/__pycache__/old.pyc", False),
+        ("code/cli/app.py", False),
+        ("other.py", False),
     ],
 )
-def test_a_test_runs_if_it_is_fixed_or_its_file_has_changed(name, deep, always):
-    assert conftest.runs(name, deep=deep, changed={"README.md"}) == always
-    assert conftest.runs(name, deep=deep, changed={name.partition("::")[0]})
+def test_a_hash_covers_the_named_files_and_no_prose_of_a_folder(tmp_path, file, counts):
+    parts = ["code/", "!code/cli/", "README.md"]
+    write(tmp_path, "code/old.py")
+    before = hash_files(parts, tmp_path)
+    write(tmp_path, file, "other")
+    assert (hash_files(parts, tmp_path) != before) == counts
+
+
+LONG_TESTS = """
+import os, pathlib, pytest
+def test_passes(): pass
+def test_skips(): pytest.skip("no")
+def test_may_fail(): assert "FAIL" not in os.environ
+def test_edits_its_input():
+    if "EDIT" in os.environ:
+        pathlib.Path("spec/A.tla").write_text("edited during the run")
+"""
+
+
+def test_a_long_test_is_due_until_it_has_passed_with_todays_inputs(tmp_path):
+    for file in ("tests/conftest.py", "tests/checks.toml", "scripts/selection.py", "scripts/passed.py"):
+        (tmp_path / file).parent.mkdir(exist_ok=True)
+        shutil.copy(ROOT / file, tmp_path / file)
+    write(tmp_path, "pytest.ini", "[pytest]\npythonpath = .\n")
+    write(tmp_path, "tests/proof/test_long.py", LONG_TESTS)
+
+    def run(*arguments, **variables):
+        variables |= {"PYTHONPATH": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        command = [sys.executable, "-m", "pytest", "-v", "tests", *arguments]
+        ran = subprocess.run(
+            command, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True, timeout=120, check=False
+        )
+        return set(re.findall(r"^\S+::test_(\w+) [A-Z]+", ran.stdout, re.MULTILINE))
+
+    assert run("-k", "passes") == {"passes"}
+    assert run("--due", FAIL="1") == {"skips", "may_fail", "edits_its_input"}
+    write(tmp_path, "spec/README.md", "prose")
+    assert run("--due") == {"skips", "may_fail"}
+    assert run("-k", "may_fail", FAIL="1") == {"may_fail"}
+    assert run("--due") == {"skips", "may_fail"}, "a failure withdraws the pass"
+
+    write(tmp_path, "spec/A.tla")
+    assert run("--ci", EDIT="1") == {"passes", "skips", "may_fail", "edits_its_input"}
+    write(tmp_path, "spec/A.tla")
+    assert run("--due") == {"skips", "edits_its_input"}
+
+
+def test_a_long_stage_runs_until_it_has_passed_and_the_table_tells_what_did_not_run(tmp_path, capfd):
+    record = Record(tmp_path / "passed")
+    good, bad = stages.Stage("good", ("true",), ("dev",)), stages.Stage("bad", ("false",), ("dev",))
+
+    def results(*some):
+        code = stages.run(some, record)
+        rows = re.findall(r"^(good|bad) +(\d+:\d\d)?.*  ([A-Za-z ]+)$", capfd.readouterr().out, re.MULTILINE)
+        return code, [(name, bool(time), result.strip()) for name, time, result in rows]
+
+    assert results(bad, good) == (1, [("bad", True, "FAILED"), ("good", False, "did not run")])
+    assert results(good) == (0, [("good", True, "passed")])
+    assert results(good, bad) == (1, [("good", False, "not due"), ("bad", True, "FAILED")])
 
 
 @pytest.mark.parametrize(
-    ("file", "selected"),
+    ("name", "deep", "long"),
     [
-        ("worker/transfer/loads.py", {"test_chaos.py::test_x", "test_families.py::test_family[granite4]"}),
-        (
-            "scheduler/lookup/tiers.py",
-            {"test_chaos.py::test_x", "test_ssd_tier.py::test_x", "test_families.py::test_family[granite4]"},
-        ),
-        ("cli/doctor.py", set()),
+        ("tests/integration/test_hits.py::test_x", False, False),
+        ("tests/integration/test_hits.py::test_x", True, True),
+        ("tests/e2e/test_served.py::test_x", False, True),
+        ("tests/e2e/test_restart.py::test_x", False, False),
     ],
 )
-def test_a_change_of_the_product_selects_the_long_tests_that_cover_it(file, selected):
-    long = (
-        "test_chaos.py::test_x",
-        "test_ssd_tier.py::test_x",
-        "test_families.py::test_family[granite4]",
-        "test_image.py::test_x",
-    )
-    assert {
-        n for n in long if conftest.runs(f"tests/e2e/{n}", deep=True, changed={f"impl/kvledger/{file}"})
-    } == selected
+def test_which_tests_are_long(name, deep, long):
+    assert selection.is_long(name, deep=deep) == long
 
 
-def test_what_the_map_of_long_tests_names_exists():
-    for start, parts in selection.COVERS.items():
+@pytest.mark.parametrize(
+    ("file", "concerned"),
+    [
+        ("impl/kvledger/scheduler/uses.py", {"unit", "integration"}),
+        ("impl/kvledger/worker/side.py", {"unit", "integration", "schedules"}),
+        ("tests/schedules/test_x.py", {"schedules"}),
+        ("docs/disk.md", set()),
+    ],
+)
+def test_a_change_concerns_the_short_tests_of_its_part(file, concerned):
+    folders = ("unit", "integration", "schedules", "tools")
+    assert {one for one in folders if selection.is_concerned(f"tests/{one}/test_x.py::test_x", [file])} == concerned
+
+
+def test_what_the_table_of_checks_names_exists():
+    tables = CHECKS["due_after"], CHECKS["concerned_by"]
+    starts = [*CHECKS["long"], *CHECKS["always"], *CHECKS["first"], *tables[0], *tables[1]]
+    starts += [start for of_marker in CHECKS["markers"].values() for start in of_marker]
+    for start in starts:
         file, _, name = start.partition("::")
-        assert (ROOT / file).exists()
-        assert not name or all(word in (ROOT / file).read_text() for word in re.findall(r"\w+", name))
-        assert [part for part in parts if not (ROOT / "impl/kvledger" / part).exists()] == []
+        assert list(ROOT.glob(f"{file}*")), start
+        assert all(word in (ROOT / file).read_text() for word in re.findall(r"\w+", name)), start
+    hashed = selection.paths([*CHECKS["sets"], *(name for names in tables[0].values() for name in names)])
+    assert [path for path in hashed if not (ROOT / path.removeprefix("!")).exists()] == []
 
 
 def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):
@@ -120,49 +183,27 @@ def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):
         selection.seed()
 
 
-def test_a_model_runs_if_it_is_fixed_or_its_file_has_changed():
-    checks = manifest.load()
+def test_a_model_is_due_when_its_meaning_has_changed(monkeypatch):
+    checks, counts, text_of = manifest.load(), manifest.counts(), main.module_text
+    passed = {f"TLC {check.name}": main.inputs(check, counts.get(check.counted(), {})) for check in checks}
 
-    def chosen(*files):
-        return {check.name for check in checks if main.runs(check, files)}
+    def due_after(edited, added):
+        monkeypatch.setattr(main, "module_text", lambda name: text_of(name) + added * (name == edited))
+        return {check.name for check in main.due_checks(checks, passed)}
 
-    assert {"MC", "no-pins"} <= chosen() == chosen("spec/README.md", "impl/kvledger/keys.py")
-    assert {"MCLoad"} <= chosen("spec/models/MCLoad.cfg") - chosen()
-    assert chosen("spec/counts.json") == {check.name for check in checks if not check.deep}
-    assert {"MCLoad", "MCRefineInd_MCHalves"} <= chosen("spec/MooncakeStoreTypes.tla") - chosen(
-        "spec/RankTransfers.tla"
-    )
-    assert {"MCRankLoad", "sum-of-source", "MCRefineInd_MCHalves"} <= chosen("spec/MooncakeStoreInd.tla")
-    long = next(check.name for check in checks if check.deep and check.base == check.name)
-    assert long in chosen(f"spec/models/{long}.cfg")
+    assert due_after("MooncakeStoreTypes", "\n(* only prose *)\n") == set()
+    assert due_after("Tail", "\nNew == 1\n") == {check.name for check in checks if check.base == "Tail"}
+    assert {check.name for check in checks if check.deep} & due_after("MooncakeStoreTypes", "\nNew == 1\n")
+    assert {"MC", "no-pins"} <= {check.name for check in checks if main.is_core(check)}
 
 
-def test_every_supported_release_runs_every_time():
-    runs = {release: markers for _, release, markers in selection.other_releases(deep=False)}
+def test_every_supported_release_has_a_stage_and_the_newest_vllm_always_runs():
     (_, installed), (_, beyond) = releases.VLLM
-    supported = [f"0.{minor}.0" for minor in range(installed + 1, beyond)]
-    assert runs.keys() == {*supported, selection.MOONCAKE}
-    assert "main_job" in runs[supported[-1]]
-    assert set(" or ".join(runs.values()).split(" or ")) <= conftest.CHOICES.keys()
-
-
-@pytest.mark.parametrize(
-    ("deep", "files", "runs"),
-    [(True, set(), True), (False, {"tests/e2e/test_topologies.py"}, True), (False, {"README.md"}, False)],
-)
-def test_a_long_test_that_needs_the_newest_vllm_runs_there(deep, files, runs):
-    markers = {release: markers for _, release, markers in selection.other_releases(deep=deep, changed=files)}
-    choices = [conftest.CHOICES[marker] for marker in markers[selection.VLLM[-1]].split(" or ")]
-    assert any(conftest.is_in(choice, selection.ON_NEWEST_VLLM) for choice in choices) == runs
-
-
-def test_what_always_runs_exists() -> None:
-    for start in (
-        *("".join(pair) for choice in (conftest.FIXED, *conftest.CHOICES.values()) for pair in choice.items()),
-    ):
-        file, _, name = start.partition("::")
-        assert list(ROOT.glob(f"{file}*"))
-        assert not name or f"def {re.split(r'[^a-z_]', name)[0]}" in (ROOT / file).read_text(encoding="utf-8")
+    *older, newest = [f"vLLM 0.{minor}.0" for minor in range(installed + 1, beyond)]
+    by_name = {stage.name: stage for stage in stages.everything("--ci")}
+    assert by_name[newest].inputs == ()
+    assert all("impl/kvledger/vllm_glue/" in by_name[name].inputs for name in older)
+    assert f"Mooncake {selection.MOONCAKE}" in by_name
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])
