@@ -30,10 +30,11 @@ MIB, GIB = 1 << 20, 1 << 30
 _LOOPBACK = re.compile(r"127\.[\d.]+|::1|(.*\.)?localhost", re.ASCII)
 
 
-def _per_second(metric: Metric, label: str = "", unit: float = 1.0) -> Callable[[Samples, Samples, str, float], str]:
+def _per_second(metric: Metric, *labels: str, unit: float = 1.0) -> Callable[[Samples, Samples, str, float], str]:
     def shown(now: Samples, before: Samples, engine: str, seconds: float) -> str:
-        key = engine, metric.series(label)
-        return f"{(now.get(key, 0.0) - before.get(key, 0.0)) / seconds / unit:,.1f}"
+        keys = [(engine, metric.series(label)) for label in labels or [""]]
+        growth = sum(now.get(key, 0.0) - before.get(key, 0.0) for key in keys)
+        return f"{growth / seconds / unit:,.1f}"
 
     return shown
 
@@ -114,8 +115,8 @@ ROWS: dict[str, Callable[[Samples, Samples, str, float], str]] = {
     "tokens/s stored, but declined": _per_second(metrics.LOOKUP_TOKENS, "declined"),
     "tokens/s not found": _per_second(metrics.LOOKUP_TOKENS, "miss"),
     "tokens/s without an answer": _per_second(metrics.LOOKUP_TOKENS, "no_answer"),
-    "MiB/s loaded": _per_second(metrics.BYTES, "get", MIB),
-    "MiB/s saved": _per_second(metrics.BYTES, "put", MIB),
+    "MiB/s loaded": _per_second(metrics.BYTES, *metrics.LOADS, unit=MIB),
+    "MiB/s saved": _per_second(metrics.BYTES, "put", unit=MIB),
     "KV blocks held by saves": _value(metrics.PINNED),
     "most that they may hold": _value(metrics.PINNED_LIMIT),
     "store jobs open": _value(metrics.OPEN_JOBS, "store"),

@@ -161,6 +161,8 @@ QUARANTINED = _metric(
 CALL_TIME = _metric(Type.HISTOGRAM, "store_call_seconds", "Time of one call to the store", "rank", "operation")
 OBJECTS = _metric(Type.COUNTER, "objects_total", "Objects by what the store answered", "rank", "operation", "code")
 BYTES = _metric(Type.COUNTER, "bytes_total", "Bytes that the store took or gave", "rank", "operation")
+LOADS = ("get", "read_file")
+"""The operations that load KV: from the store, and from the folder."""
 SHARED_BYTES = _metric(
     Type.COUNTER,
     "shared_memory_bytes_total",

@@ -11,12 +11,12 @@ from kvledger.observe.meter import merge
 from kvledger.observe.metrics import METRICS, SECONDS, SEPARATOR, Metric, Type
 from kvledger.times import STORE_READING_FRESH_S
 
-TOLD: dict[str, tuple[Metric, str, int]] = {
+TOLD: dict[str, tuple[Metric, str | tuple[str, ...], int]] = {
     "hit_tokens": (metrics.LOOKUP_TOKENS, "hit", 1),
     "declined_tokens": (metrics.LOOKUP_TOKENS, "declined", 1),
     "missed_tokens": (metrics.LOOKUP_TOKENS, "miss", 1),
     "unanswered_tokens": (metrics.LOOKUP_TOKENS, "no_answer", 1),
-    "loaded_MiB": (metrics.BYTES, "get", 1 << 20),
+    "loaded_MiB": (metrics.BYTES, metrics.LOADS, 1 << 20),
     "shared_memory_MiB": (metrics.SHARED_BYTES, "get", 1 << 20),
     "saved_MiB": (metrics.BYTES, "put", 1 << 20),
     "faults": (metrics.FAULTS, "", 1),
@@ -26,7 +26,7 @@ TOLD: dict[str, tuple[Metric, str, int]] = {
     "from_store_unknown": (metrics.HIT_TOKENS, metrics.UNKNOWN_TIER, 1),
     "est_compute_saved_s": (metrics.COMPUTE_SAVED, "", 1),
 }
-"""What the log says of an interval: the series of a metric that have this last label (any, if it is empty), and the unit."""
+"""What the log says of an interval: the series of a metric with such a last label (any, if it is empty), and the unit."""
 LONG_S = 10.0
 """A job that is open for longer is told of."""
 
@@ -75,7 +75,7 @@ class Summary(LedgerStats):
             said["evicted_MiB_per_s"] = round(sum(rates) / (1 << 20), 1)
         return said
 
-    def _values(self, metric: Metric, label: str = "") -> list[float]:
+    def _values(self, metric: Metric, label: str | tuple[str, ...] = "") -> list[float]:
         series = ((*name.partition(SEPARATOR), value) for name, value in self.data.items())
         return [value for name, _, labels, value in series if name == metric.name and labels.endswith(label)]
 

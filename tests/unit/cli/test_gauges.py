@@ -99,6 +99,11 @@ def test_the_hit_rate_counts_what_was_not_answered(port: int) -> None:
     assert rows["hit rate"] == "75.0%"
 
 
+def test_loaded_bytes_are_those_from_the_store_and_from_the_folder() -> None:
+    now = {("0", gauges.metrics.BYTES.series(name)): float(1 << 20) for name in ("get", "read_file", "write_file")}
+    assert gauges.ROWS["MiB/s loaded"](now, {}, "0", 1.0) == "2.0"
+
+
 def test_an_engine_that_has_looked_up_nothing_has_no_hit_rate() -> None:
     assert gauges.ROWS["hit rate"]({}, {}, "0", 1.0) == "-"
 

@@ -36,6 +36,11 @@ def test_the_log_adds_up_over_ranks_and_leaves_out_what_did_not_happen():
     assert Summary(told).reduce() == {"hit_tokens": 2048, "saved_MiB": 3.5, "faults": 7}
 
 
+def test_loaded_bytes_are_those_from_the_store_and_from_the_folder():
+    moved = {metrics.BYTES.series("0", operation): 1 << 20 for operation in ("get", "read_file", "write_file")}
+    assert Summary(moved).reduce() == {"loaded_MiB": 2}
+
+
 def test_the_log_is_silent_when_nothing_happened_and_speaks_when_a_job_does_not_end():
     at_rest = {metrics.PINNED.series(): 0, metrics.OLDEST_JOB.series("store"): 0.4}
     assert Summary(at_rest).is_empty()
