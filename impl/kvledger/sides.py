@@ -14,6 +14,7 @@ import torch
 from vllm.config import get_current_vllm_config_or_none
 
 from kvledger.assembly import Parts
+from kvledger.cache.kernel_blocks import check_kernel_blocks, ordered_groups
 from kvledger.cache.plan import plan_groups, plan_nothing
 from kvledger.cache.shared_heads import share_heads
 from kvledger.cache.token_data import without_unsafe_loads
@@ -57,6 +58,7 @@ class Sides:
         self.attachment: LocalStore | None = None
         self._parts = parts
         self._vllm_config = vllm_config
+        self._kv_cache_config = kv_cache_config
         transfer = vllm_config.kv_transfer_config
         settings = settings_here(transfer.kv_connector_extra_config, os.environ)
         self._secrets = read_secrets(settings)  # a bad file shall not start a store first
@@ -155,6 +157,9 @@ class Sides:
 
     def register(self, side: RankSide, kv_caches: dict[str, torch.Tensor]) -> None:
         try:
+            if self._plan.groups:
+                ordered = ordered_groups(self._kv_cache_config, self.keys.heads, self.settings)
+                check_kernel_blocks(ordered, kv_caches, self._plan.num_blocks)
             register_caches(side, kv_caches, self._vllm_config, self.settings, self._plan, self.keys)
             # Only vLLM 0.35 has `on_kv_cache_ready`. An extensible cache has its final memory here already (contract R-18).
             if self._parts.self_tests and side.threads is not None:

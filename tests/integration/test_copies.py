@@ -8,9 +8,12 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
+from kvledger.cache.samples import differing_layer
 from kvledger.cli.stored import by_namespace
 from kvledger.keys import parse_key
+from kvledger.protocol import StepPlan
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.suite.properties import Violation
 from tests.support.earlier import unpack
@@ -96,6 +99,22 @@ def test_loaded_blocks_do_not_pass_the_check(engines):
     assert warm.connector.scheduler_side._copy_check.wants_blocks
     warm.serve("c", [7, *PROMPT])
     assert not warm.connector.scheduler_side._copy_check.wants_blocks
+
+
+@pytest.mark.parametrize(("second_seed", "differ"), [(1, False), (2, True)], ids=["copies", "shares"])
+def test_ranks_compare_only_what_the_step_has_written_of_a_state(engines, second_seed, differ):
+    """vLLM does not clear the block of a state, and a prefill writes only a part of ZAYA's ring of states."""
+    engine = engines(windows=(None, STATE), ranks=2, heads=2, cell_floats=64)
+    samples = []
+    for rank, seed in zip(engine.ranks, (1, second_seed), strict=True):
+        side, (*_, cache) = rank.connector.rank_side, rank.tensors.values()
+        state = cache[3].view(torch.float32).view(-1)
+        state.normal_(generator=torch.Generator().manual_seed(10 + rank.index))
+        side.bind(StepPlan(side._keys.agreement, samples=((1, 3),)))
+        state[: len(state) // 4].normal_(generator=torch.Generator().manual_seed(seed))
+        side.submit_stores(forward_failed=False)
+        samples += side.collect().samples
+    assert (differing_layer(*samples) is not None) == differ
 
 
 # -- objects of 0.3.0 --------------------------------------------------------

@@ -35,6 +35,19 @@ def methods(root: Path, place: str) -> set[str]:
     return {n.name for n in _body(root, place) if isinstance(n, ast.FunctionDef) and n.name[0] != "_"}
 
 
+def subclasses(root: Path, *bases: str) -> set[str]:
+    """These classes, and all that derive from them anywhere in vLLM."""
+    parents_of = []
+    for text in _sources(root).values():
+        for name, listed in re.findall(r"\bclass (\w+)\(([^)]*)\):", text):
+            parents = re.sub(r"\[.*?]", "", listed).split(",")
+            parents_of.append((name, {parent.strip().rpartition(".")[2] for parent in parents}))
+    found = set(bases)
+    while more := {name for name, parents in parents_of if parents & found} - found:
+        found |= more
+    return found
+
+
 def keys(root: Path) -> set[str]:
     """The keys that vLLM reads from the free dictionaries of a request."""
     texts = [text for text in _sources(root).values() if any(name in text for name in _DICTIONARIES)]

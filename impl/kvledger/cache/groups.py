@@ -1,11 +1,15 @@
 """The cache groups that are stored, and which blocks of each group a hit needs."""
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from typing import TYPE_CHECKING
 
 from kvledger.cache.block_order import Order, Woven
 from kvledger.protocol import NO_BLOCK
+
+if TYPE_CHECKING:
+    from kvledger.vllm_glue.compat import StateParts
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,6 +78,8 @@ class GroupPlan:
     """Hits of vLLM's own may end within a block, after a multiple of so many tokens; 0: only behind whole blocks."""
     tail_unit: int = 0
     """So may those of the store."""
+    states: "Mapping[str, StateParts]" = field(default_factory=dict, compare=False)
+    """What the page of each recurrent layer in this process holds. vLLM hands such a page over as bytes."""
 
     @property
     def num_shards(self) -> int:

@@ -114,6 +114,7 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
         ahead=ahead,
         core_unit=core_unit,
         tail_unit=core_unit if not ahead and _have_tails(groups) else 0,
+        states={name: parts for _, group in numbered for name, parts in group.states.items()},
     )
 
 

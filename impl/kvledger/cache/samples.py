@@ -19,10 +19,12 @@ entirely. Of two different heads 0.75 to 0.95 differ."""
 
 
 class LayerSample(NamedTuple):
-    """Values from all over one block of a layer: float32 numbers, or the bytes of a packed cache."""
+    """Values from all over one block of a layer, or one part of its state: float32 numbers, or the bytes of a packed cache."""
 
     name: str
     values: NDArray[Any]
+    written: NDArray[np.bool_] | bool = True
+    """Which values the step has changed. The others may be what an earlier user of the block has left there."""
 
 
 class Sample(NamedTuple):
@@ -37,19 +39,30 @@ class Sample(NamedTuple):
         """Whether all values are zero, as in a block that nobody has written."""
         return not any(layer.values.any() for layer in self.layers)
 
+    @property
+    def is_written(self) -> bool:
+        """Whether the step has changed any value."""
+        return any(np.any(layer.written) for layer in self.layers)
+
+    def as_written(self) -> "Sample":
+        """The sample of a block in which every value counts, because earlier steps have written the rest."""
+        return self._replace(layers=tuple(layer._replace(written=True) for layer in self.layers))
+
 
 def differing_layer(first: Sample, second: Sample) -> str | None:
     """The name of the first layer in which the two ranks hold different values; None if they are copies."""
     if [layer.name for layer in first.layers] != [layer.name for layer in second.layers]:
         return "the list of layers"
     pairs = zip(first.layers, second.layers, strict=True)
-    return next((one.name for one, other in pairs if _differ(one.values, other.values)), None)
+    return next((one.name for one, other in pairs if _differ(one, other)), None)
 
 
-def _differ(first: NDArray[Any], second: NDArray[Any]) -> bool:
+def _differ(one: LayerSample, other: LayerSample) -> bool:
+    first, second = one.values, other.values
     if first.shape != second.shape:
         return True
     used = (first != 0) | (second != 0)  # padding is equal on all ranks, and must not hide a difference
+    used &= one.written | other.written
     if not used.any():
         return False
     if first.dtype == np.uint8:

@@ -13,7 +13,7 @@ from kvledger.cache.ranks import stage_ranks
 from kvledger.errors import ConfigError
 from kvledger.keys import Heads
 from kvledger.settings.config import Settings
-from kvledger.vllm_glue.compat import cache_groups, layer_sizes_differ
+from kvledger.vllm_glue.compat import CacheGroup, cache_groups, layer_sizes_differ
 
 HEAD_MAJOR = ("LBHNC", "BLHNC")
 """Layouts of vLLM's in which a block keeps each head in one piece, and a layer's heads side by side."""
@@ -42,9 +42,8 @@ def share_heads(
     if latent and plan.replicas == ranks and not heads_differ(vllm_config):
         return plan, Heads(1, 1)  # MLA: every rank holds all of it
     total = vllm_config.model_config.get_total_num_kv_heads()
-    heads = [group.heads for group in groups]
     shards = min(tp, total)
-    obstacle = _obstacle(vllm_config, kv_cache_config, settings, heads, total)
+    obstacle = _obstacle(vllm_config, kv_cache_config, settings, groups, total)
     if not obstacle and any(group.replicas % (ranks // shards) for group in plan.groups):
         # With as many ranks as heads, a recurrent state passes here. Its shape is in the namespace, so no other size reads it.
         obstacle = (
@@ -59,12 +58,18 @@ def share_heads(
 
 
 def _obstacle(
-    vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig", settings: Settings, heads: list[int], total: int
+    vllm_config: "VllmConfig",
+    kv_cache_config: "KVCacheConfig",
+    settings: Settings,
+    groups: list[CacheGroup],
+    total: int,
 ) -> str:
     """Why engines of other tensor parallel sizes cannot read these objects; empty if they can."""
     tp = vllm_config.parallel_config.tensor_parallel_size
     if settings.secret_file is not None:
         return "an object that is sealed with secret_file can only be read as a whole"
+    if any(group.has_nvfp4 for group in groups):
+        return "an NVFP4 page keeps its keys, values and scales apart, so no part of it is one head"
     if heads_differ(vllm_config):
         return "the draft model has other KV heads than the served one"
     if vllm_config.parallel_config.decode_context_parallel_size > 1:
@@ -74,7 +79,7 @@ def _obstacle(
         return f"the KV cache has the layout {layout}, in which only transfer_mode staged can separate the heads"
     if settings.integrity == "crc32c":
         return "integrity crc32c keeps the namespace of earlier releases, in which a checksum covers a whole object"
-    if not total or max(tp, total) % min(tp, total) or any(n != max(1, total // tp) for n in heads):
+    if not total or max(tp, total) % min(tp, total) or any(group.heads != max(1, total // tp) for group in groups):
         return f"not every cache group has the model's {total} KV heads, divided among ranks"
     if layer_sizes_differ(kv_cache_config):
         return "layers have caches of different sizes"

@@ -1,8 +1,8 @@
 """The namespace fingerprint: everything that decides what the bytes under a key mean.
 
 Scheduler and ranks compute it from their own configuration and files, and then compare it. The scheduler takes from a rank
-only the facts that vLLM rewrites there (`facts_of_worker`). Two engines with any difference in it never see each other's objects.
-`docs/identity.md` says which fact stands for what.
+only the facts that vLLM rewrites there, or that its GPU decides (`facts_of_worker`). Two engines with any difference in it
+never see each other's objects. `docs/identity.md` says which fact stands for what.
 """
 
 import copy
@@ -15,8 +15,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from kvledger.cache.groups import GroupPlan
+from kvledger.cache.kernel_blocks import kernel_block_facts, ordered_groups
 from kvledger.cache.layout_choice import layout_in_namespace
 from kvledger.identity import hash_seed
+from kvledger.identity.formats import fp8_of_other_caches, page_formats
 from kvledger.identity.model import config_facts, model_facts
 from kvledger.keys import CHECKED, COMPRESSED, SEALED, UNCHECKED, Heads, KeySpace, fingerprint
 from kvledger.secret import Secret
@@ -29,11 +31,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Names for the model's own type, and for one type: the spec says which it is.
-_PLAIN_CACHE = ("auto", "float16", "bfloat16", "float32", "half", "float")
-_FP8_E4M3 = ("fp8", "fp8_e4m3")
-
-
 _OF_ONE_RANK = ("num_kv_heads", "page_size_padded")
 """Fields of a spec that the tensor parallel size decides."""
 _OF_ONE_STAGE = ("num_kv_heads", "page_size_padded", "head_size", "head_size_v")
@@ -41,9 +38,13 @@ _OF_ONE_STAGE = ("num_kv_heads", "page_size_padded", "head_size", "head_size_v")
 
 
 def _cache(
-    vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig", plan: GroupPlan, heads: Heads | None
+    vllm_config: "VllmConfig",
+    kv_cache_config: "KVCacheConfig",
+    plan: GroupPlan,
+    heads: Heads | None,
+    formats: dict[str, Any],
 ) -> dict[str, Any]:
-    """How the cache stores numbers: the resolved spec and layout, and the types."""
+    """How the cache stores numbers: the resolved spec and layout, and the formats of its pages."""
     specs = [cache_groups(kv_cache_config)[group.index].facts for group in plan.groups]
     stages = vllm_config.parallel_config.pipeline_parallel_size
     left_out = _OF_ONE_STAGE if stages > 1 else _OF_ONE_RANK if heads is not None else ()
@@ -53,30 +54,20 @@ def _cache(
         "layout": layout_in_namespace(vllm_config, str(kv_cache_config.kv_cache_layout)),
         "skipped_layers": sorted(map(str, vllm_config.cache_config.kv_cache_dtype_skip_layers)),
         "runtime_scales": False,  # no supported vLLM has them; without this fact every namespace would change
-    } | _cache_types(vllm_config)
-
-
-def _cache_types(vllm_config: "VllmConfig") -> dict[str, str]:
-    from vllm.platforms import current_platform
-
-    chosen = str(vllm_config.cache_config.cache_dtype)
-    dtype = "" if chosen in _PLAIN_CACHE else "fp8_e4m3" if chosen in _FP8_E4M3 else chosen
-    return {
-        "dtype": dtype,
-        "fp8": str(current_platform.fp8_dtype()) if dtype else "",
-        "indexer": str(vllm_config.attention_config.indexer_kv_dtype),
+        **formats,
+        "fp8": formats["fp8"] or fp8_of_other_caches(kv_cache_config),
     }
 
 
 def facts_of_worker(worker: Any) -> dict[str, Any]:
     """Runs in a rank: the parts of the facts that vLLM may rewrite while it builds the model (contract G27).
 
-    A checkpoint or an attention backend may choose the cache's type. Model classes edit the parsed configuration, which
-    counts where no file and no commit stands for it.
+    A checkpoint or an attention backend may choose the cache's type, and the GPU its format. Model classes edit the parsed
+    configuration, which counts where no file and no commit stands for it.
     """
     config = worker.vllm_config
     parsed = config_facts(config.model_config, config.load_config).get("file")
-    return {"cache": _cache_types(config), "config": {"file": parsed} if parsed else {}}
+    return {"cache": page_formats(config), "config": {"file": parsed} if parsed else {}}
 
 
 def _has_weights_of_peers() -> bool:
@@ -118,7 +109,7 @@ def _heads(heads: Heads, settings: Settings) -> str:
 def _machine(vllm_config: "VllmConfig") -> dict[str, Any]:
     """What platform and kernels make of the cache's bytes beyond spec and layout.
 
-    Elsewhere than on ROCm vLLM's own backends keep what spec and layout say, so that choosing one explicitly changes
+    Elsewhere than on ROCm vLLM's own backends keep what the fact `cache` says, so that choosing one explicitly changes
     nothing. On ROCm they pack keys in ways of their own.
     """
     from vllm.platforms import current_platform
@@ -173,16 +164,23 @@ def namespace_facts(
     plan: GroupPlan,
     settings: Settings,
     heads: Heads | None = None,
+    *,
+    of_ranks: dict[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """The facts behind the fingerprint, by name.
+    """The facts behind the fingerprint, by name. `of_ranks`: in the scheduler, what `facts_of_worker` has returned.
 
     Raises:
         ConfigError: see `model_facts`.
     """
+    of_model = model_facts(vllm_config.model_config, _load_config(vllm_config), settings)
+    if of_ranks:
+        of_model["config"] |= of_ranks["config"]
+    formats = of_ranks["cache"] if of_ranks else page_formats(vllm_config)
+    kernel_blocks = kernel_block_facts(ordered_groups(kv_cache_config, heads, settings))
     return (
-        model_facts(vllm_config.model_config, _load_config(vllm_config), settings)
+        of_model
         | {
-            "cache": _cache(vllm_config, kv_cache_config, plan, heads),
+            "cache": _cache(vllm_config, kv_cache_config, plan, heads, formats) | kernel_blocks,
             "layers": _layers(vllm_config, plan),
             "blocks": [plan.hash_block_size, str(vllm_config.cache_config.prefix_caching_hash_algo)],
             "tp": _tensor_parallel(vllm_config) if heads is None else _heads(heads, settings),
@@ -210,9 +208,7 @@ def build_keys(
 
     `of_ranks`: in the scheduler, what `facts_of_worker` has returned.
     """
-    facts = namespace_facts(vllm_config, kv_cache_config, plan, settings, heads)
-    for name, rewritten in (of_ranks or {}).items():
-        facts[name] |= rewritten
+    facts = namespace_facts(vllm_config, kv_cache_config, plan, settings, heads, of_ranks=of_ranks)
     namespace = fingerprint(facts)
     digests = " ".join(f"{name}={fingerprint({name: value})[:8]}" for name, value in facts.items() if value)
     function = str(vllm_config.cache_config.prefix_caching_hash_algo)

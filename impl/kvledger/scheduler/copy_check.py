@@ -1,8 +1,8 @@
 """Checks on real KV that ranks which count as copies hold the same bytes. It protects models that kvledger has never seen.
 
-The first step that computes a full block of such a group asks every rank for a sample of that block. Store jobs wait here until
-the samples have agreed, which takes a step or two. After that the check costs nothing. If the samples differ, the engine
-neither stores nor loads any more. Spec: `Copies`.
+The first step that computes a full block of such a group asks every rank for a sample of that block. Only values that a step
+has written count. Store jobs wait here until the samples have agreed, which takes a step or two. After that the check costs
+nothing. If the samples differ, the engine neither stores nor loads any more. Spec: `Copies`.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -34,6 +34,8 @@ class CopyCheck:
         self._asked: dict[int, tuple[Group, dict[int, Sample]]] = {}
         """Groups whose samples are on their way, with the samples so far by rank."""
         self._blank = dict.fromkeys(self._open, 0)
+        self._begun_earlier: set[int] = set()
+        """Asked groups whose block the step only completes. The step alone may change too few values for a verdict."""
         self._held: list[Job] = []
         self.difference: str | None = None
         """What the samples have shown, if ranks differ."""
@@ -60,6 +62,8 @@ class CopyCheck:
             index = (end - 1) // group.block_size if group.recurrent else end // group.block_size - 1
             if (index + 1) * group.block_size > begin and (block_id := tables[group.index][index]) != NO_BLOCK:
                 self.ask(group.index)
+                if not group.recurrent and index * group.block_size < begin:
+                    self._begun_earlier.add(group.index)
                 chosen.append((group.index, block_id))
         return chosen
 
@@ -77,9 +81,10 @@ class CopyCheck:
             group, by_rank = self._asked.get(sample.group, (None, {}))
             if group is None or sample.rank in by_rank:
                 raise ProtocolError(f"nobody asked for a sample of group {sample.group}", rank=sample.rank)
-            by_rank[sample.rank] = sample
+            by_rank[sample.rank] = sample.as_written() if group.index in self._begun_earlier else sample
             if len(by_rank) == self._plan.num_ranks:
                 del self._asked[group.index]
+                self._begun_earlier.discard(group.index)
                 self._judge(group, by_rank)
 
     def _judge(self, group: Group, by_rank: dict[int, Sample]) -> None:
@@ -96,7 +101,7 @@ class CopyCheck:
         if not all(sample.layers for sample in samples):
             return True
         if not all(sample.is_blank for sample in samples):
-            return False
+            return not any(sample.is_written for sample in samples)
         self._blank[group.index] += 1
         return self._blank[group.index] < BLANK_SAMPLES
 

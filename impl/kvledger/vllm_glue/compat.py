@@ -5,6 +5,7 @@ checks at start that the names exist.
 """
 
 import dataclasses
+import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,7 @@ from packaging.version import InvalidVersion, Version
 from kvledger.settings.releases import unusable_vllm
 
 if TYPE_CHECKING:
+    import torch
     from vllm.config import SpeculativeConfig, VllmConfig
     from vllm.v1.core.block_pool import BlockPool
     from vllm.v1.core.kv_cache_manager import KVCacheManager
@@ -68,14 +70,24 @@ KINDS = {
     "FullAttentionManager of MLAAttentionSpec": "all",
     "FullAttentionManager of SelfAddressedMLASpec": "all",
     "FullAttentionManager of HiddenStateCacheSpec": "all",
+    "FullAttentionManager of NVFP4AttentionSpec": "all",
+    "FullAttentionManager of SdsaCoreSpec": "all",
+    "FullAttentionManager of SdsaIndexerSpec": "all",
     "SinkFullAttentionManager of AttentionSpec": "all",
     "SlidingWindowManager of AttentionSpec": "window",
     "SlidingWindowManager of MLAAttentionSpec": "window",
+    "SlidingWindowManager of NVFP4AttentionSpec": "window",
     "DFlashSlidingWindowManager of AttentionSpec": "last window",
+    "DFlashSlidingWindowManager of NVFP4AttentionSpec": "last window",
     "ChunkedLocalAttentionManager of AttentionSpec": "chunk",
+    "ChunkedLocalAttentionManager of NVFP4AttentionSpec": "chunk",
     "MambaManager of MambaSpec": "state",
 }
 """The kinds whose content depends on the tokens alone. A subclass is another kind: R-SWA derives from full attention."""
+
+
+StateParts = tuple[tuple[int, "torch.dtype"], ...]
+"""The parts of a recurrent state, as they follow each other in a page: how many numbers each has, and their type."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,6 +99,11 @@ class LayerKind:
     is_one_kv_head: bool = False
     """Whether a rank holds the keys and values of one ordinary attention head."""
     head_size: int = 0
+    is_nvfp4: bool = False
+    is_bytes: bool = False
+    """Whether the spec has a type of one byte. Such a cache is quantized, in a format that the spec need not name."""
+    kernel_tokens: int = 0
+    """The tokens of a block that the layer's kernel takes at a time."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,6 +134,17 @@ class CacheGroup:
     has_draft: bool = False
     facts: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """For the namespace. They are those of the first layer, because older schedulers know no other layer."""
+    states: Mapping[str, "StateParts"] = dataclasses.field(default_factory=dict)
+    """Recurrent state only: what the page of each layer in this process holds."""
+
+    @property
+    def layers_known_everywhere(self) -> tuple[LayerKind, ...]:
+        """The kinds that keys may depend on. Up to 0.34 a rank knows more of them than the scheduler."""
+        return self.layer_kinds if self.names_every_kind else self.layer_kinds[:1]
+
+    @property
+    def has_nvfp4(self) -> bool:
+        return any(layer.is_nvfp4 for layer in self.layers_known_everywhere)
 
 
 def cache_groups(kv_cache_config: "KVCacheConfig") -> list[CacheGroup]:
@@ -159,6 +187,17 @@ def layer_sizes_differ(kv_cache_config: "KVCacheConfig") -> bool:
     return len(sizes) > 1
 
 
+def has_byte_cache(kv_cache_config: "KVCacheConfig") -> bool:
+    """Whether some attention layer may have a type of one byte. The scheduler and the ranks must get the same answer.
+
+    Up to 0.34 the scheduler sees only a group's first layer. A second kind of cache then shows by its size.
+    """
+    groups = [group for group in cache_groups(kv_cache_config) if group.stored]
+    if any(layer.is_bytes for group in groups for layer in group.layers_known_everywhere):
+        return True
+    return not all(group.names_every_kind for group in groups) and layer_sizes_differ(kv_cache_config)
+
+
 def _distinct_specs(kv_cache_config: "KVCacheConfig", index: int) -> list[Any]:
     """The different specs of a group's layers, on all pipeline stages. 0.36 moved them out of the group."""
     group = kv_cache_config.kv_cache_groups[index]
@@ -171,7 +210,9 @@ def _distinct_specs(kv_cache_config: "KVCacheConfig", index: int) -> list[Any]:
 def _specified(group: Any) -> CacheGroup:
     """Up to 0.34."""
     whole = group.kv_cache_spec
-    specs = list(whole.kv_cache_specs.values()) if type(whole).__name__ == "UniformTypeKVCacheSpecs" else [whole]
+    is_mixed = type(whole).__name__ == "UniformTypeKVCacheSpecs"
+    by_layer = whole.kv_cache_specs if is_mixed else dict.fromkeys(group.layer_names, whole)
+    specs = list(by_layer.values()) if is_mixed else [whole]
     kinds = [_name(type(spec)) + (" (non-causal)" if _fields(spec).get("non_causal") else "") for spec in specs]
     found = _translated(group, kinds, specs[0], _fields(specs[0]), cacheable=whole.prefix_cacheable)
     return dataclasses.replace(
@@ -179,6 +220,7 @@ def _specified(group: Any) -> CacheGroup:
         has_draft=group.is_eagle_group,
         replay_tokens=whole.prefix_replay_tokens,
         layer_kinds=tuple(map(_layer_kind, specs)),
+        states=_states(by_layer) if found.state_mode else {},
     )
 
 
@@ -189,12 +231,18 @@ def _managed(group: Any, specs: list[Any]) -> CacheGroup:
     values |= {"block_size": group.block_size, "dcp_sharded": group.dcp_sharded}
     if KINDS.get(kinds[0]) == "state":
         values["mamba_cache_mode"] = "align" if values["enable_prefix_caching"] else "none"
+    found = _translated(group, kinds, specs[0], values, cacheable=group.prefix_cacheable)
     return dataclasses.replace(
-        _translated(group, kinds, specs[0], values, cacheable=group.prefix_cacheable),
+        found,
         replay_tokens=group.prefix_replay_tokens,
         layer_kinds=tuple(map(_layer_kind, specs)),
         names_every_kind=True,
+        states=_states(group.kv_cache_specs) if found.state_mode else {},
     )
+
+
+def _states(specs: Mapping[str, Any]) -> dict[str, StateParts]:
+    return {name: tuple(zip(map(math.prod, spec.shapes), spec.dtypes, strict=False)) for name, spec in specs.items()}
 
 
 def _layer_kind(spec: Any) -> LayerKind:
@@ -208,7 +256,16 @@ def _layer_kind(spec: Any) -> LayerKind:
         max_shards=values.get("max_tp_shards"),
         is_one_kv_head=has_keys_and_values and values.get("num_kv_heads") == 1,
         head_size=values.get("head_size", 0),
+        is_nvfp4="kv_quant_mode" in values and values["kv_quant_mode"].is_nvfp4,
+        is_bytes="dtype" in values and values["dtype"].itemsize == 1,
+        kernel_tokens=_kernel_tokens(spec),
     )
+
+
+def _kernel_tokens(spec: Any) -> int:
+    """A spec announces kernel blocks of up to n tokens as the alignment `MultipleOf(n)`. Other alignments count bytes."""
+    largest = getattr(getattr(spec, "block_stride_alignment", None), "base", spec.block_size)
+    return math.gcd(largest, spec.block_size)
 
 
 def _translated(group: Any, kinds: list[str], spec: Any, values: dict[str, Any], *, cacheable: bool) -> CacheGroup:

@@ -108,7 +108,7 @@ def register_caches(
         for device_type in {tensor.device.type for layers in stored.values() for tensor in layers.values()}:
             check_allocator(settings.protocol, device_type, cumem=vllm_config.model_config.enable_cumem_allocator)
             check_direct(device_type, installed_distribution())
-    side.register(stored, plan.num_blocks)
+    side.register(stored, plan.num_blocks, plan.states)
 
 
 def share_memory(

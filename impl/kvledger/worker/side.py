@@ -29,6 +29,7 @@ from kvledger.observe.meter import Figures, Meter
 from kvledger.protocol import Abandoned, Copied, Job, Kind, RankLedger, RankSnapshot, RankView, Report, StepPlan
 from kvledger.settings.config import Settings
 from kvledger.times import FENCE_SHARE, SLOT_SHARE
+from kvledger.vllm_glue.compat import StateParts
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 from kvledger.worker.clock import RunningClock
 from kvledger.worker.fence import Fence, record_fence
@@ -37,7 +38,7 @@ from kvledger.worker.memory.copy_loop import Unusable
 from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
-from kvledger.worker.memory.sampling import take_sample
+from kvledger.worker.memory.sampling import since, take_sample
 from kvledger.worker.transfer.context import RANGES_PER_CALL, RankContext
 from kvledger.worker.transfer.direct_threads import DirectThreads
 from kvledger.worker.transfer.keeper import FolderKeeper
@@ -148,7 +149,9 @@ class RankSide:
         self._threads: TransferThreads | None = None
         self._device = torch.device("cpu")
         self._layouts: dict[int, CacheLayout] = {}
-        self._to_sample: tuple[tuple[int, int], ...] = ()
+        self._states: Mapping[str, StateParts] = {}
+        self._to_sample: list[tuple[int, int, tuple[LayerSample, ...]]] = []
+        """Each group and block that this step samples, with the sample from before its forward."""
         self._fences: dict[int, Fence] = {}
         self._before_forward = Fence(None)
         self._told: dict[int, Job] = {}
@@ -164,10 +167,15 @@ class RankSide:
 
     # -- start -------------------------------------------------------------
 
-    def register(self, kv_caches: Mapping[int, Mapping[str, torch.Tensor]], num_blocks: int) -> None:
+    def register(
+        self,
+        kv_caches: Mapping[int, Mapping[str, torch.Tensor]],
+        num_blocks: int,
+        states: Mapping[str, StateParts] | None = None,
+    ) -> None:
         """Lay out the KV cache, register memory with the store, start the threads (vLLM hook `register_kv_caches`).
 
-        `kv_caches`: by cache group, layer name → tensor.
+        `kv_caches`: by cache group, layer name → tensor. `states`: see `GroupPlan.states`.
 
         A rank without KV layers starts no thread and drops every job it is told.
 
@@ -213,6 +221,7 @@ class RankSide:
             locations=self._locations,
         )
         self._device, self._layouts = context.device, layouts
+        self._states = states or {}
         settings = self._settings.fitted_to(context.largest.object_bytes + context.bytes_beside_kv)
         if self._direct:
             self._threads = DirectThreads(settings, context, self._take_fence)
@@ -297,7 +306,7 @@ class RankSide:
             )
         self._drop_told("never submitted")
         self._answer_samples(computed=False)
-        self._to_sample = plan.samples
+        self._to_sample = [(group, block_id, self._sample(group, block_id)) for group, block_id in plan.samples]
         self._forward = plan.forward
         self._told = {job.job_id: job for job in plan.jobs}
         if plan.jobs:
@@ -337,16 +346,16 @@ class RankSide:
 
     def _answer_samples(self, *, computed: bool) -> None:
         """`Answer` of the model `Copies`: each question gets one answer, also if the step has computed nothing."""
-        asked, self._to_sample = self._to_sample, ()
-        for group, block_id in asked:
-            layers = self._sample(group, block_id) if computed else ()
+        asked, self._to_sample = self._to_sample, []
+        for group, block_id, before in asked:
+            layers = since(before, self._sample(group, block_id)) if computed else ()
             self._results.samples.append(Sample(group, self._rank, layers))
 
     def _sample(self, group: int, block_id: int) -> tuple[LayerSample, ...]:
-        """This waits for the device, once for each group. The block needs no pin, because no later step has begun."""
+        """This waits for the device, twice for each group. The block needs no pin, because no later step has begun."""
         with self._faults.contained("sampling a block"):
             self._record_fence(self._device).wait(self._settings.transfer_timeout_s)
-            return take_sample(self._layouts[group].layers, block_id)
+            return take_sample(self._layouts[group].layers, block_id, self._states)
         return ()
 
     def _accept(self, kind: Kind) -> None:

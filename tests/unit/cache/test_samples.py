@@ -5,7 +5,7 @@ import torch
 
 from kvledger.cache.samples import Sample, differing_layer
 from kvledger.worker.memory.layout import layer_layout
-from kvledger.worker.memory.sampling import VALUES_PER_LAYER, take_sample
+from kvledger.worker.memory.sampling import VALUES_PER_LAYER, since, take_sample
 
 BLOCKS = 3
 TYPES = {
@@ -30,7 +30,7 @@ def head(seed):
 
 def sample(*caches, block_id=1):
     layers = [layer_layout(f"layer{number}", cache, BLOCKS) for number, cache in enumerate(caches)]
-    return Sample(0, 0, take_sample(layers, block_id))
+    return Sample(0, 0, take_sample(layers, block_id, {}))
 
 
 @pytest.mark.parametrize("stored_as", TYPES.values(), ids=TYPES)
@@ -76,3 +76,46 @@ def test_a_sample_is_small_and_comes_from_the_one_block(shape):
     (cache[8:] if shape[0] > 2 else cache[:, 2]).fill_(7)
     (layer,) = sample(cache, block_id=2).layers
     assert layer.values.tolist() == [7] * VALUES_PER_LAYER
+
+
+def sample_of_step(cache, write, state=None):
+    """The sample of a step that calls `write`. With `state` vLLM hands the cache over as bytes."""
+    page = cache if state is None else cache.view(torch.int8).view(BLOCKS, 1, 1, -1)
+    layers, states = [layer_layout("layer0", page, BLOCKS)], {"layer0": state} if state else {}
+    before = take_sample(layers, 1, states)
+    write(cache)
+    return Sample(0, 0, since(before, take_sample(layers, 1, states)))
+
+
+@pytest.mark.parametrize(("second_head", "layer"), [(1, None), (2, "layer0")])
+@pytest.mark.parametrize("left_over", [head, lambda seed: head(seed).fill_(torch.nan if seed == 5 else 1)])
+def test_only_what_the_step_has_written_counts(left_over, second_head, layer):
+    """A prefill writes two rows of ZAYA's ring of states. The other rows hold each rank's old KV, or equal zeros."""
+
+    def rank(seed, old):
+        return sample_of_step(left_over(old), lambda cache: cache[:, :, :1].copy_(head(seed)[:, :, :1]))
+
+    assert differing_layer(rank(1, 5), rank(second_head, 6)) == layer
+
+
+def test_a_rank_differs_if_only_the_other_has_written():
+    idle, busy = sample_of_step(head(1), lambda _: None), sample_of_step(head(1), lambda cache: cache.copy_(head(2)))
+    assert (idle.is_written, busy.is_written) == (False, True)
+    assert differing_layer(idle, busy) == differing_layer(busy, idle) == "layer0"
+
+
+@pytest.mark.parametrize(
+    "stored_as", [TYPES[name] for name in ("float32", "int8", "fp8")], ids=["float32", "int8", "fp8"]
+)
+def test_each_part_of_a_state_is_compared_in_its_own_type(stored_as):
+    """Mamba2 has a small convolution state, a large state, and with 8 bits a float32 scale for each row."""
+
+    def rank(conv_seed, error):
+        noise = error * torch.randn(head(1).shape, generator=torch.Generator().manual_seed(9))
+        parts = [head(conv_seed)[..., 8:16].bfloat16(), stored_as(head(1) + noise), (head(2) + noise)[..., :4]]
+        page = torch.cat([part.flatten(1).view(torch.int8) for part in parts], dim=1)
+        state = tuple((part[0].numel(), part.dtype) for part in parts)
+        return sample_of_step(torch.zeros_like(page), lambda cache: cache.copy_(page), state)
+
+    assert differing_layer(rank(3, 0), rank(3, 0.02)) is None
+    assert differing_layer(rank(3, 0), rank(4, 0)) == "layer0"

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from vllm.v1.kv_cache_interface import KVQuantMode
 
 from kvledger.cache.shared_heads import share_heads
 from kvledger.keys import Heads
@@ -24,6 +25,7 @@ def shared(
     mla: bool = False,
     divided: int = 1,
     layout: str = "LBNHC",
+    quantized: KVQuantMode = KVQuantMode.NONE,
     **extra: Any,
 ) -> Heads | None:
     """How a model with so many KV heads is shared, with a draft model in its cache group if that has any; `divided`: among
@@ -42,7 +44,9 @@ def shared(
         speculative_config=speculative if draft else None,
     )
     heads = {"num_kv_heads": max(1, total // tp), "max_tp_shards": 1 if mla else None}
-    group = make_group(["layer"], None, block_size=4, head_size=8, dtype=torch.float32, **heads)
+    group = make_group(
+        ["layer"], None, block_size=4, head_size=8, dtype=torch.float32, kv_quant_mode=quantized, **heads
+    )
     cache = cache_of(group)
     cache.kv_cache_layout = layout
     plan = replace(make_plan(replace(full(), replicas=max(1, tp // total))), num_ranks=tp)
@@ -74,3 +78,11 @@ def test_direct_transfers_are_shared_where_a_block_has_each_head_in_one_piece():
     assert shared(2, 1, transfer_mode="direct", layout="LBNHC") == Heads(1, 1)
     with refuses("share_tp", "on", naming="LBNHC"):
         shared(2, 4, transfer_mode="direct", layout="LBNHC", share_tp="on")
+
+
+def test_nvfp4_is_not_shared_although_its_spec_has_a_slot_for_each_head():
+    """As in the SDSA layers of Nemotron Shortcut."""
+    assert shared(2, 4, quantized=KVQuantMode.FP8_PER_TENSOR) == Heads(4, 2)
+    assert shared(2, 4, quantized=KVQuantMode.NVFP4) is None
+    with refuses("share_tp", "on", naming="NVFP4"):
+        shared(2, 4, quantized=KVQuantMode.NVFP4, share_tp="on")

@@ -96,8 +96,12 @@ def engine_facts(
 ) -> dict[str, Any]:
     """The facts of an engine that serves `model`; `change` is what vLLM would have decided elsewhere than here."""
     usual = {"dtype": "float32", "block_size": 32, "max_model_len": 64, "enforce_eager": True}
-    # No model runs here. From 0.34 on, the runner for CPUs would refuse draft models.
-    with mock.patch.object(VllmConfig, "_validate_model_runner", create=True):
+    with (
+        # No model runs here. From 0.34 on, the runner for CPUs would refuse draft models.
+        mock.patch.object(VllmConfig, "_validate_model_runner", create=True),
+        # vLLM would inspect each new class of models in a new process, which imports all of vLLM again.
+        mock.patch("vllm.model_executor.models.registry._run_in_subprocess", lambda inspect: inspect()),
+    ):
         config = EngineArgs(model=str(model), skip_tokenizer_init=True, **usual | engine).create_engine_config()
     group = Layer().group(
         LAYERS,

@@ -71,6 +71,7 @@ def device(monkeypatch) -> Fields:
     device = Fields(device_name="cuda", is_cuda=lambda: False, is_rocm=lambda: False, fp8_dtype=lambda: "e4m3fn")
     monkeypatch.setattr("vllm.platforms.current_platform", device)
     monkeypatch.setattr("kvledger.identity.namespace.cache_groups", lambda cache: cache.kv_cache_groups)
+    monkeypatch.setattr("kvledger.identity.namespace.ordered_groups", lambda *_: {})
     return device
 
 
@@ -78,7 +79,7 @@ def engine(*, groups=(1,), heads=None, settings=None, **changed: Any) -> tuple[A
     """The arguments of `build_keys`."""
     parts: dict[str, dict[str, Any]] = {
         "cache": {"cache_dtype": "auto", "prefix_caching_hash_algo": "sha256", "kv_cache_dtype_skip_layers": []},
-        "attention": {"backend": None, "indexer_kv_dtype": "auto"},
+        "attention": {"backend": None, "indexer_kv_dtype": "auto", "backend_per_kind": {}},
         "device": {"device_type": "cuda"},
         "parallel": {
             "tensor_parallel_size": 8,
@@ -142,12 +143,14 @@ def test_facts_of_the_machine_and_its_environment(device, monkeypatch):
     cpu = {"platform": "cuda", "machine": platform.machine(), "amx": torch.cpu._is_amx_tile_supported()}
     assert facts(device={"device_type": "cpu"}, attention=plugin)["machine"] == cpu | {"backend": "a.B"}
     device.is_rocm = lambda: True
+    monkeypatch.setattr("kvledger.identity.formats.has_byte_cache", lambda _: False)
     assert facts()["machine"] == {"platform": "cuda", "backend": "", "environment": {"VLLM_ROCM_X": "1"}}
 
 
 @pytest.mark.parametrize("own", [{}, {"parallel_drafting": True, "draft_load_config": LoadConfig("sharded_state")}])
 def test_facts_of_a_draft_model(own):
     usual = {"method": "eagle", "draft_model_config": model()[0], "draft_load_config": None, "parallel_drafting": False}
+    usual |= {"kv_cache_dtype": None}
     draft = facts(speculative_config=Fields(uses_draft_kv_cache=lambda: True, **usual | own))["draft"]
     assert draft == {"method": "eagle", "parallel": bool(own), "model": of_model("sharded_state" if own else "auto")}
 

@@ -3,13 +3,15 @@
 import re
 import tomllib
 from pathlib import Path
+from typing import get_args
 
 import pytest
+from vllm.config.cache import CacheDType
 
 from kvledger.cache import layout_choice
-from kvledger.identity import model, namespace
+from kvledger.identity import formats, model, namespace
 from kvledger.identity.rank_calls import HARMLESS_CALLS, WEIGHT_CALLS
-from kvledger.vllm_glue.compat import _NEWER_FACTS
+from kvledger.vllm_glue.compat import _NEWER_FACTS, KINDS
 from tests.support import vllm_source as source
 
 CLASSES = tomllib.loads(Path(__file__).with_name("vllm_inputs.toml").read_text(encoding="utf-8"))
@@ -24,7 +26,8 @@ def methods(*places):
 
 
 def rewritten_facts(root):
-    code = "".join(Path(module.__file__).read_text(encoding="utf-8") for module in (model, namespace, layout_choice))
+    modules = (formats, model, namespace, layout_choice)
+    code = "".join(Path(module.__file__).read_text(encoding="utf-8") for module in modules)
     read = {*re.findall(r'[."](\w+)', code), *(name for _, name, _ in _NEWER_FACTS)}
     return source.written_in_ranks(root) & read
 
@@ -37,6 +40,8 @@ FOUND = {
     "keys": source.keys,
     "engine_calls": methods(*(f"v1/engine/core.py:{c}" for c in ("EngineCore", "EngineCoreProc", "DPEngineCoreProc"))),
     "rewritten": rewritten_facts,
+    "caches": lambda root: source.subclasses(root, "KVCacheSpec", "SingleTypeKVCacheManager"),
+    "cache_types": lambda _: set(get_args(CacheDType)),
 }
 
 
@@ -47,6 +52,10 @@ def test_every_input_is_classified_once(kind):
     assert sorted(found - set(classified)) == [], f"classify these under [{kind}] in vllm_inputs.toml"
     assert len(classified) == len(set(classified))
     assert len(found) > len(classified) / 2, "the search no longer understands vLLM's source"
+
+
+def test_the_stored_classes_are_those_that_kvledger_accepts():
+    assert set(CLASSES["caches"]["stored"].split()) == {name for kind in KINDS for name in kind.split(" of ")}
 
 
 def test_every_call_to_the_ranks_is_classified():
@@ -64,6 +73,9 @@ def test_the_search_finds_new_inputs_in_the_ways_that_vllm_writes_them(tmp_path)
         "def read(request, cache_config):\n"
         "    given = request.kv_transfer_params or {}\n"
         '    cache_config.prefix_caching_hash_algo = given.get("first"), request.params.extra_args["second"], KEY in given\n'
+        "class Derived(\n    Mixin[int, str], specs.KVCacheSpec\n):\n    class Params(KVCacheSpec.Params): ...\n"
+        "class Further(Derived): ...\n"
     )
     assert source.keys(tmp_path) == {"first", "second", "third"}
     assert rewritten_facts(tmp_path) == {"prefix_caching_hash_algo"}
+    assert source.subclasses(tmp_path, "KVCacheSpec") == {"KVCacheSpec", "Derived", "Further"}

@@ -67,3 +67,29 @@ def test_a_second_sample_of_one_rank_is_refused():
     check.ask(0)
     with pytest.raises(ProtocolError, match="nobody asked"):
         check.answer([Sample(0, 0), Sample(0, 0)])
+
+
+def answer_with_old_values(check, group):
+    """The ranks hold different values, and the step has changed none of them."""
+    layers = (LayerSample("layer", np.full(4, value, np.float32), np.zeros(4, bool)) for value in (1, 9))
+    check.answer([Sample(group, rank, (layer,)) for rank, layer in enumerate(layers)])
+
+
+def test_a_block_that_no_step_has_changed_never_passes_and_never_differs():
+    check = make_check(plans.full(), replace(STATE, replicas=2))
+    for _ in range(BLANK_SAMPLES + 1):
+        assert choose(check, 9, 1) == [(1, 23)]
+        answer_with_old_values(check, 1)
+    assert (check.wants_blocks, check.difference) == (True, None)
+
+
+def test_all_of_a_block_counts_if_earlier_steps_have_written_its_first_tokens():
+    check = make_check(FULL)
+    choose(check, 3, 1)
+    check.answer([Sample(0, 0), Sample(0, 1)])
+    choose(check, 4, 4)
+    answer_with_old_values(check, 0)
+    assert check.difference is None
+    choose(check, 11, 1)
+    answer_with_old_values(check, 0)
+    assert check.difference is not None
