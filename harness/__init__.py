@@ -4,7 +4,8 @@
 - `children.run_module` runs an engine in a child process, whose main function is `progress.child_main`.
 - `engine`, `chaos_engine` and `audit` are such children. `driver` runs them for a `plan`.
 - `serving` runs vLLM's API server.
-- `faults` and `faulty_connector` make a store slow or wrong.
+- `faults` and `faulty_connector` make a store slow or wrong. `memory_store` is a store in a dict.
+- `ranks` builds a rank without vLLM.
 - `model` and `prompts` are what the engines serve.
 - `command` has the options and exit codes of the commands.
 """

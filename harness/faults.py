@@ -1,16 +1,17 @@
 """A store client with faults put in on purpose: delays for the demo, scripted failures for recordings and tests.
 
-A wrapper around a real client, never a store of its own. Deterministic (faults are found by operation and call number,
-nothing is random); without a matching fault a call reaches the wrapped client unchanged; every wait ends by itself, and
-at `close`.
+A wrapper around a real client or a `MemoryStore`, never a store of its own. Deterministic (faults are found by operation
+and call number, or by key; nothing is random); without a matching fault a call reaches the wrapped client unchanged; every
+wait ends by itself, and at `close`.
 """
 
 import logging
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Literal, cast
+from functools import partial
+from typing import Any, Literal, cast
 
 from kvledger.faults import Faults
 from kvledger.mooncake.client import StoreClient, one_per_key
@@ -20,7 +21,7 @@ from kvledger.mooncake.selftest import MARK
 
 logger = logging.getLogger(__name__)
 
-Operation = Literal["exists", "put", "get"]
+Operation = Literal["exists", "put", "get", "remove"]
 GATE_TIMEOUT_S = 120.0
 
 
@@ -36,6 +37,10 @@ class Gate:
         """Let held and later calls through."""
         self._open.set()
 
+    def close(self) -> None:
+        """Hold later calls again."""
+        self._open.clear()
+
     def pass_through(self) -> None:
         """Wait until the gate is open. Raises TimeoutError rather than wait for ever."""
         self.reached.set()
@@ -49,7 +54,7 @@ class Fault:
 
     In this order: the call waits at `gate`; `error` is raised instead of the call; or `code` is answered, for
     `positions` or for all, the real call being made only if `transfer` says so (bytes moved, answer lost); or `short`
-    drops the last entry of the real answer; or `nothing` is the answer (None). The start-up self-test is spared.
+    drops the last entry of the real answer; or `nothing` is the answer (None).
     """
 
     operation: Operation
@@ -64,13 +69,30 @@ class Fault:
 
 
 class FaultyStore(ForwardingClient):
-    """A client that delays and fails as told, then does what the wrapped client does."""
+    """A client that delays and fails as told, then does what the wrapped client does.
 
-    def __init__(self, inner: StoreClient, *, delay_s: float = 0.0, faults: Iterable[Fault] = ()) -> None:
+    A `Fault` concerns a call. With `label`, faults can also concern objects: `answers[label(operation, key)]` is the answer
+    for that key, and the wrapped client does not hear of the key. An exception there ends the call at that key.
+    """
+
+    def __init__(
+        self,
+        inner: StoreClient,
+        *,
+        delay_s: float = 0.0,
+        faults: Iterable[Fault] = (),
+        label: Callable[[Operation, str], Hashable] | None = None,
+        spares_self_test: bool = True,
+    ) -> None:
         self._inner = inner
         self._counted = Faults("faulty store")
         self._delay_s = delay_s
         self._faults = list(faults)
+        self._label = label
+        self._spares_self_test = spares_self_test
+        self.answers: dict[Hashable, int | BaseException] = {}
+        self.asked: list[tuple[Operation, list[str]]] = []
+        """The keys of each call that has begun. Only with `label`, because the list would grow during a long run."""
         self._calls: Counter[str] = Counter()
         self._lock = threading.Lock()
         self._closing = threading.Event()
@@ -103,10 +125,10 @@ class FaultyStore(ForwardingClient):
         self._inner.count_faults_in(faults)
 
     def exists(self, keys: list[str]) -> list[int]:
-        return self._run("exists", lambda: self._inner.exists(keys), keys)
+        return self._run("exists", self._inner.exists, keys)
 
     def probe(self, keys: list[str]) -> list[int]:
-        return self._run("exists", lambda: self._inner.probe(keys), keys)
+        return self._run("exists", self._inner.probe, keys)
 
     def _reach(self) -> StoreClient:
         return self._inner
@@ -115,18 +137,21 @@ class FaultyStore(ForwardingClient):
         return self._inner.can_probe()
 
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
-        return self._run("put", lambda: self._inner.put(keys, ptrs, sizes, keep=keep), keys)
+        return self._run("put", partial(self._inner.put, keep=keep), keys, ptrs, sizes)
 
     def put_near(
         self, owners: Sequence[str], keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool
     ) -> list[int]:
-        return self._run("put", lambda: self._inner.put_near(owners, keys, ptrs, sizes, keep=keep), keys)
+        return self._run("put", partial(self._inner.put_near, owners, keep=keep), keys, ptrs, sizes)
 
     def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
-        return self._run("get", lambda: self._inner.get(keys, ptrs, sizes), keys)
+        return self._run("get", self._inner.get, keys, ptrs, sizes)
 
     def get_parts(self, keys: list[str], ptrs: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
-        return self._run("get", lambda: self._inner.get_parts(keys, ptrs, sizes, offsets), keys)
+        return self._run("get", self._inner.get_parts, keys, ptrs, sizes, offsets)
+
+    def remove(self, keys: list[str]) -> list[int]:
+        return self._run("remove", self._inner.remove, keys)
 
     def register(self, ptr: int, size: int) -> None:
         self._inner.register(ptr, size)
@@ -150,9 +175,16 @@ class FaultyStore(ForwardingClient):
                 fault.gate.open()
         self._inner.close(timeout_s)
 
-    def _run(self, operation: Operation, call: Callable[[], list[int]], keys: list[str]) -> list[int]:
-        if keys and MARK in keys[0]:
-            return call()
+    def _run(self, operation: Operation, method: Callable[..., list[int]], *columns: list[Any]) -> list[int]:
+        """The first column has the keys."""
+        keys = columns[0]
+        if self._spares_self_test and keys and MARK in keys[0]:
+            return method(*columns)
+        call = partial(method, *columns)
+        if self._label is not None:
+            self.asked.append((operation, keys))
+            labels = [self._label(operation, key) for key in keys]
+            call = partial(self._answer_by_key, labels, method, columns)
         faults = self._due(operation)
         if self._delay_s > 0:
             self._closing.wait(self._delay_s)
@@ -163,6 +195,19 @@ class FaultyStore(ForwardingClient):
             if fault.error is not None:
                 raise fault.error
         return one_per_key(self._counted, operation, _answer(faults, call, len(keys)), len(keys))
+
+    def _answer_by_key(
+        self, labels: list[Hashable], method: Callable[..., list[int]], columns: Iterable[list[Any]]
+    ) -> list[int]:
+        answers = []
+        for label, *arguments in zip(labels, *columns, strict=True):
+            answer = self.answers.get(label)
+            if isinstance(answer, BaseException):
+                raise answer
+            if answer is None:
+                (answer,) = method(*([argument] for argument in arguments))
+            answers.append(int(answer))
+        return answers
 
     def _due(self, operation: Operation) -> list[Fault]:
         with self._lock:

@@ -4,7 +4,6 @@ A rank's threads are real, but they stop at two gates. A fence holds them until 
 return until the trace answers it, and its bytes move only when the trace moves them. So a run depends on the trace alone.
 """
 
-import ctypes
 import hashlib
 import threading
 from collections.abc import Callable
@@ -16,9 +15,10 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.v1.outputs import KVConnectorOutput
 
 from conformance.refinement.world import BLOCK_SIZE, STALL_S, Bounds, Divergence
+from harness.memory_store import MemoryStore, read_memory, write_memory
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.client import NOWHERE, Location
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind
 from kvledger.worker.fence import Fence, FenceTimeoutError
@@ -91,7 +91,7 @@ class Call:
 
     kind: Kind
     keys: list[str]
-    segments: list[list[tuple[int, int]]]
+    segments: list[tuple[list[int], list[int]]]
     """Addresses and sizes of each object."""
     codes: dict[int, int] = field(default_factory=dict)
     """By position, for the objects whose transfer is over."""
@@ -109,34 +109,28 @@ class Call:
 
     def read(self, position: int) -> bytes:
         """What lies in an object's memory now."""
-        return b"".join(ctypes.string_at(address, size) for address, size in self.segments[position])
+        return read_memory(*self.segments[position])
 
     def write(self, position: int, data: bytes) -> None:
         """Fill an object's memory, as far as `data` goes."""
-        for address, size in self.segments[position]:
-            ctypes.memmove(address, data, min(size, len(data)))
-            data = data[size:]
+        write_memory(*self.segments[position], data)
 
 
-class Client(StoreClient):
-    """One process's client of the store `objects`."""
+class Client(MemoryStore):
+    """One process's client of the store `objects`. The trace moves the bytes of its puts and gets, and answers them."""
 
     def __init__(self, objects: dict[str, bytes], *, of_rank: bool) -> None:
-        self._objects = objects
+        super().__init__(objects)
         self._of_rank = of_rank
-        self._memory: dict[int, int] = {}
-        self._closed = False
         self.calls: list[Call] = []
 
     def exists(self, keys: list[str]) -> list[int]:
         """A rank always hears no, as if the object came right after the question: so each store of the model has its put."""
-        return [int(key in self._objects and not self._of_rank) for key in keys]
+        return [0] * len(keys) if self._of_rank else super().exists(keys)
 
-    def probe(self, keys: list[str]) -> list[int]:
-        return self.exists(keys)
-
-    def can_probe(self) -> bool:
-        return False
+    def locate(self, keys: list[str]) -> list[Location]:
+        """The model's master tells no sizes."""
+        return [NOWHERE] * len(keys)
 
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], **_options: Any) -> list[int]:
         return self._call(Kind.STORE, keys, ptrs, sizes)
@@ -145,42 +139,18 @@ class Client(StoreClient):
         return self._call(Kind.LOAD, keys, ptrs, sizes)
 
     def _call(self, kind: Kind, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
-        segments = [list(zip(*one, strict=True)) for one in zip(ptrs, sizes, strict=True)]
-        if self._closed or not all(self._is_registered(*segment) for one in segments for segment in one):
+        if self.closed_in is not None:
             return [int(Code.INVALID_PARAMS)] * len(keys)
-        call = Call(kind, keys, segments)
+        call = Call(kind, keys, list(zip(ptrs, sizes, strict=True)))
+        for segments in call.segments:
+            self.check_registered(*segments)
         self.calls.append(call)
         call.returned.wait(HOLD_S)
         return [int(call.codes.get(position, Code.TRANSFER_FAIL)) for position in range(len(keys))]
 
-    def _is_registered(self, address: int, size: int) -> bool:
-        return any(start <= address <= start + length - size for start, length in self._memory.items())
-
-    def get_parts(self, keys: list[str], *_where: list[int]) -> list[int]:
-        """No slice has an engine of another tensor parallel size."""
-        return [int(Code.INVALID_PARAMS)] * len(keys)
-
-    def remove(self, keys: list[str]) -> list[int]:
-        return [int(Code.OBJECT_NOT_FOUND) if self._objects.pop(key, None) is None else 0 for key in keys]
-
-    def remove_by_prefix(self, prefix: str, **_options: Any) -> int:
-        return len(self.remove([key for key in self._objects if key.startswith(prefix)]))
-
-    def register(self, ptr: int, size: int) -> None:
-        self._memory[ptr] = size
-
-    def unregister(self, ptr: int) -> None:
-        self._memory.pop(ptr, None)
-
-    def count_faults_in(self, _faults: object) -> None:
-        """This client has no faults of its own."""
-
-    def health(self) -> int:
-        return 0
-
-    def close(self, _timeout_s: float = 0.0) -> None:
+    def close(self, timeout_s: float = 0.0) -> None:
         """Every call returns, now and from now on."""
-        self._closed = True
+        super().close(timeout_s)
         for call in self.calls:
             call.returned.set()
 

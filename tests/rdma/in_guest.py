@@ -15,13 +15,13 @@ from pathlib import Path
 
 import torch
 
+from harness.ranks import BareRank
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.installed import master_binary
-from kvledger.protocol import Job, Kind, Report, Result, StepPlan
+from kvledger.protocol import Job, Kind, Report, Result
 from kvledger.settings.config import load_settings
 from kvledger.worker.selftest import check_round_trip
-from kvledger.worker.side import RankSide
 from tests.support.cuda import device as simulated
 from tests.support.rdma_guest import ADDRESS
 
@@ -55,8 +55,10 @@ def start_owner(protocol: str) -> subprocess.Popen[bytes]:
     return owner
 
 
-class Rank:
+class Rank(BareRank):
     """16 blocks of 64 KiB."""
+
+    limit_s = LIMIT_S
 
     def __init__(self, mode: str, device: str = "cpu") -> None:
         store = {"master_server_address": MASTER, "protocol": "rdma", "mode": "standalone-store"}
@@ -64,39 +66,28 @@ class Rank:
         settings = load_settings(store | own, {})
         client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=settings.rank_buffer_bytes, name=mode)
         self.cache = torch.randint(1, 256, (8, 16, 2, 16, 256), dtype=torch.uint8).to(device)
-        self.side = RankSide(settings=settings, rank=0, keys=KEYS, client=client)
-        self.side.register({0: {f"layer{n}": layer for n, layer in enumerate(self.cache)}}, TARGETS.stop)
+        layers = {f"layer{n}": layer for n, layer in enumerate(self.cache)}
+        super().__init__(settings, KEYS, client, layers, TARGETS.stop)
 
     def self_test(self) -> int:
-        assert self.side.threads is not None
-        return check_round_trip(self.side.threads, 1 << 20, "rdma", LIMIT_S)
+        return check_round_trip(self.threads, 1 << 20, "rdma", LIMIT_S)
 
-    def run(self, kind: Kind, blocks: range, names: tuple[bytes, ...]) -> Report:
-        job = Job(job_id=next(numbers), kind=kind, generation=1, block_ids=tuple(blocks), hashes=names)
-        self.side.bind(StepPlan(namespace=KEYS.namespace, jobs=(job,)))
-        self.side.start_loads()
-        self.side.submit_stores(forward_failed=False)
-        reports: list[Report] = []
-
-        def step() -> bool:
-            reports.extend(report for report in self.side.collect().reports if report.job_id == job.job_id)
-            return bool(reports)
-
-        until(step, 0.1)
-        say(f"{kind.value}: {reports[0].result.name}")
-        return reports[0]
+    def move(self, kind: Kind, blocks: range, names: tuple[bytes, ...]) -> Report:
+        (report,) = self.run(Job(job_id=next(numbers), kind=kind, generation=1, block_ids=tuple(blocks), hashes=names))
+        say(f"{kind.value}: {report.result.name}")
+        return report
 
     def store(self) -> tuple[bytes, ...] | None:
         """Returns the names of the objects, if all were stored."""
         names = tuple(next(numbers).to_bytes(8) for _ in SOURCES)
-        return names if self.run(Kind.STORE, SOURCES, names).result is Result.DONE else None
+        return names if self.move(Kind.STORE, SOURCES, names).result is Result.DONE else None
 
     def load(self, writer: "Rank", names: tuple[bytes, ...] | None) -> bool:
         """Whether all blocks arrived. Whatever the result, a block that counts as loaded must be right."""
         if names is None:
             return False
         self.cache[:, TARGETS.start :].zero_()
-        report = self.run(Kind.LOAD, TARGETS, names)
+        report = self.move(Kind.LOAD, TARGETS, names)
         stored, loaded = writer.cache.cpu()[:, : SOURCES.stop], self.cache.cpu()[:, TARGETS.start :]
         assert all(torch.equal(stored[:, n], loaded[:, n]) for n in SOURCES if n not in report.bad), "wrong bytes"
         return report.result is Result.DONE

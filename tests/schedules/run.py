@@ -19,10 +19,11 @@ from unittest import mock
 
 import torch
 
+from harness.ranks import BareRank
 from kvledger.faults import Faults
 from kvledger.keys import CHECKED, COMPRESSED, KeySpace
 from kvledger.local_store import memory_files, shared_memory
-from kvledger.protocol import Job, Kind, StepPlan
+from kvledger.protocol import Job, Kind
 from kvledger.settings.config import load_settings
 from kvledger.worker import side as rank_side
 from kvledger.worker.fence import Fence, FenceTimeoutError
@@ -30,7 +31,6 @@ from kvledger.worker.memory import staging
 from kvledger.worker.memory.copy_loop import CopyLoop, Unusable, compiled_loop
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
-from kvledger.worker.side import RankSide
 from kvledger.worker.transfer import staged_save
 from kvledger.worker.transfer.staged_threads import StagedThreads
 from tests.schedules.folder import Folder
@@ -154,17 +154,18 @@ class Run:
             shared = shared_memory.SharedMemory(self.store, self.daemon.connect, "rank")
             exits.callback(self._close_file, shared)
             turns.meddle = self.store.churn
-        self.side = RankSide(
-            settings=self._settings(),
-            rank=0,
-            keys=self.keys,
-            client=self.store,
+        self.rank = BareRank(
+            self._settings(),
+            self.keys,
+            self.store,
+            {"layer": self._cache},
+            BLOCKS + 1,
             clock=lambda: turns.now,
             record_fence=lambda _: self._fence,
             shared=shared,
             load_threads=rng.choice([2, 3]),
         )
-        self.side.register({0: {"layer": self._cache}}, BLOCKS + 1)
+        self.side = self.rank.side
         self.areas = [] if self.direct else [self.side.threads.save.staging, self.side.threads.loads[0].staging]
         for area in self.areas:
             area.buffer.zero_()
@@ -280,9 +281,7 @@ class Run:
             self._fence = Forward(turns)
             gpu_until = max(gpu_until, turns.now) + (rng.choice([0, 0.05] * 5 + [0.5]) if jobs else 0)
             turns.after(gpu_until - turns.now, lambda fence=self._fence, new=jobs: self._forward(fence, new))
-            side.bind(StepPlan(namespace=self.keys.agreement, jobs=tuple(jobs)))
-            side.start_loads()
-            side.submit_stores(forward_failed=False)
+            self.rank.submit(*jobs)
             if step == resize:
                 turns.spawn(self.daemon.resize, stalls=False)
             if step == hang:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
+from harness.memory_store import read_memory, write_memory
 from kvledger.keys import COMPRESSED, SEALED, KeySpace
 from kvledger.local_store import daemon_socket, memory_files
 from kvledger.local_store.memory_server import MemoryServer
@@ -84,7 +85,10 @@ class Transfer:
 
 
 class Store:
-    """A rank's store client. `odds` is the chance of each fault."""
+    """A rank's store client. `odds` is the chance of each fault.
+
+    It is no `FaultyStore`, because its faults happen inside a call and after it, on the schedule's virtual clock.
+    """
 
     def __init__(self, run, number, odds):
         self.run, self.turns, self.rng, self.odds = run, run.turns, run.turns.rng, odds
@@ -186,10 +190,8 @@ class Store:
             data = self.objects.get(transfer.block)
             if data is None or len(data) > sum(sizes[index]):
                 return Code.OBJECT_NOT_FOUND if data is None else Code.INVALID_PARAMS
-            transfer.arrived, left = data == self.right(transfer.block), data
-            for address, size in zip(pointers[index], sizes[index], strict=True):
-                ctypes.memmove(address, left, min(size, len(left)))
-                left = left[size:]
+            transfer.arrived = data == self.right(transfer.block)
+            write_memory(pointers[index], sizes[index], data)
             return len(data)
 
         return self._call("get", keys, pointers, move)
@@ -199,7 +201,7 @@ class Store:
 
     def take(self, block, pointers, sizes):
         """The bytes of a put move."""
-        if not self.is_right_put(block, b"".join(map(ctypes.string_at, pointers, sizes))):
+        if not self.is_right_put(block, read_memory(pointers, sizes)):
             self.run.wrong(f"a put reads other bytes than those of block {block}")
         return Code.NO_AVAILABLE_HANDLE if self.rng.random() < 2 * self.odds else 0
 

@@ -1,18 +1,20 @@
 """Ranks on a real Mooncake store, for the tests of the rank side: caches, settings, a client that can be told to fail."""
 
 import functools
-import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
+import pytest
 import torch
 
 from harness.faults import Fault, FaultyStore, Gate, Operation
+from harness.ranks import BareRank
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.protocol import Job, Kind, Report, StepPlan
+from kvledger.protocol import Job, Kind
 from kvledger.settings.config import Settings, load_settings
-from kvledger.worker.side import RankSide, StepResults
 from kvledger.worker.transfer.threads import LOAD_THREADS
 
 BLOCKS = 12
@@ -38,8 +40,8 @@ def make_caches(device: str, seed: int | None, layers: int, shape: tuple[int, ..
     return {f"layer{i}": make(shape).to(device) for i in range(layers)}
 
 
-class Rank:
-    """A rank with its caches, its store client wrapped for faults, and a step that ends when the job has."""
+class Rank(BareRank):
+    """Its client is a `FaultyStore` around Mooncake's."""
 
     def __init__(
         self,
@@ -56,54 +58,24 @@ class Rank:
         caches: dict[str, torch.Tensor] | None = None,
         **extra: Any,
     ) -> None:
-        self.settings = make_settings(store, **extra)
-        over_tcp = replace(self.settings, protocol="tcp")  # no test host has RDMA
+        settings = make_settings(store, **extra)
+        over_tcp = replace(settings, protocol="tcp")  # no test host has RDMA
         inner = MooncakeClient.connect(over_tcp, segment_bytes=0, buffer_bytes=0, name=f"test{rank}")
-        self.client = FaultyStore(inner, delay_s=delay_s)
-        threads = self.settings.load_threads or LOAD_THREADS
-        self.side = RankSide(
-            settings=self.settings, rank=rank, replicas=replicas, keys=keys, client=self.client, load_threads=threads
-        )
-        self.keys = keys
-        self.finished_loads: list[str] = []
-        self.bad_blocks: list[int] = []
-        """What `collect` has handed out for vLLM so far. Lists, so that a test sees what is told twice."""
-        self.caches = make_caches(device, seed, layers, shape) if caches is None else caches
-        self.side.register({0: self.caches} if self.caches else {}, shape[0])
+        client = FaultyStore(inner, delay_s=delay_s)
+        caches = make_caches(device, seed, layers, shape) if caches is None else caches
+        threads = settings.load_threads or LOAD_THREADS
+        super().__init__(settings, keys, client, caches, shape[0], rank=rank, replicas=replicas, load_threads=threads)
 
-    @property
-    def threads(self) -> Any:
-        """The rank's threads and what they run, for tests that break a part."""
-        return self.side._threads
 
-    def submit(self, *jobs: Job, forward_failed: bool = False) -> None:
-        self.side.bind(StepPlan(namespace=self.keys.agreement, jobs=jobs))
-        self.side.start_loads()
-        self.side.submit_stores(forward_failed=forward_failed)
-
-    def collect(self) -> StepResults:
-        results = self.side.collect()
-        self.finished_loads += results.finished_loads
-        self.bad_blocks += results.bad_blocks
-        return results
-
-    def reports(self) -> list[Report]:
-        """Steps without work, as vLLM makes them, until no job is open."""
-        deadline = time.monotonic() + 30.0
-        reports = []
-        while not self.side.wait_idle(0.05):
-            assert time.monotonic() < deadline, self.side.snapshot()
-            reports += self.collect().reports
-        return reports + self.collect().reports
-
-    def overwrite(self, blocks: list[int]) -> None:
-        """Other requests have these blocks now."""
-        for cache in self.caches.values():
-            cache[blocks] = -1.0
-
-    def run(self, *jobs: Job) -> list[Report]:
-        self.submit(*jobs)
-        return self.reports()
+@pytest.fixture(scope="module")
+def closes_in_background(store):
+    """Mooncake needs a second to close a client. With this fixture, the module waits for that only before its store ends."""
+    close, closing = MooncakeClient.close, []
+    with ThreadPoolExecutor(16) as pool:
+        with mock.patch.object(MooncakeClient, "close", lambda *given: closing.append(pool.submit(close, *given))):
+            yield
+        for one in closing:
+            one.result(60)
 
 
 def job(job_id: int, kind: Kind, blocks: list[int], names: list[int], **extra) -> Job:
@@ -111,7 +83,7 @@ def job(job_id: int, kind: Kind, blocks: list[int], names: list[int], **extra) -
     return Job(job_id=job_id, kind=kind, generation=1, block_ids=tuple(blocks), hashes=hashes, **extra)
 
 
-def same_block(a: Rank, block_a: int, b: Rank, block_b: int) -> bool:
+def same_block(a: BareRank, block_a: int, b: BareRank, block_b: int) -> bool:
     return all(torch.equal(a.caches[n][block_a], b.caches[n][block_b]) for n in a.caches)
 
 

@@ -1,97 +1,43 @@
 """A rank without threads, on a store in a dict. Tests choose each answer of the store, and the time."""
 
-import ctypes
 from collections.abc import Callable
+from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
+from unittest import mock
 
 import torch
 
-from kvledger.faults import Faults
+from harness.faults import FaultyStore
+from harness.memory_store import MemoryStore
+from harness.ranks import BareRank
 from kvledger.keys import Heads, KeySpace
-from kvledger.mooncake.client import Location
-from kvledger.mooncake.codes import Code
-from kvledger.observe.meter import Meter
+from kvledger.mooncake.two_stores import TwoStores
 from kvledger.protocol import Breaker, Job, Kind, Result
+from kvledger.settings.config import Settings, load_settings
 from kvledger.worker.fence import Fence
-from kvledger.worker.memory.checksum import Checksum, make_checksum
+from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.compression import pack
-from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
-from kvledger.worker.memory.layout import layer_layout
 from kvledger.worker.memory.staging import StagingArea
-from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.locked_ledger import LockedRankLedger
-from tests.support.ledgers import make_job, make_rank
+from kvledger.worker.transfer.threads import TransferThreads
+from tests.support.ledgers import make_job
+from tests.support.two_stores import old_store
 
+SETTINGS = load_settings({"staging_bytes": "1MiB", "max_batch_bytes": "8KiB", "transfer_timeout_s": 10}, {})
+DIRECT = replace(SETTINGS, transfer_mode="direct")
 KV = torch.randint(1, 256, (8, 4, 1, 96), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
 """Eight blocks of four heads. The even blocks compress."""
 KV[::2, ..., 1::2] = 63
 PASSED, HUNG = Fence(SimpleNamespace(query=lambda: True)), Fence(SimpleNamespace(query=lambda: False))
 
 
-class Store:
-    """`answers[operation, block]` replaces the answer for a block. An exception there is raised."""
+def block_of(key: str) -> int:
+    return int(key[-2:], 16)
 
-    def __init__(self) -> None:
-        self.objects: dict[str, bytes] = {}
-        self.answers: dict[tuple[str, int], int | Exception] = {}
-        self.calls: list[tuple[str, list[int]]] = []
-        self.kept: list[bool] = []
-        self.registered: list[torch.Tensor] = []
 
-    def _memory(self, address: int, size: int) -> Any:
-        if not any(0 <= address - one.data_ptr() <= one.nbytes - size for one in self.registered):
-            raise ValueError("this memory is not registered")
-        return (ctypes.c_char * size).from_address(address)
-
-    def _call(self, operation: str, one: Callable[..., int], keys: list[str], *columns: Any) -> list[int]:
-        blocks, answers = [int(key[-2:], 16) for key in keys], []
-        self.calls.append((operation, blocks))
-        for block, *arguments in zip(blocks, keys, *columns, strict=True):
-            answer = self.answers.get((operation, block))
-            if isinstance(answer, Exception):
-                raise answer
-            answers.append(one(*arguments) if answer is None else answer)
-        return answers
-
-    def _read(self, key: str, address: int, size: int, offset: int) -> int:
-        if key not in self.objects:
-            return Code.OBJECT_NOT_FOUND
-        data = self._memory(address, size).raw = self.objects[key][offset : offset + size]
-        return len(data)
-
-    def exists(self, keys):
-        return self._call("exists", lambda key: int(key in self.objects), keys)
-
-    def put(self, *columns, keep):
-        def one(key, addresses, sizes):
-            self.objects[key] = b"".join(map(self._memory, addresses, sizes))
-            return 0
-
-        self.kept.append(keep)
-        return self._call("put", one, *columns)
-
-    def get(self, *columns):
-        def one(key, addresses, sizes):
-            if key not in self.objects:
-                return Code.OBJECT_NOT_FOUND
-            return sum(self._read(key, address, sizes[i], sum(sizes[:i])) for i, address in enumerate(addresses))
-
-        return self._call("get", one, *columns)
-
-    def get_parts(self, *columns):
-        return self._call("get", self._read, *columns)
-
-    def register(self, address, size):
-        pass
-
-    def locate(self, keys):
-        return [Location(0, len(self.objects.get(key, b""))) for key in keys]
-
-    def remove(self, keys):
-        for key in keys:
-            del self.objects[key]
-        return [0] * len(keys)
+def faulty(backend: MemoryStore) -> FaultyStore:
+    """`answers[operation, block]` replaces the answer for a block."""
+    return FaultyStore(backend, label=lambda operation, key: (operation, block_of(key)))
 
 
 def objects(*blocks: int, shards: int = 1, old: bool = False, number: int = 2) -> dict[str, bytes]:
@@ -107,39 +53,62 @@ def objects(*blocks: int, shards: int = 1, old: bool = False, number: int = 2) -
     return found
 
 
-class Rank:
-    """The last rank of an engine. A slot has two rows at most, and the breaker opens for 1 s at the first failure."""
+def enough_memory():
+    """Generated tests build thousands of ranks, and asking the host would take most of their time."""
+    return mock.patch("kvledger.worker.memory.staging.memory_available", lambda: 1 << 30)  # noqa: PT008
 
-    def __init__(self, *, shards: int = 1, direct: bool = False) -> None:
-        self.now = 0.0
+
+class Rank:
+    """The last rank of an engine. A slot has two rows at most, and the breaker opens for 1 s at the first failure.
+
+    `store` is the rank's client, and `backend` has the objects.
+    """
+
+    def __init__(self, *, shards: int = 1, direct: bool = False, **key_fields: Any) -> None:
         self.kv = KV.chunk(shards, dim=1)[-1]
         self.cache = self.kv.clone()
-        self.layout = (HeadsByLayer if direct else HeadsFirst)([layer_layout("layer", self.cache, 8)], 4 // shards)
-        self.ledger = LockedRankLedger(make_rank(), self.clock)
-        self.store = Store()
-        self.faults, self.breaker = Faults("test"), Breaker(threshold=1, initial_s=1.0)
-        keys = KeySpace(namespace="n", heads=Heads(4, shards))
-        self.context = RankContext(
-            ledger=self.ledger,
-            client=cast("Any", self.store),
-            layouts={0: self.layout},
-            checksum=make_checksum(keys, shards - 1, "on"),
-            old_checksum=Checksum(),
-            key_space=keys,
-            rank=shards - 1,
-            replicas=1,
-            faults=self.faults,
-            meter=Meter(),
-            clock=self.clock,
-            fence_timeout_s=0.0,
-            slot_timeout_s=0.0,
-        )
+        self._build(DIRECT if direct else SETTINGS, [self.cache], shards, **key_fields)
+        self.context = replace(self.context, one_pass={})
         # Staged rows are longer than an object, as in a model that has a second group with larger blocks.
-        size = self.context.checksum.trailer_bytes + (0 if direct else self.layout.object_bytes + 16)
-        self.staging = StagingArea(
-            total_bytes=8 * size, batch_bytes=2 * size, object_bytes=size, pin_memory=False, quarantine_s=600.0
-        )
-        self.store.registered = [self.staging.buffer.zero_(), *([self.cache] if direct else [])]
+        self._add_staging(2, self.context.checksum.trailer_bytes + (0 if direct else self.layout.object_bytes + 16))
+
+    def _build(self, settings: Settings, layers: list[torch.Tensor], shards: int, **key_fields: Any) -> None:
+        self.now = 0.0
+        self.backend = MemoryStore()
+        self.store = faulty(self.backend)
+        keys = KeySpace(namespace="n", heads=Heads(4, shards), **key_fields)
+        caches = {f"layer.{number}": layer for number, layer in enumerate(layers)}
+        no_threads = mock.patch.object(TransferThreads, "start", lambda *_: None)  # noqa: PT008
+        with no_threads, enough_memory():
+            built = BareRank(settings, keys, self.store, caches, 8, rank=shards - 1, clock=self.clock)
+        self.context = replace(built.threads.save.context, fence_timeout_s=0.0, slot_timeout_s=0.0)
+        self.ledger = self.context.ledger
+        self.faults = self.context.faults
+        self.layout = self.context.layouts[0]
+        self.breaker = Breaker(threshold=1, initial_s=1.0)
+
+    def _add_staging(self, slot_rows: int, size: int) -> None:
+        """Eight rows of this size."""
+        sizes = {"total_bytes": 8 * size, "batch_bytes": slot_rows * size, "object_bytes": size}
+        with enough_memory():
+            self.staging = StagingArea(**sizes, pin_memory=False, quarantine_s=600.0)
+        self.staging.buffer.zero_()
+        self.staging.register(self.store.register)
+
+    def upgrade_store(self, *, loads_store: bool = False) -> tuple[FaultyStore, MemoryStore]:
+        """The rank's store becomes the old store of an upgrade. Returns the client and the backend of the new store."""
+        backend = MemoryStore()
+        backend.registered = self.backend.registered
+        new = faulty(backend)
+        self.store.exists = self.backend.exists  # the question whether the old store answers names no block
+        old = old_store(self.store, answers=lambda: True)
+        old.read = lambda _keys, get: get(self.store)  # without the trial read, which needs a thread
+        self.context = replace(self.context, client=TwoStores(new, old, loads_store=loads_store))
+        return new, backend
+
+    def calls(self) -> list[tuple[str, list[int]]]:
+        """The operation and the blocks of each question, put and get."""
+        return [(name, [*map(block_of, keys)]) for name, keys in self.store.asked if name != "remove"]
 
     def clock(self) -> float:
         return self.now

@@ -2,6 +2,7 @@
 
 import struct
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import torch
@@ -10,11 +11,7 @@ from xxhash import xxh3_64_intdigest as xxh3
 from kvledger.keys import COMPRESSED, RETIRED, Form
 from kvledger.worker.memory.checksum import ALL_BITS
 from kvledger.worker.memory.compression import pack
-from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
-from kvledger.worker.memory.layout import layer_layout
-from kvledger.worker.memory.one_pass import OnePass
-from kvledger.worker.memory.staging import StagingArea
-from tests.unit.worker.ranks import Rank
+from tests.unit.worker.ranks import SETTINGS, Rank
 
 KV = np.random.default_rng(0).integers(1, 256, (2, 8, 4, 1, 128), np.uint8)
 """Two layers of eight blocks of four heads. The even blocks compress."""
@@ -46,20 +43,20 @@ def stored(
 class TwoLayerRank(Rank):
     """The second of two ranks, which copies in one of the `WAYS`. A slot has four rows at most."""
 
-    def __init__(self, way: str, *, by_layer: bool = False) -> None:
-        super().__init__(shards=2)
+    def __init__(self, way: str, *, by_layer: bool = False, row_bytes: int = 0, **key_fields: Any) -> None:
         self.kv = torch.from_numpy(KV[:, :, 2:])
         self.cache = self.kv.contiguous()
-        layers = [layer_layout(f"layer.{i}", layer, 8) for i, layer in enumerate(self.cache)]
-        self.layout = (HeadsByLayer if by_layer else HeadsFirst)(layers, 2)
+        settings = replace(SETTINGS, protocol="rdma") if by_layer else SETTINGS  # see `Settings.objects_by_layer`
+        self._build(settings, list(self.cache), 2, **key_fields)
+        assert self.context.one_pass
         self.layout.via_buffer = way == "loop as beside a GPU"
-        loop = OnePass.of(self.layout)
-        assert isinstance(loop, OnePass)
-        self.context = replace(
-            self.context, layouts={0: self.layout}, one_pass={} if way == "PyTorch" else {self.layout: loop}
-        )
-        size = self.layout.object_bytes + (40 if way == "loop with unaligned rows" else 64)
-        self.staging = StagingArea(
-            total_bytes=8 * size, batch_bytes=4 * size, object_bytes=size, pin_memory=False, quarantine_s=600.0
-        )
-        self.store.registered = [self.staging.buffer.zero_()]
+        if way == "PyTorch":
+            self.context = replace(self.context, one_pass={})
+        beside_kv = 40 if way == "loop with unaligned rows" else 64
+        self._add_staging(4, row_bytes or self.layout.object_bytes + beside_kv)
+
+    def loaded(self) -> set[int]:
+        """The blocks that have their KV. All other blocks must be empty."""
+        right = {block for block in range(8) if self.cache[:, block].equal(self.kv[:, block])}
+        assert not self.cache[:, sorted(set(range(8)) - right)].any()
+        return right

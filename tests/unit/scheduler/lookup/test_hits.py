@@ -113,7 +113,7 @@ def make() -> Iterator[Callable[..., Engine]]:
 
     yield make_engine
     for engine in made:
-        engine.store.works.set()
+        engine.store.gate.open()
         engine.service.close(BOUND_S)
 
 
@@ -204,7 +204,7 @@ def test_bad_blocks_and_blocks_of_format_1_are_forgotten_at_the_end_of_their_loa
 
 def test_a_lookup_begins_with_the_next_step_and_the_request_waits_for_the_answer(make):
     e = make(lookup_wait_s=0.0)
-    e.store.works.clear()
+    e.store.gate.close()
     e.hits.arrived(e.a)
     e.hits.new_step()
     assert e.hits.waiting() == {"a"}
@@ -318,12 +318,12 @@ def test_a_slow_recheck_is_asked_once_and_its_answer_counts_in_a_later_step(make
     e = make(lookup_wait_s=0.0)
     settle(e.ledger, done(store(e.ledger, "other", 5, hashes=HASHES)))
     e.store.answers[HASHES[2], 0] = 0
-    e.store.works.clear()
+    e.store.gate.close()
     for _ in range(3):
         assert e.match(e.a, 20) == NO_HIT
         e.hits.new_step()
     assert (e.service.counters.asked, e.forgotten) == (1, [])
-    e.store.works.set()
+    e.store.gate.open()
     e.await_answers()
     e.hits.new_step()
     assert e.forgotten == [(HASHES[2:], 100.0, [HASHES[2]])]
@@ -331,7 +331,7 @@ def test_a_slow_recheck_is_asked_once_and_its_answer_counts_in_a_later_step(make
 
 def test_a_lookup_times_out_even_if_the_timeout_is_longer_than_an_answer_is_valid(make):
     e = make(lookup_wait_s=0.0)
-    e.store.works.clear()
+    e.store.gate.close()
     for _ in range(int(TIMEOUT_S)):
         assert e.match(e.a) == LATER
         e.now += 1
@@ -340,13 +340,13 @@ def test_a_lookup_times_out_even_if_the_timeout_is_longer_than_an_answer_is_vali
 
 def test_an_answer_is_valid_from_its_arrival_on(make):
     e = make(lookup_wait_s=0.0)
-    e.store.works.clear()
+    e.store.gate.close()
     assert e.match(e.a) == LATER
     e.now += 2 * ANSWER_VALID_S
-    e.store.works.set()
+    e.store.gate.open()
     e.await_answers()
     assert e.match(e.a) == HIT
-    e.store.works.clear()
+    e.store.gate.close()
     e.now += ANSWER_VALID_S
     assert e.match(e.a) == LATER
 
@@ -355,10 +355,10 @@ def test_an_answer_is_valid_from_its_arrival_on(make):
 def test_after_the_first_timeout_no_request_waits_for_a_frozen_store(make, lookup_async):
     """Not the request that already waits, not a new request, and not the request whose lookup is a probe."""
     e = make(lookup_wait_s=0.0, lookup_async=lookup_async)
-    e.store.works.clear()
+    e.store.gate.close()
     e.hits.arrived(e.a)
     e.hits.new_step()
-    assert e.store.entered.wait(BOUND_S)
+    assert e.store.gate.reached.wait(BOUND_S)
     e.now += TIMEOUT_S
     e.hits.arrived(e.b)
     e.hits.new_step()
@@ -367,7 +367,7 @@ def test_after_the_first_timeout_no_request_waits_for_a_frozen_store(make, looku
         assert e.match(make_request(name)) == NO_HIT
         e.now += OPEN_S
     assert (e.service.counters.timed_out, e.service.counters.refused) == (1, 4)
-    e.store.works.set()
+    e.store.gate.open()
     wait_until(lambda: "lookup breaker closed" in e.service.counters.breakers)
     late = make_request("late")
     wait_until(lambda: e.match(late) == HIT)
@@ -453,9 +453,9 @@ def test_only_a_finished_lookup_has_a_time(make):
     e = make(lookup_wait_s=0.0)
     assert make(asks=False).hits.lookup_seconds("a") == e.hits.lookup_seconds("a") == 0
     assert e.hits.why_not_more(e.a, 0, 0) == Reason.NO_ANSWER
-    e.store.works.clear()
+    e.store.gate.close()
     assert (e.reason(e.a), e.hits.lookup_seconds("a")) == (Reason.NO_ANSWER, 0)
     e.now += 0.25
-    e.store.works.set()
+    e.store.gate.open()
     e.await_answers()
     assert e.hits.lookup_seconds("a") == 0.25

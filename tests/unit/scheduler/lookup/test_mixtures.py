@@ -4,7 +4,6 @@ The keys and the rule for a hit are written out here, so that the test does not 
 """
 
 import contextlib
-import threading
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -15,6 +14,7 @@ from hypothesis import strategies as st
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
+from harness.memory_store import MemoryStore
 from kvledger.cache.groups import Group
 from kvledger.faults import Faults
 from kvledger.identity.adapters import Adapters
@@ -32,7 +32,7 @@ from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.leases import Leases
 from kvledger.settings.config import load_settings
 from tests.support.ledgers import make_job, make_ledger
-from tests.support.lookups import BOUND_S
+from tests.support.lookups import BOUND_S, Store
 from tests.support.plans import full, make_plan, sliding
 from tests.support.two_stores import old_store
 
@@ -81,43 +81,26 @@ def keys_of(name: bytes, number: int, of: int, epoch: str = "e") -> list[str]:
     return [f"kvl{number}@n.{epoch}@r{shard}of{of}@g{group}@{name[:2].hex()}" for shard in range(of)]
 
 
-class Store:
-    """The questions of a lookup, as Mooncake 0.3.14 answers them."""
-
-    up = True
+class Master(MemoryStore):
+    """Has what Mooncake 0.3.14 adds to the questions of a lookup: probes without a lease, and objects on a disk."""
 
     def __init__(self) -> None:
-        self.objects: set[str] = set()
-        self.faults: dict[str, Any] = {}
+        super().__init__()
         self.disk: set[str] = set()
         self.leased: set[str] = set()
-        self.works, self.entered = threading.Event(), threading.Event()
-        self.works.set()
 
     def probe(self, keys):
-        self.entered.set()
-        assert self.works.wait(BOUND_S)
-        answers = [self.faults.get(key, int(key in self.objects)) for key in keys]
-        for answer in answers:
-            if isinstance(answer, Exception):
-                raise answer
-        return answers
+        return super().exists(keys)
 
     def exists(self, keys):
-        answers = self.probe(keys)
-        self.leased.update(key for key, answer in zip(keys, answers, strict=True) if answer == 1)
-        return answers
+        self.leased |= self.objects.keys() & keys
+        return super().exists(keys)
 
     def on_disk(self, keys):
         return [int(key in self.disk) for key in keys]
 
     def can_probe(self):
         return True
-
-    def register(self, *_):
-        """Nothing to do."""
-
-    close = count_faults_in = register
 
 
 @dataclass
@@ -129,7 +112,8 @@ class World:
     chunk_blocks: int
 
     def __post_init__(self) -> None:
-        self.stores: dict[str, Any] = {"new": Store(), "old": Store()}
+        self.stores = {"new": Master(), "old": Master()}
+        self.clients = {place: Store(store, label=lambda _, key: key) for place, store in self.stores.items()}
         self.requests = [make_request(number) for number in range(len(self.drawn))]
         self.names = [list(group_names(self.plan, request.block_hashes)) for request in self.requests]
         self.blocks = {
@@ -141,20 +125,20 @@ class World:
             self._put(name, block)
         group = 0 if len(self.plan.groups) == 1 else None
         self.keys = KeySpace(namespace="n", group=group, heads=Heads(4, 2), reads_old=True)
-        self.client = TwoStoreLookups(self.stores["new"], old_store(self.stores["old"]))
+        self.client = TwoStoreLookups(self.clients["new"], old_store(self.clients["old"], answers=lambda: True))
 
     def _put(self, name: bytes, block: Block) -> None:
         for store in self.stores.values():
-            store.objects.update(keys_of(name, 2, 2, epoch="before"))
+            store.objects.update(dict.fromkeys(keys_of(name, 2, 2, epoch="before"), b""))
         for copy in block.copies:
             for key, places in zip(keys_of(name, copy.format, copy.of), copy.places, strict=False):
                 for place in set(places.split()) & self.stores.keys():
-                    self.stores[place].objects.add(key)
+                    self.stores[place].objects[key] = b""
             if block.on_disk:
                 self.stores["new"].disk.add(key)
         if block.fault is not None:
             place, answer = block.fault
-            self.stores[place].faults |= {key: answer for form in BEST_FIRST for key in keys_of(name, *form)}
+            self.clients[place].answers |= {key: answer for form in BEST_FIRST for key in keys_of(name, *form)}
 
     def whole(self, name: bytes, places=("new", "old")) -> list[tuple[int, int]]:
         """The forms in which these stores together have every shard."""
@@ -175,7 +159,7 @@ class World:
     @contextlib.contextmanager
     def engine(self):
         """All requests have arrived while the lookups' thread was busy."""
-        self.meter, self.forgotten, ledger, new = Meter(), [], make_ledger(), self.stores["new"]
+        self.meter, self.forgotten, ledger, new = Meter(), [], make_ledger(), self.clients["new"]
         self.meter.on = True
         ledger.reset("e")
         self.service = LookupService(
@@ -199,13 +183,13 @@ class World:
             form=self.keys.form,
             forget=lambda *told: self.forgotten.append(told),
         )
-        new.works.clear()
+        new.gate.close()
         self.service.ask([b"zz\0"], "e")
-        assert new.entered.wait(BOUND_S)
+        assert new.gate.reached.wait(BOUND_S)
         for request in self.requests:
             hits.arrived(request)
         hits.new_step()
-        new.works.set()
+        new.gate.open()
         try:
             yield hits
         finally:
@@ -280,7 +264,7 @@ def test_the_longest_hit_is_found_leased_and_stored_again_where_it_lies(world):
             if load is not None:
                 assert load.on_disk == load.tokens * sum(world.blocks[name].on_disk for name in found) // len(found)
                 check_stored_again(world, hits, load, found)
-    assert world.stores["new"].leased == wanted & world.stores["new"].objects
+    assert world.stores["new"].leased == wanted & world.stores["new"].objects.keys()
 
 
 @generated(st.sampled_from([None] * 60 + FAULTS))

@@ -30,31 +30,30 @@ class World:
 
     def hang(self, hashes: list[bytes]) -> Lookup:
         """A new question. The store hangs in its call."""
-        self.store.works.clear()
+        self.store.gate.close()
         lookup = self.service.ask(hashes, "")
-        assert self.store.entered.wait(BOUND_S)
+        assert self.store.gate.reached.wait(BOUND_S)
         return lookup
 
     def fail(self, how: str) -> None:
         """One lookup fails. After a timeout the store still hangs."""
         if how == "timeout":
-            self.store.works.clear()
+            self.store.gate.close()
             lookup = self.service.ask(HASHES, "")
             assert self.service.result(lookup, 0.0) is None
             self.now += TIMEOUT_S
             assert self.service.result(lookup, 0.0) == 0
             return
-        self.store.error = RuntimeError("broke") if how == "exception" else None
-        self.store.answers = {(HASHES[0], 0): -900} if how == "code" else {}
+        self.store.answers[HASHES[0], 0] = RuntimeError("broke") if how == "exception" else -900
         assert self.ask()[1] == 0
-        self.store.error, self.store.answers = None, {}
+        self.store.answers.clear()
 
 
 @pytest.fixture
 def world() -> Iterator[World]:
     world = World()
     yield world
-    world.store.works.set()
+    world.store.gate.open()
     world.service.close(BOUND_S)
     assert not world.service.alive()
 
@@ -88,7 +87,7 @@ class TestAnswers:
         world.store.answers = {(HASHES[3], 1): 0}
         world.hang(HASHES[:1])
         together = [world.service.ask(HASHES[first:last], "") for first, last in ((0, 1), (1, 2), (2, 6), (5, 6))]
-        world.store.works.set()
+        world.store.gate.open()
         assert [world.service.result(lookup, BOUND_S) for lookup in together] == [1, 1, 1, 1]
         assert [lookup.missed for lookup in together] == [None, None, HASHES[3], None]
         assert world.store.chunks() == [HASHES[:1], HASHES[:2], HASHES[2:4], HASHES[5:]]
@@ -96,7 +95,7 @@ class TestAnswers:
     def test_are_about_every_ranks_key_of_the_asked_epoch(self, world):
         world.ask(HASHES[:1], "e1")
         names = [KEYS.object_key(shard=rank, name=HASHES[0], epoch="e1") for rank in (0, 1)]
-        assert world.store.asked == [names]
+        assert world.store.asked == [("exists", names)]
 
 
 class TestFailures:
@@ -121,7 +120,7 @@ class TestFailures:
         assert counters.refused == 2
         assert len(world.store.asked) <= 2
 
-        world.store.works.set()
+        world.store.gate.open()
         world.now += 0.1
 
         assert [world.ask()[1] for _ in range(3)] == [6, 6, 6]
@@ -136,12 +135,12 @@ class TestFailures:
 
 class TestBounds:
     def test_a_result_is_waited_for_no_longer_than_asked(self, world):
-        world.store.works.clear()
+        world.store.gate.close()
         lookup = world.service.ask(HASHES, "")
         begun = time.monotonic()
         assert [world.service.result(lookup, wait_s) for wait_s in (0.0, 0.05)] == [None, None]
         assert 0.05 <= time.monotonic() - begun < BOUND_S / 2
-        world.store.works.set()
+        world.store.gate.open()
         assert world.service.result(lookup, BOUND_S) == 6
 
     def test_at_its_deadline_a_lookup_is_a_miss_for_good_and_counted_once(self, world):
@@ -150,7 +149,7 @@ class TestBounds:
         assert world.service.result(late, 0.0) is None
         world.now += 0.1
         assert world.service.result(late, 0.0) == 0
-        world.store.works.set()
+        world.store.gate.open()
         world.service.close(BOUND_S)  # the store's answer has come by now
         assert world.service.counters.answered == 0, "nobody waited for it"
         assert world.service.result(late, 0.0) == 0
@@ -162,7 +161,7 @@ class TestBounds:
         early = world.service.ask(HASHES[1:2], "")
         world.now += 2 * TIMEOUT_S
         assert world.service.result(early, 0.0) is None
-        world.store.works.set()
+        world.store.gate.open()
         assert world.service.result(early, BOUND_S) == 1
 
     @pytest.mark.parametrize("why", ["late", "dropped"])
@@ -176,13 +175,13 @@ class TestBounds:
             world.service.drop(unwanted)
         assert world.service.result(unwanted, 0.0) == 0
         world.now += OPEN_S
-        world.store.works.set()
+        world.store.gate.open()
         assert world.ask(HASHES[2:3])[1] == 1
         assert world.store.chunks() == [HASHES[:1], HASHES[2:3]]
 
     def test_a_store_that_is_only_busy_with_others_has_not_failed(self, world):
         """Each call takes less than the bound, several take longer: two lookups are late, the breaker stays closed."""
-        answer: Callable[[list[str]], list[int]] = world.store.exists
+        answer: Callable[[list[str]], list[int]] = world.store.probe
         third, go_on = threading.Event(), threading.Event()
 
         def slowly(keys: list[str]) -> list[int]:
@@ -192,7 +191,7 @@ class TestBounds:
                 assert go_on.wait(BOUND_S)
             return answer(keys)
 
-        world.store.exists = slowly
+        world.store.probe = slowly
         late = [world.service.ask(HASHES, "") for _ in range(2)]
         assert third.wait(BOUND_S)
         assert [world.service.result(lookup, 0.0) for lookup in late] == [0, 0]
@@ -206,7 +205,7 @@ class TestBounds:
         begun = time.monotonic()
         world.service.close(timeout_s)
         assert time.monotonic() - begun < BOUND_S / 2
-        assert world.store.closed_in == pytest.approx(0.1)
+        assert world.store.backend.closed_in == pytest.approx(0.1)
         assert world.service._thread._thread.daemon, "it must not keep the process from ending"
 
 
@@ -216,9 +215,9 @@ class TestAThreadThatDies:
         monkeypatch.setattr(background, "RESTART_PAUSE_S", 0.0)
 
     def test_answers_and_goes_on(self, world, caplog):
-        world.store.error = SystemExit("out")
+        world.store.answers[HASHES[0], 0] = SystemExit("out")
         assert world.ask()[1] == 0
-        world.store.error = None
+        world.store.answers.clear()
         wait_until(world.service.alive)
         assert world.ask()[1] == 6
         assert world.service.counters.faults == {"lookup thread died": 1}
@@ -226,13 +225,13 @@ class TestAThreadThatDies:
 
     def test_too_often_in_a_row_makes_waiting_and_later_lookups_misses_at_once(self, world, caplog):
         service, store = world.service, world.store
-        store.error = SystemExit("out")
+        store.answers[HASHES[0], 0] = SystemExit("out")
         for _ in range(background.RESTARTS):
             assert world.ask()[1] == 0
             wait_until(service.alive)
-        store.works.clear()
+        store.gate.close()
         waiting = [service.ask(HASHES, "") for _ in range(3)]
-        store.works.set()
+        store.gate.open()
         assert [service.result(lookup, BOUND_S / 2) for lookup in waiting] == [0, 0, 0]
         assert service._thread.join(BOUND_S)
 
@@ -245,19 +244,14 @@ class TestAThreadThatDies:
 
 
 def test_a_hit_does_not_wait_for_its_lease_and_a_failed_lease_ends_the_calls() -> None:
-    class Probing(Store):
-        def probe(self, keys: list[str]) -> list[int]:
-            return [1] * len(keys)
-
-        def can_probe(self) -> bool:
-            return True
-
-    store = Probing()
-    store.works.clear()
-    store.error = OSError("the master has gone")
+    store = Store()
+    store.can_probe = lambda: True
+    store.probe = store.backend.probe  # only the lease meets the faults
+    store.gate.close()
+    store.answers[HASHES[0], 0] = OSError("the master has gone")
     service = make_service(store, time.monotonic, chunk_blocks=2)
     assert service.result(service.ask(HASHES, ""), BOUND_S / 2) == len(HASHES)
-    store.works.set()
+    store.gate.open()
     service.close(BOUND_S)
     assert store.chunks() == [HASHES[:2]]
 
@@ -267,11 +261,11 @@ def test_in_a_burst_a_miss_costs_one_key_and_a_hit_keeps_its_length() -> None:
     misses = [[bytes([request, block]) * 16 for block in range(32)] for request in range(100, 200)]
     store.answers = {(name, 0): 0 for names in misses for name in names}
     service = make_service(store, lambda: 0.0, chunk_blocks=64)
-    store.works.clear()
+    store.gate.close()
     service.ask(HASHES[:1], "")
-    assert store.entered.wait(BOUND_S)
+    assert store.gate.reached.wait(BOUND_S)
     lookups = [service.ask(names, "") for names in [HASHES, *misses]]
-    store.works.set()
+    store.gate.open()
     found = [service.result(lookup, BOUND_S) for lookup in lookups]
     service.close(BOUND_S)
     assert found == [len(HASHES), *[0] * 100]

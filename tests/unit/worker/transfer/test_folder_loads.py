@@ -4,7 +4,6 @@ import contextlib
 import mmap
 import os
 import threading
-import time
 from dataclasses import replace
 
 import pytest
@@ -14,24 +13,16 @@ from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
-from kvledger.settings.config import load_settings
 from kvledger.worker.transfer.folder_threads import FOLDER_THREADS
 from kvledger.worker.transfer.staged_threads import StagedThreads
 from tests.support.ledgers import make_job
-from tests.unit.worker.ranks import PASSED, before
+from tests.support.processes import wait_until
+from tests.unit.worker.ranks import PASSED, SETTINGS, before
 from tests.unit.worker.two_layers import OWN, TwoLayerRank, stored
 
-SETTINGS = load_settings({"staging_bytes": "1MiB", "max_batch_bytes": "8KiB"}, {})
 FORMS = (OWN, Form(COMPRESSED), Form(CHECKED, 1), Form(CHECKED, 4), Form(RETIRED), Form(RETIRED, 4))
 DONE = (Result.DONE, ())
 LONGEST_WAIT_S = 30.0
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + LONGEST_WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.002)
 
 
 class FolderRank(TwoLayerRank):
@@ -45,7 +36,6 @@ class FolderRank(TwoLayerRank):
         self.cache.zero_()
         self.threads = StagedThreads(SETTINGS, self.context, lambda _: PASSED, 2)
         self.breaker = self.threads.loads[0].breaker
-        self.store.registered = [self.threads.loads[0].staging.buffer]
         self.threads.start(1)
 
     def close(self):
@@ -90,12 +80,6 @@ class FolderRank(TwoLayerRank):
         for job_id in self.threads.silent_loads():
             self.ledger.give_up(job_id)
 
-    def loaded(self):
-        """The blocks that have their KV. All other blocks must be empty."""
-        right = {block for block in range(8) if self.cache[:, block].equal(self.kv[:, block])}
-        assert not self.cache[:, sorted(set(range(8)) - right)].any()
-        return right
-
 
 @pytest.fixture
 def make_rank(tmp_path):
@@ -114,10 +98,10 @@ def test_a_job_takes_files_from_the_folder_and_the_rest_from_memory(make_rank, w
     for block in (6, 1, 2, 5, 7):
         rank.write(block, form)
     for block in (0, 3):  # the lookup has seen block 3 in the folder, but its file is gone
-        rank.store.objects |= stored(block, form, by_layer=by_layer)
+        rank.backend.objects |= stored(block, form, by_layer=by_layer)
     assert rank.load(0, 6, 3, 1, 2, 5, 7, in_memory=[0], form=form) == DONE
     assert rank.loaded() == {0, 1, 2, 3, 5, 6, 7}
-    assert {block for _, blocks in rank.store.calls for block in blocks} == {0, 3}
+    assert {block for _, blocks in rank.calls() for block in blocks} == {0, 3}
     assert rank.faults.counts() == {}
 
 
@@ -144,7 +128,7 @@ def test_reads_are_counted_and_use_rows_of_whole_pages(make_rank):
 @pytest.mark.parametrize("way", ["loop", "PyTorch"])
 def test_a_wrong_file_is_counted_and_deleted_and_the_object_in_memory_stays(make_rank, way, form):
     rank = make_rank(way)
-    rank.store.objects |= stored(2, form)
+    rank.backend.objects |= stored(2, form)
     damages = [
         {"flipped": True},
         {"change": lambda data: data[:-40]},
@@ -157,12 +141,12 @@ def test_a_wrong_file_is_counted_and_deleted_and_the_object_in_memory_stays(make
         assert rank.load(0, 2, form=form) == (Result.FAILED, (1,))
         assert (rank.loaded(), rank.folder.has(right), rank.folder.has(wrong)) == ({0}, True, False)
         assert rank.faults.counts() == {"read_file wrong checksum": count}
-    assert rank.store.objects == stored(2, form)
+    assert rank.backend.objects == stored(2, form)
 
 
 def test_disk_errors_cost_only_their_blocks_and_leave_the_breaker_closed(make_rank):
     rank = make_rank()
-    rank.store.objects |= stored(0)
+    rank.backend.objects |= stored(0)
     path = rank.folder.path(rank.write(1))
     os.unlink(path)
     os.symlink(path, path)
@@ -178,16 +162,16 @@ def test_files_load_while_the_breaker_is_open_and_do_not_close_it(make_rank):
     rank.store.answers["get", 0] = Code.RPC_FAIL
     for _ in range(SETTINGS.breaker_failures):
         rank.load(0, in_memory=[0])
-    rank.store.calls.clear()
+    rank.store.asked.clear()
     assert rank.load(1) == DONE
     assert rank.load(1, 0, in_memory=[0]) == (Result.UNAVAILABLE, (1,))
     assert rank.load(1, 2) == (Result.UNAVAILABLE, (1,))
-    assert (rank.breaker.is_open, rank.store.calls) == (True, [])
+    assert (rank.breaker.is_open, rank.calls()) == (True, [])
 
 
 def test_a_disk_that_hangs_costs_only_its_own_hits(make_rank):
     rank = make_rank()
-    rank.store.objects |= stored(7)
+    rank.backend.objects |= stored(7)
     rank.write(6)
     reads = before(rank.folder, "read_into", lambda: None)
     for block in range(FOLDER_THREADS):
@@ -248,6 +232,6 @@ def test_all_threads_of_the_folder_serve_one_job(make_rank):
 
 def test_a_rank_without_a_folder_has_no_threads_for_it_and_asks_the_store(make_rank):
     rank = make_rank(with_folder=False)
-    rank.store.objects |= stored(1)
+    rank.backend.objects |= stored(1)
     assert rank.load(1) == DONE
     assert [thread.name for thread in rank.threads.current()] == ["store", "put", "load", "load 2"]

@@ -13,15 +13,13 @@ import pytest
 
 from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form, KeySpace
 from kvledger.local_store.shared_memory import Located
-from kvledger.mooncake.two_stores import TwoStores
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import pack
 from kvledger.worker.transfer.from_shared_memory import NO_PROOF
 from kvledger.worker.transfer.head_ranges import source_bytes
 from kvledger.worker.transfer.loads import StagedLoad
-from tests.support.two_stores import old_store
-from tests.unit.worker.ranks import PASSED, Store, before
+from tests.unit.worker.ranks import PASSED, before
 from tests.unit.worker.two_layers import OWN, WAYS, TwoLayerRank, stored
 
 FORMS = (OWN, Form(CHECKED, 1), Form(CHECKED, 4), Form(COMPRESSED), Form(RETIRED), Form(RETIRED, 4))
@@ -46,7 +44,7 @@ class Loader(TwoLayerRank):
         for block, fate in fates.items():
             make = partial(stored, block, form, by_layer=by_layer, sums=fate != "without sums")
             if fate != "missing":
-                self.store.objects |= make(flipped=fate == "wrong")
+                self.backend.objects |= make(flipped=fate == "wrong")
             if fate not in ("missing", "elsewhere"):
                 shared = make(flipped=fate in ("wrong", "overwritten"))
                 self.memory |= {key: np.frombuffer(data, np.uint8) for key, data in shared.items()}
@@ -75,13 +73,13 @@ def check_load(rank: Loader) -> None:
     positions = tuple(map([*rank.fates].index, bad))
     assert rank.load() == [(Result.FAILED if bad else Result.DONE, positions)]
     assert rank.cache.equal(wanted)
-    assert {block for _, asked in rank.store.calls for block in asked} == rank.fates.keys() - shared
+    assert {block for _, asked in rank.calls() for block in asked} == rank.fates.keys() - shared
     assert rank.said == ({NO_PROOF} if blocks(*UNPROVEN) or not has_sums else set())
 
     faults = rank.faults.counts()
     assert faults.pop("get wrong checksum", 0) == len(blocks("wrong"))
     assert [*faults] == ["get OBJECT_NOT_FOUND"] * bool(blocks("missing"))
-    whole = {block for block in rank.fates if stored(block, rank.form).keys() <= rank.store.objects.keys()}
+    whole = {block for block in rank.fates if stored(block, rank.form).keys() <= rank.backend.objects.keys()}
     assert whole == rank.fates.keys() - bad, "only a wrong object is removed"
 
     figures = rank.context.meter.take({})
@@ -127,7 +125,7 @@ def test_a_hit_in_shared_memory_asks_the_master_once_and_needs_slots_only_withou
     job = rank.start(Kind.LOAD, tuple(rank.fates))
     rank.context.locations.open(job)
     StagedLoad(rank.context, rank.breaker, rank.staging).run(job, PASSED)
-    assert (rank.reports(), rank.store.calls, len(calls), len(taken)) == ([(Result.DONE, ())], [], 1, slots)
+    assert (rank.reports(), rank.calls(), len(calls), len(taken)) == ([(Result.DONE, ())], [], 1, slots)
 
 
 def test_an_engine_that_shares_with_no_other_size_loads_from_shared_memory():
@@ -142,7 +140,7 @@ def test_only_an_object_of_format_3_is_unpacked():
     rank = Loader("PyTorch", OWN, {2: "shared"})
     for key, data in rank.memory.items():
         rank.memory[key] = (row := data.copy())[: pack(row)]
-    assert (rank.load(), rank.store.calls) == ([(Result.DONE, ())], [("get", [2])])
+    assert (rank.load(), rank.calls()) == ([(Result.DONE, ())], [("get", [2])])
 
 
 @pytest.mark.parametrize("fate", ["shared", "elsewhere"])
@@ -154,12 +152,9 @@ def test_the_loop_writes_no_block_of_a_load_that_was_given_up(fate):
 
 @pytest.mark.parametrize("way", ["loop", "PyTorch"])
 def test_during_an_upgrade_the_right_objects_of_the_old_store_are_stored_again(way):
-    rank, new = Loader(way, OWN, {5: "wrong", 2: "elsewhere"}), Store()
-    new.registered, new.remove = rank.store.registered, lambda keys: [0] * len(keys)
-    rank.store.exists = lambda keys: [0] * len(keys)  # for the probe whether the old store answers
-    upgrade = old_store(rank.store, answers=lambda: True)
-    upgrade.read = lambda _keys, get: get(rank.store)
-    rank.context = replace(rank.context, shared=None, client=TwoStores(cast("Any", new), upgrade, loads_store=True))
+    rank = Loader(way, OWN, {5: "wrong", 2: "elsewhere"})
+    _, new = rank.upgrade_store(loads_store=True)
+    rank.context = replace(rank.context, shared=None)
     assert rank.load() == [(Result.FAILED, (0,))]
     assert new.objects == dict([stored(2).popitem()])
 

@@ -18,7 +18,7 @@ class Pipeline(Rank):
 
     def __init__(self, threads=2):
         super().__init__()
-        self.store.objects = objects(*range(8))
+        self.backend.objects = objects(*range(8))
         self.cache.zero_()
         load = StagedLoad(self.context, self.breaker, self.staging)
         self.queue = LoadQueue(load, lambda _: PASSED, threads=threads, batch_bytes=1)

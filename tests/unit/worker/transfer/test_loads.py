@@ -1,6 +1,5 @@
 """Loads in both modes, of whole objects and of heads: a block counts only if the right bytes arrived."""
 
-from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +12,6 @@ from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.gpudirect import choose_flush
-from kvledger.worker.transfer.load_times import LoadTimes
 from kvledger.worker.transfer.loads import DirectLoad, StagedLoad
 from tests.support.cuda_driver import Driver
 from tests.unit.worker.ranks import HUNG, PASSED, Rank, before, objects
@@ -29,7 +27,7 @@ class Loader(Rank):
 
     def __init__(self, direct: bool, writer: int = 2, shards: int = 2) -> None:
         super().__init__(shards=shards, direct=direct)
-        self.store.objects = objects(*BLOCKS, shards=writer)
+        self.backend.objects = objects(*BLOCKS, shards=writer)
         self.forms = () if writer == shards else (Form(of=writer),) * len(BLOCKS)
         self.lane = (DirectLoad if direct else StagedLoad)(self.context, self.breaker, self.staging)
 
@@ -77,7 +75,7 @@ def test_a_missing_block_does_not_spoil_its_neighbour(direct, writer):
 @WRITERS
 def test_swapped_objects_are_counted_and_removed_and_end_the_load(direct, writer):
     rank = Loader(direct, writer)
-    held = rank.store.objects
+    held = rank.backend.objects
     *_, one, other = keys = list(objects(5, 2, shards=writer))
     held[one], held[other] = held[other], held[one]
     assert rank.load() == [(Result.FAILED, (0, 1, 2, 3))]
@@ -91,7 +89,7 @@ def test_an_object_is_removed_if_the_answer_shows_wrong_bytes(code, removed):
     rank = Loader(direct=False)
     rank.store.answers["get", 7] = code
     assert rank.load() == [(Result.FAILED, (2,))]
-    assert len(rank.store.objects) == 8 - removed
+    assert len(rank.backend.objects) == 8 - removed
 
 
 @pytest.mark.parametrize(
@@ -106,16 +104,15 @@ def test_an_object_is_removed_if_the_answer_shows_wrong_bytes(code, removed):
 def test_an_object_is_removed_if_its_get_may_have_failed_for_its_size_and_the_size_is_wrong(code, more, removed):
     rank, (_, key) = Loader(direct=False), objects(7, shards=2)
     rank.store.answers["get", 7] = code
-    rank.store.objects[key] += more
+    rank.backend.objects[key] += more
     assert [bad for _, bad in rank.load()] == [(2,)]
-    assert (rank.faults.counts().get("get wrong checksum", 0), key not in rank.store.objects) == (removed, removed)
+    assert (rank.faults.counts().get("get wrong checksum", 0), key not in rank.backend.objects) == (removed, removed)
 
 
 @MODES
 def test_the_wait_for_the_gpu_is_not_counted_as_time_of_the_load(direct):
     rank = Loader(direct)
-    times = LoadTimes(rank.clock)
-    rank.lane = type(rank.lane)(replace(rank.context, load_times=times), rank.breaker, rank.staging)
+    times = rank.context.load_times
 
     def takes(seconds: float) -> bool:
         rank.now += seconds
@@ -130,7 +127,7 @@ def test_the_wait_for_the_gpu_is_not_counted_as_time_of_the_load(direct):
 def test_the_trailer_of_an_earlier_direct_load_proves_nothing():
     rank = Loader(direct=True)
     assert rank.load(blocks=(5,)) == [(Result.DONE, ())]
-    rank.store.answers["get", 5] = max(map(len, rank.store.objects.values()))
+    rank.store.answers["get", 5] = max(map(len, rank.backend.objects.values()))
     assert rank.load(blocks=(5,), job_id=2) == [(Result.FAILED, (0,))]
 
 
@@ -154,7 +151,7 @@ def test_a_staged_load_can_be_given_up_except_while_it_writes_blocks(owner, meth
 
 def test_an_abandoned_load_is_reported_when_its_call_returns_and_begins_no_further_call():
     rank = Rank(direct=True)
-    rank.store.objects = objects(1, 2, 3)
+    rank.backend.objects = objects(1, 2, 3)
     before(rank.store, "get", lambda: rank.ledger.abandon(1))
     DirectLoad(rank.context, rank.breaker, rank.staging).run(rank.start(Kind.LOAD, (1, 2, 3)), PASSED)
-    assert (rank.store.calls, rank.reports()) == ([("get", [1, 2])], [(Result.FAILED, (0, 1, 2))])
+    assert (rank.calls(), rank.reports()) == ([("get", [1, 2])], [(Result.FAILED, (0, 1, 2))])

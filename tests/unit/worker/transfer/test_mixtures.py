@@ -3,7 +3,7 @@
 The rules: a block that counts has the right bytes, memory that may move is not free, and a fault costs only what it must.
 """
 
-from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 
 from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.two_stores import TwoStores
 from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import unpack
 from kvledger.worker.transfer.load_queue import LoadQueue
@@ -21,8 +20,7 @@ from kvledger.worker.transfer.loads import DirectLoad, StagedLoad
 from kvledger.worker.transfer.send_queue import SendQueue
 from kvledger.worker.transfer.staged_save import StagedSave
 from tests.support.ledgers import make_job
-from tests.support.two_stores import old_store
-from tests.unit.worker.ranks import PASSED, Rank, Store, objects
+from tests.unit.worker.ranks import PASSED, Rank, block_of, objects
 
 LATE = (Code.TRANSFER_FAIL, Code.RPC_TIMEOUT, -12345, "raises")
 """After these answers bytes may still move."""
@@ -38,23 +36,19 @@ class Block(NamedTuple):
     outcome: object
 
 
-class TwoSidedStore(Store):
-    """Notes the memory of each object whose transfer may go on after its call."""
+def note_late_memory(store, late):
+    """From now on `late` gets the addresses of each object whose transfer may go on after its call."""
 
-    def __init__(self, late):
-        super().__init__()
-        self.late = late
-
-    def _call(self, operation, one, keys, *columns):
-        answers = [self.answers.get((operation, int(key[-2:], 16))) for key in keys]
+    def noting(operation, call, keys, pointers, *rest, **options):
+        answers = [store.answers.get((operation, block_of(key))) for key in keys]
         raises = any(isinstance(answer, Exception) for answer in answers)
-        for answer, where in zip(answers, columns[0] if columns else (), strict=False):
+        for answer, where in zip(answers, pointers, strict=True):
             if raises or answer in LATE:
-                self.late.extend(where if isinstance(where, list) else [where])
-        return super()._call(operation, one, keys, *columns)
+                late.extend(where if isinstance(where, list) else [where])
+        return call(keys, pointers, *rest, **options)
 
-    def remove(self, keys):
-        return [Code.OBJECT_NOT_FOUND if self.objects.pop(key, None) is None else 0 for key in keys]
+    for method, operation in {"put": "put", "get": "get", "get_parts": "get"}.items():
+        setattr(store, method, partial(noting, operation, getattr(store, method)))
 
 
 def is_free(rank, address):
@@ -94,19 +88,18 @@ def loads(draw):
 
 
 def loading_rank(direct, blocks, late):
-    rank, new, old = Rank(shards=2, direct=direct), TwoSidedStore(late), TwoSidedStore(late)
-    new.registered = old.registered = rank.store.registered
-    old.exists = lambda keys: [0] * len(keys)
-    upgrade = old_store(old, answers=lambda: True)
-    upgrade.read = lambda _keys, get: get(old)  # without the trial read, which needs a thread and memory of its own
-    rank.context = replace(rank.context, client=TwoStores(new, upgrade))
+    """The rank, and the client and the backend of its new store."""
+    rank = Rank(shards=2, direct=direct)
+    new, new_backend = rank.upgrade_store()
+    note_late_memory(new, late)
+    note_late_memory(rank.store, late)
     rank.cache.zero_()
     for block in blocks:
-        store = old if block.in_old_store else new
-        store.objects |= stored(block)
+        store, backend = (rank.store, rank.backend) if block.in_old_store else (new, new_backend)
+        backend.objects |= stored(block)
         if block.outcome in (*LATE, *FINAL):
             store.answers["get", block.number] = OSError() if block.outcome == "raises" else block.outcome
-    return rank, new, old
+    return rank, new, new_backend
 
 
 def run_load(rank, direct, blocks, order):
@@ -128,7 +121,7 @@ def run_load(rank, direct, blocks, order):
 @given(loads(), st.randoms(use_true_random=False))
 def test_a_mixed_load(case, order):
     (direct, blocks), late = case, []
-    rank, new, old = loading_rank(direct, blocks, late)
+    rank, _, new = loading_rank(direct, blocks, late)
     run_load(rank, direct, blocks, order)
 
     if direct and late:
@@ -144,10 +137,10 @@ def test_a_mixed_load(case, order):
     for position, block in enumerate(blocks):
         is_right = torch.equal(rank.cache[block.number], rank.kv[block.number])
         assert is_right or (position in bad and (direct or not rank.cache[block.number].any()))
-        gone = stored(block).keys() - new.objects.keys() - old.objects.keys()
+        gone = stored(block).keys() - new.objects.keys() - rank.backend.objects.keys()
         assert not gone or block.outcome in DAMAGE, "only a wrong object is removed"
     if len(faulty) == 1 and (block := blocks[min(faulty)]).outcome in ("flipped", "foreign"):
-        assert stored(block).keys() - new.objects.keys() - old.objects.keys()
+        assert stored(block).keys() - new.objects.keys() - rank.backend.objects.keys()
         assert rank.faults.counts()["get wrong checksum"] == 1
 
 
@@ -165,18 +158,17 @@ SAVES = st.dictionaries(
 
 
 def saving_rank(blocks, number, late):
-    rank, store = Rank(), TwoSidedStore(late)
-    store.registered = rank.store.registered
-    rank.context = replace(rank.context, client=store, key_space=replace(rank.context.key_space, format=number))
+    rank = Rank(format=number)
+    note_late_memory(rank.store, late)
     for block, (probe, put, _) in blocks.items():
-        store.objects |= objects(block, number=number) if probe == "there" else {}
+        rank.backend.objects |= objects(block, number=number) if probe == "there" else {}
         for operation, answer in (
             ("exists", probe),
             ("put", Code.NO_AVAILABLE_HANDLE if put == "refused once" else put),
         ):
             if answer not in ("new", "there", 0):
-                store.answers[operation, block] = OSError() if answer == "raises" else answer
-    return rank, store
+                rank.store.answers[operation, block] = OSError() if answer == "raises" else answer
+    return rank
 
 
 def unpacked(data, size):
@@ -188,7 +180,7 @@ def unpacked(data, size):
 @given(SAVES, st.sampled_from([CHECKED, COMPRESSED]))
 def test_a_mixed_call_of_saves(blocks, number):
     late = []
-    rank, store = saving_rank(blocks, number, late)
+    rank = saving_rank(blocks, number, late)
     threads = StagedSave(rank.context, rank.breaker, rank.staging, SendQueue(rank.clock), refused_retry_s=0.1)
     jobs = {job: mine for job in (1, 2) if (mine := tuple(b for b in blocks if blocks[b][2] == job))}
     for job_id, mine in jobs.items():
@@ -196,9 +188,9 @@ def test_a_mixed_call_of_saves(blocks, number):
     rank.cache.zero_()  # the blocks have a new owner
     while batches := threads.send_queue.drain():
         threads.send(batches)
-        store.answers = {
-            key: a for key, a in store.answers.items() if key[0] != "put" or blocks[key[1]][1] != "refused once"
-        }
+        for block, (_, put, _) in blocks.items():
+            if put == "refused once":
+                rank.store.answers.pop(("put", block), None)
 
     reports = {report.job_id: report for report in rank.ledger.take_reports()}
     assert reports.keys() == jobs.keys()
@@ -208,9 +200,9 @@ def test_a_mixed_call_of_saves(blocks, number):
     for job_id, mine in jobs.items():
         for position, block in enumerate(mine):
             ((key, right),) = objects(block, number=number).items()
-            assert position in reports[job_id].bad or key in store.objects
-            assert unpacked(store.objects.get(key, right), size) == unpacked(right, size)
-    assert not {b for operation, sent in store.calls if operation == "put" for b in sent if blocks[b][0] == "there"}
+            assert position in reports[job_id].bad or key in rank.backend.objects
+            assert unpacked(rank.backend.objects.get(key, right), size) == unpacked(right, size)
+    assert not {b for operation, sent in rank.calls() if operation == "put" for b in sent if blocks[b][0] == "there"}
     if all(probe == "there" or (probe == "new" and put in (0, "refused once")) for probe, put, _ in blocks.values()):
         assert ({report.result for report in reports.values()}, rank.breaker.is_open) == ({Result.DONE}, False)
     assert rank.breaker.is_open or not late

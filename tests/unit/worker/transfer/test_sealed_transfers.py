@@ -11,13 +11,11 @@ from kvledger.disk.folder import Folder
 from kvledger.errors import ProtocolError
 from kvledger.keys import SEALED
 from kvledger.local_store.shared_memory import Located
-from kvledger.mooncake.two_stores import TwoStores
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.secret import Secret
 from kvledger.worker.memory import private_rows
 from kvledger.worker.memory.sealing import SEAL_BYTES, unseal
-from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer import staged_save
 from kvledger.worker.transfer.decode import decode
 from kvledger.worker.transfer.from_folder import FolderSource
@@ -26,8 +24,7 @@ from kvledger.worker.transfer.sealers import Sealers
 from kvledger.worker.transfer.send_queue import SendQueue
 from kvledger.worker.transfer.staged_save import StagedSave
 from tests.support.secret_files import FIRST
-from tests.support.two_stores import old_store
-from tests.unit.worker.ranks import PASSED, Store, before
+from tests.unit.worker.ranks import PASSED, before
 from tests.unit.worker.two_layers import KV, TwoLayerRank
 
 SECRET = Secret(FIRST)
@@ -41,19 +38,10 @@ class SealedRank(TwoLayerRank):
     """The rank also stands in for its `SharedMemory`, which has the objects in `memory`."""
 
     def __init__(self, way: str = "loop", sealers: Sealers | None = None) -> None:
-        super().__init__(way)
-        keys = replace(self.context.key_space, format=SEALED, secrets=(SECRET,))
-        self.context = replace(self.context, key_space=keys)
+        super().__init__(way, row_bytes=ROW_BYTES, format=SEALED, secrets=(SECRET,))
+        keys = self.context.key_space
         self.context.meter.on = True
         self.keys = {block: keys.object_key(shard=1, name=bytes([block]), epoch="e") for block in BLOCKS}
-        self.staging = StagingArea(
-            total_bytes=8 * ROW_BYTES,
-            batch_bytes=4 * ROW_BYTES,
-            object_bytes=ROW_BYTES,
-            pin_memory=False,
-            quarantine_s=600.0,
-        )
-        self.store.registered = [self.staging.buffer.zero_()]
         self.queue = SendQueue(self.clock)
         self.saver = StagedSave(
             self.context, self.breaker, self.staging, self.queue, refused_retry_s=1.0, sealers=sealers
@@ -67,7 +55,7 @@ class SealedRank(TwoLayerRank):
         self.saver.send(self.queue.drain())
         assert self.reports() == DONE
         self.cache.zero_()
-        self.store.calls.clear()
+        self.store.asked.clear()
 
     def locate(self, keys: list[str]) -> Located:
         places = {key: (data.ctypes.data, len(data)) for key, data in self.memory.items() if key in keys}
@@ -81,12 +69,6 @@ class SealedRank(TwoLayerRank):
             load = FolderLoad(*parts, FolderSource(self.context, folder, self.context.silence))
         load.run(self.start(Kind.LOAD, BLOCKS, job_id=2), PASSED)
         return self.reports()
-
-    def loaded(self) -> set[int]:
-        """The blocks that have their KV. All other blocks must be empty."""
-        right = {block for block in BLOCKS if self.cache[:, block].equal(self.kv[:, block])}
-        assert not self.cache[:, sorted(set(BLOCKS) - right)].any()
-        return right
 
 
 def plain(block: int) -> bytes:
@@ -110,7 +92,7 @@ def test_a_save_seals_each_block_for_its_key_and_stages_no_plain_kv(way):
     rank.save()
     staged = rank.staging.buffer.numpy().tobytes()
     for block, key in rank.keys.items():
-        sealed, opened = np.frombuffer(rank.store.objects[key], np.uint8), np.zeros(OBJECT_BYTES, np.uint8)
+        sealed, opened = np.frombuffer(rank.backend.objects[key], np.uint8), np.zeros(OBJECT_BYTES, np.uint8)
         assert unseal(SECRET, key, sealed, opened) == OBJECT_BYTES
         assert opened[:KV_BYTES].tobytes() == plain(block)
         assert plain(block)[:32] not in staged
@@ -120,7 +102,7 @@ def test_a_save_seals_each_block_for_its_key_and_stages_no_plain_kv(way):
 def test_each_compressed_object_is_sent_with_its_own_size():
     rank = SealedRank(sealers=Sealers(1, compress=True))
     rank.save()
-    short = {block for block, key in rank.keys.items() if len(rank.store.objects[key]) < OBJECT_BYTES + SEAL_BYTES}
+    short = {block for block, key in rank.keys.items() if len(rank.backend.objects[key]) < OBJECT_BYTES + SEAL_BYTES}
     assert short == {0, 2, 4, 6}
 
 
@@ -138,7 +120,7 @@ def test_a_slot_of_sealed_objects_has_its_own_limit(monkeypatch):
 def test_only_authentic_objects_are_loaded_and_the_others_are_removed(tmp_path, source, way, compress):
     rank = SealedRank(way, Sealers(1, compress=compress))
     rank.save()
-    objects, keys = rank.store.objects, rank.keys
+    objects, keys = rank.backend.objects, rank.keys
     objects[keys[1]] = objects[keys[7]]
     objects[keys[0]] = flipped(objects[keys[0]])
     folder = Folder(tmp_path, 1 << 30) if source == "folder" else None
@@ -156,26 +138,22 @@ def test_only_authentic_objects_are_loaded_and_the_others_are_removed(tmp_path, 
 def test_a_get_brings_what_is_not_authentic_in_shared_memory(way):
     rank = SealedRank(way, Sealers(1, compress=True))
     rank.save()
-    shared = {block: rank.store.objects[key] for block, key in rank.keys.items() if block != 5}
+    shared = {block: rank.backend.objects[key] for block, key in rank.keys.items() if block != 5}
     shared[7], shared[6] = flipped(shared[7]), shared[6][:SEAL_BYTES]
     rank.memory = {rank.keys[block]: np.frombuffer(data, np.uint8) for block, data in shared.items()}
     rank.context = replace(rank.context, shared=cast("Any", rank))
     assert (rank.load(), rank.loaded()) == (DONE, set(BLOCKS))
-    assert sum(len(asked) for _, asked in rank.store.calls) == 3
+    assert sum(len(asked) for _, asked in rank.calls()) == 3
     counted = rank.context.meter.take({})[metrics.SHARED_BYTES.series("1", "get")]
     assert counted == sum(len(shared[block]) for block in (2, 4, 1, 3, 0))
 
 
 def test_during_an_upgrade_an_object_is_stored_again_as_it_has_arrived():
-    rank, new = SealedRank(sealers=Sealers(1, compress=True)), Store()
+    rank = SealedRank(sealers=Sealers(1, compress=True))
     rank.save()
-    new.registered = rank.store.registered
-    rank.store.exists = lambda keys: [0] * len(keys)  # for the probe whether the old store answers
-    upgrade = old_store(rank.store, answers=lambda: True)
-    upgrade.read = lambda _keys, get: get(rank.store)
-    rank.context = replace(rank.context, client=TwoStores(cast("Any", new), upgrade, loads_store=True))
+    _, new = rank.upgrade_store(loads_store=True)
     assert (rank.load(), rank.loaded()) == (DONE, set(BLOCKS))
-    assert new.objects == rank.store.objects
+    assert new.objects == rank.backend.objects
 
 
 def test_the_blocks_of_a_slot_are_copied_together():

@@ -23,8 +23,8 @@ FULL = Code.NO_AVAILABLE_HANDLE
 
 
 class Storer(Rank):
-    def __init__(self, retry_s: float = 0.3) -> None:
-        super().__init__()
+    def __init__(self, retry_s: float = 0.3, **key_fields: Any) -> None:
+        super().__init__(**key_fields)
         self.queue = SendQueue(self.clock)
         self.save = StagedSave(self.context, self.breaker, self.staging, self.queue, refused_retry_s=retry_s)
         self.given_back = before(self.staging, "give_back", lambda: None)
@@ -44,16 +44,17 @@ def test_blocks_are_free_after_the_last_slot_and_the_copies_are_stored():
     assert (told, len(rank.ledger.take_copied()), rank.reports()) == ([[], []], 1, [])
     rank.cache.zero_()
     assert rank.send() == [(Result.DONE, ())]
-    assert (rank.store.objects, rank.store.kept, len(rank.given_back)) == (objects(*BLOCKS), [True], 2)
+    assert (rank.backend.objects, len(rank.given_back)) == (objects(*BLOCKS), 2)
+    assert (rank.backend.kept, rank.store.calls("put")) == (objects(*BLOCKS).keys(), 1)
 
 
 def test_one_call_asks_for_all_objects_of_a_job_and_only_the_missing_objects_are_sent():
     rank = Storer()
-    rank.store.objects = objects(7)
+    rank.backend.objects = objects(7)
     rank.gather()
     for batch in rank.queue.drain():
         rank.save.send([batch])
-    assert (rank.store.calls, rank.reports()) == ([("exists", [5, 2, 7]), ("put", [5, 2])], [(Result.DONE, ())])
+    assert (rank.calls(), rank.reports()) == ([("exists", [5, 2, 7]), ("put", [5, 2])], [(Result.DONE, ())])
 
 
 def test_a_spare_thread_never_sees_only_some_answers_of_a_job():
@@ -88,7 +89,7 @@ def test_nothing_is_sent_after_a_copy_failed(spoil, fence, result, fault):
     rank = Storer()
     spoil(rank)
     rank.gather(fence)
-    assert (rank.send(), rank.faults.counts(), rank.store.calls) == ([(result, ALL)], {fault: 1}, [])
+    assert (rank.send(), rank.faults.counts(), rank.calls()) == ([(result, ALL)], {fault: 1}, [])
 
 
 @pytest.mark.parametrize(("owner", "method", "copies"), [("staging", "take", 0), ("layout", "gather", 1)])
@@ -145,7 +146,7 @@ def test_a_refused_object_is_sent_again_after_growing_pauses(retry_s, times_ms):
         rank.now = rank.queue.waiting()[0].due
         assert rank.now == pytest.approx(time_ms / 1000)
     assert rank.send() == [(Result.REFUSED, (1,))]
-    assert rank.store.calls[2:] == [("put", [2])] * len(times_ms)
+    assert rank.calls()[2:] == [("put", [2])] * len(times_ms)
 
 
 def test_refused_objects_wait_as_long_as_the_store_makes_room():
@@ -167,10 +168,10 @@ def test_after_a_refusal_calls_are_small_for_a_while_and_end_at_the_next_refusal
     assert rank.send() == rank.send() == []
     rank.store.answers = {}
     assert rank.send() == [(Result.DONE, ())]
-    rank.now, rank.store.objects = staged_save.CAREFUL_S, {}
+    rank.now, rank.backend.objects = staged_save.CAREFUL_S, {}
     rank.gather(job_id=2)
     rank.send()
-    assert [blocks for call, blocks in rank.store.calls if call == "put"] == [[5, 2, 7], [2], [2], [7], [5, 2, 7]]
+    assert [blocks for call, blocks in rank.calls() if call == "put"] == [[5, 2, 7], [2], [2], [7], [5, 2, 7]]
 
 
 def test_a_put_that_timed_out_keeps_its_quarantine_and_ends_the_calls(monkeypatch):
@@ -179,10 +180,10 @@ def test_a_put_that_timed_out_keeps_its_quarantine_and_ends_the_calls(monkeypatc
     rank.store.answers = {("put", block): FULL for block in BLOCKS}
     rank.gather()
     rank.send()
-    rank.store.answers, rank.store.calls = {("put", 5): Code.TRANSFER_FAIL}, []
+    rank.store.answers, rank.store.asked = {("put", 5): Code.TRANSFER_FAIL}, []
     rank.send()
     assert rank.staging.quarantined() == 2
-    assert rank.store.calls == [("put", [5])]
+    assert rank.calls() == [("put", [5])]
 
 
 def refused_for_s(rank, job_id):
@@ -200,7 +201,7 @@ def test_all_refused_jobs_share_one_budget_until_the_store_takes_objects_again()
     assert 0.9 < sum(refused_for_s(rank, job_id) for job_id in range(1, 21)) <= 1.0 + 1e-9
     rank.store.answers = {}
     refused_for_s(rank, 21)
-    rank.store.answers, rank.store.objects = full, {}
+    rank.store.answers, rank.backend.objects = full, {}
     assert refused_for_s(rank, 22) > 0.9
 
 
@@ -264,7 +265,7 @@ def test_each_way_to_copy_makes_the_same_objects_and_the_loop_is_used_where_it_c
     rank.layout.gather = gather_aligned
     save.gather(rank.start(Kind.STORE, (5,)), PASSED)
     save.send(save.send_queue.drain())
-    assert rank.store.objects == dict([stored(5).popitem()])
+    assert rank.backend.objects == dict([stored(5).popitem()])
     assert bool(by_pytorch) == (way != "loop")
 
 
@@ -277,13 +278,12 @@ def test_a_slot_has_as_many_whole_objects_as_fit_into_a_piece_and_at_least_one(m
 
 
 def test_an_object_is_compressed_once_however_often_it_is_sent():
-    rank = Storer()
-    rank.save.context = replace(rank.context, key_space=replace(rank.context.key_space, format=COMPRESSED))
+    rank = Storer(format=COMPRESSED)
     rank.store.answers["put", 2] = FULL
     rank.gather()
     assert rank.send() == []
     rank.store.answers = {}
-    assert (rank.send(), rank.store.objects) == ([(Result.DONE, ())], objects(*BLOCKS, number=COMPRESSED))
+    assert (rank.send(), rank.backend.objects) == ([(Result.DONE, ())], objects(*BLOCKS, number=COMPRESSED))
 
 
 def test_jobs_share_a_call_if_they_prefer_the_same_first_owner():

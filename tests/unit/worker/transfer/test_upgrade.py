@@ -5,6 +5,7 @@ from hypothesis import strategies as st
 
 from kvledger.keys import CHECKED, COMPRESSED, Form
 from kvledger.mooncake.codes import Code
+from tests.unit.worker.ranks import block_of
 from tests.unit.worker.transfer.test_mixtures import LATE, Block, is_free, loading_rank, run_load, stored, unpacked
 
 FATES = st.tuples(
@@ -22,14 +23,14 @@ FATES = st.tuples(
 )
 def test_only_right_objects_are_stored_again_and_a_late_put_keeps_its_memory(direct, fates, order):
     blocks = [Block(number, Form(CHECKED) if direct else form, *rest) for number, (form, *rest, _) in fates.items()]
-    rank, new, _ = loading_rank(direct, blocks, late := [])
+    rank, new, backend = loading_rank(direct, blocks, late := [])
     rank.context.client.loads_store = True
     for number, (*_, answer) in fates.items():
         if answer:
             new.answers["put", number] = OSError() if answer == "raises" else answer
     run_load(rank, direct, blocks, order)
 
-    put = [number for operation, numbers in new.calls if operation == "put" for number in numbers]
+    put = [block_of(key) for operation, keys in new.asked if operation == "put" for key in keys]
     assert set(put) <= {block.number for block in blocks if block.in_old_store and block.outcome == "right"}
     assert not any(is_free(rank, address) for address in late)
     if direct and late:
@@ -39,10 +40,10 @@ def test_only_right_objects_are_stored_again_and_a_late_put_keeps_its_memory(dir
     size = rank.layout.object_bytes + rank.context.checksum.trailer_bytes
     for position, block in enumerate(blocks):
         key, right = stored(block._replace(outcome="right")).popitem()  # the rank has the last shard
-        if block.number in put and key in new.objects:
-            assert unpacked(new.objects[key], size) == unpacked(right, size)
+        if block.number in put and key in backend.objects:
+            assert unpacked(backend.objects[key], size) == unpacked(right, size)
         if position not in bad:
             assert rank.cache[block.number].equal(rank.kv[block.number])
-            assert key in new.objects or fates[block.number][-1] or late
+            assert key in backend.objects or fates[block.number][-1] or late
     if all(outcome == "right" and answer not in LATE for *_, outcome, answer in fates.values()):
         assert bad == (), "a refused put costs no hit"

@@ -1,0 +1,79 @@
+"""The one place that builds a rank without vLLM. Callers choose its settings, its store client and its KV cache."""
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from kvledger.keys import KeySpace
+from kvledger.mooncake.client import StoreClient
+from kvledger.protocol import Job, Report, StepPlan
+from kvledger.settings.config import Settings
+from kvledger.worker.side import RankSide, StepResults
+
+
+class BareRank:
+    """A rank's side with one cache group, and vLLM's steps. `parts` are further arguments of `RankSide`."""
+
+    limit_s = 30.0
+    """The longest wait for the end of the open jobs."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        keys: KeySpace,
+        client: StoreClient,
+        caches: Mapping[str, torch.Tensor],
+        blocks: int,
+        *,
+        rank: int = 0,
+        **parts: Any,
+    ) -> None:
+        self.settings = settings
+        self.keys = keys
+        self.client = client
+        self.caches = caches
+        self.finished_loads: list[str] = []
+        self.bad_blocks: list[int] = []
+        """What `collect` has handed out for vLLM so far. Lists, so that a test sees what is told twice."""
+        self.side = RankSide(settings=settings, rank=rank, keys=keys, client=client, **parts)
+        self.side.register({0: caches} if caches else {}, blocks)
+
+    @property
+    def threads(self) -> Any:
+        """The rank's threads and what they run, for tests that break a part."""
+        return self.side.threads
+
+    def submit(self, *jobs: Job, forward_failed: bool = False) -> None:
+        """The hooks of a step with these jobs, up to the end of its forward."""
+        self.side.bind(StepPlan(namespace=self.keys.agreement, jobs=jobs))
+        self.side.start_loads()
+        self.side.submit_stores(forward_failed=forward_failed)
+
+    def collect(self) -> StepResults:
+        """The last hook of a step."""
+        results = self.side.collect()
+        self.finished_loads += results.finished_loads
+        self.bad_blocks += results.bad_blocks
+        return results
+
+    def reports(self) -> list[Report]:
+        """Steps without work, as vLLM makes them, until no job is open."""
+        deadline = time.monotonic() + self.limit_s
+        reports = []
+        while not self.side.wait_idle(0.05):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"jobs are still open after {self.limit_s:g} s: {self.side.snapshot()}")
+            reports += self.collect().reports
+        return reports + self.collect().reports
+
+    def run(self, *jobs: Job) -> list[Report]:
+        """Submit the jobs, and wait for their reports."""
+        self.submit(*jobs)
+        return self.reports()
+
+    def overwrite(self, blocks: list[int]) -> None:
+        """Other requests have these blocks now."""
+        for cache in self.caches.values():
+            cache[blocks] = -1.0
