@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import inspect
 import logging
 import mmap
 import os
@@ -18,6 +19,7 @@ import psutil
 import pytest
 import torch
 
+from harness.ranks import BareRank
 from kvledger.keys import Form, Heads, KeySpace
 from kvledger.local_store import memory_files
 from kvledger.local_store.attachment import ensure_local_store, find_local_store, resize_local_store
@@ -30,7 +32,6 @@ from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.settings.config import load_settings
 from kvledger.worker.build import share_memory
-from kvledger.worker.side import RankSide
 from kvledger.worker.transfer import staged_threads
 from tests.support import ranks
 from tests.support.processes import wait_until
@@ -40,31 +41,26 @@ KEYS = KeySpace(namespace="ns")
 ALL = list(range(ranks.BLOCKS))
 
 
-class LocalRank(ranks.Rank):
+def local_settings(folder, **extra):
+    store = {"embedded_dir": str(folder), "global_segment_size": "32MiB", "embedded_linger_s": 0}
+    rank = {"staging_bytes": "1MiB", "max_batch_bytes": "256KiB", "breaker_failures": 99}
+    return load_settings(store | rank | extra, {})
+
+
+class LocalRank(BareRank):
     """A rank that finds the local store as an engine does."""
 
     def __init__(self, folder, *, seed=None, keys=KEYS, rank=0, caches=None, **extra):
-        own = {
-            "embedded_dir": str(folder),
-            "global_segment_size": "32MiB",
-            "embedded_linger_s": 0,
-            "breaker_failures": 99,
-        }
-        self.own = load_settings({**own, "staging_bytes": "1MiB", "max_batch_bytes": "256KiB", **extra}, {})
+        self.own = local_settings(folder, **extra)
         self.attachment = ensure_local_store(self.own)
         settings = self.own.attached_to(self.attachment.master_address)
         connect = rejoining(MooncakeClient.connect, self.attachment, self.own)
-        self.client = connect(settings, segment_bytes=0, buffer_bytes=0, name="test")
-        self.shared = share_memory(self.attachment, settings, self.client, rank)
-        self.side = RankSide(
-            settings=settings, rank=rank, keys=keys, client=self.client, shared=self.shared, load_threads=3
-        )
+        client = connect(settings, segment_bytes=0, buffer_bytes=0, name="test")
+        self.shared = share_memory(self.attachment, settings, client, rank)
+        caches = caches or ranks.make_caches("cpu", seed, ranks.LAYERS, ranks.SHAPE)
+        super().__init__(settings, keys, client, caches, ranks.BLOCKS, rank=rank, shared=self.shared, load_threads=3)
         self.side.meter.on = True
-        self.keys, self.caches = keys, caches or ranks.make_caches("cpu", seed, ranks.LAYERS, ranks.SHAPE)
-        self.side.register({0: self.caches}, ranks.BLOCKS)
         self.ids, self.rank = iter(range(1, 10**6)), rank
-        self.finished_loads = []
-        self.bad_blocks = []
 
     def move(self, kind, blocks=ALL, **extra):
         (report,) = self.run(job(next(self.ids), kind, blocks, blocks, **extra))
@@ -79,18 +75,42 @@ class LocalRank(ranks.Rank):
         self.attachment.release()
 
 
-@pytest.fixture
-def local(tmp_path, monkeypatch):
+def ranks_of_a_test(folder, request, monkeypatch):
+    """Yields a function that makes ranks with the test's own keys. Closes the ranks afterwards."""
     monkeypatch.setattr(staged_threads, "PIECE_BYTES", 2 * OBJECT_BYTES)
     made = []
-    yield lambda **extra: made.append(LocalRank(tmp_path, **extra)) or made[-1]
-    store = find_local_store(made[0].own)
+
+    def make(keys=KEYS, **extra):
+        made.append(LocalRank(folder, keys=replace(keys, cache_prefix=request.node.name), **extra))
+        return made[-1]
+
+    yield make
     closing = [threading.Thread(target=rank.close) for rank in made]  # each client needs a second to end
     for thread in closing:
         thread.start()
     for thread in closing:
         thread.join(60)
-    if store is not None:
+
+
+@pytest.fixture(scope="module")
+def common_folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("store")
+    store = ensure_local_store(local_settings(folder))
+    yield folder
+    store.stop()
+
+
+@pytest.fixture
+def local(common_folder, request, monkeypatch):
+    """Ranks on the module's store."""
+    yield from ranks_of_a_test(common_folder, request, monkeypatch)
+
+
+@pytest.fixture
+def alone(tmp_path, request, monkeypatch):
+    """Ranks on a new store, for a test that harms the daemon or looks into it."""
+    yield from ranks_of_a_test(tmp_path, request, monkeypatch)
+    if (store := find_local_store(local_settings(tmp_path))) is not None:
         store.stop()
 
 
@@ -115,8 +135,8 @@ def frozen(pid):
         os.kill(pid, signal.SIGCONT)
 
 
-def test_a_save_and_a_hit_cross_no_socket(local):
-    writer, reader = local(seed=1), local(load_timeout_s=10)
+def test_a_save_and_a_hit_cross_no_socket(alone):
+    writer, reader = alone(seed=1), alone(load_timeout_s=10)
     assert writer.move(Kind.STORE).result is Result.DONE
     with frozen(writer.attachment.pid):  # only the daemon could send the bytes
         assert reader.move(Kind.LOAD).result is Result.DONE
@@ -157,8 +177,8 @@ def test_an_object_without_a_sum_of_its_bytes_comes_over_tcp(local, caplog):
     assert (caplog.text.count("are read over TCP"), caplog.text.count("needs staged transfers")) == (1, 1)
 
 
-def test_an_object_that_is_evicted_and_overwritten_during_its_read_is_a_miss(local):
-    writer, reader = local(seed=1), local()
+def test_an_object_that_is_evicted_and_overwritten_during_its_read_is_a_miss(alone):
+    writer, reader = alone(seed=1), alone()
     writer.move(Kind.STORE, [3])
     locate = reader.client.locate
 
@@ -166,7 +186,9 @@ def test_an_object_that_is_evicted_and_overwritten_during_its_read_is_a_miss(loc
         found = locate(keys)
         writer.client.remove(keys)
         writer.move(Kind.STORE, [4])
-        assert locate(KEYS.object_keys(shard=0, names=[(4).to_bytes(4, "big")])) == found, "the memory has a new object"
+        assert locate(reader.keys.object_keys(shard=0, names=[(4).to_bytes(4, "big")])) == found, (
+            "the memory has a new object"
+        )
         return found
 
     reader.client.locate = locate_and_lose
@@ -201,8 +223,8 @@ def test_only_an_object_that_has_changed_comes_over_tcp(local, monkeypatch, lost
 
 
 @pytest.mark.parametrize("accident", ["killed", "shrunk", "grown"])
-def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no_memory(local, accident):
-    writer, reader = local(seed=1), local()
+def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no_memory(alone, accident):
+    writer, reader = alone(seed=1), alone()
     writer.move(Kind.STORE)
     before, locate, once = mapped("store"), reader.client.locate, threading.Lock()
 
@@ -236,9 +258,9 @@ def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no
     assert equal(writer, reader)
 
 
-def test_a_put_to_a_frozen_daemon_keeps_its_staging_memory(local, monkeypatch):
+def test_a_put_to_a_frozen_daemon_keeps_its_staging_memory(alone, monkeypatch):
     monkeypatch.setattr("kvledger.local_store.shared_memory.PUT_TIMEOUT_S", 0.2)
-    writer = local(seed=1)
+    writer = alone(seed=1)
     with frozen(writer.attachment.pid):
         assert writer.move(Kind.STORE, [1]).result is Result.INDETERMINATE
     assert writer.side.snapshot().quarantined_rows == 1
@@ -257,8 +279,8 @@ sys.stdin.read()
 """
 
 
-def test_a_killed_rank_leaves_no_memory_in_the_daemon(local, tmp_path):
-    daemon = local().attachment.pid
+def test_a_killed_rank_leaves_no_memory_in_the_daemon(alone, tmp_path):
+    daemon = alone().attachment.pid
     wait_until(lambda: len(mapped("staging", daemon)) == 1)
     with subprocess.Popen(
         [sys.executable, "-c", RANK, tmp_path], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -289,9 +311,8 @@ def ask_for_memory(name):
     return []
 
 
-def test_a_rank_cannot_write_or_shrink_the_memory_of_the_store(local, tmp_path):
-    local()
-    (descriptor,) = ask_for_memory(socket_name(tmp_path))
+def test_a_rank_cannot_write_or_shrink_the_memory_of_the_store(common_folder):
+    (descriptor,) = ask_for_memory(socket_name(common_folder))
     with os.fdopen(descriptor, "rb"):
         with pytest.raises(PermissionError):
             mmap.mmap(descriptor, 0)
@@ -300,15 +321,16 @@ def test_a_rank_cannot_write_or_shrink_the_memory_of_the_store(local, tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to act as another user")
-def test_another_user_gets_no_memory(local, tmp_path):
-    local()
-    script = (
-        "import os, sys; from tests.integration.test_shared_memory import ask_for_memory as ask; name = chr(0) + sys.argv[1]; "
-        "print(len(ask(name))); os.seteuid(65534); print(len(ask(name)))"
-    )
-    command = [sys.executable, "-c", script, socket_name(tmp_path)[1:]]
-    root = Path(__file__).parents[2]
-    assert subprocess.run(command, cwd=root, capture_output=True, timeout=120, check=True).stdout == b"1\n0\n"
+def test_another_user_gets_no_memory(common_folder):
+    script = f"""
+import contextlib, os, socket
+MEMORY_REQUEST = {MEMORY_REQUEST!r}
+{inspect.getsource(ask_for_memory)}
+for user in (0, 65534):
+    os.seteuid(user)
+    print(len(ask_for_memory({socket_name(common_folder)!r})))
+"""
+    assert subprocess.check_output([sys.executable, "-c", script], timeout=120) == b"1\n0\n"
 
 
 def test_the_daemon_of_an_earlier_release_serves_over_tcp_and_one_line_says_so(local, monkeypatch, caplog):
@@ -328,8 +350,8 @@ def test_the_daemon_of_an_earlier_release_serves_over_tcp_and_one_line_says_so(l
     assert caplog.text.count("an earlier release started this store") == 1
 
 
-def test_the_daemon_takes_its_pages_before_the_first_put(local):
-    daemon = psutil.Process(local(global_segment_size="256MiB").attachment.pid)
+def test_the_daemon_takes_its_pages_before_the_first_put(alone):
+    daemon = psutil.Process(alone(global_segment_size="256MiB").attachment.pid)
     wait_until(lambda: daemon.memory_info().shared >= 256 << 20)
 
 
@@ -340,8 +362,8 @@ def test_pages_are_touched_at_full_speed_only_on_a_spare_core(tmp_path, monkeypa
     assert has_spare_core(tmp_path / "loadavg") is spare
 
 
-def test_evictions_do_not_fill_the_log_of_the_store(local, tmp_path):
-    rank = local(seed=1, global_segment_size="16MiB", refused_retry_s=1)
+def test_evictions_do_not_fill_the_log_of_the_store(alone, tmp_path):
+    rank = alone(seed=1, global_segment_size="16MiB", refused_retry_s=1)
     for number in range(80):
         rank.run(job(1000 + number, Kind.STORE, ALL, [100 * number + block for block in ALL]))
     assert len(list_keys(rank.attachment.metrics_port)) < 40 * len(ALL)
@@ -356,13 +378,13 @@ def test_a_huge_page_does_not_count_twice_in_the_memory_of_the_daemon():
     assert (kilobytes("Rss", mapping), mapping.buffer()[5]) == (0, 7)
 
 
-def test_a_rank_maps_the_store_in_huge_pages(local):
+def test_a_rank_maps_the_store_in_huge_pages(alone):
     probe = memory_files.Mapping(descriptor := memory_files.create("probe", memory_files.HUGE_PAGE), writable=True)
     os.close(descriptor)
     memory_files.touch(probe.address, probe.size)
     if ctypes.CDLL(None).madvise(ctypes.c_void_p(probe.address), probe.size, 25):  # MADV_COLLAPSE
         pytest.skip("this kernel makes no huge pages of shared memory")
-    rank = local(seed=1)
+    rank = alone(seed=1)
     wait_until(lambda: kilobytes("RssShmem", file=f"/proc/{rank.attachment.pid}/status") >= 32 << 10)
     assert (rank.move(Kind.STORE).result, rank.move(Kind.LOAD).result) == (Result.DONE, Result.DONE)
     assert kilobytes("ShmemPmdMapped", rank.shared._view.spans[0][1]) > 0
@@ -401,7 +423,7 @@ def test_a_rank_needs_no_more_memory_than_staging_bytes(tmp_path):
 @pytest.mark.parametrize("size", [OBJECT_BYTES // 2, OBJECT_BYTES + 4096], ids=["short", "long"])
 def test_an_object_of_a_wrong_size_is_removed(local, mode, size):
     reader = local(transfer_mode=mode, quarantine_s=0.2)
-    keys, junk = KEYS.object_keys(shard=0, names=[(3).to_bytes(4, "big")]), torch.ones(size, dtype=torch.uint8)
+    keys, junk = reader.keys.object_keys(shard=0, names=[(3).to_bytes(4, "big")]), torch.ones(size, dtype=torch.uint8)
     reader.client.register(junk.data_ptr(), size)
     assert reader.client.put(keys, [[junk.data_ptr()]], [[size]]) == [0]
     assert (reader.move(Kind.LOAD, [3]).bad, reader.client.exists(keys)) == ((0,), [0])
