@@ -28,7 +28,7 @@ from kvledger.scheduler.build import bind_engine, bind_manager, make_scheduler_s
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
 from kvledger.settings.place import HostId, Joined, settings_here
-from kvledger.settings.secret_file import permission_warnings, read_secrets
+from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.vllm_glue import compat, reach
 from kvledger.worker.build import check_sleep_mode, make_rank_side, register_caches
 from kvledger.worker.selftest import batch_bytes, check_round_trip
@@ -71,7 +71,7 @@ class Sides:
         if is_scheduler:
             for line in settings.given():
                 logger.info("kvledger: %s", line)
-            for line in permission_warnings(settings.secret_file):
+            for line in secret_warnings(settings.secret_file):
                 logger.warning("kvledger: %s", line)
         try:
             if settings.uses_local_store:  # no store address: the local store, started if nobody has yet
@@ -180,7 +180,7 @@ class Sides:
 
 
 def with_disks(settings: Settings, attachment: LocalStore | None) -> Settings:
-    """Add what the store says of its disk. An engine without its own `disk_dir` uses the folder of the local store."""
+    """Add what the store says of its disk. An engine without its own `disk_dir` uses the folder of `kvledger store`."""
     if attachment is None:
         return dataclasses.replace(settings, found_disks="disk" in capacities(settings))
     info = attachment.info

@@ -1,6 +1,6 @@
-"""Which releases of vLLM and of Mooncake kvledger was tried with, and what is said about any other.
+"""Which releases of vLLM, Mooncake and `cryptography` kvledger was tried with, and what is said about any other.
 
-What may live here: the bounds, and the answer for one version. No import of either package. `pyproject.toml` has the same
+What may live here: the bounds, and the answer for one version. No import of these packages. `pyproject.toml` has the same
 bounds, and a test compares them.
 """
 
@@ -18,6 +18,8 @@ VLLM: tuple[Number, Number] = (0, 32), (0, 37)
 """The first release that works, and the first that was never tried."""
 MOONCAKE: tuple[Number, Number] = (0, 3, 13), (0, 3, 15)
 """The first release that works, and the first that was never tried."""
+CRYPTOGRAPHY: tuple[Number, Number] = (47,), (50,)
+"""The first release that can seal, and the first that lets other threads run meanwhile."""
 
 
 def check_vllm(version: str) -> None:
@@ -63,6 +65,20 @@ def check_mooncake(version: str | None) -> None:
             f"kvledger was never tried with Mooncake {version}; each engine tests it at its start. If that fails, install "
             f"a release from {first} on and below {beyond}"
         )
+
+
+def check_cryptography(version: str | None) -> str:
+    """Returns a warning if this release stops other threads while it seals. None stands for a missing package.
+
+    `pip install --no-deps` keeps whatever an image has. Raises ConfigError if that release cannot seal at all.
+    """
+    remedy = f"run pip install 'cryptography>={text(CRYPTOGRAPHY[1])}'"
+    number = _number(version or "") or ()
+    if number < CRYPTOGRAPHY[0]:
+        raise ConfigError("cryptography", version, f"secret_file needs a newer release of this package; {remedy}")
+    if number < CRYPTOGRAPHY[1]:
+        return f"cryptography {version} stops the model's thread while it seals or opens an object; {remedy}"
+    return ""
 
 
 def text(number: Number) -> str:

@@ -6,6 +6,7 @@ import stat
 from kvledger.errors import ConfigError
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
+from kvledger.settings.releases import check_cryptography
 from kvledger.settings.secret_text import MAKE_ONE, BadSecretError, parse, shown_path
 
 FILE_LIMIT = 4096
@@ -47,6 +48,19 @@ def read_materials(path: str) -> list[bytes]:
     if len(content) > FILE_LIMIT:
         raise BadSecretError(f"the file has more than {FILE_LIMIT} bytes, so it is no secret; {MAKE_ONE}")
     return parse(content)
+
+
+def secret_warnings(path: str | None) -> list[str]:
+    """What is unsafe or slow about sealing with this file. Raises ConfigError if this environment cannot seal."""
+    if path is None:
+        return []
+    try:
+        from cryptography import __version__ as version
+    except ImportError:
+        slowness = check_cryptography(None)
+    else:
+        slowness = check_cryptography(version)
+    return [*permission_warnings(path), *filter(None, [slowness])]
 
 
 def permission_warnings(path: str | None) -> list[str]:

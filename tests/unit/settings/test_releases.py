@@ -103,6 +103,10 @@ def test_readme_and_page_have_the_same_commands() -> None:
     assert [command for command in commands if f"`{command}`" not in page] == []
 
 
+def test_the_package_asks_for_the_cryptography_that_gets_no_warning() -> None:
+    assert f"cryptography>={text(releases.CRYPTOGRAPHY[1])}" in PROJECT["dependencies"]
+
+
 def test_the_command_needs_no_extra() -> None:
     names = [Requirement(line).name for line in PROJECT["dependencies"]]
     run = subprocess.run([sys.executable, "-c", ONLY, *names], check=False, capture_output=True, text=True)

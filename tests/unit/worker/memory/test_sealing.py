@@ -2,6 +2,8 @@
 
 import subprocess
 import sys
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -120,6 +122,31 @@ def test_no_salt_and_no_nonce_repeats_after_a_fork_or_a_restart():
     command = [sys.executable, "-c", SEALS_AND_FORKS]
     printed = [word for _ in range(2) for word in subprocess.check_output(command, timeout=120).split()]
     assert len(set(printed)) == len(printed) == 2 * (50 + 4 * 50) * 2
+
+
+@pytest.mark.parametrize("step", ["seal", "unseal"])
+def test_another_thread_runs_while_the_cipher_works(step, monkeypatch):
+    """The model's thread must go on. `cryptography` keeps the interpreter lock before release 50."""
+    plain = content(LARGE // 2)  # numpy would give up the lock in a larger copy
+    stored = sealed(plain)
+    monkeypatch.setattr("os.urandom", bytes)  # the kernel's random bytes give up the lock, too
+    work = {"seal": lambda: seal(SECRET, KEY, plain, stored), "unseal": lambda: unseal(SECRET, KEY, stored, plain)}[
+        step
+    ]
+    may_run, has_run = threading.Event(), threading.Event()
+    other = threading.Thread(target=lambda: may_run.wait(60) and has_run.set())
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(600)  # the lock changes hands only where a thread gives it up
+    try:
+        other.start()
+        may_run.set()
+        deadline = time.monotonic() + 10
+        while not has_run.is_set() and time.monotonic() < deadline:
+            work()
+        assert has_run.is_set()
+    finally:
+        sys.setswitchinterval(interval)
+        other.join(60)
 
 
 def test_a_rank_without_a_secret_needs_no_cryptography():

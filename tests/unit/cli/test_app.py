@@ -1,0 +1,26 @@
+"""Each command explains itself, and names an argument that is missing."""
+
+import pytest
+from typer.main import get_command
+from typer.testing import CliRunner
+
+from kvledger.cli.app import app
+
+
+def commands(group, *words):
+    yield words
+    for name, command in getattr(group, "commands", {}).items():
+        yield from commands(command, *words, name)
+
+
+@pytest.mark.parametrize("words", list(commands(get_command(app))), ids=" ".join)
+def test_a_command_has_help(words):
+    result = CliRunner().invoke(app, [*words, "--help"])
+    assert (result.exit_code, "Usage:" in result.output) == (0, True)
+
+
+@pytest.mark.parametrize("words", ["clear", "store resize", "secret new", "trace show"])
+def test_a_missing_argument_is_named(words, tmp_path):
+    """An older Typer beside a newer Click calls the command with None instead."""
+    result = CliRunner().invoke(app, words.split(), env={"KVLEDGER_EMBEDDED_DIR": str(tmp_path)})
+    assert (result.exit_code, "Missing argument" in result.output) == (2, True)
