@@ -34,7 +34,7 @@ services:
     environment:
       KVLEDGER_MASTER_SERVER_ADDRESS: master:50051
       KVLEDGER_GLOBAL_SEGMENT_SIZE: ${STORE_SIZE:-16GiB}
-      KVLEDGER_DISK_DIR: ${DISK_SIZE:+/var/cache/kvledger}
+      KVLEDGER_SSD_TIER_DIR: ${DISK_SIZE:+/var/cache/kvledger}
       KVLEDGER_DISK_SIZE: ${DISK_SIZE:-}
       KVLEDGER_EMBEDDED_DIR: /run/kvledger
       NVIDIA_VISIBLE_DEVICES: void

@@ -248,7 +248,10 @@ def test_objects_that_a_client_keeps_are_cleared_by_force(kvledger, filled, stor
     assert (gentle.exit_code, "3 of 5" in gentle.output, "--force" in gentle.output) == (1, True, True)
     assert kvledger("clear", keys.cache_prefix, "--yes", "--force", config=filled["config"]).exit_code == 2
     forced = kvledger(*asked, "--force", config=filled["config"])
-    assert (forced.exit_code, forced.output) == (0, "2 objects removed\n")
+    assert (forced.exit_code, forced.stdout) == (0, "2 objects removed\n")
+    for result in (gentle, forced):
+        assert result.stderr.startswith("not final: a master does not know the folders")
+        assert result.stderr.endswith("--force --disk-dir FOLDER\n")
     assert set(list_keys(store.metrics_port)) == before - set(mine)
 
 
@@ -357,11 +360,22 @@ def bare(tmp_path_factory) -> dict[str, str]:
     return {"PYTHONPATH": os.pathsep.join(paths), "KVLEDGER_EMBEDDED_DIR": str(folder)}
 
 
-@pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["serve", "--help"], ["doctor", "--help"]])
-def test_the_command_explains_itself_without_extras(bare, arguments):
-    run = python("-S", "-m", "kvledger", *arguments, **bare)
-    assert (run.returncode, run.stderr) == (0, "")
-    assert "kvledger" in run.stdout
+EXPLAINS_ITSELF = """
+import sys
+from kvledger.cli.app import main
+for arguments in (["--help"], ["--version"], ["serve", "--help"], ["doctor", "--help"]):
+    sys.argv[1:] = arguments
+    try:
+        main()
+    except SystemExit as end:
+        print("exit code", end.code)
+"""
+
+
+def test_the_command_explains_itself_without_extras(bare):
+    run = python("-S", "-c", EXPLAINS_ITSELF, **bare)
+    *answers, _ = run.stdout.split("exit code 0\n")
+    assert (run.stderr, ["kvledger" in answer for answer in answers]) == ("", [True] * 4)
 
 
 def test_the_doctor_says_what_is_missing_and_how_to_install_it(bare):
@@ -372,13 +386,22 @@ def test_the_doctor_says_what_is_missing_and_how_to_install_it(bare):
     assert any("pip install" in text for text in wrong)
 
 
-def test_the_doctor_names_a_package_that_stops_vllm(tmp_path):
+NOISY_AND_BROKEN = """
+import logging, warnings
+logging.getLogger("vllm.triton_utils").warning("Triton is installed, but doesn't include CPU backend.")
+warnings.warn("a library's remark")
+raise RuntimeError("operator torchvision::nms does not exist")
+"""
+
+
+def test_the_doctor_names_a_package_that_stops_vllm_and_prints_only_its_findings(tmp_path):
     """As PyPI's torchvision does beside a torch for CPU."""
     (tmp_path / "torchvision").mkdir()
-    (tmp_path / "torchvision/__init__.py").write_text("raise RuntimeError('operator torchvision::nms does not exist')")
+    (tmp_path / "torchvision/__init__.py").write_text(NOISY_AND_BROKEN)
     (tmp_path / "torchvision-0.28.0.dist-info").mkdir()
     (tmp_path / "torchvision-0.28.0.dist-info/METADATA").write_text("Name: torchvision\nVersion: 0.28.0\n")
     run = python("-m", "kvledger", "doctor", "--json", PYTHONPATH=str(tmp_path), KVLEDGER_EMBEDDED_DIR=str(tmp_path))
     [wrong] = [finding["text"] for finding in json.loads(run.stdout)["findings"] if not finding["well"]]
     assert "torchvision 0.28.0" in wrong
     assert "uninstall" in wrong
+    assert run.stderr == ""

@@ -1,8 +1,10 @@
-"""`kvledger keys`, `clear` and `doctor` on a folder, with and without a store."""
+"""`kvledger keys`, `clear`, `store show` and `doctor` on folders, with and without a store."""
 
+import contextlib
 import ctypes
 import json
 import os
+import shutil
 import socket
 import threading
 
@@ -14,10 +16,15 @@ from kvledger.cli import disk_check, doctor
 from kvledger.cli.app import app
 from kvledger.disk.folder import Folder
 from kvledger.keys import Heads, KeySpace, parse_key
-from kvledger.local_store.attachment import ensure_local_store, list_keys
+from kvledger.local_store import known_folders
+from kvledger.local_store.attachment import ensure_local_store, list_keys, running_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.settings.config import load_settings
 from kvledger.worker.memory.checksum import make_checksum
+from tests.support.earlier import unpack
+from tests.support.live import PROMPT, live_engine, on_embedded
+from tests.support.processes import python
+from tests.support.stores import store_service
 
 NAMES = [bytes([number]) * 8 for number in range(4)]
 OURS = KeySpace(namespace="ns", cache_prefix="team", heads=Heads(8, 2))
@@ -97,6 +104,115 @@ def test_the_commands_find_the_folder_of_the_local_store_and_cover_both_tiers(fo
     assert keys_in(folder) == set(OTHERS.object_keys(shard=1, names=NAMES[:3]))
 
 
+def serve(store, **settings):
+    """Start an engine, and serve one prompt. Returns the tokens that the engine has loaded."""
+    with live_engine(store, around=on_embedded(store.directory), **settings) as engine:
+        hit = engine.serve("a", PROMPT)
+        if (keeper := engine.ranks[0].connector.rank_side.keeper) is not None:
+            assert keeper.wait_idle(30.0)
+    return hit
+
+
+@pytest.fixture
+def directory(tmp_path, monkeypatch):
+    """The local store's directory. The commands get no other setting."""
+    monkeypatch.setenv("KVLEDGER_EMBEDDED_DIR", str(tmp_path / "store"))
+    return tmp_path / "store"
+
+
+@pytest.mark.parametrize("store_is", ["running", "stopped", "restarted"])
+def test_clear_is_final_for_all_folders_of_later_engines(directory, tmp_path, store_is):
+    folders = [Folder(tmp_path / name) for name in ("first", "second")]
+    with contextlib.ExitStack() as stack:
+        store = stack.enter_context(running_local_store(directory, 32 << 20))
+        for folder in folders:
+            serve(store, disk_dir=str(folder.root), disk_size="32MiB", cache_prefix="team", weights_version="1")
+            assert len(keys_in(folder)) == 5
+        if store_is != "running":
+            store.stop()
+        if store_is == "restarted":
+            store = stack.enter_context(running_local_store(directory, 32 << 20))
+        if store_is != "stopped":
+            shown = json.loads(kvledger("store", "show", "--json").stdout)
+            assert [one["path"] for one in shown["folders"]] == [str(folder.root) for folder in folders]
+            assert (shown["disk"], shown["disk_bytes"]) == (str(folders[0].root), 64 << 20)
+            assert shown["disk_used_bytes"] == sum(folder.usage()[0] for folder in folders)
+        (row,) = json.loads(kvledger("keys", "--json").stdout)["namespaces"]
+        result = kvledger("clear", row["namespace"], "--yes", *["--force"] * (store_is == "running"))
+        assert (row["files"], result.exit_code, "not final" in result.output) == (5, 0, False), result.output
+        assert [keys_in(folder) for folder in folders] == [set(), set()]
+        if store_is == "running":
+            assert serve(store, disk_dir=str(folders[1].root), cache_prefix="team", weights_version="1") == 0
+
+
+def test_an_engine_uses_the_folder_of_the_store_command_but_not_that_of_another_engine(directory, tmp_path):
+    of_engine, of_command = Folder(tmp_path / "engine"), Folder(tmp_path / "command")
+    small = {"global_segment_size": "16MiB"}
+    store = ensure_local_store(load_settings(small | {"disk_dir": str(of_engine.root)}, os.environ))
+    try:
+        serve(store, cache_prefix="before")
+        assert not of_engine.root.exists()
+        with store_service(tmp_path / "log", disk_dir=str(of_command.root), disk_size="32MiB", **small):
+            serve(store, cache_prefix="after")
+            assert (len(keys_in(of_command)), of_command.usage()[1], of_engine.root.exists()) == (5, 32 << 20, False)
+            (row,) = [row for row in json.loads(kvledger("keys", "--json").stdout)["namespaces"] if row["files"]]
+            assert "not final: other processes" in kvledger("clear", row["namespace"], "--yes", "--force").stderr
+    finally:
+        store.stop()
+
+
+def test_a_running_store_knows_a_folder_whose_note_the_command_cannot_see(folder, directory):
+    store = ensure_local_store(
+        load_settings({"disk_dir": str(folder.root), "global_segment_size": "16MiB"}, os.environ)
+    )
+    try:
+        known_folders.note_of(directory, str(folder.root)).unlink()
+        assert "3 files removed" in kvledger("clear", "team@ns", "--yes").stdout
+    finally:
+        store.stop()
+
+
+def test_clear_is_not_final_while_a_known_folder_is_not_mounted(folder, directory, tmp_path):
+    absent = shutil.copytree(folder.root, tmp_path / "volume")
+    for root in (folder.root, absent):
+        known_folders.note(directory, str(root))
+    absent.rename(tmp_path / "elsewhere")
+    absent.mkdir()
+    result = kvledger("clear", "team@ns", "--yes")
+    assert (result.exit_code, f"not final: an engine has used the folder {absent}," in result.stderr) == (0, True)
+    assert len(keys_in(folder)) == 3
+
+
+def test_notes_that_others_can_write_do_not_count(folder, directory):
+    known_folders.note(directory, str(folder.root))
+    assert known_folders.noted(directory) == [str(folder.root)]
+    directory.chmod(0o777)
+    assert known_folders.noted(directory) == []
+
+
+OLD_STORE = """
+import os
+from kvledger.local_store.attachment import ensure_local_store
+from kvledger.settings.config import load_settings
+ensure_local_store(load_settings({"global_segment_size": "16MiB", "embedded_linger_s": 120}, os.environ))
+"""
+
+
+def test_clear_finds_the_folder_of_an_engine_beside_a_store_of_0_4_0(folder, tmp_path):
+    (old := tmp_path / "old").mkdir()
+    unpack("e2db1c6", old)
+    assert python("-c", OLD_STORE, PYTHONPATH=str(old / "impl")).returncode == 0
+    store = ensure_local_store(
+        load_settings({"disk_dir": str(folder.root), "global_segment_size": "32MiB"}, os.environ)
+    )
+    try:
+        result = kvledger("clear", "team@ns", "--yes")
+    finally:
+        store.stop()
+    assert (store.segment_bytes, result.exit_code, len(keys_in(folder))) == (32 << 20, 0, 3)
+    assert "not final: an earlier release" in result.stderr
+
+
 def test_clear_reaches_the_folder_and_fails_if_the_master_does_not_answer(folder):
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
@@ -134,5 +250,5 @@ def test_the_doctor_checks_the_place_and_leaves_nothing(tmp_path):
 def test_the_check_does_not_wait_for_a_disk_that_hangs(tmp_path, monkeypatch):
     returns = threading.Event()
     monkeypatch.setattr("shutil.disk_usage", lambda _: returns.wait(30))
-    assert "does not answer" in disk_check.problem(tmp_path, timeout_s=0.05)
+    assert "does not answer" in disk_check.examine(tmp_path, timeout_s=0.05).problem
     returns.set()

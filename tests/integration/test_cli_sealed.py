@@ -39,12 +39,12 @@ def store_a_prompt(engine):
 
 @pytest.fixture
 def local(tmp_path, monkeypatch):
-    """A local store with a folder. An engine with a secret has started it."""
+    """A local store that passes a folder on. Its starter has a secret."""
     monkeypatch.setenv("KVLEDGER_EMBEDDED_DIR", str(tmp_path / "store"))
     with monkeypatch.context() as starter:
         starter.setenv("KVLEDGER_SECRET_FILE", secret_file(tmp_path, 0))
         settings = load_settings({"disk_dir": str(tmp_path / "disk"), "global_segment_size": "32MiB"}, os.environ)
-        lease = ensure_local_store(settings)
+        lease = ensure_local_store(settings, role="service")
     yield lease
     lease.stop()
 

@@ -9,12 +9,11 @@ import pytest
 
 from harness.faults import Fault
 from kvledger.disk.folder import Folder
-from kvledger.local_store.attachment import ensure_local_store, running_local_store
+from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Job, Kind, StepPlan
 from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
-from kvledger.settings.config import load_settings
-from tests.support.live import PROMPT, live_engine, on_embedded
+from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
 
 HIT, BLOCKS = 16, 5
@@ -117,17 +116,6 @@ def test_what_a_full_store_refuses_still_gets_its_files(with_folder, folder):
     engine.clients["rank0"].add(Fault(operation="put", code=int(Code.NO_AVAILABLE_HANDLE)))
     serve(engine, PROMPT)
     assert (engine.stored_keys(), len(files(folder))) == ([], BLOCKS)
-
-
-def test_an_engine_without_the_settings_uses_the_local_stores_folder_and_limit(store, folder, tmp_path):
-    own = {"embedded_dir": str(tmp_path / "store"), "global_segment_size": "32MiB"}
-    lease = ensure_local_store(load_settings(own | {"disk_dir": str(folder.root), "disk_size": "32MiB"}, {}))
-    try:
-        with live_engine(store, around=on_embedded(tmp_path / "store")) as engine:
-            serve(engine, PROMPT)
-    finally:
-        lease.stop()
-    assert (len(files(folder)), folder.usage()[1]) == (BLOCKS, 32 << 20)
 
 
 def test_an_engine_that_moves_nothing_notes_no_use(with_folder, folder):

@@ -208,14 +208,16 @@ def test_master_and_daemon_end_together_and_the_next_engine_starts_a_new_store(t
             assert list_keys(new.metrics_port) == []
 
 
-def test_a_smaller_store_than_asked_for_is_said(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    with (
-        ensured(settings_for(tmp_path, segment_bytes=16 * MIB)) as store,
-        ensured(settings_for(tmp_path, segment_bytes=32 * MIB)) as same,
-    ):
-        assert same.pid == store.pid
-        assert same.segment_bytes == 16 * MIB
-    assert "less than the 33554432 asked for" in caplog.text
+def test_a_later_engine_gets_the_memory_that_it_asks_for_and_hears_what_it_cannot_get(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with ensured(settings_for(tmp_path, segment_bytes=16 * MIB)) as store:
+        checked = ensure_local_store(settings_for(tmp_path, segment_bytes=32 * MIB), role="check")
+        assert (checked.segment_bytes, "less than the 33554432 asked for" in caplog.text) == (16 * MIB, True)
+        later = ensure_local_store(settings_for(tmp_path, segment_bytes=32 * MIB))
+        assert (later.pid, later.segment_bytes) == (store.pid, 32 * MIB)
+        greedy = ensure_local_store(settings_for(tmp_path, segment_bytes=1 << 50))
+        assert (greedy.segment_bytes, "cannot grow" in caplog.text) == (32 * MIB, True)
 
 
 def test_rubbish_on_the_socket_costs_only_that_connection(tmp_path: Path) -> None:

@@ -15,9 +15,9 @@ from kvledger.background import call_in_thread
 from kvledger.cli.app import app
 from kvledger.disk.folder import Folder
 from kvledger.keys import KeySpace
-from kvledger.local_store.attachment import ensure_local_store
+from kvledger.local_store.attachment import ensure_local_store, running_local_store
 from kvledger.local_store.migration import migrate
-from kvledger.mooncake.ssd_folder import claim
+from kvledger.mooncake.ssd_folder import claim, claim_in
 from kvledger.settings.config import load_settings
 from tests.support.earlier import unpack
 from tests.support.live import PROMPT, live_engine, on_embedded
@@ -114,11 +114,9 @@ def root(filled_by_0_3_0, tmp_path):
 def test_the_local_store_converts_each_block_and_leaves_no_old_file(root, tmp_path):
     saved_at = bucket_of(PLAIN[0], root).stat().st_mtime_ns
     values = {"embedded_dir": str(tmp_path / "store"), "disk_dir": str(root), "global_segment_size": "16MiB"}
-    lease = ensure_local_store(load_settings(values, {}))
-    try:
+    with running_local_store(tmp_path / "store", 16 << 20):  # another engine has started it
+        ensure_local_store(load_settings(values, {})).release()
         wait_until(lambda: os.listdir(root) == ["kvledger-files-1"])
-    finally:
-        lease.stop()
     assert objects_in(root) == bytes_of(PLAIN + PREFIXED)
     assert os.stat(Folder(root).path(PLAIN[0])).st_mtime_ns == saved_at
     assert "has ended; objects converted: 12" in (tmp_path / "store" / "daemon.log").read_text()
@@ -180,6 +178,12 @@ def test_a_folder_that_a_store_uses_is_not_touched(root):
     held = claim(root / "kvledger-0")
     migrate(Folder(root))
     held.release()
+    assert (len(files_in(root)), objects_in(root)) == (13, {})
+
+
+def test_the_files_of_a_stopped_ssd_tier_are_not_converted(root):
+    claim_in(root).release()
+    migrate(Folder(root))
     assert (len(files_in(root)), objects_in(root)) == (13, {})
 
 

@@ -163,12 +163,13 @@ def test_clear_fails_while_files_remain_and_its_remedy_removes_them(host):
     memory = ctypes.create_string_buffer(4096)
     assert host.objects().client.put(keys, [[ctypes.addressof(memory)]] * 2, [[4096]] * 2) == [0, 0]
     wait_until(lambda: read_space(host.values["master_http"]).used.get("disk") == 2 * 4096)
-    config = json.dumps({"kv_connector_extra_config": host.values | {"disk_dir": None}})
+    config = json.dumps({"kv_connector_extra_config": host.values | {"ssd_tier_dir": None}})
     clear = ["clear", "ns", "--force", "--yes", "--kv-transfer-config", config]
-    first = CliRunner().invoke(app, clear)
-    assert (first.exit_code, "files remain" in first.output, len(files_in(host.disk))) == (1, True, 2)
+    for flags in ([], ["--disk-dir", str(host.disk)]):
+        first = CliRunner().invoke(app, clear + flags)
+        assert (first.exit_code, "files remain" in first.output, len(files_in(host.disk))) == (1, True, 2)
     host.end(signal.SIGKILL)
-    CliRunner().invoke(app, [*clear, "--disk-dir", str(host.disk)])
+    CliRunner().invoke(app, [*clear, "--ssd-tier-dir", str(host.disk)])
     assert files_in(host.disk) == []
 
 
@@ -242,7 +243,7 @@ def cluster(folder, *flags):
             "master_server_address": master.master_address,
             "master_http": f"127.0.0.1:{master.metrics_port}",
             "global_segment_size": "16MiB",
-            "disk_dir": str(folder / "disk"),
+            "ssd_tier_dir": str(folder / "disk"),
         }
 
 
@@ -264,8 +265,10 @@ def test_a_quick_restart_under_the_same_master_keeps_the_objects(tmp_path, end, 
             wait_until(lambda: read_space(settings["master_http"]).used.get("disk") == len(SOME) * objects.size)
             getattr(first, end)()
             first.wait(60)
-        with store_service(tmp_path / "second.log", **settings | changes):
+        old_spelling = {"ssd_tier_dir": None, "disk_dir": settings["ssd_tier_dir"]}
+        with store_service(tmp_path / "second.log", **settings | old_spelling | changes):
             assert objects.right(SOME) == SOME
+        assert (tmp_path / "second.log").read_text().count("is now called ssd_tier_dir") == 1
         assert ("waiting until" in (tmp_path / "second.log").read_text()) == (end == "kill")
 
 
@@ -279,7 +282,9 @@ def test_a_folder_of_0_2_0_is_served_after_a_quick_upgrade(tmp_path):
         cluster(tmp_path, "--enable_offload=true") as settings,
         contextlib.closing(Objects(settings["master_server_address"])) as objects,
     ):
-        with store_service(tmp_path / "old.log", variables, **settings | {"disk_dir": None, "enable_offload": True}):
+        with store_service(
+            tmp_path / "old.log", variables, **settings | {"ssd_tier_dir": None, "enable_offload": True}
+        ):
             objects.put(SOME)
             wait_until(lambda: read_space(settings["master_http"]).used.get("disk") == len(SOME) * objects.size)
         assert len(files_in(disk)) == 1

@@ -40,7 +40,7 @@ def test_where_none_runs_show_and_resize_say_so_and_stop_is_content(store: Comma
     assert store("stop").exit_code == 0
 
 
-def test_show_says_what_there_is_to_people_and_programs(store: Command, tmp_path: Path) -> None:
+def test_show_describes_a_store_in_use_and_stop_ends_it(store: Command, tmp_path: Path) -> None:
     with running_local_store(tmp_path, 16 * MIB, linger_s=1800) as running:
         values = shown(store)
         assert values.pop("stays_s") == 1800
@@ -54,6 +54,7 @@ def test_show_says_what_there_is_to_people_and_programs(store: Command, tmp_path
             "disk_bytes": None,
             "disk_used_bytes": 0,
             "disk_problem": None,
+            "folders": [],
             "ssd_tier": False,
             "scanning": False,
             "owners": 1,
@@ -64,9 +65,6 @@ def test_show_says_what_there_is_to_people_and_programs(store: Command, tmp_path
         for fact in (running.master_address, "16.0 MiB", str(os.getpid()), "30 min", str(tmp_path / "daemon.log")):
             assert fact in text
 
-
-def test_stop_ends_it_whoever_uses_it(store: Command, tmp_path: Path) -> None:
-    with running_local_store(tmp_path, 16 * MIB, linger_s=1800) as running:
         assert store("stop").exit_code == 0
         assert running.wait_ended(5)
         assert shown(store) == {"running": False}

@@ -1,4 +1,4 @@
-"""The local store remembers its folder for the engines, and comes back after a crash with the settings that it had."""
+"""The local store remembers the folder of `kvledger store`, and comes back after a crash with the settings that it had."""
 
 import contextlib
 import json
@@ -22,8 +22,8 @@ def start(tmp_path, monkeypatch):
     monkeypatch.setenv("KVLEDGER_EMBEDDED_DIR", str(tmp_path / "store"))
     with contextlib.ExitStack() as stack:
 
-        def start_store(**values):
-            lease = ensure_local_store(load_settings({"global_segment_size": "16MiB", **values}, os.environ))
+        def start_store(role="engine", **values):
+            lease = ensure_local_store(load_settings({"global_segment_size": "16MiB", **values}, os.environ), role=role)
             stack.callback(lease.stop)
             return lease
 
@@ -38,10 +38,12 @@ def store_command(*arguments):
 
 def test_the_store_only_remembers_the_folder_and_show_names_its_problem(start, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
-    info = start(disk_dir="disk", disk_size="1GiB").info
+    info = start("service", disk_dir="disk", disk_size="1GiB").info
     assert (info.disk, info.disk_bytes, info.ssd_tier) == (str(tmp_path / "disk"), 1024 * MIB, False)
     assert read_space(f"127.0.0.1:{info.metrics_port}").capacity == {"memory": 16 * MIB}
-    assert f"1.00 GiB in {tmp_path / 'disk'}\n" in store_command("show")
+    assert f"1.00 GiB in {tmp_path / 'disk'}, 0.0 MiB used\n" in store_command("show")
+    shown = json.loads(store_command("show", "--json"))
+    assert (shown["disk_bytes"], shown["disk_used_bytes"]) == (1024 * MIB, 0)
     assert not (tmp_path / "disk").exists()
 
     start(disk_dir=str(tmp_path / "other"), disk_size="2GiB")
@@ -56,7 +58,7 @@ def test_the_store_only_remembers_the_folder_and_show_names_its_problem(start, t
 
 
 def test_a_crashed_store_keeps_its_settings_whoever_restarts_it_until_it_is_stopped(start, tmp_path):
-    lease = start(disk_dir=str(tmp_path / "disk"), disk_size="1GiB")
+    lease = start("service", disk_dir=str(tmp_path / "disk"), disk_size="1GiB")
     resize_local_store(load_settings({}, os.environ), 32 * MIB)
     for killed in ("pid", "master_pid"):
         os.kill(getattr(lease, killed), signal.SIGKILL)
@@ -68,7 +70,7 @@ def test_a_crashed_store_keeps_its_settings_whoever_restarts_it_until_it_is_stop
 
 
 def test_stop_also_forgets_the_settings_of_a_store_that_has_crashed(start, tmp_path):
-    lease = start(disk_dir=str(tmp_path / "disk"))
+    lease = start("service", disk_dir=str(tmp_path / "disk"))
     os.kill(lease.pid, signal.SIGKILL)
     assert lease.wait_ended(30)
     store_command("stop")

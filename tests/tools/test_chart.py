@@ -595,6 +595,7 @@ def test_a_common_disk_that_only_owners_have_mounted_stays_theirs(default):
         ("engines", "10Gi", {"engines.settings": {"disk_dir": "/mnt/disk", "disk_size": GIB}}, 1024),
         ("engines", "10Gi", {"settings": {"disk_dir": "/mnt/disk", "disk_size": "1TiB"}}, 9216),
         ("owners", "10Gi", {"settings": {"disk_dir": "/mnt/disk"}}, 9216),
+        ("owners", "10Gi", {"settings": {"ssd_tier_dir": "/mnt/disk", "disk_dir": "/of-engines"}}, 9216),
     ],
 )
 def test_a_disk_stays_within_its_empty_dir(role, limit, values, mib):
@@ -618,7 +619,8 @@ def test_a_disk_that_would_exceed_its_empty_dir_is_refused(role, limit, size, re
 
 def test_every_master_for_owners_with_disks_brings_hits_back_into_memory(default):
     flags = {"--promotion_on_hit=true", "--promotion_admission_threshold=1", "--promotion_max_per_heartbeat=256"}
-    for values in ({"owners.settings": {"disk_dir": "/disk"}}, {"master.args": ["--enable_offload=true"]}):
+    disks = [{"owners.settings": {name: "/disk"}} for name in ("ssd_tier_dir", "disk_dir")]
+    for values in (*disks, {"master.args": ["--enable_offload=true"]}):
         assert flags <= set(container(render(values), "master")["args"])
     assert flags <= set(compose()["master"]["command"])
     assert flags <= set((DEPLOY / "mooncake-master.service").read_text().split())
@@ -689,7 +691,7 @@ def with_values(environment):
 @pytest.mark.parametrize(("size", "disk"), [("", (None, None)), ("9GiB", ("/var/cache/kvledger", 9 * GIB))])
 def test_compose_has_a_disk_if_it_has_a_size(size, disk):
     owner = load_settings({}, compose(DISK_SIZE=size)["owner"]["environment"])
-    assert (owner.disk_dir, owner.disk_size) == disk
+    assert (owner.ssd_tier_dir, owner.disk_size) == disk
 
 
 def test_compose_publishes_only_the_engine_and_only_on_loopback():

@@ -32,6 +32,8 @@
 {{- range $name, $value := $own.settings }}{{ $_ := set $given (print "KVLEDGER_" (upper $name)) $value }}{{ end }}
 {{- range $own.env }}{{ $_ := set $given .name .value }}{{ end }}
 
+{{- /* Only owners have Mooncake's SSD tier. */}}
+{{- if $isEngine }}{{ $_ := unset $variables "KVLEDGER_SSD_TIER_DIR" }}{{ end }}
 {{- if and $isEngine (not (hasKey $given "KVLEDGER_DISK_DIR")) }}
   {{- $common := $variables.KVLEDGER_DISK_DIR }}
   {{- if $own.diskClaim }}
@@ -45,6 +47,7 @@
 
 {{- /* Kubernetes evicts a pod whose emptyDir exceeds its limit, and the pod cannot see that limit. */}}
 {{- $folder := $given.KVLEDGER_DISK_DIR | default $variables.KVLEDGER_DISK_DIR | default "" }}
+{{- if not $isEngine }}{{ $folder = $given.KVLEDGER_SSD_TIER_DIR | default $variables.KVLEDGER_SSD_TIER_DIR | default $folder }}{{ end }}
 {{- $volume := include "kvledger.volumeOf" (dict "own" $own "folder" $folder) | fromJson }}
 {{- $limit := include "kvledger.number" (($volume.emptyDir).sizeLimit | default 0) | float64 }}
 {{- if $limit }}
@@ -55,7 +58,7 @@
   {{- $tooLarge := gt (include "kvledger.bytes" ($size | default 0) | float64) $allowed }}
   {{- $where := printf "the emptyDir %q of the %s has a sizeLimit of %v" $volume.name .role $volume.emptyDir.sizeLimit }}
   {{- if lt $fittingMiB 16 }}
-    {{- fail (printf "%s, which is too small for disk_dir; raise sizeLimit to at least 18Mi" $where) }}
+    {{- fail (printf "%s, which is too small for a disk; raise sizeLimit to at least 18Mi" $where) }}
   {{- else if and $tooLarge (or (not $isEngine) $given.KVLEDGER_DISK_SIZE) }}
     {{- fail (printf "disk_size is %v, but %s; remove disk_size, lower it to %dMiB, or raise sizeLimit" $size $where $fittingMiB) }}
   {{- else if or $tooLarge (not $size) }}

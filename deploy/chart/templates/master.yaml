@@ -9,7 +9,7 @@
 {{- $args := list "mooncake_master" "--rpc_port=50051" "--metrics_port=9003" "--enable_metric_reporting=false" }}
 {{- /* With Mooncake's default, the store refuses puts before it starts to evict. */}}
 {{- $args = concat $args (list "--eviction_high_watermark_ratio=0.865" "--eviction_ratio=0.003") }}
-{{- $ownersHaveDisks := or (.Values.settings).disk_dir (.Values.owners.settings).disk_dir }}
+{{- $ownersHaveDisks := or (.Values.settings).ssd_tier_dir (.Values.owners.settings).ssd_tier_dir (.Values.settings).disk_dir (.Values.owners.settings).disk_dir }}
 {{- if $ownersHaveDisks }}{{ $args = append $args "--enable_offload=true" }}{{ end }}
 {{- if or $ownersHaveDisks (regexMatch `(?m)^--?enable[_-]offload(=true|=1)?$` (join "\n" $ownArgs)) }}
   {{- /* Without these flags, a hit from an owner's disk never returns to memory. */}}

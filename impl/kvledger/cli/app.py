@@ -6,10 +6,8 @@ import io
 import json
 import logging
 import os
-import shlex
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -20,21 +18,14 @@ from rich.table import Table
 from rich.text import Text
 
 from kvledger import __version__
-from kvledger.cli import recorded, stored, stored_files, timeline
+from kvledger.cli import clearing, masters, recorded, stored, stored_files, timeline
 from kvledger.cli import store as store_command
 from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import examine
 from kvledger.cli.probe import probe
 from kvledger.cli.secret import secret
 from kvledger.errors import KvledgerError, StoreError
-from kvledger.local_store.attachment import find_local_store, show_local_store
-from kvledger.mooncake.client import MooncakeClient, split_address
 from kvledger.mooncake.host import addresses
-from kvledger.mooncake.host.devices import without_transfers
-from kvledger.mooncake.master_http import join_address, list_keys
-from kvledger.mooncake.master_metrics import http_address
-from kvledger.observe.store_size import capacities
-from kvledger.settings.config import Settings
 
 # Typer's rich help keeps the line breaks of docstrings, and shows a type behind each flag. Its plain help does neither.
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
@@ -47,8 +38,15 @@ MasterHttp = Annotated[
     ),
 ]
 DiskDir = Annotated[
-    str | None,
-    typer.Option(metavar="FOLDER", help="The engines' folder. Default: the setting disk_dir, and the local store's."),
+    list[str] | None,
+    typer.Option(
+        metavar="FOLDER",
+        help="Another folder of engines, beside the setting disk_dir and the folders of the local store. May be repeated.",
+    ),
+]
+SsdTierDir = Annotated[
+    list[str] | None,
+    typer.Option(metavar="FOLDER", help="A directory of Mooncake's SSD tier, beside the setting ssd_tier_dir."),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object, for programs.")]
 WIDEST = 10_000
@@ -171,92 +169,6 @@ def doctor(
         raise typer.Exit(1)
 
 
-@contextlib.contextmanager
-def _attached(settings: Settings) -> Iterator[Settings]:
-    """Settings with a master. Without an address that is the local store's, which this does not start."""
-    if settings.master_server_address is not None:
-        yield settings
-        return
-    attachment = find_local_store(settings)
-    if attachment is None:
-        raise typer.BadParameter(
-            "no local store runs here; for another store, set MOONCAKE_MASTER=HOST:PORT; for a folder, add --disk-dir"
-        )
-    try:
-        yield dataclasses.replace(
-            settings.attached_to(attachment.master_address), master_http=f"127.0.0.1:{attachment.metrics_port}"
-        )
-    finally:
-        attachment.release()
-
-
-@contextlib.contextmanager
-def _master(settings: Settings, master_http: str | None) -> Iterator[tuple[Settings, str, int]]:
-    """Settings with a master, and where its HTTP interface is."""
-    with contextlib.nullcontext(settings) if master_http else _attached(settings) as attached:
-        address = master_http or http_address(attached)
-        if address is None:
-            raise typer.BadParameter("say where the master's HTTP port is, like --master-http 10.0.0.7:9003")
-        try:
-            host, port = split_address(address.removeprefix("http://").rstrip("/"))
-        except ValueError as error:
-            raise typer.BadParameter(f"--master-http {address} is not HOST:PORT, like 10.0.0.7:9003") from error
-        yield attached, host, port
-
-
-@contextlib.contextmanager
-def _client(settings: Settings, buffer_bytes: int = 0) -> Iterator[MooncakeClient]:
-    if settings.master_server_address is None:
-        raise typer.BadParameter("to reach objects, name the master's own port, too: MOONCAKE_MASTER=HOST:PORT")
-    client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=buffer_bytes, name="kvledger command")
-    try:
-        yield client
-    finally:
-        client.close(5.0)
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class _Listing:
-    """The keys that one master knows."""
-
-    settings: Settings
-    host: str
-    port: int
-    keys: set[str]
-
-
-def _listing(stack: contextlib.ExitStack, settings: Settings, master_http: str | None) -> _Listing:
-    attached, host, port = stack.enter_context(_master(settings, master_http))
-    return _Listing(attached, host, port, set(list_keys(port, host=host)))
-
-
-def _files(settings: Settings, disk_dir: str | None, master_http: str | None) -> stored_files.Files:
-    return stored_files.Files(stored_files.roots_of(settings, disk_dir, asks_local_store=master_http is None))
-
-
-def _only_files(settings: Settings, master_http: str | None, files: stored_files.Files) -> bool:
-    """Whether the command has a folder, and no store to ask."""
-    return bool(files.folders) and not master_http and settings.uses_local_store and not show_local_store(settings)
-
-
-@contextlib.contextmanager
-def _noting_failure(files: stored_files.Files, failures: list[StoreError]) -> Iterator[None]:
-    """A master that does not answer must not keep a command from the folder. `_end_if_failed` tells the failure later."""
-    try:
-        yield
-    except StoreError as error:
-        if not files.folders:
-            raise
-        failures.append(error)
-
-
-def _end_if_failed(failures: list[StoreError]) -> None:
-    if failures:
-        message = f"error: the command has reached the folder, but not the store's memory: {failures[0]}"
-        Console(stderr=True, highlight=False, soft_wrap=True).print(message, style="red", markup=False)
-        raise typer.Exit(1)
-
-
 @app.command()
 def keys(
     kv_transfer_config: TransferConfig = DEFAULT,
@@ -268,18 +180,20 @@ def keys(
         typer.Option(metavar="URL", help="Ask this vLLM server for its model. Repeat it for each server."),
     ] = None,
     disk_dir: DiskDir = None,
+    ssd_tier_dir: SsdTierDir = None,
 ) -> None:
-    """List the namespaces in the store and in the folder, and their sizes.
+    """List the namespaces in the store and in the folders, and their sizes.
 
     With --sample, the command also reads objects back. The exit code is then 1 if an object does not arrive whole.
     """
     failures: list[StoreError] = []
     with told(), contextlib.ExitStack() as stack:
         settings = settings_of(kv_transfer_config)
-        files, memory = _files(settings, disk_dir, master_http), None
-        if not _only_files(settings, master_http, files):
-            with _noting_failure(files, failures):
-                memory = _listing(stack, settings, master_http)
+        files = stored_files.find(settings, _named_folders(disk_dir, ssd_tier_dir), master_http=master_http)
+        memory = None
+        if not masters.only_files(settings, master_http, files):
+            with masters.noting_failure(files, failures):
+                memory = masters.listing(stack, settings, master_http)
         files.scan()
         spaces, others = stored.by_namespace(files.sizes.keys() | (memory.keys if memory else set()))
         rows = [_described(space, sample, memory, files) for _, space in sorted(spaces.items())]
@@ -304,9 +218,13 @@ def keys(
             console.print(f"{others} other keys")
         if len(rows) > 1 and not engine:
             console.print("to see each namespace's model, add --engine URL for each server")
-    _end_if_failed(failures)
+    masters.end_if_failed(failures)
     if any(row["broken"] for row in rows):
         raise typer.Exit(1)
+
+
+def _named_folders(disk_dir: list[str] | None, ssd_tier_dir: list[str] | None) -> dict[str, list[str]]:
+    return {"--disk-dir": disk_dir or [], "--ssd-tier-dir": ssd_tier_dir or []}
 
 
 def _models(engines: list[str]) -> set[tuple[str, str]]:
@@ -317,7 +235,7 @@ def _models(engines: list[str]) -> set[tuple[str, str]]:
 
 
 def _described(
-    space: stored.Namespace, sample: int, memory: _Listing | None, files: stored_files.Files
+    space: stored.Namespace, sample: int, memory: masters.Listing | None, files: stored_files.Files
 ) -> dict[str, Any]:
     """One namespace in figures. Its bytes are those of some objects, taken for all. A sample is read from each tier."""
     chosen = stored.sample(space, max(sample, 10))
@@ -328,7 +246,7 @@ def _described(
     sampled = list(size_of)[:sample]
     lost = {key for key in sampled if key in files.sizes and files.is_broken(key)}
     if memory is not None and (to_get := {key: in_memory[key] for key in sampled if key in in_memory}):
-        with _client(memory.settings, stored.buffer_for(to_get)) as client:
+        with masters.client(memory.settings, stored.buffer_for(to_get)) as client:
             lost.update(stored.read_back(client, to_get))
     return {
         "namespace": space.name,
@@ -364,125 +282,26 @@ def clear(
         ),
     ] = False,
     disk_dir: DiskDir = None,
+    ssd_tier_dir: SsdTierDir = None,
 ) -> None:
-    """Remove the objects of one namespace from the store and from the folder.
+    """Remove the objects of one namespace from the store and from the folders.
 
     Objects that clients read or keep stay in the store, unless you add --force. The exit code is 1 if objects stay, or if their
     files in Mooncake's SSD tier can bring them back.
+
+    The command knows each folder that an engine of the local store has used. With a master, name the folders yourself. A line
+    that begins with "not final" names each place that the command cannot check.
     """
-    with told():
-        given = settings_of(kv_transfer_config)
-        files = _files(given, disk_dir, None if force else master_http)
-        if force:
-            _clear_by_force(namespace, given, files, yes=yes)
-            return
-        if (given.old_master_address is None) != (old_master_http is None):
-            raise typer.BadParameter("--old-master-http HOST:PORT and a master's address 'OLD to NEW' need each other")
-        # The old store comes first, because engines copy its objects to the new store.
-        masters: list[tuple[Settings, str | None]] = (
-            [(given.of_old_store(), old_master_http)] if old_master_http else []
-        )
-        if not _only_files(given, master_http, files):
-            masters.append((given, master_http))
-        _clear(namespace, masters, files, timeout_s, yes=yes)
-
-
-def _clear(
-    namespace: str,
-    masters: list[tuple[Settings, str | None]],
-    files: stored_files.Files,
-    timeout_s: float,
-    *,
-    yes: bool,
-) -> None:
-    failures: list[StoreError] = []
-    with contextlib.ExitStack() as stack:
-        listings = []
-        for settings, master_http in masters:
-            with _noting_failure(files, failures):
-                listings.append(_listing(stack, settings, master_http))
-        files.scan()
-        spaces, _ = stored.by_namespace(set(files.sizes).union(*(listing.keys for listing in listings)))
-        if namespace not in spaces:
-            _end_if_failed(failures)
-            raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(sorted(spaces)) or 'none'}")
-        wanted, left = set(spaces[namespace].keys), set[str]()
-        if not yes:
-            typer.confirm(f"remove {len(wanted)} objects of {namespace}?", abort=True)
-        with files.clearing():
-            removed_files = files.remove(namespace)
-            for listing in listings:
-                with _client(without_transfers(listing.settings)) as client:
-                    stored.clear(client, stored.Namespace(namespace, list(wanted & listing.keys)), timeout_s)
-                # Counting removals would not do: meanwhile the master evicts objects, and engines store new objects.
-                left |= wanted.intersection(list_keys(listing.port, host=listing.host))
-        has_tier = any(
-            _has_ssd_tier(dataclasses.replace(listing.settings, master_http=join_address(listing.host, listing.port)))
-            for listing in listings
-        )
-    if not failures:
-        console.print(f"{len(wanted) - len(left)} of {len(wanted)} objects removed")
-    _say_files_removed(removed_files, files)
-    if left:
-        console.print("clients read or keep the other objects, or have stored them again; --force removes them all")
-    if has_tier:
-        _say_tier_stays(namespace)
-    _end_if_failed(failures)
-    if left or has_tier:
-        raise typer.Exit(1)
-
-
-def _clear_by_force(namespace: str, given: Settings, files: stored_files.Files, *, yes: bool) -> None:
-    """Lists no keys, so it also works for any tenant, and where the master's HTTP port is closed."""
-    failures: list[StoreError] = []
-    removed = 0
-    with contextlib.ExitStack() as stack:
-        stores = [given.of_old_store()] if given.old_master_address else []
-        if not _only_files(given, None, files):
-            stores.append(stack.enter_context(_attached(given)))
-        if not yes:
-            typer.confirm(f"remove all objects of {namespace}, also those in use?", abort=True)
-        with files.clearing():
-            removed_files = files.remove(namespace)
-            for settings in stores:
-                with _noting_failure(files, failures), _client(without_transfers(settings)) as client:
-                    removed += stored.remove(client, namespace, force=True)
-        has_tier = any(map(_has_ssd_tier, stores))
-    if not removed and not removed_files:
-        _end_if_failed(failures)
-        raise typer.BadParameter(f"the store has no object of {namespace!r}; `kvledger keys` lists the namespaces")
-    if stores and not failures:
-        console.print(f"{removed} objects removed")
-    _say_files_removed(removed_files, files)
-    if has_tier:
-        _say_tier_stays(namespace)
-    _end_if_failed(failures)
-    if has_tier:
-        raise typer.Exit(1)
-
-
-def _has_ssd_tier(settings: Settings) -> bool:
-    """The master knows. Without its HTTP port, only the setting tells."""
-    tiers = capacities(settings)
-    return "disk" in tiers if tiers else settings.enable_offload
-
-
-def _say_files_removed(count: int, files: stored_files.Files) -> None:
-    if files.folders:
-        console.print(f"{count} files removed from {files.describe()}", markup=False)
-        console.print(
-            "if another store shares the folder and has these objects in memory, its engines write them again; "
-            "stop that store, and clear once more"
-        )
-
-
-def _say_tier_stays(namespace: str) -> None:
-    console.print(
-        "but files remain in Mooncake's SSD tier, and bring the objects back when a store or the master restarts. Stop each "
-        f"store that has a disk, and run this on its host: kvledger clear {shlex.quote(namespace)} --force --disk-dir FOLDER",
-        style="red",
-        markup=False,
+    choices = clearing.Choices(
+        force=force,
+        yes=yes,
+        timeout_s=timeout_s,
+        master_http=master_http,
+        old_master_http=old_master_http,
+        folders=_named_folders(disk_dir, ssd_tier_dir),
     )
+    with told():
+        clearing.clear(namespace, settings_of(kv_transfer_config), choices)
 
 
 @app.command()

@@ -15,6 +15,7 @@ from kvledger.plugin import NAME
 from kvledger.settings.config import Settings
 
 console = Console(highlight=False, soft_wrap=True)
+error_console = Console(stderr=True, highlight=False, soft_wrap=True)
 
 DEFAULT = json.dumps({"kv_connector": NAME, "kv_role": "kv_both"})
 TransferConfig = Annotated[

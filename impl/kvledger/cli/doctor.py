@@ -20,13 +20,14 @@ import os
 import re
 import sys
 import traceback
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from kvledger import __version__
 from kvledger.cli import disk_check
-from kvledger.cli.stored_files import roots_of
+from kvledger.cli.stored_files import shared_folder
 from kvledger.disk import place
 from kvledger.errors import ConfigError, KvledgerError
 from kvledger.identity import hash_seed
@@ -41,7 +42,7 @@ from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings, load_settings
 from kvledger.settings.releases import check_vllm
-from kvledger.settings.secret_file import permission_warnings, read_secrets
+from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.secret_text import without_secrets
 
 SERVER = "vllm.entrypoints.cli.serve"
@@ -83,7 +84,7 @@ def examine(text: str, environ: Mapping[str, str], model: str | None = None) -> 
         return
     steps: list[Callable[[], Findings]] = [
         lambda: without_vllm(config, environ, model),
-        lambda: with_vllm(config),
+        lambda: _quietly(with_vllm(config)),
         lambda: model_is_known(model) if model else iter(()),
         lambda: round_trip(settings_in(config, environ)),
         lambda: old_store(settings_in(config, environ)),
@@ -96,6 +97,13 @@ def examine(text: str, environ: Mapping[str, str], model: str | None = None) -> 
             yield finding
         if not well:
             return
+
+
+def _quietly(findings: Findings) -> Findings:
+    """vLLM and its libraries warn while they load, even before vLLM reads VLLM_LOGGING_LEVEL. Such lines are no findings."""
+    with without_warnings(), warnings.catch_warnings(action="ignore"):
+        found = list(findings)
+    return iter(found)
 
 
 def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str | None = None) -> Findings:
@@ -333,6 +341,7 @@ def secret(settings: Settings) -> Findings:
     """The fingerprints of the secrets in `secret_file`."""
     try:
         fingerprints = [one.fingerprint for one in read_secrets(settings)]
+        remarks = secret_warnings(settings.secret_file)
     except ConfigError as error:
         yield _wrong(str(error))
         return
@@ -342,7 +351,7 @@ def secret(settings: Settings) -> Findings:
     yield Finding(True, f"objects are sealed with secret {fingerprints[0]}; engines share only if this is equal")
     for old in fingerprints[1:]:
         yield Finding(True, f"objects of the old secret {old} are still read")
-    for warning in permission_warnings(settings.secret_file):
+    for warning in remarks:
         yield Finding(True, f"but {warning}")
 
 
@@ -438,7 +447,7 @@ def round_trip(settings: Settings) -> Findings:
     try:
         if settings.uses_local_store:
             # A check leaves no store behind.
-            attachment = ensure_local_store(dataclasses.replace(settings, embedded_linger_s=0.0))
+            attachment = ensure_local_store(dataclasses.replace(settings, embedded_linger_s=0.0), role="check")
             settings = settings.attached_to(attachment.master_address)
         # Memory only as a last resort: the master would put other engines' objects there, and they would leave with it.
         stored = _tested(settings, 0)
@@ -491,14 +500,16 @@ def old_store(settings: Settings) -> Findings:
 def disk(settings: Settings) -> Findings:
     """The place of `disk_dir`. `kvledger serve` leaves this out: a bad disk costs an engine only hits."""
     try:
-        roots = roots_of(settings, None, asks_local_store=settings.disk_dir is None)
+        name = settings.disk_dir or (shared_folder(settings) if settings.uses_local_store else None)
     except KvledgerError as error:
         yield _wrong(str(error))
         return
-    for root in roots:
-        if problem := disk_check.problem(root):
-            yield _wrong(f"disk_dir = {root}: {problem}")
-            continue
-        yield Finding(True, f"the folder {root} can be written")
-        for warning in place.warnings(root):
-            yield Finding(True, f"but {warning}")
+    if name is None:
+        return
+    root = place.folder_path(name)
+    if problem := disk_check.examine(root).problem:
+        yield _wrong(f"disk_dir = {root}: {problem}")
+        return
+    yield Finding(True, f"the folder {root} can be written")
+    for warning in place.warnings(root):
+        yield Finding(True, f"but {warning}")

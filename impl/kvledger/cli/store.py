@@ -13,10 +13,11 @@ from typing import Annotated
 
 import typer
 
-from kvledger.cli import disk_check
+from kvledger.cli import disk_check, stored_files
 from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import ours, read_config
 from kvledger.cli.probe import write_status
+from kvledger.disk.layout import TOP
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import daemon, disk, owners, restart
 from kvledger.local_store.attachment import (
@@ -30,7 +31,7 @@ from kvledger.local_store.attachment import (
 from kvledger.local_store.daemon import ENDS
 from kvledger.local_store.daemon_socket import DaemonInfo
 from kvledger.mooncake import ssd_folder
-from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, readable
+from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
 from kvledger.settings.config import EXTRA_CONFIG, Settings, load_settings
 
@@ -62,8 +63,8 @@ def run(
     If an address is set, the process joins that master, and gives it global_segment_size bytes of memory. This memory outlives
     the engines, which then run in mode standalone-store.
 
-    The local store passes disk_dir on to engines that have none. With an address, disk_dir is Mooncake's SSD tier, which
-    also serves other hosts.
+    Without an address, this command passes its disk_dir on to the engines that have none. With an address, ssd_tier_dir turns
+    on Mooncake's SSD tier, which also serves other hosts.
     """
     if context.invoked_subcommand is not None:
         if kv_transfer_config != DEFAULT:
@@ -85,6 +86,11 @@ def run(
 def _join(settings: Settings, status_file: Path | None) -> None:
     for part in (daemon, disk, owners, ssd_folder):
         part.logger.setLevel(logging.WARNING)
+    if settings.disk_dir is not None and settings.ssd_tier_dir is None:
+        disk.logger.warning(
+            "kvledger: disk_dir = %s is used for Mooncake's SSD tier, whose setting is now called ssd_tier_dir",
+            settings.disk_dir,
+        )
     with daemon.joined(settings) as (own, guests), _status(status_file, own.owners.joined) as renew_status:
         _say_up(own.info(), "ends it")
         guests.run(renew_status)
@@ -92,15 +98,12 @@ def _join(settings: Settings, status_file: Path | None) -> None:
 
 def _hold(settings: Settings, status_file: Path | None) -> None:
     """The local store is a daemon, because it outlives this command."""
-    attachment = ensure_local_store(settings)
+    attachment = ensure_local_store(settings, role="service")
     try:
         info = attachment.info
-        grows = info.segment_bytes + SMALLEST_SEGMENT <= settings.global_segment_size
-        if grows and "global_segment_size" in settings.sources and info.takes_requests:
-            info = resize_local_store(settings, settings.global_segment_size) or info
         with _status(status_file, attachment.alive) as renew_status:
             ending = f"lets it go: it ends {settings.embedded_linger_s:g} s after the last engine that uses it"
-            _say_up(_with_folder_checked(info), ending, *differences(info, settings))
+            _say_up(_with_folder_checked(info), ending, *differences(info, settings, "service"))
             while signal.sigpending().isdisjoint(ENDS):  # `sigtimedwait` invents a signal when a paused process goes on
                 time.sleep(LOOK_S)
                 renew_status()
@@ -115,7 +118,7 @@ def _with_folder_checked(info: DaemonInfo) -> DaemonInfo:
     """The local store only remembers its folder, so the command looks at the folder itself."""
     if not info.disk or info.ssd_tier:
         return info
-    return dataclasses.replace(info, disk_problem=disk_check.problem(Path(info.disk)))
+    return dataclasses.replace(info, disk_problem=disk_check.examine(Path(info.disk)).problem)
 
 
 def _say_up(info: DaemonInfo, ending: str, *remarks: str) -> None:
@@ -183,13 +186,24 @@ def show(
             raise typer.Exit(1)
         # The figures of somebody else's master are those of all hosts.
         metrics = read_metrics(f"127.0.0.1:{found.metrics_port}") if settings.uses_local_store else None
+        folders = _folders(found, settings)
     used, on_disk = (
         None if metrics is None else int(metrics.get(name, 0))
         for name in ("allocated_bytes", "allocated_file_size_bytes")
     )
-    found = _with_folder_checked(found)
-    if found.disk and not found.ssd_tier:
-        on_disk = None  # only a scan of the folder would tell, as `kvledger keys` does
+    disks = [_describe(folder) for folder in folders]
+    if found.ssd_tier or not folders:
+        disks.insert(
+            0, found.describe_disk() + (f", {readable(on_disk)} used" if on_disk and not found.disk_problem else "")
+        )
+    else:
+        on_disk = sum(folder.used_bytes for folder in folders)
+        found = dataclasses.replace(
+            found,
+            disk=folders[0].path,
+            disk_bytes=sum(folder.limit_bytes for folder in folders),
+            disk_problem=next((folder.problem for folder in folders if folder.problem), ""),
+        )
     knows_users = found.takes_requests and settings.uses_local_store
     if as_json:
         values = {
@@ -202,6 +216,7 @@ def show(
             "disk_bytes": found.disk_bytes or None,
             "disk_used_bytes": on_disk,
             "disk_problem": found.disk_problem or None,
+            "folders": [dataclasses.asdict(folder) for folder in folders],
             "ssd_tier": found.ssd_tier,
             "scanning": False,  # for programs that were written for 0.3.0
             "owners": found.owners,
@@ -214,7 +229,7 @@ def show(
     lines: dict[str, object] = {
         "address": found.master_address,
         "memory": readable(found.segment_bytes) + ("" if used is None else f", {readable(used)} used"),
-        "disk": found.describe_disk() + (f", {readable(on_disk)} used" if on_disk and not found.disk_problem else ""),
+        "disk": f"\n{'':9}".join(disks),
         "owners": found.owners or _UNKNOWN,
     }
     if settings.uses_local_store:
@@ -225,6 +240,27 @@ def show(
         lines["log"] = found.log or "none: its folder cannot be written"
     for name, value in lines.items():
         console.print(f"{name:8} {value}", markup=False)
+
+
+def _folders(info: DaemonInfo, settings: Settings) -> list[disk_check.State]:
+    """The folders of the local store's engines. The folder that the store passes on comes first."""
+    if not settings.uses_local_store:
+        return []
+    in_use = {info.disk, *(info.folders or ())}
+    states = []
+    for root in stored_files.distinct(stored_files.local_store_folders(settings)):
+        is_the_stores = bool(info.disk) and os.path.realpath(root) == os.path.realpath(info.disk)
+        if is_the_stores and not info.ssd_tier:
+            states.insert(0, disk_check.examine(root, info.disk_bytes))
+        elif not is_the_stores and (str(root) in in_use or os.path.isdir(root / TOP)):
+            states.append(disk_check.examine(root))
+    return states
+
+
+def _describe(folder: disk_check.State) -> str:
+    size = f"{readable(folder.limit_bytes)} " if folder.limit_bytes else ""
+    state = f": {folder.problem}" if folder.problem else f", {readable(folder.used_bytes)} used"
+    return f"{size}in {folder.path}{state}"
 
 
 @store.command()

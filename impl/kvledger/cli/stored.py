@@ -126,16 +126,17 @@ def remove(client: StoreClient, namespace: str, *, force: bool = False) -> int:
     return sum(counts)
 
 
-def clear(client: StoreClient, space: Namespace, timeout_s: float) -> int:
-    """Remove the namespace's objects, but none that is being read; how many were removed. Tries again until the time is up,
-    because an object that was looked up lately has a lease for some seconds.
+def clear(client: StoreClient, space: Namespace, timeout_s: float, *, force: bool = False) -> int:
+    """Remove the namespace's objects, and return their number. Without `force`, an object that is being read stays.
+
+    Tries again until as many objects as `space.keys` are gone or the time is up, because a lookup leases an object for seconds.
 
     Raises:
         StoreError: the store refuses.
     """
     deadline, removed = time.monotonic() + timeout_s, 0
     while True:
-        removed += remove(client, space.name)
+        removed += remove(client, space.name, force=force)
         if removed >= len(space.keys) or time.monotonic() >= deadline:
             return removed
         time.sleep(min(CLEAR_PAUSE_S, max(0.0, deadline - time.monotonic())))

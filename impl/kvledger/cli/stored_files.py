@@ -1,47 +1,73 @@
-"""What lies in the folders of `disk_dir`: the objects for `kvledger keys`, and their removal. No store has to run."""
+"""Finds the folders, lists their objects for `kvledger keys`, and removes objects. No store has to run."""
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from kvledger.cli.stored import key_prefixes
 from kvledger.disk.folder import Folder
+from kvledger.disk.layout import TOP
 from kvledger.disk.place import folder_path
 from kvledger.errors import ConfigError
 from kvledger.keys import CHECKED, FORMATS
-from kvledger.local_store import migration, restart
+from kvledger.local_store import known_folders, migration, restart
 from kvledger.local_store.attachment import show_local_store, store_directory
+from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.ssd_files import Bucket, StoredObject
 from kvledger.settings.config import Settings
 
 _MOST_PARTS = 1 << 16
 
 
-def roots_of(settings: Settings, flag: str | None, *, asks_local_store: bool) -> list[Path]:
-    """The folder of `--disk-dir`. Without the flag, the folders of the setting and of the local store.
+def find(settings: Settings, flags: Mapping[str, Sequence[str]], *, master_http: str | None) -> "Files":
+    """The folders that flags and settings name, and those of the local store unless the command is for another store.
 
-    Raises ConfigError if the flag names no folder.
+    Raises ConfigError if a flag names no folder.
     """
-    if flag is not None:
-        try:
-            root = folder_path(flag)
-        except ValueError as error:
-            raise ConfigError("--disk-dir", flag, str(error)) from error
-        if not flag or not os.path.isdir(root):
-            raise ConfigError("--disk-dir", flag, "there is no such folder; name the engines' disk_dir")
-        return [root]
-    names = [settings.disk_dir]
-    if asks_local_store and settings.uses_local_store:
-        names.append(local_store_folder(settings))
-    roots = sorted({folder_path(name) for name in names if name})
-    if len(roots) == 2 and roots[0].resolve() == roots[1].resolve():
-        return roots[:1]  # two names of one folder would wait for each other's lock
-    return roots
+    roots = [_named_by(flag, text) for flag, texts in flags.items() for text in texts]
+    roots += [folder_path(text) for text in (settings.disk_dir, settings.ssd_tier_dir) if text]
+    known = local_store_folders(settings) if settings.uses_local_store and master_http is None else []
+    missing = [root for root in known if not has_files(root)]
+    return Files(distinct([*roots, *(root for root in known if root not in missing)]), missing)
 
 
-def local_store_folder(settings: Settings) -> str | None:
-    """The folder that engines without a `disk_dir` get from the local store, also from a store that has crashed."""
+def _named_by(flag: str, text: str) -> Path:
+    try:
+        root = folder_path(text)
+    except ValueError as error:
+        raise ConfigError(flag, text, str(error)) from error
+    if not text or not os.path.isdir(root):
+        raise ConfigError(flag, text, "there is no such folder; correct the path, or mount its volume")
+    return root
+
+
+def has_files(root: Path) -> bool:
+    """Whether kvledger has used this directory. The mount point of an absent volume exists, but is empty."""
+    return os.path.isdir(root / TOP) or (os.access(root, os.R_OK) and bool(ssd_folder.folders_in(root)))
+
+
+def distinct(roots: Sequence[Path]) -> list[Path]:
+    """Two names of one folder would wait for each other's lock. The order is the same in each process, as locks need it."""
+    by_target = {os.path.realpath(root): root for root in reversed(roots)}
+    return [by_target[target] for target in sorted(by_target)]
+
+
+def local_store_folders(settings: Settings) -> list[Path]:
+    """Each folder that an engine of the local store has used, also under an earlier store.
+
+    A running store also knows the folders of engines whose notes this process cannot see, as in another container.
+    """
+    names = known_folders.noted(known_folders.notes_directory(settings))
+    if (info := show_local_store(settings)) is not None:
+        names += [info.disk, *(info.folders or ())]
+    elif (crashed := restart.recall(store_directory(settings))) is not None:
+        names += [crashed.disk_dir or "", crashed.ssd_tier_dir or ""]
+    return [Path(name) for name in sorted(set(names)) if name]
+
+
+def shared_folder(settings: Settings) -> str | None:
+    """The folder that `kvledger store` has named for engines without a `disk_dir`, also in a store that has crashed."""
     if (info := show_local_store(settings)) is not None:
         return info.disk if info.disk and not info.ssd_tier else None
     crashed = restart.recall(store_directory(settings))
@@ -51,8 +77,10 @@ def local_store_folder(settings: Settings) -> str | None:
 class Files:
     """The objects in these folders, with those that still wait for their migration. Each method may raise ConfigError."""
 
-    def __init__(self, roots: list[Path]) -> None:
+    def __init__(self, roots: Sequence[Path], missing: Sequence[Path] = ()) -> None:
         self.folders = [Folder(root) for root in roots]
+        self.missing = missing
+        """Folders that engines have used, and that this process does not find."""
         self.sizes: dict[str, int] = {}
         """The bytes of each object, after `scan`."""
         self._old: dict[str, tuple[Bucket, StoredObject]] = {}
@@ -101,6 +129,14 @@ class Files:
                 removed += migration.remove_old_objects(folder.root, prefixes)
                 removed += sum(folder.clear(prefix) for prefix in prefixes)
         return removed
+
+    def has_running_tier(self) -> bool:
+        """Whether a memory owner serves Mooncake's SSD tier from one of these directories. `remove` leaves its files."""
+        for folder in self.folders:
+            with _told(folder):
+                if any(map(ssd_folder.is_served, ssd_folder.folders_in(folder.root))):
+                    return True
+        return False
 
 
 @contextlib.contextmanager

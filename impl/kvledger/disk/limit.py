@@ -38,6 +38,11 @@ def cost(size: int) -> int:
     return size + -size % PAGE + NAME_BYTES
 
 
+def default_limit(room: int) -> int:
+    """The limit of a folder without `disk_size`."""
+    return min(MOST_BY_DEFAULT, room // 2)
+
+
 @dataclass(slots=True)
 class _Usage:
     given_limit: int
@@ -66,7 +71,7 @@ class _Usage:
 
     def limit(self, space: os.statvfs_result) -> int:
         """The folder's own files count as room. Otherwise the default would shrink while the folder fills."""
-        return self.given_limit or min(MOST_BY_DEFAULT, (space.f_bavail * space.f_frsize + self.used) // 2)
+        return self.given_limit or default_limit(space.f_bavail * space.f_frsize + self.used)
 
     def has_room(self, size: int, space: os.statvfs_result) -> bool:
         """The folder takes at most half of the inodes that others have left. Some file systems count no inodes."""

@@ -27,9 +27,11 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Literal
 
+from kvledger.disk.place import folder_path
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store import earlier_daemon, restart
+from kvledger.local_store import earlier_daemon, known_folders, restart
 from kvledger.local_store.daemon import LISTENS, NAME_IS_TAKEN
 from kvledger.local_store.daemon_socket import (
     LONGEST_LINE,
@@ -67,6 +69,9 @@ _LOG_TAIL_LINES = 20
 _RPC_PROTOCOL = "MC_RPC_PROTOCOL"
 _DEFAULT_DIRECTORY = "/tmp/kvledger-{}"
 """Not by XDG_RUNTIME_DIR, TMPDIR or HOME: a service, a login and a batch job of one user have others."""
+
+Role = Literal["engine", "service", "check"]
+"""Who attaches: an engine, `kvledger store`, or a check, which changes nothing in a store that runs."""
 
 
 # -- the engine's side -----------------------------------------------------
@@ -172,13 +177,20 @@ class LocalStore:
         os.set_inheritable(self._connection.fileno(), True)
 
 
-def ensure_local_store(settings: Settings) -> LocalStore:
+def ensure_local_store(settings: Settings, *, role: Role = "engine") -> LocalStore:
     """An attachment to this user's local store on this host, which is started if it does not run.
 
+    The store learns the folder and gets the memory that `settings` ask for, whoever has started it.
     Raises ConfigError for a setting that cannot be, StoreError if no daemon starts or answers: with what it has said.
     """
     directory = store_directory(settings)
-    request = Request(ask="lease", linger_s=settings.embedded_linger_s)
+    request = Request(
+        ask="lease",
+        linger_s=settings.embedded_linger_s,
+        disk_dir=None if role == "check" else _own_folder(settings),
+        disk_size=settings.disk_size,
+        shares_folder=role == "service",
+    )
     deadline = time.monotonic() + _join_timeout_s(directory, settings)
     _drop_rpc_protocol()
     found = _ask(directory, request, deadline)
@@ -192,8 +204,28 @@ def ensure_local_store(settings: Settings) -> LocalStore:
             if found is None and report is not None:
                 raise _start_error(directory, report)
     store = LocalStore(*found, directory)
-    _say_state(store, settings)
+    if role != "check":
+        for folder in filter(None, {request.disk_dir, store.info.disk}):
+            known_folders.note(known_folders.notes_directory(settings), folder)
+        _grow(store, settings)
+    _say_state(store, settings, role)
     return store
+
+
+def _own_folder(settings: Settings) -> str | None:
+    """The whole path, because the daemon has another working folder. `resolve` would wait for a disk that hangs."""
+    return None if settings.disk_dir is None else str(folder_path(settings.disk_dir))
+
+
+def _grow(store: LocalStore, settings: Settings) -> None:
+    """Give the store the `global_segment_size` that somebody has set. Growing keeps every object."""
+    wanted = settings.global_segment_size
+    is_short = store.segment_bytes + SMALLEST_SEGMENT <= wanted
+    if is_short and "global_segment_size" in settings.sources and store.info.takes_requests:
+        try:
+            store.info = resize_local_store(settings, wanted) or store.info
+        except (ConfigError, StoreError) as error:
+            logger.warning("kvledger: the local store cannot grow: %s", error)
 
 
 def _join_timeout_s(directory: Path, settings: Settings) -> float:
@@ -409,7 +441,7 @@ def _at_end(connection: socket.socket, timeout_s: float) -> bool:
     return bool(events.poll(1000 * timeout_s))
 
 
-def differences(info: DaemonInfo, settings: Settings) -> Iterator[str]:
+def differences(info: DaemonInfo, settings: Settings, role: Role = "engine") -> Iterator[str]:
     """What a running local store does not have of what `settings` ask for, each with its remedy."""
     wanted = settings.global_segment_size
     root = disk_root(settings, os.environ)
@@ -425,15 +457,22 @@ def differences(info: DaemonInfo, settings: Settings) -> Iterator[str]:
         yield f"the SSD tier in {root} is not used: the local store already runs with {info.disk or 'no disk'}; {anew}"
     elif root is not None and info.disk_bytes and settings.disk_size not in (None, info.disk_bytes):
         yield f"disk_size has no effect: the local store already runs with {readable(info.disk_bytes)}; {anew}"
+    if role == "service" and settings.disk_dir is not None and info.disk != _own_folder(settings):
+        has = info.disk or "no disk"
+        yield f"engines do not get disk_dir = {settings.disk_dir}: the local store already runs with {has}; {anew}"
+    if settings.ssd_tier_dir is not None:
+        yield f"ssd_tier_dir = {settings.ssd_tier_dir} has no effect without a master; for the local store, set disk_dir"
     if info.disk_problem:
         yield f"the disk at {info.disk} costs hits: {info.disk_problem}"
     if info.inherited:
         yield f"the local store has the {info.inherited} of its first engine; to avoid that, run `kvledger store` first"
 
 
-def _say_state(store: LocalStore, settings: Settings) -> None:
-    for line in differences(store.info, settings):
+def _say_state(store: LocalStore, settings: Settings, role: Role) -> None:
+    for line in differences(store.info, settings, role):
         logger.warning("kvledger: %s", line)
+    if role == "engine" and settings.disk_dir is None and not store.info.disk and store.info.folders:
+        logger.info("kvledger: other engines have a folder, but this engine uses no files; to use them, set disk_dir")
     logger.info(
         "kvledger: local store at %s, %s, daemon pid %d, log %s",
         store.master_address,
@@ -483,11 +522,14 @@ def _launched_daemon(directory: Path, settings: Settings) -> Iterator[socket.soc
 
 
 def _store_settings(directory: Path, settings: Settings) -> restart.StoreSettings:
-    """What the next store starts with: the settings of a crashed store, and otherwise the starter's."""
+    """What the next store starts with: the settings of a crashed store, and otherwise the starter's.
+
+    The starter's folder is not among them, or engines without a `disk_dir` would write files because of another engine.
+    """
     tier = disk_root(settings, os.environ)
-    # The daemon has another working folder. `resolve` would wait for a disk that hangs.
-    disk_dir = settings.disk_dir and os.path.abspath(os.path.expanduser(settings.disk_dir))
-    disk_size, ssd_tier_dir = settings.disk_size, str(tier) if tier else None
+    disk_dir: str | None = None
+    disk_size = settings.disk_size if tier else None
+    ssd_tier_dir = str(tier) if tier else None
     crashed = restart.recall(directory)
     if crashed is not None:
         logger.warning(

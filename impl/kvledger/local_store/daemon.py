@@ -116,6 +116,7 @@ class Store:
         self.owners = Owners(settings, shared=self.shares_memory)
         self.memory = MemoryServer()
         self.inherited = ""
+        self._folders: set[str] = set()
 
     def open_disk(self) -> None:
         """Call it before `give_memory`. Raises StoreError only if `enable_offload` alone has asked for the disk."""
@@ -130,7 +131,7 @@ class Store:
             folder.served_by(NOBODY)  # the master is new
 
     def _lose_disk(self, disk: Disk, cause: str, error: StoreError) -> None:
-        if self._settings.disk_dir is None:
+        if self._settings.tier_dir is None:
             raise error
         disk.give_up(cause)
 
@@ -166,6 +167,8 @@ class Store:
             StoreError: Mooncake refuses the memory.
         """
         more = segment_bytes - self.owners.segment_bytes
+        if not more:  # each rank of an engine asks, and the first rank may already use the memory
+            return
         if more < 0 and not may_empty:
             raise ConfigError(
                 "global_segment_size",
@@ -183,8 +186,7 @@ class Store:
             self._flush()
             self.owners.close()
             more = segment_bytes
-        if more:
-            self.give_memory(more)
+        self.give_memory(more)
         self.remember_settings(segment_bytes)
 
     def remember_settings(self, segment_bytes: int) -> None:
@@ -199,6 +201,16 @@ class Store:
             ssd_tier_dir=str(self.disk.root) if self.disk else None,
         )
         restart.remember(self._directory, settings)
+
+    def take_folder(self, name: str, size: int | None, *, is_shared: bool) -> None:
+        """An engine uses this folder. Engines without a `disk_dir` get the folder only if it `is_shared`."""
+        if name not in self._folders:
+            self._folders.add(name)
+            # Nobody waits for this thread: the disk may hang, and the migration may end at any point.
+            threading.Thread(target=migrate, args=(Folder(Path(name), size),), name="migration", daemon=True).start()
+        if is_shared and self.disk is None:
+            self._settings = replace(self._settings, disk_dir=name, disk_size=size)
+            self.remember_settings(self.owners.segment_bytes)
 
     def master_has_ended(self) -> bool:
         return self.master is not None and self.master.poll() is not None
@@ -225,11 +237,12 @@ class Store:
             shares_memory=self.shares_memory,
             endpoints=self.owners.endpoints(),
             inherited=self.inherited,
+            folders=sorted(self._folders),
         )
         if (tier := self.disk) is not None:
             size = 0 if tier.is_gone else tier.size
             return replace(info, disk=str(tier.root), disk_bytes=size, ssd_tier=True, disk_problem=tier.problem)
-        if self._settings.disk_dir is not None:
+        if self._settings.uses_local_store and self._settings.disk_dir is not None:
             return replace(info, disk=self._settings.disk_dir, disk_bytes=self._settings.disk_size or 0)
         return info
 
@@ -445,6 +458,8 @@ class Daemon:
             guest.linger_s = float(request.linger_s) if may_linger else 0.0
             self._was_used |= guest.linger_s > 0
             self._watch(guest)
+            if request.disk_dir is not None:
+                self._store.take_folder(os.fspath(request.disk_dir), request.disk_size, is_shared=request.shares_folder)
             logger.info("process %d has attached; %d now", guest.pid, len(self._attached()))
         elif request.ask == "stop":
             self._told_to_end = f"process {guest.pid} asked for it"
@@ -548,7 +563,7 @@ def _serve(listener: socket.socket, directory: Path, log: str, settings: Setting
             store.give_memory(settings.global_segment_size)
         logger.info("local store is up: %s, %s", store.address, store.info().describe())
         if settings.disk_dir is not None:
-            _start_migration(Folder(Path(settings.disk_dir), settings.disk_size))
+            store.take_folder(settings.disk_dir, settings.disk_size, is_shared=True)
         reason = Daemon(listener=listener, store=store, log=log).run(lambda: bound_log(log))
         logger.info("local store ends: %s", reason)
         if not store.master_has_ended():
@@ -569,11 +584,6 @@ def _serve(listener: socket.socket, directory: Path, log: str, settings: Setting
         logging.shutdown()
         # Mooncake's own teardown would wait up to 15 s for the master that has just ended, to unmount what ends anyway.
         os._exit(status)
-
-
-def _start_migration(folder: Folder) -> None:
-    """Nobody waits for this thread: the disk may hang, and the migration may end at any point."""
-    threading.Thread(target=migrate, args=(folder,), name="migration", daemon=True).start()
 
 
 def _refuse_all(listener: socket.socket, line: bytes) -> None:

@@ -97,6 +97,9 @@ class Request:
     The store then stays as long as this connection, and `linger_s` after it. "resize": to `segment_bytes`; a smaller
     store begins empty, which `may_empty` has to allow. An attachment that `only_renews` has no effect on a store that no
     engine has used yet, so a start that fails leaves no store behind.
+
+    An attachment names its `disk_dir`, so that commands find that folder. Only `kvledger store` sets `shares_folder`, which
+    passes the folder on to engines that have none.
     """
 
     ask: Literal["lease", "show", "stop", "resize"]
@@ -104,6 +107,9 @@ class Request:
     segment_bytes: int = 0
     may_empty: bool = False
     only_renews: bool = False
+    disk_dir: str | None = None
+    disk_size: int | None = None
+    shares_folder: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,7 +137,9 @@ class DaemonInfo:
     endpoints: Sequence[str] = ()
     """How the master names the memory owners of this process."""
     disk: str = ""
-    """The folder of the disk; empty if the store has none. Engines without a `disk_dir` use it, unless it is an `ssd_tier`."""
+    """The directory of the `ssd_tier`, or else the folder that engines without a `disk_dir` use. Empty if there is neither."""
+    folders: Sequence[str] | None = None
+    """The folders that attachments have named. The daemon of an earlier release does not send them."""
     disk_bytes: int = 0
     """The limit that the store was given; 0 if the folder or Mooncake chooses it."""
     ssd_tier: bool = False
@@ -147,7 +155,7 @@ class DaemonInfo:
 
     def describe_disk(self) -> str:
         if not self.disk:
-            return "none (disk_dir)"
+            return f"in {' and '.join(self.folders)}" if self.folders else "none (disk_dir)"
         size = f"{readable(self.disk_bytes)} " if self.disk_bytes else ""
         kind = " (Mooncake's SSD tier)" if self.ssd_tier else ""
         problem = f": {self.disk_problem}" if self.disk_problem else ""

@@ -1,6 +1,6 @@
 """Mooncake's SSD tier behind a host's memory: its folders, its size, and whether it still works.
 
-`kvledger store` with a master's address uses this tier for `disk_dir`. The local store uses it only for `enable_offload`.
+`kvledger store` with a master's address uses this tier for `ssd_tier_dir`. The local store uses it only for `enable_offload`.
 
 Mooncake's SSD tier writes each object about a second after its put, and removes the least used files when the disk is full.
 A disk that does not work costs hits: the store then goes on with its memory, and `problem` says why.
@@ -45,9 +45,9 @@ def disk_root(settings: Settings, environ: Mapping[str, str]) -> Path | None:
     """The folder of the SSD tier that these settings ask for. Mooncake's variable wins."""
     if settings.uses_local_store and settings.disk_dir is not None:
         return None  # the engines read and write that folder themselves
-    if settings.disk_dir is not None and not environ.get(VARIABLE):
-        return Path(settings.disk_dir).expanduser().resolve()
-    return named_root(environ) if settings.disk_dir is not None or settings.enable_offload else None
+    if settings.tier_dir is not None and not environ.get(VARIABLE):
+        return Path(settings.tier_dir).expanduser().resolve()
+    return named_root(environ) if settings.tier_dir is not None or settings.enable_offload else None
 
 
 def buffer_bytes(settings: Settings, environ: Mapping[str, str]) -> int:
@@ -57,7 +57,7 @@ def buffer_bytes(settings: Settings, environ: Mapping[str, str]) -> int:
         return 0
     if environ.get(_BUFFER, "").isdecimal():
         return owners * int(environ[_BUFFER])
-    if settings.disk_dir is None:
+    if settings.tier_dir is None:
         return owners * _MOONCAKE_BUFFER
     return owners * min(_MOONCAKE_BUFFER, max(_LEAST_BUFFER, settings.global_segment_size // 8 // owners))
 
@@ -77,10 +77,10 @@ class Disk:
 
     def open(self, settings: Settings, owners: int, environ: MutableMapping[str, str]) -> None:
         """Claim the folders, and set those variables of Mooncake that the user has not set. Raises OSError."""
-        if settings.disk_dir is not None:
+        if settings.tier_dir is not None:
             self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.folders = [claim_in(self.root) for _ in range(owners)]
-        if settings.disk_dir is not None:
+        if settings.tier_dir is not None:
             for folder in self.folders:
                 folder.path.chmod(0o700)
             environ.setdefault(_BUFFER, str(buffer_bytes(settings, environ) // owners))

@@ -2,6 +2,7 @@
 
 The old files lie in `kvledger-0`, `kvledger-1` and so on. A bucket is deleted only after its objects are safe in the folder.
 So the migration needs no record of its progress: it may be killed at any point, and the next start goes on with what is left.
+A folder that the SSD tier has marked as its own is never converted.
 """
 
 import contextlib
@@ -56,11 +57,12 @@ def old_objects(root: Path) -> Iterator[tuple[Bucket, StoredObject]]:
 def remove_old_objects(root: Path, prefixes: tuple[str, ...]) -> int:
     """Delete each bucket that has an object whose key begins with one of the prefixes. Returns the number of these objects.
 
-    Call this within `Folder.clearing`, and before `Folder.clear`.
+    The buckets of a running SSD tier stay. Call this within `Folder.clearing`, and before `Folder.clear`.
     """
     removed = 0
+    served = set(filter(ssd_folder.is_served, ssd_folder.folders_in(root)))
     for bucket, stored in old_objects(root):
-        if stored.key.startswith(prefixes):
+        if stored.key.startswith(prefixes) and bucket.data_path.parent not in served:
             bucket.delete()
             removed += 1
     return removed
@@ -69,6 +71,9 @@ def remove_old_objects(root: Path, prefixes: tuple[str, ...]) -> int:
 def _claim_old_folders(root: Path, locks: contextlib.ExitStack) -> list[Path]:
     claimed = []
     for path in ssd_folder.folders_in(root):
+        if (mark := ssd_folder.tier_mark(path)).exists():
+            logger.warning("%s belongs to Mooncake's SSD tier, and stays; to convert it, delete %s", path, mark)
+            continue
         if (old := ssd_folder.claim(path)) is None:
             logger.warning("%s is not migrated now, because another store uses it", path)
             continue

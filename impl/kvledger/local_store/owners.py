@@ -102,7 +102,7 @@ def standalone_owners(settings: Settings, host: Host, environ: Mapping[str, str]
     if (
         settings.protocol != "tcp"  # the network card moves the bytes
         or settings.has_disks  # each owner has its own folder, and the next start must find them all
-        or settings.disk_dir is not None
+        or settings.tier_dir is not None
         or _has_fixed_name(settings)
         or environ.keys() & {"MC_MIN_RPC_PORT", "MC_MAX_RPC_PORT"}  # the range may have room for only one owner
     ):

@@ -27,6 +27,7 @@ class StoreSettings:
     segment_bytes: int
     owners: int | None
     disk_dir: str | None
+    """The folder that `kvledger store` has named for engines without a `disk_dir`."""
     disk_size: int | None
     ssd_tier_dir: str | None
     """The folder of Mooncake's SSD tier, if `enable_offload` has asked for that tier."""

@@ -102,6 +102,8 @@ def claim_ssd_folder(environ: Mapping[str, str]) -> SsdFolder:
 def claim_in(root: Path) -> SsdFolder:
     """A free folder within `root`. Raises OSError."""
     folder = next(filter(None, (claim(root / f"kvledger-{number}") for number in itertools.count())))
+    with contextlib.suppress(OSError):  # a full disk still serves its objects
+        tier_mark(folder.path).touch()
     if any(root.glob("*.bucket")):
         logger.warning(
             "kvledger: the bucket files directly in %s are not served. If one process alone wrote them, stop this process and "
@@ -109,6 +111,21 @@ def claim_in(root: Path) -> SsdFolder:
             root, folder.path,
         )  # fmt: skip
     return folder
+
+
+def tier_mark(path: Path) -> Path:
+    """This file says that the folder belongs to the SSD tier, and is no leftover of the local store of 0.3.0."""
+    return path.with_suffix(".tier")
+
+
+def is_served(path: Path) -> bool:
+    """Whether a running memory owner has its SSD tier in this folder. Raises OSError."""
+    if not tier_mark(path).exists():
+        return False
+    free = claim(path)
+    if free is not None:
+        free.release()
+    return free is None
 
 
 def folders_in(root: Path) -> list[Path]:

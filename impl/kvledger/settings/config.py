@@ -78,7 +78,7 @@ _WITHOUT_EFFECT: Mapping[str, str] = {
     "reuse_pd_transfer_engine": "kvledger's store clients have transfer engines of their own",
     # Mooncake's own configuration file, and SGLang's
     "enable_ssd_offload": "this setting is called enable_offload here, as in the in-tree connector",
-    "ssd_offload_path": "this setting is called disk_dir here",
+    "ssd_offload_path": "this setting is called ssd_tier_dir here",
     "enable_client_http_server": "kvledger's store clients serve no HTTP",
     "client_http_port": "kvledger's store clients serve no HTTP",
     "client_server_address": "kvledger starts its own store clients",
@@ -176,14 +176,19 @@ class Settings:
         None,
         config_values.optional(config_values.folder),
         "The engine also writes each block to a file in this folder. Set it for a cache that is larger than memory "
-        "and survives a reboot. For `kvledger store` with a master, it names the directory of Mooncake's SSD tier "
-        "instead.",
+        "and survives a reboot.",
+    )
+    ssd_tier_dir: str | None = _setting(
+        None,
+        config_values.optional(config_values.folder),
+        "`kvledger store` with a master keeps Mooncake's SSD tier in this directory. Without this setting, that "
+        "command takes `disk_dir`. Set it if the engines have no common volume.",
     )
     disk_size: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=16 * _MIB)),
-        "The files in `disk_dir` may take this much room. By default they take half of the free space, and at most "
-        "256 GiB. Set it if other programs need the disk.",
+        "The files in `disk_dir` or `ssd_tier_dir` may take this much room. By default they take half of the free "
+        "space, and at most 256 GiB. Set it if other programs need the disk.",
     )
     enable_offload: bool = _setting(
         False,
@@ -514,6 +519,11 @@ class Settings:
         """Whether the store has Mooncake's SSD tier, or is asked to have it."""
         return self.enable_offload or self.found_disks
 
+    @property
+    def tier_dir(self) -> str | None:
+        """Where `kvledger store` with a master keeps Mooncake's SSD tier. `disk_dir` is the earlier spelling."""
+        return None if self.uses_local_store else self.ssd_tier_dir or self.disk_dir
+
     def folder(self) -> Folder | None:
         """The folder behind the store's memory, if `disk_dir` is set. Does not touch the disk."""
         return None if self.disk_dir is None else Folder(folder_path(self.disk_dir), self.disk_size)
@@ -763,6 +773,13 @@ def _check_local_store(settings: Settings) -> None:
             raise _refuse(
                 settings, field, "this needs a Mooncake cluster; set master_server_address to its master, or remove it"
             )
+    if (
+        settings.ssd_tier_dir
+        and settings.disk_dir
+        and folder_path(settings.ssd_tier_dir) == folder_path(settings.disk_dir)
+    ):
+        remedy = "ssd_tier_dir names the same directory, and the local store would convert the tier's files; use two directories"
+        raise _refuse(settings, "disk_dir", remedy)
 
 
 def _check_transfers(settings: Settings) -> None:

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvledger.errors import ConfigError
 from kvledger.local_store.disk import CHECK_S, MOST_BY_DEFAULT, SLOW_S, Disk, disk_root
 from kvledger.mooncake.ssd_folder import VARIABLE
 from kvledger.settings.config import load_settings
@@ -22,7 +23,7 @@ def opened(tmp_path):
 
     def open_disk(environ, owners=1, **values):
         disks.append(Disk(tmp_path))
-        disks[-1].open(load_settings({**CLUSTER, "disk_dir": str(tmp_path), **values}, {}), owners, environ)
+        disks[-1].open(load_settings({**CLUSTER, "ssd_tier_dir": str(tmp_path), **values}, {}), owners, environ)
         return disks[-1]
 
     yield open_disk
@@ -67,6 +68,7 @@ def test_the_variables_of_mooncake_win(opened, tmp_path):
     [
         ({"disk_dir": "/ours"}, False),
         ({"disk_dir": "/ours", "enable_offload": True}, False),
+        ({"ssd_tier_dir": "/ours"}, False),
         ({"enable_offload": True}, True),
     ],
 )
@@ -74,8 +76,14 @@ def test_the_local_store_has_the_tier_only_for_enable_offload(tmp_path, values, 
     assert disk_root(load_settings(values, {}), {VARIABLE: str(tmp_path)}) == (tmp_path if has_tier else None)
 
 
+def test_the_tiers_own_setting_wins_and_a_local_store_refuses_one_path_for_both():
+    assert str(disk_root(load_settings(CLUSTER | {"disk_dir": "/folder", "ssd_tier_dir": "/tier"}, {}), {})) == "/tier"
+    with pytest.raises(ConfigError, match="use two directories"):
+        load_settings({"disk_dir": "/both", "ssd_tier_dir": "/both/"}, {})
+
+
 def test_a_folder_of_enable_offload_keeps_the_limit_of_mooncake(opened):
-    assert (opened(environ := {}, disk_dir=None, enable_offload=True).size, environ) == (0, {})
+    assert (opened(environ := {}, ssd_tier_dir=None, enable_offload=True).size, environ) == (0, {})
 
 
 def test_a_slow_disk_is_said_once_and_so_is_its_recovery(opened, monkeypatch, caplog):

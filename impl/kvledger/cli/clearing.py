@@ -1,0 +1,169 @@
+"""`kvledger clear`: removes one namespace from memory and folders, and names each place from which it may come back.
+
+The exit code is 1 if objects are known to stay. A place that the command cannot check gets a line that begins with "not final".
+"""
+
+import contextlib
+import dataclasses
+import os
+import shlex
+from collections.abc import Iterator
+
+import typer
+
+from kvledger.cli import masters, stored, stored_files
+from kvledger.cli.common import console, error_console
+from kvledger.errors import StoreError
+from kvledger.local_store import known_folders
+from kvledger.local_store.attachment import show_local_store
+from kvledger.mooncake.host.devices import without_transfers
+from kvledger.mooncake.master_http import list_keys
+from kvledger.observe.store_size import capacities
+from kvledger.settings.config import Settings
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Choices:
+    """The command's options."""
+
+    force: bool
+    yes: bool
+    timeout_s: float
+    master_http: str | None
+    old_master_http: str | None
+    folders: dict[str, list[str]]
+    """The folders that each flag names."""
+
+
+def clear(namespace: str, given: Settings, choices: Choices) -> None:
+    """With `force` this lists no keys, so it also works for any tenant, and where the master's HTTP port is closed."""
+    failures: list[StoreError] = []
+    removed = 0
+    files = stored_files.find(given, choices.folders, master_http=None if choices.force else choices.master_http)
+    with contextlib.ExitStack() as stack:
+        stack.callback(_say_doubts, namespace, given, files)
+        stores, listings = _reach(stack, given, choices, files, failures)
+        wanted = set() if choices.force else _listed(namespace, listings, files, failures)
+        if not choices.yes:
+            what = (
+                f"all objects of {namespace}, also those in use"
+                if choices.force
+                else f"{len(wanted)} objects of {namespace}"
+            )
+            typer.confirm(f"remove {what}?", abort=True)
+        with files.clearing():
+            removed_files = files.remove(namespace)
+            for settings in stores:
+                with masters.noting_failure(files, failures), masters.client(without_transfers(settings)) as client:
+                    listed = [key for one in listings if one.settings is settings for key in wanted & one.keys]
+                    space = stored.Namespace(namespace, listed)
+                    removed += stored.clear(client, space, choices.timeout_s, force=choices.force)
+            # Counting removals would not do: meanwhile the master evicts objects, and engines store new objects.
+            left = {key for one in listings for key in list_keys(one.port, host=one.host) if key in wanted}
+        has_tier = files.has_running_tier() or any(map(_has_ssd_tier, stores))
+        if not (wanted or removed or removed_files or has_tier):
+            masters.end_if_failed(failures)
+            raise typer.BadParameter(f"the store has no object of {namespace!r}; `kvledger keys` lists the namespaces")
+        if not failures and wanted:
+            console.print(f"{len(wanted) - len(left)} of {len(wanted)} objects removed")
+        elif not failures and stores:
+            console.print(f"{removed} objects removed")
+        _say_rest(namespace, files, removed_files, has_left=bool(left), has_tier=has_tier)
+    masters.end_if_failed(failures)
+    if left or has_tier:
+        raise typer.Exit(1)
+
+
+def _reach(
+    stack: contextlib.ExitStack,
+    given: Settings,
+    choices: Choices,
+    files: stored_files.Files,
+    failures: list[StoreError],
+) -> tuple[list[Settings], list[masters.Listing]]:
+    """The settings of each store, and without `force` its keys."""
+    if not choices.force and (given.old_master_address is None) != (choices.old_master_http is None):
+        raise typer.BadParameter("--old-master-http HOST:PORT and a master's address 'OLD to NEW' need each other")
+    # The old store comes first, because engines copy its objects to the new store.
+    asked = [(given.of_old_store(), choices.old_master_http)] if given.old_master_address else []
+    if not masters.only_files(given, None if choices.force else choices.master_http, files):
+        asked.append((given, choices.master_http))
+    if choices.force:
+        return [stack.enter_context(masters.attached(settings)) for settings, _ in asked], []
+    listings = []
+    for settings, master_http in asked:
+        with masters.noting_failure(files, failures):
+            listings.append(masters.listing(stack, settings, master_http))
+    return [listing.settings for listing in listings], listings
+
+
+def _listed(
+    namespace: str, listings: list[masters.Listing], files: stored_files.Files, failures: list[StoreError]
+) -> set[str]:
+    """The namespace's keys in all stores and folders."""
+    files.scan()
+    spaces, _ = stored.by_namespace(set(files.sizes).union(*(listing.keys for listing in listings)))
+    if namespace not in spaces:
+        masters.end_if_failed(failures)
+        raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(sorted(spaces)) or 'none'}")
+    return set(spaces[namespace].keys)
+
+
+def _has_ssd_tier(settings: Settings) -> bool:
+    """The master knows. Without its HTTP port, only the setting tells."""
+    tiers = capacities(settings)
+    return "disk" in tiers if tiers else settings.enable_offload
+
+
+def _say_rest(namespace: str, files: stored_files.Files, removed_files: int, *, has_left: bool, has_tier: bool) -> None:
+    if files.folders:
+        console.print(f"{removed_files} files removed from {files.describe()}", markup=False)
+        console.print(
+            "if another store shares the folder and has these objects in memory, its engines write them again; "
+            "stop that store, and clear once more"
+        )
+    if has_left:
+        console.print("clients read or keep the other objects, or have stored them again; --force removes them all")
+    if has_tier:
+        console.print(
+            "but files remain in Mooncake's SSD tier, and bring the objects back when a store or the master restarts. Stop "
+            f"each store that has a disk, and run this on its host: {_command(namespace)} --ssd-tier-dir FOLDER",
+            style="red",
+            markup=False,
+        )
+
+
+def _say_doubts(namespace: str, given: Settings, files: stored_files.Files) -> None:
+    for doubt in _doubts(given, files, again=f"{_command(namespace)} --disk-dir"):
+        error_console.print(f"not final: {doubt}", style="yellow", markup=False)
+
+
+def _doubts(given: Settings, files: stored_files.Files, *, again: str) -> Iterator[str]:
+    """The places that this command cannot check, each with its remedy."""
+    if not given.uses_local_store:
+        yield (
+            "a master does not know the folders of its engines, and an engine with disk_dir loads the objects from its "
+            f"files again. Run this wherever such a folder is mounted, with the same master: {again} FOLDER"
+        )
+        return
+    for root in files.missing:
+        note = known_folders.note_of(known_folders.notes_directory(given), str(root))
+        yield (
+            f"an engine has used the folder {root}, which is not here now. Run this where the folder is mounted: "
+            f"{again} {shlex.quote(str(root))}. If you have deleted the folder, also delete its note {note}"
+        )
+    info = show_local_store(given)
+    if info is not None and info.folders is None:
+        yield (
+            "an earlier release started the local store, so engines of that release may have other folders. "
+            f"Run this for each of them: {again} FOLDER"
+        )
+    if info is not None and set(info.users) - {os.getpid()}:
+        yield (
+            "other processes use the local store, and a running engine saves again what it has in its own cache. "
+            "If that KV is wrong, stop the engines, and clear once more"
+        )
+
+
+def _command(namespace: str) -> str:
+    return f"kvledger clear {shlex.quote(namespace)} --force"

@@ -1,0 +1,70 @@
+"""Notes which folders the engines of a local store have used, so that `kvledger clear` finds all of them.
+
+A folder's files outlive the store and a reboot, so its note must do that, too. Each note is one file that holds one path.
+"""
+
+import contextlib
+import hashlib
+import logging
+import os
+import stat
+import tempfile
+from pathlib import Path
+
+from kvledger.local_store.daemon_socket import named_directory, why_not_private
+from kvledger.settings.config import Settings
+
+logger = logging.getLogger(__name__)
+
+_DEFAULT_DIRECTORY = "/var/tmp/kvledger-{}"
+"""A reboot empties /tmp. HOME would not do, because a service and a login of one user have different homes."""
+_KEPT_BY_CLEANERS = stat.S_ISVTX | 0o600
+"""systemd deletes old files in /var/tmp, unless they have the sticky bit."""
+
+
+def notes_directory(settings: Settings) -> Path:
+    """Raises as `named_directory`."""
+    return named_directory(settings) or Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
+
+
+def note_of(directory: Path, folder: str) -> Path:
+    return directory / f"folder-{hashlib.sha256(os.fsencode(folder)).hexdigest()[:16]}"
+
+
+def note(directory: Path, folder: str) -> None:
+    """Does not touch the folder itself, whose disk may hang. A failure costs a warning."""
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if wrong := why_not_private(directory):
+            raise PermissionError(wrong)
+        if not note_of(directory, folder).exists():
+            _write(note_of(directory, folder), os.fsencode(folder))
+    except OSError as error:
+        logger.warning(
+            "kvledger: the folder %s cannot be noted in %s (%s), so `kvledger clear` may need --disk-dir for it; "
+            "set embedded_dir to a folder that this user can write",
+            folder,
+            directory,
+            error,
+        )
+
+
+def _write(path: Path, content: bytes) -> None:
+    """The note appears whole or not at all, also if several ranks write it at once."""
+    descriptor, unfinished = tempfile.mkstemp(dir=path.parent, suffix=".new")
+    with open(descriptor, "wb", buffering=0) as file:
+        file.write(content)
+        os.fchmod(descriptor, _KEPT_BY_CLEANERS)
+        os.fsync(descriptor)
+    os.replace(unfinished, path)
+
+
+def noted(directory: Path) -> list[str]:
+    """Notes that another user could have written do not count, because `clear` deletes files in these folders."""
+    if why_not_private(directory):
+        return []
+    folders = []
+    for path in directory.glob("folder-*"):
+        with contextlib.suppress(FileNotFoundError):
+            folders.append(os.fsdecode(path.read_bytes()))
+    return sorted(filter(os.path.isabs, folders))
