@@ -82,17 +82,22 @@ def test_users_text_never_becomes_a_path(folder, prefix):
 
 
 class TestLimit:
-    @pytest.mark.parametrize("size", [SIZE, 4000], ids=["seen whole", "seen in samples"])
-    def test_a_prompt_in_use_outlives_the_traffic_around_it(self, folder, size):
+    @pytest.mark.parametrize(
+        ("size", "limit"), [(SIZE, LIMIT), (4000, LIMIT // 4)], ids=["seen whole", "seen in samples"]
+    )
+    def test_a_prompt_in_use_outlives_the_traffic_around_it(self, tmp_path, monkeypatch, size, limit):
+        monkeypatch.setattr("kvledger.disk.limit.SAMPLE_FILES", 256)  # the limits hold about 230 and 700 files
+        (folder := Folder(tmp_path, limit)).open()
         hot, memory = [key(number) for number in range(20)], row()
         for one in hot:
             folder.write(one, memory, size)
-        for number in range(100, 100 + (10 if size == SIZE else 2) * LIMIT // size):
+        for number in range(100, 100 + 3 * limit // (2 * size)):
             folder.write(key(number), memory, size)
             if number % 100 == 0:
                 assert all(map(folder.touch, hot))
+        assert all(map(folder.has, hot))
         assert not folder.has(key(100))
-        assert 0.85 * LIMIT < taken(folder.root) <= LIMIT
+        assert 0.85 * limit < taken(folder.root) <= limit
 
     def test_only_kvledgers_files_are_deleted(self, folder):
         folder.write(key(0), row(), SIZE)
@@ -126,7 +131,7 @@ class TestLimit:
         real, inodes = os.statvfs(folder.root), 600
 
         def few_inodes(_):
-            free = inodes - sum(1 for _ in folder.root.rglob("*"))
+            free = inodes - sum(len(folders) + len(files) for _, folders, files in os.walk(folder.root))
             return os.statvfs_result((*real[:5], inodes, free, free, *real[8:]))
 
         monkeypatch.setattr(os, "statvfs", few_inodes)
