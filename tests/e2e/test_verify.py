@@ -1,4 +1,4 @@
-"""`kvledger verify` with a real engine: a tiny Qwen3-Next that has one KV head and recurrent state, on two ranks."""
+"""`kvledger verify` with real engines. Most run a tiny Qwen3-Next that has one KV head and recurrent state."""
 
 import contextlib
 import json
@@ -17,14 +17,16 @@ from harness.cluster import running_cluster
 from harness.model import default_model
 from kvledger.mooncake.master_http import list_keys
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, ROOT
-from tests.support.families import make_family
+from tests.support.families import MODELS, make_draft, make_family
 from tests.support.processes import wait_until
+from tests.support.releases import until
 from tests.support.stores import Objects
 
 ENGINE = ["--dtype=bfloat16", "--max-model-len=2048", "--block-size=32", "--enforce-eager", "--max-num-seqs=8"]
 ENGINE += ["--max-num-batched-tokens=512", "--kv-cache-memory-bytes=67108864"]
 VARIABLES = ONE_THREAD_PER_RANK | {
     "TORCHDYNAMO_DISABLE": "1",
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # a single rank then needs no process of its own
     "HF_HUB_OFFLINE": "1",
     "VLLM_NO_USAGE_STATS": "1",
     "VLLM_HOST_IP": "127.0.0.1",
@@ -32,7 +34,8 @@ VARIABLES = ONE_THREAD_PER_RANK | {
     "KVLEDGER_GLOBAL_SEGMENT_SIZE": "256MiB",
     "PYTHONPATH": str(ROOT),
 }
-WITH_THE_FAULT = "--kv-transfer-config.kv_connector_module_path=tests.twins.served_shares_as_copies"
+WITH_WRONG_BYTES = "--kv-transfer-config.kv_connector_module_path=tests.twins.wrong_bytes"
+WITH_WRONG_COPIES = "--kv-transfer-config.kv_connector_module_path=tests.twins.served_shares_as_copies"
 
 
 @pytest.fixture(scope="module")
@@ -84,26 +87,78 @@ def test_a_right_engine_passes_and_leaves_the_store_as_it_was(start, model, prod
     (temporary / "secret").write_text(random.Random(0).randbytes(32).hex())
     server = ["--api-key", "secret", "--served-model-name", "mine", "--port", cluster.metrics_port]
 
-    code, report = outcome(start(model, "-tp", "2", *ENGINE, *server, **variables))
+    code, report = outcome(start(model, *ENGINE, *server, **variables))
 
     assert (code, report["verdict"], report["faults"], report["warnings"]) == (0, "pass", {}, []), report
     assert cluster.master_address in report["store"]
     assert report["engine"]["has_state"]
     assert len({prompt["hit_tokens"] for prompt in report["prompts"]}) >= 3
-    assert all(prompt["store_hit_s"] > 0 and prompt["same_tokens"] for prompt in report["prompts"])
+    for prompt in report["prompts"]:
+        assert min(prompt["store_hit_s"], prompt["disk_hit_s"], prompt["compared_blocks"]) > 0
+        assert prompt["same_tokens"]
     assert list_keys(cluster.metrics_port) == ["0", "1"]
     assert not list(temporary.glob("kvledger-verify-*"))
     assert not (temporary / "disk").exists()
 
 
-def test_fault_ranks_that_load_each_others_state_fail(start, model):
-    code, report = outcome(start(model, "-tp", "2", *ENGINE, WITH_THE_FAULT, KVLEDGER_TEST_CHECKED="0"))
+@pytest.mark.deep
+@pytest.mark.parametrize("family", MODELS)
+def test_each_family_passes(start, family, tmp_path):
+    model = make_family(family, tmp_path / family, default_model(1))
+    code, report = outcome(start(model, *ENGINE, KVLEDGER_DISK_DIR=str(tmp_path / "disk")))
+    assert (code, report["verdict"], report["faults"]) == (0, "pass", {}), report
+
+
+def named(report):
+    """For each prompt that fails: the tier, rank, layer and blocks of each difference."""
+    failed = [prompt for prompt in report["prompts"] if prompt["verdict"] != "pass"]
+    return {prompt["name"]: [tuple(wrong.values()) for wrong in prompt["wrong_blocks"]] for prompt in failed}
+
+
+def test_fault_a_bit_a_state_and_two_swapped_blocks_of_one_rank_are_named(start, model):
+    """Both ranks hold the same KV head, so the other rank has the right bytes. The fourth prompt has no fault."""
+    attention, state = "model.layers.2.self_attn.attn", "model.layers.4.linear_attn"
+    faults = f"flip_bit:{attention} flip_bit:{state} swap_blocks:{attention}"
+
+    code, report = outcome(start(model, "-tp", "2", *ENGINE, WITH_WRONG_BYTES, KVLEDGER_TEST_FAULTS=faults))
+
+    assert (code, report["verdict"], report["faults"], len(report["prompts"])) == (1, "fail", {}, 4), report
+    assert named(report) == {
+        "shortest hit": [("memory", 1, attention, [0])],
+        "ends with a block": [("memory", 1, state, [0])],
+        "several blocks": [("memory", 1, attention, [0, 1])],
+    }
+    assert f"rank 1, layer {attention}, block 0" in report["reason"]
+
+
+@until(33)  # later, vLLM's CPU runner without Triton refuses speculative decoding
+def test_fault_a_drafts_kv_a_file_and_the_oldest_block_of_a_window_are_named(start, tmp_path):
+    model = make_family("llama_with_window", tmp_path / "model", default_model(1))
+    eagle = {"method": "eagle", "num_speculative_tokens": 2, "model": str(make_draft(model, tmp_path / "draft"))}
+    target, draft = "model.layers.0.self_attn.attn", "model.layers.1.self_attn.attn"
+    faults = f"lose_oldest:{draft} flip_bit_from_disk:{target} none lose_oldest:{target}"
+    arguments = [*ENGINE, "--speculative-config", json.dumps(eagle), WITH_WRONG_BYTES]
+
+    code, report = outcome(start(model, *arguments, KVLEDGER_TEST_FAULTS=faults, KVLEDGER_DISK_DIR=str(tmp_path)))
+
     assert (code, report["verdict"], report["faults"]) == (1, "fail", {}), report
-    assert "differ from vLLM's own hits" in report["reason"]
+    assert named(report) == {
+        "shortest hit": [("memory", 0, draft, [0]), ("disk", 0, draft, [0])],
+        "ends with a block": [("disk", 0, target, [0])],
+        "beyond the window of 96": [("memory", 0, target, [2]), ("disk", 0, target, [2])],
+    }
+
+
+def test_fault_ranks_that_load_each_others_state_fail(start, model):
+    """kvledger takes these ranks for copies, and the check must not believe it."""
+    code, report = outcome(start(model, "-tp", "2", *ENGINE, WITH_WRONG_COPIES, KVLEDGER_TEST_CHECKED="0"))
+    assert (code, report["verdict"], report["faults"]) == (1, "fail", {}), report
+    layers = {layer for wrong in named(report).values() for _, _, layer, _ in wrong}
+    assert layers == {f"model.layers.{number}.linear_attn" for number in (0, 1, 3, 4)}
 
 
 def test_fault_that_the_engine_finds_itself_fails_too(start, model):
-    code, report = outcome(start(model, "-tp", "2", *ENGINE, WITH_THE_FAULT, KVLEDGER_TEST_CHECKED="1"))
+    code, report = outcome(start(model, "-tp", "2", *ENGINE, WITH_WRONG_COPIES, KVLEDGER_TEST_CHECKED="1"))
     assert (code, report["verdict"]) == (1, "fail"), report
     assert "stopped all saves and loads" in report["reason"]
     assert "store_copies_once" in report["reason"]

@@ -165,9 +165,18 @@ def llama() -> Any:
     return model
 
 
+def llama_with_window() -> Any:
+    """Every layer has a window, and so has the layer of its draft."""
+    model = llama()
+    model.config.sliding_window = WINDOW
+    return model
+
+
 FAMILIES = {build.__name__: build for build in (gemma3, gemma3n, gpt_oss, llama4, granite4)}
 """The models whose every stored block the demo can audit."""
-MODELS = FAMILIES | {build.__name__: build for build in (gemma4, qwen3_next, qwen3_next_one_head, llama)}
+MODELS = FAMILIES | {
+    build.__name__: build for build in (gemma4, qwen3_next, qwen3_next_one_head, llama, llama_with_window)
+}
 
 
 def make_family(name: str, folder: Path, like: Path) -> Path:

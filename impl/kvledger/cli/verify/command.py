@@ -1,11 +1,12 @@
 """The order of the check: the store, the engine, one trial for each prompt, the clean-up, and the report."""
 
 import contextlib
+import functools
 import itertools
 import json
 import os
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,20 +15,19 @@ from kvledger.cli.doctor import without_vllm
 from kvledger.cli.verify import engine as engines
 from kvledger.cli.verify import store as stores
 from kvledger.cli.verify.engine import Engine
-from kvledger.cli.verify.prompts import Prompt, lengths, make_prompt
+from kvledger.cli.verify.prompts import Shape, lengths, make_prompt
 from kvledger.cli.verify.report import Report, say
 from kvledger.cli.verify.server import Role
 from kvledger.cli.verify.stopping import Interrupted, NotChecked, signals_held, stop_if_interrupted, stop_if_wrong
 from kvledger.cli.verify.store import Store
-from kvledger.cli.verify.verdict import Answer, Trial, Verdict, is_store_hit
+from kvledger.cli.verify.verdict import DISK, MEMORY, STORE_HITS, Answer, Trial, Verdict, store_hits
 from kvledger.errors import KvledgerError
 from kvledger.plugin import NAME
 from kvledger.scheduler.copy_check import NOT_COPIES
 from kvledger.settings.config import EXTRA_CONFIG
 from kvledger.settings.place import decided
 
-OWN_HITS = 4
-STORE_HITS = 3
+OWN_HITS = 3
 MOST_LOADS = 5
 """On a busy host a lookup or a load may take too long, and the engine then computes the prompt."""
 
@@ -66,8 +66,9 @@ def _check(
 ) -> None:
     given, others = serve.split_arguments(arguments)
     config = stores.config_for_check({"kv_connector": NAME, **given}, environ, folder, private=choices.private_store)
-    stop_if_wrong(without_vllm(config, environ, serve.model_in(others)))
     with contextlib.ExitStack() as stack:
+        stack.enter_context(stores.own_folder(config[EXTRA_CONFIG]["disk_dir"]))
+        stop_if_wrong(without_vllm(config, environ, serve.model_in(others)))
         store = stack.enter_context(stores.opened(config, environ, allow_eviction=choices.allow_eviction))
         report.store = store.describe()
         config[EXTRA_CONFIG] = decided(config[EXTRA_CONFIG], environ)
@@ -78,6 +79,7 @@ def _check(
         engine = stack.enter_context(engines.running([*others, serve.OPTION, json.dumps(config)], environ, folder, log))
         stack.callback(say, "stopping the engine")
         role = engine.role(choices.start_timeout_s)
+        after_the_engine.enter_context(stores.own_folder(role.disk_dir))  # several hosts agree on another name
         if role.headless:
             say("this host only runs ranks; press Ctrl-C when the first host has printed its verdict")
             engine.wait_for_end(2 * choices.start_timeout_s)
@@ -104,40 +106,64 @@ def _try_prompts(engine: Engine, store: Store, role: Role, report: Report) -> No
         raise NotChecked(
             f"--max-model-len {shape.max_model_len} leaves no room for a hit with blocks of {shape.block} tokens; raise it"
         )
+    report.tiers = [MEMORY] if role.disk_dir is None else [MEMORY, DISK]
+    engine.watch_hits()
     # Each prompt is tried, and each data parallel engine gets a prompt.
     count = max(len(wanted), role.engines)
-    store.remove(role.cache_prefix)  # a killed check on the same hosts may have left objects
+    empty_memory = functools.partial(store.remove, role.cache_prefix)
+    empty_memory()  # a killed check on the same hosts may have left objects
     for number, (name, length) in enumerate(itertools.islice(itertools.cycle(wanted), count)):
         say(f"prompt {number + 1} of {count}: {name}, {length} tokens")
         store.check_room(shape.bytes_of(length))
-        trial = _trial(engine, make_prompt(name, length, shape, seed=number), number % role.engines)
-        report.trials.append(trial)
+        trials = _Trials(engine, number % role.engines, shape, report.tiers, empty_memory)
+        report.trials.append(trials.run(name, make_prompt(length, shape, seed=number)))
         report.faults = engine.faults()
         if NOT_COPIES in report.faults:
             # The log has the ranks and the layer, unless VLLM_LOGGING_LEVEL hides errors.
             without_log = f"{NOT_COPIES}; serve this model with store_copies_once: false"
             report.stopped_by = next((line for line in engine.log_lines() if NOT_COPIES in line), without_log)
             return
-        store.remove(role.cache_prefix)
+        empty_memory()
 
 
-def _trial(engine: Engine, prompt: Prompt, number: int) -> Trial:
-    """The own hits and the store's hits all use the KV of one computation, so that rounding in that KV plays no part."""
-    computed = engine.ask(prompt.tokens, number, load=False, store=True)
-    own = [engine.ask(prompt.tokens, number, load=False, store=True) for _ in range(OWN_HITS)]
-    engine.wait_for_saves()
-    hit = own[-1].from_own_cache
-    loaded: list[Answer] = []
-    while len(loaded) < MOST_LOADS and sum(is_store_hit(answer, hit) for answer in loaded) < STORE_HITS:
-        engine.forget()
-        loaded.append(engine.ask(prompt.tokens, number, load=True, store=False))
-    control = engine.ask(prompt.with_other_prefix(hit), number, load=False, store=False)
-    return Trial(
-        name=prompt.name,
-        engine=number,
-        prompt_tokens=len(prompt.tokens),
-        computed=computed,
-        own=own,
-        loaded=loaded,
-        control=control,
-    )
+@dataclass(frozen=True, slots=True)
+class _Trials:
+    """Tries prompts on the data parallel engine with this `number`."""
+
+    engine: Engine
+    number: int
+    shape: Shape
+    tiers: list[str]
+    empty_memory: Callable[[], None]
+
+    def run(self, name: str, prompt: list[int]) -> Trial:
+        """All hits use the KV of one computation, so their bytes must be equal."""
+        stored = self._tokens_to_store(prompt)
+        self.engine.forget()  # places that no step writes are then equal on all ranks
+        computed, *own = (self._ask(prompt, store_tokens=stored) for _ in range(1 + OWN_HITS))
+        self.engine.wait_for_saves()
+        loaded = {tier: self._load(prompt, tier, own[-1].from_own_cache) for tier in self.tiers}
+        return Trial(
+            name=name, engine=self.number, prompt_tokens=len(prompt), computed=computed, own=own, loaded=loaded
+        )
+
+    def _tokens_to_store(self, prompt: list[int]) -> int:
+        """With a draft model vLLM may drop the last block of its own hit, and a longer hit would not be comparable."""
+        if not self.shape.has_draft:
+            return len(prompt)
+        self._ask(prompt)
+        return self._ask(prompt).from_own_cache
+
+    def _load(self, prompt: list[int], tier: str, length: int) -> list[Answer]:
+        answers: list[Answer] = []
+        while len(answers) < MOST_LOADS and len(store_hits(answers, tier, length)) < STORE_HITS:
+            self.engine.forget()
+            if tier == DISK:
+                self.engine.wait_for_files(self.number)
+                self.empty_memory()
+            answers.append(self._ask(prompt, load=True))
+        self.engine.wait_for_files(self.number)  # a hit from the disk returns to memory, and would stay there
+        return answers
+
+    def _ask(self, prompt: list[int], *, load: bool = False, store_tokens: int = 0) -> Answer:
+        return self.engine.ask(prompt, self.number, load=load, store_tokens=store_tokens)

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from concurrent import futures
 from pathlib import Path
@@ -20,10 +21,11 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvledger.background import call_in_thread
 from kvledger.cli.verify import server
+from kvledger.cli.verify.hashes import Layer
 from kvledger.cli.verify.prompts import ANSWER_TOKENS, Shape
 from kvledger.cli.verify.report import say
 from kvledger.cli.verify.stopping import NotChecked, stop_if_interrupted
-from kvledger.cli.verify.verdict import Answer
+from kvledger.cli.verify.verdict import DISK, MEMORY, Answer
 from kvledger.local_store.ports import free_ports
 from kvledger.observe import metrics
 
@@ -32,6 +34,8 @@ T = TypeVar("T")
 ANSWER_TIMEOUT_S = 900.0
 """A first request may compile kernels."""
 SETTLE_TIMEOUT_S = 180.0
+TIER_TIMEOUT_S = 10.0
+"""kvledger counts the tier of a hit when the request ends, but never for a load that has failed in part."""
 END_TIMEOUT_S = 30.0
 PAUSE_S = 0.05
 PROGRESS_EVERY_S = 15.0
@@ -125,9 +129,12 @@ class Engine:
         shapes = [Shape(**values) for values in self._ask_ranks("kvledger_shape")]
         return max(shapes, key=lambda shape: shape.block_bytes)  # the stages of a pipeline differ in their bytes
 
-    def ask(self, prompt: list[int], engine: int, *, load: bool, store: bool) -> Answer:
-        """Only one request runs at a time, so the change in vLLM's counters says where its prompt came from."""
-        before = self._sums(_SOURCES, "source")
+    def watch_hits(self) -> None:
+        self._ask_ranks("kvledger_watch")
+
+    def ask(self, prompt: list[int], engine: int, *, load: bool, store_tokens: int) -> Answer:
+        """Only one request runs at a time, so the change in the counters says where its prompt came from."""
+        sources, tiers = self._growth(_SOURCES), self._growth(metrics.HIT_TOKENS.full_name)
         body = {
             "prompt": prompt,
             "max_tokens": ANSWER_TOKENS,
@@ -136,31 +143,51 @@ class Engine:
             "logprobs": server.LIKELIEST,
             "return_tokens_as_token_ids": True,
             "stream": True,
-            "kv_transfer_params": {"kvledger": {"load": load, "store": store}},
+            "kv_transfer_params": {"kvledger": {"load": load, "max_store_tokens": store_tokens}},
         }
         first_token_s, tokens, logprobs = self._call(lambda: self._complete(body, engine))
-        counted: dict[str, int] = {}
-
-        def is_counted() -> bool:
-            for source, total in self._sums(_SOURCES, "source").items():
-                counted[source] = round(total - before.get(source, 0.0))
-            return sum(counted.values()) >= len(prompt)
-
-        self._wait_until(is_counted, SETTLE_TIMEOUT_S, f"vLLM has not counted the prompt in {_SOURCES}")
+        late = f"vLLM has not counted the prompt in {_SOURCES}"
+        self._wait_until(lambda: sources().total() >= len(prompt), SETTLE_TIMEOUT_S, late)
+        counted = sources()
+        from_store = counted["external_kv_transfer"]
+        from_tiers = self._tiers_of(from_store, tiers)
+        ranks = self._ask_ranks("kvledger_last_hit", engine)
         return Answer(
             tokens=tokens,
             logprobs=logprobs,
-            first_token_s=first_token_s,
+            first_token_s=first_token_s - max(rank["seconds"] for rank in ranks),
             computed=counted["local_compute"],
             from_own_cache=counted["local_cache_hit"],
-            from_store=counted["external_kv_transfer"],
+            from_store=from_store,
+            from_tiers=from_tiers,
+            held=[{name: Layer.from_rank(said) for name, said in rank["layers"].items()} for rank in ranks],
         )
+
+    def _tiers_of(self, from_store: int, growth: Callable[[], Counter[str]]) -> dict[str, int]:
+        """So many tokens came from each tier. Mooncake's SSD tier counts as memory, because only Mooncake chooses it."""
+        found = {MEMORY: 0, DISK: 0}
+        give_up_at = time.monotonic() + TIER_TIMEOUT_S
+
+        def is_counted() -> bool:
+            grown = growth()
+            found[MEMORY] = grown[metrics.MEMORY] + grown[metrics.UNKNOWN_TIER]
+            found[DISK] = grown[metrics.DISK]
+            return sum(found.values()) >= from_store or time.monotonic() > give_up_at
+
+        self._wait_until(is_counted, SETTLE_TIMEOUT_S, "kvledger has not counted the hit")
+        return found
 
     def wait_for_saves(self) -> None:
         def are_over() -> bool:
             return not any(self._sums(metrics.OPEN_JOBS.full_name, "kind").values())
 
         self._wait_until(are_over, SETTLE_TIMEOUT_S, "the engine's saves have not ended")
+
+    def wait_for_files(self, engine: int) -> None:
+        def are_written() -> bool:
+            return not any(self._ask_ranks("kvledger_is_copying", engine))
+
+        self._wait_until(are_written, SETTLE_TIMEOUT_S, "the ranks have not written their files")
 
     def forget(self) -> None:
         """Empty vLLM's cache and overwrite its memory. After that, only the store has the KV."""
@@ -199,9 +226,19 @@ class Engine:
             raise NotChecked("the engine has answered without tokens or log probabilities")
         return first_token_s, tokens, logprobs
 
-    def _ask_ranks(self, method: str) -> list[dict[str, Any]]:
-        """vLLM calls the ranks of all data parallel engines, and returns the answers of the first engine's ranks."""
-        return list(json.loads(self._text("POST", "/collective_rpc", {"method": method}))["results"])
+    def _ask_ranks(self, method: str, engine: int = 0) -> list[Any]:
+        """Call the ranks of all data parallel engines, and return the answers of one engine's ranks."""
+        return list(json.loads(self._text("POST", server.RANKS_PATH + method))[engine])
+
+    def _growth(self, metric: str) -> Callable[[], Counter[str]]:
+        """A function that tells by how much this counter has grown from now on, for each source."""
+        before = self._sums(metric, "source")
+
+        def grown() -> Counter[str]:
+            now = self._sums(metric, "source")
+            return Counter({source: round(total - before.get(source, 0.0)) for source, total in now.items()})
+
+        return grown
 
     def _sums(self, metric: str, label: str) -> dict[str, float]:
         """A metric by the values of one label, summed over all engines and ranks."""
@@ -212,9 +249,9 @@ class Engine:
                 sums[sample.labels[label]] = sums.get(sample.labels[label], 0.0) + sample.value
         return sums
 
-    def _text(self, method: str, path: str, body: dict[str, Any] | None = None) -> str:
+    def _text(self, method: str, path: str) -> str:
         def read() -> str:
-            with self._response(method, path, body) as response:
+            with self._response(method, path, None) as response:
                 return response.read().decode()
 
         return self._call(read)

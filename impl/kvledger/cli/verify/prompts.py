@@ -44,19 +44,6 @@ class Shape:
         return _blocks_for(tokens + ANSWER_TOKENS, self.block) * self.block_bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Prompt:
-    """The tokens to ask with, and as many unrelated tokens."""
-
-    name: str
-    tokens: list[int]
-    other: list[int]
-
-    def with_other_prefix(self, hit: int) -> list[int]:
-        """The prompt with other tokens in place of its hit. Its answer shows what wrong KV would do."""
-        return self.other[:hit] + self.tokens[hit:]
-
-
 def _blocks_for(tokens: int, block: int) -> int:
     return -(-tokens // block)
 
@@ -92,7 +79,7 @@ def lengths(shape: Shape, room_bytes: int | None) -> dict[str, int]:
     return {first_names[length]: length for length in sorted(first_names)}
 
 
-def make_prompt(name: str, length: int, shape: Shape, seed: int) -> Prompt:
+def make_prompt(length: int, shape: Shape, seed: int) -> list[int]:
     """Random tokens, so that no tokenizer is needed, and no two prompts share a block.
 
     The end repeats the beginning. A trained model then goes on copying, so its answer depends on the first block, too.
@@ -100,7 +87,7 @@ def make_prompt(name: str, length: int, shape: Shape, seed: int) -> Prompt:
     chance = random.Random(seed)
     # Special tokens, such as those that stand for a picture, are at the two ends of a vocabulary.
     ordinary = range(shape.vocabulary // 20, shape.vocabulary // 2)
-    tokens, other = chance.choices(ordinary, k=length), chance.choices(ordinary, k=length)
+    tokens = chance.choices(ordinary, k=length)
     repeated = min(REPEATED_TOKENS, length // 4)
     tokens[length - repeated :] = tokens[1 : repeated + 1]
-    return Prompt(name, tokens, other)
+    return tokens

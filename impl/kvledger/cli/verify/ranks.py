@@ -8,6 +8,11 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 
 from kvledger.cache.plan import plan_groups
 from kvledger.cli.verify.prompts import Shape
+from kvledger.cli.verify.watch import Watch
+
+
+def _kv_cache_config() -> Any:
+    return get_kv_transfer_group()._kv_cache_config  # noqa: SLF001 - vLLM keeps it only there
 
 
 class Extension:
@@ -16,7 +21,7 @@ class Extension:
     def kvledger_shape(self: Any) -> dict[str, Any]:
         """A `Shape` as plain values. Only a started engine knows its block size, and a `max_model_len` that it has fitted."""
         config = self.vllm_config
-        plan = plan_groups(config, get_kv_transfer_group()._kv_cache_config)  # noqa: SLF001 - vLLM keeps it only there
+        plan = plan_groups(config, _kv_cache_config())
         # A group's window does not count the token that looks back.
         windows = {group.window + 1 for group in plan.groups if group.window is not None and not group.recurrent}
         chunks = {group.chunk for group in plan.groups if group.chunk is not None}
@@ -34,6 +39,26 @@ class Extension:
             block_bytes=plan.count(block) * plan.stored_bytes,
         )
         return dataclasses.asdict(shape)
+
+    def kvledger_watch(self: Any) -> None:
+        """From now on, hash the blocks of each hit. Every executor of vLLM runs its steps through the model runner."""
+        watch = self.kvledger_watching = Watch(self, _kv_cache_config())
+        run_step = self.model_runner.execute_model
+
+        def watch_and_run(scheduler_output: Any, *arguments: Any, **more: Any) -> Any:
+            watch.before_step(scheduler_output)
+            return run_step(scheduler_output, *arguments, **more)
+
+        self.model_runner.execute_model = watch_and_run
+
+    def kvledger_last_hit(self: Any) -> dict[str, Any]:
+        watch: Watch = self.kvledger_watching
+        return watch.take()
+
+    def kvledger_is_copying(self: Any) -> bool:
+        """Whether this rank still writes files, or copies from files back into the store's memory."""
+        keeper = get_kv_transfer_group().rank_side.keeper
+        return keeper is not None and not keeper.wait_idle(0.0)
 
     def kvledger_erase(self: Any) -> dict[str, int]:
         """Fill the KV cache with zeros, as it is after a restart. Call this only while no request has a block.

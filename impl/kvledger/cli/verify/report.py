@@ -11,12 +11,13 @@ from rich.console import Console
 from rich.table import Table
 
 from kvledger.cli.verify.prompts import Shape
-from kvledger.cli.verify.verdict import Result, Trial, Verdict, judge, noise, overall, tolerance
+from kvledger.cli.verify.verdict import DISK, Result, Trial, Verdict, judge, noise, overall, tolerance
 
 EXIT_CODES = {Verdict.PASS: 0, Verdict.FAIL: 1, Verdict.NOT_CHECKED: 3}
 """As in every command, 1 means that something is wrong, and 2 that the command line is."""
 _COLOURS = {Verdict.PASS: "green", Verdict.FAIL: "red", Verdict.NOT_CHECKED: "yellow"}
 _WIDEST = 200
+_MOST_WRONG_LINES = 8
 
 
 def say(text: str) -> None:
@@ -31,6 +32,7 @@ class Report:
 
     store: str | None = None
     shape: Shape | None = None
+    tiers: list[str] = field(default_factory=list)
     trials: list[Trial] = field(default_factory=list)
     faults: dict[str, int] = field(default_factory=dict)
     stopped_by: str | None = None
@@ -46,7 +48,7 @@ class Report:
         return [judge(trial, allowed) for trial in self.trials]
 
     def verdict(self) -> tuple[Verdict, str]:
-        """Wrong answers count even if the check has ended early."""
+        """Wrong hits count even if the check has ended early."""
         if self.stopped_by is not None:
             return Verdict.FAIL, f"kvledger's run-time check has stopped all saves and loads: {self.stopped_by}"
         verdict, reason = overall(self.results())
@@ -64,9 +66,10 @@ class Report:
             "reason": reason,
             "store": self.store,
             "engine": self.shape and dataclasses.asdict(self.shape),
+            "tiers": self.tiers,
             "noise": noise(self.trials) if self.trials else None,
             "tolerance": tolerance(self.trials) if self.trials else None,
-            "prompts": [dataclasses.asdict(result) | {"verdict": result.verdict.value} for result in self.results()],
+            "prompts": [_as_json(result) for result in self.results()],
             "faults": self.faults,
             "warnings": self.warnings,
             "log": self.log and str(self.log),
@@ -75,7 +78,10 @@ class Report:
     def show(self) -> None:
         console = Console(width=_WIDEST, highlight=False, markup=False, soft_wrap=True)
         if results := self.results():
-            console.print(_table(results))
+            console.print(_table(results, has_disk=DISK in self.tiers))
+            for result in results:
+                for line in _wrong_lines(result):
+                    console.print(line)
             console.print(
                 f"Log probabilities of vLLM's own hits differ by up to {noise(self.trials):.3g}, "
                 f"and those of the store's hits may differ by {tolerance(self.trials):.3g}."
@@ -96,24 +102,39 @@ class Report:
         console.print(f"{verdict.value.upper()}: {reason}", style=_COLOURS[verdict])
 
 
-def _table(results: list[Result]) -> Table:
+def _as_json(result: Result) -> dict[str, Any]:
+    # Programs for 0.4.0 read the last field. It was the figure of a control, which the exact comparison does not need.
+    return dataclasses.asdict(result) | {"verdict": result.verdict.value, "difference_of_other_prefix": None}
+
+
+def _table(results: list[Result], *, has_disk: bool) -> Table:
     table = Table("prompt", box=None, pad_edge=False)
-    for title in ("tokens", "hit", "first token:\ncomputed", "own\nhit", "store\nhit", "difference"):
+    times = ["first token:\ncomputed", "own\nhit", "store\nhit", *(["disk\nhit"] if has_disk else [])]
+    for title in ("tokens", "hit", *times, "blocks\ncompared", "wrong", "difference"):
         table.add_column(title, justify="right")
     table.add_column("verdict")
     several_engines = any(result.engine for result in results)
     for result in results:
+        seconds = [result.computed_s, result.own_hit_s, result.store_hit_s, result.disk_hit_s]
+        wrong = {(one.rank, one.layer, block) for one in result.wrong_blocks for block in one.blocks}
         table.add_row(
             f"{result.name}, engine {result.engine}" if several_engines else result.name,
             str(result.prompt_tokens),
             str(result.hit_tokens),
-            _ms(result.computed_s),
-            _ms(result.own_hit_s),
-            _ms(result.store_hit_s),
+            *map(_ms, seconds[: len(times)]),
+            str(result.compared_blocks),
+            str(len(wrong)),
             "-" if result.difference is None else f"{result.difference:.3g}",
             result.verdict.value,
         )
     return table
+
+
+def _wrong_lines(result: Result) -> list[str]:
+    lines = [f"Wrong bytes in {result.name!r}: {one.describe()}" for one in result.wrong_blocks[:_MOST_WRONG_LINES]]
+    if left_out := len(result.wrong_blocks) - len(lines):
+        lines.append(f"Wrong bytes in {result.name!r}: {left_out} more places, which --json lists")
+    return lines
 
 
 def _ms(seconds: float | None) -> str:

@@ -23,6 +23,7 @@ MODULE = "kvledger.cli.verify.server"
 HOST = "127.0.0.1"
 KEY_VARIABLE = "VLLM_API_KEY"
 PREFIX = "kvledger-verify-"
+RANKS_PATH = "/kvledger/ranks/"
 LIKELIEST = 10
 """The check compares the log probabilities of so many tokens at each position."""
 _SET_PARENT_DEATH_SIGNAL = 1
@@ -40,7 +41,8 @@ _OPTIONS: dict[str, Any] = {
     "enable_ssl_refresh": False,
     "api_key": None,
     "disable_uvicorn_access_log": True,
-    "middleware": [f"{MODULE}.require_key"],
+    # The last one runs first.
+    "middleware": [f"{MODULE}.call_ranks", f"{MODULE}.require_key"],
     # The port of KV events may be taken, and a router must not learn of this engine.
     "kv_events_config": None,
     # What the check reads, and what it calls.
@@ -58,6 +60,7 @@ class Role:
     headless: bool
     engines: int
     cache_prefix: str
+    disk_dir: str | None
 
 
 async def require_key(request: Any, call_next: Any) -> Any:
@@ -68,6 +71,19 @@ async def require_key(request: Any, call_next: Any) -> Any:
     if not hmac.compare_digest(given, f"Bearer {os.environ[KEY_VARIABLE]}".encode()):
         return Response(status_code=401)
     return await call_next(request)
+
+
+async def call_ranks(request: Any, call_next: Any) -> Any:
+    """Call a method of all ranks. vLLM's own path for this drops the answers of all data parallel engines but the first."""
+    from starlette.responses import JSONResponse, Response
+
+    if not request.url.path.startswith(RANKS_PATH):
+        return await call_next(request)
+    method, engines = request.url.path.removeprefix(RANKS_PATH), request.app.state.engine_client.engine_core
+    try:
+        return JSONResponse(await engines.call_utility_all_async("collective_rpc", method, None, (), None))
+    except Exception as error:  # noqa: BLE001 - vLLM raises a plain Exception with the rank's words
+        return Response(str(error), status_code=500)
 
 
 def adjust(options: Any, port: int) -> Role:
@@ -87,8 +103,10 @@ def adjust(options: Any, port: int) -> Role:
         # All hosts need one prefix. No two running engines meet at the same address, so that address can name the prefix.
         names = ("master_addr", "master_port", "data_parallel_address", "data_parallel_rpc_port")
         extra["cache_prefix"] = PREFIX + fingerprint({name: getattr(options, name) for name in names})
+        if extra.get("disk_dir"):
+            extra["disk_dir"] = str(Path(extra["disk_dir"]).with_name(extra["cache_prefix"]))
         decide_in(extra, os.environ)
-    return Role(bool(options.headless), options.data_parallel_size, extra["cache_prefix"])
+    return Role(bool(options.headless), options.data_parallel_size, extra["cache_prefix"], extra.get("disk_dir"))
 
 
 def _has_external_balancer(options: Any) -> bool:

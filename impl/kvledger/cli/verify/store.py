@@ -2,11 +2,14 @@
 
 Without a master, the check starts a temporary local store. With a master it uses that master, so that the transport is checked,
 too. Its objects then have a prefix of their own, fit into free memory, and are removed after each prompt.
+The check's files lie in a subfolder of the user's `disk_dir`, so the check covers that file system, and touches no other file.
 """
 
 import contextlib
 import dataclasses
+import os
 import secrets
+import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -14,6 +17,7 @@ from typing import Any
 from kvledger.cli.doctor import ours, round_trip, settings_in
 from kvledger.cli.verify.server import PREFIX
 from kvledger.cli.verify.stopping import NotChecked, stop_if_wrong
+from kvledger.disk.place import folder_path
 from kvledger.errors import StoreError
 from kvledger.keys import FORMATS
 from kvledger.local_store.attachment import ensure_local_store
@@ -38,7 +42,6 @@ _FOR_THE_CHECK: dict[str, Any] = {
     "decline_slow_loads": False,
     "min_load_tokens": 0,
     "fixed_weights": True,  # the check's calls to the ranks would look like new weights
-    "disk_dir": None,  # files would stay in the user's folder, and their hits would hide a store that loses objects
 }
 _TEMPORARY_STORE: dict[str, Any] = {
     "master_server_address": None,
@@ -64,14 +67,33 @@ def config_for_check(
         ConfigError: a setting cannot be used.
     """
     settings, own = settings_in(config, environ), ours(config)
-    extra = {**(own.get(EXTRA_CONFIG) or {}), **_FOR_THE_CHECK, "cache_prefix": PREFIX + secrets.token_hex(8)}
-    if settings.disk_dir is not None and settings.transfer_mode == "direct":
-        extra["transfer_mode"] = "staged"  # the user's engine has a folder, so that is what it really uses
+    prefix = PREFIX + secrets.token_hex(8)
+    disk_dir = None if settings.disk_dir is None else str(folder_path(settings.disk_dir) / prefix)
+    extra = {**(own.get(EXTRA_CONFIG) or {}), **_FOR_THE_CHECK, "cache_prefix": prefix, "disk_dir": disk_dir}
     if private or settings.uses_local_store:
         extra |= _TEMPORARY_STORE | {"embedded_dir": str(folder / "store")}
         if not settings.global_segment_size:
             extra["global_segment_size"] = Settings().global_segment_size
     return {**own, "kv_role": "kv_both", EXTRA_CONFIG: extra}
+
+
+@contextlib.contextmanager
+def own_folder(disk_dir: str | None) -> Iterator[None]:
+    """The check's subfolder ends with the block, and so does the user's `disk_dir` if it is new and empty."""
+    if disk_dir is None:
+        yield
+        return
+    path = Path(disk_dir)
+    new_parents = [parent for parent in path.parents if not os.path.exists(parent)]
+    try:
+        with contextlib.suppress(OSError):  # the checks of the settings say what is wrong with the place
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # as an engine would create it
+        yield
+    finally:
+        shutil.rmtree(path, ignore_errors=True)
+        for parent in new_parents:
+            with contextlib.suppress(OSError):
+                parent.rmdir()
 
 
 class Store:

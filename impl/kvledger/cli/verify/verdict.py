@@ -1,7 +1,7 @@
-"""Judges the answers. Pure: no engine, no store, no clock.
+"""Judges the hits. Pure: no engine, no store, no clock.
 
-A hit from the store has the same bytes as vLLM's own hit, and leaves the same tokens to compute. So the two answers may differ
-only as much as two of vLLM's own hits do, on kernels that are not reproducible to the last bit.
+The first test is exact: a hit from the store must have the bytes of vLLM's own hit. The second test covers what lies outside the
+KV cache: the two answers may differ only as much as two own hits do, on kernels that are not reproducible to the last bit.
 """
 
 import enum
@@ -10,11 +10,15 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from kvledger.cli.verify.hashes import Held, WrongBlocks, count_blocks, is_blank, wrong_blocks
+
+MEMORY, DISK = "memory", "disk"
+"""The tiers: the store's memory, and the folder."""
+STORE_HITS = 2
+"""From each tier. One odd answer may be rare rounding, but two are not."""
 LEAST_TOLERANCE = 0.01
 NOISE_FACTOR = 2.0
 """The tolerance is so many times the largest difference between two own hits."""
-CONTRAST = 2.0
-"""Another prefix must change the answer by so many tolerances. Otherwise wrong KV could go unnoticed."""
 
 
 class Verdict(enum.Enum):
@@ -34,6 +38,9 @@ class Answer:
     computed: int
     from_own_cache: int
     from_store: int
+    from_tiers: dict[str, int]
+    """kvledger's count of the tokens that each tier gave."""
+    held: Held
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,9 +52,8 @@ class Trial:
     prompt_tokens: int
     computed: Answer
     own: list[Answer]
-    loaded: list[Answer]
-    control: Answer
-    """The answer with other tokens in place of the hit."""
+    loaded: dict[str, list[Answer]]
+    """The answers that should have come from each tier."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,11 +67,13 @@ class Result:
     reason: str
     hit_tokens: int
     computed_s: float
-    own_hit_s: float | None = None
-    store_hit_s: float | None = None
-    same_tokens: bool | None = None
-    difference: float | None = None
-    difference_of_other_prefix: float | None = None
+    own_hit_s: float | None
+    store_hit_s: float | None
+    disk_hit_s: float | None
+    compared_blocks: int
+    wrong_blocks: list[WrongBlocks]
+    same_tokens: bool | None
+    difference: float | None
 
 
 def distance(one: Answer, other: Answer) -> float:
@@ -90,8 +98,10 @@ def own_hits(answers: Sequence[Answer]) -> list[Answer]:
     return [answer for answer in answers if answer.from_own_cache == length > 0 and not answer.from_store]
 
 
-def is_store_hit(answer: Answer, length: int) -> bool:
-    return answer.from_store == length > 0 and not answer.from_own_cache
+def store_hits(answers: Sequence[Answer], tier: str, length: int) -> list[Answer]:
+    """The answers whose hit came from this tier alone, and has this length."""
+    whole = [answer for answer in answers if answer.from_store == length > 0 and not answer.from_own_cache]
+    return [answer for answer in whole if answer.from_tiers[tier] == length]
 
 
 def noise(trials: Sequence[Trial]) -> float:
@@ -105,13 +115,22 @@ def tolerance(trials: Sequence[Trial]) -> float:
 
 
 def judge(trial: Trial, allowed: float) -> Result:
-    """A trial passes only if both kinds of hits came, had one length, and agree within `allowed`."""
+    """A trial passes only if all kinds of hits came, had one length and the same bytes, and answer alike within `allowed`."""
     own, length = own_hits(trial.own), trial.own[-1].from_own_cache
-    loaded = [answer for answer in trial.loaded if is_store_hit(answer, length)]
-    compared = bool(own and loaded)
-    differences = [min(distance(answer, hit) for hit in own) for answer in loaded] if compared else []
-    control = min((distance(trial.control, hit) for hit in own), default=None)
-    verdict, reason = _missing_hits(trial, own, loaded) or _compared(differences, control or 0.0, allowed)
+    by_tier = {tier: store_hits(answers, tier, length) for tier, answers in trial.loaded.items()}
+    loaded = [answer for answers in by_tier.values() for answer in answers] if own else []
+    wrong = []
+    if loaded:
+        for tier, answers in by_tier.items():
+            wrong += wrong_blocks(tier, own[0].held, [answer.held for answer in answers])
+    differences = [min(distance(answer, hit) for hit in own) for answer in loaded]
+    verdict, reason = (
+        _no_reference(trial, own)
+        or _other_bytes(wrong)
+        or _missing_hits(trial, by_tier, length)
+        or _other_answers(differences, allowed)
+        or (Verdict.PASS, "")
+    )
     return Result(
         name=trial.name,
         engine=trial.engine,
@@ -119,47 +138,56 @@ def judge(trial: Trial, allowed: float) -> Result:
         verdict=verdict,
         reason=reason,
         hit_tokens=length,
-        computed_s=_time_without_hit(trial),
+        computed_s=trial.computed.first_token_s,
         own_hit_s=_median_time(own),
-        store_hit_s=_median_time(loaded),
-        same_tokens=all(any(answer.tokens == hit.tokens for hit in own) for answer in loaded) if compared else None,
+        store_hit_s=_median_time(by_tier[MEMORY]),
+        disk_hit_s=_median_time(by_tier.get(DISK, [])),
+        compared_blocks=count_blocks(own[0].held) if loaded else 0,
+        wrong_blocks=wrong,
+        same_tokens=all(any(answer.tokens == hit.tokens for hit in own) for answer in loaded) if loaded else None,
         difference=max(differences, default=None),
-        difference_of_other_prefix=control,
     )
 
 
-def _missing_hits(trial: Trial, own: list[Answer], loaded: list[Answer]) -> tuple[Verdict, str] | None:
+def _no_reference(trial: Trial, own: list[Answer]) -> tuple[Verdict, str] | None:
     if trial.computed.computed != trial.prompt_tokens:
         return Verdict.NOT_CHECKED, "the first request already had a hit, so vLLM's cache may hold bytes of the store"
     if len(own) < 2:
         return Verdict.NOT_CHECKED, "vLLM's own cache gave no two hits of the same length"
-    if len(loaded) < 2:
-        lengths = ", ".join(str(answer.from_store) for answer in trial.loaded)
-        return Verdict.NOT_CHECKED, f"vLLM's own hit has {own[0].from_own_cache} tokens, but the store gave {lengths}"
+    if is_blank(own[0].held):
+        return Verdict.NOT_CHECKED, "the ranks found no KV in the blocks of vLLM's own hit; report the model"
+    if changed := wrong_blocks("vLLM's cache", own[0].held, [answer.held for answer in own]):
+        return (
+            Verdict.NOT_CHECKED,
+            f"vLLM's own hits differ from each other in {changed[0].describe()}; report the model",
+        )
     return None
 
 
-def _compared(differences: list[float], control: float, allowed: float) -> tuple[Verdict, str]:
+def _other_bytes(wrong: list[WrongBlocks]) -> tuple[Verdict, str] | None:
+    if not wrong:
+        return None
+    more = f", and in {len(wrong) - 1} more places" if len(wrong) > 1 else ""
+    return Verdict.FAIL, f"the bytes from the store differ from vLLM's own hits in {wrong[0].describe()}{more}"
+
+
+def _missing_hits(trial: Trial, by_tier: dict[str, list[Answer]], length: int) -> tuple[Verdict, str] | None:
+    for tier, hits in by_tier.items():
+        if len(hits) < STORE_HITS:
+            lengths = ", ".join(str(answer.from_tiers[tier]) for answer in trial.loaded[tier])
+            return Verdict.NOT_CHECKED, f"vLLM's own hit has {length} tokens, but the store's {tier} gave {lengths}"
+    return None
+
+
+def _other_answers(differences: list[float], allowed: float) -> tuple[Verdict, str] | None:
     wrong = sum(difference > allowed for difference in differences)
-    counted = f"{wrong} of {len(differences)} hits from the store"
+    counted = f"{wrong} of {len(differences)} answers after a hit from the store"
     figures = f"by up to {max(differences):.3g} in log probability, and {allowed:.3g} is allowed"
     if wrong > 1:
         return Verdict.FAIL, f"{counted} differ from vLLM's own hits {figures}"
     if wrong:
         return Verdict.NOT_CHECKED, f"{counted} differs {figures}; that may be rare rounding, so run the check again"
-    if control <= CONTRAST * allowed:
-        return Verdict.NOT_CHECKED, (
-            f"another prefix changes the answer by only {control:.3g}, and {allowed:.3g} is allowed, so wrong KV could "
-            "pass; if the kernels are that noisy, try VLLM_BATCH_INVARIANT=1"
-        )
-    return Verdict.PASS, ""
-
-
-def _time_without_hit(trial: Trial) -> float:
-    """The control computes as many tokens as the first request, which may also have compiled kernels."""
-    if trial.control.computed < trial.prompt_tokens:
-        return trial.computed.first_token_s
-    return min(trial.computed.first_token_s, trial.control.first_token_s)
+    return None
 
 
 def _median_time(answers: list[Answer]) -> float | None:
@@ -174,4 +202,7 @@ def overall(results: Sequence[Result]) -> tuple[Verdict, str]:
             return verdict, f"{len(found)} of {len(results)} prompts; for {found[0].name!r}, {found[0].reason}"
     if not results:
         return Verdict.NOT_CHECKED, "no prompt was tried"
-    return Verdict.PASS, f"hits from the store answer like vLLM's own hits, for all {len(results)} prompts"
+    return (
+        Verdict.PASS,
+        f"hits from the store have the bytes and answers of vLLM's own hits, for all {len(results)} prompts",
+    )

@@ -1,5 +1,6 @@
 """`kvledger verify` keeps what decides the KV, and changes what would collide with a running server or hide a hit."""
 
+import contextlib
 import importlib
 import json
 from types import SimpleNamespace
@@ -13,7 +14,8 @@ from kvledger.cli.app import app
 from kvledger.cli.doctor import settings_in
 from kvledger.cli.verify.ranks import Extension
 from kvledger.cli.verify.server import adjust
-from kvledger.cli.verify.store import config_for_check
+from kvledger.cli.verify.stopping import NotChecked
+from kvledger.cli.verify.store import config_for_check, own_folder
 from kvledger.plugin import NAME
 from kvledger.settings.place import decided, settings_here
 
@@ -44,16 +46,26 @@ def test_a_master_and_its_transport_are_used_under_a_new_prefix(tmp_path):
 )
 def test_a_temporary_store_shares_neither_folder_nor_disk_with_production(tmp_path, environ, private):
     settings = settings_of_check(environ, tmp_path, private=private)
-    assert (settings.uses_local_store, settings.disk_dir, settings.compression) == (True, None, "zstd")
+    assert (settings.uses_local_store, settings.compression) == (True, "zstd")
+    assert settings.disk_dir != "/data"
     assert settings.embedded_dir.startswith(str(tmp_path))
     assert settings.global_segment_size > 0
 
 
-def test_the_engine_of_a_check_with_a_master_has_no_folder_but_the_same_transfers(tmp_path):
+def test_the_engine_of_a_check_with_a_master_has_its_own_subfolder_and_the_same_transfers(tmp_path):
     environ = PRODUCTION | {"KVLEDGER_DISK_DIR": "/data", "KVLEDGER_TRANSFER_MODE": "direct"}
     extra = config_for_check({"kv_connector": NAME}, environ, tmp_path, private=False)["kv_connector_extra_config"]
     settings = settings_here(decided(extra, environ), environ)
-    assert (settings.disk_dir, settings.resolved_transfer_mode) == (None, "staged")
+    assert (settings.disk_dir, settings.resolved_transfer_mode) == (f"/data/{settings.cache_prefix}", "staged")
+
+
+def test_the_subfolder_goes_after_an_error_and_the_users_files_stay(tmp_path):
+    (tmp_path / "theirs").touch()
+    for disk_dir in (tmp_path, tmp_path / "new" / "disk"):
+        with contextlib.suppress(NotChecked), own_folder(str(disk_dir / "ours")):
+            (disk_dir / "ours" / "files").mkdir(parents=True)
+            raise NotChecked("the engine ended")
+    assert [path.name for path in tmp_path.iterdir()] == ["theirs"]
 
 
 def test_other_connectors_are_left_out_and_a_consumer_also_saves(tmp_path):
@@ -73,7 +85,9 @@ def parse():
     parser = command.subparser_init(server.FlexibleArgumentParser(prog="vllm").add_subparsers())
 
     def parsed(arguments):
-        extra = decided({"master_server_address": "alpha:50051", "cache_prefix": "random"}, {})
+        extra = decided(
+            {"master_server_address": "alpha:50051", "cache_prefix": "random", "disk_dir": "/data/random"}, {}
+        )
         config = {"kv_connector": NAME, "kv_role": "kv_both", "kv_connector_extra_config": extra}
         return parser.parse_args(["model", *arguments.split(), serve.OPTION, json.dumps(config)])
 
@@ -100,12 +114,13 @@ def test_the_front_end_is_private_and_the_engine_is_the_users(parse, tmp_path):
     ("both", "second"),
     [("-tp 2 --nnodes 2 --master-addr", "--node-rank 1"), ("-dp 2 -dpl 1 -dpa", "--data-parallel-start-rank 1")],
 )
-def test_all_hosts_of_one_server_agree_on_a_prefix(parse, both, second):
+def test_all_hosts_of_one_server_agree_on_a_prefix_and_a_subfolder(parse, both, second):
     hosts = [parse(f"{both} alpha"), parse(f"{both} alpha {second} --headless"), parse(f"{both} gamma")]
     roles = [adjust(options, 4711) for options in hosts]
     used = [settings_here(options.kv_transfer_config.kv_connector_extra_config, {}).cache_prefix for options in hosts]
     assert used == [role.cache_prefix for role in roles]
     assert used[0] == used[1] != used[2]
+    assert [role.disk_dir for role in roles] == [f"/data/{prefix}" for prefix in used]
     assert (roles[1].headless, hosts[1].api_server_count) == (True, 0)
 
 

@@ -80,13 +80,7 @@ def test_an_engine_whose_requests_are_too_short_for_a_hit_gets_no_prompt(block, 
 
 
 def test_prompts_share_no_block_and_avoid_special_tokens():
-    first, second = (make_prompt("a", 99, shape(), seed) for seed in (0, 1))
-    assert len({tuple(tokens[:16]) for tokens in (first.tokens, first.other, second.tokens, second.other)}) == 4
-    assert len(first.tokens) == 99
-    assert all(1000 < token < 128000 for token in first.tokens)
-
-
-def test_the_control_differs_in_the_hit_and_nowhere_else():
-    prompt = make_prompt("a", 99, shape(), 0)
-    control = prompt.with_other_prefix(96)
-    assert [place for place in range(99) if control[place] != prompt.tokens[place]] == list(range(96))
+    first, second = (make_prompt(99, shape(), seed) for seed in (0, 1))
+    assert first[:16] != second[:16]
+    assert len(first) == 99
+    assert all(1000 < token < 128000 for token in first)

@@ -4,16 +4,28 @@ import dataclasses
 import json
 import random
 
+import numpy as np
 import pytest
 
 from kvledger.cli.verify.engine import IMPOSSIBLE, cause_in
+from kvledger.cli.verify.hashes import Layer
 from kvledger.cli.verify.report import Report
-from kvledger.cli.verify.verdict import Answer, Trial, distance
+from kvledger.cli.verify.verdict import DISK, MEMORY, Answer, Trial, distance
 
 PROMPT, HIT = 99, 96
 
 
-def answer(*, own=0, store=0, error=0.0, chance=None):
+def layer(hashes="abc", head=0, error=0.0):
+    """Each letter is the hash of a block, and a space is a block that the rank lacks."""
+    values = np.random.default_rng(head).normal(size=256).astype(np.float32) * (1 + error)
+    return Layer({block: letter for block, letter in enumerate(hashes) if letter != " "}, values)
+
+
+def ranks(*layers):
+    return [{"attn": one} for one in layers]
+
+
+def answer(*, own=0, store=0, disk=0, error=0.0, chance=None, held=None):
     """A simulated model that picks the likeliest token. `error` is the spread of a random change to each log probability."""
     chance = chance or random.Random(1)
     tokens, logprobs = [], []
@@ -24,19 +36,20 @@ def answer(*, own=0, store=0, error=0.0, chance=None):
         tokens.append(likeliest[0])
         logprobs.append({token: scores[token] for token in likeliest})
     counts = {"computed": PROMPT - own - store, "from_own_cache": own, "from_store": store}
+    counts |= {"from_tiers": {MEMORY: store - disk, DISK: disk}, "held": held or ranks(layer())}
     return Answer(tokens=tokens, logprobs=logprobs, first_token_s=0.02 if store else 0.5, **counts)
 
 
-def trial(*, rounding=0.0, wrong=0.0, seed=0, **changes):
+def trial(*, rounding=0.0, wrong=0.0, seed=0, loaded=None, from_disk=None, **changes):
     chance = random.Random(seed)
+    loaded = loaded or [answer(store=HIT, error=rounding + wrong, chance=chance) for _ in range(2)]
     made = Trial(
         name="a prompt",
         engine=0,
         prompt_tokens=PROMPT,
         computed=answer(),
-        own=[answer(own=HIT, error=rounding, chance=chance) for _ in range(4)],
-        loaded=[answer(store=HIT, error=rounding + wrong, chance=chance) for _ in range(3)],
-        control=answer(error=3.0),
+        own=[answer(own=HIT, error=rounding, chance=chance) for _ in range(3)],
+        loaded={MEMORY: loaded} | ({DISK: from_disk} if from_disk else {}),
     )
     return dataclasses.replace(made, **changes)
 
@@ -53,24 +66,64 @@ def test_equal_hits_pass():
 @pytest.mark.parametrize("seed", range(5))
 def test_noisy_kernels_pass_although_they_change_tokens(seed):
     trials = [trial(rounding=0.1, seed=10 * seed + number) for number in range(5)]
-    assert any(one.loaded[0].tokens != one.own[0].tokens for one in trials)
+    assert any(hit.tokens != own.tokens for one in trials for hit in one.loaded[MEMORY] for own in one.own)
     assert outcome(*trials) == ("pass", 0)
 
 
 @pytest.mark.parametrize(("rounding", "wrong"), [(0.0, 0.02), (0.1, 1.0)])
-def test_wrong_kv_in_one_prompt_fails(rounding, wrong):
+def test_wrong_answers_to_one_prompt_fail_although_the_bytes_are_equal(rounding, wrong):
     assert outcome(trial(rounding=rounding), trial(rounding=rounding, wrong=wrong, seed=1)) == ("fail", 1)
 
 
 def test_equal_tokens_do_not_hide_other_probabilities():
     wrong = trial(wrong=0.02)
-    assert any(hit.tokens == wrong.own[0].tokens for hit in wrong.loaded)
-    assert min(distance(hit, wrong.own[0]) for hit in wrong.loaded) > 0.01
+    assert any(hit.tokens == wrong.own[0].tokens for hit in wrong.loaded[MEMORY])
+    assert min(distance(hit, wrong.own[0]) for hit in wrong.loaded[MEMORY]) > 0.01
 
 
 def test_an_answer_without_numbers_fails():
     broken = dataclasses.replace(answer(store=HIT), tokens=[0], logprobs=[{0: IMPOSSIBLE}])
     assert outcome(trial(loaded=[broken] * 3)) == ("fail", 1)
+
+
+def named(own, loaded):
+    """The rank and blocks of each difference, if one of the two hits has the `loaded` layers. All answers are equal."""
+    hits = [answer(store=HIT, held=ranks(*layers)) for layers in (own, loaded)]
+    report = Report(trials=[trial(own=[answer(own=HIT, held=ranks(*own))] * 3, loaded=hits)])
+    found = [(wrong["rank"], wrong["blocks"]) for wrong in report.as_json()["prompts"][0]["wrong_blocks"]]
+    assert report.exit_code() == (1 if found else 0)
+    return found
+
+
+@pytest.mark.parametrize(("hashes", "blocks"), [("aXc", [1]), ("bac", [0, 1]), (" bc", [0])])
+def test_other_bytes_in_a_single_hit_fail_and_are_named(hashes, blocks):
+    assert named([layer("xyz", head=1), layer()], [layer("xyz", head=1), layer(hashes)]) == [(1, blocks)]
+
+
+def test_a_block_that_vllms_own_hit_does_not_need_may_have_any_bytes():
+    assert named([layer(" bc")], [layer("Xbc")]) == []
+
+
+@pytest.mark.parametrize(("other", "found"), [({"error": 0.01}, []), ({"head": 1}, [(0, [1]), (1, [0, 2])])])
+def test_a_rank_may_get_the_bytes_of_another_only_if_they_differ_by_rounding(other, found):
+    assert named([layer("abc"), layer("ABC", **other)], [layer("aBc")] * 2) == found
+
+
+def test_wrong_bytes_from_the_disk_fail_although_the_memory_gave_no_hit(capsys):
+    from_disk = [answer(store=HIT, disk=HIT, held=ranks(layer("abX")))] * 2
+    report = Report(tiers=[MEMORY, DISK], trials=[trial(loaded=[answer()] * 5, from_disk=from_disk)])
+    report.show()
+    assert "Wrong bytes in 'a prompt': rank 0, layer attn, block 2 (from disk)" in capsys.readouterr().out
+    assert report.exit_code() == 1
+
+
+def test_the_json_has_the_fields_of_0_4_0():
+    report = Report(trials=[trial()]).as_json()
+    of_report = "verdict reason store engine noise tolerance prompts faults warnings log"
+    of_prompt = """name engine prompt_tokens verdict reason hit_tokens computed_s own_hit_s store_hit_s same_tokens
+        difference difference_of_other_prefix"""
+    assert set(report) >= set(of_report.split())
+    assert set(report["prompts"][0]) >= set(of_prompt.split())
 
 
 PROVES_NOTHING = {
@@ -81,8 +134,11 @@ PROVES_NOTHING = {
     "no own hit": {"own": [answer()] * 4, "loaded": [answer()] * 5},
     "an own answer from the store": {"own": [answer(store=HIT)] * 4},
     "vLLM's cache was filled by the store": {"computed": answer(store=HIT)},
-    "an answer that ignores the prefix": {"control": answer()},
-    "noise as large as wrong KV": {"rounding": 3.0},
+    "a hit of the memory from the disk": {"loaded": [answer(store=HIT, disk=32)] * 5},
+    "a hit of the disk from the memory": {"from_disk": [answer(store=HIT)] * 5},
+    "ranks that see no block": {"own": [answer(own=HIT, held=[{}])] * 3},
+    "ranks that see only zeros": {"own": [answer(own=HIT, held=ranks(layer(error=-1)))] * 3},
+    "own hits with other bytes": {"own": [answer(own=HIT), answer(own=HIT, held=ranks(layer("abX")))]},
     "one odd hit": {"loaded": [answer(store=HIT), answer(store=HIT), answer(store=HIT, error=1.0)]},
 }
 
