@@ -112,14 +112,14 @@ def verify(
     ] = False,
     start_timeout_s: Annotated[float, typer.Option(min=1, help="Seconds that the engine may take to start.")] = 3600.0,
 ) -> None:
-    """Check that hits from the store give the right answers.
+    """Check that hits from the store have the right bytes and give the right answers.
 
     The command starts your engine on a free port of 127.0.0.1, and compares hits from the store with hits from vLLM's own
-    cache. It also measures the time to the first token. Without a master, it uses a temporary store. With a master, it uses
-    only free memory, and removes its objects.
+    cache, block by block. It also measures the time to the first token. Without a master, it uses a temporary store. With a
+    master, it uses only free memory, and removes its objects. With disk_dir, it also checks files, in a subfolder of its own.
 
-    The exit code is 0 for a pass, 1 if answers are wrong or kvledger has stopped its saves and loads, and 3 if the command
-    could not check.
+    The exit code is 0 for a pass, 1 if bytes or answers are wrong or kvledger has stopped its saves and loads, and 3 if the
+    command could not check.
     """
     if "-h" in arguments:
         console.print(context.get_help(), markup=False)
