@@ -24,7 +24,7 @@ class LayerSample(NamedTuple):
     name: str
     values: NDArray[Any]
     written: NDArray[np.bool_] | bool = True
-    """Which values the step has changed. The others may be what an earlier user of the block has left there."""
+    """Which values the step has changed. The others may be what an earlier user of the block has left there (contract G31)."""
 
 
 class Sample(NamedTuple):

@@ -36,7 +36,7 @@ def page_formats(vllm_config: "VllmConfig") -> dict[str, Any]:
     if current_platform.is_rocm():
         return facts | _on_rocm(vllm_config, {dtype, draft_dtype})
     if current_platform.is_cuda():
-        return facts | _on_cuda(vllm_config, {dtype, draft_dtype})
+        return facts | _on_cuda({dtype, draft_dtype})
     return facts
 
 
@@ -67,7 +67,7 @@ def _draft_type(vllm_config: "VllmConfig", dtype: str) -> str:
     return dtype if draft is None or draft.kv_cache_dtype is None else _type_name(draft.kv_cache_dtype)
 
 
-def _on_cuda(vllm_config: "VllmConfig", dtypes: set[str]) -> dict[str, str]:
+def _on_cuda(dtypes: set[str]) -> dict[str, str]:
     from vllm.platforms import current_platform
 
     facts = {}
@@ -75,9 +75,6 @@ def _on_cuda(vllm_config: "VllmConfig", dtypes: set[str]) -> dict[str, str]:
         facts["nvfp4_scales"] = "swizzled" if current_platform.is_device_capability_family(100) else "linear"
     if "turboquant_k8v4" in dtypes:
         facts["turboquant_keys"] = "e4m3" if current_platform.has_device_capability(89) else "e4b15"
-    is_v41 = vllm_config.model_config.hf_config.model_type == "deepseek_v41"
-    if is_v41 and current_platform.is_device_capability(80):
-        facts["indexer"] = "mxfp4"  # "auto" means FP8 on all other GPUs
     return facts
 
 

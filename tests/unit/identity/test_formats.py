@@ -54,12 +54,11 @@ def on(monkeypatch):
     return switch
 
 
-def formats(dtype="auto", *, model="llama", draft=None, fused=False, compiled=True, **attention) -> dict[str, Any]:
+def formats(dtype="auto", *, draft=None, fused=False, compiled=True, **attention) -> dict[str, Any]:
     usual_draft = {"uses_draft_kv_cache": lambda: True, "kv_cache_dtype": None, "attention_backend": None}
     config: Any = Fields(
         cache_config=Fields(cache_dtype=dtype),
         attention_config=AttentionConfig(**attention),
-        model_config=Fields(hf_config=Fields(model_type=model)),
         speculative_config=draft and Fields(**usual_draft | draft),
         compilation_config=Fields(
             mode=CompilationMode.VLLM_COMPILE if compiled else CompilationMode.NONE,
@@ -84,16 +83,9 @@ def test_all_generations_of_cuda_share_a_cache_with_one_format_under_the_facts_o
     assert formats(dtype).keys() == {"dtype", "fp8", "indexer"}
 
 
-@pytest.mark.parametrize(
-    ("engine", "apart"),
-    [
-        ({"dtype": "nvfp4"}, {"B200", "B300"}),
-        ({"draft": {"kv_cache_dtype": "nvfp4"}}, {"B200", "B300"}),
-        ({"dtype": "fp8_ds_mla", "model": "deepseek_v41"}, {"A100"}),
-    ],
-    ids=["NVFP4", "NVFP4 in a draft", "the indexer of DeepSeek V4.1"],
-)
-def test_some_generations_of_cuda_have_their_own_format(on, engine, apart):
+@pytest.mark.parametrize("engine", [{"dtype": "nvfp4"}, {"draft": {"kv_cache_dtype": "nvfp4"}}], ids=["model", "draft"])
+def test_nvfp4_has_its_own_format_on_sm100(on, engine):
+    apart = {"B200", "B300"}
     assert sharing(on, CUDA, lambda: formats(**engine)) == [apart, set(CUDA) - apart]
 
 

@@ -1,10 +1,12 @@
 """vLLM's own objects of the installed release, translated. A group that passes as another kind would store wrong bytes."""
 
 import dataclasses
+import runpy
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
 from vllm import config as configs
 from vllm.v1.core import single_type_kv_cache_manager as managers
 
@@ -13,6 +15,7 @@ from kvledger.vllm_glue import compat
 from kvledger.vllm_glue.compat import CacheGroup, cache_groups, newer_facts
 from kvledger_conformance.engine.compat import RELEASE, Shape, make_config
 from tests.support.releases import MANAGED, Layer, cache_of, group_of, since, state, until
+from tests.support.vllm_source import VLLM
 from tests.unit.identity.engines import engine_facts, make_model
 from tests.unit.refusals import refuses
 
@@ -63,6 +66,18 @@ def test_the_window_is_a_fact_of_the_namespace():
 )
 def test_other_kinds_of_vllm_are_unknown(layer):
     assert not translated(layer.group()).known
+
+
+@since(36)
+def test_the_caches_of_sparse_attention_in_nemotron_shortcut_are_full_attention():
+    """The model's package needs FlashInfer, so only the file with its specs runs here."""
+    file = "models/nemotron_shortcut/nvidia/sdsa/sdsa_cache"
+    sdsa = runpy.run_path(f"{VLLM}/{file}.py", run_name="vllm." + file.replace("/", "."))
+    core = sdsa["SdsaCoreSpec"].from_spec(Layer().make().spec)
+    indexer = sdsa["SdsaIndexerSpec"].from_spec(Layer("MLAAttention").make(dtype=torch.uint8).spec)
+    layer_of = managers.FullAttentionManager.layer_config
+    group = translated(group_of({"core": layer_of(core), "indexer": layer_of(indexer)}))
+    assert (group.known, group.window, len(group.layer_kinds)) == (True, None, 2)
 
 
 def test_a_derived_class_of_a_plugin_is_unknown_even_under_the_name_of_vllm():
