@@ -247,7 +247,7 @@ def _folders(info: DaemonInfo, settings: Settings) -> list[disk_check.State]:
     if not settings.uses_local_store:
         return []
     in_use = {info.disk, *(info.folders or ())}
-    states = []
+    states: list[disk_check.State] = []
     for root in stored_files.distinct(stored_files.local_store_folders(settings)):
         is_the_stores = bool(info.disk) and os.path.realpath(root) == os.path.realpath(info.disk)
         if is_the_stores and not info.ssd_tier:
