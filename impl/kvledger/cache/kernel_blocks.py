@@ -52,7 +52,7 @@ def check_kernel_blocks(
         ConfigError: vLLM has split a block in a way that its specs did not announce.
     """
     for group in groups.values():
-        for name in kv_caches.keys() & group.layer_names:
+        for name in sorted(kv_caches.keys() & group.layer_names):
             pieces = len(kv_caches[name]) // num_blocks
             if pieces > 1 and group.heads > 1 and group.block_size != pieces * _named_tokens(group):
                 raise ConfigError(

@@ -10,10 +10,12 @@ import pytest
 import torch
 from vllm.config import AttentionConfig, CompilationMode
 from vllm.platforms.interface import DeviceCapability, Platform, PlatformEnum
+from vllm.v1.attention.backend import MultipleOf
 
 from kvledger.identity.formats import fp8_of_other_caches, page_formats
 from tests.support import vllm_source
 from tests.support.releases import MANAGED, Layer, cache_of, group_of, since
+from tests.unit.identity.engines import engine_facts, make_model
 
 CUDA = {"A100": (8, 0), "A10": (8, 6), "L40": (8, 9), "H200": (9, 0), "B200": (10, 0), "B300": (10, 3), "RTX": (12, 0)}
 ROCM = ("gfx90a", "gfx942", "gfx950", "gfx1100", "gfx1201", "gfx1250")
@@ -111,7 +113,7 @@ def latent_cache(*dtypes: torch.dtype) -> Any:
     """One group as in DeepSeek V3.2. Up to 0.34 the scheduler gets only its first layer, and the tensors."""
     layers = {f"layer{i}": Layer("MLAAttention").make(dtype=dtype) for i, dtype in enumerate(dtypes)}
     cache = cache_of(group_of(layers if MANAGED else {"layer0": layers["layer0"]}))
-    cache.kv_cache_tensors = [Fields(layer_stride=dtype.itemsize) for dtype in dtypes]
+    cache.kv_cache_tensors = [Fields(layer_stride=dtype.itemsize, size=1024) for dtype in dtypes]
     return cache
 
 
@@ -124,6 +126,34 @@ def test_an_indexer_on_rocm_has_the_fp8_type_of_its_gpu(on, dtypes):
     assert sharing(on, ROCM, lambda: fp8_of_other_caches(cache)) == [{"gfx942"}, set(ROCM) - {"gfx942"}]
     on("H200")
     assert fp8_of_other_caches(cache) == ""
+
+
+def test_an_mi300x_and_an_mi355x_have_other_namespaces_for_an_indexer(on, monkeypatch, tmp_path):
+    def facts(name):
+        def change(_, cache):
+            vars(cache).update(vars(latent_cache(torch.uint8, torch.bfloat16)))
+            on(name)
+
+        try:
+            return engine_facts(make_model(tmp_path), change=change)
+        finally:
+            monkeypatch.undo()  # vLLM builds the next configuration for the real platform
+
+    assert facts("gfx942") != facts("gfx950") == facts("gfx1201")
+
+
+@since(35)
+def test_a_draft_whose_backend_splits_the_blocks_has_another_namespace(tmp_path):
+    def facts(alignment):
+        def change(_, cache):
+            layer = Layer(block_size=128)
+            draft = layer.make(num_kv_heads=2, block_stride_alignment=alignment)
+            cache.kv_cache_groups = [group_of({"model": layer.make(num_kv_heads=2), "draft": draft})]
+            cache.kv_cache_layout = "LBHNC"
+
+        return engine_facts(make_model(tmp_path), change=change)
+
+    assert facts(None) == facts(MultipleOf(1024)) != facts(MultipleOf(64))
 
 
 def test_all_gpus_of_rocm_share_a_plain_cache_under_the_facts_of_0_4_0(on, monkeypatch):

@@ -27,6 +27,7 @@ from kvledger.identity.namespace import build_keys, facts_of_worker, namespace_f
 from kvledger.keys import COMPRESSED, Heads, KeySpace, fingerprint
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
+from kvledger.vllm_glue.compat import CacheGroup, LayerKind
 from tests.support.plans import full, make_plan
 from tests.support.secret_files import FIRST
 from tests.unit.identity.engines import make_model
@@ -70,12 +71,12 @@ def device(monkeypatch) -> Fields:
     model()  # on the real platform
     device = Fields(device_name="cuda", is_cuda=lambda: False, is_rocm=lambda: False, fp8_dtype=lambda: "e4m3fn")
     monkeypatch.setattr("vllm.platforms.current_platform", device)
-    monkeypatch.setattr("kvledger.identity.namespace.cache_groups", lambda cache: cache.kv_cache_groups)
-    monkeypatch.setattr("kvledger.identity.namespace.ordered_groups", lambda *_: {})
+    for module in ("identity.namespace", "cache.kernel_blocks", "vllm_glue.compat"):
+        monkeypatch.setattr(f"kvledger.{module}.cache_groups", lambda cache: cache.kv_cache_groups)
     return device
 
 
-def engine(*, groups=(1,), heads=None, settings=None, **changed: Any) -> tuple[Any, ...]:
+def engine(*, groups=(1,), heads=None, settings=None, layers=(), **changed: Any) -> tuple[Any, ...]:
     """The arguments of `build_keys`."""
     parts: dict[str, dict[str, Any]] = {
         "cache": {"cache_dtype": "auto", "prefix_caching_hash_algo": "sha256", "kv_cache_dtype_skip_layers": []},
@@ -91,7 +92,8 @@ def engine(*, groups=(1,), heads=None, settings=None, **changed: Any) -> tuple[A
     }
     config = {f"{name}_config": Fields(**fields | changed.pop(name, {})) for name, fields in parts.items()}
     rest = {"model_config": model()[0], "load_config": LoadConfig(), "speculative_config": None, "lora_config": None}
-    cache = Fields(kv_cache_groups=dict.fromkeys(groups, Fields(facts=SPEC)), kv_cache_layout="LBNHC")
+    group = CacheGroup(kind="", layer_names=(), stored=True, names_every_kind=True, layer_kinds=layers, facts=SPEC)
+    cache = Fields(kv_cache_groups=[group] * (max(groups) + 1), kv_cache_layout="LBNHC")
     return (
         Fields(**config | rest | dict.fromkeys(OTHERS) | changed),
         cache,
@@ -143,8 +145,17 @@ def test_facts_of_the_machine_and_its_environment(device, monkeypatch):
     cpu = {"platform": "cuda", "machine": platform.machine(), "amx": torch.cpu._is_amx_tile_supported()}
     assert facts(device={"device_type": "cpu"}, attention=plugin)["machine"] == cpu | {"backend": "a.B"}
     device.is_rocm = lambda: True
-    monkeypatch.setattr("kvledger.identity.formats.has_byte_cache", lambda _: False)
     assert facts()["machine"] == {"platform": "cuda", "backend": "", "environment": {"VLLM_ROCM_X": "1"}}
+
+
+def test_facts_of_formats(device):
+    layers = (LayerKind(kernel_tokens=128), LayerKind(kernel_tokens=64, is_nvfp4=True, is_bytes=True))
+    split = {"kernel_blocks": [[0, 64], [1, 64]]}
+    assert facts(layers=layers)["cache"] == CACHE | split
+    assert facts(layers=layers, heads=Heads(2, 1))["cache"] == SHARED["cache"]
+    assert facts(layers=layers, heads=Heads(2, 1), settings=DIRECT)["cache"] == SHARED["cache"] | split
+    device.is_rocm = lambda: True
+    assert facts(layers=layers)["cache"] == CACHE | split | {"fp8": "e4m3fn"}
 
 
 @pytest.mark.parametrize("own", [{}, {"parallel_drafting": True, "draft_load_config": LoadConfig("sharded_state")}])
