@@ -4,7 +4,8 @@ vLLM's own CUDA model code builds each model without weights, and vLLM makes the
 Instead, each rank writes marks into the blocks that a step would fill.
 
 - `models.toml` has the models' numbers and how vLLM's recipes serve them. `catalog` reads that file.
-- `device` makes vLLM believe in an H200, and `model` builds a model on it.
+- `namespaces.toml` has the keys that kvledger 0.4.0 gave these models.
+- `device` makes vLLM believe in an H200 or another GPU, and `model` builds a model on it.
 - `shares` asks the model's layers which ranks hold the same bytes. `marks` writes and checks these bytes.
 - `engine` runs requests, and `trial` has the requests that each deployment gets.
 - `server` runs each trial in a process of its own, and `client` asks for trials.

@@ -28,11 +28,23 @@ class Deployment:
     draft_tokens: int = 0
     draft_model: str | None = None
     """One of the catalog's `drafts`. Without it, the draft is a part of the model."""
+    state_type: str | None = None
+    """The type of Mamba2's state. vLLM takes 8 bits only without a KV connector, so the tests set it behind that check."""
+    backend: str | None = None
+    layout: str | None = None
+    device: str = "H200"
+    """One of `device.CAPABILITIES`."""
+
+    @property
+    def has_flashinfer(self) -> bool:
+        """Only these engines find FlashInfer installed. It would change the choices of vLLM for the others."""
+        return self.backend == "FLASHINFER" or self.kv_type == "nvfp4"
 
     @property
     def name(self) -> str:
         """A name for tests and commands, such as `kimi-k3-dspark-mla-tp8`."""
-        words = [self.model, self.draft_model and self.draft, self.draft_model, f"tp{self.ranks}"]
+        rare_type = self.kv_type if self.kv_type == "nvfp4" else self.state_type
+        words = [self.model, rare_type, self.draft_model and self.draft, self.draft_model, f"tp{self.ranks}"]
         return re.sub(r"\s", "-", " ".join(filter(None, words))).lower()
 
     def engine_arguments(self, folder: Path) -> dict[str, Any]:
@@ -42,6 +54,7 @@ class Deployment:
             "tensor_parallel_size": self.ranks,
             "decode_context_parallel_size": self.context_ranks,
             "kv_cache_dtype": self.kv_type,
+            "attention_backend": self.backend,
         }
         if self.block_size:
             arguments["block_size"] = self.block_size

@@ -1,12 +1,14 @@
 """Asks `server` for trials. The process that asks keeps its own torch and vLLM unchanged."""
 
 import contextlib
+import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from harness.children import Child, running_child
 from kvledger.local_store.attachment import running_local_store
+from tests.published.catalog import DEPLOYMENTS, Deployment
 from tests.support.processes import environment
 
 TRIAL_LIMIT_S = 600
@@ -30,9 +32,20 @@ class Trials:
 
         `settings` are those of kvledger that differ from the defaults.
         """
-        key = f"{deployment} {fault} {settings}"
+        return self.ask("run_trial", DEPLOYMENTS[deployment], fault, **settings)
+
+    def ask(
+        self, function: str, deployment: Deployment, fault: dict[str, Any] | None = None, **settings: str
+    ) -> dict[str, Any]:
+        """What this function of `trial` returns."""
+        question = {
+            "function": function,
+            "deployment": dataclasses.asdict(deployment),
+            "fault": fault,
+            "settings": settings,
+        }
+        key = str(question)
         if key not in self._reports:
-            question = {"deployment": deployment, "fault": fault, "settings": settings}
             self._reports[key] = self._server.ask(question, TRIAL_LIMIT_S)
         report = self._reports[key]
         if report["event"] == "error":

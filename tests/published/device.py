@@ -14,7 +14,7 @@ from unittest import mock
 import torch
 from torch import library
 
-KERNEL_PACKAGES = (
+KERNEL_PACKAGES = [
     "cuda",
     "cutlass",
     "deep_gemm",
@@ -31,12 +31,12 @@ KERNEL_PACKAGES = (
     "vllm.vllm_flash_attn._vllm_fa2_C",
     "vllm.vllm_flash_attn._vllm_fa3_C",
     "vllm.vllm_flash_attn.cute",
-)
+]
 """Packages that vLLM's CUDA code imports, and that an installation for CPUs lacks."""
-NAME = "NVIDIA H200"
-CAPABILITY = (9, 0)
+CAPABILITIES = {"A100": (8, 0), "H200": (9, 0), "B200": (10, 0)}
 MEMORY_BYTES = 141 << 30
 MULTIPROCESSORS = 132
+PROPERTIES = types.SimpleNamespace(name="NVIDIA H200", major=9, minor=0, multi_processor_count=MULTIPROCESSORS)
 
 
 class StandIn(type):
@@ -99,21 +99,46 @@ def simulate_h200():
     _replace_kernels()
 
 
+def become(device):
+    """The H200 turns into another GPU. Modules that vLLM has imported before keep what they chose at that time."""
+    PROPERTIES.name = f"NVIDIA {device}"
+    PROPERTIES.major, PROPERTIES.minor = CAPABILITIES[device]
+
+
+def install_flashinfer():
+    from vllm.utils import flashinfer
+
+    KERNEL_PACKAGES.append("flashinfer")
+    flashinfer.has_flashinfer_cubin = flashinfer.has_nvidia_artifactory = _returning(True)
+    for name, function in vars(flashinfer).items():
+        if name.startswith(("has_", "supports_")) and hasattr(function, "cache_clear"):
+            function.cache_clear()
+
+    from vllm.v1.attention.backends import flashinfer as backend
+
+    backend._get_multi_ctas_kv_counter_buffer = _returning(None)
+
+
+def _capability(*_, **__):
+    from vllm.platforms.interface import DeviceCapability
+
+    return DeviceCapability(PROPERTIES.major, PROPERTIES.minor)
+
+
 def _returning(value):
     return lambda *_, **__: value
 
 
 def _platform():
     from vllm.platforms.cuda import NonNvmlCudaPlatform
-    from vllm.platforms.interface import DeviceCapability
 
     class SimulatedH200(NonNvmlCudaPlatform):
         dist_backend = "gloo"
         device_type = "meta"
         current_device = staticmethod(_returning("meta"))
         device_count = staticmethod(_returning(8))
-        get_device_capability = staticmethod(_returning(DeviceCapability(*CAPABILITY)))
-        get_device_name = staticmethod(_returning(NAME))
+        get_device_capability = staticmethod(_capability)
+        get_device_name = staticmethod(lambda *_, **__: PROPERTIES.name)
         get_device_total_memory = staticmethod(_returning(MEMORY_BYTES))
         num_compute_units = staticmethod(_returning(MULTIPROCESSORS))
         is_arch_support_pdl = staticmethod(_returning(False))
@@ -124,10 +149,8 @@ def _platform():
 
 
 def _replace_cuda_calls():
-    major, minor = CAPABILITY
-    properties = types.SimpleNamespace(name=NAME, major=major, minor=minor, multi_processor_count=MULTIPROCESSORS)
-    torch.cuda.get_device_properties = _returning(properties)
-    torch.cuda.get_device_capability = _returning(CAPABILITY)
+    torch.cuda.get_device_properties = _returning(PROPERTIES)
+    torch.cuda.get_device_capability = lambda *_, **__: (PROPERTIES.major, PROPERTIES.minor)
     torch.cuda.current_device = torch.accelerator.current_device_index = _returning(0)
     torch.accelerator.device_index = _returning(contextlib.nullcontext())
     torch.cuda.Stream = torch.Stream = stand_in("Stream")

@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import mmap
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,12 +26,14 @@ from vllm.v1.worker.utils import allocate_kv_cache
 from vllm.v1.worker.worker_base import WorkerBase
 
 from tests.published.catalog import Deployment
-from tests.published.device import CudaAsMeta
+from tests.published.device import CudaAsMeta, become, install_flashinfer
 
 META = torch.device("meta")
 CACHE_BYTES = 16 << 30
 """The size of each rank's KV cache. Only the blocks that a request touches take memory."""
 MAP_NORESERVE = 0x4000
+LARGE_PAGE_BYTES = 256 << 10
+"""A cache with so much between two blocks gets huge pages. Else its page faults take longer than the rest of a trial."""
 ENGINE_ARGUMENTS = {
     "load_format": "dummy",
     "skip_tokenizer_init": True,
@@ -60,6 +63,9 @@ class Model:
         """The memory of one rank's KV cache, and vLLM's view of it for each layer."""
         size = self.rank_cache.kv_cache_tensors[0].size
         memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
+        if self.rank_cache.kv_cache_tensors[0].block_stride >= LARGE_PAGE_BYTES:
+            with contextlib.suppress(OSError):  # a kernel without huge pages is only slower
+                memory.madvise(mmap.MADV_HUGEPAGE)
         caches = allocate_kv_cache(
             self.rank_cache,
             torch.device("cpu"),
@@ -73,7 +79,15 @@ class Model:
 
 
 def build_model(deployment: Deployment, folder: Path) -> Model:
-    config = _engine_config(deployment, folder)
+    """Changes the process for good."""
+    become(deployment.device)
+    if deployment.has_flashinfer:
+        install_flashinfer()
+    if deployment.layout:
+        os.environ["VLLM_KV_CACHE_LAYOUT"] = deployment.layout
+    config = engine_config(deployment, folder)
+    if deployment.state_type:
+        config.cache_config.mamba_ssm_cache_dtype = deployment.state_type
     with as_rank(config, 0):
         modules = _build_modules(config)
         current_platform.update_block_size_for_backend(config)
@@ -106,16 +120,20 @@ def as_rank(config: VllmConfig, rank: int) -> Iterator[None]:
         yield
 
 
-def _engine_config(deployment: Deployment, folder: Path) -> VllmConfig:
+def engine_config(deployment: Deployment, folder: Path, **more: object) -> VllmConfig:
     arguments = AsyncEngineArgs(
         **ENGINE_ARGUMENTS,
         **deployment.engine_arguments(folder),
+        **more,
         kv_transfer_config=KVTransferConfig(kv_connector="MooncakeLedgerConnector", kv_role="kv_both"),
     )
     with (
         mock.patch("vllm.config.vllm.HAS_TRITON", True, create=True),
         # vLLM inspects a model's class in a new process, which would lack the simulated device.
         mock.patch.object(registry, "_run_in_subprocess", lambda inspect: inspect()),
+        mock.patch(
+            "vllm.logger.dictConfig"
+        ),  # it takes up to a second with so many modules, and logging is set up already
     ):
         config = arguments.create_engine_config(UsageContext.OPENAI_API_SERVER)
     config.device_config.device = META
@@ -125,7 +143,9 @@ def _engine_config(deployment: Deployment, folder: Path) -> VllmConfig:
 
 def _build_modules(config: VllmConfig) -> list[torch.nn.Module]:
     layers = config.compilation_config.static_forward_context
-    with set_default_torch_dtype(config.model_config.dtype), META, CudaAsMeta():
+    # Nobody loads weights again here, and vLLM's record for that takes up to half of the time.
+    no_record = mock.patch("vllm.model_executor.model_loader.utils.record_metadata_for_reloading")
+    with set_default_torch_dtype(config.model_config.dtype), META, CudaAsMeta(), no_record:
         modules = [initialize_model(config)]
         if config.speculative_config:
             target_layers = set(layers)

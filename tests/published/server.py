@@ -10,7 +10,7 @@ import traceback
 from typing import Any
 
 from harness.progress import Progress
-from tests.published.catalog import DEPLOYMENTS
+from tests.published.catalog import Deployment, config_of
 from tests.published.device import simulate_h200
 
 SHARED_IMPORTS = (
@@ -18,8 +18,13 @@ SHARED_IMPORTS = (
     "kvledger.connector",
     "vllm.compilation.passes.fusion.allreduce_rms_fusion",
     "vllm.model_executor.layers.quantization.compressed_tensors.compressed_tensors",
-    "vllm.model_executor.models.deepseek_v2",
-    "vllm.model_executor.models.qwen3_vl",
+    "vllm.model_executor.layers.fused_moe.experts.triton_moe",
+    "vllm.model_executor.layers.quantization.online.base",
+    "vllm.v1.attention.backends.flash_attn",
+    "vllm.v1.attention.backends.mla.flashattn_mla",
+    "vllm.v1.attention.backends.mla.flashmla_sparse",
+    "vllm.v1.core.sched.async_scheduler",
+    "vllm.v1.worker.gpu.kv_connector",
 )
 """Slow imports that many trials need. The forks inherit them."""
 
@@ -31,10 +36,13 @@ def main() -> None:
     for module in SHARED_IMPORTS:
         importlib.import_module(module)
     for line in sys.stdin:
+        question = json.loads(line)
+        deployment = Deployment(**question.pop("deployment"))
+        _import_model(deployment)
         child = os.fork()
         if child == 0:
             try:
-                progress.send("report", **_report(**json.loads(line)))
+                progress.send("report", **_report(deployment, **question))
             except BaseException:  # noqa: BLE001 - the test shows the traceback
                 progress.send("error", traceback=traceback.format_exc())
             os._exit(0)
@@ -42,8 +50,18 @@ def main() -> None:
             progress.send("error", traceback=f"the trial's process ended with code {code}")
 
 
-def _report(deployment: str, fault: dict[str, Any] | None, settings: dict[str, str]) -> dict[str, Any]:
-    from tests.published.trial import run_trial
+def _import_model(deployment: Deployment) -> None:
+    """A model has several trials, and their forks share this import. Each trial shows its own errors."""
+    from vllm.model_executor.models import ModelRegistry
+
+    if deployment.device == "H200":
+        ModelRegistry._try_load_model_cls(config_of(deployment.model)["architectures"][0])
+
+
+def _report(
+    deployment: Deployment, function: str, fault: dict[str, Any] | None, settings: dict[str, str]
+) -> dict[str, Any]:
+    from tests.published import trial
 
     os.environ.update({f"KVLEDGER_{name.upper()}": value for name, value in settings.items()})
     with contextlib.ExitStack() as stack:
@@ -51,7 +69,7 @@ def _report(deployment: str, fault: dict[str, Any] | None, settings: dict[str, s
             from tests.twins.shares_as_copies import put_back
 
             stack.enter_context(put_back(**fault))
-        return run_trial(DEPLOYMENTS[deployment])
+        return getattr(trial, function)(deployment)
 
 
 if __name__ == "__main__":

@@ -38,8 +38,10 @@ def _row(recipe: Deployment, report: Report, one_rank: Report) -> list[str]:
     entry = MODELS[recipe.model]
     reconstructed = "reconstructed" in entry or recipe.draft_model is not None
     supported = "yes" if _works(report) and _works(one_rank) else "no"
-    tested = ["simulated H200"]
-    if "real_engine" in entry:
+    if recipe.state_type and supported == "yes":
+        supported = "once vLLM allows a connector"
+    tested = [f"simulated {recipe.device}"]
+    if "real_engine" in entry and not recipe.has_flashinfer:
         tested.append(entry["real_engine"])
     name = recipe.model + ("\\*" if reconstructed else "")
     return [name, _served_with(recipe), supported, "; ".join(tested), *_stored_bytes(report.get("stored", []))]
@@ -58,6 +60,8 @@ def _served_with(recipe: Deployment) -> str:
         options.append(f"DCP {recipe.context_ranks}")
     if recipe.kv_type != "auto":
         options.append(f"{recipe.kv_type.upper()} KV")
+    if recipe.state_type:
+        options.append(f"{recipe.state_type.upper()} state")
     if recipe.draft:
         options.append(DRAFTS[recipe.draft] + (f" ({recipe.draft_model})" if recipe.draft_model else ""))
     return ", ".join(options)

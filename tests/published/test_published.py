@@ -1,16 +1,22 @@
 """Each published model, with default settings: kvledger starts, hits are right, and a lost object is harmless."""
 
+import tomllib
+from dataclasses import replace
+from pathlib import Path
+
 import pytest
 
+from kvledger.keys import fingerprint
 from tests.published import table
-from tests.published.catalog import DEPLOYMENTS
+from tests.published.catalog import DEPLOYMENTS, Deployment
 from tests.published.client import running_trials
-from tests.support.releases import since
+from tests.support.releases import since, until
 from tests.support.secret_files import FIRST, write_secrets
 
 pytestmark = since(35)
 FALSE_COPIES = ["qwen3.5-397b-tp8", "mimo-v2-flash-tp8"]
 """They have more ranks than KV heads, but each rank has its own recurrent state, or its own heads in the window layers."""
+OF_0_4_0 = tomllib.loads(Path(__file__).with_name("namespaces.toml").read_text(encoding="utf-8"))
 
 
 @pytest.fixture(scope="module")
@@ -100,6 +106,68 @@ def test_a_secret_changes_no_hit(trials, tmp_path, deployment, has_folder):
     lost = report["lost_object"]
     assert lost["hit_tokens"] < report["store_hit"]["hit_tokens"]
     assert (lost["loaded"], lost["wrong"], lost["tokens"]) == (True, [], 1)
+
+
+@since(36)
+@until(36)
+@pytest.mark.parametrize("deployment", OF_0_4_0["namespaces"])
+def test_the_keys_are_those_of_0_4_0(trials, deployment):
+    report = trials.report(deployment)
+    assert {name for group in report["stored"] for name in group["namespaces"]} == {fingerprint(report["facts"])}
+    # Another release of Transformers gives other keys on purpose.
+    assert fingerprint(report["facts"] | {"releases": OF_0_4_0["releases"]}) == OF_0_4_0["namespaces"][deployment]
+
+
+@pytest.mark.parametrize(
+    ("engine", "other", "shown_by"),
+    [
+        (
+            Deployment("Qwen3-Next 80B", 1, backend="FLASH_ATTN", layout="LBHNC"),
+            {"backend": "FLASHINFER"},
+            "kernel_blocks",
+        ),
+        # With this model, the kernels of both GPUs take the same block sizes. So the specs are equal.
+        (Deployment("Llama 2 7B", 1, kv_type="nvfp4", layout="LBHNC"), {"device": "B200"}, "linear_scales"),
+    ],
+    ids=["FlashAttention and FlashInfer", "NVFP4"],
+)
+def test_engines_with_other_formats_of_one_size_never_share(trials, engine, other, shown_by):
+    first, second = (trials.ask("describe", one) for one in (engine, replace(engine, **other)))
+    assert first["page_bytes"] == second["page_bytes"]
+    assert first[shown_by] != second[shown_by]
+    assert first["facts"] != second["facts"]
+
+
+@since(36)
+def test_deepseek_v41_has_other_keys_on_ampere_where_its_indexer_is_smaller(trials):
+    """The indexer's spec is in no fact. But vLLM then makes other cache groups, and each key has its group's number."""
+    engines = [Deployment("DeepSeek V4.1", 1, kv_type="nvfp4_ds_mla", device=name) for name in ("A100", "B200")]
+    first, second = (trials.ask("describe", engine) for engine in engines)
+    assert first["page_bytes"] != second["page_bytes"]
+    assert first["facts"] != second["facts"] or set(first["stored_groups"]).isdisjoint(second["stored_groups"])
+
+
+@pytest.mark.parametrize(("device", "kv_type"), [("A100", "auto"), ("B200", "fp8")])
+def test_generations_with_one_format_share(trials, device, kv_type):
+    engine = Deployment("Llama 2 7B", 1, kv_type=kv_type, backend="FLASHINFER", layout="LBHNC")
+    first, second = (trials.ask("describe", one) for one in (engine, replace(engine, device=device)))
+    assert first["facts"] == second["facts"]
+
+
+def test_nvfp4_is_not_shared_with_other_tensor_parallel_sizes(trials):
+    assert trials.report("llama-3.1-70b-tp4")["shares_heads"]
+    assert not trials.report("llama-3.1-70b-nvfp4-tp4")["shares_heads"]
+
+
+@since(36)
+@pytest.mark.parametrize(("name", "dtype"), [("int8", "torch.int8"), ("fp8", "torch.float8_e4m3fn")])
+def test_vllm_itself_refuses_a_state_of_8_bits_beside_a_connector(trials, name, dtype):
+    """When this fails, let `model.build_model` pass the type as an argument, and change the table's text."""
+    deployment = DEPLOYMENTS[f"nemotron-3-super-{name}-tp4"]
+    assert dtype in trials.report(deployment.name)["state_types"]
+    by_default, with_its_kernel = trials.ask("configure_state", deployment)["refusals"]
+    assert "not supported by the triton Mamba decode backend" in by_default
+    assert "incompatible with KV connectors" in with_its_kernel
 
 
 def test_the_table_of_the_docs_is_up_to_date(trials, tmp_path):

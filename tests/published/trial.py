@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import json
 import os
 import random
 import tempfile
@@ -12,9 +13,12 @@ from typing import Any
 from vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.connector import MooncakeStoreConnector
 from vllm.v1.kv_cache_interface import KVCacheGroup, MambaSpec
 
+from kvledger.cache.plan import plan_groups
+from kvledger.cache.shared_heads import share_heads
 from kvledger.cli.stored import sizes
 from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError
+from kvledger.identity.namespace import namespace_facts
 from kvledger.keys import parse_key
 from kvledger.local_store.attachment import show_local_store
 from kvledger.mooncake.client import MooncakeClient
@@ -22,7 +26,7 @@ from kvledger.mooncake.master_http import list_keys
 from kvledger.settings.config import load_settings
 from tests.published.catalog import Deployment
 from tests.published.engine import Engine
-from tests.published.model import Model, build_model
+from tests.published.model import Model, build_model, engine_config
 
 KEYS_PER_QUERY = 50
 TURN_TOKENS = 3
@@ -40,7 +44,43 @@ def run_trial(deployment: Deployment) -> dict[str, Any]:
             engine = Engine(model)
         except ConfigError as error:
             return report | {"refusal": str(error)}
-        return report | _converse(model, engine, objects)
+        return report | _description(model) | _converse(model, engine, objects)
+
+
+def describe(deployment: Deployment) -> dict[str, Any]:
+    """Only builds the model."""
+    with tempfile.TemporaryDirectory() as folder:
+        return _description(build_model(deployment, Path(folder)))
+
+
+def configure_state(deployment: Deployment) -> dict[str, Any]:
+    """Why vLLM refuses the deployment's `state_type` beside a KV connector: by default, and with the kernel that has it."""
+    refusals = []
+    for more in ({}, {"use_replayssm": True, "mamba_backend": "flashinfer"}):
+        with tempfile.TemporaryDirectory() as folder:
+            try:
+                engine_config(deployment, Path(folder), mamba_ssm_cache_dtype=deployment.state_type, **more)
+            except ValueError as error:
+                refusals.append(str(error))
+    return {"refusals": refusals}
+
+
+def _description(model: Model) -> dict[str, Any]:
+    """kvledger's facts for the namespace, and what vLLM has made of the cache."""
+    config, cache, settings = model.config, model.rank_cache, load_settings({}, os.environ)
+    plan, heads = share_heads(plan_groups(config, cache), config, cache, settings)
+    facts = namespace_facts(config, cache, plan, settings, heads)
+    layers = config.compilation_config.static_forward_context.values()
+    specs = [spec for group in cache.kv_cache_groups for spec in group.kv_cache_specs.values()]
+    return {
+        "facts": json.loads(json.dumps(facts, default=str)),
+        "stored_groups": [group.index for group in plan.groups],
+        "shares_heads": heads is not None,
+        "kernel_blocks": model.kernel_block_sizes,
+        "page_bytes": sorted({spec.page_size_bytes for spec in specs}),
+        "state_types": sorted({str(dtype) for spec in specs for dtype in getattr(spec, "dtypes", ())}),
+        "linear_scales": any(getattr(getattr(layer, "impl", None), "nvfp4_fa2", False) for layer in layers),
+    }
 
 
 def _in_tree_refusal(model: Model) -> str | None:
@@ -126,6 +166,7 @@ def _stored_group(model: Model, engine: Engine, objects: Objects, number: int, k
         "blocks": blocks,
         "tokens": blocks * engine.block_tokens(number),
         "formats": sorted({key.partition("@")[0] for key in keys}),
+        "namespaces": sorted({key.split("@")[1] for key in keys}),
         "objects": len(keys),
         "bytes": objects.total_bytes(keys),
     }
