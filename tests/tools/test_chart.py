@@ -127,6 +127,15 @@ def settings(manifests: dict[str, Any], role: str) -> Settings:
     return load_settings({}, started_with(container(manifests, role))[1])
 
 
+@pytest.fixture(scope="module", autouse=True)
+def schemas_read_once():
+    """The library would parse Kubernetes' definitions again for each manifest, which takes most of its time."""
+    with pytest.MonkeyPatch.context() as patch:
+        library = kubernetes_validate.utils
+        patch.setattr(library, "schema_contents", functools.lru_cache(maxsize=32)(library.schema_contents))
+        yield
+
+
 @pytest.fixture(scope="module")
 def default():
     return render({})
