@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import importlib.metadata
 import json
 from collections import Counter
@@ -129,6 +130,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     yield
     hash_inputs([item for item in items if is_long(item)])
     items[:] = sorted(chosen(config, items), key=turn)
+
+
+def pytest_collection_finish() -> None:
+    """vLLM and PyTorch have a million objects. Each full run of the garbage collector would look at all of them."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
+from harness.ranks import BareRank
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import LocalStore, running_local_store
@@ -17,7 +18,6 @@ from kvledger.mooncake.host.installed import check_direct, installed_distributio
 from kvledger.protocol import Job, Kind, Result, StepPlan
 from kvledger.settings.config import load_settings
 from kvledger.worker.fence import Fence, record_fence
-from kvledger.worker.side import RankSide
 from scripts.gpu_check.caches import Cache
 from scripts.gpu_check.figures import figure
 from scripts.gpu_check.unpack import loaded_libraries
@@ -68,8 +68,7 @@ class Rank:
         self.cache = cache
         self.open: dict[int, Job] = {}
         self._client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="gpu-check")
-        self._side = RankSide(settings=settings, rank=0, keys=KEYS, client=self._client, record_fence=fence)
-        self._side.register({0: cache.layers}, len(cache.blocks))
+        self._side = BareRank(settings, KEYS, self._client, cache.layers, len(cache.blocks), record_fence=fence).side
 
     def step(self, *jobs: Job, forward: Callable[[], object] = lambda: None) -> list[Job]:
         """One step with these new jobs. Returns the jobs that have ended, and raises if a job has failed."""

@@ -8,12 +8,13 @@ import pytest
 from kvledger.keys import KeySpace
 from kvledger.local_store import daemon
 from kvledger.local_store.attachment import LocalStore, running_local_store
+from tests.support import clients
 from tests.support.ranks import Rank
 
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory) -> Iterator[LocalStore]:
-    with running_local_store(tmp_path_factory.mktemp("store"), 64 << 20) as running:
+    with running_local_store(tmp_path_factory.mktemp("store"), 64 << 20) as running, clients.shared(running):
         yield running
 
 

@@ -16,9 +16,7 @@ from kvledger.protocol import Kind, Result, StepPlan
 from kvledger.worker.fence import Fence
 from kvledger.worker.side import StepResults
 from tests.support.processes import wait_until
-from tests.support.ranks import BLOCKS, OBJECT_BYTES, Rank, closes_in_background, hold, job, same_block
-
-pytestmark = pytest.mark.usefixtures(closes_in_background.__name__)
+from tests.support.ranks import BLOCKS, OBJECT_BYTES, Rank, hold, job, same_block
 
 
 class NeverPassed:

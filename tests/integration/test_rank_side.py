@@ -14,9 +14,8 @@ from kvledger.protocol import Copied, Kind, Report, Result, StepPlan
 from kvledger.settings.config import load_settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.direct_threads import objects_per_call
-from tests.support.ranks import BLOCKS, LAYERS, OBJECT_BYTES, Rank, closes_in_background, hold, job, same_block
+from tests.support.ranks import BLOCKS, LAYERS, OBJECT_BYTES, Rank, hold, job, same_block
 
-pytestmark = pytest.mark.usefixtures(closes_in_background.__name__)
 DEVICES = ["cpu", *(["cuda"] if torch.cuda.is_available() else [])]
 MODES = ["staged", "direct"]
 

@@ -25,6 +25,7 @@ from kvledger.settings.config import load_settings
 from kvledger_conformance.engine.compat import RELEASE as VLLM_RELEASE
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.engine.oracle import LAYERS
+from tests.support import clients
 from tests.support.live import PROMPT, SHAPE, FaultyConnector, LiveEngine
 from tests.support.processes import wait_until
 from tests.support.releases import since
@@ -37,7 +38,10 @@ BLOCK_BYTES = len(LAYERS) * SHAPE.block_size * 8
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory):
-    with running_master(tmp_path_factory.mktemp("master"), "--default_kv_lease_ttl=2000") as master:
+    with (
+        running_master(tmp_path_factory.mktemp("master"), "--default_kv_lease_ttl=2000") as master,
+        clients.shared(master),
+    ):
         yield master
 
 

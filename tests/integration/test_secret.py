@@ -22,6 +22,7 @@ from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_events import Watched
 from tests.integration.test_metrics import FrontEnd
+from tests.support import clients
 from tests.support.fleets import (
     ALL_HIT,
     BLOCKS,
@@ -56,7 +57,7 @@ def folder(tmp_path):
 @pytest.fixture(scope="module")
 def other_store(tmp_path_factory):
     """Engines reach its memory over TCP."""
-    with running_cluster(tmp_path_factory.mktemp("other"), 32 << 20) as cluster:
+    with running_cluster(tmp_path_factory.mktemp("other"), 32 << 20) as cluster, clients.shared(cluster):
         yield cluster
 
 

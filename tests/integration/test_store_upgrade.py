@@ -20,6 +20,7 @@ from kvledger.mooncake.old_store import UNAVAILABLE
 from kvledger.settings.config import load_settings
 from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_mooncake_releases import NEWEST, python_with
+from tests.support import clients
 from tests.support.formats import writing_format_1
 from tests.support.live import PROMPT, live_engine
 
@@ -31,7 +32,7 @@ PATIENT = {"lookup_timeout_s": 20.0}  # a busy machine must not look like a froz
 
 @pytest.fixture(scope="module")
 def old(tmp_path_factory):
-    with running_cluster(tmp_path_factory.mktemp("old"), 32 << 20) as cluster:
+    with running_cluster(tmp_path_factory.mktemp("old"), 32 << 20) as cluster, clients.shared(cluster):
         yield cluster
 
 

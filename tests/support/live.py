@@ -19,7 +19,7 @@ from kvledger.assembly import Parts
 from kvledger.cache.layers import PLACE_BYTES
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.keys import KeySpace, parse_key
-from kvledger.mooncake.client import MooncakeClient, StoreClient
+from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import list_keys
 from kvledger.settings.config import Settings
 from kvledger_conformance.engine import oracle
@@ -27,6 +27,7 @@ from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.suite.kvledger import StreamFence
 from kvledger_conformance.suite.targets import Target, running
+from tests.support.clients import connect
 
 # tests/integration/test_copies.py runs this module with kvledger 0.3.0, so newer modules are not imported at the top.
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ SHAPE = Shape(num_blocks=33, max_model_len=64, max_num_seqs=8, max_num_batched_t
 def connect_faulty_store(settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
     """`Parts.connect_store`: a client that fails as told. It uses TCP whatever the engine's protocol is."""
     settings = dataclasses.replace(settings, protocol="tcp")
-    inner = MooncakeClient.connect(settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
+    inner = connect(settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
     FaultyConnector.clients[name] = client = FaultyStore(inner)
     return client
 

@@ -1,21 +1,18 @@
 """Ranks on a real Mooncake store, for the tests of the rank side: caches, settings, a client that can be told to fail."""
 
 import functools
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
-from unittest import mock
 
-import pytest
 import torch
 
 from harness.faults import Fault, FaultyStore, Gate, Operation
 from harness.ranks import BareRank
 from kvledger.local_store.attachment import LocalStore
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.protocol import Job, Kind
 from kvledger.settings.config import Settings, load_settings
 from kvledger.worker.transfer.threads import LOAD_THREADS
+from tests.support.clients import connect
 
 BLOCKS = 12
 SHAPE = (BLOCKS, 2, 16, 64)
@@ -60,22 +57,11 @@ class Rank(BareRank):
     ) -> None:
         settings = make_settings(store, **extra)
         over_tcp = replace(settings, protocol="tcp")  # no test host has RDMA
-        inner = MooncakeClient.connect(over_tcp, segment_bytes=0, buffer_bytes=0, name=f"test{rank}")
+        inner = connect(over_tcp, name=f"test{rank}")
         client = FaultyStore(inner, delay_s=delay_s)
         caches = make_caches(device, seed, layers, shape) if caches is None else caches
         threads = settings.load_threads or LOAD_THREADS
         super().__init__(settings, keys, client, caches, shape[0], rank=rank, replicas=replicas, load_threads=threads)
-
-
-@pytest.fixture(scope="module")
-def closes_in_background(store):
-    """Mooncake needs a second to close a client. With this fixture, the module waits for that only before its store ends."""
-    close, closing = MooncakeClient.close, []
-    with ThreadPoolExecutor(16) as pool:
-        with mock.patch.object(MooncakeClient, "close", lambda *given: closing.append(pool.submit(close, *given))):
-            yield
-        for one in closing:
-            one.result(60)
 
 
 def job(job_id: int, kind: Kind, blocks: list[int], names: list[int], **extra) -> Job:
