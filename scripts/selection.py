@@ -30,11 +30,11 @@ def seed() -> int:
 
 @functools.cache
 def _pattern(start: str) -> re.Pattern[str]:
-    return re.compile(".*".join(map(re.escape, start.split("*"))))
+    return re.compile(re.escape(start).replace(r"\*", ".*").replace(r"\$", "$"))
 
 
 def is_in(starts: Iterable[str], test: str) -> bool:
-    """Whether the name of a test begins with one of these texts, in which `*` stands for anything."""
+    """Whether the name of a test begins with one of these texts, in which `*` is anything, and `$` the end."""
     return any(_pattern(start).match(test) for start in starts)
 
 

@@ -51,8 +51,8 @@ MUTATION = long_stage("mutation tests", ("scripts/mutation.sh",), "mutated")
 
 
 def plain_tests(*choice: str) -> Stage:
-    # Most of these tests wait for a store or a subprocess, so four at a time suit two cores.
-    command = pytest(*IN_ORDER, *choice, "-m", "not e2e and not gpu", "tests", processes=4)
+    # Most of these tests wait for a store or a subprocess, so six at a time suit two cores.
+    command = pytest(*IN_ORDER, *choice, "-m", "not e2e and not gpu", "tests", processes=6)
     return Stage("unit, integration and conformance tests", command)
 
 
@@ -70,8 +70,6 @@ def changed(base: str, files: Collection[str]) -> list[Stage]:
     if any(file.startswith("spec/") for file in files):
         stages.append(Stage("the models that are due (TLC)", models("--due", "--short")))
     stages.append(plain_tests("--since", base))
-    if selection.is_concerned("tests/gpu/", files):
-        stages.append(Stage("the CUDA code", ("scripts/cuda.sh",)))
     return stages
 
 
@@ -80,13 +78,12 @@ def everything(choice: str) -> list[Stage]:
     _, *older, newest = VLLM
     on_older = "vllm_interface" if choice == "--deep" else "vllm_contract"
     on_newest = "vllm_interface or main_job or published or needs_newest_vllm"
-    short_only = [] if choice == "--due" else [Stage("the CUDA code", ("scripts/cuda.sh",))]
     return [
         PROGRAMS,
         *([] if choice == "--due" else [LINT]),
         Stage("the models (TLC)", models(choice)),
         plain_tests(choice),
-        *short_only,
+        long_stage("the CUDA code", ("scripts/cuda.sh",), "on_cuda"),
         Stage(f"vLLM {newest}", pytest("--vllm", newest, *IN_ORDER, choice, "-m", on_newest, processes=2)),
         *(
             long_stage(f"vLLM {release}", pytest("--vllm", release, "-m", on_older, processes=0), "on_vllm")
@@ -165,6 +162,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         base = options.changed or selection.default_base()
         files = selection.changed_files(base)
         print(f"{len(files)} files differ from {base}")
+        print("The long checks do not run here; ./dev test --due runs them")
         stages = changed(base, files)
     else:
         stages = quick()

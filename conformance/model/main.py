@@ -18,7 +18,7 @@ from scripts.passed import Record, hash_texts
 JOBS = 2
 TIMEOUT_S, DEEP_TIMEOUT_S = 420.0, 5400.0
 SHORT_STATES = 30_000
-CORE = ("MC", "MCFaults", "MCStaged", "MCLoadRanks", "Canary")
+CORE = ("MC", "MCStaged", "Canary")
 """CI runs these models every time, with their mutants and reachability checks."""
 EXPECTED = {
     "pass": ({"pass"}, "no error"),

@@ -14,7 +14,7 @@ import pytest
 from conformance.model import main, manifest
 from kvledger.settings import releases
 from scripts import selection, stages
-from scripts.passed import Record, hash_files
+from scripts.passed import Record, hash_files, is_among
 from scripts.selection import CHECKS
 from tests import conftest
 from tests.support.programs import VENV, program
@@ -149,14 +149,14 @@ def test_which_tests_are_long(name, deep, long):
 @pytest.mark.parametrize(
     ("file", "concerned"),
     [
-        ("impl/kvledger/scheduler/uses.py", {"unit", "integration"}),
-        ("impl/kvledger/worker/side.py", {"unit", "integration", "schedules"}),
-        ("tests/schedules/test_x.py", {"schedules"}),
+        ("impl/kvledger/worker/side.py", {"unit", "integration"}),
+        ("bench/busy.py", {"tools"}),
+        ("tests/integration/test_x.py", {"integration"}),
         ("docs/disk.md", set()),
     ],
 )
 def test_a_change_concerns_the_short_tests_of_its_part(file, concerned):
-    folders = ("unit", "integration", "schedules", "tools")
+    folders = ("unit", "integration", "tools")
     assert {one for one in folders if selection.is_concerned(f"tests/{one}/test_x.py::test_x", [file])} == concerned
 
 
@@ -170,6 +170,12 @@ def test_what_the_table_of_checks_names_exists():
         assert all(word in (ROOT / file).read_text() for word in re.findall(r"\w+", name)), start
     hashed = selection.paths([*CHECKS["sets"], *(name for names in tables[0].values() for name in names)])
     assert [path for path in hashed if not (ROOT / path.removeprefix("!")).exists()] == []
+
+
+def test_no_exclusion_hides_an_input_that_is_named():
+    stage_inputs = [stage.inputs for stage in stages.everything("--ci")]
+    for parts in [*map(selection.inputs, CHECKS["due_after"]), *stage_inputs]:
+        assert [part for part in parts if not part.startswith("!") and not is_among(part, parts)] == []
 
 
 def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):

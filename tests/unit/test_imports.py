@@ -1,6 +1,7 @@
 """The ground floors stand without vLLM, the protocol without anything, and imports point one way."""
 
 import ast
+import functools
 import subprocess
 import sys
 from pathlib import Path
@@ -57,6 +58,7 @@ def test_protocol_knows_no_clock_thread_tensor_engine_or_store(path: Path) -> No
     assert all(name.startswith("kvledger.protocol") for name in above), "a floor stands only on what is below it"
 
 
+@functools.cache
 def modules() -> dict[str, set[str]]:
     """Every module of ours, with those of ours that it imports at its top."""
     files = {}
