@@ -87,7 +87,7 @@ def test_skips(): pytest.skip("no")
 def test_may_fail(): assert "FAIL" not in os.environ
 def test_edits_its_input():
     if "EDIT" in os.environ:
-        pathlib.Path("spec/A.tla").write_text("edited during the run")
+        pathlib.Path("spec/Util.tla").write_text("edited during the run")
 """
 
 
@@ -96,7 +96,7 @@ def test_a_long_test_is_due_until_it_has_passed_with_todays_inputs(tmp_path):
         (tmp_path / file).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / file, tmp_path / file)
     write(tmp_path, "pytest.ini", "[pytest]\npythonpath = .\n")
-    write(tmp_path, "tests/proof/test_long.py", LONG_TESTS)
+    write(tmp_path, "tests/proof/test_prove.py", LONG_TESTS)
 
     def run(*arguments, **variables):
         variables |= {"PYTHONPATH": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -113,9 +113,9 @@ def test_a_long_test_is_due_until_it_has_passed_with_todays_inputs(tmp_path):
     assert run("-k", "may_fail", FAIL="1") == {"may_fail"}
     assert run("--due") == {"skips", "may_fail"}, "a failure withdraws the pass"
 
-    write(tmp_path, "spec/A.tla")
+    write(tmp_path, "spec/Util.tla")
     assert run("--ci", EDIT="1") == {"passes", "skips", "may_fail", "edits_its_input"}
-    write(tmp_path, "spec/A.tla")
+    write(tmp_path, "spec/Util.tla")
     assert run("--due") == {"skips", "edits_its_input"}
 
 
@@ -151,13 +151,13 @@ def test_which_tests_are_long(name, deep, long):
     [
         ("impl/kvledger/worker/side.py", {"unit", "integration"}),
         ("bench/busy.py", {"tools"}),
-        ("tests/integration/test_x.py", {"integration"}),
+        ("tests/integration/test_hits.py", {"integration"}),
         ("docs/disk.md", set()),
     ],
 )
 def test_a_change_concerns_the_short_tests_of_its_part(file, concerned):
     folders = ("unit", "integration", "tools")
-    assert {one for one in folders if selection.is_concerned(f"tests/{one}/test_x.py::test_x", [file])} == concerned
+    assert {one for one in folders if selection.is_concerned(f"tests/{one}/test_hits.py::test_x", [file])} == concerned
 
 
 def test_what_the_table_of_checks_names_exists():
