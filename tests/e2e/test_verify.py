@@ -27,6 +27,7 @@ ENGINE += ["--max-num-batched-tokens=512", "--kv-cache-memory-bytes=67108864"]
 VARIABLES = ONE_THREAD_PER_RANK | {
     "TORCHDYNAMO_DISABLE": "1",
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # a single rank then needs no process of its own
+    "VLLM_LOGGING_LEVEL": "INFO",  # the test engine of other tests sets CRITICAL when it is imported
     "HF_HUB_OFFLINE": "1",
     "VLLM_NO_USAGE_STATS": "1",
     "VLLM_HOST_IP": "127.0.0.1",
@@ -105,7 +106,9 @@ def test_a_right_engine_passes_and_leaves_the_store_as_it_was(start, model, prod
 @pytest.mark.parametrize("family", MODELS)
 def test_each_family_passes(start, family, tmp_path):
     model = make_family(family, tmp_path / family, default_model(1))
-    code, report = outcome(start(model, *ENGINE, KVLEDGER_DISK_DIR=str(tmp_path / "disk")))
+    # vLLM's Mamba-2 for CPUs fails in a step that crosses the end of a block.
+    steps = ["--max-num-batched-tokens=31"] if family == "granite4" else []
+    code, report = outcome(start(model, *ENGINE, *steps, KVLEDGER_DISK_DIR=str(tmp_path / "disk")))
     assert (code, report["verdict"], report["faults"]) == (0, "pass", {}), report
 
 
