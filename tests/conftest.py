@@ -20,6 +20,7 @@ from scripts.selection import CHECKS, SEED_VARIABLE, seed
 ROOT = Path(__file__).resolve().parent.parent
 OUTCOMES = ("passed", "failed", "error", "skipped", "xfailed", "xpassed")
 LEFT_OUT = pytest.StashKey[list[str]]()
+RECORD = pytest.StashKey[dict[str, str]]()
 INPUTS = pytest.StashKey[str]()
 """The hash of a long test's inputs at the start of the run."""
 PHASES = pytest.StashKey[list[str]]()
@@ -94,6 +95,18 @@ def hash_inputs(long_tests: list[pytest.Item]) -> None:
         item.stash[INPUTS] = hashes[inputs]
 
 
+def record_at_start(config: pytest.Config) -> dict[str, str]:
+    """All processes of a run must choose the same tests, also a process that replaces a crashed process."""
+    if hasattr(config, "workerinput"):
+        return config.workerinput["record"]
+    return config.stash.setdefault(RECORD, Record().read())
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node: Any) -> None:
+    node.workerinput["record"] = record_at_start(node.config)
+
+
 def chosen(config: pytest.Config, items: list[pytest.Item]) -> list[pytest.Item]:
     """The tests that are to run now."""
     short = [item for item in items if INPUTS not in item.stash]
@@ -102,7 +115,7 @@ def chosen(config: pytest.Config, items: list[pytest.Item]) -> list[pytest.Item]
         not_e2e = [item for item in short if not item.get_closest_marker("e2e")]
         return [item for item in not_e2e if selection.is_concerned(item.nodeid, changed)]
     if config.option.ci or config.option.due:
-        record = Record().read()
+        record = record_at_start(config)
         long = [item for item in items if INPUTS in item.stash]
         due = [item for item in long if record.get(item.nodeid + RELEASES) != item.stash[INPUTS]]
         config.stash[LEFT_OUT] = [item.nodeid for item in set(long) - set(due)]

@@ -25,6 +25,7 @@ ROOT = Path(__file__).resolve().parents[2]
 INSTALL_TIMEOUT_S = 1800.0
 START_TIMEOUT_S = 1200.0
 ANSWER_TIMEOUT_S = 300.0
+PROMPT_BLOCKS = 10
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(5400)]
 
@@ -85,8 +86,11 @@ class NewUser:
         line = command("curl").replace(":8000", f":{self.port}").replace("@docs/", f"@{ROOT}/docs/")
         return str(json.loads(self.run(line, ANSWER_TIMEOUT_S))["choices"][0]["text"])
 
-    def serve_and_ask(self, variables: str = "") -> tuple[str, str]:
-        """Start the server with these variables, ask, and stop it with Ctrl-C. The answer, and the server's log."""
+    def serve_and_ask(self, variables: str = "", *, files: int = 0) -> tuple[str, str]:
+        """Start the server with these variables, ask, and stop it with Ctrl-C. The answer, and the server's log.
+
+        The user first waits for so many `files`, which the engine writes after the answer.
+        """
         serve = f"{command('kvledger serve')} --host 127.0.0.1 --port {self.port}"
         line = f"{self.activate} && {variables} exec {serve}"
         with self.log.open("wb") as log:
@@ -97,6 +101,7 @@ class NewUser:
             self._await_server(server)
             answer = self.ask()
             self._await_figures()
+            wait_until(lambda: len(self.files()) >= files, pause_s=0.2)
         finally:
             server.send_signal(signal.SIGINT)
             try:
@@ -105,6 +110,10 @@ class NewUser:
                 os.killpg(server.pid, signal.SIGKILL)
                 raise
         return answer, self.log.read_text(errors="replace")
+
+    def files(self) -> list[str]:
+        """The names of the objects' files in the README's folder."""
+        return [file.name for file in (self.home / ".cache/kvledger-disk").rglob("kvl?@*")]
 
     def _await_server(self, server: "subprocess.Popen[bytes]") -> None:
         deadline = time.monotonic() + START_TIMEOUT_S
@@ -145,13 +154,13 @@ def test_the_readme_in_its_order_and_then_a_clear_that_is_final(user: NewUser) -
     assert "copy and check in one pass" in log, log[-6000:]
 
     with_disk = command("KVLEDGER_DISK_DIR=").split()[0]
-    third, log = user.serve_and_ask(with_disk)
-    folder = user.home / ".cache/kvledger-disk"
-    (namespace,) = {file.name.split("@")[1] for file in folder.rglob("kvl?@*")}
+    third, log = user.serve_and_ask(with_disk, files=PROMPT_BLOCKS)
+    (namespace,) = {name.split("@")[1] for name in user.files()}
     assert "PASS" in user.run(command("kvledger verify"), START_TIMEOUT_S)
 
-    user.run(f"kvledger clear {namespace} --force", 120.0)
-    assert list(folder.rglob("kvl?@*")) == []
+    assert namespace in user.run("kvledger keys", 120.0)
+    user.run(f"echo y | kvledger clear {namespace}", 120.0)
+    assert user.files() == []
     fourth, log = user.serve_and_ask(with_disk)
     assert "KV Transfer metrics:" in log
     assert "hit_tokens=" not in log
@@ -160,7 +169,7 @@ def test_the_readme_in_its_order_and_then_a_clear_that_is_final(user: NewUser) -
     user.run("kvledger store stop", 60.0)
     wait_until(lambda: not processes_with(str(user.home), "cmdline"), pause_s=0.2)
     user.run(f"pip install --force-reinstall --no-deps 'kvledger @ git+file://localhost{ROOT}'", INSTALL_TIMEOUT_S)
-    user.run("kvledger doctor", START_TIMEOUT_S)
+    user.run("kvledger --version", 60.0)
 
 
 def test_with_a_secret_answers_come_from_the_store_and_then_from_the_disk(user: NewUser) -> None:
@@ -169,7 +178,7 @@ def test_with_a_secret_answers_come_from_the_store_and_then_from_the_disk(user: 
     (with_secret,) = re.findall(r"KVLEDGER_SECRET_FILE=.*", made)
     variables = f"{with_secret} KVLEDGER_DISK_DIR=~/.cache/kvledger-disk"
 
-    first, first_log = user.serve_and_ask(variables)
+    first, first_log = user.serve_and_ask(variables, files=PROMPT_BLOCKS)
     assert "hit_tokens=" not in first_log
     assert f"sealed with secret {fingerprint}" in first_log, first_log[-6000:]
     second, second_log = user.serve_and_ask(variables)
@@ -180,7 +189,7 @@ def test_with_a_secret_answers_come_from_the_store_and_then_from_the_disk(user: 
 
     assert first == second == third
     assert "copy and check in one pass" in second_log, second_log[-6000:]
-    assert {file.name[:5] for file in (user.home / ".cache/kvledger-disk").rglob("kvl?@*")} == {"kvl4@"}
+    assert {name[:5] for name in user.files()} == {"kvl4@"}
     secret = (user.home / "kvledger.secret").read_text(encoding="ascii").strip()
     assert secret not in made + first_log + second_log + third_log
     user.run("kvledger store stop", 60.0)

@@ -91,12 +91,13 @@ def test_edits_its_input():
 """
 
 
-def test_a_long_test_is_due_until_it_has_passed_with_todays_inputs(tmp_path):
+@pytest.fixture
+def run(tmp_path):
+    """Runs pytest in a project that has only this project's choice of tests. Returns the tests that have run."""
     for file in ("tests/conftest.py", "tests/checks.toml", "scripts/selection.py", "scripts/passed.py"):
         (tmp_path / file).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / file, tmp_path / file)
     write(tmp_path, "pytest.ini", "[pytest]\npythonpath = .\n")
-    write(tmp_path, "tests/proof/test_prove.py", LONG_TESTS)
 
     def run(*arguments, **variables):
         variables |= {"PYTHONPATH": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -106,6 +107,18 @@ def test_a_long_test_is_due_until_it_has_passed_with_todays_inputs(tmp_path):
         )
         return set(re.findall(r"^\S+::test_(\w+) [A-Z]+", ran.stdout, re.MULTILINE))
 
+    return run
+
+
+def test_a_process_that_replaces_a_crashed_process_goes_on_with_the_due_tests(run, tmp_path):
+    tests = "import os\ndef test_before(): pass\ndef test_crash(): os._exit(1)\ndef test_after(): pass\n"
+    write(tmp_path, "tests/proof/test_prove.py", tests)
+    run("--due", "-p", "xdist.plugin", "-n", "1")
+    assert {name.partition("::")[2] for name in Record(tmp_path / ".ci/passed").read()} == {"test_before", "test_after"}
+
+
+def test_a_long_test_is_due_until_it_has_passed_with_todays_inputs(run, tmp_path):
+    write(tmp_path, "tests/proof/test_prove.py", LONG_TESTS)
     assert run("-k", "passes") == {"passes"}
     assert run("--due", FAIL="1") == {"skips", "may_fail", "edits_its_input"}
     write(tmp_path, "spec/README.md", "prose")
