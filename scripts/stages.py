@@ -77,6 +77,7 @@ def everything(choice: str) -> list[Stage]:
     """`choice` tells pytest and the models which long checks run: `--ci`, `--due` or `--deep`."""
     _, *older, newest = VLLM
     on_older = "vllm_interface" if choice == "--deep" else "vllm_contract"
+    engines = "e2e" if choice == "--deep" else "e2e and not main_job"  # the newest vLLM runs the main job
     on_newest = "vllm_interface or main_job or published or needs_newest_vllm"
     return [
         PROGRAMS,
@@ -96,7 +97,7 @@ def everything(choice: str) -> list[Stage]:
         ),
         long_stage("lower bounds of the dependencies", ("scripts/lower_bounds.sh",), "on_dependencies"),
         # Two at a time, each with a thread per rank: an engine computes on one core, and starts on one.
-        Stage("real engines", pytest("--dist", "worksteal", choice, "-m", "e2e", "tests/e2e", processes=2)),
+        Stage("real engines", pytest("--dist", "worksteal", choice, "-m", engines, "tests/e2e", processes=2)),
     ]
 
 

@@ -30,6 +30,7 @@ def test_mooncake_gets_the_devices_of_the_physical_gpu(engines, monkeypatch, vis
         return setup(self, rdma_devices="", **others)
 
     monkeypatch.setattr(native, "setup", over_tcp)
+    monkeypatch.setattr("tests.support.clients._IDLE", {})  # a shared client has had its set-up
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     engines(device_name_per_gpu=DEVICES)
     assert sorted(given) == ["", DEVICES[gpu]], "the scheduler has no GPU"

@@ -8,6 +8,8 @@ from conformance.refinement.twins.in_adapter import LEDGER_PATCHES
 from conformance.tla import cfg, graph
 from conformance.tla.tlc import SPEC
 
+pytestmark = pytest.mark.timeout(2700)  # TLC makes all graphs for the first test, beside five other processes
+
 
 @pytest.fixture(scope="module")
 def graphs() -> dict[str, graph.Graph]:
