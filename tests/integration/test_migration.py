@@ -138,7 +138,7 @@ def test_an_engine_hits_what_an_engine_of_0_3_0_left_on_the_disk(tmp_path):
         )
         (row,) = json.loads(listed.stdout)["namespaces"]
         assert (row["files"], row["read_back"], row["broken"]) == (10, 10, 0)
-        with live_engine(lease, around=on_embedded(tmp_path / "store"), ranks=2, heads=4) as warm:
+        with live_engine(lease, around=on_embedded(tmp_path / "store"), disk_dir=str(root), ranks=2, heads=4) as warm:
             assert warm.serve("warm", PROMPT) == 16
             assert warm.connector.snapshot()["load_jobs"]["done"] == 1
             warm.assert_outputs()

@@ -18,6 +18,7 @@ from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import ensure_local_store, resize_local_store, show_local_store
 from kvledger.mooncake.codes import is_final
 from kvledger.mooncake.master_metrics import read_space
+from kvledger.mooncake.selftest import MARK
 from kvledger.mooncake.ssd_folder import VARIABLE
 from kvledger.settings.config import load_settings
 from tests.support.live import PROMPT, live_engine, on_embedded
@@ -84,12 +85,13 @@ def test_an_engine_needs_no_setting_to_hit_what_a_killed_local_store_left_in_its
     first = start_local_store()
     with live_engine(first, around=on_embedded(tmp_path / "store")) as cold:
         cold.serve("cold", PROMPT)
+        keys = [key for key in cold.stored_keys() if MARK not in key]  # a self-test's objects may stay on a disk
 
         def all_is_written():
-            used = read_space(f"127.0.0.1:{first.metrics_port}").used
-            return used.get("disk") == used["memory"]
+            records = b"".join(file.read_bytes() for file in (tmp_path / "disk").rglob("*.meta"))
+            return all(key.encode() in records for key in keys)
 
-        wait_until(all_is_written)
+        wait_until(all_is_written, pause_s=0.1)
     os.kill(first.pid, signal.SIGKILL)
     assert first.wait_ended(30)
     second = start_local_store(enable_offload=False)
