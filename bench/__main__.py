@@ -5,15 +5,18 @@ import contextlib
 import gc
 import importlib
 import os
+import subprocess
 import sys
 import tempfile
 import time
 import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 from bench import report
 from bench.harness import Findings, Options
+from bench.replay.models import MODELS
 from bench.replay.trace import Trace, TraceError, read
 
 BENCHMARKS = {
@@ -30,22 +33,23 @@ BENCHMARKS = {
     "host_store": "the store of a host: shared memory in a cluster against TCP",
     "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector",
     "hung_owner": "one of two owners hangs for 200 s under traffic with hits: longest wait, hits of the other owner",
-    "replay": "a published request trace (--trace): hits by store size, time, cost when nothing hits",
+    "replay": "a request trace (--trace) with published models' shapes: tokens computed by store size; cost when nothing hits",
     "folder": "the folder on a disk: its hits against Mooncake's SSD tier, what writing costs, a start beside many files",
-    "folder_replay": "a request trace (--trace) with a full folder and little memory, against an exact LRU cache",
     "sealing": "kvledger with and without secret_file: hits, saves and a busy engine, over TCP and through shared memory",
     "peers": "real engines with kvledger, LMCache and vLLM's offloading: first token from memory and from the disk",
 }
 APART = {
     "replay": "bench.replay.runs",
     "folder": "bench.folder.runs",
-    "folder_replay": "bench.folder.replay",
     "sealing": "bench.sealing",
     "peers": "bench.peers.runs",
 }
 """These benchmarks run only if they are named, and alone. Each has this module, and its own subfolder for results."""
-REPLAYS = ("replay", "folder_replay")
-PARTS = {"folder": ("hits", "writes", "busy", "start"), "peers": ("kvledger", "lmcache", "offloading")}
+PARTS = {
+    "folder": ("hits", "writes", "busy", "start"),
+    "peers": ("kvledger", "lmcache", "offloading"),
+    "replay": ("memory", "folder", "compression", "cost"),
+}
 """What `--only` can choose."""
 REQUESTS, QUICK_REQUESTS = 2000, 50
 REMOVED = ("objects", "observing", "prefill", "rank", "slow_stores")
@@ -67,8 +71,12 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--results", type=Path, metavar="DIR", help="write result.json, result.md and plots there")
     parser.add_argument("--trace", type=Path, metavar="FILE", help="the request trace of a replay")
     parser.add_argument("--requests", type=int, metavar="N", help=f"replay the first N requests (default: {REQUESTS})")
+    parser.add_argument("--models", metavar="A,B", help=f"replay only some of {','.join(MODELS)}")
+    parser.add_argument("--sizes", metavar="A,B", help="replay with stores of so many GiB")
+    parser.add_argument("--engines", type=int, default=2, metavar="N", help="replay on N engines (default: 2)")
+    parser.add_argument("--against", metavar="COMMIT", help="also replay with the kvledger of this commit")
     parser.add_argument("--rounds", type=int, metavar="N", help="repeat each measurement N times")
-    parser.add_argument("--only", metavar="A,B", help="these systems of peers, or these parts of folder")
+    parser.add_argument("--only", metavar="A,B", help="these systems of peers, or these parts of folder or replay")
     parser.add_argument("--files", type=int, metavar="N", help="for folder: start beside N files (default: 1000000)")
     parser.add_argument("--list", action="store_true", help="name the benchmarks and do nothing")
     return parser
@@ -81,10 +89,13 @@ def main() -> int:
     if arguments.list:
         print(_listing())
         return 0
-    for option in ("requests", "rounds", "files"):
+    for option in ("requests", "rounds", "files", "engines"):
         if (value := getattr(arguments, option)) is not None and value < 1:
             parser.error(f"--{option} is {value}; give 1 or more")
+    if arguments.names == ["folder_replay"]:  # its name in 0.4
+        arguments.names, arguments.only, arguments.models = ["replay"], "folder", arguments.models or "llama"
     names = _names(parser, arguments)
+    of_replay = _replay_options(parser, arguments)
     only = _only(parser, arguments.only, names)
     trace = _trace(parser, arguments, names)
     if not names:
@@ -99,7 +110,9 @@ def main() -> int:
             write_results(arguments.results, found)
 
     with logged(arguments.results) as say:
-        options = Options(quick=arguments.quick, say=say, rounds=arguments.rounds, only=only, files=arguments.files)
+        options = Options(
+            quick=arguments.quick, say=say, rounds=arguments.rounds, only=only, files=arguments.files, **of_replay
+        )
         found = measure(names, options=options, keep=keep, trace=trace)
     print(report.page(found))
     return 1 if found.notes["failed"] else 0
@@ -127,20 +140,36 @@ def _only(parser: argparse.ArgumentParser, text: str | None, names: list[str]) -
     if text is None:
         return ()
     if not names or names[0] not in PARTS:
-        parser.error(f"--only is for {' and '.join(PARTS)}; leave it out")
+        parser.error(f"--only is for {', '.join(PARTS)}; leave it out")
     only = tuple(dict.fromkeys(text.split(",")))
     if not set(only) <= set(PARTS[names[0]]):
         parser.error(f"--only is {text!r}; give some of {','.join(PARTS[names[0]])}")
     return only
 
 
+def _replay_options(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> dict[str, Any]:
+    """The fields of `Options` that only a replay reads."""
+    models = tuple(dict.fromkeys(arguments.models.split(","))) if arguments.models else ()
+    if not set(models) <= set(MODELS):
+        parser.error(f"--models is {arguments.models!r}; give some of {','.join(MODELS)}")
+    sizes = arguments.sizes.split(",") if arguments.sizes else []
+    if not all(size.isdecimal() and int(size) > 0 for size in sizes):
+        parser.error(f"--sizes is {arguments.sizes!r}; give whole numbers of GiB, such as 64,256")
+    if arguments.against:
+        check = ["git", "cat-file", "-e", "--end-of-options", f"{arguments.against}:impl"]
+        if subprocess.run(check, cwd=Path(__file__).parent, capture_output=True, check=False).returncode:
+            parser.error(f"--against is {arguments.against!r}; give a commit of this checkout")
+    ascending = tuple(sorted(set(map(int, sizes))))
+    return {"models": models, "sizes": ascending, "engines": arguments.engines, "against": arguments.against}
+
+
 def _trace(parser: argparse.ArgumentParser, arguments: argparse.Namespace, names: list[str]) -> Trace | None:
     """The trace to replay, if the call asks for a replay. A wrong call ends here, before vLLM is imported."""
     if arguments.trace is None:
-        if set(names) & set(REPLAYS) or arguments.requests is not None:
+        if "replay" in names or arguments.requests is not None:
             parser.error("a replay needs --trace FILE; bench/README.md says where to get a trace")
         return None
-    if others := [name for name in arguments.names if name not in REPLAYS]:
+    if others := [name for name in arguments.names if name != "replay"]:
         parser.error(f"--trace is only for a replay; run {' '.join(others)} with a second command")
     try:
         return read(arguments.trace, arguments.requests or (QUICK_REQUESTS if arguments.quick else REQUESTS))

@@ -66,7 +66,7 @@ class Findings:
     notes: dict[str, Any] = field(default_factory=dict)
     """Configuration, and what else a reader should see."""
     tables: list[str] = field(default_factory=list)
-    """Markdown, from a benchmark that does not compare the two connectors. Its figures stand in `notes`."""
+    """Markdown for figures that are no `Measure`. These figures stand in `notes` or `curves`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +80,13 @@ class Options:
     """The systems or parts to measure; all, if none is named."""
     files: int | None = None
     """How many files lie in the folder beside which a connector starts."""
+    models: tuple[str, ...] = ()
+    """The models of a replay; all, if none is named."""
+    sizes: tuple[int, ...] = ()
+    """The stores of a replay in GiB; by default each model has its own sizes."""
+    engines: int = 2
+    against: str | None = None
+    """A commit whose kvledger a replay runs, too."""
 
     def repetitions(self, thorough: int, quick: int = 2) -> int:
         """How often to repeat."""

@@ -9,7 +9,7 @@ import torch
 
 from bench.connectors import new_cluster, on_store
 from bench.harness import KVLEDGER, RAW, Findings, Options, Row, Samples
-from bench.replay.engine import REAL_BLOCK_BYTES, Layout, ReplayEngine
+from bench.replay.engine import REAL_BLOCK_BYTES, Layout, ReplayEngine, sleeping
 from bench.replay.trace import Arrival
 from harness.audit import store_client
 from harness.cluster import Cluster
@@ -61,13 +61,13 @@ def run(options: Options) -> Findings:
     arrivals = (Arrival(0, list(itertools.islice(numbers, PROMPT_BLOCKS)), 0) for _ in itertools.count())
     found, windows = Findings(), options.repetitions(4, 1)
     with on_store():
-        plain = ReplayEngine(RAW, [next(arrivals)], LAYOUT, FORWARD_S).steady(arrivals, WINDOW_S, TOGETHER)
+        plain = ReplayEngine(RAW, [next(arrivals)], LAYOUT, sleeping(FORWARD_S)).steady(arrivals, WINDOW_S, TOGETHER)
     for name, trouble in itertools.islice(TROUBLES.items(), 2 if options.quick else None):
         options.say(f"  the store {name}")
         with (
             new_cluster(owners=1, size=STORE_BYTES) as cluster,
             on_store(cluster.master_address),
-            contextlib.closing(ReplayEngine(KVLEDGER, [next(arrivals)], LAYOUT, FORWARD_S)) as engine,
+            contextlib.closing(ReplayEngine(KVLEDGER, [next(arrivals)], LAYOUT, sleeping(FORWARD_S))) as engine,
             trouble(cluster),
         ):
             engine.steady(arrivals, FIRST_TIMEOUT_S, TOGETHER)

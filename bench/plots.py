@@ -14,8 +14,12 @@ COLOURS = {
     IN_TREE: "#b3541e",
     KVLEDGER: "#1f6f8b",
     RAW: "#888888",
-    "LRU cache": "#aaaaaa",
-    "perfect cache": "#444444",
+    "in-tree, memory": "#b3541e",
+    "kvledger, memory": "#1f6f8b",
+    "kvledger, folder": "#5aa469",
+    "kvledger, compressed": "#8b5fbf",
+    "LRU cache, no states": "#aaaaaa",
+    "perfect cache, no states": "#444444",
     "computed": "#444444",
     "in the local cache": "#aaaaaa",
 }
@@ -41,7 +45,11 @@ def _bars(curve: Curve, axes: Axes) -> None:
 def _lines(curve: Curve, axes: Axes) -> None:
     for name, values in curve.series.items():
         marker = "o" if len(values) <= 20 else ""
-        axes.plot(curve.x, values, label=LABELS.get(name, name), color=COLOURS.get(name), marker=marker, markersize=4)
+        # An earlier commit has a dashed line in the colour of today's kvledger.
+        todays = name if name in COLOURS else f"{KVLEDGER}, {name.rpartition(', ')[2]}"
+        style = "--" if todays != name and todays in COLOURS else "-"
+        label = LABELS.get(name, name)
+        axes.plot(curve.x, values, linestyle=style, label=label, color=COLOURS.get(todays), marker=marker, markersize=4)
     if curve.log_x:
         axes.set_xscale("log", base=2)
         axes.set_xticks(curve.x, [f"{x:,.0f}" for x in curve.x])

@@ -42,21 +42,22 @@ def _version(package: str) -> str | None:
 
 
 def write_json(path: Path, found: Findings) -> None:
-    """The result file: `measures`, `curves` and the `configuration` they were measured with."""
+    """The result file: `measures`, `curves`, `tables` and the `configuration` they were measured with."""
     values = {
         "format": FORMAT,
         "configuration": found.notes,
         "measures": [dataclasses.asdict(measure) for measure in found.measures],
         "curves": [dataclasses.asdict(curve) for curve in found.curves],
+        "tables": found.tables,
     }
     path.write_text(json.dumps(values, indent=2, ensure_ascii=False) + "\n")
 
 
 def page(found: Findings) -> str:
     """All tables of a run: one section for each benchmark."""
-    if found.tables:
+    if found.tables and not found.curves:
         return "\n\n".join(found.tables)
-    parts = ["# Benchmark results", _origin(found.notes) + "\n" + _LEGEND]
+    parts = ["# Benchmark results", _origin(found.notes) + "\n" + _LEGEND, *found.tables]
     for section in (*SECTIONS, OTHER):
         measures = [measure for measure in found.measures if section_of(measure.name) is section]
         if measures:

@@ -123,11 +123,6 @@ SECTIONS = (
         reworded={"one of two owners hangs for 200 s, ": ""},
     ),
     Section(
-        heading="Hits of a trace",
-        sentence="`replay` measures how many of a trace's possible hits each connector reaches.",
-        names=r"store for \d+ % ",
-    ),
-    Section(
         heading="A trace without hits",
         sentence="`replay` also measures the time for 500 blocks that are all different.",
         names=r"[\w ]+, no hits, ",

@@ -4,7 +4,6 @@ Both connectors find it by the import that they do anyway, and call it as they c
 """
 
 import contextlib
-from collections import Counter
 from collections.abc import Callable
 from typing import Any
 from unittest import mock
@@ -13,15 +12,13 @@ LONG_QUEUE = {"MC_TCP_MAX_QUEUED_TRANSFERS_PER_PEER": "65535"}
 """With Mooncake's default queue, the in-tree connector cannot load more than about 64 blocks of 32 layers over TCP."""
 
 
-def counted(real: Any, stored: set[str], codes: Counter[int] | None = None) -> type:
-    """Mooncake's client class, which notes the keys of what was stored, and counts the codes of puts."""
+def counted(real: Any, stored: set[str]) -> type:
+    """Mooncake's client class, which notes the keys of what was stored."""
 
     def noting(name: str) -> Callable[..., Any]:
         def put(self: Any, keys: list[str], *arguments: Any) -> Any:
             answers = getattr(real, name)(self, keys, *arguments)
             stored.update(key for key, answer in zip(keys, answers, strict=True) if answer == 0)
-            if codes is not None:
-                codes.update(answers)
             return answers
 
         return put

@@ -26,6 +26,8 @@ from harness.plan import TOLERANCE
 from harness.progress import Progress, child_main
 
 KEY = re.compile(r"@r(?P<rank>\d+)(?:of(?P<of>\d+))?@g(?P<group>\d+)@(?P<hash>[0-9a-f]+)$")
+FIRST_NOTE = 1000
+"""A key with this group or a higher group names a note on a conversation, which has no KV."""
 EXAMPLES = 5  # poisoned objects named in the report
 
 
@@ -166,9 +168,11 @@ def audit(
     """Looks at every object; ``get`` answers an empty value for an object that cannot be read."""
     findings = Findings()
     for key in keys:
+        match = KEY.search(key)
+        if match and int(match["group"]) >= FIRST_NOTE:
+            continue
         findings.audited += 1
         seen(findings.audited)
-        match = KEY.search(key)
         record = match and expected.find(int(match["rank"]), int(match["group"]), match["hash"], int(match["of"] or 0))
         if match is None or record is None:
             findings.blame("unknown key", key, "no request of this run could have this key")

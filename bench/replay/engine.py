@@ -1,7 +1,7 @@
 """The engine without a model, as it serves the requests of a trace."""
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,7 +9,7 @@ import torch
 
 from bench import real_kv
 from bench.engine import BOUND_S, BenchEngine, kv_memory
-from bench.harness import KVLEDGER
+from bench.replay.models import Model
 from bench.replay.trace import BLOCK_TOKENS, Arrival
 from kvledger_conformance.engine import compat
 
@@ -19,12 +19,11 @@ SHRINK = BLOCK_TOKENS // BLOCK
 LAYERS, HEADS, REAL_BLOCK_BYTES = 32, 8, 2 << 20
 """Llama 3.1 8B in bfloat16."""
 POOL_BLOCKS = 1024
-"""Stands for 64 GiB of KV on a GPU."""
+"""Of an engine's own cache, unless a prompt needs more. They stand for 524,288 tokens."""
 STEP_TOKENS = 8192 // SHRINK
 FORWARD_S = 0.010
-"""A full step sleeps so long in place of a model. A smaller step sleeps its share."""
-COMPRESSING = "kvledger with compression"
-"""One more side. Its blocks hold the KV of a real model."""
+SCALED_CELL = 62
+"""A block of one layer then has 7,936 bytes, and its file fits into two pages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,10 +32,46 @@ class Layout:
 
     block_bytes: int = REAL_BLOCK_BYTES // SHRINK
     blocks_first: bool = False
+    step_tokens = STEP_TOKENS
 
     @property
-    def name(self) -> str:
-        return "blocks first" if self.blocks_first else "layers first"
+    def fields(self) -> dict[str, Any]:
+        """For `compat.Shape`."""
+        cell_floats = self.block_bytes // (LAYERS * HEADS * BLOCK * 2 * torch.float32.itemsize)
+        return {"layers": tuple(f"layer{i}" for i in range(LAYERS)), "heads": HEADS, "cell_floats": cell_floats}
+
+    def memory(self, shape: compat.Shape) -> Any:
+        return kv_memory(shape, blocks_first=self.blocks_first)
+
+
+@dataclass(frozen=True, slots=True)
+class Scaled:
+    """The KV memory of a model's proportions: one layer of full attention, and as many other layers as a prompt's end weighs."""
+
+    model: Model
+    real_kv: bool = False
+    """Whether the blocks hold the KV of a real model, as compression needs."""
+    object_bytes = 8 * SCALED_CELL * BLOCK + 64
+    """A block of full attention, with room for a checksum."""
+    step_tokens = 8 * STEP_TOKENS
+    """Long steps make a replay faster, and change no hit."""
+
+    @property
+    def fields(self) -> dict[str, Any]:
+        """For `compat.Shape`."""
+        model = self.model
+        window = model.window // SHRINK if model.window else compat.STATE
+        others = model.blocks_in(model.end_mib) // max(1, model.window // BLOCK_TOKENS)
+        layers = tuple(f"layer{i}" for i in range(1 + others))
+        return {"layers": layers, "cell_floats": SCALED_CELL, "windows": (None, *[window] * others) if others else ()}
+
+    def memory(self, shape: compat.Shape) -> Any:
+        places = shape.places_of(0)
+        size = 1 + max(places.values()), shape.num_blocks, 1, shape.slots, shape.cell_floats
+        cells = torch.ones(size, dtype=torch.int64)
+        if self.real_kv:
+            real_kv.fill(cells)
+        return [compat.layer_view(cells[place], state=shape.is_state(layer)) for layer, place in places.items()]
 
 
 @dataclass(slots=True)
@@ -45,91 +80,62 @@ class Tally:
 
     hits: int = 0
     """Blocks of prompts that vLLM did not compute."""
-    computed_tokens: int = 0
     failed_blocks: int = 0
     """Blocks whose load failed."""
-    seconds: float = 0.0
-    """Until all requests are answered and all transfers are over."""
     answer_s: float = 0.0
     """Until all requests are answered."""
-    scheduler_cpu_s: float = 0.0
-    process_cpu_s: float = 0.0
-    refused: int = 0
-    """Puts of one object that found the store full."""
-    stored: int = 0
     declined: int = 0
     """Hits that kvledger computed, because loads were too slow."""
-    late_s: float = 0.0
-    """How far the engine was behind the pace at most."""
 
 
-def shape_for(arrivals: Sequence[Arrival], layout: Layout) -> compat.Shape:
-    """An engine that has room for each of the requests."""
+def shape_for(arrivals: Sequence[Arrival], layout: Layout | Scaled) -> compat.Shape:
+    """An engine that has room for each of the requests. A window needs the blocks of two steps beside the prompt's blocks."""
     longest = max(len(one.blocks) + one.output_tokens // BLOCK_TOKENS for one in arrivals) + 2
-    blocks = max(POOL_BLOCKS, longest + 1)
+    blocks = max(POOL_BLOCKS, longest + 2 * layout.step_tokens // BLOCK + 8)
     return compat.Shape(
         num_blocks=blocks,
         block_size=BLOCK,
         max_model_len=max(blocks // 4, longest) * BLOCK,
         max_num_seqs=STEP_TOKENS,
-        max_num_batched_tokens=STEP_TOKENS,
-        layers=tuple(f"layer{i}" for i in range(LAYERS)),
-        heads=HEADS,
-        cell_floats=layout.block_bytes // (LAYERS * HEADS * BLOCK * 2 * torch.float32.itemsize),
+        max_num_batched_tokens=layout.step_tokens,
+        **layout.fields,
     )
 
 
+def sleeping(step_s: float) -> Callable[[int], None]:
+    """In place of a model: a full step sleeps `step_s`, and a smaller step sleeps its share."""
+    return lambda tokens: time.sleep(step_s * tokens / STEP_TOKENS)
+
+
 class ReplayEngine(BenchEngine):
-    """A full step sleeps `forward_s`. The connector gets `settings`."""
+    """`forward` takes the tokens of a step. The connector gets `settings`."""
 
     def __init__(
-        self, side: str, arrivals: Sequence[Arrival], layout: Layout, forward_s: float = FORWARD_S, **settings: Any
+        self,
+        side: str,
+        arrivals: Sequence[Arrival],
+        layout: Layout | Scaled,
+        forward: Callable[[int], None],
+        **settings: Any,
     ) -> None:
-        compresses = side == COMPRESSING
-
-        def memory(shape: compat.Shape) -> torch.Tensor:
-            layers = kv_memory(shape, blocks_first=layout.blocks_first)
-            if compresses:
-                real_kv.fill(layers.transpose(0, 1) if layout.blocks_first else layers)
-            return layers
-
-        super().__init__(
-            KVLEDGER if compresses else side,
-            shape_for(arrivals, layout),
-            lambda tokens: time.sleep(forward_s * tokens / STEP_TOKENS),
-            memory,
-            **({"compression": "zstd"} if compresses else {}),
-            **settings,
-        )
+        super().__init__(side, shape_for(arrivals, layout), forward, layout.memory, **settings)
 
     def serve(self, arrivals: Sequence[Arrival], tally: Tally) -> None:
-        """The requests arrive together at an empty prefix cache. Returns when the engine is idle.
-
-        Raises:
-            TimeoutError: the engine is stuck.
-            RuntimeError: the idle engine still holds blocks.
-        """
+        """The requests arrive together. Returns when the engine is idle. Raises TimeoutError if the engine is stuck."""
         requests = [self.request(*_prompt_and_answer(arrival)) for arrival in arrivals]
         with self.as_rank():
-            cpu, thread_cpu = time.process_time(), time.thread_time()
             begin = computed_at = time.perf_counter()
             for request in requests:
                 self.scheduler.add_request(request)
-            tally.scheduler_cpu_s += time.thread_time() - thread_cpu
             while self.scheduler.has_requests():
                 turn = self.step()
-                tally.computed_tokens += turn.tokens
                 tally.failed_blocks += turn.failed_blocks
-                tally.scheduler_cpu_s += turn.scheduler_cpu_s
                 if turn.tokens:
                     computed_at = time.perf_counter()
                 elif time.perf_counter() > computed_at + BOUND_S:
                     raise TimeoutError(f"{self.side}: the engine is busy, but has computed nothing for {BOUND_S:g} s")
-            tally.seconds += time.perf_counter() - begin
             tally.answer_s += computed_at - begin
-            tally.process_cpu_s += time.process_time() - cpu
         tally.hits += sum(self.hit_tokens.pop(request.request_id) // BLOCK for request in requests)
-        self.forget()
 
     def steady(self, arrivals: Iterator[Arrival], seconds: float, together: int) -> float:
         """Keep so many requests open for a time, whatever the store does. Returns the seconds for each computed token."""

@@ -37,6 +37,8 @@ class Arrival:
     blocks: Sequence[int]
     """The full blocks of the prompt. Two blocks have the same number only if all blocks before them are equal, too."""
     output_tokens: int
+    rest_tokens: int = 0
+    """The prompt's tokens behind its full blocks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +112,7 @@ def _arrival(line: int, record: dict[str, Any], numbers: dict[tuple[int, str], i
     blocks = [-1]
     for one in ids[:full]:
         blocks.append(numbers.setdefault((blocks[-1], one.strip().removesuffix(".0")), len(numbers)))
-    return Arrival(float(at_ms) / 1000, blocks[1:], output)
+    return Arrival(float(at_ms) / 1000, blocks[1:], output, prompt % BLOCK_TOKENS)
 
 
 def _number(value: object) -> Decimal | None:

@@ -11,10 +11,11 @@ says which. The same tokens have the same hash in each group.
 With a secret, keyed digests stand in the place of the prefix, the fingerprint, the epoch and the block hash (`secret.py`).
 """
 
+import enum
 import hashlib
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple, TypeVar
 
 from kvledger.secret import Secret
@@ -43,6 +44,19 @@ READS = {
 
 FORMATS = {f"kvl{number}": number for number in READS}
 """How a key begins."""
+
+
+class Note(enum.IntEnum):
+    """What a note says of a state (`scheduler/conversations/notes.py`). The number stands in the key in place of a group."""
+
+    CONTINUED = 1000
+    FORK = 1001
+    PASSED = 1002
+
+
+def is_note(key: str) -> bool:
+    """Whether this key of kvledger belongs to a note, and not to a block."""
+    return parse_key(key).group >= min(Note)
 
 
 def old_key(key: str) -> str:
@@ -224,6 +238,10 @@ class KeySpace:
     def object_keys(self, *, shard: int, names: Iterable[bytes], epoch: str = "", of: int = 0) -> list[str]:
         """Keys of one rank's shard of each block; of an engine that divides the heads in `of` shards, if that is given."""
         return Form(self.format, of).keys(self, names, shard=shard, epoch=epoch)
+
+    def note_keys(self, note: Note, hashes: Iterable[bytes], epoch: str) -> list[str]:
+        """The key of this note at each of vLLM's hashes. Engines of all tensor parallel sizes share their notes."""
+        return replace(self, group=int(note), heads=None, copies=()).object_keys(shard=0, names=hashes, epoch=epoch)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,7 +19,7 @@ from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler.retention import renewer
-from kvledger.scheduler.retention.hints import RELEASE, RETAIN, read_hints
+from kvledger.scheduler.retention.hints import INVALIDATE, RELEASE, RETAIN, read_hints
 from kvledger.scheduler.retention.soft_pins import SOFT_PIN_S
 from kvledger.settings.config import load_settings
 from kvledger_conformance.engine.compat import RELEASE as VLLM_RELEASE
@@ -84,16 +84,17 @@ def hints(*actions: tuple[str, dict[str, object]], version: str = "1.0", protoco
     return KvHintsEnvelope(protocol, str(next(NUMBERS)), made)
 
 
-def submit(engine: LiveEngine, prompt: list[int], keep: object = False, kv_hints=None) -> None:
+def submit(engine: LiveEngine, prompt: list[int], keep: object = False, kv_hints=None, session_id=None) -> None:
     extra = {"kv_transfer_params": {"kvledger": {"keep": keep}}} if keep else None
     params = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, extra_args=extra)
-    engine.submit(Request(str(next(NUMBERS)), prompt, params, None, block_hasher=engine.hasher, kv_hints=kv_hints))
+    named = {"block_hasher": engine.hasher, "kv_hints": kv_hints, "session_id": session_id}
+    engine.submit(Request(str(next(NUMBERS)), prompt, params, None, **named))
 
 
-def serve(engine: LiveEngine, prompt: list[int], keep: object = False, kv_hints=None) -> set[str]:
+def serve(engine: LiveEngine, prompt: list[int], keep: object = False, kv_hints=None, session_id=None) -> set[str]:
     """Returns the keys that the request has added to the store."""
     before = stored(engine)
-    submit(engine, prompt, keep, kv_hints)
+    submit(engine, prompt, keep, kv_hints, session_id)
     engine.run_to_idle()
     return stored(engine) - before
 
@@ -153,6 +154,33 @@ def test_hints_retain_and_release(engines, evict):
     released |= serve(engine, [3], kv_hints=hints((RELEASE, {"lease_id": "b"})))
     evict(released)
     assert (stored(engine), len(kept), len(released)) == (kept, 5, 10)
+
+
+def test_hints_take_the_session_as_their_lease_and_invalidate_only_their_own_protection(engines, evict):
+    engine = engines()
+    shared = serve(engine, PROMPT, kv_hints=hints((RETAIN, {})), session_id="stays")
+    ended = serve(engine, LONGER, kv_hints=hints((RETAIN, {})), session_id="ends")
+    evict()
+    assert (stored(engine), len(ended)) == (shared | ended, 2)
+    serve(engine, [3], kv_hints=hints((INVALIDATE, {"lease_id": "ends"})))
+    assert stored(engine) == shared | ended
+    ended |= serve(engine, [1, *PROMPT], "10m", kv_hints=hints((INVALIDATE, {"scope": "request"})))
+    evict(ended)
+    assert stored(engine) == shared
+
+
+@pytest.mark.parametrize(("lease", "kept"), [("agent", [2, 3]), ("", [0, 1, 2, 3])], ids=["lease", "keep"])
+def test_a_turn_keeps_only_the_states_that_it_has_read_or_written(engines, evict, lease, kept):
+    """Without a lease, earlier turns may be other clients', and keep their states for their own time."""
+    engine = engines(windows=(None, STATE))
+    unkept = {key for key in serve(engine, PROMPT[:5]) if "@g1@" in key}
+    serve(engine, PROMPT[:9])
+    how = {"kv_hints": hints((RETAIN, {"lease_id": lease}))} if lease else {"keep": "10m"}
+    turns = [serve(engine, [*PROMPT, *range(1 + 4 * turn)], **how) for turn in range(4)]
+    states = [next(key for key in keys if "@g1@" in key) for keys in turns]
+    evict(unkept)
+    assert [turn for turn, key in enumerate(states) if key in stored(engine)] == kept
+    assert sum("@g0@" in key for key in stored(engine)) == 8
 
 
 def test_the_oldest_prefix_gives_way_at_max_kept_bytes(engines, evict):
@@ -234,7 +262,7 @@ WRONG = [
 @pytest.mark.parametrize("envelope", WRONG)
 def test_a_wrong_hint_is_skipped_and_counted(envelope):
     counted = Faults("test")
-    assert (read_hints(envelope, counted).retain, counted.counts()) == ({}, {"request hint ignored": 1})
+    assert (read_hints(envelope, None, counted).retain, counted.counts()) == ({}, {"request hint ignored": 1})
 
 
 @since(35)
@@ -242,12 +270,18 @@ def test_hints_mean_what_they_mean_to_vllm():
     from vllm.v1.kv_offload.cpu.hints import parse_cpu_actions
 
     payloads = [{"lease_id": "a"}, {"lease_id": "a", "ttl_s": 1e6}, {"lease_id": "b", "ttl_s": 5}]
-    actions = itertools.product((RETAIN, RELEASE, "other.retain"), payloads)
-    for envelope in (*WRONG, *itertools.starmap(hints, itertools.product(actions, repeat=3))):
-        ours = read_hints(envelope, Faults("test"))
+    kinds, sessions = [RETAIN, RELEASE, "other.retain"], [None]
+    if VLLM_RELEASE >= (0, 36):
+        payloads += [{}, {"scope": "request"}, {"scope": "request", "lease_id": "a"}]
+        kinds, sessions = [*kinds, INVALIDATE], [None, "a"]
+    actions = itertools.product(kinds, payloads)
+    envelopes = (*WRONG, *itertools.starmap(hints, itertools.product(actions, repeat=3)))
+    for envelope, session in itertools.product(envelopes, sessions):
+        ours = read_hints(envelope, session, Faults("test"))
         if VLLM_RELEASE >= (0, 36):
-            parsed = parse_cpu_actions(envelope, session_id=None)
-            release, retain = parsed.releases, parsed.retains
+            parsed = parse_cpu_actions(envelope, session_id=session)
+            release, retain = parsed.releases + parsed.invalidations, parsed.retains
+            assert ours.keeps_nothing == parsed.invalidate_request
         else:
             release, retain = parse_cpu_actions(envelope)
         assert (ours.release, ours.retain) == (set(release), retain)

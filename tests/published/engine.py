@@ -66,7 +66,7 @@ def _start_ranks(model: Model) -> list[Rank]:
 
 
 class Engine:
-    """Runs one request at a time. It ends with its process, because each client of Mooncake takes a second to close."""
+    """It ends with its process, because each client of Mooncake takes a second to close."""
 
     def __init__(self, model: Model) -> None:
         """Starts the ranks and then the scheduler, as vLLM does. Raises ConfigError if kvledger refuses the model."""
@@ -97,26 +97,33 @@ class Engine:
         return self.scheduler.kv_cache_manager.coordinator.single_type_managers[group].block_size
 
     def ask(self, prompt: list[int], before_load: Callable[[], None] = lambda: None) -> Answer:
-        """Runs a request for one token, until its saves have ended too.
+        return self.ask_at_once([prompt], before_load)[0]
 
-        `before_load` is called when the lookup has hit, and no rank has begun to load yet.
+    def ask_at_once(self, prompts: list[list[int]], before_load: Callable[[], None] = lambda: None) -> list[Answer]:
+        """Runs each request for one token, until the saves have ended too.
+
+        `before_load` is called when a lookup has hit, and no rank has begun that load yet.
         """
-        request = Request(
-            next(self._request_ids), prompt, SamplingParams(max_tokens=1), None, block_hasher=self._hasher
-        )
-        answer = Answer()
-        self.scheduler.add_request(request)
+        answers = {}
+        for prompt in prompts:
+            name = next(self._request_ids)
+            request = Request(name, prompt, SamplingParams(max_tokens=1), None, block_hasher=self._hasher)
+            answers[request] = Answer()
+            self.scheduler.add_request(request)
         deadline = time.monotonic() + REQUEST_LIMIT_S
         while self.scheduler.has_requests():
             if time.monotonic() > deadline:
-                raise TimeoutError(f"the engine is busy after {REQUEST_LIMIT_S} s, and the request is {request.status}")
+                statuses = [request.status.name for request in answers]
+                raise TimeoutError(f"the engine is busy after {REQUEST_LIMIT_S} s, and the requests are {statuses}")
             output = self.scheduler.schedule()
-            if request.status is RequestStatus.WAITING_FOR_REMOTE_KVS and not answer.loaded:
-                answer.loaded = True
-                before_load()
-            self._step(output, request, answer)
-        answer.tokens = request.num_output_tokens
-        return answer
+            for request, answer in answers.items():
+                if request.status is RequestStatus.WAITING_FOR_REMOTE_KVS and not answer.loaded:
+                    answer.loaded = True
+                    before_load()
+            self._step(output, answers)
+        for request, answer in answers.items():
+            answer.tokens = request.num_output_tokens
+        return list(answers.values())
 
     def wait_for_files(self) -> None:
         """Until the ranks have ended all copies between memory and folder."""
@@ -130,30 +137,33 @@ class Engine:
         for rank in self._ranks:
             rank.cache.erase()
 
-    def _step(self, output: SchedulerOutput, request: Request, answer: Answer) -> None:
-        hit: list[Block] = []
+    def _step(self, output: SchedulerOutput, answers: dict[Request, Answer]) -> None:
+        hit: list[tuple[Answer, Block]] = []
         computed: list[Block] = []
         sampled = {}
-        if count := output.num_scheduled_tokens.get(request.request_id):
+        for request, answer in answers.items():
+            if not (count := output.num_scheduled_tokens.get(request.request_id)):
+                continue
             stop = request.num_computed_tokens  # the scheduler has already counted this step
             start = stop - count
             if answer.hit_tokens is None:
                 # DeepSeek V4.1 computes the end of a hit again, for windows that vLLM does not cache.
                 # That replay leaves the hit's blocks as they are.
                 answer.hit_tokens = start + self.scheduler.prefix_replay_tokens if start else 0
-                hit = self._blocks(request, 0, answer.hit_tokens)
-                answer.hit_blocks = [(block.group, block.position) for block in hit]
-            computed = self._blocks(request, max(start, answer.hit_tokens), stop)
+                blocks = self._blocks(request, 0, answer.hit_tokens)
+                answer.hit_blocks = [(block.group, block.position) for block in blocks]
+                hit += [(answer, block) for block in blocks]
+            computed += self._blocks(request, max(start, answer.hit_tokens), stop)
             computed += self._checkpoints(output, request, start)
             sampled[request.request_id] = [SAMPLED_TOKEN] if compat.samples(request) else []
-        else:
+        if not sampled:
             time.sleep(IDLE_PAUSE_S)  # the transfer threads need the interpreter
 
         results = []
         for number, rank in enumerate(self._ranks):
 
             def forward(number: int = number, cache: MarkedCache = rank.cache) -> None:
-                for block in hit:
+                for answer, block in hit:
                     if layers := cache.wrong_layers(block):
                         answer.wrong.append(f"rank {number}, group {block.group}, block {block.position}, {layers[0]}")
                 for block in computed:
@@ -170,6 +180,8 @@ class Engine:
         """From vLLM 0.36 on, a step writes a state from within its tokens to a block that is in no block table."""
         blocks = []
         for group, by_request in (getattr(output, "mamba_prefill_checkpoints", None) or {}).items():
+            if request.request_id not in by_request:
+                continue
             offset, block_id = by_request[request.request_id]
             end = start + offset
             position = (end - 1) // self.block_tokens(group)

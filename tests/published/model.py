@@ -40,7 +40,7 @@ ENGINE_ARGUMENTS = {
     "language_model_only": True,
     "enforce_eager": True,
     "max_model_len": 32768,
-    "max_num_seqs": 8,
+    "max_num_seqs": 16,
 }
 
 

@@ -53,6 +53,25 @@ def test_a_hit_is_as_long_as_vllms_own(report):
     assert report["store_hit"]["hit_blocks"] == report["own_hit"]["hit_blocks"]
 
 
+def test_a_third_turn_hits_what_it_hits_in_vllms_own_cache(report):
+    own, loaded = report["third_turn_own"], report["third_turn_store"]
+    assert own["hit_tokens"] > report["own_hit"]["hit_tokens"]
+    assert loaded == own | {"loaded": True, "wrong": []}
+
+
+def test_sixteen_busy_conversations_hit_their_previous_turns(trials):
+    """The states of one round have 600 MiB, which is three times the saves' staging memory.
+
+    A simulated step takes no time, so each load is slower than computing.
+    """
+    engine = Deployment("Qwen3-Next 80B", 1)
+    report = trials.ask("chat_at_once", engine, global_segment_size="4GiB", decline_slow_loads="false")
+    later = [(turn, answer) for turn, answers in enumerate(report["turns"]) if turn for answer in answers]
+    hits = [answer["hit_tokens"] == turn * report["block_size"] for turn, answer in later]
+    assert sum(hits) >= 0.95 * len(hits) > 0
+    assert [answer["wrong"] for _, answer in later if answer["wrong"]] == []
+
+
 def test_a_lost_object_costs_only_a_computation(report):
     lost = report["lost_object"]
     assert lost["loaded"]

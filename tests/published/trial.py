@@ -19,7 +19,7 @@ from kvledger.cli.stored import sizes
 from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError
 from kvledger.identity.namespace import namespace_facts
-from kvledger.keys import parse_key
+from kvledger.keys import is_note, parse_key
 from kvledger.local_store.attachment import show_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import list_keys
@@ -45,6 +45,21 @@ def run_trial(deployment: Deployment) -> dict[str, Any]:
         except ConfigError as error:
             return report | {"refusal": str(error)}
         return report | _description(model) | _converse(model, engine, objects)
+
+
+def chat_at_once(deployment: Deployment) -> dict[str, Any]:
+    """Sixteen conversations take each of four turns together. Only the store has their earlier turns."""
+    Objects().remove("kvl")
+    with tempfile.TemporaryDirectory() as folder:
+        engine = Engine(build_model(deployment, Path(folder)))
+        choose = random.Random(0)
+        chats = [choose.choices(range(100, 9000), k=TURN_TOKENS) for _ in range(16)]
+        turns = []
+        for _ in range(4):
+            chats = [chat + choose.choices(range(100, 9000), k=engine.block_size) for chat in chats]
+            turns.append([dataclasses.asdict(answer) for answer in engine.ask_at_once(chats)])
+            engine.forget()
+        return {"block_size": engine.block_size, "turns": turns}
 
 
 def describe(deployment: Deployment) -> dict[str, Any]:
@@ -104,7 +119,8 @@ class Objects:
         found = defaultdict(list)
         for key in list_keys(self._port):
             with contextlib.suppress(ValueError):  # a self-test's object
-                found[parse_key(key).group].append(key)
+                if not is_note(key):
+                    found[parse_key(key).group].append(key)
         return found
 
     def total_bytes(self, keys: list[str]) -> int:
@@ -154,6 +170,16 @@ def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
 
     answers["lost_object"] = engine.ask(prompt + tokens(TURN_TOKENS), before_load=lose_one_object)
     engine.forget()  # it fails if the failed load still holds blocks
+
+    # Each turn fills a further block, so the second turn supersedes a state.
+    for source in ("own", "store"):
+        chat = tokens(len(prompt))
+        for _ in range(2):
+            engine.ask(chat)
+            chat += tokens(engine.block_size)
+            if source == "store":
+                engine.forget()
+        answers[f"third_turn_{source}"] = engine.ask(chat)
     return {"stored": stored} | {name: dataclasses.asdict(answer) for name, answer in answers.items()}
 
 

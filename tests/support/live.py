@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 PROMPT = list(range(100, 120))
 """Five blocks. A hit has four of them at most: a token is always left to compute."""
+NOTES = 1000
+"""Keys of this group and above are notes, not blocks."""
 SHAPE = Shape(num_blocks=33, max_model_len=64, max_num_seqs=8, max_num_batched_tokens=64, load_failures="fail")
 
 
@@ -144,7 +146,7 @@ class LiveEngine(Engine):
         namespace = self.connector.snapshot()["namespace"]
         space = KeySpace(namespace=namespace, cache_prefix=self.cache_prefix, format=self.format, secrets=self.secrets)
         start = space.prefix().removesuffix("@")
-        return [k for k in list_keys(self.store.metrics_port) if k.startswith(start)]
+        return [k for k in list_keys(self.store.metrics_port) if k.startswith(start) and parse_key(k).group < NOTES]
 
     def hash_in(self, key: str) -> bytes:
         """vLLM's hash of the block of a key. With a secret it is empty if no request of this engine has had that block."""

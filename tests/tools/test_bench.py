@@ -19,7 +19,8 @@ RESULTS = ROOT / "bench" / "results"
 
 def published(folder: Path) -> Findings:
     values = json.loads((folder / "result.json").read_text())
-    return Findings([Measure(**one) for one in values["measures"]], notes=values["configuration"])
+    measures, curves = [Measure(**one) for one in values["measures"]], [Curve(**one) for one in values["curves"]]
+    return Findings(measures, curves, tables=values.get("tables", []), notes=values["configuration"])
 
 
 def measured(row: Row, in_tree: list[float], kvledger: list[float], raw: float | None = None) -> Measure:
@@ -70,7 +71,7 @@ def test_the_published_page_shows_each_published_measure_in_a_section(folder: Pa
     text = (folder / "result.md").read_text()
     assert text == report.page(found) + "\n"
     assert [m.name for m in found.measures if sum(section.has(m.name) for section in SECTIONS) != 1] == []
-    rows = [line for line in text.splitlines() if line.startswith("| ")]
+    rows = [line for line in text.splitlines() if line.startswith("| ") and line not in "".join(found.tables)]
     rows_with_figures = [row for row in rows if not row.startswith(("| measure |", "| --- |", "| **"))]
     assert len(rows_with_figures) == len(found.measures)
 

@@ -36,9 +36,12 @@ def test_a_comparison_divides_the_folder_by_its_baseline():
     ("call", "message"),
     [
         ("peers --only hits", "give some of kvledger,lmcache,offloading"),
-        ("burst --only hits", "--only is for folder and peers"),
+        ("burst --only hits", "--only is for folder, peers, replay"),
         ("burst folder", "folder runs alone"),
         ("folder --rounds 0", "--rounds is 0"),
+        ("replay --models gpt", "--models is 'gpt'; give some of llama,"),
+        ("replay --sizes 1.5", "give whole numbers of GiB"),
+        ("replay --against nothing", "give a commit of this checkout"),
         ("folder_replay", "a replay needs --trace"),
     ],
 )

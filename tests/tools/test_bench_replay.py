@@ -1,11 +1,17 @@
 """The replay with vLLM's scheduler, both connectors and a real store."""
 
 import itertools
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
 
 import pytest
 
-from bench.harness import SIDES, Options
-from bench.replay import caches, runs
+from bench.connectors import new_cluster, on_store
+from bench.harness import KVLEDGER, SIDES, Options
+from bench.replay import caches, cost, fleet, runs
+from bench.replay.engine import POOL_BLOCKS, ReplayEngine, Scaled, Tally
+from bench.replay.models import MODELS
 from bench.replay.trace import Arrival, Trace
 from bench.stores import installed
 from kvledger.mooncake.codes import Code
@@ -15,7 +21,6 @@ from kvledger.mooncake.host.installed import import_store
 pytestmark = pytest.mark.filterwarnings("ignore:Exception in thread KVCacheStore")
 QUIET = Options(quick=True, say=lambda _: None)
 LONG = 80
-"""More blocks than the in-tree connector can load with Mooncake's default queue."""
 ARRIVALS = [Arrival(0, range(LONG), 64), Arrival(0.001, range(LONG + 2), 0), Arrival(0.002, [0, 1, 2, 99], 0)]
 
 
@@ -31,27 +36,31 @@ def test_only_blocks_that_arrived_count_as_hits(side):
         return get
 
     gets = {name: losing(name) for name in ("batch_get_into", "batch_get_into_multi_buffers")}
-    with installed(type("Losing", (real,), gets)):
-        tally = runs.replay(side, ARRIVALS, runs.LAYERS_FIRST, runs.Setting(256, 10.0, 1.0), QUIET)
-    assert (tally.hits, tally.stored) == (LONG + 1, LONG + 3)
-    assert tally.failed_blocks
+    with new_cluster(0, 64 << 20) as cluster, installed(type("Losing", (real,), gets)):
+        cluster.start_owner(store_owners=1)
+        engine = partial(ReplayEngine, side, ARRIVALS, Scaled(MODELS["llama"]), fleet._pass_time)
+        with on_store(cluster.master_address), closing(engine()) as first, closing(engine()) as second:
+            first.serve(ARRIVALS[:1], tally := Tally())
+            second.serve(ARRIVALS[2:], tally)
+    assert (tally.hits, bool(tally.failed_blocks)) == (1, True)
+
+
+@pytest.mark.parametrize("model", ["kimi-k3", "gemma-4"])
+def test_a_prompt_that_is_longer_than_the_usual_cache_has_room_for_its_states(model):
+    arrivals = [Arrival(turn, range(POOL_BLOCKS + turn), 0) for turn in range(2)]
+    case = fleet.Case(side=KVLEDGER, model=model, blocks=4 * POOL_BLOCKS, engines=1)
+    assert fleet.replay(case, arrivals).hits == POOL_BLOCKS
 
 
 @pytest.mark.deep
 def test_a_store_with_room_for_all_blocks_reaches_all_possible_hits():
-    found = runs.run(Trace("three", ARRIVALS), QUIET)
-    assert found.curves[0].series == {name: [100] for name in (*SIDES, runs.COMPRESSING, *runs.IDEAL)}
-    assert [one["hits"] for one in found.notes["replays"]] == [LONG + 3] * 3
+    found = runs.run(Trace("three", ARRIVALS), replace(QUIET, models=("llama",), against="HEAD"))
+    assert [one["hits"] for one in found.notes["replays"]] == [LONG + 3] * 6
+    assert {round(share) for (share,) in found.curves[0].series.values()} == {50}
     assert all(None not in (one.in_tree, one.kvledger) for one in found.measures)
-
-
-@pytest.mark.parametrize(("trace_s", "pace"), [(0, 1), (1, 1), (20, 10)])
-def test_the_pace_follows_the_trial_and_is_never_slower_than_the_trace(trace_s, pace):
-    arrivals = [Arrival(5 + at_s, range(runs.SAMPLE_BLOCKS), 0) for at_s in (0, trace_s)]
-    assert runs.pace_for(arrivals, 1.0) == pytest.approx(pace)
 
 
 def test_runs_without_hits_share_no_block():
     numbers = itertools.count()
-    prompts = [one.blocks for _ in range(2) for one in runs.unshared(9 * ARRIVALS, numbers)]
-    assert (caches.distinct(prompts), caches.possible_hits(prompts)) == (2 * runs.SAMPLE_BLOCKS, 0)
+    prompts = [one.blocks for _ in range(2) for one in cost.unshared(9 * ARRIVALS, numbers)]
+    assert (caches.distinct(prompts), caches.possible_hits(prompts)) == (2 * cost.SAMPLE_BLOCKS, 0)

@@ -19,7 +19,7 @@ RECORDS = [
     {"timestamp": 0, "input_length": 1100, "output_length": 20, "hash_ids": [7, 8, 9]},
     {"timestamp": 1500, "input_length": 1536, "output_length": 0, "hash_ids": [7, 5, 8]},
 ]
-ARRIVALS = [Arrival(0.0, [0, 1], 20), Arrival(1.5, [0, 2, 3], 0)]
+ARRIVALS = [Arrival(0.0, [0, 1], 20, 76), Arrival(1.5, [0, 2, 3], 0)]
 FIRST, SECOND = map(json.dumps, RECORDS)
 TEXT = f"{FIRST}\n{SECOND}\n"
 FORMS = {

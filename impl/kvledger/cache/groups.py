@@ -137,6 +137,12 @@ class GroupPlan:
         return any(group.recurrent for group in self.groups)
 
     @cached_property
+    def looks_back(self) -> int:
+        """The states of two hits share no block if the hits' ends are at least so many tokens apart."""
+        spans = (group.chunk or group.window or 0 for group in self.groups)
+        return max(span + -span % self.order.tokens for span in spans) if not self.tail_unit else 1
+
+    @cached_property
     def steadiest(self) -> Group:
         """The group of whose blocks vLLM keeps most: one that looks at everything, if there is one."""
         return min(self.groups, key=lambda group: group.slides)
@@ -173,6 +179,12 @@ class GroupPlan:
         begin = min((first[g.index] * g.block_size for g in self.groups if g.slides), default=tokens)
         places = ((i, *self.place(i)) for i in range(blocks - 1, self.count(begin) - 1, -1))
         return [i for i, group, at in places if group.slides and at >= first[group.index]]
+
+    def needed(self, names: Sequence[bytes]) -> Sequence[bytes]:
+        """Of a prompt's first blocks, those that a hit of all these blocks reads."""
+        if not self.slides:
+            return names
+        return [names[i] for i in sorted([*self.always_seen(len(names)), *self.seen_back(len(names))])]
 
     def not_seen(self, first: int, blocks: int) -> list[int]:
         """Of the blocks from `first` on those that a hit of so many blocks does not need."""

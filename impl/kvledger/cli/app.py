@@ -250,7 +250,7 @@ def _described(
             lost.update(stored.read_back(client, to_get))
     return {
         "namespace": space.name,
-        "ranks": max(map(len, space.ranks.values())),
+        "ranks": max(map(len, space.ranks.values()), default=0),
         "blocks": len(space.shards),
         "whole": space.whole,
         "objects": len(space.keys),

@@ -106,7 +106,7 @@ def _listed(
     if namespace not in spaces:
         masters.end_if_failed(failures)
         raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(sorted(spaces)) or 'none'}")
-    return set(spaces[namespace].keys)
+    return {*spaces[namespace].keys, *spaces[namespace].notes}
 
 
 def _has_ssd_tier(settings: Settings) -> bool:

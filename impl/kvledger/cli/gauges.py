@@ -63,6 +63,12 @@ def _source(source: str) -> Callable[[Samples, Samples, str, float], str]:
     return shown
 
 
+def _state_share(now: Samples, _before: Samples, engine: str, _seconds: float) -> str:
+    """Since the engine's start, like the hit rate."""
+    state, attention = (now.get((engine, metrics.SAVED_BYTES.series(one)), 0.0) for one in ("state", "attention"))
+    return f"{state / (state + attention):.1%}" if state + attention else "-"
+
+
 def _if_known(metric: Metric, text: Callable[[float], str]) -> Callable[[Samples, Samples, str, float], str]:
     def shown(now: Samples, _before: Samples, engine: str, _seconds: float) -> str:
         value = now.get((engine, metric.series("")))
@@ -117,6 +123,9 @@ ROWS: dict[str, Callable[[Samples, Samples, str, float], str]] = {
     "tokens/s without an answer": _per_second(metrics.LOOKUP_TOKENS, "no_answer"),
     "MiB/s loaded": _per_second(metrics.BYTES, *metrics.LOADS, unit=MIB),
     "MiB/s saved": _per_second(metrics.BYTES, "put", unit=MIB),
+    "states' share of the saved bytes": _state_share,
+    "old states' objects removed from memory": _value(metrics.SUPERSEDED, "memory"),
+    "old states' files that go first": _value(metrics.SUPERSEDED, "disk"),
     "KV blocks held by saves": _value(metrics.PINNED),
     "most that they may hold": _value(metrics.PINNED_LIMIT),
     "store jobs open": _value(metrics.OPEN_JOBS, "store"),

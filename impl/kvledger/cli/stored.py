@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvledger.errors import StoreError
-from kvledger.keys import FORMATS, parse_key
+from kvledger.keys import FORMATS, is_note, parse_key
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import join_address, read_page
 
@@ -25,6 +25,8 @@ class Namespace:
 
     name: str
     keys: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    """Keys that belong to no block (`scheduler/conversations/notes.py`)."""
     shards: dict[tuple[int, bytes], Counter[tuple[str, int]]] = field(default_factory=lambda: defaultdict(Counter))
     """By cache group and block hash: how many shards there are, by format and by the number of shards of the writer."""
     ranks: dict[tuple[int, int], set[int]] = field(default_factory=lambda: defaultdict(set))
@@ -51,6 +53,9 @@ def by_namespace(keys: Iterable[str]) -> tuple[dict[str, Namespace], int]:
             continue
         name = "@".join(part for part in (parsed.cache_prefix, parsed.namespace) if part)
         space = found.setdefault(name, Namespace(name))
+        if is_note(key):
+            space.notes.append(key)
+            continue
         space.keys.append(key)
         space.shards[parsed.group, parsed.block_hash][key.partition("@")[0], parsed.shards] += 1
         space.ranks[parsed.group, parsed.shards].add(parsed.shard)

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from kvledger.disk import layout
 from kvledger.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP, Access
-from kvledger.disk.limit import PAGE, Limit
+from kvledger.disk.limit import PAGE, SUPERSEDED_NS, Limit
 from kvledger.disk.locks import locked
 
 CLEAR_WAIT_S = 30.0
@@ -89,6 +89,17 @@ class Folder:
             except PermissionError:  # only a file's owner may name a time
                 os.utime(path)
         except FileNotFoundError:
+            return False
+        return True
+
+    def supersede(self, key: str) -> bool:
+        """Let this file go before all others, unless it is used again. False if that has changed nothing."""
+        path = self.path(key)
+        try:
+            if os.lstat(path).st_mtime_ns == SUPERSEDED_NS:
+                return False
+            os.utime(path, ns=(SUPERSEDED_NS, SUPERSEDED_NS))
+        except (FileNotFoundError, PermissionError):  # only a file's owner may name a time
             return False
         return True
 

@@ -29,6 +29,8 @@ SAMPLE_FILES = 1024
 """One look covers subfolders until it has seen so many files. A smaller folder is seen whole, so its order is exact."""
 TRIMMED_SHARE = 0.04
 """Of the files of one look. A larger share needs fewer looks, but leaves more of the limit unused."""
+SUPERSEDED_NS = 946_684_800 * 10**9
+"""The last use of a superseded state's file is 1 January 2000. So earlier releases delete such a file first, too."""
 LOCK_WAIT_S = 10.0
 _RECORD = struct.Struct(f"<{2 + 2 * SUBFOLDERS}q")
 
@@ -167,7 +169,9 @@ class Limit:
         return seen
 
     def _trim(self, usage: _Usage, seen: list[tuple[int, str, int, int]]) -> None:
-        for _, path, subfolder, size in sorted(seen)[: max(1, int(TRIMMED_SHARE * len(seen)))]:
+        oldest = sorted(seen)[: max(1, int(TRIMMED_SHARE * len(seen)))]
+        superseded = [file for file in oldest if file[0] == SUPERSEDED_NS]
+        for _, path, subfolder, size in superseded or oldest:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)
             usage.count(subfolder, size, -1)

@@ -121,7 +121,8 @@ class BlockNames:
         if self._media is not None and request.mm_features:
             self._media.note(request)
 
-    def _hashes(self, request: "Request") -> Sequence[bytes] | None:
+    def hashes(self, request: "Request") -> Sequence[bytes] | None:
+        """vLLM's hashes, with the adapter's content; None if the request's blocks must not be shared."""
         if self._media is not None and not self._media.named_by_content(request):
             return None
         salt = self._adapters.salt(request.lora_request)
@@ -131,12 +132,12 @@ class BlockNames:
 
     def of_tail(self, request: "Request", tokens: int) -> Sequence[bytes]:
         """Those of the blocks that so many tokens begin; none if they must not be shared."""
-        hashes = self._hashes(request)
+        hashes = self.hashes(request)
         return () if hashes is None else tail_names(self._plan, hashes, tokens)
 
     def of(self, request: "Request") -> Sequence[bytes] | None:
         """One name per complete block that has a hash; None if the request's blocks must not be shared."""
-        hashes = self._hashes(request)
+        hashes = self.hashes(request)
         if hashes is None or self._hashes_are_names:
             return hashes
         if not self._plan.ahead:

@@ -128,6 +128,15 @@ class StoreClient(Protocol):
     def remove(self, keys: list[str]) -> list[int]:
         """Take these objects out of the store, also while somebody reads them. For each key 0 or a code."""
 
+    def put_empty(self, key: str) -> int:
+        """Make an object whose content nobody reads. 0, or a code, also if the object exists. No bytes move."""
+        del key
+        return int(Code.INTERNAL_ERROR)
+
+    def remove_unused(self, keys: list[str]) -> list[int]:
+        """Like `remove`, but an object with a lease stays."""
+        return [int(Code.INTERNAL_ERROR)] * len(keys)
+
     def register(self, ptr: int, size: int) -> None:
         """Make memory known to the transfer engine. Raises StoreError if that fails."""
 
@@ -435,6 +444,16 @@ class MooncakeClient:
 
     def remove(self, keys: list[str]) -> list[int]:
         return self._call("remove", keys, lambda native: native.batch_remove(keys, True), highest=0)
+
+    def put_empty(self, key: str) -> int:
+        def put(native: Any) -> Any:
+            codes = native.batch_put_session_start([key], [1])
+            return native.batch_put_session_end([key]) if codes == [0] else codes
+
+        return self._call("put_empty", [key], put)[0]
+
+    def remove_unused(self, keys: list[str]) -> list[int]:
+        return self._call("remove", keys, lambda native: native.batch_remove(keys, False), highest=0)
 
     def register(self, ptr: int, size: int) -> None:
         if not self._enter():

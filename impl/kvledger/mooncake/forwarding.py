@@ -50,3 +50,9 @@ class ForwardingClient(StoreClient):
 
     def remove(self, keys: list[str]) -> list[int]:
         return self._call(keys, lambda client: client.remove(keys))
+
+    def put_empty(self, key: str) -> int:
+        return self._call([key], lambda client: [client.put_empty(key)])[0]
+
+    def remove_unused(self, keys: list[str]) -> list[int]:
+        return self._call(keys, lambda client: client.remove_unused(keys))

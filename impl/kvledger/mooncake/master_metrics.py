@@ -10,6 +10,8 @@ from kvledger.settings.config_values import is_locator
 
 DEFAULT_RPC_PORT, DEFAULT_HTTP_PORT = 50051, 9003
 TIMEOUT_S = 2.0
+EVICTS_FROM = 0.8
+"""A master does not tell from which fill level on it evicts. Mooncake's default and kvledger's advice are both above this."""
 _UNLIMITED = 1 << 60
 
 

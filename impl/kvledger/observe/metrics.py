@@ -124,6 +124,12 @@ COMPUTE_SAVED = _metric(
     "compute_saved_seconds_total",
     "Estimate of the time that computing the loaded tokens would have taken",
 )
+SUPERSEDED = _metric(
+    Type.COUNTER,
+    "superseded_objects_total",
+    "Objects of superseded states: removed from memory, or put first in the eviction of the disk",
+    "tier",
+)
 
 # -- the whole store: each of its engines reports the same figures -----------------
 
@@ -161,6 +167,13 @@ QUARANTINED = _metric(
 CALL_TIME = _metric(Type.HISTOGRAM, "store_call_seconds", "Time of one call to the store", "rank", "operation")
 OBJECTS = _metric(Type.COUNTER, "objects_total", "Objects by what the store answered", "rank", "operation", "code")
 BYTES = _metric(Type.COUNTER, "bytes_total", "Bytes that the store took or gave", "rank", "operation")
+SAVED_BYTES = _metric(
+    Type.COUNTER,
+    "saved_bytes_total",
+    "Bytes that the store took, by content: attention, or state (also windows)",
+    "rank",
+    "content",
+)
 LOADS = ("get", "read_file")
 """The operations that load KV: from the store, and from the folder."""
 SHARED_BYTES = _metric(

@@ -6,11 +6,12 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from kvledger.disk.folder import Folder
 from kvledger.errors import StoreError
 from kvledger.local_store.attachment import LocalStore
-from kvledger.mooncake.master_metrics import http_address, read_space
+from kvledger.mooncake.master_metrics import Space, http_address, read_space
 from kvledger.observe import metrics
 from kvledger.observe.folder import FolderUsage
 from kvledger.settings.config import Settings
@@ -22,8 +23,8 @@ logger = logging.getLogger(__name__)
 READINGS = 13
 """Readings for the eviction rate: one minute, because Mooncake evicts in bursts."""
 _UNKNOWN = (
-    "kvledger: the store's fullness and evictions are not shown: %s. Nothing else is affected. Set master_http to "
-    "host:port of the master's --metrics_port, or to off"
+    "kvledger: the store's fullness and evictions are not shown: %s. Superseded states then stay in memory until they "
+    "are evicted. Set master_http to host:port of the master's --metrics_port, or to off"
 )
 
 
@@ -86,17 +87,34 @@ def watch_store(settings: Settings, attachment: LocalStore | None) -> StoreWatch
         return None
     if attachment is not None:
         name = f"{socket.gethostname()}:{attachment.directory}"
-        watch = StoreWatch(
-            name, lambda: f"127.0.0.1:{attachment.metrics_port}" if attachment.alive() else None, settings.folder()
-        )
     elif address := http_address(settings):
         master = str(settings.master_server_address)
-        watch = StoreWatch(store_name(address if is_locator(master) else master), lambda: address, settings.folder())
+        name = store_name(address if is_locator(master) else master)
     else:
         logger.info(_UNKNOWN, "the master is not at its default port, so the port of its metrics is unknown")
         return None
+    watch = StoreWatch(name, partial(_metrics_address, settings, attachment), settings.folder())
     threading.Thread(target=watch.run, name="kvledger-store-watch", daemon=True).start()
     return watch
+
+
+def has_metrics(settings: Settings, attachment: LocalStore | None) -> bool:
+    """Whether the engine knows where to ask for the master's figures."""
+    return settings.master_http != "off" and (attachment is not None or http_address(settings) is not None)
+
+
+def _metrics_address(settings: Settings, attachment: LocalStore | None) -> str | None:
+    if attachment is None:
+        return http_address(settings)
+    return f"127.0.0.1:{attachment.metrics_port}" if attachment.alive() else None
+
+
+def space_of(settings: Settings, attachment: LocalStore | None) -> Space | None:
+    """Ask the master now. None if its figures cannot be read; the watch says why."""
+    try:
+        return read_space(address) if (address := _metrics_address(settings, attachment)) else None
+    except StoreError:
+        return None
 
 
 def store_name(address: str) -> str:

@@ -50,6 +50,11 @@ class Blocks:
     def has_hash(self, block_id: int) -> bool:
         return self.cached_as(block_id) is not None
 
+    def is_cached_as(self, block_id: int, block_hash: bytes) -> bool:
+        """Whether vLLM's prefix cache has this very block under this hash of a request. vLLM appends the group's number."""
+        cached_as = self.cached_as(block_id)
+        return isinstance(cached_as, bytes) and cached_as.startswith(block_hash)
+
     def is_cached(self, block_hash: bytes) -> bool:
         return self.pool.get_cached_block(block_hash, [self._plan.steadiest.index]) is not None
 

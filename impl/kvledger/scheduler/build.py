@@ -21,7 +21,7 @@ from kvledger.observe.events import StoreEvents
 from kvledger.observe.folder import open_folder
 from kvledger.observe.meter import Meter
 from kvledger.observe.store_size import say_store_size
-from kvledger.observe.store_watch import watch_store
+from kvledger.observe.store_watch import has_metrics, space_of, watch_store
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Breaker, Ledger, PinTable
 from kvledger.scheduler.lookup.service import LookupService
@@ -97,6 +97,8 @@ def bind_manager(
 ) -> None:
     """The last step of the start: vLLM has made its KV cache manager."""
     meter, observer = side.meter, side.observer
+    if has_metrics(settings, attachment) and not settings.has_disks:  # with the SSD tier, a full memory has room
+        side.hear_of_space(partial(space_of, settings, attachment))
     meter.on = compat.collects_stats(manager)
     if meter.on and observer.store is None:
         observer.count_savings(manager, asks_for_disks=settings.has_disks)

@@ -22,7 +22,13 @@ COMMON_LIMIT = "max_offload_tokens"
 MAX_KEEP_S = 3600.0
 """A longer duration is cut to this. vLLM has the same limit for its hints."""
 
-_KINDS: dict[str, Any] = {"load": bool, "store": bool, "max_store_tokens": int, "keep": bool}
+_KINDS: dict[str, Any] = {
+    "load": bool,
+    "store": bool,
+    "max_store_tokens": int,
+    "keep": bool,
+    "shared_prefix_tokens": int,
+}
 _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)([smh]?)")
 _UNIT_S = {"": 1, "s": 1, "m": 60, "h": 3600}
 
@@ -41,6 +47,8 @@ class RequestOptions:
     """Whether the store is asked to evict other objects before those that this request adds (Mooncake's soft pin)."""
     keep_s: float = 0.0
     """`keep` as a duration: how long the request's whole prefix stays in the store after the request's end."""
+    shared_prefix_tokens: int = 0
+    """So many leading tokens begin other prompts, too. A window or state is stored at their end."""
 
     @property
     def most_stored(self) -> int:

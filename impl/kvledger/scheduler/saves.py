@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from kvledger.cache.groups import GroupPlan
 from kvledger.identity.names import BlockNames
 from kvledger.observe.observer import Observer
-from kvledger.protocol import NO_BLOCK, Job, Ledger, Released, Settled
+from kvledger.protocol import NO_BLOCK, Emission, Job, Ledger, Released, Settled
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.placement_hints import PlacementHints
@@ -53,6 +53,8 @@ class Saves:
         )
         self._placement_hints = PlacementHints(self.plan)
         self._tails: list[Job] = []
+        self._awaited: dict[int, tuple[list[int], bytes]] = {}
+        """By job: the blocks with an answer's recurrent state, and the hash under which vLLM must cache them."""
         self._suspect: set[int] = set()
         self.discard: list[Job] = []
         """Jobs for the next `StepPlan.discard`."""
@@ -164,16 +166,58 @@ class Saves:
         tail = self.plan.tail(self.blocks.tables(request.request_id), states) if self.prompts else None
         if tail is None or tail[0] > self.options.of(request).most_stored:
             return
-        names = self.names.of_tail(request, tail[0])
-        if names and (job := self.ledger.emit_tail(request.request_id, tail[1], names, now=now)):
-            self.blocks.pin([job], whole=False)
-            home, beside = self._placement_hints.of(request.request_id)
-            self._tails.append(replace(job, home=home, beside=beside))
+        self._emit_end(request.request_id, tail[1], self.names.of_tail(request, tail[0]), now)
 
-    def take_tails(self) -> list[Job]:
-        """`Tell` of the model `Tail`."""
-        tails, self._tails = self._tails, []
-        return tails
+    def emit_answer(self, request: "Request", end: int, now: float) -> Job | None:
+        """`Finish` of the model `Answer`: the state after `end` tokens, and the blocks before it that no step has offered.
+
+        vLLM frees the blocks right after this call. So the job is pinned at once, and goes to the ranks with the next step.
+        """
+        plan, request_id, names = self.plan, request.request_id, self.names.of(request)
+        if names is None or not request.num_prompt_tokens < end <= self.options.of(request).most_stored:
+            return None
+        table, blocks = self.blocks.table(request_id), plan.hit(end)
+        if blocks > min(len(table), len(names)):
+            return None
+        state = plan.seen_back(blocks)
+        frontier = min(self.ledger.progress(request_id)[0], blocks)
+        indices = sorted([*state, *(i for i in range(frontier, blocks) if not plan.place(i)[0].slides)])
+        if not indices or any(table[i] == NO_BLOCK for i in state):
+            return None
+        if self._provenance is not None:
+            self._provenance.note(request_id, table, names, indices[0], blocks)
+            table = self._provenance.own_bytes(request_id, table, names, indices[0], blocks)
+        first = 0 if self.prompts else plan.count(request.num_prompt_tokens)
+        index_of = {names[i]: i for i in indices if i >= first}
+        job = self._emit_end(request_id, [table[i] for i in index_of.values()], list(index_of), now)
+        if job is not None:
+            indices = [index_of[name] for name in job.hashes]
+            self.observer.emit_store(request, blocks, Emission(through=True, job=job, indices=indices))
+            recurrent = [table[i] for i in indices if plan.place(i)[0].recurrent]
+            self._awaited[job.job_id] = recurrent, request.block_hashes[end // plan.hash_block_size - 1]
+        return job
+
+    def _emit_end(self, request_id: str, blocks: Sequence[int], names: Sequence[bytes], now: float) -> Job | None:
+        job = self.ledger.emit_tail(request_id, blocks, names, now=now) if names else None
+        if job is not None:
+            self.blocks.pin([job], whole=False)
+            home, beside = self._placement_hints.of(request_id)
+            self._tails.append(replace(job, home=home, beside=beside))
+        return job
+
+    def take_tails(self) -> tuple[list[Job], list[Job]]:
+        """`Tell` of the models `Tail` and `Answer`: the jobs for the ranks, and the jobs to drop.
+
+        A table says where a state lies, not which. Only vLLM knows that, and it shows it by caching the block (contract G32).
+        """
+        told: list[Job] = []
+        dropped: list[Job] = []
+        for job in self._tails:
+            blocks, block_hash = self._awaited.pop(job.job_id, ([], b""))
+            is_right = all(self.blocks.is_cached_as(block, block_hash) for block in blocks)
+            (told if is_right else dropped).append(job)
+        self._tails = []
+        return told, dropped
 
     def check_release(self, released: Sequence[Released]) -> None:
         """Checks `PinnedNotFreed` in production: a block that vLLM has given away has lost its hash."""

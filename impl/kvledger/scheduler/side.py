@@ -19,16 +19,19 @@ from kvledger.identity.changes import Changes
 from kvledger.identity.media import Media
 from kvledger.identity.names import BlockNames
 from kvledger.keys import KeySpace
+from kvledger.mooncake.master_metrics import Space
 from kvledger.observe.meter import Figures, Meter
 from kvledger.observe.observer import Observer
 from kvledger.observe.savings import TokenTime
 from kvledger.observe.sharing import Sharing
 from kvledger.observe.trace import TraceRecorder
-from kvledger.protocol import Abandoned, Copied, Job, Kind, Ledger, Released, Report, Result, Settled, StepPlan
+from kvledger.protocol import Abandoned, Copied, Job, Kind, Ledger, Released, Report, Result, Settled, StepPlan, Use
 from kvledger.protocol.views import SideView
 from kvledger.scheduler._legacy import OldSchedulerCalls
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
+from kvledger.scheduler.conversations.superseder import Superseder
+from kvledger.scheduler.conversations.turns import Turns
 from kvledger.scheduler.copy_check import NOT_COPIES, CopyCheck
 from kvledger.scheduler.epochs import Epoch, Epochs, ToldVersion
 from kvledger.scheduler.lookup.hits import AcceptedLoad, Hits
@@ -95,11 +98,12 @@ class SchedulerSide(OldSchedulerCalls):
         self._admissions = Admissions()
         self._copy_check = CopyCheck(plan, keys.group_of)
         self._other_connectors = OtherConnectors(plan)
+        self._turns = Turns(plan, names, options, decoded=settings.save_decode_cache)
         self._retention = Retention(
             settings=settings,
             plan=plan,
             keys=keys,
-            names=names,
+            turns=self._turns,
             options=options,
             client=None if lookups is None else lookups.client,
             faults=self.observer.faults,
@@ -117,8 +121,15 @@ class SchedulerSide(OldSchedulerCalls):
             decoded=settings.save_decode_cache,
             soft_pin=self._retention.soft_pin,
         )
+        # A recording, like the main model, knows no job that begins at a request's end.
+        self._saves_answers = settings.save_decode_cache and plan.slides and recorder is None
+        self.superseder = None
+        if plan.slides and may_save:
+            self.superseder = Superseder(plan, keys, settings.folder(), self.meter, self.observer.faults)
         has_files = bool(settings.disk_dir and plan.groups)
-        self._uses = Uses(plan, names, keys.form, decoded=settings.save_decode_cache) if has_files else None
+        self._uses = (
+            Uses(ledger, keys.form, self.superseder, has_files=has_files) if has_files or self.superseder else None
+        )
         asked = None
         if lookups is not None:
             asked = RequestLookups(
@@ -149,6 +160,11 @@ class SchedulerSide(OldSchedulerCalls):
         self._accepted: list[AcceptedLoad] = []
         self._cancelled: list[int] = []
 
+    def hear_of_space(self, read_space: Callable[[], Space | None]) -> None:
+        """The master tells how full its memory is, so superseded states can leave that memory in time."""
+        if self.superseder is not None and self._lookups is not None:
+            self.superseder.use_memory(self._lookups.client, read_space)
+
     def fit_to(self, steps_in_flight: int, places: int | None) -> None:
         """Facts of vLLM's scheduler. `places`: how many requests run at once; None unless it schedules by priority."""
         self.observer.token_time = TokenTime(steps_in_flight)
@@ -171,6 +187,8 @@ class SchedulerSide(OldSchedulerCalls):
     def match(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         """`ExternalHit`; see `Hits.match`."""
         tokens, waits = self._match(request, num_computed_tokens)
+        if tokens is not None:
+            self._turns.ask_for_shared_state(request, num_computed_tokens + tokens)
         if self._request_log is not None and tokens is not None:
             with self._contained("the line of a request"):
                 reason = self._why_not_more(request, num_computed_tokens)
@@ -258,16 +276,18 @@ class SchedulerSide(OldSchedulerCalls):
             stores = []
         else:
             stores = self._saves.emit(output, now)
-        stores += self._saves.take_tails()
-        if loads or stores:
-            self.observer.step([*loads, *stores], now)
+        tails, unproven = self._saves.take_tails()
+        stores += tails
+        self._turns.begin_step(output)
+        if loads or stores or unproven:
+            self.observer.step([*loads, *stores, *unproven], now)
             if self._uses is not None:
                 self._uses.emitted(loads, stores)
         self.observer.begin_step(output, now)
         samples = self._choose_samples(output) if self._copy_check.wants_blocks else ()
         stores, dropped = self._copy_check.sort(stores)
-        if dropped:
-            self._drop(dropped)
+        if dropped or unproven:
+            self._drop([*dropped, *unproven])
         cancelled, self._cancelled = tuple(self._cancelled), []
         discard, self._saves.discard = tuple(self._saves.discard), []
         forward = bool(output.num_scheduled_tokens)
@@ -278,8 +298,14 @@ class SchedulerSide(OldSchedulerCalls):
             discard=discard,
             forward=forward,
             samples=samples,
-            uses=() if self._uses is None else self._uses.take(),
+            uses=() if self._uses is None else self._take_uses(self._uses),
         )
+
+    def _take_uses(self, uses: Uses) -> tuple[Use, ...]:
+        if uses.are_ready:
+            with self._contained("noting a use"):
+                return uses.take()
+        return ()
 
     def _choose_samples(self, output: "SchedulerOutput") -> tuple[tuple[int, int], ...]:
         chosen: list[tuple[int, int]] = []
@@ -399,11 +425,16 @@ class SchedulerSide(OldSchedulerCalls):
     def finished(self, request: "Request") -> None:
         """`Finish` and `Abort`. The request's jobs run on and keep their pins; only a queued load is cancelled."""
         self._saves.finished(request)
+        answer = None
+        if self._saves_answers and Kind.STORE not in self._never and self._admissions.is_current(request):
+            answer = self._saves.emit_answer(request, self._turns.answer_end(request), self._clock())
         if self._uses is not None:
             with self._contained("noting a use"):
-                self._uses.finished(request, self._ledger.epoch)
+                turn = self._turns.of(request, request.num_computed_tokens)
+                self._uses.finished(request.request_id, turn, [answer] if answer else [])
         with self._contained("retention"):
             self._retention.finished(request)
+        self._turns.ended(request.request_id)
         if self._admissions.end(request):
             if (load := self._ledger.open_load(request.request_id)) is not None:
                 self._cancelled.append(load)
@@ -477,6 +508,8 @@ class SchedulerSide(OldSchedulerCalls):
     def close(self) -> None:
         """End the lookup thread and its client, within a time limit."""
         self._retention.close()
+        if self.superseder is not None:
+            self.superseder.close()
         if self._lookups is not None:
             self._lookups.close(self._settings.shutdown_timeout_s)
             self._lookups = None

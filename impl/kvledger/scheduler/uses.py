@@ -1,36 +1,41 @@
-"""Tells the ranks which blocks each request has used, so that the folder keeps these blocks (`worker/transfer/keeper.py`).
+"""Passes on what each request has used: to the ranks for the folder (`worker/transfer/keeper.py`), and to the superseder.
 
-A request counts when it ends, whether its blocks came from vLLM's own cache, from the store, or were computed. Its `Use` waits
-for the saves that are open then. Otherwise the files of its last blocks would be newer than the files of its first blocks.
+A request counts when it ends, whether its blocks came from vLLM's own cache, from the store, or were computed. It waits for the
+saves that are open then. Otherwise the files of its last blocks would be newer than the files of its first blocks, and an old
+state could go although its successor never arrives.
 """
 
 from collections import deque
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
-from kvledger.cache.groups import GroupPlan
-from kvledger.identity.names import BlockNames
 from kvledger.keys import Form
-from kvledger.protocol import Job, Settled, Use
-
-if TYPE_CHECKING:
-    from vllm.v1.request import Request
+from kvledger.protocol import Job, Ledger, Settled, Use
+from kvledger.scheduler.conversations.superseder import Superseder
+from kvledger.scheduler.conversations.turns import Turn
 
 MOST_WAITING = 4096
-"""While the store hangs, the oldest uses above this number are dropped."""
+"""While the store hangs, the oldest requests above this number are dropped."""
+
+
+class _Ended(NamedTuple):
+    last_save: int
+    epoch: str
+    turn: Turn
+    load: Job | None
 
 
 class Uses:
-    """`form` is the form that this engine writes. `decoded` says whether it stores the blocks of answers, too."""
+    """`form` is the form that this engine writes. An engine that stores no states has no `superseder`."""
 
-    def __init__(self, plan: GroupPlan, names: BlockNames, form: Form, *, decoded: bool) -> None:
-        self._plan = plan
-        self._names = names
+    def __init__(self, ledger: Ledger, form: Form, superseder: Superseder | None, *, has_files: bool) -> None:
+        self._ledger = ledger
         self._form = form
-        self._decoded = decoded
+        self._superseder = superseder
+        self._has_files = has_files
         self._loads: dict[str, Job] = {}  # the last load of each request
         self._open_saves: dict[int, None] = {}  # job ids, the oldest first
-        self._waiting: deque[tuple[int, Use]] = deque(maxlen=MOST_WAITING)  # each with the last save that it waits for
+        self._waiting: deque[_Ended] = deque(maxlen=MOST_WAITING)
 
     def emitted(self, loads: Iterable[Job], saves: Iterable[Job]) -> None:
         for load in loads:
@@ -41,36 +46,47 @@ class Uses:
     def settled(self, settled: Settled) -> None:
         self._open_saves.pop(settled.job.job_id, None)
 
-    def finished(self, request: "Request", epoch: str) -> None:
-        load = self._loads.pop(request.request_id, None)
-        tokens = request.num_computed_tokens
-        if not self._decoded:
-            tokens = min(tokens, request.num_prompt_tokens)
-        names = (self._names.of(request) or ())[: self._plan.hit(tokens)]
-        if not names:
-            return
-        use = Use(epoch, tuple(names))
-        if load is not None and load.epoch == epoch:
-            forms = zip(load.hashes, load.forms, strict=False)
-            use = Use(
-                epoch,
-                tuple(dict.fromkeys([*names, *load.hashes])),  # a load may end with blocks that are not full
-                from_disk=tuple(load.hashes[position] for position in load.from_disk),
-                forms=tuple((name, *form) for name, form in forms if form != self._form),
-            )
-        self._waiting.append((next(reversed(self._open_saves), -1), use))
+    def finished(self, request_id: str, turn: Turn | None, last_saves: Iterable[Job]) -> None:
+        """`last_saves` go to the ranks with the next step."""
+        self.emitted((), last_saves)
+        load = self._loads.pop(request_id, None)
+        if turn is not None:
+            self._waiting.append(_Ended(next(reversed(self._open_saves), -1), self._ledger.epoch, turn, load))
 
     def take(self) -> tuple[Use, ...]:
         """The uses for the next step."""
-        ready = []
-        while self._waiting and self._is_ready(self._waiting[0][0]):
-            ready.append(self._waiting.popleft()[1])
-        return tuple(ready)
+        uses = []
+        while self.are_ready:
+            ended = self._waiting.popleft()
+            if self._superseder is not None and ended.epoch == self._ledger.epoch:
+                self._supersede(self._superseder, ended)
+            if self._has_files and (names := ended.turn.used()):
+                uses.append(self._use(ended, names))
+        return tuple(uses)
 
-    def _is_ready(self, last_save: int) -> bool:
-        return next(iter(self._open_saves), last_save + 1) > last_save
+    def _supersede(self, superseder: Superseder, ended: _Ended) -> None:
+        turn = ended.turn
+        states = {end: turn.state_at(end) for end in turn.ends if end > turn.resumed}
+        written = [end for end, names in states.items() if self._ledger.known_among(names) == names]
+        if turn.forks or len(written) > 1 or (written and turn.resumed):
+            superseder.add(turn, written, ended.epoch)
+
+    def _use(self, ended: _Ended, names: list[bytes]) -> Use:
+        load = ended.load
+        if load is None or load.epoch != ended.epoch:
+            return Use(ended.epoch, tuple(names))
+        forms = zip(load.hashes, load.forms, strict=False)
+        return Use(
+            ended.epoch,
+            tuple(dict.fromkeys([*names, *load.hashes])),  # a request may end before it has computed behind its hit
+            from_disk=tuple(load.hashes[position] for position in load.from_disk),
+            forms=tuple((name, *form) for name, form in forms if form != self._form),
+        )
 
     @property
     def are_ready(self) -> bool:
-        """Whether the ranks need a step to hear of a use."""
-        return bool(self._waiting) and self._is_ready(self._waiting[0][0])
+        """Whether the engine needs a step to pass a use on."""
+        if not self._waiting:
+            return False
+        last_save = self._waiting[0].last_save
+        return next(iter(self._open_saves), last_save + 1) > last_save

@@ -460,7 +460,7 @@ class Settings:
         config_values.master_http,
         "kvledger reads the store's figures and memory owners from this `host:port` of the master, unless it is "
         "`off`. `auto` finds the local store, and assumes 9003 for a master on port 50051. Set it for every other "
-        "master.",
+        "master, or superseded states stay in memory.",
     )
     log_requests: bool = _setting(
         False,

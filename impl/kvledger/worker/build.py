@@ -84,6 +84,7 @@ def make_rank_side(
             record_fence=record_fence,
             shared=shared,
             folder=settings.folder(),
+            state_groups=frozenset(group.index for group in plan.groups if group.slides),
             placement=make_placement(attachment, settings, client, rank // plan.replicas, shared),
             load_threads=load_threads(settings, plan.num_ranks),
         )

@@ -122,7 +122,9 @@ class RankSide:
         placement: Placement | None = None,
         load_threads: int = LOAD_THREADS,
         folder: Folder | None = None,
+        state_groups: frozenset[int] = frozenset(),
     ) -> None:
+        self._state_groups = state_groups
         self._folder = folder
         self.keeper: FolderKeeper | None = None
         self._placement = placement
@@ -211,6 +213,7 @@ class RankSide:
             clock=self._clock,
             fence_timeout_s=FENCE_SHARE * self._settings.transfer_timeout_s,
             slot_timeout_s=min(SLOT_SHARE * self._settings.transfer_timeout_s, self._settings.stall_timeout_s),
+            state_groups=self._state_groups,
             shared=self._shared,
             folder=self._folder,
             placement=self._placement,

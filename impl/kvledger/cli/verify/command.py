@@ -6,7 +6,7 @@ import itertools
 import json
 import os
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from kvledger.cli.doctor import without_vllm
 from kvledger.cli.verify import engine as engines
 from kvledger.cli.verify import store as stores
 from kvledger.cli.verify.engine import Engine
-from kvledger.cli.verify.prompts import Shape, lengths, make_prompt
+from kvledger.cli.verify.prompts import Shape, conversation, lengths, make_prompt
 from kvledger.cli.verify.report import Report, say
 from kvledger.cli.verify.server import Role
 from kvledger.cli.verify.stopping import Interrupted, NotChecked, signals_held, stop_if_interrupted, stop_if_wrong
@@ -101,22 +101,24 @@ def _remove_or_tell(store: Store, prefix: str, report: Report) -> None:
 def _try_prompts(engine: Engine, store: Store, role: Role, report: Report) -> None:
     report.shape = shape = engine.shape()
     say(f"the engine has {shape.describe()}")
-    wanted = list(lengths(shape, store.room()).items())
+    wanted = [(name, [length]) for name, length in lengths(shape, store.room()).items()]
     if not wanted:
         raise NotChecked(
             f"--max-model-len {shape.max_model_len} leaves no room for a hit with blocks of {shape.block} tokens; raise it"
         )
+    if turns := conversation(shape):
+        wanted.append(("three turns", turns))
     report.tiers = [MEMORY] if role.disk_dir is None else [MEMORY, DISK]
     engine.watch_hits()
     # Each prompt is tried, and each data parallel engine gets a prompt.
     count = max(len(wanted), role.engines)
     empty_memory = functools.partial(store.remove, role.cache_prefix)
     empty_memory()  # a killed check on the same hosts may have left objects
-    for number, (name, length) in enumerate(itertools.islice(itertools.cycle(wanted), count)):
+    for number, (name, (*earlier, length)) in enumerate(itertools.islice(itertools.cycle(wanted), count)):
         say(f"prompt {number + 1} of {count}: {name}, {length} tokens")
         store.check_room(shape.bytes_of(length))
         trials = _Trials(engine, number % role.engines, shape, report.tiers, empty_memory)
-        report.trials.append(trials.run(name, make_prompt(length, shape, seed=number)))
+        report.trials.append(trials.run(name, make_prompt(length, shape, seed=number), earlier))
         report.faults = engine.faults()
         if NOT_COPIES in report.faults:
             # The log has the ranks and the layer, unless VLLM_LOGGING_LEVEL hides errors.
@@ -136,11 +138,12 @@ class _Trials:
     tiers: list[str]
     empty_memory: Callable[[], None]
 
-    def run(self, name: str, prompt: list[int]) -> Trial:
-        """All hits use the KV of one computation, so their bytes must be equal."""
+    def run(self, name: str, prompt: list[int], earlier: Sequence[int]) -> Trial:
+        """All hits use the KV of one computation, so their bytes must be equal. Turns of the `earlier` lengths come first."""
         stored = self._tokens_to_store(prompt)
         self.engine.forget()  # places that no step writes are then equal on all ranks
-        computed, *own = (self._ask(prompt, store_tokens=stored) for _ in range(1 + OWN_HITS))
+        computed, *_ = [self._ask(prompt[:length], store_tokens=stored) for length in (*earlier, len(prompt))]
+        own = [self._ask(prompt, store_tokens=stored) for _ in range(OWN_HITS)]
         self.engine.wait_for_saves()
         loaded = {tier: self._load(prompt, tier, own[-1].from_own_cache) for tier in self.tiers}
         return Trial(

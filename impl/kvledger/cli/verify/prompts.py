@@ -79,6 +79,14 @@ def lengths(shape: Shape, room_bytes: int | None) -> dict[str, int]:
     return {first_names[length]: length for length in sorted(first_names)}
 
 
+def conversation(shape: Shape) -> list[int]:
+    """The lengths of three turns, of which each adds a block. Empty if the engine's requests are too short for that."""
+    tail = min(TAIL_TOKENS, shape.hit_unit)
+    first = _blocks_for(SHORTEST_HIT + shape.replay_tokens, shape.block) + shape.has_draft
+    turns = [(first + turn) * shape.block + tail for turn in range(3)]
+    return turns if turns[-1] + ANSWER_TOKENS <= shape.max_model_len else []
+
+
 def make_prompt(length: int, shape: Shape, seed: int) -> list[int]:
     """Random tokens, so that no tokenizer is needed, and no two prompts share a block.
 

@@ -86,7 +86,7 @@ class Report:
                 f"Log probabilities of vLLM's own hits differ by up to {noise(self.trials):.3g}, "
                 f"and those of the store's hits may differ by {tolerance(self.trials):.3g}."
             )
-        if timed := [result for result in results if result.verdict is Verdict.PASS]:
+        if timed := [result for result in results if result.verdict is Verdict.PASS and result.computed_s]:
             longest = max(timed, key=lambda result: result.prompt_tokens)
             console.print(
                 f"The first token after {longest.prompt_tokens} tokens takes {_ms(longest.computed_s)} without a hit, "

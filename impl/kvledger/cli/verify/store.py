@@ -25,12 +25,10 @@ from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
-from kvledger.mooncake.master_metrics import http_address
+from kvledger.mooncake.master_metrics import EVICTS_FROM, http_address
 from kvledger.settings.config import EXTRA_CONFIG, Settings
 from kvledger.settings.secret_file import read_secrets
 
-EVICTS_FROM = 0.8
-"""A master does not tell from which fill level on it evicts. Mooncake's default and kvledger's advice are both above this."""
 SELF_TEST_BYTES = 64 << 20
 """Room for the objects with which an engine tests the store at its start."""
 _WAYS_OUT = (

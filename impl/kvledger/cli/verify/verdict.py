@@ -51,6 +51,7 @@ class Trial:
     engine: int
     prompt_tokens: int
     computed: Answer
+    """In a conversation, the answer to the first turn."""
     own: list[Answer]
     loaded: dict[str, list[Answer]]
     """The answers that should have come from each tier."""
@@ -66,7 +67,7 @@ class Result:
     verdict: Verdict
     reason: str
     hit_tokens: int
-    computed_s: float
+    computed_s: float | None
     own_hit_s: float | None
     store_hit_s: float | None
     disk_hit_s: float | None
@@ -138,7 +139,7 @@ def judge(trial: Trial, allowed: float) -> Result:
         verdict=verdict,
         reason=reason,
         hit_tokens=length,
-        computed_s=trial.computed.first_token_s,
+        computed_s=trial.computed.first_token_s if trial.computed.computed == trial.prompt_tokens else None,
         own_hit_s=_median_time(own),
         store_hit_s=_median_time(by_tier[MEMORY]),
         disk_hit_s=_median_time(by_tier.get(DISK, [])),
@@ -150,7 +151,7 @@ def judge(trial: Trial, allowed: float) -> Result:
 
 
 def _no_reference(trial: Trial, own: list[Answer]) -> tuple[Verdict, str] | None:
-    if trial.computed.computed != trial.prompt_tokens:
+    if trial.computed.from_own_cache or trial.computed.from_store:
         return Verdict.NOT_CHECKED, "the first request already had a hit, so vLLM's cache may hold bytes of the store"
     if len(own) < 2:
         return Verdict.NOT_CHECKED, "vLLM's own cache gave no two hits of the same length"

@@ -15,6 +15,12 @@ from itertools import takewhile
 from kvledger.cache.groups import GroupPlan
 from kvledger.keys import Form
 
+SCAN_SHARE = 4
+"""A scan's next question covers a quarter as many ends as the scan has passed.
+
+Mooncake 0.3.13 renews each object that a question finds. So a scan must not reach far beyond the state that it needs.
+"""
+
 
 def leading(found: Sequence[int]) -> int:
     """The number of answers before the first answer that is not 1 ("the store has this block")."""
@@ -100,7 +106,7 @@ class WholeLookup(Lookup):
 
     1. The lookup asks for F0 to F5. F5 is missing, so the hit has at most 80 tokens, and `reach` is 10.
     2. It asks for the window before token 80: W4 and W3. W4 is missing, so the hit must end earlier.
-    3. It *scans*: it asks for the last window block of each earlier end, W3, W2, W1 and W0. The first that is there is W2.
+    3. It *scans*: it asks for the last window block of earlier ends, first W3 and then W2. W2 is there.
     4. It asks for the whole window of that end: W2 and W1. Both are there. After a miss it would scan again.
 
     The hit has 48 tokens, and `found` is 6. The load reads F0, F1, F2, W1 and W2.
@@ -116,6 +122,7 @@ class WholeLookup(Lookup):
     """The positions in `hashes` that the lookup must still ask for."""
     _back: bool = False
     """Whether the full-attention groups are done, so that `_left` has blocks of the sliding groups."""
+    _scanned: int = 0
 
     def __post_init__(self) -> None:
         self._end = len(self.hashes)
@@ -159,7 +166,8 @@ class WholeLookup(Lookup):
 
     def next(self, most: int) -> Sequence[bytes]:
         """See `Lookup.next`."""
-        return [self.hashes[i] for i in (self._scan(most) if self.scanning else self._left[:most])]
+        positions = self._scan(min(most, 1 + self._scanned // SCAN_SHARE)) if self.scanning else self._left[:most]
+        return [self.hashes[i] for i in positions]
 
     def on_answer(self, asked: Sequence[bytes], found: Sequence[int]) -> bool:
         """See `Lookup.on_answer`."""
@@ -168,6 +176,7 @@ class WholeLookup(Lookup):
             self.failed = True
             return True
         if self.scanning:
+            self._scanned += passed
             self._end_at(self._end - passed * self.plan.order.width, scan=passed == len(asked))
         elif passed < len(asked):
             self.missed = self.missed or asked[passed]

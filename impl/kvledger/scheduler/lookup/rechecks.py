@@ -33,7 +33,7 @@ class Rechecks:
     """Starts the rechecks, and hands out their misses. `wait` waits for a lookup as long as the scheduler may in this step.
 
     The scheduler waits once for each recheck, so that the request which caused it can store the missing blocks. If the answer
-    comes later, the next request with this prompt stores them.
+    comes later, the next request with this prompt stores them. `needed` is `GroupPlan.needed`.
     """
 
     def __init__(
@@ -43,8 +43,10 @@ class Rechecks:
         clock: Callable[[], float],
         wait: Callable[[Lookup], int | None],
         every_s: float = EVERY_S,
+        needed: Callable[[Sequence[bytes]], Sequence[bytes]] = list,
     ) -> None:
         self._lookups = lookups
+        self._needed = needed
         self._ledger = ledger
         self._clock = clock
         self._wait = wait
@@ -54,12 +56,12 @@ class Rechecks:
         self._open: deque[tuple[Lookup, Sequence[bytes]]] = deque()
 
     def ask(self, names: Sequence[bytes], local: int) -> None:
-        """Recheck those of a prompt's first `local` blocks that count as stored, unless this prompt had a recheck lately."""
+        """Recheck what a hit of `local` blocks needs and what counts as stored, unless this prompt had a recheck lately."""
         now = self._clock()
         cached = names[:local]
         if not cached or self._asked_at.get(cached[-1], now - self._every_s) > now - self._every_s:
             return
-        if len(self._open) >= MOST_OPEN or not (believed := self._ledger.known_among(cached)):
+        if len(self._open) >= MOST_OPEN or not (believed := self._ledger.known_among(self._needed(cached))):
             return
         self._asked_at.pop(cached[-1], None)
         self._asked_at[cached[-1]] = now

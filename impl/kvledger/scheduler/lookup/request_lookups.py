@@ -114,7 +114,7 @@ class RequestLookups:
         self._step_wait_s = settings.lookup_wait_s if settings.lookup_async else settings.lookup_timeout_s
         self._trial_wait_s = settings.lookup_wait_s
         self._wait_allowance_s = self._step_wait_s
-        self.rechecks = Rechecks(lookups, ledger, clock, self._wait, recheck_s)
+        self.rechecks = Rechecks(lookups, ledger, clock, self._wait, recheck_s, plan.needed)
         self._arrived: dict[str, Request] = {}  # requests whose lookup has not started
         self._asked: dict[str, PendingLookup] = {}
         self._without_folder: dict[str, int] = {}  # by request id, the tokens of its declined hit

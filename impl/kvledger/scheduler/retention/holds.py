@@ -19,6 +19,8 @@ class Hold:
     """Infinite while the request runs."""
     lease_id: str | None = None
     """The id in vLLM's hint. It is empty for the option `keep`, and None while the request runs."""
+    path: Sequence[bytes] = ()
+    """All blocks of the prefix, also the states that are not kept. `Holds.add` forgets them."""
 
 
 class Holds:
@@ -40,11 +42,13 @@ class Holds:
         most = self._max_blocks - taken
         if len(hold.names) > most:
             hold.names = hold.names[:most]
+            hold.path = ()
             self._give_way()
         if not hold.names:
             return
         if hold.lease_id is not None:
             self._follow_earlier_turns(hold)
+        hold.path = ()
         self._holds[hold] = None
         self._names += len(hold.names)
         self.blocks.update(hold.names)
@@ -56,9 +60,20 @@ class Holds:
             until = max(one.until for one in (hold, *earlier))
             for one in (hold, *earlier):
                 one.until = until
+        path = names.union(hold.path)
         for old in earlier:
-            if old.until <= hold.until and old.names[-1] in names and names.issuperset(old.names):
-                self.drop(old)
+            if old.until <= hold.until and old.names[-1] in path and path.issuperset(old.names):
+                # Without a lease id the earlier turn may be another client's, so its states stay for their own time.
+                self._reduce(old, [] if hold.lease_id else [name for name in old.names if name not in names])
+
+    def _reduce(self, hold: Hold, names: Sequence[bytes]) -> None:
+        if not names:
+            self.drop(hold)
+            return
+        self.blocks.update(names)
+        self._names += len(names)
+        self._uncount(hold.names)
+        hold.names = names
 
     def shrink(self, blocks: int) -> None:
         while len(self.blocks) > blocks or len(self._holds) > MAX_HOLDS or self._names > MAX_NAMES:
@@ -69,8 +84,11 @@ class Holds:
         if hold not in self._holds:
             return
         del self._holds[hold]
-        self._names -= len(hold.names)
-        for name in hold.names:
+        self._uncount(hold.names)
+
+    def _uncount(self, names: Sequence[bytes]) -> None:
+        self._names -= len(names)
+        for name in names:
             if (count := self.blocks[name]) == 1:
                 self.blocks.pop(name)
             else:

@@ -1,16 +1,16 @@
 """Turns the option `keep` and vLLM's hints into holds and soft pins, within one limit. Runs in the scheduler's thread."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.faults import Faults
-from kvledger.identity.names import BlockNames
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.protocol import Job, Kind, Settled
+from kvledger.scheduler.conversations.turns import Turns
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.hints import Hints, read_hints
 from kvledger.scheduler.retention.holds import Hold
@@ -32,7 +32,7 @@ class Retention:
     settings: Settings
     plan: GroupPlan
     keys: KeySpace
-    names: BlockNames
+    turns: Turns
     options: Options
     client: StoreClient | None
     """None if the engine makes no lookups."""
@@ -74,9 +74,11 @@ class Retention:
         """Returns the blocks that the request keeps and that the store may lack."""
         if not request.kv_transfer_params and request.kv_hints is None:
             return ()
-        hints = read_hints(request.kv_hints, self.faults)
+        hints = read_hints(request.kv_hints, request.session_id, self.faults)
         if keep_s := self.options.of(request).keep_s:
             hints.retain[""] = keep_s
+        if hints.keeps_nothing:
+            hints.retain.clear()
         if self._renewer is None:
             if hints.retain:
                 self.faults.record("keep refused", "a duration needs lookups; use enable_lookup and kv_role kv_both")
@@ -86,7 +88,7 @@ class Retention:
             self._renewer.release(hints.release)
         if not hints.retain:
             return ()
-        hold, earlier = Hold(self._prefix(request)), self._running.get(request.request_id)
+        hold, earlier = self._hold(request), self._running.get(request.request_id)
         self._running[request.request_id] = hints, hold
         soft_pins = self._soft_pins.count(self.clock())
         self._renewer.hold([hold], instead_of=earlier[1] if earlier else None, soft_pins=soft_pins)
@@ -101,20 +103,14 @@ class Retention:
     def finished(self, request: "Request") -> None:
         if self._renewer is not None and request.request_id in self._running:
             hints, running = self._running.pop(request.request_id)
-            names, now = self._prefix(request), self.clock()
-            holds = [Hold(names, now + keep_s, lease_id) for lease_id, keep_s in hints.retain.items()]
+            hold, now = self._hold(request), self.clock()
+            holds = [replace(hold, until=now + keep_s, lease_id=lease_id) for lease_id, keep_s in hints.retain.items()]
             self._renewer.hold(holds, instead_of=running, soft_pins=self._soft_pins.count(now))
 
-    def _prefix(self, request: "Request") -> list[bytes]:
-        """Names of all blocks that the request may store."""
-        most = self.options.of(request).most_stored
-        tokens = request.num_tokens if self.settings.save_decode_cache else request.num_prompt_tokens
-        names = list((self.names.of(request) or ())[: self.plan.hit(min(tokens, most))])
-        prompt = request.num_prompt_tokens
-        for end in sorted({self.plan.longest_hit(prompt - 1), self.plan.longest_hit(prompt)}):
-            if end % self.plan.order.tokens and 0 < end <= most:
-                names += self.names.of_tail(request, end)
-        return names
+    def _hold(self, request: "Request") -> Hold:
+        """The blocks that the request's next turn needs, as far as the request may store them."""
+        turn = self.turns.of(request, self.options.of(request).most_stored)
+        return Hold([]) if turn is None else Hold(turn.used(), path=turn.names[: self.plan.hit(turn.tokens)])
 
     def settled(self, settled: Settled) -> None:
         if self._renewer is not None and settled.job.kind is Kind.STORE:

@@ -11,7 +11,7 @@ import torch
 
 from kvledger.disk.folder import Folder
 from kvledger.faults import Faults
-from kvledger.keys import COMPRESSED, RETIRED, Form, Heads, KeySpace, Piece, by_form
+from kvledger.keys import COMPRESSED, RETIRED, Form, Heads, KeySpace, Piece, by_form, parse_key
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.answers import answer_name, count_bad_answers
 from kvledger.mooncake.client import NOWHERE, Location, StoreClient
@@ -130,6 +130,8 @@ class RankContext:
     """The longest wait for staging memory. It is below `transfer_timeout_s`, and at most `stall_timeout_s`."""
     checksums_of_copies: Mapping[int, Checksum] = field(default_factory=dict)
     """For each group of `KeySpace.copies`. A checksum covers the shard number, which is another one there."""
+    state_groups: frozenset[int] = frozenset()
+    """The cache groups with windows or recurrent state."""
     shared: SharedMemory | None = None
     """The fast path to the store of this host."""
     folder: Folder | None = None
@@ -332,7 +334,18 @@ class RankContext:
                 return self.client.put_near(owners, keys, pointers, list(sizes), keep=keep)
             return self.client.put(keys, pointers, list(sizes), keep=keep)
 
-        return self.call("put", (0,), call, sizes, owners[0] if owners else "")
+        codes = self.call("put", (0,), call, sizes, owners[0] if owners else "")
+        if self.meter.on:
+            self._count_saved(keys, sizes, codes)
+        return codes
+
+    def _count_saved(self, keys: list[str], sizes: Sequence[list[int]], codes: list[int]) -> None:
+        saved = Counter[str]()
+        for key, size, code in zip(keys, sizes, codes, strict=True):
+            is_state = bool(self.state_groups) and parse_key(key).group in self.state_groups
+            saved["state" if is_state else "attention"] += sum(size) if code == 0 else 0
+        for content, count in saved.items():
+            self.meter.add(metrics.SAVED_BYTES, count, str(self.rank), content)
 
     def _put_shared(
         self,

@@ -1,6 +1,7 @@
 """What a hit needs of a model with several groups: of each what its layers will look at, and nothing else."""
 
 import itertools
+import math
 from collections.abc import Collection
 
 import pytest
@@ -68,6 +69,7 @@ def test_the_longest_hit_that_is_usable_as_a_whole(groups, most, rounds_here):
 
 
 def test_a_long_document_without_windows_costs_a_few_calls_and_its_end_is_known():
+    """The scan passes 1,990 ends, and each of its questions is a quarter longer than the last."""
     plan, calls = make_plan(full(), sliding(window=7)), 0
     names = list(group_names(plan, [i.to_bytes(4, "big") for i in range(2048)]))
     stored = {*names[:4000:2], *names[:20]}
@@ -75,7 +77,8 @@ def test_a_long_document_without_windows_costs_a_few_calls_and_its_end_is_known(
     while not over:
         asked, calls = lookup.next(512), calls + 1
         over = lookup.on_answer(asked, [int(name in stored) for name in asked])
-    assert (lookup.found, lookup.reach, calls) == (20, 4000, 4 + 1 + 4 + 1)
+    assert (lookup.found, lookup.reach) == (20, 4000)
+    assert calls <= 4 + 1 + math.log(1990, 1.25) + 1
 
 
 def test_a_store_that_fails_has_no_hit():

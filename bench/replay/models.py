@@ -1,0 +1,30 @@
+"""Published models, with the sizes that `docs/models.md` has measured for them."""
+
+from dataclasses import dataclass
+
+from bench.replay.trace import BLOCK_TOKENS
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """`end_mib` is what a prompt's end adds to the store. That is a recurrent state, unless the model has a `window`."""
+
+    title: str
+    token_kib: float
+    end_mib: float
+    sizes_gib: tuple[int, ...]
+    """The stores that a replay tries."""
+    window: int = 0
+
+    def blocks_in(self, mib: float) -> int:
+        """How many of a trace's blocks of full attention have so many MiB."""
+        return round(mib * 1024 / (self.token_kib * BLOCK_TOKENS))
+
+
+MODELS = {
+    "llama": Model("Llama 3.1 70B", 320, 0, (512, 1024, 2048)),
+    "qwen3.5": Model("Qwen3.5 397B", 32, 185.3, (64, 128, 256)),
+    "kimi-k3": Model("Kimi K3", 27, 428.6, (64, 128, 256)),
+    "nemotron-3": Model("Nemotron 3 Super", 4, 162.3, (16, 32, 64)),
+    "gemma-4": Model("Gemma 4 31B", 80, 800, (256, 512, 1024), window=1024),
+}

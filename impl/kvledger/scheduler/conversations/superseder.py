@@ -1,0 +1,172 @@
+"""The thread that finds the states which a turn has superseded. Nothing waits for it.
+
+A turn notes the state at which it has resumed as `CONTINUED`. The note before that one, on the same prompt, shows where the
+previous turn has resumed, whichever engine served it. That state is the third newest now, and is superseded. A state that is
+continued twice is a `FORK`, and stays. A turn with several states notes all but its last state as `PASSED`.
+"""
+
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from kvledger.cache.groups import GroupPlan
+from kvledger.disk.folder import Folder
+from kvledger.errors import StoreError
+from kvledger.faults import Faults
+from kvledger.keys import KeySpace, Note
+from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.master_metrics import Space
+from kvledger.observe import metrics
+from kvledger.observe.meter import Meter
+from kvledger.scheduler.conversations.notes import Notes
+from kvledger.scheduler.conversations.removals import Removals, Superseded
+from kvledger.scheduler.conversations.turns import Turn
+
+MOST_TURNS = 256
+"""While the store or the folder hangs, the oldest turns above this number are dropped."""
+FARTHEST = 2048
+"""The previous turn is searched among so many positions. The state before a longer turn ages like any block."""
+FIRST_QUESTION = 8
+
+
+class _Ended(NamedTuple):
+    turn: Turn
+    written: Sequence[int]
+    epoch: str
+
+
+class Superseder:
+    """The thread starts with the first turn. Without a folder and without `use_memory` there is nothing to do."""
+
+    def __init__(self, plan: GroupPlan, keys: KeySpace, folder: Folder | None, meter: Meter, faults: Faults) -> None:
+        self._plan = plan
+        self._keys = keys
+        self._folder = folder
+        self._meter = meter
+        self._faults = faults
+        self._notes = Notes(None, folder, keys)
+        self._removals: Removals | None = None
+        self._unit = plan.tail_unit or plan.order.tokens
+        self._turns: deque[_Ended] = deque(maxlen=MOST_TURNS)
+        self._changed = threading.Condition()
+        self._is_busy = self._closed = False
+        self._thread = threading.Thread(target=self._run, name="kvledger-superseder", daemon=True)
+
+    # -- the scheduler's thread ------------------------------------------------
+
+    def use_memory(self, client: StoreClient, read_space: Callable[[], Space | None]) -> None:
+        """Call this before the first turn."""
+        self._notes = Notes(client, self._folder, self._keys)
+        self._removals = Removals(client, self._notes, read_space, self._plan.shard_bytes)
+
+    def add(self, turn: Turn, written: Sequence[int], epoch: str) -> None:
+        """A request has ended, and so have its saves. The store has its states at the positions `written`."""
+        if self._folder is None and self._removals is None:
+            return
+        with self._changed:
+            self._turns.append(_Ended(turn, written, epoch))
+            self._changed.notify_all()
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def wait_idle(self, timeout_s: float) -> bool:
+        """Wait until the thread has dealt with all turns."""
+        with self._changed:
+            return self._changed.wait_for(lambda: not self._turns and not self._is_busy, timeout_s)
+
+    def close(self) -> None:
+        """Does not wait, because the disk may hang. The client's own `close` waits for a call in flight."""
+        with self._changed:
+            self._closed = True
+            self._changed.notify_all()
+
+    # -- the superseder's thread -----------------------------------------------
+
+    def _run(self) -> None:
+        while True:
+            due_at = math.inf if self._removals is None else self._removals.due_at
+            with self._changed:
+                self._is_busy = False
+                self._changed.notify_all()
+                wait_s = None if due_at == math.inf else due_at - time.monotonic()
+                self._changed.wait_for(lambda: self._turns or self._closed, wait_s)
+                if self._closed:
+                    return
+                self._is_busy = True
+                ended = self._turns.popleft() if self._turns else None
+            with self._faults.contained("the search for superseded states"):
+                self._work(ended)
+
+    def _work(self, ended: _Ended | None) -> None:
+        try:
+            if ended is not None:
+                self._follow(ended)
+            if self._removals is not None and time.monotonic() >= self._removals.due_at:
+                self._count(self._removals.make_room(time.monotonic()), "memory")
+        except (StoreError, OSError) as error:
+            if not self._closed:
+                self._faults.record("old states stay", f"{error!s:.300}")
+
+    def _follow(self, ended: _Ended) -> None:
+        """`Finish` of the model."""
+        turn, written, _ = ended
+        for position in turn.forks:
+            self._write(Note.FORK, ended, position)
+        for position in written[:-1]:
+            self._write(Note.PASSED, ended, position)
+        if not turn.resumed or not written:
+            return
+        if self._write(Note.CONTINUED, ended, turn.resumed):
+            self._write(Note.FORK, ended, turn.resumed)
+        previous = self._previous(ended)
+        # A tail's turn also records the state of the block before the tail, and several turns may share that block.
+        first = max(previous - previous % self._plan.order.tokens, turn.resumed - FARTHEST * self._unit)
+        passed = self._noted(Note.PASSED, ended, self._positions(first, turn.resumed))
+        for position in sorted({previous, *passed} - {0}):
+            self._supersede(ended, position)
+
+    def _previous(self, ended: _Ended) -> int:
+        """Where the previous turn has resumed, or 0."""
+        resumed = ended.turn.resumed
+        left, count = self._positions(resumed - FARTHEST * self._unit, resumed)[::-1], FIRST_QUESTION
+        while left:
+            if found := self._noted(Note.CONTINUED, ended, left[:count]):
+                return found[0]
+            left, count = left[count:], 2 * count
+        return 0
+
+    def _supersede(self, ended: _Ended, position: int) -> None:
+        """Windows overlap, so each block stays that a newer state or a fork needs."""
+        turn, reach = ended.turn, self._plan.looks_back
+        near = self._positions(position - reach + 1, min(position + reach, turn.resumed))
+        forks = self._noted(Note.FORK, ended, near)
+        staying = {turn.resumed, *turn.ends, *turn.forks, *forks}
+        needed = {name for one in staying for name in turn.state_at(one)}
+        names = [name for name in turn.state_at(position) if name not in needed]
+        shards = range(self._plan.num_shards)
+        by_shard = (self._keys.object_keys(shard=shard, names=names, epoch=ended.epoch) for shard in shards)
+        keys = list(dict.fromkeys(key for of_shard in by_shard for key in of_shard))  # copies have one key
+        if self._folder is not None:
+            self._count(sum(map(self._folder.supersede, keys)), "disk")
+        if self._removals is not None and keys:
+            not_yet = self._notes.keys(Note.FORK, turn, [one for one in near if one not in forks], ended.epoch)
+            self._removals.add(Superseded(keys, not_yet, since=time.monotonic()))
+
+    def _positions(self, first: int, stop: int) -> range:
+        """Where a hit can end, from `first` on and before `stop`."""
+        return range(max(self._unit, first + -first % self._unit), stop, self._unit)
+
+    def _write(self, note: Note, ended: _Ended, position: int) -> bool:
+        (key,) = self._notes.keys(note, ended.turn, [position], ended.epoch)
+        return self._notes.write(key)
+
+    def _noted(self, note: Note, ended: _Ended, positions: Sequence[int]) -> list[int]:
+        found = self._notes.exist(self._notes.keys(note, ended.turn, positions, ended.epoch))
+        return [position for position, is_there in zip(positions, found, strict=True) if is_there]
+
+    def _count(self, objects: int, tier: str) -> None:
+        if objects:
+            self._meter.add(metrics.SUPERSEDED, objects, tier)

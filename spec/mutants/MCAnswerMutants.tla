@@ -1,0 +1,9 @@
+-------------------------- MODULE MCAnswerMutants --------------------------
+(* Wrong versions of what kvledger decides in Answer; registry.toml says what they stand for. *)
+EXTENDS Answer
+
+PinNever == {}
+PinWhenTold == {"told"}
+Always == TRUE
+WithStepsInFlight == Scheduled
+=============================================================================
