@@ -173,6 +173,7 @@ def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
 
     # Each turn fills a further block, so the second turn supersedes a state.
     for source in ("own", "store"):
+        objects.remove("kvl")  # the store has room for one chat of the largest model
         chat = tokens(len(prompt))
         for _ in range(2):
             engine.ask(chat)
