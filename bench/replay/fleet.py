@@ -50,10 +50,6 @@ def replay(case: Case, arrivals: Sequence[Arrival], show: Callable[[int], None] 
         cluster = stack.enter_context(new_cluster(0, memory_bytes, flags))
         if case.side == KVLEDGER:
             cluster.start_owner(shared=True, store_owners=1)
-            stack.enter_context(on_store(cluster.master_address))
-        else:  # as by default, the in-tree connector keeps the store's memory in its ranks
-            share = memory_bytes // case.engines
-            stack.enter_context(on_store(cluster.master_address, mode="embedded", global_segment_size=share))
         client = stack.enter_context(closing(store_client(cluster.master_address)))
         settings: dict[str, Any] = {}
         if case.side == KVLEDGER:
@@ -63,10 +59,14 @@ def replay(case: Case, arrivals: Sequence[Arrival], show: Callable[[int], None] 
         if case.folder:
             settings["disk_dir"] = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
             settings["disk_size"] = OWN_BYTES + case.blocks * 2 * PAGE
-        engines = [
-            stack.enter_context(closing(ReplayEngine(case.side, arrivals, layout, _pass_time, **settings)))
-            for _ in range(case.engines)
-        ]
+        engines: list[ReplayEngine] = []
+        for _ in range(case.engines):
+            # As by default, the in-tree connector has the store's memory in a rank. A share of it would be too small.
+            owns_memory = case.side != KVLEDGER and not engines
+            own = {"mode": "embedded", "global_segment_size": memory_bytes} if owns_memory else {}
+            stack.enter_context(on_store(cluster.master_address, **own))
+            engine = ReplayEngine(case.side, arrivals, layout, _pass_time, **settings)
+            engines.append(stack.enter_context(closing(engine)))
         tally, chance, done, shown_at = Tally(), random.Random(0), 0, time.monotonic()
         for group in groups(arrivals):
             chosen = [chance.choice(engines) for _ in group]

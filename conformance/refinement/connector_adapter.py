@@ -148,7 +148,9 @@ class ConnectorAdapter(core.Adapter):
         """The real side, with a pin budget that the model's bound on jobs can close."""
         self.pins = core.TourPins(build.pin_budget(given["settings"], given["plan"]))
         self.ledger = given["ledger"] = build.make_ledger(given["settings"], given["plan"], pins=self.pins)
-        return SchedulerSide(**given)
+        side = SchedulerSide(**given)
+        side._uses = None  # noqa: SLF001 - as in adapter.py
+        return side
 
     def _table(self, request_id: str) -> SimpleNamespace:
         return SimpleNamespace(blocks=([self.pool.blocks[b] for b in self.tables.get(request_id, [])],))

@@ -89,7 +89,7 @@ def test_a_hit_that_a_window_shortens_leases_only_what_it_loads(make_world):
     names = list(group_names(plan, HASHES))
     whole, window = names[::2], names[1::2]
     hit, behind = world.put([*whole[:3], window[2]]), world.put(whole[3:])
-    behind |= world.put(window[:2])  # without probes, the scan for the hit's end leases these
+    world.put(window[:2])  # the scan for the hit's end stops before these older windows
     assert world.find(names, partial(WholeLookup, plan=plan, first=0)) == 6
     assert world.leased() == (hit if PROBES else hit | behind)
 

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import itertools
+import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -36,8 +37,8 @@ if TYPE_CHECKING:
 
 PROMPT = list(range(100, 120))
 """Five blocks. A hit has four of them at most: a token is always left to compute."""
-NOTES = 1000
-"""Keys of this group and above are notes, not blocks."""
+NOTE = re.compile(r"@g100\d@")
+"""In the key of a note, which is no block."""
 SHAPE = Shape(num_blocks=33, max_model_len=64, max_num_seqs=8, max_num_batched_tokens=64, load_failures="fail")
 
 
@@ -146,7 +147,7 @@ class LiveEngine(Engine):
         namespace = self.connector.snapshot()["namespace"]
         space = KeySpace(namespace=namespace, cache_prefix=self.cache_prefix, format=self.format, secrets=self.secrets)
         start = space.prefix().removesuffix("@")
-        return [k for k in list_keys(self.store.metrics_port) if k.startswith(start) and parse_key(k).group < NOTES]
+        return [k for k in list_keys(self.store.metrics_port) if k.startswith(start) and not NOTE.search(k)]
 
     def hash_in(self, key: str) -> bytes:
         """vLLM's hash of the block of a key. With a secret it is empty if no request of this engine has had that block."""

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from bench.connectors import new_cluster, on_store
-from bench.harness import KVLEDGER, SIDES, Options
+from bench.harness import IN_TREE, KVLEDGER, SIDES, Options
 from bench.replay import caches, cost, fleet, runs
 from bench.replay.engine import POOL_BLOCKS, ReplayEngine, Scaled, Tally
 from bench.replay.models import MODELS
@@ -50,6 +50,10 @@ def test_a_prompt_that_is_longer_than_the_usual_cache_has_room_for_its_states(mo
     arrivals = [Arrival(turn, range(POOL_BLOCKS + turn), 0) for turn in range(2)]
     case = fleet.Case(side=KVLEDGER, model=model, blocks=4 * POOL_BLOCKS, engines=1)
     assert fleet.replay(case, arrivals).hits == POOL_BLOCKS
+
+
+def test_the_in_tree_connector_starts_on_the_smallest_store():
+    assert fleet.replay(fleet.Case(side=IN_TREE, model="llama", blocks=1, engines=2), ARRIVALS).hits == LONG + 3
 
 
 @pytest.mark.deep
