@@ -44,6 +44,16 @@ class Layout:
         return kv_memory(shape, blocks_first=self.blocks_first)
 
 
+class _LoneState(int):
+    """`compat.STATE` for a layer with a cache group of its own. Equal windows would be one group."""
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or (type(other) is int and other == compat.STATE)
+
+    def __hash__(self) -> int:
+        return id(self)
+
+
 @dataclass(frozen=True, slots=True)
 class Scaled:
     """The KV memory of a model's proportions: one layer of full attention, and as many other layers as a prompt's end weighs."""
@@ -51,6 +61,8 @@ class Scaled:
     model: Model
     real_kv: bool = False
     """Whether the blocks hold the KV of a real model, as compression needs."""
+    equal_groups: bool = False
+    """One layer in each cache group, which is slow. The in-tree connector stores each block at the size of the largest group."""
     object_bytes = 8 * SCALED_CELL * BLOCK + 64
     """A block of full attention, with room for a checksum."""
     step_tokens = 8 * STEP_TOKENS
@@ -63,7 +75,10 @@ class Scaled:
         window = model.window // SHRINK if model.window else compat.STATE
         others = model.blocks_in(model.end_mib) // max(1, model.window // BLOCK_TOKENS)
         layers = tuple(f"layer{i}" for i in range(1 + others))
-        return {"layers": layers, "cell_floats": SCALED_CELL, "windows": (None, *[window] * others) if others else ()}
+        windows = [window] * others
+        if self.equal_groups:  # a window that is a few tokens shorter has the same blocks
+            windows = [window - i if model.window else _LoneState(compat.STATE) for i in range(others)]
+        return {"layers": layers, "cell_floats": SCALED_CELL, "windows": (None, *windows) if others else ()}
 
     def memory(self, shape: compat.Shape) -> Any:
         places = shape.places_of(0)
@@ -89,9 +104,12 @@ class Tally:
 
 
 def shape_for(arrivals: Sequence[Arrival], layout: Layout | Scaled) -> compat.Shape:
-    """An engine that has room for each of the requests. A window needs the blocks of two steps beside the prompt's blocks."""
+    """An engine that has room for each of the requests. A window needs two steps' blocks beside the prompt's blocks."""
     longest = max(len(one.blocks) + one.output_tokens // BLOCK_TOKENS for one in arrivals) + 2
-    blocks = max(POOL_BLOCKS, longest + 2 * layout.step_tokens // BLOCK + 8)
+    sliding = {window for window in layout.fields.get("windows", ()) if window is not None}
+    beside = 2 * layout.step_tokens // BLOCK + 8
+    further_groups = sum(beside if window else 4 for window in list(sliding)[1:])
+    blocks = max(POOL_BLOCKS, longest + beside) + further_groups
     return compat.Shape(
         num_blocks=blocks,
         block_size=BLOCK,

@@ -42,7 +42,7 @@ class Case:
 
 def replay(case: Case, arrivals: Sequence[Arrival], show: Callable[[int], None] = lambda _: None) -> Tally:
     """Each request goes to an engine by chance. `show` hears how many requests are done."""
-    layout = Scaled(MODELS[case.model], real_kv=case.compression)
+    layout = Scaled(MODELS[case.model], real_kv=case.compression, equal_groups=case.side != KVLEDGER)
     memory_bytes = MEMORY_BESIDE_FOLDER if case.folder else max(SMALLEST_SEGMENT, case.blocks * layout.object_bytes)
     check_segment(memory_bytes, source="the replay; choose smaller --sizes")
     flags = [] if case.folder else [f"--default_kv_lease_ttl={round(LEASE_S * 1000)}"]
@@ -51,20 +51,12 @@ def replay(case: Case, arrivals: Sequence[Arrival], show: Callable[[int], None] 
         if case.side == KVLEDGER:
             cluster.start_owner(shared=True, store_owners=1)
         client = stack.enter_context(closing(store_client(cluster.master_address)))
-        settings: dict[str, Any] = {}
-        if case.side == KVLEDGER:
-            settings["master_http"] = f"127.0.0.1:{cluster.metrics_port}"
-        if case.compression:
-            settings["compression"] = "zstd"
-        if case.folder:
-            settings["disk_dir"] = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
-            settings["disk_size"] = OWN_BYTES + case.blocks * 2 * PAGE
-        engines: list[ReplayEngine] = []
-        for _ in range(case.engines):
-            # As by default, the in-tree connector has the store's memory in a rank. A share of it would be too small.
-            owns_memory = case.side != KVLEDGER and not engines
-            own = {"mode": "embedded", "global_segment_size": memory_bytes} if owns_memory else {}
-            stack.enter_context(on_store(cluster.master_address, **own))
+        settings = _settings(
+            case, cluster.metrics_port, stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
+        )
+        engines = []
+        for number in range(case.engines):
+            stack.enter_context(on_store(cluster.master_address, **_memory_of(case, number, memory_bytes)))
             engine = ReplayEngine(case.side, arrivals, layout, _pass_time, **settings)
             engines.append(stack.enter_context(closing(engine)))
         tally, chance, done, shown_at = Tally(), random.Random(0), 0, time.monotonic()
@@ -82,6 +74,22 @@ def replay(case: Case, arrivals: Sequence[Arrival], show: Callable[[int], None] 
         if case.side == KVLEDGER:
             tally.declined = sum(engine.connector.snapshot()["loads_declined"] for engine in engines)
     return tally
+
+
+def _settings(case: Case, metrics_port: int, folder: str) -> dict[str, Any]:
+    settings: dict[str, Any] = {}
+    if case.side == KVLEDGER:
+        settings["master_http"] = f"127.0.0.1:{metrics_port}"
+    if case.compression:
+        settings["compression"] = "zstd"
+    if case.folder:
+        settings |= {"disk_dir": folder, "disk_size": OWN_BYTES + case.blocks * 2 * PAGE}
+    return settings
+
+
+def _memory_of(case: Case, engine: int, memory_bytes: int) -> dict[str, Any]:
+    """As by default, the in-tree connector has the store's memory in a rank. A share for each engine could be too small."""
+    return {"mode": "embedded", "global_segment_size": memory_bytes} if case.side != KVLEDGER and not engine else {}
 
 
 def _pass_time(tokens: int) -> None:

@@ -55,7 +55,7 @@ def test_a_hit_is_as_long_as_vllms_own(report):
 
 def test_a_third_turn_hits_what_it_hits_in_vllms_own_cache(report):
     own, loaded = report["third_turn_own"], report["third_turn_store"]
-    assert own["hit_tokens"] > report["own_hit"]["hit_tokens"]
+    assert own["hit_tokens"] >= report["own_hit"]["hit_tokens"]
     assert loaded == own | {"loaded": True, "wrong": []}
 
 

@@ -171,15 +171,16 @@ def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
     answers["lost_object"] = engine.ask(prompt + tokens(TURN_TOKENS), before_load=lose_one_object)
     engine.forget()  # it fails if the failed load still holds blocks
 
-    # Each turn fills a further block, so the second turn supersedes a state.
+    # Each turn fills a further block. Only the third turn loads, because kvledger declines a fourth slow load.
+    is_too_long = len(prompt) + 2 * engine.block_size >= model.config.model_config.max_model_len
     for source in ("own", "store"):
         objects.remove("kvl")  # the store has room for one chat of the largest model
-        chat = tokens(len(prompt))
+        chat = tokens(len(prompt) - engine.block_size * is_too_long)
         for _ in range(2):
             engine.ask(chat)
             chat += tokens(engine.block_size)
-            if source == "store":
-                engine.forget()
+        if source == "store":
+            engine.forget()
         answers[f"third_turn_{source}"] = engine.ask(chat)
     return {"stored": stored} | {name: dataclasses.asdict(answer) for name, answer in answers.items()}
 

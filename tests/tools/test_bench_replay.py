@@ -56,6 +56,18 @@ def test_the_in_tree_connector_starts_on_the_smallest_store():
     assert fleet.replay(fleet.Case(side=IN_TREE, model="llama", blocks=1, engines=2), ARRIVALS).hits == LONG + 3
 
 
+@pytest.mark.parametrize("model", ["qwen3.5", "gemma-4"])
+@pytest.mark.parametrize("side", SIDES)
+def test_a_store_holds_as_many_hybrid_prompts_for_both_connectors(side, model):
+    """Four chats take half of the store. With each block at the size of a state, they would not fit."""
+    arrivals = [
+        Arrival(4 * turn + chat, range(1000 * chat, 1000 * chat + 250 + turn), 0)
+        for turn in (0, 1)
+        for chat in range(4)
+    ]
+    assert fleet.replay(fleet.Case(side=side, model=model, blocks=2400, engines=2), arrivals).hits == 4 * 250
+
+
 @pytest.mark.deep
 def test_a_store_with_room_for_all_blocks_reaches_all_possible_hits():
     found = runs.run(Trace("three", ARRIVALS), replace(QUIET, models=("llama",), against="HEAD"))
