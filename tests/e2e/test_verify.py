@@ -119,13 +119,13 @@ def named(report):
 
 
 def test_fault_a_bit_a_state_and_two_swapped_blocks_of_one_rank_are_named(start, model):
-    """Both ranks hold the same KV head, so the other rank has the right bytes. The fourth prompt has no fault."""
+    """Both ranks hold the same KV head, so the other rank has the right bytes. The last two prompts have no fault."""
     attention, state = "model.layers.2.self_attn.attn", "model.layers.4.linear_attn"
     faults = f"flip_bit:{attention} flip_bit:{state} swap_blocks:{attention}"
 
     code, report = outcome(start(model, "-tp", "2", *ENGINE, WITH_WRONG_BYTES, KVLEDGER_TEST_FAULTS=faults))
 
-    assert (code, report["verdict"], report["faults"], len(report["prompts"])) == (1, "fail", {}, 4), report
+    assert (code, report["verdict"], report["faults"], len(report["prompts"])) == (1, "fail", {}, 5), report
     assert named(report) == {
         "shortest hit": [("memory", 1, attention, [0])],
         "ends with a block": [("memory", 1, state, [0])],
