@@ -130,6 +130,12 @@ class Settings:
         "address it uses the local store. Set it to share between hosts. Write `OLD to NEW`, with two addresses, "
         "while you replace a store.",
     )
+    start_without_store: bool = _setting(
+        False,
+        config_values.flag,
+        "The engine starts although its master does not answer, and joins the store later. Turn it on where an outage "
+        "of the store must not stop new engines.",
+    )
     metadata_server: str = _setting(
         config_values.P2P_HANDSHAKE,
         config_values.metadata_server,
