@@ -10,7 +10,7 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.protocol import RankLedger
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.saves import Saves
-from kvledger.worker.transfer.staged_save import StagedSave
+from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger_conformance.suite import machines, targets
 from kvledger_conformance.suite.driver import replay
 from kvledger_conformance.suite.properties import CONTRACT, PROPERTIES, Impossible

@@ -15,8 +15,8 @@ from kvledger.worker.fence import Fence
 from kvledger.worker.memory.checksum import KeyedChecksum
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
-from kvledger.worker.transfer import staged_threads
-from kvledger.worker.transfer.into_blocks import BlockWriter
+from kvledger.worker.transfer.load.into_blocks import BlockWriter
+from kvledger.worker.transfer.threads import staged as staged_threads
 from tests.gpu import scenarios
 from tests.support.ranks import LAYERS, OBJECT_BYTES, SHAPE, make_caches
 from tests.support.secret_files import FIRST

@@ -137,7 +137,7 @@ def test_the_retries_of_some_cache_groups_leave_the_next_group_its_time(rank, mo
     slept, allowed, wait = [], [], selftest.wait
     monkeypatch.setattr(selftest, "time", SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append))
     monkeypatch.setattr(selftest, "wait", lambda calls, timeout_s: allowed.append(timeout_s) or wait(calls, 30))
-    layouts = rank.threads.save.context.layouts
+    layouts = rank.threads.save.context.objects.layouts
     for group in (1, 2):
         monkeypatch.setitem(layouts, group, layouts[0])
     failing_first_rows(rank, math.inf)

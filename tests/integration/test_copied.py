@@ -14,7 +14,7 @@ BLOCKS = [0, 1, 2, 3]
 
 def hold_copies(rank: Rank, block: int) -> Gate:
     """Hold the rank's copy of this block before the copy begins."""
-    gate, (one_pass,) = Gate(), rank.threads.save.context.one_pass.values()
+    gate, (one_pass,) = Gate(), rank.threads.save.context.objects.one_pass.values()
     save = one_pass.save
 
     def held(blocks: list[int], *rest: Any) -> None:

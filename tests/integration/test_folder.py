@@ -252,7 +252,7 @@ def test_files_are_not_touched_until_a_loaded_request_has_had_time_for_its_first
     engine, touched, touch = with_folder(), [], Folder.touch
     keepers = [rank.connector.rank_side.keeper for rank in engine.ranks]
     monkeypatch.setattr(Folder, "touch", lambda self, key: touched.append(key) or touch(self, key))
-    monkeypatch.setattr("kvledger.worker.transfer.file_writes.LONGEST_PAUSE_S", 60.0)
+    monkeypatch.setattr("kvledger.worker.transfer.keeper.file_writes.LONGEST_PAUSE_S", 60.0)
     monkeypatch.setattr("kvledger.worker.side.AFTER_LOAD_S", 60.0)
     assert engine.serve("hit", PROMPT[: HIT + 1]) == HIT  # this request saves nothing
     assert not keepers[0].wait_idle(0.3)

@@ -20,7 +20,7 @@ from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import running_local_store, used_bytes
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
-from kvledger.worker.transfer.staged_save import PIECE_BYTES
+from kvledger.worker.transfer.save.staged import PIECE_BYTES
 from tests.support.processes import wait_until
 from tests.support.ranks import Rank, job, same_block
 

@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 
 from harness.cluster import running_master
 from kvledger.cli.app import app
+from kvledger.worker.memory.staging import Motion
 from tests.integration.test_shared_memory import frozen
 from tests.support.live import live_engine
 from tests.support.processes import wait_until
@@ -95,12 +96,17 @@ def test_one_engine_uses_the_memory_of_all_hosts(cluster):
     engine = cluster.engine(1)
     rank, size = engine.ranks[0].connector.rank_side.threads.save, 64 << 10
     keys, pointer = [f"key{number}" for number in range(600)], rank.staging.take(1, 5).pointer(0)
-    owners = rank.context.placement.owners(b"home", "")
+    owners = rank.context.store.calls.placement.owners(b"home", "")
     assert owners[0].startswith("127.0.0.2:")
-    assert rank.context.put(keys, [pointer] * 600, [[size]] * 600, keep=False, owners=owners) == [0] * 600
+    assert (
+        rank.context.store.calls.put(keys, [pointer] * 600, [[size]] * 600, [Motion()] * 600, keep=False, owners=owners)
+        == [0] * 600
+    )
     assert len({place.endpoint for place in engine.clients["rank0"].locate(keys)}) == 2
     homes = (bytes([number]) for number in range(256))
-    wait_until(lambda: rank.context.placement.owners(next(homes), "")[0].startswith("127.0.0.3:"), pause_s=0.2)
+    wait_until(
+        lambda: rank.context.store.calls.placement.owners(next(homes), "")[0].startswith("127.0.0.3:"), pause_s=0.2
+    )
 
 
 def test_show_describes_the_store_of_this_host_and_a_second_store_says_that_it_shares_nothing(cluster, tmp_path):

@@ -254,7 +254,7 @@ def broken_copy(name: str) -> Callable[[Rank], None]:
     """The local copy of that name raises. Only PyTorch's copies need memory, as on a GPU."""
 
     def breaks(rank: Rank) -> None:
-        layout = rank.threads.save.context.layouts[0]
+        layout = rank.threads.save.context.objects.layouts[0]
         layout.via_buffer = True
         setattr(layout, name, Mock(side_effect=OOM))
 

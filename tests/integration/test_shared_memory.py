@@ -32,7 +32,7 @@ from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.settings.config import load_settings
 from kvledger.worker.build import share_memory
-from kvledger.worker.transfer import staged_threads
+from kvledger.worker.transfer.threads import staged as staged_threads
 from tests.support import ranks
 from tests.support.processes import wait_until
 from tests.support.ranks import OBJECT_BYTES, job, same_block
@@ -203,10 +203,10 @@ def test_only_an_object_that_has_changed_comes_over_tcp(local, monkeypatch, lost
     monkeypatch.setattr(staged_threads, "PIECE_BYTES", 4 * OBJECT_BYTES)
     writer, reader, blocks = local(seed=1), local(staging_bytes="2MiB"), [5, 2, 7, 1]
     for context in (rank.side.threads.save.context for rank in (writer, reader)):
-        context.layouts[0].via_buffer = path == "as on a GPU"
-        assert context.one_pass
+        context.objects.layouts[0].via_buffer = path == "as on a GPU"
+        assert context.objects.one_pass
         if path == "without the loop":
-            context.one_pass.clear()
+            context.objects.one_pass.clear()
     writer.move(Kind.STORE)
     locate = reader.client.locate
 

@@ -126,7 +126,7 @@ sys.exit(not right)
 
 def test_a_rank_of_0_2_and_a_rank_that_copies_in_one_pass_hit_each_others_objects(store, make_rank, tmp_path):
     rank = make_rank(KeySpace(namespace="both", heads=Heads(2, 1)), seed=1)
-    assert rank.threads.save.context.one_pass
+    assert rank.threads.save.context.objects.one_pass
     assert rank.run(job(1, Kind.STORE, [0, 1], [0, 1]))[0].result is Result.DONE
     unpack("1a1d6a3", tmp_path)
     command = [sys.executable, "-c", RANK_OF_0_2, store.master_address]

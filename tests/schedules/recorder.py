@@ -18,10 +18,10 @@ from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.private_rows import PrivateRows
 from kvledger.worker.memory.staging import StagingArea
-from kvledger.worker.transfer import decode
-from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer import codec
+from kvledger.worker.transfer.load.loads import StagedLoad
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
-from kvledger.worker.transfer.staged_save import StagedSave
+from kvledger.worker.transfer.save.staged import StagedSave
 from tests.schedules.store import KV_BYTES, block_of, kv
 
 JUNK, SHARED_MEMORY = -1, 0
@@ -87,7 +87,7 @@ class Recorder:
             (CacheLayout, "clear", self._clear),
         ):
             exits.enter_context(around(owner, name, wrapper))
-        exits.enter_context(mock.patch.object(decode, "open_object", functools.partial(self._open, decode.open_object)))
+        exits.enter_context(mock.patch.object(codec, "open_object", functools.partial(self._open, codec.open_object)))
 
     @property
     def _thread(self):

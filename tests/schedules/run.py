@@ -31,8 +31,9 @@ from kvledger.worker.memory import staging
 from kvledger.worker.memory.copy_loop import CopyLoop, Unusable, compiled_loop
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
-from kvledger.worker.transfer import staged_save
-from kvledger.worker.transfer.staged_threads import StagedThreads
+from kvledger.worker.transfer.save import staged as staged_save
+from kvledger.worker.transfer.threads.staged import StagedThreads
+from kvledger.worker.transfer.tiers.folder import FolderTier
 from tests.schedules.folder import Folder
 from tests.schedules.recorder import ROWS_PER_AREA, Recorder, Silent, around
 from tests.schedules.store import (
@@ -49,8 +50,9 @@ from tests.schedules.store import (
 )
 from tests.schedules.turns import Turns
 
-IN_TRANSFER = """base direct_save direct_threads folder_threads from_folder from_shared_memory from_store into_blocks load_queue
-load_tier load_times loads locations locked_ledger send_queue silence staged_save staged_threads threads"""
+IN_TRANSFER = """base load.into_blocks load.loads load.pieces load.queue load_times locked_ledger save.direct save.send_queue
+save.staged threads.base threads.direct threads.folder threads.staged tiers.folder tiers.locations tiers.shared tiers.silence
+tiers.store"""
 ELSEWHERE = """background local_store.memory_server local_store.shared_memory worker.memory.one_pass worker.memory.sealing
 worker.memory.staging worker.side"""
 CONCURRENT = [*ELSEWHERE.split(), *(f"worker.transfer.{name}" for name in IN_TRANSFER.split())]
@@ -90,7 +92,8 @@ class Forward(Fence):
 
 
 def _threads_with(folder, settings, context, *arguments):
-    return StagedThreads(settings, replace(context, folder=folder), *arguments)
+    tier = FolderTier(folder, context.store.calls, settings.silence_timeout_s)
+    return StagedThreads(settings, replace(context, folder=tier), *arguments)
 
 
 class Run:

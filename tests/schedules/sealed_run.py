@@ -10,8 +10,8 @@ import numpy as np
 from kvledger.keys import OLD_SECRET
 from kvledger.protocol import Kind
 from kvledger.worker.memory import private_rows, sealing
-from kvledger.worker.transfer import decode
-from kvledger.worker.transfer.from_shared_memory import SharedSource
+from kvledger.worker.transfer import codec
+from kvledger.worker.transfer.tiers.shared import SharedSource
 from tests.schedules.recorder import around
 from tests.schedules.run import EARLIER_OWNER, LATER_OWNER, MODES, Run
 from tests.schedules.sealed_store import SealedStore
@@ -55,7 +55,7 @@ class SealedRun(Run):
     def _patches(self):
         yield from super()._patches()
         yield mock.patch.object(private_rows, "PRIVATE_BYTES", self.rng.randint(1, self.batch_rows) * self.row_bytes)
-        yield mock.patch.object(decode, "unseal", self._unseal)
+        yield mock.patch.object(codec, "unseal", self._unseal)
         yield around(SharedSource, "in_place", self._in_place)
 
     def _unseal(self, secret, key, sealed, plain):

@@ -191,7 +191,7 @@ class LiveEngine(Engine):
     def _read(self, key: str, buffer: torch.Tensor, size: int) -> bool:
         """Whether `buffer` now begins with the plain object, and the object has this size."""
         from kvledger.worker.memory.sealing import SEAL_BYTES
-        from kvledger.worker.transfer.decode import open_object
+        from kvledger.worker.transfer.codec import open_object
 
         reader = self.clients["rank0"]._inner
         if not self.secrets:

@@ -11,7 +11,7 @@ from harness.ranks import BareRank
 from kvledger.local_store.attachment import LocalStore
 from kvledger.protocol import Job, Kind
 from kvledger.settings.config import Settings, load_settings
-from kvledger.worker.transfer.threads import LOAD_THREADS
+from kvledger.worker.transfer.threads.base import LOAD_THREADS
 from tests.support.clients import connect
 
 BLOCKS = 12

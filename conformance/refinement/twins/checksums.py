@@ -6,11 +6,10 @@ from msgspec.structs import replace
 
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger.worker.memory.checksum import ALL_BITS, KeyedChecksum
-from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.decode import decode
-from kvledger.worker.transfer.into_blocks import check_rows
-from kvledger.worker.transfer.load_batch import Batch
-from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer.batch import Batch
+from kvledger.worker.transfer.codec import check_rows, decode
+from kvledger.worker.transfer.load.loads import StagedLoad
+from kvledger.worker.transfer.objects import RankObjects
 
 CHECKSUM_PATCHES: dict[str, Patch] = {}
 
@@ -18,14 +17,14 @@ CHECKSUM_PATCHES: dict[str, Patch] = {}
 @named_patch(CHECKSUM_PATCHES, "checksum-without-key")
 def checksum_without_key() -> Iterator[Swap]:
     """The checksum does not cover the key."""
-    yield RankContext, "block_keys", lambda _self, _job, positions: [""] * len(positions)
+    yield RankObjects, "block_keys", lambda _self, _job, positions: [""] * len(positions)
 
 
 @named_patch(CHECKSUM_PATCHES, "checksum-without-epoch")
 def checksum_without_epoch() -> Iterator[Swap]:
     """The checksum covers the block hash, but not the epoch."""
-    block_keys = RankContext.block_keys
-    yield RankContext, "block_keys", lambda self, job, positions: block_keys(self, replace(job, epoch=""), positions)
+    block_keys = RankObjects.block_keys
+    yield RankObjects, "block_keys", lambda self, job, positions: block_keys(self, replace(job, epoch=""), positions)
 
 
 @named_patch(CHECKSUM_PATCHES, "checksum-without-heads")
@@ -46,12 +45,12 @@ def checked_after_use() -> Iterator[Swap]:
     """A load fills its blocks and counts them as loaded. The check comes later, and can only remove the object."""
 
     def late(self: StagedLoad, batch: Batch) -> None:
-        whole = list(decode(batch, self._store.read(batch)))
+        whole = list(decode(batch, self.context.store.read(batch)))
         self._writer.fill(batch, whole)
         outcome = batch.run.outcome
         outcome.prove(whole)
-        result, right = outcome.result, check_rows(self.context, batch, whole, settled=True)
-        self._store.reject(batch, [position for position in whole if position not in right])
+        result, right = outcome.result, check_rows(self.context.objects, batch, whole, settled=True)
+        self.context.store.reject(batch, [position for position in whole if position not in right])
         outcome.result = result
 
     yield StagedLoad, "_load_by_get", late

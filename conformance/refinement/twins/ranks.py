@@ -10,8 +10,8 @@ from kvledger.mooncake import client as mooncake_client
 from kvledger.protocol import Job, Kind, Ledger, RankLedger, Report, Result
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.side import RankSide, StepResults
-from kvledger.worker.transfer.base import JobRun
-from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer.batch import JobRun
+from kvledger.worker.transfer.load.loads import StagedLoad
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 
 RANK_PATCHES: dict[str, Patch] = {}
@@ -141,9 +141,9 @@ def unloaded_reported_good() -> Iterator[Swap]:
     """A load starts at another block on each rank; of one that fails only the failed group is reported."""
 
     def move(self: StagedLoad, run: JobRun) -> None:
-        (group,) = self.context.object_groups(run.job)
+        (group,) = self.context.objects.object_groups(run.job)
         positions = list(group.positions)
-        turn = self.context.rank % len(positions)
+        turn = self.context.objects.rank % len(positions)
         failed, of_piece = set[int](), set(run.outcome.unproven)
         for position in positions[turn:] + positions[:turn]:
             if not failed:

@@ -9,11 +9,12 @@ from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from kvledger.protocol import Breaker, Job, RankLedger, Result
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.staging import StagingArea
-from kvledger.worker.transfer.context import ObjectGroup, RankContext
-from kvledger.worker.transfer.into_blocks import BlockWriter
-from kvledger.worker.transfer.load_batch import Batch
-from kvledger.worker.transfer.send_queue import SaveProgress, SlotBatch
-from kvledger.worker.transfer.staged_save import StagedSave
+from kvledger.worker.transfer.batch import Batch
+from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.load.into_blocks import BlockWriter
+from kvledger.worker.transfer.objects import ObjectGroup
+from kvledger.worker.transfer.save.send_queue import SaveProgress, SlotBatch
+from kvledger.worker.transfer.save.staged import StagedSave
 
 STAGING_PATCHES: dict[str, Patch] = {}
 
@@ -114,7 +115,8 @@ def late_put_forgotten() -> Iterator[Swap]:
     end = StagedSave._end
 
     def forget(self: StagedSave, batch: SlotBatch, result: Result) -> None:
-        batch.moving = False
+        while batch.slot.motion.goes_on:
+            batch.slot.motion.end()
         end(self, batch, result)
 
     yield StagedSave, "_end", forget

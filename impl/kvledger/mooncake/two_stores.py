@@ -21,7 +21,7 @@ class TwoStores(ForwardingClient):
         self.new = new
         self.old = old
         self.loads_store = loads_store
-        """Whether loads put what they read from the old store (`worker/transfer/upgrade.py`)."""
+        """Whether loads put what they read from the old store (`worker/transfer/load/upgrade.py`)."""
 
     def count_faults_in(self, faults: Faults) -> None:
         self.new.count_faults_in(faults)

@@ -188,7 +188,9 @@ SHARED_BYTES = _metric(
 
 LANE_UP = _metric(Type.GAUGE, "lane_up", "1 while the thread works; 0: its jobs are dropped", "rank", "lane")
 BREAKER_OPEN = _metric(Type.GAUGE, "breaker_open", "1 while the store is left alone after failures", "rank", "breaker")
-STORE_JOINED = _metric(Type.GAUGE, "store_joined", "0 until an engine that began without its store has joined it", "rank")
+STORE_JOINED = _metric(
+    Type.GAUGE, "store_joined", "0 until an engine that began without its store has joined it", "rank"
+)
 FAULTS = _metric(
     Type.COUNTER,
     "faults_total",

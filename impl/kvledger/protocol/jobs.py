@@ -147,7 +147,7 @@ class Report(Struct, frozen=True, gc=False):
 
 
 class Use(Struct, frozen=True, gc=False):
-    """A request has used these blocks, in this order. A hint for the folder (`worker/transfer/keeper.py`)."""
+    """A request has used these blocks, in this order. A hint for the folder (`worker/transfer/keeper/errands.py`)."""
 
     epoch: str
     names: tuple[bytes, ...]

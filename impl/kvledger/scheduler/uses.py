@@ -1,4 +1,4 @@
-"""Passes on what each request has used: to the ranks for the folder (`worker/transfer/keeper.py`), and to the superseder.
+"""Passes on what each request has used: to the ranks for the folder (`worker/transfer/keeper/errands.py`), and to the superseder.
 
 A request counts when it ends, whether its blocks came from vLLM's own cache, from the store, or were computed. It waits for the
 saves that are open then. Otherwise the files of its last blocks would be newer than the files of its first blocks, and an old

@@ -28,7 +28,7 @@ from kvledger.settings.config import Settings
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 from kvledger.worker.fence import Fence
 from kvledger.worker.side import RankSide
-from kvledger.worker.transfer.threads import load_threads
+from kvledger.worker.transfer.threads.base import load_threads
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig

@@ -23,8 +23,8 @@ from kvledger.times import BLOCK_TEST_TIMEOUT_S, DEAD_OWNER_S
 from kvledger.worker.memory.gpudirect import choose_flush
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.staging import Slot, StagingArea
-from kvledger.worker.transfer.context import ObjectGroup
-from kvledger.worker.transfer.threads import TransferThreads
+from kvledger.worker.transfer.objects import ObjectGroup
+from kvledger.worker.transfer.threads.base import TransferThreads
 
 logger = logging.getLogger(__name__)
 
@@ -56,14 +56,14 @@ def check_round_trip(
         StoreError: a transfer failed, took too long, or changed bytes. Bytes may still move, so the rank must not start.
     """
     context = threads.save.context
-    if context.device.type not in ("cpu", "cuda"):
+    if context.objects.device.type not in ("cpu", "cuda"):
         logger.warning(
             "kvledger rank %d: no self-test on %s; if staged transfers fail there, set transfer_mode to 'direct'",
-            context.rank,
-            context.device,
+            context.objects.rank,
+            context.objects.device,
         )
         return 0
-    layouts = context.layouts.values()
+    layouts = context.objects.layouts.values()
     blocks = 0
     for layout in layouts:
         deadline = time.monotonic() + timeout_s
@@ -90,7 +90,7 @@ class _RoundTrip:
         self._context = threads.save.context
         self._direct = threads.loads[0].touches_blocks
         self._layout = layout
-        self._group = ObjectGroup((), layout, self._context.checksum)
+        self._group = ObjectGroup((), layout, self._context.objects.checksum)
         self._protocol = protocol
         self._deadline = deadline
         self._blocks: list[int] = []
@@ -112,7 +112,7 @@ class _RoundTrip:
                 self._remove()
 
     def _choose_keys(self) -> None:
-        prefix = f"{self._context.key_space.prefix()}{MARK}{secrets.token_hex(8)}"
+        prefix = f"{self._context.objects.key_space.prefix()}{MARK}{secrets.token_hex(8)}"
         self._keys = [f"{prefix}-{block}" for block in self._blocks]
 
     def _store_and_load(self, out: Slot, back: Slot) -> int:
@@ -130,7 +130,7 @@ class _RoundTrip:
         if not loaded:
             logger.warning(
                 "kvledger rank %d: the store kept no block of the self-test, so transfers are untested; is the store full?",
-                self._context.rank,
+                self._context.objects.rank,
             )
         return len(loaded)
 
@@ -153,14 +153,16 @@ class _RoundTrip:
         if owed > 0:
             logger.warning(
                 "kvledger rank %d: the self-test reaches only some memory owners, so most stores will fail; %s",
-                self._context.rank,
+                self._context.objects.rank,
                 UNREACHABLE,
             )
         return [row for row, code in enumerate(codes) if code == 0]
 
     def _put(self, slot: Slot) -> list[int]:
         self._group.checksum.write(self._objects(slot), self._keys)
-        codes = list(self._move("put", self._context.client.put, slot, list(range(len(self._keys)))).values())
+        codes = list(
+            self._move("put", self._context.store.calls.client.put, slot, list(range(len(self._keys)))).values()
+        )
         for code in codes:
             if code not in (0, Code.TRANSFER_FAIL) and not is_no_space(code):
                 raise self._failure("put", code, remedy_for(code))
@@ -168,7 +170,7 @@ class _RoundTrip:
 
     def _load(self, slot: Slot, rows: list[int]) -> list[int]:
         """Returns the rows that arrived."""
-        codes = self._move("get", self._context.client.get, slot, rows)
+        codes = self._move("get", self._context.store.calls.client.get, slot, rows)
         for code in codes.values():
             if code != self._group.object_bytes and not _is_evicted(code):
                 raise self._failure("get", code if code < 0 else None, remedy_for(code))
@@ -182,7 +184,7 @@ class _RoundTrip:
     def _remove(self) -> None:
         """A failure is only logged: it must not hide an earlier error, and the master evicts the objects some day."""
         try:
-            codes = self._call("remove", lambda: self._context.client.remove(self._keys))
+            codes = self._call("remove", lambda: self._context.store.calls.client.remove(self._keys))
             problems = [describe(code) for code in codes if code not in (0, Code.OBJECT_NOT_FOUND)]
         except StoreError as error:
             problems = [str(error)]
@@ -222,7 +224,7 @@ class _RoundTrip:
         return rows
 
     def _failure(self, step: str, code: int | None, remedy: str) -> StoreError:
-        batch = f"rank {self._context.rank}, {len(self._blocks)} blocks of {self._layout.object_bytes} bytes"
+        batch = f"rank {self._context.objects.rank}, {len(self._blocks)} blocks of {self._layout.object_bytes} bytes"
         advice = ". If `kvledger doctor` passes, set transfer_mode to 'staged'" if self._direct else ""
         return StoreError(f"self-test ({step})", code, f"{batch}: {remedy}{advice}")
 

@@ -39,15 +39,20 @@ from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.sampling import since, take_sample
-from kvledger.worker.transfer.context import RANGES_PER_CALL, RankContext
-from kvledger.worker.transfer.direct_threads import DirectThreads
-from kvledger.worker.transfer.keeper import FolderKeeper
+from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.keeper.errands import FolderKeeper
 from kvledger.worker.transfer.load_times import LoadTimes
-from kvledger.worker.transfer.locations import Locations
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
-from kvledger.worker.transfer.silence import Silence
-from kvledger.worker.transfer.staged_threads import StagedThreads
-from kvledger.worker.transfer.threads import LOAD_THREADS, TransferThreads, running_jobs
+from kvledger.worker.transfer.objects import RankObjects
+from kvledger.worker.transfer.threads.base import LOAD_THREADS, TransferThreads, running_jobs
+from kvledger.worker.transfer.threads.direct import DirectThreads
+from kvledger.worker.transfer.threads.staged import StagedThreads
+from kvledger.worker.transfer.tiers.calls import RANGES_PER_CALL, StoreCalls
+from kvledger.worker.transfer.tiers.folder import FolderTier
+from kvledger.worker.transfer.tiers.locations import Locations
+from kvledger.worker.transfer.tiers.shared import SharedTier
+from kvledger.worker.transfer.tiers.silence import Silence
+from kvledger.worker.transfer.tiers.store import StoreTier
 
 logger = logging.getLogger(__name__)
 
@@ -194,44 +199,16 @@ class RankSide:
             layouts = {group: HeadsByLayer(layout.layers, heads.per_shard) for group, layout in layouts.items()}
         elif heads is not None and heads.per_shard > 1:
             layouts = {group: HeadsFirst(layout.layers, heads.per_shard) for group, layout in layouts.items()}
-        shard, integrity = self._rank // self._replicas, self._settings.integrity
-        context = RankContext(
-            ledger=self._ledger,
-            client=self._client,
-            layouts=layouts,
-            checksum=make_checksum(self._keys, shard, integrity),
-            old_checksum=make_checksum(replace(self._keys, format=1, secrets=()), shard, integrity),
-            checksums_of_copies={
-                group: make_checksum(self._keys, self._keys.shard_of(group, shard), integrity)
-                for group, _ in self._keys.copies
-            },
-            key_space=self._keys,
-            rank=self._rank,
-            replicas=self._replicas,
-            faults=self._faults,
-            meter=self.meter,
-            clock=self._clock,
-            fence_timeout_s=FENCE_SHARE * self._settings.transfer_timeout_s,
-            slot_timeout_s=min(SLOT_SHARE * self._settings.transfer_timeout_s, self._settings.stall_timeout_s),
-            state_groups=self._state_groups,
-            shared=self._shared,
-            folder=self._folder,
-            placement=self._placement,
-            ranges_per_call=RANGES_PER_CALL * LOAD_THREADS // max(LOAD_THREADS, self._load_threads),
-            one_pass={} if self._direct else self._one_pass(layouts),
-            silence=Silence(self._clock, self._settings.silence_timeout_s),
-            load_times=self._load_times,
-            locations=self._locations,
-        )
-        self._device, self._layouts = context.device, layouts
+        context = self._context(self._objects(layouts))
+        self._device, self._layouts = context.objects.device, layouts
         self._states = states or {}
-        settings = self._settings.fitted_to(context.largest.object_bytes + context.bytes_beside_kv)
+        settings = self._settings.fitted_to(context.objects.largest.object_bytes + context.objects.bytes_beside_kv)
         if self._direct:
             self._threads = DirectThreads(settings, context, self._take_fence)
         else:
             self._threads = threads = StagedThreads(settings, context, self._take_fence, self._load_threads)
-            if self._folder is not None:
-                self.keeper = FolderKeeper(context, self._folder, threads.save.staging, self._is_loading)
+            if context.folder is not None:
+                self.keeper = FolderKeeper(context, context.folder, threads.save.staging, self._is_loading)
                 threads.save.lend = self.keeper.take_over
                 self.keeper.start()
         if self._shared is not None:
@@ -246,9 +223,52 @@ class RankSide:
                 layout.segments_per_object,
                 layout.describe(),
                 self._settings.resolved_transfer_mode,
-                " that copy and check in one pass" if layout in context.one_pass else "",
+                " that copy and check in one pass" if layout in context.objects.one_pass else "",
             )
         self._threads.start(self._rank)
+
+    def _objects(self, layouts: Mapping[int, CacheLayout]) -> RankObjects:
+        shard, integrity = self._rank // self._replicas, self._settings.integrity
+        return RankObjects(
+            layouts=layouts,
+            checksum=make_checksum(self._keys, shard, integrity),
+            old_checksum=make_checksum(replace(self._keys, format=1, secrets=()), shard, integrity),
+            checksums_of_copies={
+                group: make_checksum(self._keys, self._keys.shard_of(group, shard), integrity)
+                for group, _ in self._keys.copies
+            },
+            key_space=self._keys,
+            rank=self._rank,
+            replicas=self._replicas,
+            state_groups=self._state_groups,
+            one_pass={} if self._direct else self._one_pass(layouts),
+        )
+
+    def _context(self, objects: RankObjects) -> RankContext:
+        settings = self._settings
+        calls = StoreCalls(
+            client=self._client,
+            objects=objects,
+            faults=self._faults,
+            meter=self.meter,
+            clock=self._clock,
+            silence=Silence(self._clock, settings.silence_timeout_s),
+            shared=self._shared,
+            placement=self._placement,
+            ranges_per_call=RANGES_PER_CALL * LOAD_THREADS // max(LOAD_THREADS, self._load_threads),
+        )
+        return RankContext(
+            ledger=self._ledger,
+            objects=objects,
+            store=StoreTier(calls),
+            shared=SharedTier(calls, self._locations),
+            folder=None if self._folder is None else FolderTier(self._folder, calls, settings.silence_timeout_s),
+            faults=self._faults,
+            clock=self._clock,
+            fence_timeout_s=FENCE_SHARE * settings.transfer_timeout_s,
+            slot_timeout_s=min(SLOT_SHARE * settings.transfer_timeout_s, settings.stall_timeout_s),
+            load_times=self._load_times,
+        )
 
     def _is_loading(self) -> bool:
         return bool(self._loads) or time.monotonic() < self._load_ended_at + AFTER_LOAD_S

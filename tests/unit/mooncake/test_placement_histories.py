@@ -4,7 +4,6 @@ The rule: once a rank has heard of a change, its puts prefer what those of a new
 """
 
 from concurrent.futures import Future
-from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
@@ -54,19 +53,19 @@ class Cluster:
 @given(OWNERS, st.lists(EVENTS, min_size=3, max_size=10))
 def test_a_put_follows_the_owners_and_the_epoch_of_today(owners, events):
     context = Rank().context
-    cluster = Cluster(context.key_space, owners)
+    cluster = Cluster(context.objects.key_space, owners)
     clock = SimpleNamespace(monotonic=lambda: cluster.now)
     with mock.patch.multiple(placement, call_in_thread=cluster.ask, time=clock):
-        context = replace(context, placement=Placement("master", cluster, 0))
+        context.store.calls.placement = Placement("master", cluster, 0)
         for name, *arguments in events:
             if name == "put":
                 home, beside, epoch = arguments
                 holder = FLEET[2 * EPOCHS.index(epoch)]
                 endpoint = holder.endpoint if beside and holder in cluster.owners else ""
                 right = order_of_owners(cluster.owners, home, endpoint, 0) if len(cluster.owners) > 1 else ()
-                assert context.owners_for(make_job(1, home=home, beside=beside, epoch=epoch)) == right
+                assert context.store.calls.owners_for(make_job(1, home=home, beside=beside, epoch=epoch)) == right
                 continue
             cluster.answers = name == "owners"
             cluster.owners = arguments[0] if cluster.answers else cluster.owners
             cluster.now += REFRESH_S + 1
-            context.owners_for(make_job(1))  # this put starts the question, and the next put has the answer
+            context.store.calls.owners_for(make_job(1))  # this put starts the question, and the next put has the answer

@@ -19,7 +19,7 @@ from kvledger.worker.fence import Fence
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.compression import pack
 from kvledger.worker.memory.staging import StagingArea
-from kvledger.worker.transfer.threads import TransferThreads
+from kvledger.worker.transfer.threads.base import TransferThreads
 from tests.support.ledgers import make_job
 from tests.support.two_stores import old_store
 
@@ -68,9 +68,11 @@ class Rank:
         self.kv = KV.chunk(shards, dim=1)[-1]
         self.cache = self.kv.clone()
         self._build(DIRECT if direct else SETTINGS, [self.cache], shards, **key_fields)
-        self.context = replace(self.context, one_pass={})
+        self.context.objects.one_pass.clear()
         # Staged rows are longer than an object, as in a model that has a second group with larger blocks.
-        self._add_staging(2, self.context.checksum.trailer_bytes + (0 if direct else self.layout.object_bytes + 16))
+        self._add_staging(
+            2, self.context.objects.checksum.trailer_bytes + (0 if direct else self.layout.object_bytes + 16)
+        )
 
     def _build(self, settings: Settings, layers: list[torch.Tensor], shards: int, **key_fields: Any) -> None:
         self.now = 0.0
@@ -84,7 +86,7 @@ class Rank:
         self.context = replace(built.threads.save.context, fence_timeout_s=0.0, slot_timeout_s=0.0)
         self.ledger = self.context.ledger
         self.faults = self.context.faults
-        self.layout = self.context.layouts[0]
+        self.layout = self.context.objects.layouts[0]
         self.breaker = Breaker(threshold=1, initial_s=1.0)
 
     def _add_staging(self, slot_rows: int, size: int) -> None:
@@ -103,7 +105,7 @@ class Rank:
         self.store.exists = self.backend.exists  # the question whether the old store answers names no block
         old = old_store(self.store, answers=lambda: True)
         old.read = lambda _keys, get: get(self.store)  # without the trial read, which needs a thread
-        self.context = replace(self.context, client=TwoStores(new, old, loads_store=loads_store))
+        self.context.store.calls.client = TwoStores(new, old, loads_store=loads_store)
         return new, backend
 
     def calls(self) -> list[tuple[str, list[int]]]:

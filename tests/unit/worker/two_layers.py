@@ -48,10 +48,10 @@ class TwoLayerRank(Rank):
         self.cache = self.kv.contiguous()
         settings = replace(SETTINGS, protocol="rdma") if by_layer else SETTINGS  # see `Settings.objects_by_layer`
         self._build(settings, list(self.cache), 2, **key_fields)
-        assert self.context.one_pass
+        assert self.context.objects.one_pass
         self.layout.via_buffer = way == "loop as beside a GPU"
         if way == "PyTorch":
-            self.context = replace(self.context, one_pass={})
+            self.context.objects.one_pass.clear()
         beside_kv = 40 if way == "loop with unaligned rows" else 64
         self._add_staging(4, row_bytes or self.layout.object_bytes + beside_kv)
 

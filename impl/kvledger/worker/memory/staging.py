@@ -14,7 +14,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -25,6 +25,24 @@ from kvledger.mooncake.host.memory import memory_available
 logger = logging.getLogger(__name__)
 
 
+class Motion:
+    """Counts the calls that may still move bytes of a slot. In a direct transfer, this also covers the slot's KV blocks."""
+
+    def __init__(self) -> None:
+        self._calls = 0
+
+    def begin(self) -> None:
+        self._calls += 1
+
+    def end(self) -> None:
+        """The call has said that its bytes have stopped."""
+        self._calls -= 1
+
+    @property
+    def goes_on(self) -> bool:
+        return self._calls > 0
+
+
 @dataclass(frozen=True, slots=True)
 class Slot:
     """Rows of one transfer, from row `first` on: one object each, `pitch` bytes apart, at `address`."""
@@ -33,6 +51,7 @@ class Slot:
     address: int
     rows: torch.Tensor
     pitch: int
+    motion: Motion = field(default_factory=Motion)
 
     def some(self, rows: Sequence[int]) -> torch.Tensor:
         """These rows; all of them are not copied."""
@@ -40,7 +59,8 @@ class Slot:
 
     def subslot(self, first: int, count: int) -> "Slot":
         """Some of the rows. Only the whole slot is given back."""
-        return Slot(self.first + first, self.address + first * self.pitch, self.rows[first : first + count], self.pitch)
+        rows = self.rows[first : first + count]
+        return Slot(self.first + first, self.address + first * self.pitch, rows, self.pitch, self.motion)
 
     def memory(self, row: int) -> memoryview:
         """The whole of one row, for the calls of the operating system."""
@@ -169,6 +189,13 @@ class StagingArea:
         self._held[first] = (first + count, math.inf)
         rows = self._rows[first : first + count]
         return Slot(first, rows.data_ptr(), rows, self._rows.shape[1])
+
+    def release(self, slot: Slot) -> None:
+        """The caller is done with the slot."""
+        if slot.motion.goes_on:
+            self.quarantine(slot)
+        else:
+            self.give_back(slot)
 
     def give_back(self, slot: Slot) -> None:
         """The slot's transfer is over."""

@@ -8,54 +8,15 @@ more, because its blocks may belong to someone else by then.
 import abc
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kvledger.protocol import Breaker, Job, Result
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory.staging import Slot, StagingArea
-from kvledger.worker.transfer.context import GivenUpError, NoSlotError, ObjectGroup, RankContext, StoreCallError
-from kvledger.worker.transfer.outcome import Outcome, says_store_down
-
-
-@dataclass(slots=True)
-class JobRun:
-    """A job, or a piece of a job, while a thread runs it."""
-
-    job: Job
-    fence: Fence
-    """Passed before blocks are read or written."""
-    keys: list[str]
-    groups: Sequence[ObjectGroup]
-    """What is to be moved."""
-    outcome: Outcome = field(init=False)
-    moving: bool = False
-    """A transfer call is out, or ended without saying that its bytes have stopped moving."""
-    store_down: bool = False
-    given_up: bool = False
-    without_file: set[int] = field(default_factory=set)
-    """Positions that the folder lacks. They have not failed yet, because the store's memory may have them."""
-
-    def __post_init__(self) -> None:
-        self.outcome = Outcome({position for group in self.groups for position in group.positions})
-
-    @property
-    def has_failed(self) -> bool:
-        """Of a piece that has ended."""
-        return self.outcome.result is not Result.DONE or not self.outcome.unproven <= self.without_file
-
-    def absorb(self, piece: "JobRun") -> None:
-        """Take over the results of a piece that has ended."""
-        self.outcome.prove(p for group in piece.groups for p in group.positions if p not in piece.outcome.unproven)
-        self.outcome.worsen(Result.FAILED if piece.has_failed else Result.DONE)
-        self.outcome.worsen(piece.outcome.result)
-        self.store_down |= piece.store_down
-        self.given_up |= piece.given_up
-
-    def note(self, position: int, result: Result, code: int) -> None:
-        """Keep one object's answer."""
-        self.outcome.note(position, result)
-        self.store_down = self.store_down or says_store_down(code)
+from kvledger.worker.transfer.batch import JobRun
+from kvledger.worker.transfer.context import GivenUpError, NoSlotError, RankContext
+from kvledger.worker.transfer.objects import ObjectGroup
+from kvledger.worker.transfer.tiers.calls import StoreCallError
 
 
 class Transfer(abc.ABC):
@@ -84,7 +45,7 @@ class Transfer(abc.ABC):
 
     def begin(self, job: Job, fence: Fence) -> JobRun:
         """The job as a whole. It has failed already if it needs the store and the breaker is open."""
-        run = JobRun(job, fence, self.context.object_keys(job), self.context.object_groups(job))
+        run = JobRun(job, fence, self.context.objects.object_keys(job), self.context.objects.object_groups(job))
         faults, kind = self.context.faults, job.kind.value
         if self._needs_store(job) and not faults.allowed(kind, self.breaker, self.context.clock()):
             self.leave_store_alone(run)
@@ -110,13 +71,13 @@ class Transfer(abc.ABC):
         except GivenUpError:  # counted where it was given up
             run.given_up = True
         except StoreCallError:
-            run.outcome.worsen(Result.INDETERMINATE if run.moving else Result.UNAVAILABLE)
+            run.outcome.worsen(Result.INDETERMINATE if run.motion.goes_on else Result.UNAVAILABLE)
             run.store_down = True
         except (NoSlotError, FenceTimeoutError) as e:
             faults.raised(kind, e)
         except Exception as e:  # noqa: BLE001 - not the store's fault (a local copy, out of memory): says nothing about it
             faults.raised(f"{kind} in this process", e)
-            run.outcome.worsen(Result.INDETERMINATE if run.moving else Result.FAILED)
+            run.outcome.worsen(Result.INDETERMINATE if run.motion.goes_on else Result.FAILED)
 
     def end(self, run: JobRun) -> None:
         """`RankFinish`; or `RankQuarantine` if bytes of KV blocks may still move.
@@ -132,7 +93,7 @@ class Transfer(abc.ABC):
             self.context.faults.failed(job.kind.value, self.breaker, self.context.clock())
         elif result in (Result.DONE, Result.REFUSED) and self._needs_store(job):
             self.context.faults.worked(job.kind.value, self.breaker)
-        if self.touches_blocks and run.moving:
+        if self.touches_blocks and run.motion.goes_on:
             self.context.ledger.quarantine(job.job_id, bad)
         else:
             self.context.ledger.finish(job.job_id, result, bad)
@@ -153,11 +114,9 @@ class Transfer(abc.ABC):
         slot = self.staging.take(count, self.context.slot_timeout_s)
         if slot is None:
             raise NoSlotError(self.context.slot_timeout_s)
+        run.motion = slot.motion
         try:
             self.context.check_active(run.job)
             yield slot
         finally:
-            if run.moving:
-                self.staging.quarantine(slot)
-            else:
-                self.staging.give_back(slot)
+            self.staging.release(slot)

@@ -16,7 +16,7 @@ from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
 from kvledger.worker.memory.layout import CacheLayout, layer_layout
 from kvledger.worker.memory.one_pass import Objects, OnePass
 from kvledger.worker.memory.staging import Slot
-from kvledger.worker.transfer.context import ObjectGroup
+from kvledger.worker.transfer.objects import ObjectGroup
 from tests.support.processes import python
 
 BLOCKS, MARGIN = 6, 256

@@ -151,5 +151,5 @@ def test_another_thread_runs_while_the_cipher_works(step, monkeypatch):
 
 def test_a_rank_without_a_secret_needs_no_cryptography():
     """The pack of the GPU check lacks that library."""
-    code = "import sys; sys.modules['cryptography'] = None; import kvledger.worker.transfer.decode"
+    code = "import sys; sys.modules['cryptography'] = None; import kvledger.worker.transfer.codec"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)

@@ -13,8 +13,9 @@ from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
-from kvledger.worker.transfer.folder_threads import FOLDER_THREADS
-from kvledger.worker.transfer.staged_threads import StagedThreads
+from kvledger.worker.transfer.threads.folder import FOLDER_THREADS
+from kvledger.worker.transfer.threads.staged import StagedThreads
+from kvledger.worker.transfer.tiers.folder import FolderTier
 from tests.support.ledgers import make_job
 from tests.support.processes import wait_until
 from tests.unit.worker.ranks import PASSED, SETTINGS, before
@@ -31,8 +32,9 @@ class FolderRank(TwoLayerRank):
         self.by_layer, self.fifos, self.jobs = by_layer, [], 0
         self.folder = Folder(root, 1 << 30)
         self.folder.open()
-        self.context = replace(self.context, folder=self.folder if with_folder else None, slot_timeout_s=LONGEST_WAIT_S)
-        self.context.meter.on = True
+        tier = FolderTier(self.folder, self.context.store.calls, SETTINGS.silence_timeout_s)
+        self.context = replace(self.context, folder=tier if with_folder else None, slot_timeout_s=LONGEST_WAIT_S)
+        self.context.store.calls.meter.on = True
         self.cache.zero_()
         self.threads = StagedThreads(SETTINGS, self.context, lambda _: PASSED, 2)
         self.breaker = self.threads.loads[0].breaker
@@ -117,7 +119,7 @@ def test_reads_are_counted_and_use_rows_of_whole_pages(make_rank):
     rank.folder.read_into = watched
     assert rank.load(1, 2) == (Result.FAILED, (1,))
     assert places == [(0, 0)] * 2
-    figures = rank.context.meter.take({})
+    figures = rank.context.store.calls.meter.take({})
     assert figures[metrics.BYTES.series("1", "read_file")] == size
     assert figures[metrics.OBJECTS.series("1", "read_file", "OK")] == 1
     assert figures[metrics.OBJECTS.series("1", "read_file", "OBJECT_NOT_FOUND")] == 1
@@ -190,7 +192,7 @@ def test_a_disk_that_hangs_costs_only_its_own_hits(make_rank):
 
     assert rank.load(7, 6, in_memory=[7]) == (Result.FAILED, (1,)), "without any time passing"
     assert rank.faults.counts() == {"read_file call silent": FOLDER_THREADS, "read_file not tried": 2}
-    assert (rank.breaker.is_open, rank.context.silence.threads()) == (False, set())
+    assert (rank.breaker.is_open, rank.context.store.calls.silence.threads()) == (False, set())
     assert rank.threads.obstacle(Kind.LOAD, range(rank.jobs + 1)) == ""
 
     wait_until(lambda: rank.release_fifos() or not rank.threads.running())

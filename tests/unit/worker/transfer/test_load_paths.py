@@ -4,7 +4,6 @@ The rules: shared memory counts only with a right sum, a get brings the rest, an
 """
 
 import random
-from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
@@ -16,9 +15,9 @@ from kvledger.local_store.shared_memory import Located
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import pack
-from kvledger.worker.transfer.from_shared_memory import NO_PROOF
 from kvledger.worker.transfer.head_ranges import source_bytes
-from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer.load.loads import StagedLoad
+from kvledger.worker.transfer.tiers.shared import NO_PROOF
 from tests.unit.worker.ranks import PASSED, before
 from tests.unit.worker.two_layers import OWN, WAYS, TwoLayerRank, stored
 
@@ -38,8 +37,8 @@ class Loader(TwoLayerRank):
         self.memory: dict[str, Any] = {}
         self.said: set[str] = set()
         self.say_once = self.said.add
-        self.context = replace(self.context, shared=cast("Any", self))
-        self.context.meter.on = True
+        self.context.store.calls.shared = cast("Any", self)
+        self.context.store.calls.meter.on = True
         self.cache.zero_()
         for block, fate in fates.items():
             make = partial(stored, block, form, by_layer=by_layer, sums=fate != "without sums")
@@ -82,7 +81,7 @@ def check_load(rank: Loader) -> None:
     whole = {block for block in rank.fates if stored(block, rank.form).keys() <= rank.backend.objects.keys()}
     assert whole == rank.fates.keys() - bad, "only a wrong object is removed"
 
-    figures = rank.context.meter.take({})
+    figures = rank.context.store.calls.meter.take({})
     size = sum(len(stored(b, Form(rank.form.format), by_layer=rank.by_layer).popitem()[1]) for b in shared)
     assert figures.get(metrics.SHARED_BYTES.series("1", "get")) == (size or None)
     assert cast("Any", figures[metrics.CALL_TIME.series("1", "get")])[0] == (LOCATE_S if shared else 0)
@@ -123,16 +122,16 @@ def test_a_hit_in_shared_memory_asks_the_master_once_and_needs_slots_only_withou
     rank = Loader(way, OWN, dict.fromkeys((1, 4, 2, 6, 3, 5), "shared"))
     calls, taken = before(rank, "locate", lambda: None), before(rank.staging, "take", lambda: None)
     job = rank.start(Kind.LOAD, tuple(rank.fates))
-    rank.context.locations.open(job)
+    rank.context.shared.locations.open(job)
     StagedLoad(rank.context, rank.breaker, rank.staging).run(job, PASSED)
     assert (rank.reports(), rank.calls(), len(calls), len(taken)) == ([(Result.DONE, ())], [], 1, slots)
 
 
 def test_an_engine_that_shares_with_no_other_size_loads_from_shared_memory():
     rank, key = Loader("loop", OWN, {2: "missing"}), "kvl2@n.e@r1@g0@02"
-    rank.context = replace(rank.context, key_space=KeySpace(namespace="n"))
+    object.__setattr__(rank.context.objects, "key_space", KeySpace(namespace="n"))
     rank.memory[key] = np.frombuffer(stored(2).popitem()[1], np.uint8).copy()
-    rank.context.checksum.sign(rank.memory[key], "kvl2@n.e@r0@g0@02")
+    rank.context.objects.checksum.sign(rank.memory[key], "kvl2@n.e@r0@g0@02")
     assert (rank.load(), rank.cache[:, 2].equal(rank.kv[:, 2])) == ([(Result.DONE, ())], True)
 
 
@@ -154,7 +153,7 @@ def test_the_loop_writes_no_block_of_a_load_that_was_given_up(fate):
 def test_during_an_upgrade_the_right_objects_of_the_old_store_are_stored_again(way):
     rank = Loader(way, OWN, {5: "wrong", 2: "elsewhere"})
     _, new = rank.upgrade_store(loads_store=True)
-    rank.context = replace(rank.context, shared=None)
+    rank.context.store.calls.shared = None
     assert rank.load() == [(Result.FAILED, (0,))]
     assert new.objects == dict([stored(2).popitem()])
 
@@ -162,5 +161,5 @@ def test_during_an_upgrade_the_right_objects_of_the_old_store_are_stored_again(w
 @pytest.mark.parametrize("form", [Form(CHECKED, 1), Form(CHECKED, 4), Form(RETIRED, 4)], ids=str)
 def test_the_size_of_another_engines_object_is_known(form):
     rank = Loader("loop", form, {})
-    (group,) = rank.context.object_groups(rank.start(Kind.LOAD, (2,), forms=(form,)))
-    assert source_bytes(rank.context, group, 4 // form.of) == len(stored(2, form).popitem()[1])
+    (group,) = rank.context.objects.object_groups(rank.start(Kind.LOAD, (2,), forms=(form,)))
+    assert source_bytes(rank.context.objects, group, 4 // form.of) == len(stored(2, form).popitem()[1])

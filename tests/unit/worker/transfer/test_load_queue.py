@@ -7,8 +7,8 @@ import pytest
 
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
-from kvledger.worker.transfer.load_queue import LoadQueue
-from kvledger.worker.transfer.loads import StagedLoad
+from kvledger.worker.transfer.load.loads import StagedLoad
+from kvledger.worker.transfer.load.queue import LoadQueue
 from tests.support.ledgers import make_job
 from tests.unit.worker.ranks import PASSED, Rank, before, objects
 

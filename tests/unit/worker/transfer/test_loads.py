@@ -12,7 +12,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.gpudirect import choose_flush
-from kvledger.worker.transfer.loads import DirectLoad, StagedLoad
+from kvledger.worker.transfer.load.loads import DirectLoad, StagedLoad
 from tests.support.cuda_driver import Driver
 from tests.unit.worker.ranks import HUNG, PASSED, Rank, before, objects
 

@@ -15,10 +15,10 @@ from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import unpack
-from kvledger.worker.transfer.load_queue import LoadQueue
-from kvledger.worker.transfer.loads import DirectLoad, StagedLoad
-from kvledger.worker.transfer.send_queue import SendQueue
-from kvledger.worker.transfer.staged_save import StagedSave
+from kvledger.worker.transfer.load.loads import DirectLoad, StagedLoad
+from kvledger.worker.transfer.load.queue import LoadQueue
+from kvledger.worker.transfer.save.send_queue import SendQueue
+from kvledger.worker.transfer.save.staged import StagedSave
 from tests.support.ledgers import make_job
 from tests.unit.worker.ranks import PASSED, Rank, block_of, objects
 
@@ -196,7 +196,7 @@ def test_a_mixed_call_of_saves(blocks, number):
     assert reports.keys() == jobs.keys()
     assert not any(is_free(rank, address) for address in late)
     assert bool(rank.staging.quarantined()) == bool(late)
-    size = rank.layout.object_bytes + rank.context.checksum.trailer_bytes
+    size = rank.layout.object_bytes + rank.context.objects.checksum.trailer_bytes
     for job_id, mine in jobs.items():
         for position, block in enumerate(mine):
             ((key, right),) = objects(block, number=number).items()

@@ -1,6 +1,5 @@
 """Saves and loads with a secret, step by step: plain KV never reaches a staging row, and only authentic KV reaches a block."""
 
-from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -16,13 +15,12 @@ from kvledger.protocol import Kind, Result
 from kvledger.secret import Secret
 from kvledger.worker.memory import private_rows
 from kvledger.worker.memory.sealing import SEAL_BYTES, unseal
-from kvledger.worker.transfer import staged_save
-from kvledger.worker.transfer.decode import decode
-from kvledger.worker.transfer.from_folder import FolderSource
-from kvledger.worker.transfer.loads import FolderLoad, StagedLoad
-from kvledger.worker.transfer.sealers import Sealers
-from kvledger.worker.transfer.send_queue import SendQueue
-from kvledger.worker.transfer.staged_save import StagedSave
+from kvledger.worker.transfer.codec import Sealers, decode
+from kvledger.worker.transfer.load.loads import FolderLoad, StagedLoad
+from kvledger.worker.transfer.save import staged as staged_save
+from kvledger.worker.transfer.save.send_queue import SendQueue
+from kvledger.worker.transfer.save.staged import StagedSave
+from kvledger.worker.transfer.tiers.folder import FolderTier
 from tests.support.secret_files import FIRST
 from tests.unit.worker.ranks import PASSED, before
 from tests.unit.worker.two_layers import KV, TwoLayerRank
@@ -39,8 +37,8 @@ class SealedRank(TwoLayerRank):
 
     def __init__(self, way: str = "loop", sealers: Sealers | None = None) -> None:
         super().__init__(way, row_bytes=ROW_BYTES, format=SEALED, secrets=(SECRET,))
-        keys = self.context.key_space
-        self.context.meter.on = True
+        keys = self.context.objects.key_space
+        self.context.store.calls.meter.on = True
         self.keys = {block: keys.object_key(shard=1, name=bytes([block]), epoch="e") for block in BLOCKS}
         self.queue = SendQueue(self.clock)
         self.saver = StagedSave(
@@ -63,10 +61,11 @@ class SealedRank(TwoLayerRank):
 
     def load(self, folder: Folder | None = None) -> list[Any]:
         parts = self.context, self.breaker, self.staging
-        if folder is None:
-            load = StagedLoad(*parts)
-        else:
-            load = FolderLoad(*parts, FolderSource(self.context, folder, self.context.silence))
+        load = (
+            StagedLoad(*parts)
+            if folder is None
+            else FolderLoad(*parts, FolderTier(folder, self.context.store.calls, 1.0))
+        )
         load.run(self.start(Kind.LOAD, BLOCKS, job_id=2), PASSED)
         return self.reports()
 
@@ -141,10 +140,10 @@ def test_a_get_brings_what_is_not_authentic_in_shared_memory(way):
     shared = {block: rank.backend.objects[key] for block, key in rank.keys.items() if block != 5}
     shared[7], shared[6] = flipped(shared[7]), shared[6][:SEAL_BYTES]
     rank.memory = {rank.keys[block]: np.frombuffer(data, np.uint8) for block, data in shared.items()}
-    rank.context = replace(rank.context, shared=cast("Any", rank))
+    rank.context.store.calls.shared = cast("Any", rank)
     assert (rank.load(), rank.loaded()) == (DONE, set(BLOCKS))
     assert sum(len(asked) for _, asked in rank.calls()) == 3
-    counted = rank.context.meter.take({})[metrics.SHARED_BYTES.series("1", "get")]
+    counted = rank.context.store.calls.meter.take({})[metrics.SHARED_BYTES.series("1", "get")]
     assert counted == sum(len(shared[block]) for block in (2, 4, 1, 3, 0))
 
 
@@ -165,6 +164,6 @@ def test_the_blocks_of_a_slot_are_copied_together():
 
 def test_a_sealed_object_is_never_decoded_like_a_plain_object():
     rank = SealedRank()
-    (group,) = rank.context.object_groups(rank.start(Kind.LOAD, BLOCKS))
+    (group,) = rank.context.objects.object_groups(rank.start(Kind.LOAD, BLOCKS))
     with pytest.raises(ProtocolError, match=r"^a sealed object .* used \(action DmaAnything\)$"):
         decode(cast("Any", SimpleNamespace(group=group)), {})

@@ -6,9 +6,8 @@ import pytest
 
 from kvledger.secret import Secret
 from kvledger.worker.memory.sealing import SEAL_BYTES
-from kvledger.worker.transfer import sealers
-from kvledger.worker.transfer.decode import open_object
-from kvledger.worker.transfer.sealers import LEAST_BYTES, Sealers
+from kvledger.worker.transfer import codec
+from kvledger.worker.transfer.codec import LEAST_BYTES, Sealers, open_object
 
 SECRET = Secret(random.Random(0).randbytes(32))
 
@@ -44,7 +43,7 @@ def test_an_error_is_raised_only_when_the_other_threads_have_left_the_rows(monke
         has_returned.wait(0.2)  # a caller that does not wait gets ahead here
         order.append("other thread")
 
-    monkeypatch.setattr(sealers, "seal", seal)
+    monkeypatch.setattr(codec, "seal", seal)
     pool = Sealers(2, compress=False)
     with pytest.raises(MemoryError):
         pool.seal(SECRET, objects(2))

@@ -11,9 +11,9 @@ from kvledger.keys import COMPRESSED
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Breaker, Kind, Result
 from kvledger.worker.fence import Fence
-from kvledger.worker.transfer import staged_save
-from kvledger.worker.transfer.send_queue import SendQueue
-from kvledger.worker.transfer.staged_save import StagedSave
+from kvledger.worker.transfer.save import staged as staged_save
+from kvledger.worker.transfer.save.send_queue import SendQueue
+from kvledger.worker.transfer.save.staged import StagedSave
 from tests.unit.worker.ranks import HUNG, PASSED, Rank, before, objects
 from tests.unit.worker.two_layers import WAYS, TwoLayerRank, stored
 
@@ -228,11 +228,14 @@ def test_a_job_that_waits_behind_a_call_is_not_stuck():
     assert rank.ledger.expire() == []
 
 
-def test_the_slots_of_a_dead_lane_are_quarantined_and_end_once():
+def test_a_lane_that_dies_in_its_call_leaves_that_slot_in_quarantine_and_ends_each_batch_once():
     rank = Storer()
     rank.gather()
     batches = rank.queue.drain()
     rank.save.send(batches[:1])
+    rank.store.answers["put", 3] = SystemExit()
+    with pytest.raises(SystemExit):
+        rank.save.send(batches[1:])
     rank.save.lost(batches)
     assert (rank.reports(), rank.staging.quarantined()) == ([(Result.INDETERMINATE, (2,))], 1)
 
@@ -288,7 +291,7 @@ def test_an_object_is_compressed_once_however_often_it_is_sent():
 
 def test_jobs_share_a_call_if_they_prefer_the_same_first_owner():
     rank, calls, owners = Storer(), [], {b"1": ("a", "b"), b"2": ("b", "a"), b"3": ("a", "c")}
-    rank.save.context = replace(rank.context, placement=SimpleNamespace(owners=lambda home, _beside: owners[home]))
+    rank.context.store.calls.placement = SimpleNamespace(owners=lambda home, _beside: owners[home])
     rank.store.put_near = lambda near, keys, *_, **__: calls.append((near, len(keys))) or [0] * len(keys)
     for job_id, home in enumerate(owners, 1):
         rank.save.gather(rank.start(Kind.STORE, (job_id,), job_id, home=home), PASSED)

@@ -24,7 +24,7 @@ FATES = st.tuples(
 def test_only_right_objects_are_stored_again_and_a_late_put_keeps_its_memory(direct, fates, order):
     blocks = [Block(number, Form(CHECKED) if direct else form, *rest) for number, (form, *rest, _) in fates.items()]
     rank, new, backend = loading_rank(direct, blocks, late := [])
-    rank.context.client.loads_store = True
+    rank.context.store.calls.client.loads_store = True
     for number, (*_, answer) in fates.items():
         if answer:
             new.answers["put", number] = OSError() if answer == "raises" else answer
@@ -37,7 +37,7 @@ def test_only_right_objects_are_stored_again_and_a_late_put_keeps_its_memory(dir
         assert rank.reports() == []
         return
     ((_, bad),) = rank.reports()
-    size = rank.layout.object_bytes + rank.context.checksum.trailer_bytes
+    size = rank.layout.object_bytes + rank.context.objects.checksum.trailer_bytes
     for position, block in enumerate(blocks):
         key, right = stored(block._replace(outcome="right")).popitem()  # the rank has the last shard
         if block.number in put and key in backend.objects:

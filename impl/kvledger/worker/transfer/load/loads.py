@@ -1,9 +1,9 @@
 """Loads. Every load takes the same steps, batch by batch:
 
-1. Read the stored bytes from a source: `from_shared_memory.py`, `from_store.py` or `from_folder.py`.
-2. Open them if they are sealed, and decompress them: `decode.py`.
+1. Read the stored bytes from a tier.
+2. Open them if they are sealed, and decompress them: `codec.py`.
 3. Check them against their trailer, and copy them into KV blocks: `into_blocks.py`.
-4. Tell the source which objects were wrong. The source counts and removes them, and vLLM computes their blocks.
+4. Tell the tier which objects were wrong. The tier counts and removes them, and vLLM computes their blocks.
 
 A block counts as loaded only after its check.
 """
@@ -17,15 +17,15 @@ from kvledger.worker.memory.gpudirect import no_flush
 from kvledger.worker.memory.head_layouts import HeadsByLayer
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.staging import Slot, StagingArea
-from kvledger.worker.transfer import from_shared_memory
-from kvledger.worker.transfer.base import JobRun, Transfer
-from kvledger.worker.transfer.context import ObjectGroup, RankContext
-from kvledger.worker.transfer.decode import decode, open_sealed
-from kvledger.worker.transfer.from_folder import FolderSource
-from kvledger.worker.transfer.from_store import StoreSource
-from kvledger.worker.transfer.into_blocks import BlockWriter, await_blocks, check_rows
-from kvledger.worker.transfer.load_batch import Batch, Sizes
-from kvledger.worker.transfer.upgrade import store_again
+from kvledger.worker.transfer.base import Transfer
+from kvledger.worker.transfer.batch import Batch, JobRun, Sizes
+from kvledger.worker.transfer.codec import check_rows, decode, open_sealed
+from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.load.into_blocks import BlockWriter, await_blocks
+from kvledger.worker.transfer.load.upgrade import store_again
+from kvledger.worker.transfer.objects import ObjectGroup
+from kvledger.worker.transfer.tiers.interface import Tier
+from kvledger.worker.transfer.tiers.store import StoreTier
 
 
 class StagedLoad(Transfer):
@@ -35,7 +35,6 @@ class StagedLoad(Transfer):
 
     def __init__(self, context: RankContext, breaker: Breaker, staging: StagingArea) -> None:
         super().__init__(context, breaker, staging)
-        self._store = StoreSource(context, into_blocks=False)
         self._writer = BlockWriter(context)
 
     def _move(self, run: JobRun) -> None:
@@ -53,7 +52,7 @@ class StagedLoad(Transfer):
 
     def _load_shared_without_rows(self, run: JobRun, group: ObjectGroup, loop: OnePass) -> None:
         """The fastest way: nothing needs decoding, so one pass reads, checks and writes the blocks."""
-        source = from_shared_memory.locate(self.context, run, group, group.positions)
+        source = self.context.shared.locate(run, group, group.positions)
         if source is None:
             return
         found, objects = source.find(run, group, group.positions)
@@ -63,7 +62,7 @@ class StagedLoad(Transfer):
 
     def _load_shared(self, batch: Batch) -> None:
         run, group = batch.run, batch.group
-        source = from_shared_memory.locate(self.context, run, group, batch.positions)
+        source = self.context.shared.locate(run, group, batch.positions)
         if source is None:
             return
         loop = _loop_for_shared_memory(group)
@@ -82,9 +81,7 @@ class StagedLoad(Transfer):
         run.outcome.prove(right)
 
     def _load_by_get(self, batch: Batch) -> None:
-        arrived = self._store.read(batch)
-        right = _rows_into_blocks(self._writer, batch, arrived)
-        self._store.reject(batch, _others(arrived, set(right)))
+        arrived, right = _load_from(self.context.store, self._writer, batch)
         batch.run.outcome.prove(store_again(self, batch, right, arrived))
 
 
@@ -93,16 +90,13 @@ class FolderLoad(Transfer):
 
     touches_blocks = False
 
-    def __init__(self, context: RankContext, breaker: Breaker, staging: StagingArea, source: FolderSource) -> None:
+    def __init__(self, context: RankContext, breaker: Breaker, staging: StagingArea, tier: Tier) -> None:
         super().__init__(context, breaker, staging)
-        self._folder = source
+        self._tier = tier
         self._writer = BlockWriter(context)
 
     def _move_batch(self, run: JobRun, group: ObjectGroup, positions: Sequence[int], slot: Slot) -> None:
-        batch = Batch(run, group, positions, slot)
-        arrived = self._folder.read(batch)
-        right = _rows_into_blocks(self._writer, batch, arrived)
-        self._folder.reject(batch, _others(arrived, set(right)))
+        _, right = _load_from(self._tier, self._writer, Batch(run, group, positions, slot))
         run.outcome.prove(right)
 
 
@@ -115,7 +109,7 @@ class DirectLoad(Transfer):
         self, context: RankContext, breaker: Breaker, staging: StagingArea, flush: Callable[[], None] = no_flush
     ) -> None:
         super().__init__(context, breaker, staging)
-        self._store = StoreSource(context, into_blocks=True)
+        self._store = StoreTier(context.store.calls, into_blocks=True)
         self._flush = flush
 
     def _move(self, run: JobRun) -> None:
@@ -126,24 +120,28 @@ class DirectLoad(Transfer):
         batch = Batch(run, group, positions, slot)
         slot.rows.zero_()  # the trailer of an earlier load must not pass for this load
         arrived = self._store.read(batch)
-        moving, run.moving = run.moving, True  # if the flush raises, writes may still reach the blocks
+        slot.motion.begin()  # if the flush raises, writes may still reach the blocks
         self._flush()
-        run.moving = moving
+        slot.motion.end()
         whole = decode(batch, arrived)
-        right = check_rows(self.context, batch, list(whole), settled=True)
+        right = check_rows(self.context.objects, batch, list(whole), settled=True)
         self._store.reject(batch, _others(arrived, set(right)))
         run.outcome.prove(store_again(self, batch, right, arrived))
 
 
-def _rows_into_blocks(writer: BlockWriter, batch: Batch, arrived: Sizes) -> list[int]:
-    """Steps 2 and 3 for objects that have arrived in their staging rows. Returns the positions whose blocks are right."""
+def _load_from(tier: Tier, writer: BlockWriter, batch: Batch) -> tuple[Sizes, list[int]]:
+    """All four steps, through staging rows. Returns what has arrived, and the positions whose blocks are right."""
+    arrived = tier.read(batch)
     if batch.group.secret is not None:
-        return _sealed_into_blocks(writer, batch, batch.group.secret, batch.stored_bytes(arrived))
-    return writer.from_rows(batch, list(decode(batch, arrived)), settled=True)
+        right = _sealed_into_blocks(writer, batch, batch.group.secret, batch.stored_bytes(arrived))
+    else:
+        right = writer.from_rows(batch, list(decode(batch, arrived)), settled=tier.is_settled)
+    tier.reject(batch, _others(arrived, set(right)))
+    return arrived, right
 
 
 def _sealed_into_blocks(writer: BlockWriter, batch: Batch, secret: Secret, sealed: Mapping[int, Row]) -> list[int]:
-    """The same for sealed objects, wherever they lie. No byte reaches a block before its object has proved authentic."""
+    """Steps 2 and 3 for sealed objects, wherever they lie. No byte reaches a block before its object has proved authentic."""
     right = []
     for opened in open_sealed(batch, secret, sealed, writer.context.private_slot()):
         right += writer.from_rows(opened, opened.positions, settled=True)

@@ -9,26 +9,16 @@ from contextlib import contextmanager
 from itertools import compress
 
 from kvledger.worker.memory.one_pass import Objects, OnePass
-from kvledger.worker.transfer.base import JobRun
-from kvledger.worker.transfer.context import ObjectGroup, RankContext
-from kvledger.worker.transfer.load_batch import Batch
+from kvledger.worker.transfer.batch import Batch, JobRun
+from kvledger.worker.transfer.codec import check_rows
+from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.objects import ObjectGroup
 
 
 def await_blocks(context: RankContext, run: JobRun) -> None:
     """An earlier step may still write the target blocks. That wait is the GPU's time, not the load's."""
     with context.load_times.counting(run.job.job_id, -1):
         run.fence.wait(context.fence_timeout_s)
-
-
-def check_rows(context: RankContext, batch: Batch, positions: Sequence[int], *, settled: bool) -> list[int]:
-    """`DmaAnything`: the positions whose rows have the right trailer."""
-    checksum, keys = batch.group.checksum, context.block_keys(batch.run.job, positions)
-    if settled:
-        wrong = checksum.wrong(batch.slot.some(batch.rows_of(positions))[:, : batch.group.object_bytes], keys)
-        return [position for index, position in enumerate(positions) if index not in wrong]
-    rows = batch.slot.rows[:, : batch.group.object_bytes].numpy()
-    proven = [checksum.proves(rows[row], key) for row, key in zip(batch.rows_of(positions), keys, strict=True)]
-    return list(compress(positions, proven))
 
 
 class BlockWriter:
@@ -44,7 +34,7 @@ class BlockWriter:
             addresses = [batch.address(row) for row in batch.rows_of(positions)]
             objects = Objects.at(addresses, group.layout.object_bytes, group.checksum.trailer_bytes)
             return self.from_memory(batch.run, group, group.one_pass, positions, objects, settled=settled)
-        right = check_rows(self.context, batch, positions, settled=settled)
+        right = check_rows(self.context.objects, batch, positions, settled=settled)
         self.fill(batch, right)
         return right
 
@@ -61,14 +51,14 @@ class BlockWriter:
         """The objects lie anywhere in host memory, and the loop copies and checks them in one pass."""
         if not positions:
             return []
-        block_ids, keys = [run.job.block_ids[p] for p in positions], self.context.block_keys(run.job, positions)
+        block_ids, keys = [run.job.block_ids[p] for p in positions], self.context.objects.block_keys(run.job, positions)
         with self._guarded(run):
             right = loop.load(objects, block_ids, group.checksum, keys, settled=settled)
         return list(compress(positions, right))
 
     def from_memory_through_rows(self, batch: Batch, loop: OnePass, objects: Objects) -> list[int]:
         """The same beside a GPU, whose blocks the loop cannot reach. The loop checks while it copies into the rows."""
-        keys = self.context.block_keys(batch.run.job, batch.positions)
+        keys = self.context.objects.block_keys(batch.run.job, batch.positions)
         right = list(compress(batch.positions, loop.load_rows(objects, batch.slot, batch.group.checksum, keys)))
         self.fill(batch, right)
         return right

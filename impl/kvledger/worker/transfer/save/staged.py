@@ -14,10 +14,12 @@ from kvledger.protocol import Breaker, Job, Kind, Result
 from kvledger.secret import Secret
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory.staging import Slot, StagingArea
-from kvledger.worker.transfer.context import GivenUpError, NoSlotError, ObjectGroup, RankContext, StoreCallError
+from kvledger.worker.transfer.codec import Sealers, fill_rows
+from kvledger.worker.transfer.context import GivenUpError, NoSlotError, RankContext
+from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.outcome import classify_exists, classify_put, says_store_down
-from kvledger.worker.transfer.sealers import Sealers
-from kvledger.worker.transfer.send_queue import SaveProgress, SendQueue, SlotBatch
+from kvledger.worker.transfer.save.send_queue import SaveProgress, SendQueue, SlotBatch
+from kvledger.worker.transfer.tiers.calls import StoreCallError
 
 FIRST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.1
@@ -67,7 +69,7 @@ class StagedSave:
         The fence comes first: a copy made before the forward has run is the block's former bytes. And nothing may read a
         block once the job counts as copied: its pins go then, and the next forward may write there.
         """
-        progress = SaveProgress(job, self.context.share(job))
+        progress = SaveProgress(job, self.context.objects.share(job))
         faults = self.context.faults
         try:
             if self.breaker.rests(self.context.clock()):
@@ -97,8 +99,8 @@ class StagedSave:
         progress.worsen(Result.UNAVAILABLE)
 
     def _copy(self, progress: SaveProgress) -> None:
-        keys = self.context.object_keys(progress.job)
-        for group in self.context.object_groups(progress.job):
+        keys = self.context.objects.object_keys(progress.job)
+        for group in self.context.objects.object_groups(progress.job):
             left = group.positions
             while left and progress.goes_well:
                 left = left[self._copy_some(progress, group, left, keys) :]
@@ -115,7 +117,7 @@ class StagedSave:
         if slot is None:
             raise NoSlotError(timeout_s)
         positions = left[: len(slot.rows)]
-        batch = SlotBatch(progress, positions, [keys[p] for p in positions], slot, group.object_bytes)
+        batch = SlotBatch(progress, positions, [keys[p] for p in positions], slot, group)
         try:
             if group.secret is None:
                 self._copy_blocks(job, group, positions, slot)
@@ -131,7 +133,7 @@ class StagedSave:
     def _copy_blocks(self, job: Job, group: ObjectGroup, positions: Sequence[int], slot: Slot) -> None:
         self.context.check_active(job)
         self.context.ledger.check_pinned(job.job_id)
-        _fill(group, [job.block_ids[p] for p in positions], self.context.block_keys(job, positions), slot)
+        fill_rows(group, [job.block_ids[p] for p in positions], self.context.objects.block_keys(job, positions), slot)
         self.context.ledger.check_pinned(job.job_id)
         self.context.check_active(job)  # given up meanwhile: the copied bytes may be another request's
 
@@ -179,7 +181,7 @@ class StagedSave:
             self._last_call_failed = True
             faults.failed(NAME, self.breaker, self.context.clock())
             for batch in mine:
-                failed = Result.INDETERMINATE if batch.moving else Result.UNAVAILABLE
+                failed = Result.INDETERMINATE if batch.slot.motion.goes_on else Result.UNAVAILABLE
                 self._end(batch, failed if batch.rows else Result.DONE)
             return
         self._last_call_failed = any(says_store_down(c) for c in codes)
@@ -203,9 +205,9 @@ class StagedSave:
         """Ask which objects the store holds already: those are not sent. The question moves no bytes."""
         asked: list[tuple[SaveProgress, int, str]] = []
         for progress in dict.fromkeys(batch.progress for batch in batches if not batch.progress.stored):
-            keys = self.context.object_keys(progress.job)
+            keys = self.context.objects.object_keys(progress.job)
             asked += [(progress, position, keys[position]) for position in progress.share]
-        answers = self.context.exists([key for _, _, key in asked]) if asked else []
+        answers = self.context.store.has([key for _, _, key in asked]) if asked else []
         by_job: dict[SaveProgress, dict[int, int]] = {}
         for (progress, position, _), answer in zip(asked, answers, strict=True):
             by_job.setdefault(progress, {})[position] = answer
@@ -223,7 +225,7 @@ class StagedSave:
         calls: dict[tuple[str, ...], list[tuple[SlotBatch, int]]] = {}
         for batch in batches:
             if batch.rows:
-                batch.owners = self.context.owners_for(batch.job)
+                batch.owners = self.context.store.calls.owners_for(batch.job)
                 calls.setdefault(batch.owners[:1], []).extend((batch, row) for row in batch.rows)
         for objects in calls.values():
             most = CAREFUL_OBJECTS if self.context.clock() < self._careful_until else len(objects)
@@ -231,17 +233,10 @@ class StagedSave:
 
     def _put(self, objects: list[tuple[SlotBatch, int]]) -> list[int]:
         """Send each object out of its slot. What is refused stays in its batch."""
-        sizes = [[batch.stored_size(row, self.context.key_space.format)] for batch, row in objects]
-        before = {batch: batch.moving for batch, _ in objects}
-        for batch in before:
-            batch.moving = True
-        keys = [p.keys[row] for p, row in objects]
-        pointers = [p.slot.pointer(row) for p, row in objects]
-        codes = self.context.put(keys, pointers, sizes, keep=objects[0][0].job.keep, owners=objects[0][0].owners)
-        for batch, moved in before.items():
-            batch.moving = moved
+        first, _ = objects[0]
+        staged = [batch.staged(row) for batch, row in objects]
+        codes = self.context.store.write(staged, keep=first.job.keep, owners=first.owners)
         for (batch, row), code in zip(objects, codes, strict=True):
-            batch.moving = batch.moving or is_indeterminate(code)
             result = classify_put(code)
             if result is not Result.REFUSED:
                 batch.note(row, result)
@@ -258,7 +253,7 @@ class StagedSave:
         for batch in batches:
             if not batch.rows:
                 self._end(batch, Result.DONE)
-            elif batch.moving or not batch.progress.goes_well or pause_s > self._retry_budget_s:
+            elif batch.slot.motion.goes_on or not batch.progress.goes_well or pause_s > self._retry_budget_s:
                 self._end(batch, Result.REFUSED)
             else:
                 batch.pause_s, batch.due, waits = pause_s, self.context.clock() + pause_s, True
@@ -270,7 +265,6 @@ class StagedSave:
     def lost(self, batches: list[SlotBatch]) -> None:
         """The sending thread died with these in hand: nobody knows what was moved."""
         for batch in batches:
-            batch.moving = True
             self._end(batch, Result.INDETERMINATE)
 
     def give_up_waiting(self) -> int:
@@ -286,10 +280,8 @@ class StagedSave:
             return
         batch.over = True
         batch.progress.worsen(result)
-        if batch.moving:
-            self.staging.quarantine(batch.slot)
-        elif not self.lend(batch):
-            self.staging.give_back(batch.slot)
+        if batch.slot.motion.goes_on or not self.lend(batch):
+            self.staging.release(batch.slot)
         self._end_batch(batch.progress)
 
     def _end_batch(self, progress: SaveProgress) -> None:
@@ -297,12 +289,3 @@ class StagedSave:
         end = progress.end_batch()
         if end is not None and self.context.ledger.proceed(progress.job.job_id):
             self.context.ledger.finish(progress.job.job_id, *end)
-
-
-def _fill(group: ObjectGroup, block_ids: Sequence[int], keys: Sequence[str], slot: Slot) -> None:
-    """Copy the blocks into the slot's rows, each with its trailer."""
-    if group.one_pass is not None and group.one_pass.reaches_blocks and group.one_pass.reaches(slot):
-        group.one_pass.save(block_ids, slot, group.checksum, keys)
-    else:
-        group.layout.gather(block_ids, slot.rows[:, : group.layout.object_bytes])
-        group.checksum.write(slot.rows[:, : group.object_bytes], keys)

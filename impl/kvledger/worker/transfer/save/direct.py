@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 
-from kvledger.mooncake.codes import is_indeterminate
 from kvledger.worker.memory.staging import Slot
-from kvledger.worker.transfer.base import JobRun, Transfer
-from kvledger.worker.transfer.context import ObjectGroup
+from kvledger.worker.transfer.base import Transfer
+from kvledger.worker.transfer.batch import JobRun
+from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.outcome import classify_exists, classify_put
 
 
@@ -17,18 +17,17 @@ class DirectSave(Transfer):
     def _move(self, run: JobRun) -> None:
         """The fence comes first: before the forward has run, a block holds its former bytes."""
         run.fence.wait(self.context.fence_timeout_s)
-        if share := self.context.share(run.job):
-            for position, answer in zip(share, self.context.exists([run.keys[p] for p in share]), strict=True):
+        if share := self.context.objects.share(run.job):
+            for position, answer in zip(share, self.context.store.has([run.keys[p] for p in share]), strict=True):
                 if answer != 0:
                     run.note(position, classify_exists(answer), answer)
         super()._move(run)
 
     def _move_batch(self, run: JobRun, group: ObjectGroup, batch: Sequence[int], slot: Slot) -> None:
-        group.checksum.write(slot.rows, self.context.block_keys(run.job, batch))
+        group.checksum.write(slot.rows, self.context.objects.block_keys(run.job, batch))
         pointers, sizes = group.segments([run.job.block_ids[p] for p in batch], slot)
-        owners = self.context.owners_for(run.job)
-        run.moving = True
-        codes = self.context.put([run.keys[p] for p in batch], pointers, sizes, keep=run.job.keep, owners=owners)
-        run.moving = any(is_indeterminate(c) for c in codes)
+        owners = self.context.store.calls.owners_for(run.job)
+        keys, motions = [run.keys[p] for p in batch], [slot.motion] * len(batch)
+        codes = self.context.store.calls.put(keys, pointers, sizes, motions, keep=run.job.keep, owners=owners)
         for position, code in zip(batch, codes, strict=True):
             run.note(position, classify_put(code), code)

@@ -9,10 +9,11 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from kvledger.keys import COMPRESSED
 from kvledger.protocol import Job, Result
-from kvledger.worker.memory.compression import pack
 from kvledger.worker.memory.staging import Slot
+from kvledger.worker.transfer.batch import Staged
+from kvledger.worker.transfer.codec import pack_row
+from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.outcome import Outcome
 
 
@@ -66,19 +67,17 @@ class SlotBatch:
     positions: Sequence[int]
     keys: list[str]
     slot: Slot
-    object_bytes: int
+    group: ObjectGroup
     rows: list[int] = field(default_factory=list)
     """Rows that still have to be sent."""
     packed: dict[int, int] = field(default_factory=dict)
-    """The size of each row that is compressed or sealed already."""
+    """The stored size of each row that is ready."""
     owners: tuple[str, ...] = ()
     """The memory owners that the put prefers."""
     due: float = 0.0
     """When to try (again)."""
     pause_s: float = 0.0
     """How long it has waited before this try."""
-    moving: bool = False
-    """A call is out, or ended without saying that its bytes have stopped moving."""
     over: bool = False
 
     def __post_init__(self) -> None:
@@ -94,11 +93,11 @@ class SlotBatch:
         """Its place among batches: as vLLM computed the blocks."""
         return self.job.job_id, self.positions[0]
 
-    def stored_size(self, row: int, object_format: int) -> int:
-        """The size to send or write. A row is compressed only now, because now it holds up no KV block."""
-        if object_format == COMPRESSED and row not in self.packed:
-            self.packed[row] = pack(self.slot.rows[row, : self.object_bytes].numpy())
-        return self.packed.get(row, self.object_bytes)
+    def staged(self, row: int) -> Staged:
+        """The object to send or write. A row is compressed only now, because now it holds up no KV block."""
+        if row not in self.packed:
+            self.packed[row] = pack_row(self.group, self.slot, row)
+        return Staged(self.keys[row], self.slot, row, self.packed[row])
 
     def note(self, row: int, result: Result) -> None:
         """The row's object has its result, and is not sent (again)."""

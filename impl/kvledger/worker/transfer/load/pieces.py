@@ -1,7 +1,7 @@
 """The pieces that wait for the threads of one tier: the store's memory, or the folder.
 
 A job is cut into pieces, and each free thread takes the next piece. So one thread fetches while another checks or copies into
-blocks, and a short hit passes a long one. `load_queue.py` holds the lock for everything here.
+blocks, and a short hit passes a long one. `queue.py` holds the lock for everything here.
 """
 
 import itertools
@@ -9,8 +9,9 @@ from collections import deque
 from collections.abc import Container, Iterator
 from dataclasses import dataclass, field, replace
 
-from kvledger.worker.transfer.base import JobRun, Transfer
-from kvledger.worker.transfer.context import ObjectGroup
+from kvledger.worker.transfer.base import Transfer
+from kvledger.worker.transfer.batch import JobRun
+from kvledger.worker.transfer.objects import ObjectGroup
 
 MOST_BATCHES = 3
 """In one piece of a long job. Each piece costs interpreter time, but a short hit must wait for a piece to end."""
@@ -37,12 +38,12 @@ class LoadPiece:
     """What one thread moves at a time."""
 
     run: JobRun
-    tier: "Tier"
+    pieces: "Pieces"
     part: Part
     over: bool = False
 
 
-class Tier:
+class Pieces:
     """A piece is one batch, or a few in a long job. A batch has at most `batch_bytes` bytes, or one object."""
 
     def __init__(self, load: Transfer, *, threads_per_job: int, batch_bytes: int) -> None:

@@ -1,6 +1,6 @@
 """Starts staged loads, divides each between the store's memory and the folder, and reports it when its last piece has ended.
 
-Each tier has its own threads and pieces (`load_tier.py`), so a slow disk keeps no hit from memory waiting. After a failed piece
+Each tier has its own threads and pieces (`pieces.py`), so a slow disk keeps no hit from memory waiting. After a failed piece
 its tier starts no further piece of that job. The other tier goes on, because vLLM can use the blocks before the first bad block.
 """
 
@@ -10,18 +10,19 @@ from dataclasses import dataclass
 
 from kvledger.protocol import Job, Kind, Result
 from kvledger.worker.fence import Fence
-from kvledger.worker.transfer.base import JobRun, Transfer
-from kvledger.worker.transfer.load_tier import LoadPiece, Part, Tier
+from kvledger.worker.transfer.base import Transfer
+from kvledger.worker.transfer.batch import JobRun
+from kvledger.worker.transfer.load.pieces import LoadPiece, Part, Pieces
 
 LOOK_AHEAD = 32
 """Most jobs that a short job passes. Each of them must start first, and then vLLM cannot cancel it any more."""
 
 
 @dataclass(frozen=True, slots=True)
-class FolderTier:
+class FolderPieces:
     """`is_stuck` says whether none of the folder's threads can take a piece."""
 
-    tier: Tier
+    pieces: Pieces
     is_stuck: Callable[[], bool]
 
 
@@ -35,16 +36,16 @@ class LoadQueue:
         *,
         threads: int,
         batch_bytes: int,
-        folder: FolderTier | None = None,
+        folder: FolderPieces | None = None,
     ) -> None:
         self._load = load
         self._context = load.context
         self._ledger = load.context.ledger
         self._fence_of = fence_of
         # A job on a slow memory owner leaves a thread to the other jobs.
-        self._memory = Tier(load, threads_per_job=max(2, threads - 1), batch_bytes=batch_bytes)
+        self._memory = Pieces(load, threads_per_job=max(2, threads - 1), batch_bytes=batch_bytes)
         self._folder = folder
-        self._tiers = [self._memory] if folder is None else [self._memory, folder.tier]
+        self._tiers = [self._memory] if folder is None else [self._memory, folder.pieces]
         self._lock = threading.Lock()
         self._files_wait = threading.Condition(self._lock)
         self._wakes = 0
@@ -64,7 +65,7 @@ class LoadQueue:
         """Wait for the next piece from the folder. None when `stopping()`."""
         with self._files_wait:
             while self._folder is not None and not stopping():
-                if (piece := self._folder.tier.next_piece()) is not None:
+                if (piece := self._folder.pieces.next_piece()) is not None:
                     return piece
                 self._files_wait.wait(timeout=1.0)
         return None
@@ -75,7 +76,7 @@ class LoadQueue:
             self._files_wait.notify_all()
 
     def run(self, piece: LoadPiece) -> None:
-        piece.tier.load.attempt(piece.run)
+        piece.pieces.load.attempt(piece.run)
         self._end(piece)
 
     def lost(self, piece: LoadPiece) -> None:
@@ -93,10 +94,10 @@ class LoadQueue:
         if self._folder is None:
             return
         with self._lock:
-            self._note_unread(sum(part.blocks for part in self._folder.tier.parts.values()))
-            self._drop_waiting(self._folder.tier)
+            self._note_unread(sum(part.blocks for part in self._folder.pieces.parts.values()))
+            self._drop_waiting(self._folder.pieces)
 
-    def _drop_waiting(self, tier: Tier) -> None:
+    def _drop_waiting(self, tier: Pieces) -> None:
         for part in list(tier.parts.values()):
             part.drop_waiting()
             self._close_if_over(tier, part)
@@ -130,7 +131,7 @@ class LoadQueue:
         if self._folder is None or self._folder.is_stuck():
             self._note_unread(len(positions))
             return
-        self._folder.tier.add(run, positions)
+        self._folder.pieces.add(run, positions)
         self._files_wait.notify_all()
 
     def _note_unread(self, blocks: int) -> None:
@@ -156,11 +157,11 @@ class LoadQueue:
             if piece.run.without_file:
                 self._ask_memory(piece.part.run, piece.run.without_file)
             # `proceed` also ends the thread's guard, and shows that the jobs which wait for a thread are not stuck.
-            for part in [part for part in piece.tier.parts.values() if part is piece.part or not part.running]:
+            for part in [part for part in piece.pieces.parts.values() if part is piece.part or not part.running]:
                 part.run.given_up |= not self._ledger.proceed(part.run.job.job_id)
                 if part.run.given_up:
                     part.drop_waiting()
-                self._close_if_over(piece.tier, part)
+                self._close_if_over(piece.pieces, part)
 
     def _ask_memory(self, run: JobRun, positions: set[int]) -> None:
         """The folder lacks these files. It may have had only the shard of another rank, or it was trimmed since the lookup."""
@@ -170,7 +171,7 @@ class LoadQueue:
         self._memory.add(run, positions)
         self._wake_memory_threads()
 
-    def _close_if_over(self, tier: Tier, part: Part) -> None:
+    def _close_if_over(self, tier: Pieces, part: Part) -> None:
         if not part.waiting and not part.running:
             del tier.parts[part.run.job.job_id]
             self._report_if_over(part.run)

@@ -1,8 +1,8 @@
 """The threads of a rank with staged transfers.
 
-The thread `store` copies blocks into slots, and `put` sends the slots. Two or more threads load pieces of jobs (`load_queue.py`).
-A new thread takes the place of a thread whose call has gone silent (`silence.py`). Loads from the folder have their own threads
-(`folder_threads.py`).
+The thread `store` copies blocks into slots, and `put` sends the slots. Two or more threads load pieces of jobs (`load/queue.py`).
+A new thread takes the place of a thread whose call has gone silent (`tiers/silence.py`). Loads from the folder have their own
+threads (`folder.py`).
 """
 
 from collections.abc import Callable, Iterator
@@ -13,18 +13,24 @@ from kvledger.protocol import Kind, Result
 from kvledger.settings.config import Settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.staging import StagingArea
+from kvledger.worker.transfer.codec import Sealers
 from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.folder_threads import FOLDER_THREADS, FolderThreads
-from kvledger.worker.transfer.load_queue import LoadQueue
-from kvledger.worker.transfer.load_tier import LoadPiece
-from kvledger.worker.transfer.loads import StagedLoad
-from kvledger.worker.transfer.sealers import Sealers
-from kvledger.worker.transfer.send_queue import SendQueue, SlotBatch
-from kvledger.worker.transfer.staged_save import StagedSave
-from kvledger.worker.transfer.threads import LOAD_THREADS, Stage, TransferThreads, load_thread_name, ranges_in_flight
+from kvledger.worker.transfer.load.loads import StagedLoad
+from kvledger.worker.transfer.load.pieces import LoadPiece
+from kvledger.worker.transfer.load.queue import LoadQueue
+from kvledger.worker.transfer.save.send_queue import SendQueue, SlotBatch
+from kvledger.worker.transfer.save.staged import StagedSave
+from kvledger.worker.transfer.threads.base import (
+    LOAD_THREADS,
+    Stage,
+    TransferThreads,
+    load_thread_name,
+    ranges_in_flight,
+)
+from kvledger.worker.transfer.threads.folder import FOLDER_THREADS, FolderThreads
 
 PIECE_BYTES = 32 << 20
-"""Of a load that is not long (`load_tier.py`). Smaller pieces spread better over the threads, but cost more calls."""
+"""Of a load that is not long (`load/pieces.py`). Smaller pieces spread better over the threads, but cost more calls."""
 SPARES_PER_THREAD = {Kind.LOAD: 3, Kind.STORE: 1}
 """So many threads may hang in the place of one thread. More puts could overflow the TCP queue of the silent owner."""
 
@@ -39,10 +45,11 @@ class StagedThreads(TransferThreads):
         self._areas: list[StagingArea] = []
         self._replaced: dict[Kind, Stage] = {kind: [] for kind in Kind}
         """Threads that end when their present work does."""
+        shared = context.store.calls.shared
         self.save = StagedSave(
             context,
             self._breaker(),
-            self._staging(context.shared.allocate if context.shared else None, page_aligned=context.folder is not None),
+            self._staging(shared.allocate if shared else None, page_aligned=context.folder is not None),
             SendQueue(context.clock),
             refused_retry_s=settings.refused_retry_s,
             sealers=Sealers(load_threads, compress=settings.compression == "zstd"),
@@ -60,7 +67,7 @@ class StagedThreads(TransferThreads):
             fence_of,
             threads=load_threads,
             batch_bytes=PIECE_BYTES,
-            folder=self._folder.tier if self._folder else None,
+            folder=self._folder.pieces if self._folder else None,
         )
         if self._folder is not None:
             self._areas.append(self._folder.staging)
@@ -76,19 +83,19 @@ class StagedThreads(TransferThreads):
         ranges = max(1, ranges_in_flight(self._settings) // (1 + LOAD_THREADS))  # a staged object is one range
         area = StagingArea(
             total_bytes=self._settings.staging_bytes // len(Kind),
-            batch_bytes=min(self._settings.max_batch_bytes, ranges * self._context.largest.object_bytes),
-            object_bytes=self._context.largest.object_bytes,
-            trailer_bytes=self._context.bytes_beside_kv,
-            pin_memory=self._context.device.type == "cuda",
+            batch_bytes=min(self._settings.max_batch_bytes, ranges * self._context.objects.largest.object_bytes),
+            object_bytes=self._context.objects.largest.object_bytes,
+            trailer_bytes=self._context.objects.bytes_beside_kv,
+            pin_memory=self._context.objects.device.type == "cuda",
             quarantine_s=self._settings.quarantine_s,
             clock=self._context.clock,
             allocate_shared=allocate_shared,
             threads=threads,
             page_aligned=page_aligned,
         )
-        if self._context.key_space.secrets:
+        if self._context.objects.key_space.secrets:
             area.buffer.zero_()  # peers can read registered memory, and the allocator may hand out old bytes of this process
-        area.register(self._context.client.register)
+        area.register(self._context.store.calls.client.register)
         self._areas.append(area)
         return area
 

@@ -8,17 +8,15 @@ import mmap
 from typing import Any
 
 from kvledger.background import WorkerThread
-from kvledger.disk.folder import Folder
 from kvledger.protocol import Breaker
 from kvledger.settings.config import Settings
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.from_folder import OPERATION, FolderSource
-from kvledger.worker.transfer.load_queue import FolderTier
-from kvledger.worker.transfer.load_tier import Tier
-from kvledger.worker.transfer.loads import FolderLoad
-from kvledger.worker.transfer.silence import Silence
-from kvledger.worker.transfer.threads import Stage, running_jobs
+from kvledger.worker.transfer.load.loads import FolderLoad
+from kvledger.worker.transfer.load.pieces import Pieces
+from kvledger.worker.transfer.load.queue import FolderPieces
+from kvledger.worker.transfer.threads.base import Stage, running_jobs
+from kvledger.worker.transfer.tiers.folder import OPERATION, FolderTier
 
 FOLDER_THREADS = 4
 """They mostly wait for the disk, so their number does not depend on the cores."""
@@ -29,14 +27,14 @@ BATCH_BYTES = 4 << 20
 class FolderThreads:
     """`StagedThreads` makes the threads, and puts them into `threads`."""
 
-    def __init__(self, settings: Settings, context: RankContext, folder: Folder, breaker: Breaker) -> None:
+    def __init__(self, settings: Settings, context: RankContext, tier: FolderTier, breaker: Breaker) -> None:
         self._context = context
         self._timeout_s = settings.silence_timeout_s
-        self._silence = Silence(context.clock, settings.silence_timeout_s)
+        self._silence = tier.silence
         self.threads: Stage = []
         self.staging = _staging(settings, context)
-        load = FolderLoad(context, breaker, self.staging, FolderSource(context, folder, self._silence))
-        self.tier = FolderTier(Tier(load, threads_per_job=FOLDER_THREADS, batch_bytes=BATCH_BYTES), self.is_stuck)
+        load = FolderLoad(context, breaker, self.staging, tier)
+        self.pieces = FolderPieces(Pieces(load, threads_per_job=FOLDER_THREADS, batch_bytes=BATCH_BYTES), self.is_stuck)
 
     def silent_loads(self) -> set[int]:
         """Ids of the loads that are in a read which has taken too long."""
@@ -59,7 +57,7 @@ class FolderThreads:
 
 def _staging(settings: Settings, context: RankContext) -> StagingArea:
     """One batch for each thread, so that threads which hang leave rows to the others. The store never sees this memory."""
-    object_bytes, trailer_bytes = context.largest.object_bytes, context.bytes_beside_kv
+    object_bytes, trailer_bytes = context.objects.largest.object_bytes, context.objects.bytes_beside_kv
     batch_rows = max(1, min(BATCH_BYTES, settings.max_batch_bytes) // max(object_bytes, mmap.PAGESIZE))
     pages_per_row = -(-(object_bytes + trailer_bytes) // mmap.PAGESIZE)
     return StagingArea(
@@ -67,7 +65,7 @@ def _staging(settings: Settings, context: RankContext) -> StagingArea:
         batch_bytes=batch_rows * object_bytes,
         object_bytes=object_bytes,
         trailer_bytes=trailer_bytes,
-        pin_memory=context.device.type == "cuda",
+        pin_memory=context.objects.device.type == "cuda",
         quarantine_s=settings.quarantine_s,
         clock=context.clock,
         page_aligned=True,

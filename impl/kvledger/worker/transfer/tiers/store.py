@@ -1,34 +1,54 @@
-"""A source of loads: a get through the store's client."""
+"""The store, through its client."""
 
+import contextlib
 from collections.abc import Sequence
 
-from kvledger.mooncake.codes import Code, is_indeterminate
+from kvledger.mooncake.client import UNREACHABLE
+from kvledger.mooncake.codes import Code
 from kvledger.protocol import Result
-from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.batch import Batch, Sizes, Staged
 from kvledger.worker.transfer.head_ranges import Range, ranges_into_block, ranges_into_row
-from kvledger.worker.transfer.load_batch import Batch, Sizes, stored_keys
 from kvledger.worker.transfer.outcome import classify_get
+from kvledger.worker.transfer.tiers.calls import StoreCallError, StoreCalls
+from kvledger.worker.transfer.tiers.interface import Tier
 
 
-class StoreSource:
+class StoreTier(Tier):
     """Reads into staging rows. With `into_blocks` the KV goes into the blocks, and only the trailers go into the rows."""
 
-    def __init__(self, context: RankContext, *, into_blocks: bool) -> None:
-        self._context = context
+    is_settled = True
+
+    def __init__(self, calls: StoreCalls, *, into_blocks: bool = False) -> None:
+        self.calls = calls
+        self._objects = calls.objects
         self._into_blocks = into_blocks
 
+    def is_well(self) -> bool:
+        return self.calls.client.health() != UNREACHABLE
+
+    def has(self, keys: list[str]) -> list[int]:
+        return self.calls.call("exists", (0, 1), lambda: self.calls.client.exists(keys))
+
     def read(self, batch: Batch) -> Sizes:
-        """Returns what has arrived. The job's outcome gets the store's code for every other position."""
         return self._get_heads(batch) if batch.group.form.of else self._get_objects(batch)
+
+    def write(self, objects: Sequence[Staged], *, keep: bool = False, owners: Sequence[str] = ()) -> list[int]:
+        keys, sizes = [one.key for one in objects], [[one.size] for one in objects]
+        pointers, motions = [one.slot.pointer(one.row) for one in objects], [one.slot.motion for one in objects]
+        return self.calls.put(keys, pointers, sizes, motions, keep=keep, owners=owners)
+
+    def remove(self, keys: list[str]) -> None:
+        with contextlib.suppress(StoreCallError):  # counted by the call
+            self.calls.call("remove", (0, int(Code.OBJECT_NOT_FOUND)), lambda: self.calls.client.remove(keys))
 
     def reject(self, batch: Batch, positions: Sequence[int]) -> None:
         """The store returned other bytes than were stored. Nobody shall read these objects again."""
         if not positions:
             return
         meaning = "the store returned a changed object, or the object of another key; it is removed and computed again"
-        self._context.faults.record("get wrong checksum", meaning, count=len(positions))
+        self.calls.faults.record("get wrong checksum", meaning, count=len(positions))
         batch.run.outcome.worsen(Result.FAILED)
-        self._context.remove(stored_keys(self._context, batch.run, batch.group, positions))
+        self.remove(self._objects.stored_keys(batch.run.job, batch.run.keys, batch.group, positions))
 
     def _get_objects(self, batch: Batch) -> Sizes:
         run, group, count = batch.run, batch.group, len(batch.positions)
@@ -36,9 +56,8 @@ class StoreSource:
             pointers, sizes = group.segments([run.job.block_ids[p] for p in batch.positions], batch.slot)
         else:
             pointers, sizes = [batch.slot.pointer(row) for row in range(count)], [[group.most_stored_bytes]] * count
-        run.moving = True
-        codes = self._context.get([run.keys[p] for p in batch.positions], pointers, sizes, group.stored_sizes)
-        run.moving = any(map(is_indeterminate, codes))
+        keys = [run.keys[p] for p in batch.positions]
+        codes = self.calls.get(keys, pointers, sizes, group.stored_sizes, batch.slot.motion)
         answers = dict(zip(batch.positions, codes, strict=True))
         failed = {position: code for position, code in answers.items() if code <= 0}
         self.reject(batch, self._unreadable(batch, failed))
@@ -52,7 +71,7 @@ class StoreSource:
         """
         changed = [p for p, code in failed.items() if code == Code.CHECKSUM_MISMATCH]
         suspects = [p for p, code in failed.items() if code in (Code.INVALID_PARAMS, Code.TRANSFER_FAIL)]
-        sizes = self._context.stored_sizes([batch.run.keys[p] for p in suspects])
+        sizes = self.calls.stored_sizes([batch.run.keys[p] for p in suspects])
         right_sizes = batch.group.stored_sizes
         return changed + [p for p, size in zip(suspects, sizes, strict=True) if size and size not in right_sizes]
 
@@ -62,12 +81,10 @@ class StoreSource:
         ranges: list[Range] = []
         positions: list[int] = []
         for row, position in enumerate(batch.positions):
-            of_row = ranges_of(self._context, batch, row)
+            of_row = ranges_of(self._objects, batch, row)
             ranges += of_row
             positions += [position] * len(of_row)
-        batch.run.moving = True
-        codes = self._context.get_ranges(*map(list, zip(*ranges, strict=True)))
-        batch.run.moving = any(map(is_indeterminate, codes))
+        codes = self.calls.get_ranges(ranges, batch.slot.motion)
         failed = {position: code for position, code in zip(positions, codes, strict=True) if code != 0}
         _note_failures(batch, failed)
         return {position: batch.group.object_bytes for position in batch.positions if position not in failed}

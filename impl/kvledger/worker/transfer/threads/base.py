@@ -1,6 +1,6 @@
 """The transfer threads of one rank, and what becomes of the work of a thread that died.
 
-`staged_threads.py` and `direct_threads.py` say which threads there are. Loads never wait for saves, nor saves for loads.
+`staged.py` and `direct.py` say which threads there are. Loads never wait for saves, nor saves for loads.
 The labels of metrics, and so the kinds of faults, call a thread a "lane".
 """
 
@@ -19,10 +19,10 @@ from kvledger.settings.config import Settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.direct_save import DirectSave
-from kvledger.worker.transfer.load_tier import LoadPiece
-from kvledger.worker.transfer.staged_save import StagedSave
-from kvledger.worker.transfer.streams import ThreadStreams
+from kvledger.worker.transfer.load.pieces import LoadPiece
+from kvledger.worker.transfer.save.direct import DirectSave
+from kvledger.worker.transfer.save.staged import StagedSave
+from kvledger.worker.transfer.threads.streams import ThreadStreams
 
 logger = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ class TransferThreads(abc.ABC):
         )
 
     def _prepare(self) -> None:
-        device = self._context.device
+        device = self._context.objects.device
         if device.type not in ("cpu", "meta"):
             accelerator = torch.get_device_module(device)
             accelerator.set_device(device)
@@ -133,16 +133,16 @@ class TransferThreads(abc.ABC):
 
     def discard(self, jobs: Iterable[Job]) -> None:
         """Remove the objects of these saves, without holding up the step. This happens only after a bug."""
-        keys = [key for job in jobs for key in self._context.object_keys(job)]
-        threading.Thread(target=self._context.remove, args=(keys,), name="kvledger-discard", daemon=True).start()
+        keys = [key for job in jobs for key in self._context.objects.object_keys(job)]
+        threading.Thread(target=self._context.store.remove, args=(keys,), name="kvledger-discard", daemon=True).start()
 
     def silent_loads(self) -> set[int]:
         """Ids of the loads that are in a silent call (`silence.py`)."""
-        for ident in self._context.silence.newly_silent():
+        for ident in self._context.store.calls.silence.newly_silent():
             self._note_silent(ident)
         if not self._silent:
             return set()
-        still = self._context.silence.threads()
+        still = self._context.store.calls.silence.threads()
         self._silent = {thread: kind for thread, kind in self._silent.items() if thread.ident in still}
         self._replace_silent()
         return {job for thread, kind in self._silent.items() if kind is Kind.LOAD for job in running_jobs(thread)}

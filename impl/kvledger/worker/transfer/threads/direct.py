@@ -9,9 +9,9 @@ from kvledger.worker.fence import Fence
 from kvledger.worker.memory.gpudirect import choose_flush
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.direct_save import DirectSave
-from kvledger.worker.transfer.loads import DirectLoad
-from kvledger.worker.transfer.threads import (
+from kvledger.worker.transfer.load.loads import DirectLoad
+from kvledger.worker.transfer.save.direct import DirectSave
+from kvledger.worker.transfer.threads.base import (
     LOAD_THREADS,
     TCP_QUEUE,
     TransferThreads,
@@ -27,7 +27,7 @@ class DirectThreads(TransferThreads):
     def __init__(self, settings: Settings, context: RankContext, fence_of: Callable[[int], Fence]) -> None:
         super().__init__(settings, context, fence_of)
         self._registered: set[int] = set()
-        flush = choose_flush(context.device, settings.protocol)
+        flush = choose_flush(context.objects.device, settings.protocol)
         self.register_blocks()
         self.save = save = DirectSave(context, self._breaker(), self._trailers())
         # Over TCP a second thread would only share Mooncake's one queue of address ranges.
@@ -41,29 +41,33 @@ class DirectThreads(TransferThreads):
         }
 
     def _trailers(self) -> StagingArea:
-        size = self._context.checksum.trailer_bytes
-        segments = max(layout.segments_per_object for layout in self._context.layouts.values())
+        size = self._context.objects.checksum.trailer_bytes
+        segments = max(layout.segments_per_object for layout in self._context.objects.layouts.values())
         area = StagingArea(
             total_bytes=TRAILER_AREA_BYTES,
-            batch_bytes=objects_per_call(self._settings, segments, self._context.largest.object_bytes, bool(size))
+            batch_bytes=objects_per_call(
+                self._settings, segments, self._context.objects.largest.object_bytes, bool(size)
+            )
             * (size or 1),
             object_bytes=size or 1,
             pin_memory=False,
             quarantine_s=self._settings.quarantine_s,
             clock=self._context.clock,
         )
-        area.register(self._context.client.register)
+        area.register(self._context.store.calls.client.register)
         return area
 
     def register_blocks(self) -> None:
-        for address, size in {region for layout in self._context.layouts.values() for region in layout.regions()}:
+        for address, size in {
+            region for layout in self._context.objects.layouts.values() for region in layout.regions()
+        }:
             if address not in self._registered:
-                self._context.client.register(address, size)
+                self._context.store.calls.client.register(address, size)
                 self._registered.add(address)
 
     def unregister_blocks(self) -> None:
         while self._registered:
-            self._context.client.unregister(self._registered.pop())
+            self._context.store.calls.client.unregister(self._registered.pop())
 
     def _report_lost(self, job_id: int, bad: tuple[int, ...]) -> None:
         self._context.ledger.quarantine(job_id, bad)

@@ -1,4 +1,4 @@
-"""A source of loads: the memory that the store of this host shares with the rank.
+"""The memory that the store of this host shares with the rank.
 
 The store may give that memory to another object at any time, so only the sum of the rank's own copy proves an object. A mismatch
 is no fault of the store, which may have evicted the object meanwhile. The get that follows decides that.
@@ -14,10 +14,12 @@ from kvledger.local_store.shared_memory import Located, SharedMemory
 from kvledger.worker.memory.checksum import ENTRY_BYTES
 from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.one_pass import Objects
-from kvledger.worker.transfer.base import JobRun
-from kvledger.worker.transfer.context import ObjectGroup, RankContext
+from kvledger.worker.transfer.batch import Batch, JobRun, Sizes
 from kvledger.worker.transfer.head_ranges import head_bytes, ranges_into_row, source_bytes
-from kvledger.worker.transfer.load_batch import Batch, Sizes, stored_keys
+from kvledger.worker.transfer.objects import ObjectGroup
+from kvledger.worker.transfer.tiers.calls import StoreCalls
+from kvledger.worker.transfer.tiers.locations import Locations
+from kvledger.worker.transfer.tiers.store import StoreTier
 
 NO_PROOF = "objects without a matching checksum of their bytes are read over TCP"
 ABSENT = (0, 0)
@@ -26,9 +28,9 @@ ABSENT = (0, 0)
 
 @dataclass(frozen=True, slots=True)
 class SharedSource:
-    """Serves the positions for which `locate` has made it."""
+    """Serves the positions for which `SharedTier.locate` has made it."""
 
-    context: RankContext
+    calls: StoreCalls
     shared: SharedMemory
     located: Located
     begun: float
@@ -38,7 +40,7 @@ class SharedSource:
         sizes = {}
         for row, position in enumerate(batch.positions):
             if batch.group.form.of:
-                ranges = ranges_into_row(self.context, batch, row)
+                ranges = ranges_into_row(self.calls.objects, batch, row)
                 size = sum(self.located.read(*one) for one in ranges)
             else:
                 size = self.located.read(batch.run.keys[position], batch.address(row), batch.group.object_bytes)
@@ -69,14 +71,14 @@ class SharedSource:
 
     def _find_heads(self, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> tuple[list[int], Objects]:
         """The same for heads that lie in the objects of another tensor parallel size."""
-        one_head = head_bytes(self.context, group)
+        one_head = head_bytes(self.calls.objects, group)
         found, bases, trailers = [], [], []
         for position in positions:
             sources = [
                 (*self.located.objects.get(key, ABSENT), piece, width)
-                for key, piece, width in self.context.sources(run.job, position)
+                for key, piece, width in self.calls.objects.sources(run.job, position)
             ]
-            if any(size != source_bytes(self.context, group, width) for _, size, _, width in sources):
+            if any(size != source_bytes(self.calls.objects, group, width) for _, size, _, width in sources):
                 continue
             found.append(position)
             for address, _, piece, width in sources:
@@ -88,20 +90,36 @@ class SharedSource:
     def count(self, checked: Sizes, right: Sequence[int]) -> None:
         """Count the objects that have proved themselves like a get."""
         if right:
-            self.context.count_shared_get([checked[p] for p in right], self.context.clock() - self.begun)
+            self.calls.count_shared_get([checked[p] for p in right], self.calls.clock() - self.begun)
         if len(right) < len(checked):
             self.shared.say_once(NO_PROOF)
 
 
-def locate(context: RankContext, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> SharedSource | None:
-    """Ask where the objects lie. None if shared memory cannot serve them."""
-    shared, begun = context.shared, context.clock()
-    if shared is None:
-        return None
-    if not group.checksum.can_prove:
-        shared.say_once(NO_PROOF)
-        return None
-    keys = stored_keys(context, run, group, positions)
-    with context.silence.call():
-        located = context.locations.of(run.job.job_id, keys, shared.locate, context.object_keys)
-    return None if located is None else SharedSource(context, shared, located, begun)
+class SharedTier(StoreTier):
+    """These are the store's own objects, so only the way of reading differs. `StoreCalls.put` also uses this memory."""
+
+    is_settled = False
+
+    def __init__(self, calls: StoreCalls, locations: Locations) -> None:
+        super().__init__(calls)
+        self.locations = locations
+
+    def read(self, batch: Batch) -> Sizes:
+        source = self.locate(batch.run, batch.group, batch.positions)
+        return {} if source is None else source.read(batch)
+
+    def reject(self, batch: Batch, positions: Sequence[int]) -> None:
+        """The get that follows decides."""
+
+    def locate(self, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> SharedSource | None:
+        """Ask where the objects lie. None if shared memory cannot serve them."""
+        shared, begun = self.calls.shared, self.calls.clock()
+        if shared is None:
+            return None
+        if not group.checksum.can_prove:
+            shared.say_once(NO_PROOF)
+            return None
+        keys = self._objects.stored_keys(run.job, run.keys, group, positions)
+        with self.calls.silence.call():
+            located = self.locations.of(run.job.job_id, keys, shared.locate, self._objects.object_keys)
+        return None if located is None else SharedSource(self.calls, shared, located, begun)

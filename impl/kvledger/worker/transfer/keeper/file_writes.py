@@ -1,7 +1,7 @@
 """Writes the files of saves, straight from their staging slots.
 
 A save lends its slot when the store's memory has had its turn. So the disk holds no KV block and delays no put. Only a third of
-the rows may be lent. What does not fit is written later from the store's memory (`tier_copies.py`).
+the rows may be lent. What does not fit is written later from the store's memory (`copies.py`).
 """
 
 import threading
@@ -9,11 +9,9 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from kvledger.disk.folder import Folder
-from kvledger.observe import metrics
 from kvledger.worker.memory.staging import StagingArea
-from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.send_queue import SlotBatch
+from kvledger.worker.transfer.save.send_queue import SlotBatch
+from kvledger.worker.transfer.tiers.folder import FolderTier
 
 LENT_SHARE = 3
 LONGEST_PAUSE_S = 0.25
@@ -24,13 +22,11 @@ POLL_S = 0.01
 class FileWrites:
     """Any thread may call `borrow`. Only the keeper's thread calls the other methods."""
 
-    def __init__(
-        self, context: RankContext, folder: Folder, staging: StagingArea, is_loading: Callable[[], bool]
-    ) -> None:
+    def __init__(self, tier: FolderTier, staging: StagingArea, is_loading: Callable[[], bool]) -> None:
         self._is_loading = is_loading
         self._next_pause_at = 0.0
-        self._context = context
-        self._folder = folder
+        self._tier = tier
+        self._folder = tier.folder
         self._staging = staging
         self._lock = threading.Lock()
         self._batches: deque[SlotBatch] = deque()
@@ -68,7 +64,8 @@ class FileWrites:
                 return False
             for row, key in enumerate(batch.keys):
                 if not self._folder.touch(key):
-                    self.write(key, batch.slot.memory(row), batch.stored_size(row, self._context.key_space.format))
+                    self.let_loads_pass()
+                    self._tier.write([batch.staged(row)])
             return True
 
     def note_clear(self) -> bool:
@@ -85,15 +82,6 @@ class FileWrites:
             batch = self._batches.popleft()
             self._rows -= len(batch.keys)
         self._staging.give_back(batch.slot)
-
-    def write(self, key: str, row: memoryview, size: int) -> None:
-        """Write one file, and count it."""
-        self.let_loads_pass()
-        context, begin = self._context, self._context.clock()
-        self._folder.write(key, row, size, durable=not context.checksum.can_prove)
-        context.meter.observe(metrics.CALL_TIME, context.clock() - begin, str(context.rank), "write_file")
-        context.meter.add(metrics.OBJECTS, 1, str(context.rank), "write_file", "OK")
-        context.meter.add(metrics.BYTES, size, str(context.rank), "write_file")
 
     def let_loads_pass(self) -> None:
         """Pause while the rank loads. Each system call of this thread takes the interpreter lock from the engine's threads."""

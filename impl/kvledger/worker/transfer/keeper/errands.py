@@ -13,13 +13,18 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 
-from kvledger.disk.folder import Folder
 from kvledger.protocol import Job, Kind, Use
+from kvledger.worker.fence import Fence
 from kvledger.worker.memory.staging import Slot, StagingArea
-from kvledger.worker.transfer.context import ObjectGroup, RankContext, StoreCallError
-from kvledger.worker.transfer.file_writes import POLL_S, FileWrites
-from kvledger.worker.transfer.send_queue import SlotBatch
-from kvledger.worker.transfer.tier_copies import CopyBatch, TierCopies
+from kvledger.worker.transfer.batch import Batch, JobRun
+from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.keeper.copies import copy
+from kvledger.worker.transfer.keeper.file_writes import POLL_S, FileWrites
+from kvledger.worker.transfer.objects import ObjectGroup
+from kvledger.worker.transfer.save.send_queue import SlotBatch
+from kvledger.worker.transfer.tiers.calls import StoreCallError
+from kvledger.worker.transfer.tiers.folder import FolderTier
+from kvledger.worker.transfer.tiers.interface import Tier
 
 MOST_WAITING_BLOCKS = 1 << 18
 """Above this the oldest errands are dropped, so that a hung disk does not fill the rank's memory."""
@@ -31,8 +36,6 @@ LOADS_FIRST_S = 2.0
 SPARE_ROWS_WAIT_S = 5.0
 """Longest wait of a copy for staging rows that the saves do not need."""
 SLOW_S = 10.0
-REST_S = 5.0
-"""After an error of the disk. A copy leases its objects in the store, so copies that fail must not follow each other."""
 
 
 @dataclass(slots=True)
@@ -55,21 +58,20 @@ class FolderKeeper:
     """Thread-safe. `staging` is the memory of the rank's saves. `is_loading` says whether hits are on their way."""
 
     def __init__(
-        self, context: RankContext, folder: Folder, staging: StagingArea, is_loading: Callable[[], bool]
+        self, context: RankContext, tier: FolderTier, staging: StagingArea, is_loading: Callable[[], bool]
     ) -> None:
         self._context = context
-        self._folder = folder
+        self._tier = tier
+        self._folder = tier.folder
         self._staging = staging
         self._is_loading = is_loading
-        self._writes = FileWrites(context, folder, staging, is_loading)
-        self._copies = TierCopies(context, folder, self._writes)
+        self._writes = FileWrites(tier, staging, is_loading)
         self._changed = threading.Condition()
         self._errands: deque[_Errand] = deque()
         self._waiting_blocks = 0
         self._moved_at = math.inf
         """When the thread last made progress; infinite while it has no work."""
         self._is_open = False
-        self._rests_until = 0.0
         self._closed = False
 
     def start(self) -> None:
@@ -88,7 +90,7 @@ class FolderKeeper:
 
     def used(self, use: Use) -> None:
         others = {name: (number, of) for name, number, of in use.forms}
-        own = self._context.key_space.form
+        own = self._context.objects.key_space.form
         forms = tuple(others.get(name, own) for name in use.names) if others else ()
         job = Job(0, Kind.STORE, 0, (0,) * len(use.names), use.names, use.epoch, forms=forms, home=use.names[0])
         self._add(_Errand(job, from_disk=frozenset(use.from_disk)))
@@ -155,7 +157,7 @@ class FolderKeeper:
     def _work(self, errand: _Errand | None) -> None:
         if errand is not None and errand.remove:
             self._writes.drop_waiting()  # a write that fails must not keep the removal from running
-        elif time.monotonic() < self._rests_until:
+        elif not self._tier.is_well():
             self._writes.drop_waiting()
             return
         try:
@@ -167,12 +169,8 @@ class FolderKeeper:
         except StoreCallError:  # counted there
             return
         except OSError as error:
-            self._rests_until = time.monotonic() + REST_S
+            self._tier.failed(error)
             self._writes.drop_waiting()
-            meaning = (
-                f"disk_dir = {self._folder.root} takes no new blocks ({error}); this costs hits; repair that folder"
-            )
-            self._context.faults.record("disk error", meaning)
 
     def _open(self) -> None:
         if not self._is_open:
@@ -182,24 +180,23 @@ class FolderKeeper:
 
     def _do(self, errand: _Errand) -> None:
         job, context = errand.job, self._context
-        keys, groups = context.object_keys(job), context.object_groups(job)
+        keys, groups = context.objects.object_keys(job), context.objects.object_groups(job)
         if errand.positions is not None:
             groups = [_only(group, [p for p in group.positions if p in errand.positions]) for group in groups]
         if errand.remove:
-            for key in keys:
-                self._folder.remove(key)
-            context.remove(keys)  # a copy may have put the objects back since the rank removed them
+            self._tier.remove(keys)
+            context.store.remove(keys)  # a copy may have put the objects back since the rank removed them
             return
         self._writes.let_loads_pass()
         missing = self._touch(job, keys, groups)
         written = 0
-        for group in (group for group in groups if group.form == context.key_space.form):
+        for group in (group for group in groups if group.form == context.objects.key_space.form):
             without_file = [p for p in group.positions if p in missing]
             in_memory = self._with_answer(1, keys, without_file)
-            self._copy(errand, keys, _only(group, in_memory), self._copies.to_folder)
+            self._copy(errand, keys, _only(group, in_memory), [context.shared, context.store], self._tier)
             written += len(in_memory)
             loaded = [p for p in group.positions if job.hashes[p] in errand.from_disk and p not in missing]
-            self._copy(errand, keys, _only(group, self._with_answer(0, keys, loaded)), self._copies.to_memory)
+            self._copy(errand, keys, _only(group, self._with_answer(0, keys, loaded)), [self._tier], context.store)
         if written and errand.positions is None:
             self._touch(job, keys, groups)
 
@@ -212,7 +209,7 @@ class FolderKeeper:
         of_other_sizes = {p for group in groups if group.form.of for p in group.positions}
         for position in sorted((p for group in groups for p in group.positions), reverse=True):
             if position in of_other_sizes:
-                for key, _, _ in self._context.sources(job, position):
+                for key, _, _ in self._context.objects.sources(job, position):
                     self._folder.touch(key)
             elif not self._folder.touch(keys[position]):
                 missing.add(position)
@@ -223,28 +220,32 @@ class FolderKeeper:
         found: list[int] = []
         for first in range(0, len(positions), KEYS_PER_QUESTION):
             some = positions[first : first + KEYS_PER_QUESTION]
-            answers = self._context.exists([keys[p] for p in some])
+            answers = self._context.store.has([keys[p] for p in some])
             found += [p for p, answer in zip(some, answers, strict=True) if answer == wanted]
         return found
 
     def _copy(
-        self, errand: _Errand, keys: Sequence[str], group: ObjectGroup, copy: Callable[[CopyBatch], None]
+        self, errand: _Errand, keys: Sequence[str], group: ObjectGroup, sources: Sequence[Tier], target: Tier
     ) -> None:
         """Copy the group's objects batch by batch. The slots of new saves come first."""
         left = group.positions
         most = max(1, min(COPY_BYTES // group.layout.object_bytes, self._staging.batch_objects))
         while left and (slot := self._spare_rows(min(most, len(left)), errand)) is not None:
             positions, left = left[: len(slot.rows)], left[len(slot.rows) :]
-            block_keys = self._context.block_keys(errand.job, positions)
-            batch = CopyBatch(errand.job, group, [keys[p] for p in positions], block_keys, slot)
+            batch = Batch(JobRun(errand.job, Fence(None), list(keys), [group]), group, positions, slot)
             try:
-                copy(batch)
+                with self._folder.copying() as allowed:
+                    if allowed:
+                        copy(
+                            self._context.objects,
+                            sources,
+                            target,
+                            self._context.store.calls.owners_for(errand.job),
+                            batch,
+                        )
             finally:
-                if batch.moving:
-                    self._staging.quarantine(slot)
-                else:
-                    self._staging.give_back(slot)
-            if batch.moving:
+                self._staging.release(slot)
+            if slot.motion.goes_on:
                 raise StoreCallError
 
     def _spare_rows(self, most: int, errand: _Errand) -> Slot | None:

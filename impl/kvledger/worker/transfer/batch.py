@@ -1,0 +1,96 @@
+"""A job while a thread runs it, and the objects that the thread moves together."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from kvledger.protocol import Job, Result
+from kvledger.worker.fence import Fence
+from kvledger.worker.memory.compression import Row
+from kvledger.worker.memory.staging import Motion, Slot
+from kvledger.worker.transfer.objects import ObjectGroup
+from kvledger.worker.transfer.outcome import Outcome, says_store_down
+
+Sizes = dict[int, int]
+"""For each position of the job whose object was read: how many bytes the stored object has."""
+
+
+class Staged(NamedTuple):
+    """An object that lies in a row of a slot, as a tier stores it."""
+
+    key: str
+    slot: Slot
+    row: int
+    size: int
+
+
+@dataclass(slots=True)
+class JobRun:
+    """A job, or a piece of a job, while a thread runs it."""
+
+    job: Job
+    fence: Fence
+    """Passed before blocks are read or written."""
+    keys: list[str]
+    groups: Sequence[ObjectGroup]
+    """What is to be moved."""
+    outcome: Outcome = field(init=False)
+    motion: Motion = field(default_factory=Motion)
+    """Of the last slot. A batch whose bytes may still move has failed, so no other batch follows."""
+    store_down: bool = False
+    given_up: bool = False
+    without_file: set[int] = field(default_factory=set)
+    """Positions that the folder lacks. They have not failed yet, because the store's memory may have them."""
+
+    def __post_init__(self) -> None:
+        self.outcome = Outcome({position for group in self.groups for position in group.positions})
+
+    @property
+    def has_failed(self) -> bool:
+        """Of a piece that has ended."""
+        return self.outcome.result is not Result.DONE or not self.outcome.unproven <= self.without_file
+
+    def absorb(self, piece: "JobRun") -> None:
+        """Take over the results of a piece that has ended."""
+        self.outcome.prove(p for group in piece.groups for p in group.positions if p not in piece.outcome.unproven)
+        self.outcome.worsen(Result.FAILED if piece.has_failed else Result.DONE)
+        self.outcome.worsen(piece.outcome.result)
+        self.store_down |= piece.store_down
+        self.given_up |= piece.given_up
+
+    def note(self, position: int, result: Result, code: int) -> None:
+        """Keep one object's answer."""
+        self.outcome.note(position, result)
+        self.store_down = self.store_down or says_store_down(code)
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """Row i of the slot belongs to position `positions[i]` of the job."""
+
+    run: JobRun
+    group: ObjectGroup
+    positions: Sequence[int]
+    slot: Slot
+
+    def address(self, row: int) -> int:
+        return self.slot.pointer(row)[0]
+
+    def rows_of(self, positions: Collection[int]) -> list[int]:
+        """The rows of these positions, in the order of the batch."""
+        wanted = set(positions)
+        return [row for row, position in enumerate(self.positions) if position in wanted]
+
+    def stored_bytes(self, arrived: Sizes) -> dict[int, Row]:
+        """What has arrived in each row, unless no object can have that size."""
+        rows = zip(self.positions, self.slot.rows.numpy(), strict=True)
+        return {p: row[: arrived[p]] for p, row in rows if arrived.get(p, 0) in self.group.stored_sizes}
+
+    def only(self, positions: Sequence[int]) -> "Batch":
+        """A smaller batch. It uses the first rows of the slot, whatever they have held so far."""
+        return Batch(self.run, self.group, positions, self.slot.subslot(0, len(positions)))
+
+    def staged(self, sizes: Sizes) -> list[Staged]:
+        """The objects at these positions."""
+        rows = enumerate(self.positions)
+        return [Staged(self.run.keys[p], self.slot, row, sizes[p]) for row, p in rows if p in sizes]

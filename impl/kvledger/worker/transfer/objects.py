@@ -1,0 +1,189 @@
+"""Which objects a rank moves for a job: their keys, forms and checksums. Nothing here calls a tier."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import starmap
+
+import torch
+
+from kvledger.keys import COMPRESSED, RETIRED, Form, Heads, KeySpace, Piece, by_form
+from kvledger.protocol import Job, Kind
+from kvledger.secret import Secret
+from kvledger.worker.memory.checksum import Checksum, Crc32c
+from kvledger.worker.memory.head_layouts import HeadsByLayer
+from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.memory.sealing import SEAL_BYTES
+from kvledger.worker.memory.staging import Slot
+
+
+@dataclass(slots=True)
+class ObjectGroup:
+    """The objects of a job that have the same cache group and form."""
+
+    positions: Sequence[int]
+    layout: CacheLayout
+    checksum: Checksum
+    form: Form = field(default_factory=Form)
+    one_pass: OnePass | None = None
+    """None: the objects are copied by PyTorch, and summed by the xxhash library."""
+    secret: Secret | None = None
+    """None: the objects are not sealed."""
+
+    def __post_init__(self) -> None:
+        if isinstance(self.checksum, Crc32c):
+            self.one_pass = None
+        if isinstance(self.layout, HeadsByLayer):
+            self.checksum = self.checksum.of_scattered_heads(self.layout.heads_of)
+
+    @property
+    def object_bytes(self) -> int:
+        """The size of one object, before it is compressed or sealed."""
+        return self.layout.object_bytes + self.checksum.trailer_bytes
+
+    @property
+    def is_compressed(self) -> bool:
+        return self.form.format == COMPRESSED
+
+    @property
+    def stored_sizes(self) -> range:
+        """The sizes that an object can have in the store."""
+        if self.secret is not None:  # the content may be compressed
+            return range(1 + SEAL_BYTES, self.object_bytes + SEAL_BYTES + 1)
+        return range(1 if self.is_compressed else self.object_bytes, self.object_bytes + 1)
+
+    @property
+    def most_stored_bytes(self) -> int:
+        return self.stored_sizes[-1]
+
+    def segments(self, block_ids: Sequence[int], trailers: Slot) -> tuple[list[list[int]], list[list[int]]]:
+        """Direct transfers: the addresses and sizes of each block's object."""
+        pointers, sizes = self.layout.segments(block_ids)
+        if not self.checksum.trailer_bytes:
+            return pointers, sizes
+        for row, starts in enumerate(pointers):
+            starts.extend(trailers.pointer(row))
+        return pointers, [[*sizes[0], self.checksum.trailer_bytes]] * len(sizes)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankObjects:
+    layouts: Mapping[int, CacheLayout]
+    """The layout of each cache group that has layers on this rank."""
+    checksum: Checksum
+    old_checksum: Checksum
+    """The checksum for objects of format 1."""
+    key_space: KeySpace
+    rank: int
+    replicas: int
+    """Ranks with this rank's shard number, itself included. They share one object per block, and the work of storing it."""
+    checksums_of_copies: Mapping[int, Checksum] = field(default_factory=dict)
+    """For each group of `KeySpace.copies`. A checksum covers the shard number, which is another one there."""
+    state_groups: frozenset[int] = frozenset()
+    """The cache groups with windows or recurrent state."""
+    one_pass: Mapping[CacheLayout, OnePass] = field(default_factory=dict)
+    """For each layout that the copy loop fits."""
+
+    @property
+    def bytes_beside_kv(self) -> int:
+        """The most that a stored object has beside its KV."""
+        return self.checksum.trailer_bytes + (SEAL_BYTES if self.key_space.secrets else 0)
+
+    @property
+    def heads(self) -> Heads:
+        """How the KV heads are divided, for sharing with engines of other tensor parallel sizes.
+
+        Raises:
+            ValueError: a job names the form of another size, although this engine shares with no other size.
+        """
+        if self.key_space.heads is None:
+            raise ValueError("a job names shards, and this rank shares with no other tensor parallel size")
+        return self.key_space.heads
+
+    @property
+    def device(self) -> torch.device:
+        """Where the blocks are."""
+        return next(iter(self.layouts.values())).device
+
+    @property
+    def largest(self) -> CacheLayout:
+        """The layout of the largest objects."""
+        return max(self.layouts.values(), key=lambda layout: layout.object_bytes)
+
+    def share(self, job: Job) -> Sequence[int]:
+        """The positions in the job that this rank moves. Every rank loads all positions.
+
+        If n ranks hold the same bytes of a group, each saves every n-th block of that group. The rank that takes the first
+        block changes from job to job, because most jobs have only one block.
+        """
+        positions, turn = range(len(job.hashes)), self.rank - job.job_id
+        if job.kind is Kind.LOAD:
+            return positions
+        if not self.key_space.copies:
+            return positions[turn % self.replicas :: self.replicas]
+        mine: list[int] = []
+        for group, alike in self._by_group(job, positions).items():
+            replicas = self.replicas * self.key_space.copies_in(group)
+            mine += alike[turn % replicas :: replicas]
+        return sorted(mine)
+
+    def object_groups(self, job: Job) -> list[ObjectGroup]:
+        """This rank's share of the job, by cache group and form."""
+        share = self.share(job)
+        forms = by_form(share, (self.form_of(job, p) for p in share)) if job.forms else {self.key_space.form: share}
+        return [
+            self._object_group(group, form, positions)
+            for form, alike in forms.items()
+            for group, positions in self._by_group(job, alike).items()
+        ]
+
+    def _object_group(self, group: int, form: Form, positions: Sequence[int]) -> ObjectGroup:
+        layout = self.layouts[group]
+        checksum = self.old_checksum if form.format == RETIRED else self.checksums_of_copies.get(group, self.checksum)
+        return ObjectGroup(positions, layout, checksum, form, self.one_pass.get(layout), self.key_space.secret_of(form))
+
+    def _by_group(self, job: Job, positions: Sequence[int]) -> Mapping[int, Sequence[int]]:
+        if len(self.layouts) == 1:
+            return dict.fromkeys(self.layouts, positions)
+        groups: defaultdict[int, list[int]] = defaultdict(list)
+        for position in positions:
+            groups[self.key_space.group_of(job.hashes[position])].append(position)
+        return groups
+
+    @property
+    def shard(self) -> int:
+        """Which objects of a block are this rank's."""
+        return self.rank // self.replicas
+
+    def form_of(self, job: Job, position: int) -> Form:
+        """The form in which the store has this block, or will have it."""
+        return Form(*job.forms[position]) if job.forms else self.key_space.form
+
+    def object_keys(self, job: Job) -> list[str]:
+        """The job's object keys on this rank, one per position. For a block of another tensor parallel size see `sources`."""
+        if not job.forms:
+            return self.key_space.object_keys(shard=self.shard, names=job.hashes, epoch=job.epoch)
+        blocks = zip(starmap(Form, job.forms), job.hashes, strict=True)
+        return [form.keys(self.key_space, [name], shard=self.shard, epoch=job.epoch)[0] for form, name in blocks]
+
+    def block_keys(self, job: Job, positions: Sequence[int]) -> list[str]:
+        """The keys that the checksums start with. They are the same on every rank of every tensor parallel size."""
+        if not positions:
+            return []
+        whole = Form(self.form_of(job, positions[0]).format, of=1)
+        return whole.keys(self.key_space, [job.hashes[p] for p in positions], shard=0, epoch=job.epoch)
+
+    def sources(self, job: Job, position: int) -> Iterator[tuple[str, Piece, int]]:
+        """The objects that hold this rank's heads of a block: key, which heads, and how many heads the object has."""
+        form = self.form_of(job, position)
+        of = form.of or self.heads.shards
+        for piece in self.heads.pieces(self.shard, of):
+            (key,) = form.keys(self.key_space, [job.hashes[position]], shard=piece.shard, epoch=job.epoch)
+            yield key, piece, self.heads.total // of
+
+    def stored_keys(self, job: Job, keys: Sequence[str], group: ObjectGroup, positions: Sequence[int]) -> list[str]:
+        """The objects from which these positions are read. A block of another tensor parallel size may need several."""
+        if group.form.of:
+            return [key for position in positions for key, _, _ in self.sources(job, position)]
+        return [keys[position] for position in positions]

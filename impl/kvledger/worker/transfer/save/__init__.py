@@ -1,0 +1,1 @@
+"""Saves, through staging memory or straight from KV blocks."""

@@ -1,0 +1,130 @@
+"""The files of the folder.
+
+A read ends when it returns, so no byte moves later and no row needs a quarantine. A read that hangs keeps its rows meanwhile.
+"""
+
+import ctypes
+import errno
+import time
+from collections import Counter
+from collections.abc import Sequence
+
+from kvledger.disk.folder import Folder
+from kvledger.mooncake.codes import Code
+from kvledger.observe import metrics
+from kvledger.protocol import Result
+from kvledger.worker.transfer.batch import Batch, Sizes, Staged
+from kvledger.worker.transfer.head_ranges import ranges_into_row, source_bytes
+from kvledger.worker.transfer.tiers.calls import StoreCalls
+from kvledger.worker.transfer.tiers.interface import Tier
+from kvledger.worker.transfer.tiers.silence import Silence
+
+OPERATION = "read_file"
+"""The label in metrics, and the first word of each fault."""
+REST_S = 5.0
+"""After a failed write. A copy leases its objects in the store, so copies that fail must not follow each other."""
+WRONG_SIZE = 0
+"""Stands for the size of an object whose heads lie in a file of the wrong size. No object has this size."""
+
+
+class FolderTier(Tier):
+    """`silence` watches only the folder, so a disk that hangs says nothing about the store."""
+
+    is_settled = True
+
+    def __init__(self, folder: Folder, calls: StoreCalls, silence_timeout_s: float) -> None:
+        """The tier counts with the figures of the rank's `calls`, but never calls the store."""
+        self.folder = folder
+        self.silence = Silence(calls.clock, silence_timeout_s)
+        self._objects = calls.objects
+        self._faults = calls.faults
+        self._meter = calls.meter
+        self._clock = calls.clock
+        self._rests_until = 0.0
+
+    def is_well(self) -> bool:
+        return time.monotonic() >= self._rests_until
+
+    def failed(self, error: OSError) -> None:
+        """A write has failed."""
+        self._rests_until = time.monotonic() + REST_S
+        meaning = f"disk_dir = {self.folder.root} takes no new blocks ({error}); this costs hits; repair that folder"
+        self._faults.record("disk error", meaning)
+
+    def has(self, keys: list[str]) -> list[int]:
+        return [int(self.folder.has(key)) for key in keys]
+
+    def write(self, objects: Sequence[Staged], *, keep: bool = False, owners: Sequence[str] = ()) -> list[int]:
+        del keep, owners
+        begun = self._clock()
+        for one in objects:
+            self.folder.write(one.key, one.slot.memory(one.row), one.size, durable=not self._objects.checksum.can_prove)
+        self._count("write_file", Counter(OK=len(objects)), sum(one.size for one in objects), begun)
+        return [0] * len(objects)
+
+    def remove(self, keys: list[str]) -> None:
+        for key in keys:
+            try:
+                with self.silence.call():
+                    self.folder.remove(key)
+            except OSError as error:
+                meaning = f"{error}; a wrong file stays, and its block is computed each time; delete the file"
+                self._faults.record(f"remove_file {_name(error)}", meaning)
+
+    def read(self, batch: Batch) -> Sizes:
+        """Read each file into its row. Positions without a file go to `JobRun.without_file`. A disk error ends the batch."""
+        begun, sizes, codes = self._clock(), {}, Counter[str]()
+        rows = batch.slot.rows.numpy()
+        for row, position in enumerate(batch.positions):
+            try:
+                if batch.group.form.of:
+                    sizes[position] = self._read_heads(batch, row)
+                else:
+                    with self.silence.call(batch.group.object_bytes):
+                        sizes[position] = self.folder.read_into(batch.run.keys[position], rows[row].data)
+            except FileNotFoundError:
+                codes[Code.OBJECT_NOT_FOUND.name] += 1
+                batch.run.without_file.add(position)
+            except OSError as error:
+                codes[_name(error)] += 1
+                meaning = f"{error}; the block is computed; check the disk of {self.folder.root} (disk_dir)"
+                self._faults.record(f"{OPERATION} {_name(error)}", meaning)
+                batch.run.outcome.worsen(Result.FAILED)
+                break
+            else:
+                codes["OK"] += 1
+        self._count(OPERATION, codes, sum(sizes.values()), begun)
+        return sizes
+
+    def reject(self, batch: Batch, positions: Sequence[int]) -> None:
+        """These files have other bytes than were stored. The objects in the store's memory stay."""
+        if not positions:
+            return
+        meaning = f"a file in {self.folder.root} was changed or cut off; it is deleted, and its block is computed"
+        self._faults.record(f"{OPERATION} wrong checksum", meaning, count=len(positions))
+        batch.run.outcome.worsen(Result.FAILED)
+        self.remove(self._objects.stored_keys(batch.run.job, batch.run.keys, batch.group, positions))
+
+    def _read_heads(self, batch: Batch, row: int) -> int:
+        """Put this rank's heads together from the files of another tensor parallel size."""
+        files = {}
+        for key, _, width in self._objects.sources(batch.run.job, batch.positions[row]):
+            size = source_bytes(self._objects, batch.group, width)
+            with self.silence.call(size):
+                files[key] = self.folder.read(key)
+            if len(files[key]) != size:
+                return WRONG_SIZE
+        for key, address, size, offset in ranges_into_row(self._objects, batch, row):
+            ctypes.memmove(address, files[key][offset : offset + size], size)
+        return batch.group.object_bytes
+
+    def _count(self, operation: str, codes: Counter[str], size: int, begun: float) -> None:
+        rank = str(self._objects.rank)
+        self._meter.observe(metrics.CALL_TIME, self._clock() - begun, rank, operation)
+        self._meter.add(metrics.BYTES, size, rank, operation)
+        for code, count in codes.items():
+            self._meter.add(metrics.OBJECTS, count, rank, operation, code)
+
+
+def _name(error: OSError) -> str:
+    return errno.errorcode.get(error.errno or 0, type(error).__name__)
