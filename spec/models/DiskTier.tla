@@ -10,6 +10,8 @@
 (*                                                                         *)
 (* At the start a tier may have an object that is wrong although its       *)
 (* checksum is right.  An operator removes it with `kvledger clear`.       *)
+(* With Outages the master may be away, and may keep its objects: it was   *)
+(* frozen or cut off.  Engine 1 may then discard the object, too.          *)
 (*                                                                         *)
 (* ASSUMED  the checksum is ideal, and a rename is atomic.                 *)
 (*          Saves bring right bytes: the engine at fault has ended.        *)
@@ -18,7 +20,8 @@
 EXTENDS Naturals, FiniteSets
 
 CONSTANTS Rows,           \* the staging rows of engine 1; with none it has no requests
-          Copiers         \* the engines whose keepers copy between the tiers
+          Copiers,        \* the engines whose keepers copy between the tiers
+          Outages         \* whether the master may be away
 
 Engines == {1, 2}
 NoRow == 0
@@ -36,12 +39,15 @@ VARIABLES memory,         \* for each store, the bytes of its object
           loadRow,        \* the row for which the running load waits
           reader,         \* for each row, the thread that reads into it: "none", "reading", "read" or "checked"
           keeper,         \* for each engine, the keeper's step, its source, its bytes, and the row that it was lent
-          clear,          \* "not yet", "locked", "memory done" or "done"
+          clear,          \* "not yet", "locked", "memory done", "memory failed" or "done"
+          away,           \* whether the master answers nobody
+          discard,        \* "not yet", "owed" to the memory, or "done"
           harm            \* what fills have done wrong: "unsound" bytes, or too "late"
 
 saveVars == <<save, saveRow>>
 loadVars == <<load, loadRow, reader, harm>>
-vars == <<memory, files, rows, saveVars, loadVars, keeper, clear>>
+tierVars == <<memory, files, rows, saveVars, loadVars, keeper, clear>>
+vars == <<tierVars, away, discard>>
 
 Idle == [step |-> "idle", source |-> "none", bytes |-> "none", row |-> NoRow]
 KeeperSteps == {"idle", "begun", "read", "checked", "created", "written"}
@@ -64,8 +70,13 @@ MemoryAfterFill(r) == memory                    \* a load holds no lock, so it l
 KeeperAccepts(source, bytes) == bytes \in Sound
 LockedSteps == KeeperSteps \ {"idle"}           \* from before the read until after the rename or the put
 ClearMayLock(holders) == holders = {}
-ClearingSteps == {"locked", "memory done"}      \* one exclusive lock around both tiers
+ClearingSteps == {"locked", "memory done", "memory failed"}    \* one exclusive lock around both tiers
 FilesAfterClear == [files EXCEPT ![Key] = "none"]
+ClearWithoutMaster == "memory failed"           \* the command removes the files, and says that it has failed
+DiscardWithoutMaster == "owed"
+UsesMemory(e) == ~away /\ (e = 1 => discard # "owed")        \* an owed removal comes before any other call
+AsksFolder == ~UsesMemory(1) \/ memory[1] = "none"
+SaveGoesOn == TRUE                              \* to the folder, also without the master
 
 (* The last two assumptions.                                               *)
 SavedBytes == {"right"}
@@ -81,9 +92,11 @@ Init ==
   /\ rows = [r \in Rows |-> "none"] /\ reader = [r \in Rows |-> "none"]
   /\ save = "idle" /\ saveRow = NoRow /\ load = "idle" /\ loadRow = NoRow
   /\ keeper = [e \in Engines |-> Idle] /\ clear = "not yet" /\ harm = {}
+  /\ away = FALSE /\ discard = "not yet"
 
 (* The store keeps the object that it has.                                 *)
-AfterPut(e, bytes) == IF memory[StoreOf(e)] = "none" THEN [memory EXCEPT ![StoreOf(e)] = bytes] ELSE memory
+AfterPut(e, bytes) ==
+  IF UsesMemory(e) /\ memory[StoreOf(e)] = "none" THEN [memory EXCEPT ![StoreOf(e)] = bytes] ELSE memory
 
 (***************************************************************************)
 (* A save pins its block, copies it into a row, and puts the row into      *)
@@ -101,7 +114,7 @@ Stage ==
   /\ UNCHANGED <<memory, files, loadVars, keeper, clear>>
 
 Save ==
-  /\ save = "copied"
+  /\ save = "copied" /\ SaveGoesOn
   /\ memory' = AfterPut(1, rows[saveRow])
   /\ save' = "idle" /\ saveRow' = NoRow
   /\ IF keeper[1] = Idle /\ DiskMayTake(saveRow)
@@ -129,7 +142,7 @@ BeginCopy(e, source) ==
   /\ UNCHANGED <<memory, files>>
 
 ReadSource(e) ==
-  LET bytes == IF keeper[e].source = "memory" THEN memory[StoreOf(e)] ELSE files[Key]
+  LET bytes == IF keeper[e].source = "file" THEN files[Key] ELSE IF UsesMemory(e) THEN memory[StoreOf(e)] ELSE "none"
   IN /\ keeper[e].step = "begun"
      /\ Becomes(e, IF bytes = "none" THEN Idle ELSE [keeper[e] EXCEPT !.step = "read", !.bytes = bytes])
      /\ UNCHANGED <<memory, files>>
@@ -170,7 +183,7 @@ Kill(e) == keeper[e] # Idle /\ Becomes(e, Idle) /\ UNCHANGED <<memory, files>>
 (* A load from the folder.  It holds its KV block until Fill or GiveUp.    *)
 (***************************************************************************)
 Lookup ==
-  /\ load = "idle" /\ Rows # {} /\ memory[1] = "none" /\ files[Key] # "none"
+  /\ load = "idle" /\ Rows # {} /\ AsksFolder /\ files[Key] # "none"
   /\ load' = "found"
   /\ UNCHANGED <<memory, files, rows, saveVars, loadRow, reader, harm, keeper, clear>>
 
@@ -220,7 +233,11 @@ GiveUp ==
 Clear ==
   /\ \/ /\ clear = "not yet" /\ ClearMayLock({e \in Engines : HoldsLock(keeper[e])})
         /\ clear' = "locked" /\ UNCHANGED <<memory, files>>
-     \/ /\ clear = "locked"
+     \/ /\ clear = "locked" /\ away
+        /\ clear' = ClearWithoutMaster /\ UNCHANGED <<memory, files>>
+     \/ /\ clear = "memory failed"
+        /\ clear' = "not yet" /\ files' = FilesAfterClear /\ UNCHANGED memory
+     \/ /\ clear = "locked" /\ ~away
         /\ clear' = "memory done" /\ memory' = [memory EXCEPT ![1] = "none"] /\ UNCHANGED files
      \/ /\ clear = "memory done"
         /\ clear' = "done" /\ files' = FilesAfterClear /\ UNCHANGED memory
@@ -240,13 +257,31 @@ Sweep == \E name \in Names \ {Key} : SetFile(name, "none")
 (* Bytes change, or a power cut tears a file that had been renamed.        *)
 Damage == SetFile(Key, "damaged on disk") \/ \E s \in Stores : SetMemory(s, "damaged in memory")
 
-Next ==
+(* The keeper of engine 1 removes the objects of a save that it distrusts. *)
+Discard ==
+  /\ discard = "not yet" /\ keeper[1] = Idle /\ \A r \in Rows : reader[r] = "none"
+  /\ files' = [files EXCEPT ![Key] = "none"]
+  /\ IF away THEN discard' = DiscardWithoutMaster /\ UNCHANGED memory
+     ELSE discard' = "done" /\ memory' = [memory EXCEPT ![1] = "none"]
+  /\ UNCHANGED <<rows, saveVars, loadVars, keeper, clear, away>>
+
+OwesRemoval ==
+  /\ discard = "owed" /\ ~away
+  /\ discard' = "done" /\ memory' = [memory EXCEPT ![1] = "none"]
+  /\ UNCHANGED <<files, rows, saveVars, loadVars, keeper, clear, away>>
+
+MasterLeavesOrReturns == away' = ~away /\ UNCHANGED <<tierVars, discard>>
+
+TierStep ==
   \/ Pin \/ Stage \/ Save
   \/ \E e \in Engines : \/ BeginCopy(e, "memory") \/ BeginCopy(e, "file") \/ ReadSource(e) \/ CheckCopy(e)
                         \/ PutBack(e) \/ Create(e) \/ Write(e) \/ Rename(e) \/ Kill(e)
   \/ Lookup \/ BeginRead \/ GiveUp
   \/ \E r \in Rows : Read(r) \/ Check(r) \/ Fill(r)
   \/ Clear \/ Evict \/ Trim \/ Sweep \/ Damage
+Next ==
+  \/ TierStep /\ UNCHANGED <<away, discard>>
+  \/ Outages /\ (Discard \/ OwesRemoval \/ MasterLeavesOrReturns)
 Spec == Init /\ [][Next]_vars
 
 TypeOK ==
@@ -255,7 +290,8 @@ TypeOK ==
   /\ {saveRow, loadRow} \subseteq Rows \cup {NoRow}
   /\ reader \in [Rows -> {"none", "reading", "read", "checked"}]
   /\ \A e \in Engines : keeper[e].step \in KeeperSteps /\ keeper[e].bytes \in Bytes
-  /\ clear \in {"not yet", "locked", "memory done", "done"} /\ harm \subseteq {"unsound", "late"}
+  /\ clear \in {"not yet", "locked", "memory done", "memory failed", "done"} /\ harm \subseteq {"unsound", "late"}
+  /\ away \in BOOLEAN /\ discard \in {"not yet", "owed", "done"}
 
 (* No request gets bytes that fail the check.                              *)
 OnlySoundBytesUsed == "unsound" \notin harm
@@ -271,6 +307,14 @@ DamageStaysInItsTier == files[Key] # "damaged in memory" /\ \A s \in Stores : me
 
 (* After a clear, the cleared object never comes back.                     *)
 ClearIsFinal == clear = "done" => memory[1] # "wrong" /\ files[Key] # "wrong"
+
+(* Neither does a discarded object, unless another engine copies it first. *)
+DiscardIsFinal == (discard # "not yet" => files[Key] # "wrong") /\ (discard = "done" => memory[1] # "wrong")
+
+(* Without the master, a file is still found, and a save still ends.       *)
+FolderNeedsNoMaster ==
+  away => /\ load = "idle" /\ files[Key] # "none" => ENABLED Lookup
+          /\ save = "copied" => ENABLED Save
 
 (* A row is not used again while a read or a write of the disk has it.     *)
 RowHasOneUser == \A r \in Rows : Cardinality({n \in 1..3 : <<saveRow = r, Lent(r), reader[r] # "none">>[n]}) <= 1

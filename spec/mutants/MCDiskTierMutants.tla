@@ -18,6 +18,11 @@ AlsoWrong == Sound
 OwnStore(e) == e
 FreeAtGiveUp(r) == saveRow # r /\ ~Lent(r) /\ loadRow # r
 FreeAfterPut(r) == saveRow # r /\ reader[r] = "none"
+AsIfDone == "memory done"
+Forgotten == "done"
+WheneverItAnswers(e) == ~away
+OnlyAfterAnAnswer == ~away /\ memory[1] = "none"
+OnlyWithMaster == ~away
 AnyRow(r) == TRUE
 UntilWritten == save = "waiting" \/ keeper[1].source = "row"
 NotWhileReading == load = "found" \/ (load = "running" /\ reader[loadRow] # "reading")
