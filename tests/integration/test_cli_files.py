@@ -240,7 +240,8 @@ def test_the_doctor_checks_the_place_and_leaves_nothing(tmp_path):
     def first_finding(root):
         return next(doctor.disk(load_settings({"disk_dir": str(root)}, {})))
 
-    assert first_finding(tmp_path / "new" / "disk").well
+    right = first_finding(tmp_path / "new" / "disk")
+    assert (right.well, "round trip" in right.text, "MB/s" in right.text) == (True, True, True)
     assert list(tmp_path.iterdir()) == []
     (tmp_path / "file").touch()
     wrong = first_finding(tmp_path / "file" / "disk")
@@ -249,6 +250,6 @@ def test_the_doctor_checks_the_place_and_leaves_nothing(tmp_path):
 
 def test_the_check_does_not_wait_for_a_disk_that_hangs(tmp_path, monkeypatch):
     returns = threading.Event()
-    monkeypatch.setattr("shutil.disk_usage", lambda _: returns.wait(30))
+    monkeypatch.setattr("os.statvfs", lambda _: returns.wait(30))
     assert "does not answer" in disk_check.examine(tmp_path, timeout_s=0.05).problem
     returns.set()

@@ -1,19 +1,23 @@
 """Says whether engines can write a `disk_dir`, and how full it is. It leaves nothing behind, and does not wait for long."""
 
+import fcntl
+import mmap
 import os
-import shutil
 import tempfile
+import time
 from concurrent.futures import wait
 from dataclasses import dataclass
 from pathlib import Path
 
 from kvledger.background import call_in_thread
-from kvledger.disk.folder import Folder
-from kvledger.disk.layout import TOP
-from kvledger.disk.limit import default_limit
+from kvledger.disk.distance import round_trip_s
+from kvledger.disk.folder import Folder, fill_file, read_file
+from kvledger.disk.layout import SUBFOLDERS, TOP
+from kvledger.disk.limit import PAGE
+from kvledger.disk.space import FULL, Space
 
 TIMEOUT_S = 10.0
-NEARLY_FULL_BYTES = 16 << 20
+MEASURED_BYTES = 8 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,19 +38,52 @@ def examine(root: Path, size: int = 0, timeout_s: float = TIMEOUT_S) -> State:
     return check.result()
 
 
+def speed(root: Path) -> str:
+    """The round trip of the folder's file system, and the speed of one file."""
+    try:
+        return call_in_thread("disk check", lambda: _try_file(_nearest(root), MEASURED_BYTES)).result(TIMEOUT_S)
+    except OSError as error:  # a TimeoutError is one, too
+        return f"its speed is unknown ({error.strerror or f'no answer within {TIMEOUT_S:g} s'})"
+
+
+def _nearest(root: Path) -> Path:
+    """The first engine makes a folder that is missing."""
+    return next(path for path in (root / TOP, *(root / TOP).absolute().parents) if os.path.lexists(path))
+
+
 def _look(root: Path, size: int) -> State:
-    # The first engine makes a folder that is missing.
-    nearest = next(path for path in (root / TOP, *(root / TOP).absolute().parents) if os.path.lexists(path))
+    nearest = _nearest(root)
     used, problem = 0, ""
     try:
-        free = shutil.disk_usage(nearest).free
+        space = Space.of(nearest)
         if nearest == root / TOP:
             used, size = Folder(root).usage()
-        size = size or default_limit(free)
-        with tempfile.TemporaryFile(dir=nearest, buffering=0) as file:
-            file.write(b"\n")
-        if free < NEARLY_FULL_BYTES:
+        size = size or space.default_limit()
+        if space.is_nearly_full():
             problem = "its file system is full; make room there, or name another disk_dir"
+        elif space.free_inodes <= SUBFOLDERS:
+            problem = "its file system has too few free inodes; name another disk_dir"
+        else:
+            _try_file(nearest, PAGE)
     except OSError as error:
-        problem = f"nothing can be written at {nearest} ({error.strerror}); make it a writable folder, or name another disk_dir"
+        remedy = "free some room, raise the quota" if error.errno in FULL else "make it a writable folder with flock"
+        problem = f"nothing can be written at {nearest} ({error.strerror}); {remedy}, or name another disk_dir"
     return State(str(root), size, used, problem)
+
+
+def _try_file(directory: Path, size: int) -> str:
+    """Lock, write and read a file as an engine does, and say how fast that was."""
+    row = memoryview(mmap.mmap(-1, size))
+    row[:] = os.urandom(size)
+    with tempfile.NamedTemporaryFile(dir=directory, buffering=0) as file:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        begun = time.perf_counter()
+        fill_file(file.fileno(), row, size)
+        os.fdatasync(file.fileno())
+        written = time.perf_counter()
+        read_file(file.fileno(), row)
+        read = time.perf_counter()
+    return (
+        f"round trip {1000 * round_trip_s(directory, tries=9):.2f} ms; one file is written with "
+        f"{size / (written - begun) / 1e6:,.0f} MB/s, and read with {size / (read - written) / 1e6:,.0f} MB/s"
+    )

@@ -510,6 +510,6 @@ def disk(settings: Settings) -> Findings:
     if problem := disk_check.examine(root).problem:
         yield _wrong(f"disk_dir = {root}: {problem}")
         return
-    yield Finding(True, f"the folder {root} can be written")
+    yield Finding(True, f"the folder {root} can be written: {disk_check.speed(root)}")
     for warning in place.warnings(root):
         yield Finding(True, f"but {warning}")

@@ -11,16 +11,19 @@ import os
 import re
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
 from kvledger.disk import layout
-from kvledger.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP, Access
-from kvledger.disk.limit import PAGE, SUPERSEDED_NS, Limit
+from kvledger.disk.access import Access
+from kvledger.disk.distance import Distance
+from kvledger.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP
+from kvledger.disk.limit import PAGE, SUPERSEDED_NS, Figures, Limit
 from kvledger.disk.locks import locked
+from kvledger.disk.space import FULL
 
 CLEAR_WAIT_S = 30.0
 TIDY_EVERY_S = 60.0
@@ -35,6 +38,18 @@ class Entry(NamedTuple):
     used_at: float
 
 
+class _RefusedError(OSError):
+    """The file system itself has no room for a file."""
+
+
+class NewFile(NamedTuple):
+    """The first `size` bytes of the row."""
+
+    key: str
+    row: memoryview
+    size: int
+
+
 class Folder:
     """Thread-safe. Each method may raise OSError, and may hang as long as the disk does. `size` is the setting `disk_size`."""
 
@@ -42,7 +57,9 @@ class Folder:
         self.root = root
         self.limit_bytes = 0
         """Known after `open`."""
+        self.distance = Distance(root)
         self._size = size
+        self._volume: tuple[int, int] | None = None
         self._top = str(root / TOP)
         self._tidied_at = time.monotonic()
 
@@ -52,24 +69,36 @@ class Folder:
 
     @cached_property
     def _limit(self) -> Limit:
-        return Limit(self._top, self._access, self._size)
+        return Limit(self._top, self._access, self._size, self.distance)
 
     def open(self) -> None:
         """Make the folder if need be, and set its limit. This looks at no object's file."""
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._volume = self._volume or self._identity()
         self._make_folders()
         self._limit.announce()
-        _, self.limit_bytes = self._limit.figures()
+        self.limit_bytes = self.figures().limit_bytes
         self._remove_unfinished()
 
+    def _identity(self) -> tuple[int, int]:
+        facts = self.root.stat()
+        return facts.st_dev, facts.st_ino
+
     def _make_folders(self) -> None:
-        """Never `root` itself: if a volume has gone, the files must not fill the file system below it."""
+        """Only in the directory that `open` has found. If a volume has gone, files must not fill the file system below it."""
+        if not os.path.isdir(self._top) and self._identity() != self._volume:
+            raise FileNotFoundError(
+                errno.ENOENT, "its volume is gone; mount it again, or restart the engine", self._top
+            )
         for path in (self._top, f"{self._top}/{NEW}", f"{self._top}/{PREFIXES}"):
             self._access.make_folder(path)
 
+    def figures(self) -> Figures:
+        return self._limit.figures()
+
     def usage(self) -> tuple[int, int]:
         """The bytes that the folder takes, and its limit."""
-        return self._limit.figures()
+        return self.figures()[:2]
 
     def path(self, key: str) -> str:
         """Raises ValueError if `key` is not the key of a KV block."""
@@ -80,9 +109,16 @@ class Folder:
     def has(self, key: str) -> bool:
         return os.access(self.path(key), os.R_OK)
 
-    def touch(self, key: str) -> bool:
-        """Note a use. False if there is no such file."""
-        path, now = self.path(key), time.time_ns()
+    def size(self, key: str) -> int | None:
+        """None if there is no such file."""
+        try:
+            return os.lstat(self.path(key)).st_size
+        except FileNotFoundError:
+            return None
+
+    def touch(self, key: str, at_ns: int = 0) -> bool:
+        """Note a use, by default now. False if there is no such file."""
+        path, now = self.path(key), at_ns or time.time_ns()
         try:
             try:
                 os.utime(path, ns=(now, now))  # the kernel's own time is too coarse to order the blocks of a prompt
@@ -110,17 +146,7 @@ class Folder:
         """
         file = os.open(self.path(key), os.O_RDONLY | os.O_NOFOLLOW)
         try:
-            done = _direct(file, os.preadv, row[: len(row) - len(row) % PAGE])
-            if done % PAGE:  # only the file's end cuts a page, so the usual read needs no further call
-                return done
-            size = os.fstat(file).st_size
-            wanted = min(size, len(row))
-            _use_page_cache(file)
-            while done < wanted:
-                if not (more := os.preadv(file, [row[done:wanted]], done)):
-                    return done  # somebody has cut the file meanwhile
-                done += more
-            return size
+            return read_file(file, row)
         finally:
             os.close(file)
 
@@ -132,32 +158,62 @@ class Folder:
         """All objects. This looks at every file."""
         prefixes: dict[str, str] = {}
         for subfolder in range(SUBFOLDERS):
-            for file, facts in layout.objects_in(self._top, subfolder):
+            for file in layout.files_in(self._top, subfolder):
+                try:
+                    facts = file.stat(follow_symlinks=False)
+                except FileNotFoundError:  # another process has just deleted the file
+                    continue
                 yield Entry(layout.key_of(file.name, self._top, prefixes), facts.st_size, facts.st_mtime)
 
     # -- writing ---------------------------------------------------------------
 
     def write(self, key: str, row: memoryview, size: int, *, durable: bool = False) -> None:
-        """Store the first `size` bytes of the row. The file appears whole or not at all.
+        """Store the first `size` bytes of the row; see `write_all`."""
+        self.write_all([NewFile(key, row, size)], durable=durable)
 
-        After a power cut the file may be torn, which the object's checksum shows. An object without one must be `durable`.
+    def write_all(self, files: Sequence[NewFile], *, durable: bool = False) -> None:
+        """Each file appears whole or not at all. The files share the calls for their room.
+
+        After a power cut a file may be torn, which the object's checksum shows. An object without one must be `durable`.
         """
-        try:
-            self._write(key, row, size, durable=durable)
-        except FileNotFoundError:  # somebody has emptied `disk_dir`
-            self._make_folders()
-            self._write(key, row, size, durable=durable)
+        left, may_repeat = list(files), True
+        while left:
+            try:
+                self._write_first(left, durable=durable)
+                may_repeat = True
+            except FileNotFoundError:  # somebody has emptied `disk_dir`
+                if not may_repeat:
+                    raise
+                self._make_folders()
+                may_repeat = False
+            except _RefusedError:
+                if not (may_repeat and self._limit.lower()):
+                    raise
+                may_repeat = False
 
-    def _write(self, key: str, row: memoryview, size: int, *, durable: bool) -> None:
-        path, subfolder = self.path(key), layout.subfolder_of(key)
-        if cache_prefix := layout.cache_prefix_of(key):
+    def _write_first(self, left: list[NewFile], *, durable: bool) -> None:
+        """Write as many files as get room at once, and take them out of `left`."""
+        for cache_prefix in {layout.cache_prefix_of(file.key) for file in left} - {""}:
             self._note_prefix(cache_prefix)
-        self._limit.reserve(subfolder, size)
+        places = [(layout.subfolder_of(file.key), file.size) for file in left]
+        reserved, written = range(self._limit.reserve(places)), set()
+
+        def publish(index: int) -> None:
+            key, row, size = left[index]
+            self._publish(self.path(key), row, size, durable=durable)
+            written.add(index)
+            if self.distance.is_far():  # otherwise CephFS makes another client wait up to 5 s for the renamed file
+                self.touch(key)
+
         try:
-            self._publish(path, row, size, durable=durable)
-        except OSError:
-            self._limit.release(subfolder, size)
+            self.distance.each(publish, reserved)
+        except OSError as error:
+            self._limit.release([places[index] for index in reserved if index not in written])
+            if error.errno in FULL:
+                raise _RefusedError(error.errno, f"{error.strerror}; free some room, or raise the quota") from error
             raise
+        finally:
+            left[:] = [file for index, file in enumerate(left) if index not in written]
 
     def _note_prefix(self, cache_prefix: str) -> None:
         path = f"{self._top}/{PREFIXES}/{layout.digest(cache_prefix)}"
@@ -170,7 +226,7 @@ class Folder:
         file = self._access.create(unfinished, os.O_WRONLY)
         try:
             try:
-                _fill(file, row, size)
+                fill_file(file, row, size)
                 if durable:
                     os.fdatasync(file)
             finally:
@@ -210,7 +266,7 @@ class Folder:
             os.unlink(path)
         except FileNotFoundError:
             return False
-        self._limit.release(layout.subfolder_of(key), size)
+        self._limit.release([(layout.subfolder_of(key), size)])
         return True
 
     def clear(self, prefix: str) -> int:
@@ -218,13 +274,11 @@ class Folder:
         prefixes: dict[str, str] = {}
         removed = 0
         for subfolder in range(SUBFOLDERS):
-            files = layout.objects_in(self._top, subfolder)
-            paths = [file.path for file, _ in files if layout.key_of(file.name, self._top, prefixes).startswith(prefix)]
-            for path in paths:
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(path)
+            files = layout.files_in(self._top, subfolder)
+            paths = [file.path for file in files if layout.key_of(file.name, self._top, prefixes).startswith(prefix)]
+            self.distance.each(lambda path: Path(path).unlink(missing_ok=True), paths)
             if paths:
-                self._limit.recount(subfolder)
+                self._limit.correct([subfolder])
             removed += len(paths)
         return removed
 
@@ -264,7 +318,22 @@ class Folder:
             yield allowed
 
 
-def _fill(file: int, row: memoryview, size: int) -> None:
+def read_file(file: int, row: memoryview) -> int:
+    """See `Folder.read_into`."""
+    done = _direct(file, os.preadv, row[: len(row) - len(row) % PAGE])
+    if done % PAGE:  # only the file's end cuts a page, so the usual read needs no further call
+        return done
+    size = os.fstat(file).st_size
+    wanted = min(size, len(row))
+    _use_page_cache(file)
+    while done < wanted:
+        if not (more := os.preadv(file, [row[done:wanted]], done)):
+            return done  # somebody has cut the file meanwhile
+        done += more
+    return size
+
+
+def fill_file(file: int, row: memoryview, size: int) -> None:
     pages = size + -size % PAGE
     done = _direct(file, os.pwritev, row[:pages]) if pages <= len(row) else 0
     if done > size:

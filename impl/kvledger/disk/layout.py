@@ -1,4 +1,4 @@
-"""Format 1 of the folder: where the file of a key lies, and who may use the files.
+"""Format 1 of the folder: where the file of a key lies.
 
     kvledger-files-1/
         00/ … ff/     the objects; the CRC-32 of the key chooses the subfolder
@@ -10,14 +10,10 @@
 A file's name is its key. Users' text must never become a path, so a digest stands in the place of `cache_prefix`.
 """
 
-import contextlib
 import hashlib
 import os
 import re
-import stat
 import zlib
-from collections.abc import Iterator
-from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
@@ -64,63 +60,10 @@ def key_of(name: str, top: str, prefixes: dict[str, str]) -> str:
     return "@".join([parts[0], prefixes[parts[1]], *parts[2:]])
 
 
-def objects_in(top: str, subfolder: int) -> Iterator[tuple[os.DirEntry[str], os.stat_result]]:
+def files_in(top: str, subfolder: int) -> list[os.DirEntry[str]]:
     """The files that kvledger wrote in one subfolder. Nothing else is ever counted or deleted."""
     try:
-        files = os.scandir(f"{top}/{subfolder:02x}")
+        with os.scandir(f"{top}/{subfolder:02x}") as files:
+            return [file for file in files if _OBJECT.fullmatch(file.name) and file.is_file(follow_symlinks=False)]
     except FileNotFoundError:
-        return
-    with files:
-        for file in files:
-            if _OBJECT.fullmatch(file.name) and file.is_file(follow_symlinks=False):
-                try:
-                    facts = file.stat(follow_symlinks=False)
-                except FileNotFoundError:  # another process has just deleted the file
-                    continue
-                yield file, facts
-
-
-@dataclass(frozen=True, slots=True)
-class Access:
-    """Whoever may write `disk_dir` may also read and write what kvledger puts there. Nobody else may."""
-
-    folder_mode: int
-    group: int
-
-    @classmethod
-    def of(cls, root: Path) -> "Access":
-        facts, mode = root.stat(), 0o700
-        if facts.st_mode & stat.S_ISVTX:  # a place such as /tmp, in which users keep their files from each other
-            return cls(mode, -1)
-        if facts.st_mode & stat.S_IWGRP:
-            mode |= stat.S_ISGID | 0o070
-        if facts.st_mode & stat.S_IWOTH:
-            mode |= 0o077
-        return cls(mode, facts.st_gid if mode & stat.S_ISGID else -1)
-
-    def make_folder(self, path: str) -> None:
-        """An existing folder stays as it is."""
-        try:
-            os.mkdir(path, 0o700)
-        except FileExistsError:
-            return
-        with contextlib.suppress(PermissionError):  # this user is not in the group, or the file system has no owners
-            os.chown(path, -1, self.group)
-        with contextlib.suppress(PermissionError):
-            os.chmod(path, self.folder_mode)
-
-    def create(self, path: str, flags: int = os.O_RDWR) -> int:
-        """Open a new file, whatever the process's umask is. Raises FileExistsError."""
-        file = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o600)
-        if self.folder_mode & 0o077:
-            with contextlib.suppress(PermissionError):
-                os.fchmod(file, self.folder_mode & 0o666)
-        return file
-
-    def open_or_create(self, path: str) -> int:
-        with contextlib.suppress(FileNotFoundError):
-            return os.open(path, os.O_RDWR | os.O_NOFOLLOW)
-        try:
-            return self.create(path)
-        except FileExistsError:
-            return os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+        return []

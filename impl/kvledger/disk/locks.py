@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvledger.disk.layout import Access
+from kvledger.disk.access import Access
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.0002, 0.01
 

@@ -5,6 +5,9 @@ from pathlib import Path
 from urllib.parse import unquote
 
 IN_MEMORY = ("tmpfs", "ramfs")
+NETWORKED = ("nfs", "ceph", "lustre", "cifs", "smb", "gpfs", "beegfs", "weka", "fuse.", "9p", "virtiofs")
+"""The beginnings of types in /proc/self/mounts."""
+_MOUNTS = Path("/proc/self/mounts")
 _SCHEME = re.compile(r"[A-Za-z][\w+.-]*://")
 _LIST = re.compile(r"^\s*\[|[,;:]\s*(/|~/)")
 
@@ -23,7 +26,7 @@ def folder_path(text: str) -> Path:
         raise ValueError("this home folder is unknown; write the whole path") from error
 
 
-def warnings(path: Path, mounts: Path = Path("/proc/self/mounts")) -> list[str]:
+def warnings(path: Path, mounts: Path = _MOUNTS) -> list[str]:
     """One line for each thing that makes this a bad place for the folder."""
     kind = _file_system(path.resolve(), mounts)
     if kind in IN_MEMORY:
@@ -33,6 +36,10 @@ def warnings(path: Path, mounts: Path = Path("/proc/self/mounts")) -> list[str]:
     if kind == "overlay":
         return [f"disk_dir = {path} lies within the container, so it ends with the container; mount a volume there"]
     return []
+
+
+def is_networked(path: Path) -> bool:
+    return _file_system(path.resolve(), _MOUNTS).startswith(NETWORKED)
 
 
 def _file_system(path: Path, mounts: Path) -> str:

@@ -8,15 +8,22 @@ import random
 import shutil
 import signal
 import stat
+import struct
 import subprocess
 import sys
+import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 
+from kvledger.background import call_in_thread
+from kvledger.cli import disk_check
 from kvledger.disk import folder as module
 from kvledger.disk import place
+from kvledger.disk.distance import MOST_IN_FLIGHT
 from kvledger.disk.folder import Folder
+from kvledger.disk.limit import OWN_BYTES, cost
 from kvledger.errors import ConfigError
 from kvledger.settings.config import load_settings
 
@@ -140,6 +147,66 @@ class TestLimit:
         assert folder.has(key(249))
         assert few_inodes(None).f_favail >= inodes / 2 - 50
 
+    @pytest.mark.parametrize(
+        "figures",
+        [{"f_files": 4711, "f_favail": -1}, {"f_files": 4711, "f_favail": 0}, {"f_blocks": 0, "f_bavail": 0}],
+        ids=["CephFS in Linux", "CephFS in FUSE", "no blocks"],
+    )
+    def test_placeholders_of_statvfs_are_unknown_figures(self, tmp_path, monkeypatch, figures):
+        real = os.statvfs(tmp_path)
+        shown = {name: getattr(real, name) for name in dir(real) if name.startswith("f_")} | figures
+        monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(**shown))
+        (folder := Folder(tmp_path)).open()
+        for number in range(20):
+            folder.write(key(number), row(), SIZE)
+        assert len(list(folder.entries())) == 20
+        assert disk_check.examine(tmp_path).problem == ""
+
+    @pytest.mark.parametrize("code", [errno.EDQUOT, errno.ENOSPC], ids=errno.errorcode.get)
+    def test_under_a_quota_new_files_replace_old_files(self, folder, monkeypatch, code):
+        real, refused = os.pwritev, []
+
+        def within_quota(*arguments):
+            if len(list(folder.root.glob("*/??/*"))) >= 40:
+                refused.append(arguments)
+                raise OSError(code, os.strerror(code))
+            return real(*arguments)
+
+        monkeypatch.setattr(os, "pwritev", within_quota)
+        for number in range(100):
+            folder.write(key(number), row(), SIZE)
+        assert [folder.has(key(number)) for number in (0, 50, 70, 99)] == [False, False, True, True]
+        assert len(refused) == 1
+
+    def test_a_subfolder_that_cannot_be_read_stops_no_trimming(self, folder, monkeypatch):
+        real = os.scandir
+
+        def refusing(path):
+            if str(path).endswith("/00"):
+                raise PermissionError(errno.EACCES, "another user's")
+            return real(path)
+
+        monkeypatch.setattr(os, "scandir", refusing)
+        for number in range(40):
+            folder.write(key(number), row(0, 1 << 20), 1 << 20)
+        assert (folder.has(key(1)), folder.has(key(39))) == (False, True)
+
+    def test_other_writers_go_on_while_one_deletes(self, folder, monkeypatch):
+        for number in range(14):
+            folder.write(key(number), row(0, 1 << 20), 1 << 20)
+        real, deleting, may_go_on = os.unlink, threading.Event(), threading.Event()
+        monkeypatch.setattr(os, "unlink", lambda path: (deleting.set(), may_go_on.wait(30), real(path)))
+        monkeypatch.setattr("kvledger.disk.limit.LOCK_WAIT_S", 0.1)
+        trimming = call_in_thread("writer", lambda: folder.write(key(14), row(0, 1 << 20), 1 << 20))
+        assert deleting.wait(30)
+        try:
+            Folder(folder.root).write(key(15), row(), SIZE)
+        finally:
+            may_go_on.set()
+        trimming.result(30)
+        assert (folder.has(key(14)), folder.has(key(15))) == (True, True)
+        assert folder.usage()[0] == OWN_BYTES + sum(cost(entry.size) for entry in folder.entries())
+
     def test_a_full_file_system_is_named(self, folder, monkeypatch):
         real = os.statvfs(folder.root)
         monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((*real[:3], 0, 0, *real[5:])))
@@ -166,6 +233,26 @@ class TestLimit:
             folder.write(key(1), row(), SIZE)
         assert not folder.root.exists()
         assert not folder.has(key(1))
+
+    def test_the_directory_below_a_lost_mount_stays_empty(self, folder):
+        folder.root.rename(folder.root.with_name("unmounted"))
+        folder.root.mkdir()
+        with pytest.raises(FileNotFoundError, match="volume is gone"):
+            folder.write(key(1), row(), SIZE)
+        with pytest.raises(FileNotFoundError), folder.copying():
+            pass
+        assert list(folder.root.iterdir()) == []
+
+
+def test_a_distant_folder_gets_many_calls_at_once_and_a_near_folder_no_threads(folder, monkeypatch):
+    assert set(folder.distance.each(lambda _: threading.get_ident(), range(99))) == {threading.get_ident()}
+    real, everybody = os.stat, threading.Barrier(MOST_IN_FLIGHT, timeout=30)
+    monkeypatch.setattr(os, "stat", lambda *arguments, **named: (time.sleep(0.001), real(*arguments, **named))[1])
+    distance = Folder(folder.root).distance
+    items = range(2 * MOST_IN_FLIGHT)
+    assert distance.each(lambda item: (everybody.wait(), item)[1], items) == list(items)
+    with pytest.raises(ZeroDivisionError):
+        distance.each(lambda item: 1 / item, items)
 
 
 WRITER = """
@@ -231,6 +318,31 @@ def test_whoever_may_write_the_folder_may_use_its_files(tmp_path, given, of_fold
     assert stat.S_IMODE(root.stat().st_mode) == (given or 0o700)
     modes = {(path.is_dir(), stat.S_IMODE(path.stat().st_mode)) for path in root.rglob("*")}
     assert modes == {(True, of_folders), (False, of_files)}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_what_root_makes_in_a_users_folder_belongs_to_that_user(tmp_path):
+    os.chown(tmp_path, 4711, -1)
+    (folder := Folder(tmp_path)).open()
+    folder.write(key(1, "team"), row(), SIZE)
+    assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {4711}
+
+
+def test_with_an_acl_only_those_who_may_write_the_folder_get_the_files(tmp_path):
+    """As after `setfacl -m u:4711:rwx` on a folder of mode 750, which then shows the mode 770. The layout is Linux's."""
+
+    def acl(owner, user, group, mask):
+        entries = ((0x01, owner, -1), (0x02, user, 4711), (0x04, group, -1), (0x10, mask, -1), (0x20, 0, -1))
+        return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+
+    try:
+        os.setxattr(tmp_path, "system.posix_acl_access", acl(7, 7, 5, 7))
+    except OSError as error:
+        pytest.skip(f"no ACLs here: {error}")
+    (folder := Folder(tmp_path)).open()
+    folder.write(key(1), row(), SIZE)
+    granted = {(path.is_dir(), os.getxattr(path, "system.posix_acl_access")) for path in tmp_path.rglob("*")}
+    assert granted == {(True, acl(7, 7, 0, 7)), (False, acl(6, 6, 0, 6))}
 
 
 def test_a_clear_and_a_copy_exclude_each_other(folder, monkeypatch):
