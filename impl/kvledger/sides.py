@@ -76,7 +76,8 @@ class Sides:
         try:
             if settings.uses_local_store:  # no store address: the local store, started if nobody has yet
                 self.attachment = ensure_local_store(settings)
-                self.settings = settings.attached_to(self.attachment.master_address)
+                attached = settings.attached_to(self.attachment.master_address)
+                self.settings = dataclasses.replace(attached, start_without_store=False)
                 connect = rejoining(parts.connect_store, self.attachment, settings)
                 self._parts = dataclasses.replace(parts, connect_store=connect, local_store=self.attachment)
             self.settings = with_disks(self.settings, self.attachment)
@@ -162,7 +163,7 @@ class Sides:
                 check_kernel_blocks(ordered, kv_caches, self._plan.num_blocks)
             register_caches(side, kv_caches, self._vllm_config, self.settings, self._plan, self.keys)
             # Only vLLM 0.35 has `on_kv_cache_ready`. An extensible cache has its final memory here already (contract R-18).
-            if self._parts.self_tests and side.threads is not None:
+            if self._parts.self_tests and side.threads is not None and side.reaches_store():
                 check_round_trip(side.threads, self._self_test_bytes, self.settings.protocol)
         except BaseException:
             self.close()

@@ -31,6 +31,8 @@ USUAL_ELECTION_S = 10.0
 
 ANSWER_VALID_S = LEASE_S / 2
 """How long a lookup's answer may wait for admission. The rest of the lease is for the lookup itself and for the load."""
+SHARED_ANSWER_S = LEASE_S / 10
+"""How long the lookups of a burst share an answer."""
 RENEW_S = 0.3 * LEASE_S
 """The time between two renewals of the kept blocks' leases. Two renewals in a row may fail."""
 STARVED_S = 3 * LEASE_S
@@ -40,8 +42,10 @@ STARVED_S = 3 * LEASE_S
 
 OLD_STORE_SHARE = 0.1
 """The share of `lookup_timeout_s` that a lookup waits for an answer of the old store."""
-FOLDER_LOOKUP_SHARE = 0.125
-"""The share of `lookup_timeout_s` that one round of lookups may wait for the folder."""
+ANSWER_SHARE = 0.125
+"""The share of `lookup_timeout_s` in which a healthy tier answers. Only longer waits count towards that limit."""
+MASTER_SILENCE_SHARE = 0.5
+"""The share of `lookup_timeout_s` after which a silent master counts as away. The rest is for the folder."""
 FENCE_SHARE = 0.9
 """The share of `transfer_timeout_s` that a job waits for the device. The job then fails before the rank gives it up."""
 SLOT_SHARE = 0.5
@@ -49,6 +53,12 @@ SLOT_SHARE = 0.5
 
 # -- a master or an owner that is gone -------------------------------------
 
+WATCH_EVERY_S = 0.5
+"""The time between two questions of `mooncake/watched.py` to the master."""
+LONGEST_BREAK_S = 30.0
+"""A breaker's longest pause. Owners need `CLIENT_TTL_S` to come back, and the memory shall be in use within a minute."""
+JOIN_AGAIN_S = CLIENT_TTL_S
+"""After a late join has failed. A set-up that Mooncake refuses stops every thread of the process for seconds."""
 EXIT_TIMEOUT_S = DEAD_MASTER_CALL_S + 0.7
 """How long a process that exits waits for its calls to the store."""
 REJOIN_CLOSE_TIMEOUT_S = EXIT_TIMEOUT_S + 1.0

@@ -4,6 +4,7 @@ import contextlib
 import os
 import random
 import threading
+from pathlib import Path
 
 import pytest
 
@@ -17,6 +18,7 @@ from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
 
 HIT, BLOCKS = 16, 5
+LONG = {"num_blocks": 257, "max_model_len": 512, "max_num_batched_tokens": 512}
 
 
 @pytest.fixture
@@ -146,6 +148,20 @@ class TestUse:
         assert serve(third, PROMPT) == HIT
         third.assert_right()
 
+    def test_a_turn_marks_only_its_new_files_until_the_earlier_marks_have_aged(self, with_folder, folder, monkeypatch):
+        engine, touched, touch = with_folder(**LONG, disk_size="16MiB"), [], Folder.touch
+        chat = random.Random(0).choices(range(100, 400), k=401)
+        serve(engine, chat[:361])
+        monkeypatch.setattr(Folder, "touch", lambda self, key, *at: touched.append(key) or touch(self, key, *at))
+        serve(engine, chat)
+        assert len(set(touched)) == 10 + 2, "the turn's new blocks, and the two ends of the earlier blocks"
+        folder.write("kvl2@other@r0@g0@00", memoryview(bytes(1 << 20)), 1 << 20)
+        serve(engine, chat)
+        assert len(set(touched)) == 100
+        folder.clear("")
+        serve(engine, chat)
+        assert len(files(folder)) == 100, "fresh marks hide no missing files"
+
     def test_a_damaged_object_in_memory_gets_no_file(self, with_folder, folder):
         engine = with_folder()
         serve(engine, PROMPT)
@@ -178,6 +194,21 @@ class TestRemoval:
         second.assert_right()
         assert folder.read(key) == right
 
+    @pytest.mark.parametrize("torn", [bytes, lambda size: b"x" * (size // 2)], ids=["zeros", "cut"])
+    def test_after_a_power_cut_one_request_heals_all_files_of_its_prompt(self, with_folder, folder, torn):
+        small = LONG | {"staging_bytes": "64KiB", "max_batch_bytes": "4KiB"}
+        first, document = with_folder(**small), random.Random(0).choices(range(100, 400), k=401)
+        serve(first, document)
+        for entry in folder.entries():
+            Path(folder.path(entry.key)).write_bytes(torn(entry.size))
+        empty_memory(first)
+        serve(with_folder(**small), document)
+        empty_memory(first)
+        third = with_folder(**small)
+        assert serve(third, document) == 400
+        assert third.ranks[0].connector.rank_side.snapshot().faults == {}
+        third.assert_outputs()
+
     def test_a_save_whose_block_changed_under_its_pin_keeps_no_file(self, with_folder, folder):
         engine = with_folder()
         serve(engine, PROMPT, "a")
@@ -192,7 +223,7 @@ class TestRemoval:
         engine = with_folder()
         serve(engine, prompt(1))
         with hanging(monkeypatch, "tidy") as reached:
-            engine.serve("holds the keeper", prompt(1))
+            engine.serve("holds the writer", prompt(2))
             assert reached.wait(30)
             engine.serve("a", PROMPT)
             with folder.clearing():
@@ -207,7 +238,7 @@ class TestBadDisk:
         engine = with_folder(staging_bytes="128KiB", max_batch_bytes="16KiB")
         rows = len(engine.ranks[0].connector.rank_side.threads.save.staging)
         count = 2 * rows // BLOCKS + 1
-        with hanging(monkeypatch, "write") as reached:
+        with hanging(monkeypatch, "write_all") as reached:
             for seed in range(count):
                 engine.serve(f"r{seed}", prompt(seed))
             assert reached.is_set()
@@ -251,7 +282,7 @@ def test_files_are_not_touched_until_a_loaded_request_has_had_time_for_its_first
     serve(with_folder(), PROMPT)
     engine, touched, touch = with_folder(), [], Folder.touch
     keepers = [rank.connector.rank_side.keeper for rank in engine.ranks]
-    monkeypatch.setattr(Folder, "touch", lambda self, key: touched.append(key) or touch(self, key))
+    monkeypatch.setattr(Folder, "touch", lambda self, key, *at: touched.append(key) or touch(self, key, *at))
     monkeypatch.setattr("kvledger.worker.transfer.keeper.file_writes.LONGEST_PAUSE_S", 60.0)
     monkeypatch.setattr("kvledger.worker.side.AFTER_LOAD_S", 60.0)
     assert engine.serve("hit", PROMPT[: HIT + 1]) == HIT  # this request saves nothing

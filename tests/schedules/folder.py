@@ -1,6 +1,7 @@
 """The simulated folder of a seeded schedule: its files are missing or wrong, and its reads fail, hang and end late."""
 
 import errno
+from types import SimpleNamespace
 
 from tests.schedules.store import HANG_S, Transfer, block_of
 
@@ -9,6 +10,7 @@ class Folder:
     """Has the methods of `kvledger.disk.folder.Folder` that a load calls."""
 
     root = "the simulated folder"
+    distance = SimpleNamespace(each=lambda call, items: [*map(call, items)])
 
     def __init__(self, run):
         self.run, self.store, self.rng = run, run.store, run.rng

@@ -83,7 +83,15 @@ def _prepared(config: dict[str, Any], environ: Mapping[str, str], model: str | N
     _refuse_if_wrong(without_vllm(config, environ, model))
     settings = settings_in(config, environ)
     attachment = inherit_attachment(settings) if settings.uses_local_store else None
-    _refuse_if_wrong(round_trip(settings), shown=True)
+    if settings.may_join_late:
+        for finding in round_trip(settings):
+            _say(
+                f"ok    {finding.text}"
+                if finding.well
+                else f"later {finding.text}; the engine starts (start_without_store)"
+            )
+    else:
+        _refuse_if_wrong(round_trip(settings), shown=True)
     own = ours(config)
     own["kv_connector_extra_config"] = decided(own.get("kv_connector_extra_config") or {}, environ)
     return attachment

@@ -7,23 +7,20 @@ store is not there; memory is registered with a new handle before anybody uses i
 """
 
 import logging
-import threading
 from collections.abc import Callable
 
 from kvledger.errors import KvledgerError
-from kvledger.faults import Faults
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.client import UNREACHABLE, StoreClient
-from kvledger.mooncake.codes import Code
-from kvledger.mooncake.forwarding import ForwardingClient
 from kvledger.mooncake.join import ConnectStore, join_store
+from kvledger.mooncake.replaceable import ReplaceableClient
 from kvledger.settings.config import Settings
 from kvledger.times import REJOIN_CLOSE_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 
 
-class RejoiningClient(ForwardingClient):
+class RejoiningClient(ReplaceableClient):
     """A `StoreClient` on the store that `attachment` is for. Thread-safe.
 
     `connect` joins the store whose master is at an address. `settings` are those that the attachment was made with.
@@ -32,21 +29,14 @@ class RejoiningClient(ForwardingClient):
     def __init__(
         self, attachment: LocalStore, settings: Settings, connect: Callable[[str], StoreClient], name: str
     ) -> None:
+        super().__init__(connect(attachment.master_address), name)
         self._attachment = attachment
         self._settings = settings
         self._connect = connect
-        self._name = name
-        self._faults = Faults(name)
-        self._joining = threading.Lock()
-        self._closed = False
-        self._memory: dict[int, int] = {}
-        self._client: StoreClient | None = connect(attachment.master_address)
-
-    # -- the store that is there now -----------------------------------------
 
     def _reach(self) -> StoreClient | None:
         """The handle of a store that has not ended, as far as anybody knows; None if there is none yet."""
-        if self._closed or (self._client is not None and self._attachment.alive()):
+        if self._closed.is_set() or (self._client is not None and self._attachment.alive()):
             return self._client
         if not self._joining.acquire(blocking=False):
             return None
@@ -66,7 +56,7 @@ class RejoiningClient(ForwardingClient):
         try:
             if not self._attachment.alive():
                 self._attachment.renew(self._settings)
-            self._client = self._joined()
+            self._client = self._with_memory(self._connect(self._attachment.master_address))
             logger.warning(
                 "kvledger %s: the local store had ended, with all that was only in its memory; joined the next one at %s",
                 self._name,
@@ -76,58 +66,9 @@ class RejoiningClient(ForwardingClient):
             if ended is not None:
                 ended.close(REJOIN_CLOSE_TIMEOUT_S)
 
-    def _joined(self) -> StoreClient:
-        """A new handle that knows the memory."""
-        client = self._connect(self._attachment.master_address)
-        client.count_faults_in(self._faults)
-        try:
-            for address, size in self._memory.items():
-                client.register(address, size)
-        except BaseException:
-            client.close(0.0)
-            raise
-        return client
-
-    # -- operations ------------------------------------------------------------
-
-    def count_faults_in(self, faults: Faults) -> None:
-        self._faults = faults
-        if self._client is not None:
-            self._client.count_faults_in(faults)
-
-    def can_probe(self) -> bool:
-        client = self._client
-        return client is not None and client.can_probe()
-
-    def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
-        client = self._reach()
-        return int(Code.RPC_FAIL) if client is None else client.remove_by_prefix(prefix, force=force)
-
-    def register(self, ptr: int, size: int) -> None:
-        """See StoreClient. The next store's handle will know it, too."""
-        with self._joining:
-            if self._client is not None:
-                self._client.register(ptr, size)
-            self._memory[ptr] = size
-
-    def unregister(self, ptr: int) -> None:
-        with self._joining:
-            self._memory.pop(ptr, None)
-            if self._client is not None:
-                self._client.unregister(ptr)
-
     def health(self) -> int:
         client = self._client
         return UNREACHABLE if client is None or not self._attachment.alive() else client.health()
-
-    def close(self, timeout_s: float) -> None:
-        """See StoreClient. A caller that is joining a store meanwhile is waited for, at most as long."""
-        self._closed = True
-        joined = self._joining.acquire(timeout=max(0.0, timeout_s))
-        if self._client is not None:
-            self._client.close(timeout_s)
-        if joined:
-            self._joining.release()
 
 
 def rejoining(connect: ConnectStore, attachment: LocalStore, own: Settings) -> ConnectStore:

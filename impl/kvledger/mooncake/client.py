@@ -149,6 +149,10 @@ class StoreClient(Protocol):
     def health(self) -> int:
         """0 healthy, 1 closed, 2 the master does not answer. Does not wait."""
 
+    def has_joined(self) -> bool:
+        """False until a client that began without its store has joined and tested that store."""
+        return True
+
     def close(self, timeout_s: float) -> None:
         """End all use; waits at most about `timeout_s` for calls in flight. May be repeated."""
 
@@ -489,6 +493,9 @@ class MooncakeClient:
             return int(self._native.remove_by_regex(prefix_pattern(prefix), force))
         finally:
             self._leave()
+
+    def has_joined(self) -> bool:
+        return True
 
     def health(self) -> int:
         if not self._enter():

@@ -76,6 +76,9 @@ class TwoStores(ForwardingClient):
     def health(self) -> int:
         return self.new.health()
 
+    def has_joined(self) -> bool:
+        return self.new.has_joined()
+
     def close(self, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
         self.new.close(timeout_s)

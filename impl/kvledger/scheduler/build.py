@@ -15,7 +15,7 @@ from kvledger.identity import hash_seed
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.host.devices import without_transfers
-from kvledger.mooncake.join import ConnectStore, join_old_store, join_store
+from kvledger.mooncake.join import ConnectStore, join_for_engine, join_old_store
 from kvledger.mooncake.two_stores import TwoStoreLookups
 from kvledger.observe.events import StoreEvents
 from kvledger.observe.folder import open_folder
@@ -27,7 +27,7 @@ from kvledger.protocol import Breaker, Ledger, PinTable
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
-from kvledger.times import OLD_STORE_SHARE
+from kvledger.times import LONGEST_BREAK_S, OLD_STORE_SHARE
 from kvledger.vllm_glue import compat, reach
 
 if TYPE_CHECKING:
@@ -53,6 +53,8 @@ def make_scheduler_side(
     recompute_failed_loads(config)
     say_compression(settings, keys)
     say_secrets(settings, keys)
+    if settings.start_without_store and settings.is_direct:
+        logger.warning("kvledger: start_without_store has no effect, because direct transfers are tested at the start")
     disk_bytes = open_folder(settings) or (attachment.info.disk_bytes if attachment else 0)
     say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
     if settings.trace_dir is not None:
@@ -140,7 +142,7 @@ def make_lookups(
     connect: ConnectStore, settings: Settings, plan: GroupPlan, keys: KeySpace, meter: Meter, clock: Callable[[], float]
 ) -> LookupService:
     """The lookup thread with a store client of its own."""
-    client = join_store(connect, without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup")
+    client = join_for_engine(connect, without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup")
     if settings.old_master_address:
         wait_s = OLD_STORE_SHARE * settings.lookup_timeout_s
         old = join_old_store(connect, without_transfers(settings), buffer_bytes=0, wait_s=wait_s, name="lookup")
@@ -153,7 +155,7 @@ def make_lookups(
         has_disks=settings.has_disks,
         folder=settings.folder(),
         timeout_s=settings.lookup_timeout_s,
-        breaker=Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s),
+        breaker=Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s, max_s=LONGEST_BREAK_S),
         clock=clock,
         meter=meter,
     )

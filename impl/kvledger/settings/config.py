@@ -134,7 +134,7 @@ class Settings:
         False,
         config_values.flag,
         "The engine starts although its master does not answer, and joins the store later. Turn it on where an outage "
-        "of the store must not stop new engines.",
+        "of the store must not stop new engines. It has no effect on direct transfers.",
     )
     metadata_server: str = _setting(
         config_values.P2P_HANDSHAKE,
@@ -529,6 +529,11 @@ class Settings:
     def tier_dir(self) -> str | None:
         """Where `kvledger store` with a master keeps Mooncake's SSD tier. `disk_dir` is the earlier spelling."""
         return None if self.uses_local_store else self.ssd_tier_dir or self.disk_dir
+
+    @property
+    def may_join_late(self) -> bool:
+        """Direct transfers need their self-test on the KV blocks, which cannot run beside requests."""
+        return self.start_without_store and not self.uses_local_store and not self.is_direct
 
     def folder(self) -> Folder | None:
         """The folder behind the store's memory, if `disk_dir` is set. Does not touch the disk."""

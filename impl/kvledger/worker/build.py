@@ -19,7 +19,7 @@ from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.host.devices import for_current_gpu
 from kvledger.mooncake.host.installed import check_direct, installed_distribution
-from kvledger.mooncake.join import ConnectStore, join_old_store, join_store
+from kvledger.mooncake.join import ConnectStore, join_for_engine, join_old_store
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.placement import UNPLACED, Placement
 from kvledger.mooncake.selftest import self_test
@@ -61,11 +61,17 @@ def make_rank_side(
     )
     settings, name = for_current_gpu(settings), f"rank{rank}"
     buffer_bytes = settings.rank_buffer_bytes
-    client = join_store(
-        connect, settings, segment_bytes=settings.rank_segment_bytes, buffer_bytes=buffer_bytes, name=name
+    client = join_for_engine(
+        connect,
+        settings,
+        segment_bytes=settings.rank_segment_bytes,
+        buffer_bytes=buffer_bytes,
+        name=name,
+        late_test=lambda joined: self_tests and self_test(joined, keys),
     )
+    began_without = not client.has_joined()
     try:
-        if rank == 0 and self_tests:
+        if rank == 0 and self_tests and not began_without:
             self_test(client, keys)
         if settings.old_master_address:
             old = join_old_store(

@@ -22,7 +22,7 @@ from kvledger.errors import ConfigError
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace
 from kvledger.local_store.shared_memory import SharedMemory
-from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.client import HEALTHY, StoreClient
 from kvledger.mooncake.placement import Placement
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Figures, Meter
@@ -210,6 +210,7 @@ class RankSide:
             if context.folder is not None:
                 self.keeper = FolderKeeper(context, context.folder, threads.save.staging, self._is_loading)
                 threads.save.lend = self.keeper.take_over
+                threads.save.lend_instead = self.keeper.take_instead
                 self.keeper.start()
         if self._shared is not None:
             self._shared.start()
@@ -289,6 +290,10 @@ class RankSide:
     def threads(self) -> TransferThreads | None:
         """The threads and their memory. None before `register`, and on a rank without KV layers."""
         return self._threads
+
+    def reaches_store(self) -> bool:
+        """False only while an engine that may join late has no master. A late join tests the store itself."""
+        return not self._settings.may_join_late or self._client.health() == HEALTHY
 
     def check_memory(self) -> None:
         """Raise ConfigError if vLLM has moved the KV cache since `register` (vLLM hook `on_kv_cache_ready`)."""
@@ -465,6 +470,8 @@ class RankSide:
         load, _ = self._loads.pop(report.job_id)
         self._load_ended_at = time.monotonic()
         self._locations.close(load.job_id)
+        if self.keeper is not None and report.bad:
+            self.keeper.load_failed(load, report.bad)
         self._results.load_seconds.append((load.job_id, self._load_times.close(load.job_id)))
         if not self._whole_loads:
             self._results.bad_blocks.update(load.block_ids[position] for position in report.bad)
@@ -548,6 +555,7 @@ class RankSide:
         figures |= readings.of_threads(
             rank, self._faults, threads.breakers() if threads is not None else {}, self._threads_alive()
         )
+        figures[metrics.STORE_JOINED.series(rank)] = self._client.has_joined()
         if threads is not None:
             figures[metrics.QUARANTINED.series(rank, "staging")] = threads.quarantined_rows()
         return self.meter.take(figures)

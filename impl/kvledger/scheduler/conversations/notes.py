@@ -28,9 +28,11 @@ class Notes:
 
     def exist(self, keys: list[str]) -> list[bool]:
         answers = self._memory.exists(keys) if self._memory is not None and keys else [0] * len(keys)
-        if min(answers, default=0) < 0:
+        if self._folder is None and min(answers, default=0) < 0:
             raise StoreError("exists", min(answers), "old states keep their place in the store; check its master")
-        in_folder = [self._folder is not None and self._folder.touch(key) for key in keys]
+        in_folder = (
+            [False] * len(keys) if self._folder is None else self._folder.distance.each(self._folder.touch, keys)
+        )
         return [answer == 1 or has_file for answer, has_file in zip(answers, in_folder, strict=True)]
 
     def write(self, key: str) -> bool:

@@ -150,7 +150,7 @@ class Superseder:
         by_shard = (self._keys.object_keys(shard=shard, names=names, epoch=ended.epoch) for shard in shards)
         keys = list(dict.fromkeys(key for of_shard in by_shard for key in of_shard))  # copies have one key
         if self._folder is not None:
-            self._count(sum(map(self._folder.supersede, keys)), "disk")
+            self._count(sum(self._folder.distance.each(self._folder.supersede, keys)), "disk")
         if self._removals is not None and keys:
             not_yet = self._notes.keys(Note.FORK, turn, [one for one in near if one not in forks], ended.epoch)
             self._removals.add(Superseded(keys, not_yet, since=time.monotonic()))

@@ -275,7 +275,7 @@ class Hits:
         self._in_flight.forget(request.request_id)
         self._in_flight.end(request.request_id)
         if self._asked is not None:
-            self._asked.drop(request.request_id)
+            self._asked.take(request.request_id)
 
     def reset(self) -> None:
         """After a cache reset, drop all earlier lookups, and let no request wait for an earlier load."""

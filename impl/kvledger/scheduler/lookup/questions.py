@@ -53,7 +53,7 @@ class Lookup:
     is_trial: bool = False
     """Whether the store has failed lately, and this lookup tests whether the store works again."""
     deadline: float = math.inf
-    """When the lookup becomes a miss. Its time starts with its first full question, or when the scheduler first waits for it."""
+    """When the lookup ends with what it has found, by a clock that stands still while the tiers answer in time."""
     keeps: bool = False
     """Whether each question protects all blocks that it finds from eviction. Otherwise only the `needed` blocks get a lease."""
     on_disk: set[bytes] | None = field(default_factory=set)
@@ -67,6 +67,17 @@ class Lookup:
     def end(self, now: float) -> None:
         """Mark the result as final."""
         self.done_at, self.done = now, True
+
+    def take_places(self, other: "Lookup", names: Sequence[bytes]) -> None:
+        """Another lookup has found these blocks."""
+        self.in_folder |= other.in_folder.intersection(names)
+        self.in_old_store |= other.in_old_store.intersection(names)
+        if other.forms:
+            self.forms |= {name: other.forms[name] for name in names if name in other.forms}
+        if other.on_disk is None or self.on_disk is None:
+            self.on_disk = None
+        else:
+            self.on_disk |= other.on_disk.intersection(names)
 
     def needed(self) -> Sequence[bytes]:
         """The names that a load of the hit reads."""

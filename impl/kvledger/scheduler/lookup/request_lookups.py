@@ -193,6 +193,7 @@ class RequestLookups:
             make = partial(WholeLookup, plan=self._plan.for_request(request.num_tokens), first=first)
         if request.request_id in self._without_folder:
             make = partial(make, asks_folder=False)
+        self._end(self._asked.get(request.request_id))
         lookup = self._lookups.ask(names[first : self._plan.hit(most)], self._ledger.epoch, make)
         asked = PendingLookup(request, request.num_preemptions, first, lookup, local=first)
         asked.tokens_with_folder = self._without_folder.get(request.request_id, 0)
@@ -237,15 +238,16 @@ class RequestLookups:
         del self._asked[request_id]
 
     def take(self, request_id: str) -> PendingLookup | None:
-        """Remove and return the lookup of a request that vLLM has admitted."""
+        """Remove and return the lookup of a request that vLLM has admitted, or that has ended."""
         self._without_folder.pop(request_id, None)
         self._arrived.pop(request_id, None)
-        return self._asked.pop(request_id, None)
+        asked = self._asked.pop(request_id, None)
+        self._end(asked)
+        return asked
 
-    def drop(self, request_id: str) -> None:
-        """Cancel the lookup of a request that has ended."""
-        asked = self.take(request_id)
-        if asked is not None:
+    def _end(self, asked: PendingLookup | None) -> None:
+        """A lookup that nobody needs would delay all lookups behind it."""
+        if asked is not None and not asked.lookup.done:
             self._lookups.drop(asked.lookup)
 
     def waiting(self) -> frozenset[str]:
@@ -254,4 +256,7 @@ class RequestLookups:
 
     def forget(self) -> None:
         """Discard all lookups, because their answers may be outdated. Each waiting request then asks again."""
+        for asked in self._asked.values():
+            self._end(asked)
         self._asked.clear()
+        self._lookups.forget()

@@ -3,8 +3,9 @@
 The thread has its own store client, which gives the store no memory. One call carries the questions of many lookups, so a
 burst of requests costs only a few calls.
 
-A lookup is a miss if it fails, if it passes its deadline, if the thread is down, or if the breaker is open. The *breaker*
-keeps lookups away from a store that has failed. The first timeout opens it, so a silent store delays requests only once.
+The oldest lookup is finished first. `lookup_timeout_s` limits silence, and not work: the time in which the tiers keep answering
+does not count. A lookup that fails or runs out of time offers what it has found. While the store is left alone (`memory.py`), a
+lookup asks only the folder, or is a miss at once.
 """
 
 import logging
@@ -21,16 +22,17 @@ from kvledger.background import WorkerThread
 from kvledger.disk.folder import Folder
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace
-from kvledger.mooncake.answers import count_bad_answers
 from kvledger.mooncake.client import StoreClient
-from kvledger.mooncake.codes import STORED, Code
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Breaker
 from kvledger.scheduler.lookup.files import FileQuestions
+from kvledger.scheduler.lookup.memory import MemoryQuestions
 from kvledger.scheduler.lookup.other_writers import KeyQuery, as_found, find_elsewhere
 from kvledger.scheduler.lookup.questions import Lookup, MakeLookup
+from kvledger.scheduler.lookup.recent import RecentAnswers
 from kvledger.scheduler.lookup.tiers import note_tiers
+from kvledger.times import ANSWER_SHARE, MASTER_SILENCE_SHARE
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 
 BURST = 16
@@ -85,9 +87,7 @@ class LookupService:
         self._forms = keys.forms(shards)
         self._chunk_blocks = chunk_blocks
         self._timeout_s = timeout_s
-        self._breaker = breaker
         self._clock = clock
-        self._lock = threading.Lock()
         self._answered = threading.Condition()
         self._queue: queue.SimpleQueue[Lookup | None] = queue.SimpleQueue()
         self._open: deque[Lookup] = deque()  # lookups that wait for their next call; only the thread uses this
@@ -95,7 +95,16 @@ class LookupService:
         self.counters = LookupCounters()
         self._faults = Faults("lookups")
         client.count_faults_in(self._faults)
-        self._files = None if folder is None else FileQuestions(folder, keys, timeout_s, self._faults)
+        self._answer_s = ANSWER_SHARE * timeout_s
+        self._work_s = 0.0  # all time in which the tiers have answered
+        self._work_since = 0.0
+        wait_s = None if folder is None else MASTER_SILENCE_SHARE * timeout_s
+        self._memory = MemoryQuestions(client, breaker, self._faults, clock, wait_s)
+        self._files = (
+            None if folder is None else FileQuestions(folder, keys, self._answer_s, self._faults, self._worked)
+        )
+        self._asks_memory = self._memory_failed = False  # of the present round
+        self._recent = RecentAnswers()
         self._meter = meter or Meter(clock)
         self._thread = WorkerThread("lookup", take=self._take, run=self._serve, prepare=lambda: None, lost=self._lost)
         self._thread.start()
@@ -103,19 +112,18 @@ class LookupService:
     # -- the scheduler's thread ------------------------------------------------
 
     def ask(self, hashes: Sequence[bytes], epoch: str, make: MakeLookup = Lookup) -> Lookup:
-        """Start a lookup of these names, without waiting. While the breaker is open, the lookup is a miss at once."""
+        """Start a lookup of these names, without waiting."""
         now = self._clock()
         lookup = make(hashes, epoch, now)
         self.counters.asked += 1
         if not self.alive():
             self._miss_of_the_dead([lookup])
             return lookup
-        with self._lock:
-            allowed = self._faults.allowed("lookup", self._breaker, now)
-            lookup.is_trial = allowed and self._breaker.is_open
-        if not allowed:
-            self._refuse(lookup)
-            return lookup
+        if self._files is None:
+            if not self._memory.may_ask():
+                self._refuse(lookup)
+                return lookup
+            lookup.is_trial = not self._memory.is_well()
         self._queue.put(lookup)
         if not self.alive():  # the thread died meanwhile, and may have emptied the queue before this put
             self._miss_of_the_dead([lookup])
@@ -135,58 +143,72 @@ class LookupService:
         ends = ("answered", "timed_out", "failed", "refused", "dead")
         return {
             **{metrics.LOOKUPS.series(end): getattr(self.counters, end) for end in ends},
+            metrics.STORE_JOINED.series(metrics.SCHEDULER): self._client.has_joined(),
             **readings.of_threads(
-                metrics.SCHEDULER, self._faults, {"lookup": self._breaker.is_open}, {"lookup": self.alive()}
+                metrics.SCHEDULER, self._faults, {"lookup": not self._memory.is_well()}, {"lookup": self.alive()}
             ),
         }
 
     def result(self, lookup: Lookup, wait_s: float) -> int | None:
-        """The number of blocks found, or None if the lookup is still open after `wait_s`. After its deadline the result is 0.
+        """The number of blocks found, or None if the lookup is still open after `wait_s`.
 
-        While the breaker is open, this waits only for a lookup that tests the store (`Lookup.is_trial`), and only once.
+        While no tier is asked, this waits only for a lookup that tests the store (`Lookup.is_trial`), and only once.
         """
-        if not lookup.done and (lookup.is_trial or not self._breaker.is_open):
+        if not lookup.done and (lookup.is_trial or self._has_tier()):
             self._count_down(lookup)
             with self._answered:
-                self._answered.wait_for(lambda: lookup.done, min(wait_s, lookup.deadline - self._clock()))
+                self._answered.wait_for(lambda: lookup.done, min(wait_s, lookup.deadline - self._idle_time()))
         if not lookup.done:
-            if self._breaker.is_open:
+            if not self._has_tier():
                 self._refuse(lookup)
-            elif self._clock() >= lookup.deadline:
+            elif self._idle_time() >= lookup.deadline:
                 self._time_out(lookup)
         return lookup.found if lookup.done else None
 
+    def _has_tier(self) -> bool:
+        return self._files is not None or self._memory.is_well()
+
     def _refuse(self, lookup: Lookup) -> None:
         self.counters.refused += 1
-        self._miss([lookup])
+        self._end([lookup])
+
+    def _idle_time(self) -> float:
+        """The clock of the deadlines."""
+        return self._clock() - self._work_s
 
     def _count_down(self, lookup: Lookup) -> None:
         """Start the lookup's time limit, unless it runs already."""
-        lookup.deadline = min(lookup.deadline, self._clock() + self._timeout_s)
+        lookup.deadline = min(lookup.deadline, self._idle_time() + self._timeout_s)
 
     def _time_out(self, lookup: Lookup) -> None:
-        """End a late lookup as a miss. This counts against the store only if the store has answered no other call meanwhile."""
+        """This counts against the store only if the store has answered no other call meanwhile."""
         self.counters.timed_out += 1
-        self._faults.record("lookup timed out", f"no answer within {self._timeout_s:g} s (lookup_timeout_s): a miss")
-        if self._heard_at <= lookup.deadline - self._timeout_s:
-            self._failure(silent=True)
-        self._miss([lookup])
+        meaning = f"answers were late by {self._timeout_s:g} s (lookup_timeout_s); the hit ends with what was found"
+        self._faults.record("lookup timed out", meaning)
+        if self._files is None and self._heard_at <= self._clock() - self._timeout_s:
+            self._memory.failed(silent=True)
+        self._publish()
+        self._end([lookup])
 
     def drop(self, lookup: Lookup) -> None:
         """End a lookup whose answer is no longer needed."""
-        self._miss([lookup])
+        self._end([lookup])
 
-    def _miss(self, lookups: Sequence[Lookup]) -> None:
+    def forget(self) -> None:
+        """Earlier answers may be outdated, so no new lookup may share them."""
+        self._recent.forget()
+
+    def _end(self, lookups: Sequence[Lookup]) -> None:
+        """Each lookup keeps what it has found."""
         with self._answered:
             for lookup in lookups:
                 if not lookup.done:
-                    lookup.found = 0
                     lookup.end(self._clock())
             self._answered.notify_all()
 
     def _miss_of_the_dead(self, lookups: Sequence[Lookup]) -> None:
         self.counters.dead += len(lookups)
-        self._miss(lookups)
+        self._end(lookups)
 
     def close(self, timeout_s: float) -> None:
         """End the thread and then the client, within `timeout_s` and the time that vLLM grants (`shutdown_budget_s`)."""
@@ -210,6 +232,7 @@ class LookupService:
                 self._open.append(lookup)
             if batch := self._next_batch():
                 return batch
+            self._recent.forget()
 
     def _lost(
         self, _thread: WorkerThread[LookupBatch], batch: LookupBatch | None, error: BaseException, over: bool
@@ -228,44 +251,65 @@ class LookupService:
         self._open.clear()
 
     def _serve(self, batch: LookupBatch) -> None:
-        """Ask the store one round of questions. A lookup that has further questions goes to the end of the queue."""
-        begun = self._clock()
+        """Ask one round of questions. A lookup that has further questions keeps its place in the queue."""
+        begun = self._work_since = self._clock()
+        self._asks_memory, self._memory_failed = self._files is None or self._memory.may_ask(), False
         answers = self._ask_all_forms(batch)
         now = self._clock()
-        if any(one.failed for one in answers):
-            self._failure()
-        elif now - begun < self._timeout_s:  # a store that always answers late must not close the breaker
+        if self._memory_failed or any(one.failed for one in answers):
+            self._memory.failed()
+        elif (
+            self._asks_memory and now - begun < self._timeout_s
+        ):  # a store that is always late must not close the breaker
             self._heard_at = now
-            with self._lock:
-                self._faults.worked("lookup", self._breaker)
-            self._publish()
+            self._memory.worked()
+        if now - begun < self._timeout_s:
+            self._worked()
+        self._publish()
+        is_shared = len(batch) > 1 or bool(self._open) or not self._queue.empty()
         with self._answered:
-            for (lookup, _), answer in zip(batch, answers, strict=True):
-                self._note(lookup, answer)
+            for answer in answers if is_shared else ():
+                self._recent.note(answer, now)
+            unfinished = [answer.lookup for answer in answers if not self._note(answer)]
+            self._open.extendleft(reversed(unfinished))
             self._answered.notify_all()
-        if self._client.can_probe():
-            self._lease([lookup for lookup, _ in batch if lookup.done and not lookup.keeps])
+        self._lease([lookup for lookup, _ in batch if lookup.done])
+        if not self._open:
+            self._recent.forget()
+
+    def _worked(self) -> None:
+        """A tier has answered. The time since the answer before is work, as far as a healthy tier may need it."""
+        now = self._clock()
+        self._work_s += min(now - self._work_since, self._answer_s)
+        self._work_since = now
 
     def _lease(self, lookups: Sequence[Lookup]) -> None:
         """Protect the hits from eviction until they are loaded.
 
         No request waits for these calls. If an object has gone since the probe, its load fails and vLLM computes the block.
         """
-        hits = [one for lookup in lookups for one in as_found(lookup, lookup.needed(), self._forms)]
-        names = (name for one in hits for name in one.keys(self._keys))
-        while chunk := list(islice(names, self._chunk_blocks * self._shards)):
+        if not (lookups and self._client.can_probe() and self._memory.is_well()):
+            return
+        needed = [(one, self._recent.without_lease(one, self._clock())) for one in lookups if not one.keeps]
+        hits = [query for lookup, names in needed for query in as_found(lookup, names, self._forms)]
+        keys = (key for one in hits for key in one.keys(self._keys))
+        while chunk := list(islice(keys, self._chunk_blocks * self._shards)):
             self.counters.lease_calls += 1
-            if min(self._exists(chunk, lease=True)) < 0:
+            if min(self._memory.has(chunk, lease=True)) < 0:
                 return  # a dead master would hold each further call for seconds
+            self._worked()
 
     def _next_batch(self) -> LookupBatch:
         """The questions for one call: the next names of the oldest open lookups, up to `chunk_blocks` names together."""
         batch = []
         room = self._chunk_blocks
         burst = len(self._open) > BURST
+        self._work_since = self._clock()
         while room > 0 and self._open:
             lookup = self._open.popleft()
             if lookup.done and (lookup.begun or not lookup.is_trial):  # only an answer can close the breaker
+                continue
+            if not lookup.done and self._answer_from_recent(lookup):
                 continue
             if burst and not lookup.begun:
                 hashes = lookup.next(1)  # starts no deadline, because a hit now waits for a second turn
@@ -277,16 +321,32 @@ class LookupService:
             room -= len(hashes)
         return batch
 
-    def _note(self, lookup: Lookup, answer: KeyQuery) -> None:
-        """Give a lookup the store's answer. Then end the lookup, or queue it for its next question."""
+    def _answer_from_recent(self, lookup: Lookup) -> bool:
+        """Whether the lookup has ended without a question."""
+        with self._answered:
+            has_result = not lookup.done and self._recent.answer(lookup, self._chunk_blocks, self._clock())
+            if has_result:
+                self._finish(lookup, failed=False)
+                self._answered.notify_all()
+        self._worked()
+        if has_result:
+            self._lease([lookup])
+        return has_result
+
+    def _note(self, answer: KeyQuery) -> bool:
+        """Give a lookup its answer. False if the lookup has another question."""
+        lookup = answer.lookup
         if not lookup.done and not lookup.on_answer(answer.names, answer.found):
-            self._open.append(lookup)
-            return
+            return False
+        self._finish(lookup, failed=answer.failed)
+        return True
+
+    def _finish(self, lookup: Lookup, *, failed: bool) -> None:
         self._meter.observe(metrics.LOOKUP_TIME, self._clock() - lookup.asked_at)
         if lookup.done:  # it has timed out or was dropped
             return
         lookup.end(self._clock())
-        if answer.failed:
+        if failed:
             self.counters.failed += 1
         else:
             self.counters.answered += 1
@@ -294,54 +354,36 @@ class LookupService:
     def _ask_all_forms(self, batch: LookupBatch) -> list[KeyQuery]:
         """Ask for every shard of these blocks: first in this engine's own form, and after a miss in the other forms."""
         asked = [KeyQuery(lookup, hashes, self._keys.form, range(self._shards)) for lookup, hashes in batch]
-        if self._files is not None:
-            self._files.new_round()
         self._ask(asked)
         for one in asked:
             one.lookup.in_folder |= one.in_folder
             one.lookup.in_old_store |= one.in_old_store
         find_elsewhere(asked, self._forms, self._ask)
-        if self._has_disks and self._meter.on:
+        if self._has_disks and self._meter.on and self._asks_memory:
             note_tiers(self._client, self._keys, asked, self._forms)
         return asked
 
     def _ask(self, queries: Sequence[KeyQuery]) -> None:
         """Ask for the keys of all queries in one call, and give each query its answers."""
-        names = [name for one in queries for name in one.keys(self._keys)]
-        self.counters.keys += len(names)
-        self.counters.calls += bool(names)
-        lease = any(one.lookup.keeps for one in queries)
-        answers = iter(self._exists(names, lease=lease) if names else ())
+        keys = [key for one in queries for key in one.keys(self._keys)]
+        answers = iter(self._ask_memory(keys, lease=any(one.lookup.keeps for one in queries)))
         by_query = [[list(islice(answers, len(one.names))) for _ in one.shards] for one in queries]
         if self._files is not None:
             self._files.add(queries, by_query)
         for one, its_answers in zip(queries, by_query, strict=True):
             one.on_answer(its_answers)
 
-    def _exists(self, names: list[str], *, lease: bool) -> list[int]:
-        """The store's answer for each key. Shards that are copies have the same key, which is asked for once."""
-        if not self._keys.copies:
-            return self._call(names, lease=lease)
-        distinct = list(dict.fromkeys(names))
-        answers = dict(zip(distinct, self._call(distinct, lease=lease), strict=True))
-        return [answers[name] for name in names]
-
-    def _call(self, names: list[str], *, lease: bool) -> list[int]:
-        """One call to the store. An exception becomes an error code for every key."""
-        try:
-            answers = self._client.exists(names) if lease else self._client.probe(names)
-        except Exception as e:  # noqa: BLE001 - a lookup must never end the thread: it is a miss
-            self._faults.raised("exists", e)
-            return [int(Code.TRANSFER_FAIL)] * len(names)
-        count_bad_answers(self._faults, "exists", [a for a in answers if a != 0 and a not in STORED])
-        return answers
-
-    def _failure(self, *, silent: bool = False) -> None:
-        with self._lock:
-            if silent:
-                self._breaker.lose_patience()
-            self._faults.failed("lookup", self._breaker, self._clock())
-        self._publish()
+    def _ask_memory(self, keys: list[str], *, lease: bool) -> list[int]:
+        """Beside a folder, an error of the store only means that the memory lacks the object."""
+        if not (keys and self._asks_memory):
+            return [0] * len(keys)
+        self.counters.keys += len(keys)
+        self.counters.calls += 1
+        answers = self._memory.has(keys, lease=lease)
+        if self._files is None or min(answers) >= 0:
+            return answers
+        self._asks_memory, self._memory_failed = False, True
+        return [max(0, answer) for answer in answers]
 
     def _publish(self) -> None:
         self.counters.faults, self.counters.breakers = self._faults.counts(), self._faults.transitions()

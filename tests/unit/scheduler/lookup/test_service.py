@@ -83,7 +83,7 @@ class TestAnswers:
         assert world.ask([])[1] == 0
 
     def test_of_many_that_wait_together_come_from_a_few_calls(self, world):
-        """As many blocks a call as a long lookup has; those that need another call take turns."""
+        """As many blocks a call as a long lookup has; the oldest lookup comes first."""
         world.store.answers = {(HASHES[3], 1): 0}
         world.hang(HASHES[:1])
         together = [world.service.ask(HASHES[first:last], "") for first, last in ((0, 1), (1, 2), (2, 6), (5, 6))]
@@ -91,6 +91,18 @@ class TestAnswers:
         assert [world.service.result(lookup, BOUND_S) for lookup in together] == [1, 1, 1, 1]
         assert [lookup.missed for lookup in together] == [None, None, HASHES[3], None]
         assert world.store.chunks() == [HASHES[:1], HASHES[:2], HASHES[2:4], HASHES[5:]]
+
+    def test_are_shared_by_lookups_that_wait_together_but_not_by_a_later_one_or_another_epoch(self, world):
+        world.hang([b"x" * 32])
+        together = [
+            world.service.ask(names, epoch) for names, epoch in ((HASHES[:4], ""), (HASHES, ""), (HASHES[:2], "e"))
+        ]
+        world.store.gate.open()
+        assert [world.service.result(lookup, BOUND_S) for lookup in together] == [4, 6, 2]
+        assert world.store.chunks()[1:] == [HASHES[:2], HASHES[2:4], HASHES[4:], HASHES[:2]]
+        world.store.answers[HASHES[0], 0] = 0
+        wait_until(lambda: world.service._thread.running is None)
+        assert world.ask(HASHES[:2], "e")[1] == 0
 
     def test_are_about_every_ranks_key_of_the_asked_epoch(self, world):
         world.ask(HASHES[:1], "e1")
@@ -180,7 +192,7 @@ class TestBounds:
         assert world.store.chunks() == [HASHES[:1], HASHES[2:3]]
 
     def test_a_store_that_is_only_busy_with_others_has_not_failed(self, world):
-        """Each call takes less than the bound, several take longer: two lookups are late, the breaker stays closed."""
+        """Each call is slow, but shorter than the bound: the lookup offers what it has found, and the breaker stays closed."""
         answer: Callable[[list[str]], list[int]] = world.store.probe
         third, go_on = threading.Event(), threading.Event()
 
@@ -192,12 +204,31 @@ class TestBounds:
             return answer(keys)
 
         world.store.probe = slowly
-        late = [world.service.ask(HASHES, "") for _ in range(2)]
+        late = world.service.ask(HASHES, "")
         assert third.wait(BOUND_S)
-        assert [world.service.result(lookup, 0.0) for lookup in late] == [0, 0]
+        assert (world.service.result(late, 0.0), late.missed) == (4, None)
         world.service.ask(HASHES, "")
-        assert (world.service.counters.timed_out, world.service.counters.refused) == (2, 0)
+        assert (world.service.counters.timed_out, world.service.counters.refused) == (1, 0)
         go_on.set()
+
+    def test_steady_answers_may_take_any_time_together_and_the_oldest_lookup_ends_first(self, world):
+        answer, prompts = (
+            world.store.probe,
+            [[bytes([prompt, block]) * 16 for block in range(40)] for prompt in (100, 101)],
+        )
+
+        def steadily(keys: list[str]) -> list[int]:
+            world.now += 0.1 * TIMEOUT_S
+            return answer(keys)
+
+        world.hang(HASHES[:1])
+        world.store.probe = steadily
+        lookups = [world.service.ask(names, "") for names in prompts]
+        assert [world.service.result(lookup, 0.0) for lookup in lookups] == [None, None]
+        world.store.gate.open()
+        wait_until(lambda: None not in [world.service.result(lookup, 0.0) for lookup in lookups], pause_s=0.0)
+        assert [lookup.found for lookup in lookups] == [40, 40]
+        assert [name for chunk in world.store.chunks()[1:] for name in chunk] == [*prompts[0], *prompts[1]]
 
     @pytest.mark.parametrize("timeout_s", [0.05, 600.0])
     def test_closing_waits_for_a_hung_store_no_longer_than_asked_or_than_vllm_grants(self, world, timeout_s):

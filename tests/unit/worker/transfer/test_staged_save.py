@@ -233,7 +233,7 @@ def test_a_lane_that_dies_in_its_call_leaves_that_slot_in_quarantine_and_ends_ea
     rank.gather()
     batches = rank.queue.drain()
     rank.save.send(batches[:1])
-    rank.store.answers["put", 3] = SystemExit()
+    rank.store.answers["put", BLOCKS[2]] = SystemExit()
     with pytest.raises(SystemExit):
         rank.save.send(batches[1:])
     rank.save.lost(batches)

@@ -60,6 +60,8 @@ class StagedSave:
         self._careful_until = -math.inf
         self.lend: Callable[[SlotBatch], bool] = lambda _batch: False
         """Offers the slot of a batch that is over to the folder (`FolderKeeper.take_over`)."""
+        self.lend_instead: Callable[[SlotBatch], bool] = lambda _batch: False
+        """The same for a batch that only the folder can take (`FolderKeeper.take_instead`)."""
 
     # -- blocks to slots -----------------------------------------------------
 
@@ -72,7 +74,7 @@ class StagedSave:
         progress = SaveProgress(job, self.context.objects.share(job))
         faults = self.context.faults
         try:
-            if self.breaker.rests(self.context.clock()):
+            if self.breaker.rests(self.context.clock()) and not self._has_folder():
                 self._leave_alone(progress)
             else:
                 fence.wait(self.context.fence_timeout_s)
@@ -93,6 +95,9 @@ class StagedSave:
             progress.worsen(Result.FAILED)
         self.context.ledger.copied(job.job_id)
         self._end_batch(progress)
+
+    def _has_folder(self) -> bool:
+        return self.context.folder is not None and self.context.folder.is_well()
 
     def _leave_alone(self, progress: SaveProgress) -> None:
         self.context.faults.record(f"{NAME} not tried", "the store is left alone for a while (breaker)")
@@ -162,27 +167,19 @@ class StagedSave:
         faults = self.context.faults
         if not faults.allowed(NAME, self.breaker, self.context.clock()):
             for batch in mine:
-                self._leave_alone(batch.progress)
-                self._end(batch, Result.UNAVAILABLE)
+                if not self._to_folder_alone(batch):
+                    self._leave_alone(batch.progress)
+                    self._end(batch, Result.UNAVAILABLE)
             return
         offered = sum(len(batch.rows) for batch in mine)
         size = sum(len(batch.keys) for batch in mine)
         try:
-            codes = self._skip_stored(mine)
-            for objects in self._calls(mine):
-                answers = self._put(objects)
-                codes += answers
-                if any(map(is_no_space, answers)):
-                    self._careful_until = self.context.clock() + CAREFUL_S
-                    break  # the next call would be refused, too
-                if any(map(is_indeterminate, answers)):
-                    break  # the next call might wait for its timeout, too
+            codes = self._skip_and_put(mine)
         except StoreCallError:
             self._last_call_failed = True
             faults.failed(NAME, self.breaker, self.context.clock())
             for batch in mine:
-                failed = Result.INDETERMINATE if batch.slot.motion.goes_on else Result.UNAVAILABLE
-                self._end(batch, failed if batch.rows else Result.DONE)
+                self._end_after_failed_call(batch)
             return
         self._last_call_failed = any(says_store_down(c) for c in codes)
         if self._last_call_failed:
@@ -193,6 +190,35 @@ class StagedSave:
         earned_s = self._refused_retry_s * (offered - sum(len(batch.rows) for batch in mine)) / size
         self._retry_budget_s = min(self._refused_retry_s, self._retry_budget_s + earned_s)
         self._settle(mine, makes_room=earned_s > 0)
+
+    def _skip_and_put(self, mine: list[SlotBatch]) -> list[int]:
+        """All answers of the store."""
+        codes = self._skip_stored(mine)
+        for objects in self._calls(mine):
+            answers = self._put(objects)
+            codes += answers
+            if any(map(is_no_space, answers)):
+                self._careful_until = self.context.clock() + CAREFUL_S
+                break  # the next call would be refused, too
+            if any(map(is_indeterminate, answers)):
+                break  # the next call might wait for its timeout, too
+        return codes
+
+    def _end_after_failed_call(self, batch: SlotBatch) -> None:
+        may_move = batch.slot.motion.goes_on
+        if may_move or not self._to_folder_alone(batch):
+            failed = Result.INDETERMINATE if may_move else Result.UNAVAILABLE
+            self._end(batch, failed if batch.rows else Result.DONE)
+
+    def _to_folder_alone(self, batch: SlotBatch) -> bool:
+        """The store is away. A file is then enough, so that the engine does not save these blocks again in each turn."""
+        if not (self._has_folder() and self.lend_instead(batch)):
+            return False
+        batch.over, self._last_call_failed = True, False
+        for row in list(batch.rows):
+            batch.note(row, Result.DONE)
+        self._end_batch(batch.progress)
+        return True
 
     def _still_wanted(self, batch: SlotBatch) -> bool:
         """Whether there is any use in sending it; a batch without is ended."""
@@ -208,6 +234,8 @@ class StagedSave:
             keys = self.context.objects.object_keys(progress.job)
             asked += [(progress, position, keys[position]) for position in progress.share]
         answers = self.context.store.has([key for _, _, key in asked]) if asked else []
+        if self._has_folder() and any(map(says_store_down, answers)):
+            raise StoreCallError
         by_job: dict[SaveProgress, dict[int, int]] = {}
         for (progress, position, _), answer in zip(asked, answers, strict=True):
             by_job.setdefault(progress, {})[position] = answer

@@ -16,6 +16,7 @@ from kvledger.background import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread
 from kvledger.mooncake.host.cgroups import usable_cores
 from kvledger.protocol import Breaker, Job, Kind
 from kvledger.settings.config import Settings
+from kvledger.times import LONGEST_BREAK_S
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.context import RankContext
@@ -100,7 +101,8 @@ class TransferThreads(abc.ABC):
             accelerator.set_stream(self._streams.of_this_thread(lambda: accelerator.Stream(device)))
 
     def _breaker(self) -> Breaker:
-        return Breaker(threshold=self._settings.breaker_failures, initial_s=self._settings.breaker_open_s)
+        settings = self._settings
+        return Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s, max_s=LONGEST_BREAK_S)
 
     def current(self) -> Iterator[WorkerThread[Any]]:
         """The threads that take work."""

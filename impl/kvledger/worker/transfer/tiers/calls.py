@@ -27,7 +27,7 @@ NOT_IN_MEMORY = "a disk or an unknown owner"
 
 
 class StoreCallError(RuntimeError):
-    """A call of the store's client raised. It is counted already."""
+    """A call of the store's client has raised, or has failed as a whole. It is counted already."""
 
 
 def _moving(motions: Sequence[Motion], call: Callable[[], list[int]]) -> list[int]:

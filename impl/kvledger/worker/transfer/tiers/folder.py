@@ -3,18 +3,21 @@
 A read ends when it returns, so no byte moves later and no row needs a quarantine. A read that hangs keeps its rows meanwhile.
 """
 
+import contextlib
 import ctypes
 import errno
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Sequence
 
-from kvledger.disk.folder import Folder
+from kvledger.disk.distance import MOST_IN_FLIGHT
+from kvledger.disk.folder import Folder, NewFile
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.protocol import Result
 from kvledger.worker.transfer.batch import Batch, Sizes, Staged
 from kvledger.worker.transfer.head_ranges import ranges_into_row, source_bytes
+from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.tiers.calls import StoreCalls
 from kvledger.worker.transfer.tiers.interface import Tier
 from kvledger.worker.transfer.tiers.silence import Silence
@@ -23,6 +26,7 @@ OPERATION = "read_file"
 """The label in metrics, and the first word of each fault."""
 REST_S = 5.0
 """After a failed write. A copy leases its objects in the store, so copies that fail must not follow each other."""
+MOST_DAMAGED_JOBS = 256
 WRONG_SIZE = 0
 """Stands for the size of an object whose heads lie in a file of the wrong size. No object has this size."""
 
@@ -41,6 +45,9 @@ class FolderTier(Tier):
         self._meter = calls.meter
         self._clock = calls.clock
         self._rests_until = 0.0
+        self.silence_timeout_s = silence_timeout_s
+        self.damaged_jobs: deque[int] = deque(maxlen=MOST_DAMAGED_JOBS)
+        """The latest jobs that have read a wrong file."""
 
     def is_well(self) -> bool:
         return time.monotonic() >= self._rests_until
@@ -52,14 +59,21 @@ class FolderTier(Tier):
         self._faults.record("disk error", meaning)
 
     def has(self, keys: list[str]) -> list[int]:
-        return [int(self.folder.has(key)) for key in keys]
+        return [int(has_file) for has_file in self.folder.distance.each(self.folder.has, keys)]
 
     def write(self, objects: Sequence[Staged], *, keep: bool = False, owners: Sequence[str] = ()) -> list[int]:
+        """A file that is there stays, and counts as used. A file of another size may be torn, and is replaced."""
         del keep, owners
-        begun = self._clock()
-        for one in objects:
-            self.folder.write(one.key, one.slot.memory(one.row), one.size, durable=not self._objects.checksum.can_prove)
-        self._count("write_file", Counter(OK=len(objects)), sum(one.size for one in objects), begun)
+
+        def is_there(one: Staged) -> bool:
+            return self.folder.size(one.key) == one.size and self.folder.touch(one.key)
+
+        begun, there = self._clock(), self.folder.distance.each(is_there, objects)
+        new = [one for one, has_file in zip(objects, there, strict=True) if not has_file]
+        if new:
+            files = [NewFile(one.key, one.slot.memory(one.row), one.size) for one in new]
+            self.folder.write_all(files, durable=not self._objects.checksum.can_prove)
+            self._count("write_file", Counter(OK=len(new)), sum(one.size for one in new), begun)
         return [0] * len(objects)
 
     def remove(self, keys: list[str]) -> None:
@@ -74,25 +88,37 @@ class FolderTier(Tier):
     def read(self, batch: Batch) -> Sizes:
         """Read each file into its row. Positions without a file go to `JobRun.without_file`. A disk error ends the batch."""
         begun, sizes, codes = self._clock(), {}, Counter[str]()
-        rows = batch.slot.rows.numpy()
-        for row, position in enumerate(batch.positions):
+        rows, answers = batch.slot.rows.numpy(), dict[int, int | OSError]()
+
+        def read_row(row: int) -> None:
+            position = batch.positions[row]
             try:
                 if batch.group.form.of:
-                    sizes[position] = self._read_heads(batch, row)
+                    answers[position] = self._read_heads(batch, row)
                 else:
-                    with self.silence.call(batch.group.object_bytes):
-                        sizes[position] = self.folder.read_into(batch.run.keys[position], rows[row].data)
-            except FileNotFoundError:
+                    answers[position] = self.folder.read_into(batch.run.keys[position], rows[row].data)
+            except OSError as error:
+                answers[position] = error
+                if not isinstance(error, FileNotFoundError):
+                    raise
+
+        with contextlib.suppress(OSError):
+            for first in range(0, len(rows), MOST_IN_FLIGHT):
+                some = range(len(rows))[first : first + MOST_IN_FLIGHT]
+                with self.silence.call(len(some) * self._bytes_read(batch.group)):
+                    self.folder.distance.each(read_row, some)
+        for position, answer in sorted(answers.items()):
+            if isinstance(answer, FileNotFoundError):
                 codes[Code.OBJECT_NOT_FOUND.name] += 1
                 batch.run.without_file.add(position)
-            except OSError as error:
-                codes[_name(error)] += 1
-                meaning = f"{error}; the block is computed; check the disk of {self.folder.root} (disk_dir)"
-                self._faults.record(f"{OPERATION} {_name(error)}", meaning)
+            elif isinstance(answer, OSError):
+                codes[_name(answer)] += 1
+                meaning = f"{answer}; the block is computed; check the disk of {self.folder.root} (disk_dir)"
+                self._faults.record(f"{OPERATION} {_name(answer)}", meaning)
                 batch.run.outcome.worsen(Result.FAILED)
-                break
             else:
                 codes["OK"] += 1
+                sizes[position] = answer
         self._count(OPERATION, codes, sum(sizes.values()), begun)
         return sizes
 
@@ -103,15 +129,19 @@ class FolderTier(Tier):
         meaning = f"a file in {self.folder.root} was changed or cut off; it is deleted, and its block is computed"
         self._faults.record(f"{OPERATION} wrong checksum", meaning, count=len(positions))
         batch.run.outcome.worsen(Result.FAILED)
+        self.damaged_jobs.append(batch.run.job.job_id)
         self.remove(self._objects.stored_keys(batch.run.job, batch.run.keys, batch.group, positions))
+
+    def _bytes_read(self, group: ObjectGroup) -> int:
+        """For one block. The file of a smaller tensor parallel size also has the heads of other ranks."""
+        return group.object_bytes * (max(1, self._objects.heads.shards // group.form.of) if group.form.of else 1)
 
     def _read_heads(self, batch: Batch, row: int) -> int:
         """Put this rank's heads together from the files of another tensor parallel size."""
         files = {}
         for key, _, width in self._objects.sources(batch.run.job, batch.positions[row]):
             size = source_bytes(self._objects, batch.group, width)
-            with self.silence.call(size):
-                files[key] = self.folder.read(key)
+            files[key] = self.folder.read(key)
             if len(files[key]) != size:
                 return WRONG_SIZE
         for key, address, size, offset in ranges_into_row(self._objects, batch, row):

@@ -1,0 +1,137 @@
+"""Engines with a shared folder hold conversations while their real master is dead or frozen. All limits are the defaults."""
+
+import contextlib
+import itertools
+import random
+import time
+
+import pytest
+from typer.testing import CliRunner
+
+from harness.cluster import running_cluster
+from kvledger.cli.app import app
+from kvledger.disk.folder import Folder
+from kvledger.errors import StoreError
+from kvledger.observe import metrics
+from tests.support.live import live_engine
+from tests.support.processes import wait_until
+
+NOTICED_S, OUTAGE_S, RECOVERED_S, LOOKUP_TIMEOUT_S = 5.0, 25.0, 60.0, 2.0
+CHATS, TURNS, TURN_TOKENS = 4, 5, 16
+SHAPE = {"num_blocks": 257, "max_model_len": 128, "max_num_batched_tokens": 512}
+DEFAULTS = {"lookup_wait_s": 0.01, "staging_bytes": "384MiB", "max_batch_bytes": "64MiB"}
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with running_cluster(tmp_path, 64 << 20, owners=2) as running:
+        yield running
+
+
+@pytest.fixture
+def start(cluster, tmp_path):
+    """The forward takes no time, so no load could pay."""
+    with contextlib.ExitStack() as stack:
+        own = {"disk_dir": str(tmp_path / "disk"), "decline_slow_loads": False, **SHAPE, **DEFAULTS}
+        yield lambda **more: stack.enter_context(live_engine(cluster, **own | more))
+
+
+@contextlib.contextmanager
+def dead(cluster):
+    cluster.kill_master()
+    yield
+    cluster.start_master()
+
+
+def frozen(cluster):
+    return cluster.frozen(master=True)
+
+
+def serve(engine, prompts):
+    """The prompts arrive together. Returns the tokens that each has not computed, and the time of the last answer."""
+    begun = time.monotonic()
+    requests = [engine.add(f"r{len(engine.requests)}", prompt, 1) for prompt in prompts]
+    engine.run(lambda: all(request.is_finished() for request in requests))
+    waited_s = time.monotonic() - begun
+    engine.run_to_idle(timeout_s=RECOVERED_S)
+    assert all(rank.connector.rank_side.keeper._writes.wait(30.0) for rank in engine.ranks)
+    assert engine.scheduler.reset_prefix_cache()
+    return [len(one.prompt_token_ids) - engine.computed[one.request_id] for one in requests], waited_s
+
+
+def chat(engines, rng):
+    """New conversations, whose turns go round the engines. Returns whether each later turn hit, and the longest wait."""
+    texts = [rng.choices(range(100, 400), k=TURNS * TURN_TOKENS + 1) for _ in range(CHATS)]
+    hits, longest_s = [], 0.0
+    for turn, engine in zip(range(TURNS), itertools.cycle(engines)):
+        found, waited_s = serve(engine, [text[: (turn + 1) * TURN_TOKENS + 1] for text in texts])
+        hits += [tokens == turn * TURN_TOKENS for tokens in found] if turn else []
+        longest_s = max(longest_s, waited_s)
+    return hits, longest_s
+
+
+def uses_memory(engine, rng, folder):
+    """Whether the engine saves a new prompt into the memory, and hits it there."""
+    prompt = rng.choices(range(100, 400), k=TURN_TOKENS + 1)
+    serve(engine, [prompt])
+    assert engine.ranks[0].connector.rank_side.keeper.wait_idle(30.0)
+    folder.clear("")
+    return serve(engine, [prompt])[0] == [TURN_TOKENS]
+
+
+def has_joined(engine):
+    return engine.ranks[0].connector.rank_side._figures().get(metrics.STORE_JOINED.series("0"))
+
+
+@pytest.mark.parametrize("outage", [dead, frozen])
+def test_conversations_go_on_through_an_outage_and_a_third_engine_starts(cluster, start, tmp_path, outage):
+    rng, engines = random.Random(0), [start(), start()]
+    before, healthy_s = chat(engines, rng)
+    assert all(before)
+    old = rng.choices(range(100, 400), k=TURN_TOKENS + 1)
+    serve(engines[0], [old])
+    with outage(cluster):
+        begun = time.monotonic()
+        found, first_s = serve(engines[1], [old])
+        assert first_s <= healthy_s + LOOKUP_TIMEOUT_S
+        wait_until(lambda: time.monotonic() >= begun + NOTICED_S)
+        hits = []
+        while time.monotonic() < begun + OUTAGE_S:
+            more, longest_s = chat(engines, rng)
+            hits += more
+            assert longest_s <= healthy_s + LOOKUP_TIMEOUT_S
+        assert sum(hits) >= 0.95 * len(hits)
+        with pytest.raises(StoreError, match="master"):
+            start()
+        engines.append(third := start(start_without_store=True))
+        assert (serve(third, [old])[0], has_joined(third)) == ([TURN_TOKENS], False)
+        assert all(chat(engines[::-1], rng)[0])
+        only_files = rng.choices(range(100, 400), k=TURN_TOKENS + 1)
+        serve(third, [only_files])
+    returned = time.monotonic()
+    wait_until(lambda: has_joined(third), RECOVERED_S, 0.2)
+    last_block = third.requests[f"r{len(third.requests) - 1}"].block_hashes[3].hex()
+
+    def fills_memory():
+        assert serve(engines[0], [only_files])[0] == [TURN_TOKENS]
+        return any(key.endswith(last_block) for key in engines[0].stored_keys())
+
+    wait_until(fills_memory, RECOVERED_S, 0.2)
+    for engine in engines:
+        wait_until(lambda engine=engine: uses_memory(engine, rng, Folder(tmp_path / "disk")), RECOVERED_S, 0.2)
+        engine.assert_outputs()
+    assert time.monotonic() - returned < RECOVERED_S
+    print(
+        f"{sum(hits)} of {len(hits)} turns hit; first request: {found} in {first_s:.2f} s; {time.monotonic() - returned:.0f} s"
+    )
+
+
+def test_a_clear_without_the_master_removes_the_files_and_says_that_it_has_failed(cluster, start, tmp_path):
+    engine, folder = start(), Folder(tmp_path / "disk")
+    serve(engine, [list(range(100, 117))])
+    namespace = engine.connector.snapshot()["namespace"]
+    with frozen(cluster):
+        arguments = ["clear", namespace, "--force", "--yes", "--disk-dir", str(folder.root)]
+        result = CliRunner().invoke(app, arguments, env={"KVLEDGER_MASTER_SERVER_ADDRESS": cluster.master_address})
+    assert result.exit_code != 0
+    assert (list(folder.entries()), len(engine.stored_keys())) == ([], 4)
