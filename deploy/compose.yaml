@@ -53,12 +53,11 @@ services:
     environment:
       - KVLEDGER_MASTER_SERVER_ADDRESS=master:50051
       - KVLEDGER_MODE=standalone-store
+      - KVLEDGER_START_WITHOUT_STORE=true
       - KVLEDGER_EMBEDDED_DIR=/run/kvledger
       - KVLEDGER_SECRET_FILE${SECRET_FILE:+=/run/secrets/kvledger}  # a name without "=" stays unset; an empty path is refused
       - HF_TOKEN
     secrets: [kvledger]
-    depends_on:
-      owner: {condition: service_healthy}
     healthcheck:
       test: [CMD, kvledger, probe, engine, --port=8000]
       start_period: 30m

@@ -49,6 +49,14 @@ groups:
           summary: "{{ $labels.instance }}: vLLM may hold KV that must not be stored; nothing is saved until its cache is reset"
           runbook: docs/alerts.md#kvledgermuted
 
+      - alert: KvledgerStoreNotJoined
+        expr: min by (job, instance, engine) (vllm:kvledger_store_joined) == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: the engine began without its store, and has not joined it"
+          runbook: docs/alerts.md#kvledgerstorenotjoined
+
       - alert: KvledgerStoreLeftAlone
         expr: max by (job, instance, engine, breaker) (vllm:kvledger_breaker_open) == 1
         for: 2m

@@ -260,6 +260,13 @@ def test_engines_move_to_another_store_while_the_old_store_stays_unchanged(defau
     assert all(pod(manifests, role) == pod(default, role) for role in ("master", "owners"))
 
 
+def test_engines_do_not_wait_for_the_store(default):
+    engine = compose()["engine"]
+    assert load_settings({}, with_values(engine["environment"])).start_without_store
+    assert "depends_on" not in engine
+    assert settings(default, "engines").start_without_store
+
+
 def test_every_setting_of_kvledger_can_be_given():
     given = {"master_server_address": "a:1", "protocol": "rdma", "device_name_per_gpu": ["a", "b,c"]}
     wanted = load_settings(given | {"lookup_async": False, "staging_bytes": 3 * GIB, "lookup_wait_s": 1e-7}, {})

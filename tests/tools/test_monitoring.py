@@ -76,6 +76,9 @@ def test_each_alert_is_explained_where_it_says():
 WELL = {
     'lane_up{rank="0",lane="put"}': "1x180",
     'breaker_open{rank="0",breaker="store"}': "0x180",
+    'store_joined{rank="0"}': "1x180",
+    'store_joined{rank="scheduler"}': "0x170 1x10",
+    'store_joined{engine="1",rank="0"}': "_x175 0x5",
     "muted": "0x180",
     'oldest_job_age_seconds{kind="store"}': "2x180",
     "pinned_blocks": "40x180",
@@ -103,6 +106,7 @@ ILL = {
     "KvledgerRuleBroken": {'faults_total{rank="scheduler",fault="pinned block changed"}': "_x170 1x10"},
     "KvledgerLaneDown": {'lane_up{rank="0",lane="put"}': "1x170 0x10"},
     "KvledgerMuted": {"muted": "0x170 1x10"},
+    "KvledgerStoreNotJoined": {'store_joined{rank="0"}': "0x180", 'store_joined{rank="1"}': "0x180"},
     "KvledgerStoreLeftAlone": {'breaker_open{rank="0",breaker="store"}': "0x170 1x10"},
     "KvledgerTransferDoesNotEnd": {'oldest_job_age_seconds{kind="store"}': "2x170 10+60x10"},
     "KvledgerSavesHoldTheCache": {"pinned_blocks": "40x160 99x20"},

@@ -17,7 +17,7 @@
 {{- $port := int $own.port }}
 {{- $args := list "kvledger" "serve" $model (printf "--port=%d" $port) (printf "--shutdown-timeout=%d" (int $own.drainSeconds)) }}
 {{- $part = dict "top" . "role" "engines" "args" (concat $args $ownArgs) "stopSeconds" (add $drainSeconds 30) }}
-{{- $_ := set $part "settings" (dict "mode" "standalone-store") }}
+{{- $_ := set $part "settings" (dict "mode" "standalone-store" "start_without_store" true) }}
 {{- with get (($own.resources).requests | default dict) "nvidia.com/gpu" | default $own.gpus }}
   {{- $_ := set $part "resources" (dict "limits" (dict "nvidia.com/gpu" .)) }}
 {{- end }}
