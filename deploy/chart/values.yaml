@@ -15,7 +15,7 @@ networkPolicy:  # docs/security.md says who gets in
 settings: {}
 
 hostNetwork: false  # for engines and owners; a node then has room for one engine on each port
-sharedMemory: false  # each node gets one owner, whose memory its engines map; needs a hostPath that both may write as one user
+sharedMemory: false  # each node that the engines may use gets one owner, whose memory they map; needs a hostPath that both may write as one user
 rdma:
   enabled: false  # engines and owners get protocol=rdma, the capability IPC_LOCK and these resources
   resources: {}  # as your device plugin names them, such as {rdma/hca_shared_devices_a: 1}
@@ -42,7 +42,7 @@ master:
     requests: {cpu: 1, memory: 2Gi}
 
 owners:
-  replicas: 1
+  replicas: 1  # with sharedMemory, the nodes decide the number, unless it is 0
   memoryGiB: 16  # what each pod gives to the store; the pod requests 2 GiB more
   settings: {}
   maxUnavailable: 1

@@ -30,13 +30,19 @@ def output(name: str, *arguments: str | Path, text: str = "", **variables: str) 
     return done.stdout
 
 
-def render(values: dict[str, Any], *options: str | Path, chart: Path = CHART) -> dict[str, Any]:
-    """Manifests by names like "Deployment/kv-master". The values have keys like "engines.port"."""
+def values_file(values: dict[str, Any]) -> str:
+    """The values have keys like "engines.port"."""
     nested: dict[str, Any] = {}
-    for path, value in (REQUIRED | values).items():
+    for path, value in values.items():
         group, _, key = path.rpartition(".")
         (nested.setdefault(group, {}) if group else nested)[key] = value
-    text = output("helm", "template", "kv", chart, "--namespace=fleet", "--values=-", *options, text=yaml.dump(nested))
+    return yaml.dump(nested)
+
+
+def render(values: dict[str, Any], *options: str | Path, chart: Path = CHART) -> dict[str, Any]:
+    """Manifests by names like "Deployment/kv-master"."""
+    given = values_file(REQUIRED | values)
+    text = output("helm", "template", "kv", chart, "--namespace=fleet", "--values=-", *options, text=given)
     return {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.load_all(text, yaml.CSafeLoader) if one}
 
 

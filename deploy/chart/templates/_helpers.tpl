@@ -82,6 +82,17 @@ spec:
 {{- end }}
 {{- end }}
 
+{{/* The fields of a pod that let it run on the engines' nodes, in JSON. Takes the values of the engines. */}}
+{{- define "kvledger.nodesOfEngines" -}}
+{{- $fields := pick . "nodeSelector" "tolerations" }}
+{{- /* An anti-affinity that keeps engines apart would also keep an owner from them. */}}
+{{- with (.affinity).nodeAffinity }}{{ $_ := set $fields "affinity" (dict "nodeAffinity" .) }}{{ end }}
+{{- /* Many clusters add this toleration to each pod that asks for a GPU. */}}
+{{- $gpu := dict "key" "nvidia.com/gpu" "operator" "Exists" "effect" "NoSchedule" }}
+{{- if .gpus }}{{ $_ := set $fields "tolerations" (append (.tolerations | default list) $gpu) }}{{ end }}
+{{- toJson $fields }}
+{{- end }}
+
 {{/* The selector and the pod of a Deployment. It also takes `args`, `settings`, `resources` and `stopSeconds`.
      It ends inside the container, so the caller adds ports and probes. */}}
 {{- define "kvledger.pod" -}}
@@ -122,7 +133,11 @@ template:
       - {{ kindIs "string" . | ternary (dict "name" .) . | toJson }}
       {{- end }}
     {{- end }}
+    {{- $fields := and $shares (eq .role "owners") | default false | ternary (include "kvledger.nodesOfEngines" $values.engines | fromJson) dict }}
     {{- range $key, $value := pick $own "nodeSelector" "tolerations" "affinity" "priorityClassName" "runtimeClassName" "serviceAccountName" }}
+      {{- $_ := set $fields $key $value }}
+    {{- end }}
+    {{- range $key, $value := $fields }}
     {{ $key }}: {{ toJson $value }}
     {{- end }}
     {{- with $security.pod }}
