@@ -186,6 +186,10 @@ def test_each_value_changes_the_manifests_and_keeps_them_valid(default, name):
     assert changed
     if (role := name.partition(".")[0]) in ROLES and name != "master.address":
         assert changed == {role}, "a change of the engines must not restart the store"
+    if master := after.get("Deployment/kv-master"):
+        [row] = re.findall(r"restart the master.*", (DEPLOY.parent / "docs/fleet.md").read_text())
+        documented = f"`{role}`" in row and f"(except `{name.partition('.')[2]}`)" not in row
+        assert (master["spec"] != before["Deployment/kv-master"]["spec"]) == documented
 
 
 @pytest.mark.parametrize("role", ROLES)
@@ -258,6 +262,13 @@ def test_engines_move_to_another_store_while_the_old_store_stays_unchanged(defau
     moving = settings(manifests, "engines")
     assert (moving.old_master_address, moving.master_server_address) == ("kv-master:50051", "next-master:50051")
     assert all(pod(manifests, role) == pod(default, role) for role in ("master", "owners"))
+
+
+def test_engines_do_not_wait_for_the_store(default):
+    engine = compose()["engine"]
+    assert load_settings({}, with_values(engine["environment"])).start_without_store
+    assert "depends_on" not in engine
+    assert settings(default, "engines").start_without_store
 
 
 def test_every_setting_of_kvledger_can_be_given():
