@@ -50,7 +50,7 @@ def _column(answers: Answers) -> dict[str, str]:
         hits += kind
         right += sum(hit.equals(computed) for hit, computed in zip(kind, answers.computed, strict=True))
     return {
-        "first token from memory, median (worst)": _times(answers.from_memory),
+        "first token from memory, median (best–worst)": _times(answers.from_memory),
         "from the disk, after a restart": _times(answers.from_disk),
         "the same prompt a second time": _times(answers.second_time) + _tier(answers.second_time),
         "right answers among these hits": f"{right} of {len(hits)}",
@@ -61,7 +61,7 @@ def _column(answers: Answers) -> dict[str, str]:
 def _times(answers: list[Answer]) -> str:
     """A request that computed a part of its prompt must not pass for a slow hit."""
     times = [answer.ms for answer in answers]
-    text = f"{statistics.median(times):,.0f} ms ({max(times):,.0f})"
+    text = f"{statistics.median(times):,.0f} ms ({min(times):,.0f}–{max(times):,.0f})"
     hit_share = statistics.mean(answer.hit_share for answer in answers)
     return text if hit_share == 1 else f"{text}, only {hit_share:.1%} hit"
 

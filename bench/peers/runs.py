@@ -1,12 +1,16 @@
-"""Each system runs alone, and twice. The first engine stores prompts, and the second engine finds only their files."""
+"""Each system runs twice. Its first engine stores prompts, and its second engine finds only their files.
 
+The systems take turns for each prompt, so that a slow minute of the machine hits all of them.
+"""
+
+import contextlib
 import json
 import math
 import random
-import shutil
 import tempfile
 import time
-from dataclasses import asdict, replace
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from bench import files
@@ -22,23 +26,35 @@ LONG_TOKENS, SHORT_TOKENS = 2048, 256
 PAUSE_S = 1.0
 """Each system gets this time before each timed request, to finish its work in the background."""
 WARM_UP_REQUESTS = 3
+ROUNDS = 12
+WARM_UP_SEED, CHANGED_SEED = -1001, -1002
+
+
+@dataclass(slots=True)
+class _Trial:
+    """One system, and what it has answered so far."""
+
+    name: str
+    setup: Setup
+    answers: Answers = field(default_factory=Answers)
+    files_of_prompts: list[list[Path]] = field(default_factory=list)
+    before_change: Answer | None = None
 
 
 def run(options: Options) -> Findings:
     """The disk is the folder for temporary files; TMPDIR chooses another."""
-    prompts = [_prompt(seed, LONG_TOKENS) for seed in range(options.repetitions(5, 1))]
+    prompts = [_prompt(seed, LONG_TOKENS) for seed in range(options.repetitions(ROUNDS, 1))]
     memory_gib = math.ceil((len(prompts) + 2) * LONG_TOKENS * TOKEN_BYTES / (1 << 30))
-    found = {}
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         model = Path(folder, "model")
         write_model(model)
-        for name in options.only or SYSTEMS:
-            work = Path(folder, name)
-            setup = Setup(model, work, work / "disk", memory_gib, options.say)
-            setup.disk.mkdir(parents=True)
-            found[TITLES[name]] = answers = _measure(name, setup, prompts)
-            options.say(f"  {name} is done:\n{table({TITLES[name]: answers})}")
-            shutil.rmtree(work)
+        trials = [
+            _Trial(name, Setup(model, Path(folder, name), Path(folder, name, "disk"), memory_gib, options.say))
+            for name in options.only or SYSTEMS
+        ]
+        _first_engines(trials, prompts)
+        _second_engines(trials, prompts)
+    found = {TITLES[trial.name]: trial.answers for trial in trials}
     notes = {
         "lmcache": lmcache_environment.RELEASE,
         "memory_gib": memory_gib,
@@ -47,38 +63,60 @@ def run(options: Options) -> Findings:
     return Findings(notes=notes, tables=[table(found)])
 
 
-def _measure(name: str, setup: Setup, prompts: list[list[int]]) -> Answers:
-    answers, files_of_prompts = Answers(), []
-    warm_up_prompt, changed_prompt = _prompt(-1001, SHORT_TOKENS), _prompt(-1002, SHORT_TOKENS)
+def _start(trials: list[_Trial], stack: contextlib.ExitStack) -> list[tuple[_Trial, Served]]:
+    engines = []
+    for trial in trials:
+        trial.setup.say(f"  {trial.name}: starting an engine")
+        trial.setup.disk.mkdir(parents=True, exist_ok=True)
+        engines.append((trial, stack.enter_context(SYSTEMS[trial.name](trial.setup))))
+    return engines
 
-    setup.say(f"  {name}: starting the first engine")
-    with SYSTEMS[name](setup) as served:
-        _store(served, warm_up_prompt, setup.disk)
-        _warm_up(served, warm_up_prompt)
-        before_change, changed_files = _store(served, changed_prompt, setup.disk)
-        for number, prompt in enumerate(prompts, 1):
-            setup.say(f"  {name}: prompt {number} of {len(prompts)}, computed and from memory")
-            computed, its_files = _store(served, prompt, setup.disk)
-            files_of_prompts.append(its_files)
-            answers.computed.append(computed)
-            answers.from_memory.append(_ask_after_pause(served, prompt))
 
+def _turns(engines: list[tuple[_Trial, Served]], rounds: int, what: str) -> Iterator[tuple[int, _Trial, Served]]:
+    """Each round begins with another system."""
+    for number in range(rounds):
+        first = number % len(engines)
+        for trial, served in engines[first:] + engines[:first]:
+            trial.setup.say(f"  {trial.name}: prompt {number + 1} of {rounds}, {what}")
+            yield number, trial, served
+
+
+def _first_engines(trials: list[_Trial], prompts: list[list[int]]) -> None:
+    changed_files = []
+    with contextlib.ExitStack() as stack:
+        engines = _start(trials, stack)
+        for trial, served in engines:
+            _store(served, _prompt(WARM_UP_SEED, SHORT_TOKENS), trial.setup.disk)
+            _warm_up(served)
+            trial.before_change, its_files = _store(served, _prompt(CHANGED_SEED, SHORT_TOKENS), trial.setup.disk)
+            changed_files += its_files
+        for number, trial, served in _turns(engines, len(prompts), "computed and from memory"):
+            computed, its_files = _store(served, prompts[number], trial.setup.disk)
+            trial.files_of_prompts.append(its_files)
+            trial.answers.computed.append(computed)
+            trial.answers.from_memory.append(_ask_after_pause(served, prompts[number]))
     for path in changed_files:
         _zero_the_middle(path)
-    files.drop_pages(files.object_files(setup.disk))
+    for trial in trials:
+        files.drop_pages(files.object_files(trial.setup.disk))
 
-    setup.say(f"  {name}: starting the second engine")
-    with SYSTEMS[name](setup) as served:
-        _warm_up(served, warm_up_prompt)
-        for number, (prompt, its_files) in enumerate(zip(prompts, files_of_prompts, strict=True), 1):
-            setup.say(f"  {name}: prompt {number} of {len(prompts)}, from the disk and a second time")
-            files.make_cold(its_files)
-            answers.from_disk.append(_ask_after_pause(served, prompt))
-            files.drop_pages(its_files)
-            ask = _ask_with_tier if name == "kvledger" else _ask_after_pause
-            answers.second_time.append(ask(served, prompt))
-        answers.right_after_change = _ask(served, changed_prompt).equals(before_change)
-    return answers
+
+def _second_engines(trials: list[_Trial], prompts: list[list[int]]) -> None:
+    with contextlib.ExitStack() as stack:
+        engines = _start(trials, stack)
+        for _, served in engines:
+            _warm_up(served)
+        for number, trial, served in _turns(engines, len(prompts), "from the disk and a second time"):
+            files.make_cold(trial.files_of_prompts[number])
+            trial.answers.from_disk.append(_ask_after_pause(served, prompts[number]))
+            files.drop_pages(trial.files_of_prompts[number])
+            ask = _ask_with_tier if trial.name == "kvledger" else _ask_after_pause
+            trial.answers.second_time.append(ask(served, prompts[number]))
+        for trial, served in engines:
+            after_change = _ask(served, _prompt(CHANGED_SEED, SHORT_TOKENS))
+            trial.answers.right_after_change = trial.before_change is not None and after_change.equals(
+                trial.before_change
+            )
 
 
 def _prompt(seed: int, tokens: int) -> list[int]:
@@ -86,10 +124,10 @@ def _prompt(seed: int, tokens: int) -> list[int]:
     return random.Random(seed).choices(range(3, VOCABULARY), k=tokens + 1)
 
 
-def _warm_up(served: Served, prompt: list[int]) -> None:
+def _warm_up(served: Served) -> None:
     """The first requests of an engine are slower than all later requests."""
     for _ in range(WARM_UP_REQUESTS):
-        _ask(served, prompt)
+        _ask(served, _prompt(WARM_UP_SEED, SHORT_TOKENS))
         time.sleep(0.2)
 
 

@@ -80,7 +80,9 @@ def uses_memory(engine, rng, folder):
 
 
 def has_joined(engine):
-    return engine.ranks[0].connector.rank_side._figures().get(metrics.STORE_JOINED.series("0"))
+    """By the metric of the scheduler side, and by the rank's client."""
+    metric = engine.connector.scheduler_side._lookups.readings()[metrics.STORE_JOINED.series(metrics.SCHEDULER)]
+    return metric and engine.ranks[0].connector.rank_side._client.has_joined()
 
 
 @pytest.mark.parametrize("outage", [dead, frozen])

@@ -20,7 +20,13 @@ def test_the_table_of_peers_shows_partial_hits_wrong_answers_and_the_tier():
         second_time=[replace(HIT, from_memory_share=1.0), replace(HIT, from_memory_share=0.0)],
     )
     cells = [line.split("|")[2].strip() for line in table({"one": answers}).splitlines()[2:]]
-    assert cells == ["200 ms (300)", "100 ms (100), only 75.0% hit", "100 ms (100), 50% from memory", "4 of 6", "wrong"]
+    assert cells == [
+        "200 ms (100–300)",
+        "100 ms (100–100), only 75.0% hit",
+        "100 ms (100–100), 50% from memory",
+        "4 of 6",
+        "wrong",
+    ]
 
 
 def test_a_comparison_divides_the_folder_by_its_baseline():
