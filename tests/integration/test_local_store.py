@@ -242,7 +242,7 @@ def test_leases_that_cannot_be_accepted_cost_no_flood_of_lines_and_come_later(tm
         resource.prlimit(daemon, resource.RLIMIT_NOFILE, (3, limits[1]))
         guest.connect(socket_name(tmp_path))
         guest.sendall(b'{"ask": "show"}\n')
-        assert not select.select([guest], [], [], 1.0)[0]
+        assert not select.select([guest], [], [], 1.0)[0], (tmp_path / "daemon.log").read_text()
         resource.prlimit(daemon, resource.RLIMIT_NOFILE, limits)
         assert select.select([guest], [], [], 10.0)[0]
         assert (tmp_path / "daemon.log").read_text().count("accept OSError") == 1

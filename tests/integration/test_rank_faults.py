@@ -205,6 +205,11 @@ class TestLoadFaults:
         wait_until(lambda: not rank.threads.running())
         assert not any(t.any() for t in rank.caches.values())
 
+    def test_loads_that_keep_arriving_may_wait_longer_than_the_bound(self, make_rank, stored):
+        rank = make_rank(load_timeout_s=2.0, silence_timeout_s=30.0, delay_s=0.5, transfer_mode="direct")
+        reports = rank.run(*(job(n, Kind.LOAD, [n], [1]) for n in range(1, 8)))
+        assert ([report.result for report in reports], rank.side.snapshot().faults) == ([Result.DONE] * 7, {})
+
     def test_a_late_direct_load_fails_its_request_and_is_reported_when_its_bytes_have_moved(self, make_rank, stored):
         rank = make_rank(transfer_mode="direct", load_timeout_s=0.1)
         gate = hold(rank.client, "get")

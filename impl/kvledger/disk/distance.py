@@ -1,15 +1,15 @@
 """Makes as many calls to a file system at once as its round trip needs."""
 
-import _thread
 import contextlib
 import math
 import os
+import queue
 import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import Generic, TypeVar, cast
 
 from kvledger.disk import place
 
@@ -17,7 +17,9 @@ DISTANT_S = 100e-6
 """A local file system answers within a few microseconds, and there more threads would only cost time."""
 MEASURE_EVERY_S = 1.0
 MOST_IN_FLIGHT = 32
-"""For each caller. More threads would mostly wait for Python's interpreter lock."""
+"""More threads would mostly wait for Python's interpreter lock."""
+IDLE_S = 60.0
+"""A thread ends after so long without work."""
 
 Item = TypeVar("Item")
 Answer = TypeVar("Answer")
@@ -34,6 +36,33 @@ def round_trip_s(directory: Path, enough_s: float = 0.0, tries: int = 3) -> floa
         if shortest < enough_s:
             break
     return shortest
+
+
+class Helpers:
+    """Threads that start when they are needed. Unlike those of an executor, they do not keep the process from ending."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._free_places = threading.Semaphore(MOST_IN_FLIGHT - 1)
+        self._wanted: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+
+    def ask(self, work: Callable[[], None], threads: int) -> None:
+        for _ in range(min(threads, MOST_IN_FLIGHT - 1)):
+            self._wanted.put(work)
+            if self._free_places.acquire(blocking=False):
+                threading.Thread(target=self._help, name="kvledger-folder-call", daemon=True).start()
+
+    def _help(self) -> None:
+        with contextlib.suppress(queue.Empty):
+            while True:
+                self._wanted.get(timeout=IDLE_S)()
+        self._free_places.release()
+
+
+_OF_PROCESS = Helpers()
+os.register_at_fork(after_in_child=_OF_PROCESS.reset)
 
 
 class Distance:
@@ -54,36 +83,48 @@ class Distance:
             self._measured_at = time.monotonic()
         return self._is_networked or self._is_far
 
-    def each(self, call: Callable[[Item], Answer], items: Sequence[Item]) -> list[Answer]:
+    def each(
+        self, call: Callable[[Item], Answer], items: Sequence[Item], helpers: Helpers = _OF_PROCESS
+    ) -> list[Answer]:
         """The answers in the order of the items. After an error no call begins, and the error is raised when all have ended."""
         if len(items) < 2 or not self.is_far():
             return [call(item) for item in items]
-        return _at_once(call, items)
+        calls = _Calls(call, items)
+        helpers.ask(calls.work, len(items) - 1)
+        return calls.finish()
 
 
-def _at_once(call: Callable[[Item], Answer], items: Sequence[Item]) -> list[Answer]:
-    answers: list[Answer | None] = [None] * len(items)
-    errors: list[BaseException] = []
-    left, ended = iter(range(len(items))), threading.Semaphore(0)
+class _Calls(Generic[Item, Answer]):
+    """Each thread that joins takes the next item. The caller works, too, so it never waits for a free thread."""
 
-    def work() -> None:
+    def __init__(self, call: Callable[[Item], Answer], items: Sequence[Item]) -> None:
+        self._call = call
+        self._items = items
+        self._left = iter(range(len(items)))
+        self._answers: list[Answer | None] = [None] * len(items)
+        self._errors: list[BaseException] = []
+        self._working = 0
+        self._changed = threading.Condition()
+
+    def work(self) -> None:
+        with self._changed:
+            self._working += 1
         try:
-            for index in left:
-                if not errors:
-                    answers[index] = call(items[index])
-        except BaseException as error:  # noqa: BLE001 - the caller raises it
-            errors.append(error)
-        finally:
-            ended.release()
+            for index in self._left:
+                if not self._errors:
+                    self._answers[index] = self._call(self._items[index])
+        except BaseException as error:  # noqa: BLE001 - `finish` raises it
+            self._errors.append(error)
+        with self._changed:
+            self._working -= 1
+            if not self._working:
+                self._changed.notify()
 
-    threads = 1
-    with contextlib.suppress(RuntimeError):  # the process may have no more threads
-        while threads < min(len(items), MOST_IN_FLIGHT):
-            _thread.start_new_thread(work, ())  # `threading` would wait until each thread runs
-            threads += 1
-    work()
-    for _ in range(threads):
-        ended.acquire()  # no limit: the calls use the caller's memory, and whoever waits for the caller has a limit
-    if errors:
-        raise errors[0]
-    return cast("list[Answer]", answers)
+    def finish(self) -> list[Answer]:
+        """This wait has no limit, because the calls use the caller's memory. Whoever waits for the caller has a limit."""
+        self.work()
+        with self._changed:
+            self._changed.wait_for(lambda: not self._working)
+        if self._errors:
+            raise self._errors[0]
+        return cast("list[Answer]", self._answers)

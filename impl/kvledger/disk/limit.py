@@ -33,8 +33,10 @@ NAME_BYTES = 256
 """What a file takes in its subfolder."""
 SAMPLE_FILES = 1024
 """One look covers subfolders until they have so many files. A smaller folder is seen whole, so its order is exact."""
-TRIMMED_SHARE, TRIMMED_SHARE_IF_FAR = 0.04, 0.125
+TRIMMED_SHARE, MOST_TRIMMED_SHARE = 0.04, 0.4
 """Of the files of one look. A larger share needs fewer calls for each file, but leaves more of the limit unused."""
+LOOKING_SHARE = 1 / 3
+"""Of a writer's time. In a distant folder, the trimmed share grows while looks take more."""
 MOST_LOOKS = SUBFOLDERS // 8
 """For one write. A folder that is far above its limit comes down a little with each write, so no writer waits for long."""
 QUOTA_SHARE, QUOTA_S = 0.9, 600.0
@@ -115,6 +117,8 @@ class Limit:
         self._access = access
         self._size = size
         self._distance = distance
+        self._share = TRIMMED_SHARE
+        self._trimmed_at = -math.inf
         self._quota = 0
         self._quota_until = -math.inf
 
@@ -194,9 +198,10 @@ class Limit:
         """Count files, and delete some unless `excess` bytes of the counters were an error. Returns how many were seen."""
         with self._usage() as before:
             subfolders = before.take_look() if subfolders is None else subfolders
+        begun = time.monotonic()
         seen = self._see(subfolders)
         counted_wrongly = sum(before.sizes[one] for one in subfolders) - sum(cost(file.size) for file in seen)
-        gone = self._trim(seen) if excess > max(0, counted_wrongly) else set()
+        gone = self._trim(seen, begun) if excess > max(0, counted_wrongly) else set()
         with self._usage() as usage:
             for one in subfolders:  # keep only what other writers have added meanwhile
                 usage.sizes[one] = max(0, usage.sizes[one] - before.sizes[one])
@@ -221,8 +226,8 @@ class Limit:
         files = [file for some in self._distance.each(paths_in, subfolders) for file in some]
         return [file for file in self._distance.each(see, files) if file is not None]
 
-    def _trim(self, seen: list[_Seen]) -> set[_Seen]:
-        """Returns the files that are gone."""
+    def _trim(self, seen: list[_Seen], begun: float) -> set[_Seen]:
+        """Ends a look that has `begun` at this time. Returns the files that are gone."""
 
         def delete(file: _Seen) -> bool:
             try:
@@ -233,10 +238,15 @@ class Limit:
                 return False
             return True
 
-        share = TRIMMED_SHARE_IF_FAR if self._distance.is_far() else TRIMMED_SHARE
-        oldest = sorted(seen)[: max(1, int(share * len(seen)))]
+        oldest = sorted(seen)[: max(1, int(self._share * len(seen)))]
         chosen = [file for file in oldest if file.used_ns == SUPERSEDED_NS] or oldest
-        return {file for file, is_gone in zip(chosen, self._distance.each(delete, chosen), strict=True) if is_gone}
+        gone = {file for file, is_gone in zip(chosen, self._distance.each(delete, chosen), strict=True) if is_gone}
+        now = time.monotonic()
+        if self._distance.is_far():
+            wanted = self._share * (now - begun) / (now - self._trimmed_at) / LOOKING_SHARE
+            self._share = min(max(TRIMMED_SHARE, wanted), MOST_TRIMMED_SHARE)
+        self._trimmed_at = now
+        return gone
 
 
 def _first_within(files: Files, most_bytes: int) -> Files:

@@ -345,7 +345,10 @@ class Settings:
         "time, and each saved object gives a part of it back. Raise it if the master evicts slowly.",
     )
     lookup_timeout_s: float = _setting(
-        2.0, config_values.seconds(), "A lookup that takes longer is a miss. Raise it for a distant or busy master."
+        2.0,
+        config_values.seconds(),
+        "A lookup ends with what it has found when its answers are late by so much. Raise it for a distant or "
+        "busy master.",
     )
     lookup_wait_s: float = _setting(
         0.01,
@@ -395,7 +398,7 @@ class Settings:
     load_timeout_s: float = _setting(
         60.0,
         config_values.seconds(),
-        "If a load takes longer, vLLM computes the tokens instead. Raise it for long prompts on a slow network.",
+        "If neither a load nor the loads before it make progress for so long, vLLM computes the tokens instead.",
     )
     silence_timeout_s: float = _setting(
         1.5,

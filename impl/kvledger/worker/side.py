@@ -164,7 +164,7 @@ class RankSide:
         self._told: dict[int, Job] = {}
         self._forward = True
         self._loads = OrderedDict[int, tuple[Job, float]]()
-        """Loads that vLLM waits for, and when each is given up; the earliest first."""
+        """Loads that vLLM waits for, and when each is given up at the earliest; the earliest first."""
         self._load_ended_at = -math.inf
         self._load_times = LoadTimes(clock)
         self._locations = Locations()
@@ -425,7 +425,7 @@ class RankSide:
             self._faults.dropped(why, jobs)
 
     def _late_load(self) -> None:
-        self._faults.record("late load", f"not there after {self._settings.load_timeout_s:g} s (load_timeout_s)")
+        self._faults.record("late load", f"no progress for {self._settings.load_timeout_s:g} s (load_timeout_s)")
 
     def _stuck(self, count: int) -> None:
         if count:
@@ -480,7 +480,7 @@ class RankSide:
         self._results.finished_loads.add(load.reply_to)
 
     def _end_late_loads(self) -> None:
-        """Fail each load that is in quarantine, in a silent call, or older than `load_timeout_s`."""
+        """Fail each load that is in quarantine, in a silent call, or without progress for `load_timeout_s`."""
         for job_id in sorted(self._ledger.quarantined() & self._loads.keys()):
             self._give_up(self._loads[job_id][0])
         for job_id in sorted(self._threads.silent_loads()) if self._threads is not None else ():
@@ -489,6 +489,8 @@ class RankSide:
             self._given_up.add(job_id)
         now = self._clock()
         for job, _ in list(takewhile(lambda load: now >= load[1], self._loads.values())):
+            if now < self._load_times.advanced_at(job.job_id) + self._settings.load_timeout_s:
+                continue
             if self._ledger.cancel(job.job_id):
                 self._late_load()
             elif self._give_up(job):

@@ -10,6 +10,7 @@ from concurrent.futures import Future, wait
 from itertools import islice, takewhile
 
 from kvledger.background import call_in_thread
+from kvledger.disk.distance import Helpers
 from kvledger.disk.folder import Folder
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace
@@ -38,6 +39,7 @@ class FileQuestions:
         self._faults = faults
         self._silence_s = silence_s
         self._worked = worked
+        self._helpers = Helpers()  # its own, because a rank in this process may keep the others busy
         self._answers = 0
         self._late: Future[None] | None = None
         self._rests_until = 0.0
@@ -62,10 +64,12 @@ class FileQuestions:
                     shard[index] = shard[index] or IN_FOLDER
 
     def _await(self, asking: Future[None]) -> None:
-        before = self._answers
+        """One slow stretch proves nothing, because the whole process may have stood still."""
+        before, was_slow = self._answers, False
         while not wait([asking], self._silence_s).done:
             answered, before = self._answers - before, self._answers
-            if answered * SLOWEST_FILE_S < self._silence_s:
+            is_slow = answered * SLOWEST_FILE_S < self._silence_s
+            if is_slow and was_slow:
                 self._late, self._rests_until = asking, time.monotonic() + REST * self._silence_s
                 what = f"has answered for only {answered} files" if answered else "has not answered"
                 meaning = (
@@ -74,6 +78,7 @@ class FileQuestions:
                 )
                 self._faults.record("disk slow", meaning)
                 return
+            was_slow = is_slow
             self._worked()
         if (error := asking.exception()) is not None:
             self._faults.raised("asking the folder", error)
@@ -85,7 +90,8 @@ class FileQuestions:
         searches = {number: self._search(*gap) for number, gap in enumerate(gaps)}
         asked = {number: next(search) for number, search in searches.items()}
         while asked:
-            answers = iter(self._folder.distance.each(self._has, [key for keys in asked.values() for key in keys]))
+            all_keys = [key for keys in asked.values() for key in keys]
+            answers = iter(self._folder.distance.each(self._has, all_keys, self._helpers))
             for number, keys in list(asked.items()):
                 try:
                     asked[number] = searches[number].send(list(islice(answers, len(keys))))

@@ -68,6 +68,7 @@ class Transfer(abc.ABC):
             if run.outcome.result is Result.DONE:
                 with self.context.load_times.counting(run.job.job_id):
                     self._move(run)
+                self._note_progress(run)
         except GivenUpError:  # counted where it was given up
             run.given_up = True
         except StoreCallError:
@@ -107,6 +108,12 @@ class Transfer(abc.ABC):
                 with self._slot(run, min(len(left), self.batch_objects)) as slot:
                     batch, left = left[: len(slot.rows)], left[len(slot.rows) :]
                     self._move_batch(run, group, batch, slot)
+                if left:
+                    self._note_progress(run)
+
+    def _note_progress(self, run: JobRun) -> None:
+        if run.outcome.result is Result.DONE:
+            self.context.load_times.advanced(run.job.job_id)
 
     @contextmanager
     def _slot(self, run: JobRun, count: int) -> Iterator[Slot]:

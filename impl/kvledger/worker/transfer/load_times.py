@@ -1,5 +1,9 @@
-"""How much of a rank's transfer time each load has taken. The scheduler compares that with the time to compute."""
+"""How much of a rank's transfer time each load has taken. The scheduler compares that with the time to compute.
 
+It also knows when each load last came nearer to its end, because `load_timeout_s` limits only the time without progress.
+"""
+
+import math
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,6 +21,7 @@ class LoadTimes:
         self._since = 0.0
         self._threads: dict[int, int] = {}  # by job, how many threads transfer for it now
         self._seconds: dict[int, float] = {}
+        self._advanced_at: dict[int, float] = {}
 
     def open(self, job_id: int) -> None:
         """Count the time of this job until `close`."""
@@ -28,7 +33,17 @@ class LoadTimes:
         with self._lock:
             self._share_out()
             self._threads.pop(job_id, None)
+            self._advanced_at.pop(job_id, None)
             return self._seconds.pop(job_id, 0.0)
+
+    def advanced(self, job_id: int) -> None:
+        """A part of this job has arrived. That is also progress for the loads that wait behind it."""
+        with self._lock:
+            if job_id in self._seconds:
+                self._advanced_at |= dict.fromkeys((one for one in self._seconds if one >= job_id), self._clock())
+
+    def advanced_at(self, job_id: int) -> float:
+        return self._advanced_at.get(job_id, -math.inf)
 
     @contextmanager
     def counting(self, job_id: int, threads: int = 1) -> Iterator[None]:

@@ -83,7 +83,7 @@ def test_in_a_distant_folder_the_hit_ends_where_one_rank_has_stopped_writing(
 
 
 def test_a_folder_that_is_slow_for_each_file_is_told_from_a_silent_one(service, monkeypatch, caplog):
-    delay(monkeypatch, 0.2)
+    delay(monkeypatch, 0.3)
     assert found(service) == 0
     assert "has answered for only" in caplog.text
 
