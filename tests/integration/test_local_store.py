@@ -238,6 +238,11 @@ def test_leases_that_cannot_be_accepted_cost_no_flood_of_lines_and_come_later(tm
     """Out of file descriptors: the connection stays, so a loop that only asks again would say so for ever."""
     with running_local_store(tmp_path, 16 * MIB) as store, socket.socket(socket.AF_UNIX) as guest:
         daemon = store.pid
+        # Mooncake opens its last descriptors just after the start, and aborts if it gets none.
+        counts = []
+        wait_until(
+            lambda: counts.append(len(os.listdir(f"/proc/{daemon}/fd"))) or counts[-3:] == counts[-1:] * 3, 30.0, 0.6
+        )
         limits = resource.prlimit(daemon, resource.RLIMIT_NOFILE)
         resource.prlimit(daemon, resource.RLIMIT_NOFILE, (3, limits[1]))
         guest.connect(socket_name(tmp_path))

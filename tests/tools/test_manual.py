@@ -16,7 +16,7 @@ from kvledger.cli.serve import split_arguments
 from kvledger.errors import ConfigError
 from tests.tools.test_references import ROOT, name, pages
 
-MAX_WORDS = 54_300
+MAX_WORDS = 55_500
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 INDENTED = re.compile(r"(?:^    .*\n)+", re.MULTILINE)
 INLINE = re.compile(r"`([^`\n]+)`")

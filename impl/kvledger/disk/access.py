@@ -78,7 +78,8 @@ class Access:
                 os.fchmod(file, mode)
             if self.acl:
                 os.setxattr(file, _ACL, _only_writers(self.acl, mode >> 6 & 0o7))
-            if self.owner >= 0:
+        if self.owner >= 0:
+            with contextlib.suppress(OSError):  # a container may not know that user
                 os.fchown(file, self.owner, -1)
 
 

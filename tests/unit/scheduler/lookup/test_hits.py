@@ -139,6 +139,17 @@ def test_a_hit_follows_upon_whole_blocks_of_core(make, local, added):
     assert bool(e.hits.waiting()) == (added > 0)
 
 
+@pytest.mark.parametrize("end", [lambda e: e.accept(e.a, 0), lambda e: e.hits.reset()], ids=["admitted", "reset"])
+def test_a_lookup_that_nobody_needs_any_more_ends(make, end):
+    e = make(lookup_wait_s=0.0)
+    e.store.gate.close()
+    assert e.match(e.a) == LATER
+    lookup = e.lookups.pending("a").lookup
+    end(e)
+    assert lookup.done
+    e.store.gate.open()
+
+
 def test_only_the_block_that_the_store_lacks_is_told_to_be_gone(make):
     """The hit ends before it, at a block of the other group that the store may have."""
     plan = make_plan(full(), sliding())

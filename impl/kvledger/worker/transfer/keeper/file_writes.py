@@ -40,7 +40,7 @@ class FileWrites:
         """Lent rows, waiting or being written."""
         self._given = self._ended = 0
         """Counts of batches and removals."""
-        self._moved_at = math.inf
+        self._moved_at = time.monotonic()
         """When the thread last made progress; infinite while it has no work."""
         self._next_pause_at = 0.0
         self._opening = threading.Lock()
