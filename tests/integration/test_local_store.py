@@ -34,7 +34,7 @@ from kvledger.local_store.attachment import (
 from kvledger.local_store.daemon_socket import peer, socket_name
 from kvledger.mooncake.client import MooncakeClient, check_master
 from kvledger.settings.config import Settings, load_settings
-from tests.support.processes import environment, python
+from tests.support.processes import environment, python, wait_until
 
 MIB = 1 << 20
 

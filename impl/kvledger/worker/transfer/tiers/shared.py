@@ -43,7 +43,7 @@ class SharedSource:
                 ranges = ranges_into_row(self.calls.objects, batch, row)
                 size = sum(self.located.read(*one) for one in ranges)
             else:
-                size = self.located.read(batch.run.keys[position], batch.address(row), batch.group.object_bytes)
+                size = self.located.read(batch.run.keys[position], batch.address(row), batch.group.most_stored_bytes)
             if size:
                 sizes[position] = size
         return sizes
