@@ -180,6 +180,9 @@ class Objects:
         """`LookupService.result`."""
         return lookup.found
 
+    def forget(self) -> None:
+        """`LookupService.forget`. These lookups share no answers."""
+
 
 @functools.lru_cache(maxsize=4096)
 def _key(rank: int, name: bytes, epoch: str) -> str:

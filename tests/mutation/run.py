@@ -32,14 +32,14 @@ ALIVE = WORK.parent / "alive.txt"
 """mutmut's names of the mutants that survived their last run."""
 SURVIVORS = HERE / "survivors.toml"
 GETTER = "_property_"
-LOAD_STEPS = ("loads", "load_batch", "head_ranges", "from_shared_memory", "from_store", "decode", "into_blocks")
+LOAD_STEPS = ("loads", "batch", "head_ranges", "shared", "store", "codec", "into_blocks")
 """These modules are tested together, by whole loads."""
 FURTHER_TESTS = {
     "send_queue": ("staged_save",),
-    "staged_save": ("sealed_transfers",),
+    "staged": ("staged_save", "sealed_transfers"),
     "other_writers": ("mixtures",),
     "hits": ("mixtures",),
-    **dict.fromkeys(LOAD_STEPS, ("loads", "load_paths", "sealed_transfers", "mixtures", "upgrade")),
+    **dict.fromkeys(LOAD_STEPS, ("loads", "load_paths", "sealed_transfers", "mixtures", "upgrade", "sealers")),
 }
 """Test files beside a module's own file that state its rules."""
 
@@ -68,8 +68,8 @@ def modules(only: list[str]) -> list[Path]:
 
 
 def tests_of(module: Path) -> list[Path]:
-    """Its unit tests: tests/unit mirrors the package. The protocol is tested as a whole."""
-    folder = ROOT / "tests" / "unit" / module.parent
+    """Its unit tests: tests/unit mirrors the package, two folders deep. The protocol is tested as a whole."""
+    folder = ROOT.joinpath("tests", "unit", *module.parent.parts[:2])
     names = ("*",) if module.parent.name == "protocol" else (module.stem, *FURTHER_TESTS.get(module.stem, ()))
     return sorted({file for name in names for file in folder.glob(f"test_{name}.py")})
 
