@@ -1,11 +1,11 @@
 """The local store: one per user, network and folder, found by later engines, outlives them, ends by itself and cleanly."""
 
 import ctypes
+import errno
 import json
 import logging
 import os
 import re
-import resource
 import select
 import signal
 import socket
@@ -15,11 +15,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store import attachment
+from kvledger.local_store import attachment, daemon
 from kvledger.local_store.attachment import (
     LocalStore,
     ensure_local_store,
@@ -34,7 +36,7 @@ from kvledger.local_store.attachment import (
 from kvledger.local_store.daemon_socket import peer, socket_name
 from kvledger.mooncake.client import MooncakeClient, check_master
 from kvledger.settings.config import Settings, load_settings
-from tests.support.processes import environment, python, wait_until
+from tests.support.processes import environment, python
 
 MIB = 1 << 20
 
@@ -234,23 +236,26 @@ def test_rubbish_on_the_socket_costs_only_that_connection(tmp_path: Path) -> Non
         assert store.alive()
 
 
-def test_leases_that_cannot_be_accepted_cost_no_flood_of_lines_and_come_later(tmp_path: Path) -> None:
-    """Out of file descriptors: the connection stays, so a loop that only asks again would say so for ever."""
-    with running_local_store(tmp_path, 16 * MIB) as store, socket.socket(socket.AF_UNIX) as guest:
-        daemon = store.pid
-        # Mooncake opens its last descriptors just after the start, and aborts if it gets none.
-        counts = []
-        wait_until(
-            lambda: counts.append(len(os.listdir(f"/proc/{daemon}/fd"))) or counts[-3:] == counts[-1:] * 3, 30.0, 0.6
-        )
-        limits = resource.prlimit(daemon, resource.RLIMIT_NOFILE)
-        resource.prlimit(daemon, resource.RLIMIT_NOFILE, (3, limits[1]))
+def test_leases_that_cannot_be_accepted_cost_no_flood_of_lines_and_come_later(tmp_path, monkeypatch, caplog) -> None:
+    """The connection stays, so a loop that only asks again would say so for ever.
+
+    No store runs here: without file descriptors, Mooncake's own threads abort the process or flood its log.
+    """
+    pauses = []
+    monkeypatch.setattr(daemon, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
+    with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as guest:
+        listener.bind(socket_name(tmp_path))
+        listener.listen()
+        listener.setblocking(False)
         guest.connect(socket_name(tmp_path))
-        guest.sendall(b'{"ask": "show"}\n')
-        assert not select.select([guest], [], [], 1.0)[0], (tmp_path / "daemon.log").read_text()
-        resource.prlimit(daemon, resource.RLIMIT_NOFILE, limits)
-        assert select.select([guest], [], [], 10.0)[0]
-        assert (tmp_path / "daemon.log").read_text().count("accept OSError") == 1
+        serving = daemon.Daemon(listener=listener, store=None)
+        with mock.patch.object(socket.socket, "accept", side_effect=OSError(errno.EMFILE, "Too many open files")):
+            for _ in range(3):
+                serving._accept_all(listener)
+        assert (len(pauses), caplog.text.count("accept OSError"), serving._guests) == (3, 1, set())
+        serving._accept_all(listener)
+        (accepted,) = serving._guests
+        accepted.connection.close()
 
 
 def test_a_start_that_fails_tells_everybody_why(tmp_path, fake_mooncake, monkeypatch) -> None:
