@@ -12,7 +12,7 @@ from unittest import mock
 
 from bench.connectors import STORE_BYTES, Deployment
 from kvledger.local_store.attachment import ensure_local_store
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 
 SMALL_STORE_BYTES = 1 << 30
 

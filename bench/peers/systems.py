@@ -14,7 +14,7 @@ from bench.peers import lmcache_environment
 from harness.children import end_session, start_session
 from harness.serving import NAME, Served, free_port, running
 from kvledger.local_store.attachment import find_local_store
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 
 API_SERVER = "vllm.entrypoints.openai.api_server"
 ENGINE_ARGUMENTS = (

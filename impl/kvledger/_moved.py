@@ -36,6 +36,7 @@ MOVED = {
     "cli.doctor:kept": "cli.doctor:round_trip",
     "cli.probe:STALE_S": "times:STATUS_STALE_S",
     "config": "settings.config",
+    "config:CONFIG_PATH_VARIABLE ENVIRONMENT_PREFIX MOONCAKE_VARIABLES load_settings": "settings.loading",
     "config_values": "settings.config_values",
     "config_values:EnvironmentText": REMOVED,
     "drafts": "cache.drafts",

@@ -16,7 +16,7 @@ from kvledger.local_store.attachment import LocalStore, running_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.installed import check_direct, installed_distribution
 from kvledger.protocol import Job, Kind, Result, StepPlan
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.worker.fence import Fence, record_fence
 from scripts.gpu_check.caches import Cache
 from scripts.gpu_check.figures import figure

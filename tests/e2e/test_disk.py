@@ -13,7 +13,7 @@ from harness.serving import NAME, free_port, running
 from kvledger.disk.folder import Folder
 from kvledger.local_store.attachment import find_local_store, list_keys
 from kvledger.observe import metrics
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.demos import ONE_THREAD_PER_RANK
 from tests.support.processes import wait_until
 

@@ -13,7 +13,7 @@ from kvledger.errors import StoreError
 from kvledger.local_store.attachment import list_keys, running_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.times import UNREACHABLE_PEER_S
 from kvledger.worker import selftest
 from kvledger.worker.selftest import MOST_BYTES, batch_bytes, check_round_trip

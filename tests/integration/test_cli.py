@@ -28,7 +28,7 @@ from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host import addresses
 from kvledger.plugin import NAME
 from kvledger.protocol import Kind
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.processes import python
 from tests.support.ranks import job
 

@@ -19,7 +19,7 @@ from kvledger.keys import Heads, KeySpace, parse_key
 from kvledger.local_store import known_folders
 from kvledger.local_store.attachment import ensure_local_store, list_keys, running_local_store
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.worker.memory.checksum import make_checksum
 from tests.support.earlier import unpack
 from tests.support.live import PROMPT, live_engine, on_embedded
@@ -193,7 +193,7 @@ def test_notes_that_others_can_write_do_not_count(folder, directory):
 OLD_STORE = """
 import os
 from kvledger.local_store.attachment import ensure_local_store
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 ensure_local_store(load_settings({"global_segment_size": "16MiB", "embedded_linger_s": 120}, os.environ))
 """
 

@@ -18,7 +18,7 @@ from kvledger.mooncake.master_metrics import read_space
 from kvledger.observe import metrics
 from kvledger.scheduler.conversations import removals
 from kvledger.scheduler.retention import renewer
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import STATE
 from tests.support import clients
 from tests.support.live import live_engine

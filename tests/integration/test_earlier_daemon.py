@@ -12,7 +12,7 @@ from kvledger.cli.app import app
 from kvledger.errors import StoreError
 from kvledger.local_store import attachment
 from kvledger.mooncake.host.installed import import_store
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.processes import environment
 
 COMMIT = "b7d0c5a"

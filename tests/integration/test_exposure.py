@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(bool(NO_HOSTS), reason=NO_HOSTS)
 ENGINE = """
 import socket, sys
 from pathlib import Path
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.local_store.attachment import resize_local_store, running_local_store
 from tests.support.live import PROMPT, live_engine, on_embedded
 

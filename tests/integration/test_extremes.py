@@ -10,7 +10,8 @@ from harness.faults import Fault
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store.attachment import ensure_local_store, show_local_store
 from kvledger.mooncake.codes import Code
-from kvledger.settings.config import load_settings, reference
+from kvledger.settings.config import reference
+from kvledger.settings.loading import load_settings
 from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
 

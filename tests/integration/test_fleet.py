@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.pods import Fleet, of_chart, of_compose
 from tests.support.processes import wait_until
 
 ROUND_TRIP = """
 import os
 from kvledger.cli.doctor import round_trip
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 print([finding.well for finding in round_trip(load_settings({}, os.environ))])
 """
 """What `kvledger serve` asks of the store before it loads vLLM."""
@@ -44,7 +44,7 @@ def test_the_probes_follow_the_store_through_the_death_of_its_master(source, tmp
 
 SHARE = """
 import os
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.local_store.attachment import connect_to_host
 from kvledger.local_store.shared_memory import SharedMemory
 shared = SharedMemory(None, lambda: connect_to_host(load_settings({}, os.environ)), "rank")

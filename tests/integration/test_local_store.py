@@ -35,7 +35,8 @@ from kvledger.local_store.attachment import (
 )
 from kvledger.local_store.daemon_socket import peer, socket_name
 from kvledger.mooncake.client import MooncakeClient, check_master
-from kvledger.settings.config import Settings, load_settings
+from kvledger.settings.config import Settings
+from kvledger.settings.loading import load_settings
 from tests.support.processes import environment, python
 
 MIB = 1 << 20
@@ -99,7 +100,7 @@ class EngineProcess(subprocess.Popen[str]):
 
 LEASE = f"""
 import sys
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.local_store.attachment import ensure_local_store
 values = {{"embedded_dir": sys.argv[1], "embedded_linger_s": 0.0, "global_segment_size": {16 * MIB}}}
 store = ensure_local_store(load_settings(values, {{}}))
@@ -297,7 +298,7 @@ CLIENT = f"""
 import sys
 from kvledger.local_store import attachment
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 values = {{"embedded_dir": sys.argv[1], "embedded_linger_s": 0.0, "global_segment_size": {16 * MIB}}}
 settings = load_settings(values, {{}})
 store = getattr(attachment, sys.argv[2])(settings)
@@ -383,7 +384,7 @@ with socket.socket() as any_socket:
 
 JOIN = """
 import os
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.local_store.attachment import ensure_local_store
 print(ensure_local_store(load_settings({"global_segment_size": "16MiB"}, os.environ)).pid, flush=True)
 """
@@ -402,7 +403,7 @@ ways = [
 for before, environment in ways:
     environment |= {{"PYTHONPATH": os.environ["PYTHONPATH"], "PATH": os.environ["PATH"]}}
     subprocess.run([*before, sys.executable, "-c", {JOIN!r}], env=environment, check=True, timeout=100)
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.local_store.attachment import find_local_store
 find_local_store(load_settings({{}}, {{}})).stop()
 """

@@ -18,7 +18,7 @@ from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import ensure_local_store, running_local_store
 from kvledger.local_store.migration import migrate
 from kvledger.mooncake.ssd_folder import claim, claim_in
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.earlier import unpack
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import python, wait_until
@@ -34,7 +34,7 @@ OLD_STORE = """
 import ctypes, json, os, sys
 from kvledger.local_store.lease import ensure_local_store
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 
 values, keys, size = map(json.loads, sys.argv[1:])
 settings = load_settings(values, {})
@@ -51,7 +51,7 @@ os._exit(0)
 OLD_ENGINE = """
 import json, pathlib, sys
 from kvledger.local_store.lease import ensure_local_store
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.live import PROMPT, live_engine, on_embedded
 
 values = json.loads(sys.argv[1])

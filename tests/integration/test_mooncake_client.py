@@ -24,7 +24,8 @@ from kvledger.mooncake.client import (
 )
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
-from kvledger.settings.config import Settings, load_settings
+from kvledger.settings.config import Settings
+from kvledger.settings.loading import load_settings
 from tests.support.processes import python
 
 MIB = 1 << 20
@@ -261,7 +262,7 @@ def test_a_library_that_always_answers_malformed_is_told_once_and_counted(shared
 
 CONNECT = """
 import os, signal, sys, threading, time
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.mooncake.client import MooncakeClient
 settings = load_settings({}, {}).attached_to(sys.argv[1])
 client = MooncakeClient.connect(settings, segment_bytes=int(sys.argv[2]), buffer_bytes=0, name="t")

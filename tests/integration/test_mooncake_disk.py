@@ -20,7 +20,7 @@ from kvledger.mooncake.codes import is_final
 from kvledger.mooncake.master_metrics import read_space
 from kvledger.mooncake.selftest import MARK
 from kvledger.mooncake.ssd_folder import VARIABLE
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import wait_until
 from tests.support.stores import Objects, files_in, store_service

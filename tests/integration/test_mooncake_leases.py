@@ -18,7 +18,7 @@ from kvledger.protocol import Breaker
 from kvledger.scheduler.lookup.questions import Lookup, MakeLookup, WholeLookup
 from kvledger.scheduler.lookup.rechecks import Rechecks
 from kvledger.scheduler.lookup.service import LookupService
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.ledgers import make_ledger
 from tests.support.lookups import BOUND_S, HASHES
 from tests.support.plans import full, make_plan, sliding

@@ -14,7 +14,7 @@ NEWEST = "0.3.14"
 
 KEPT = """
 import sys
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.local_store.attachment import ensure_local_store
@@ -34,7 +34,7 @@ print(*installed_distribution(), kept)
 
 PROBE = """
 import sys
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.mooncake.client import MooncakeClient
 
 client = MooncakeClient.connect(load_settings({}, {}).attached_to(sys.argv[1]), segment_bytes=0, buffer_bytes=0, name="test")

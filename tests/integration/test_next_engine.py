@@ -4,7 +4,7 @@ import dataclasses
 from pathlib import Path
 
 from kvledger.local_store.attachment import ensure_local_store, find_local_store, show_local_store
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.live import PROMPT, live_engine, on_embedded
 
 SLOWEST_START_S = 20 * 60

@@ -10,7 +10,7 @@ import pytest
 from kvledger.local_store import daemon
 from kvledger.local_store.owners import Owners
 from kvledger.mooncake.placement import Segment, order_of_owners, read_segments
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.live import live_engine
 
 SYSTEM = list(range(100, 104))

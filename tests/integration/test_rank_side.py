@@ -11,7 +11,7 @@ import torch
 from harness.faults import Fault
 from kvledger.errors import ConfigError
 from kvledger.protocol import Copied, Kind, Report, Result, StepPlan
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.threads.direct import objects_per_call
 from tests.support.ranks import BLOCKS, LAYERS, OBJECT_BYTES, Rank, hold, job, same_block

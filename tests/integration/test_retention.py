@@ -21,7 +21,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.scheduler.retention import renewer
 from kvledger.scheduler.retention.hints import INVALIDATE, RELEASE, RETAIN, read_hints
 from kvledger.scheduler.retention.soft_pins import SOFT_PIN_S
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import RELEASE as VLLM_RELEASE
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.engine.oracle import LAYERS

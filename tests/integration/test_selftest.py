@@ -14,7 +14,7 @@ from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import selftest
 from kvledger.mooncake.client import MooncakeClient, master_answers
 from kvledger.mooncake.selftest import self_test
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.hosts import Host, two_hosts, why_not
 from tests.support.processes import wait_until
 
@@ -68,7 +68,7 @@ def ipv6_master() -> Iterator[str]:
 
 JOIN = """
 import sys
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake import selftest

@@ -30,7 +30,7 @@ from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.worker.build import share_memory
 from kvledger.worker.transfer.threads import staged as staged_threads
 from tests.support import ranks
@@ -268,7 +268,7 @@ def test_a_put_to_a_frozen_daemon_keeps_its_staging_memory(alone, monkeypatch):
 
 RANK = """
 import ctypes, sys
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.local_store.attachment import find_local_store
 from kvledger.local_store.shared_memory import SharedMemory
 shared = SharedMemory(None, find_local_store(load_settings({"embedded_dir": sys.argv[1]}, {})).connect_for_memory, "child")

@@ -11,7 +11,7 @@ from vllm.config import KVTransferConfig
 
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.errors import ConfigError, StoreError
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.worker.build import check_sleep_mode
 from tests.support.calls import with_calls
 from tests.support.live import PROMPT, LiveEngine

@@ -20,14 +20,14 @@ from kvledger.local_store.attachment import (
     show_local_store,
 )
 from kvledger.local_store.process import LONGEST_LOG
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.processes import environment, wait_until
 from tests.support.stores import store_service
 
 MIB = 1 << 20
 START = """
 import os, resource
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.local_store.attachment import ensure_local_store
 os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
 os.nice(1)

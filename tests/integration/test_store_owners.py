@@ -22,7 +22,8 @@ from kvledger.local_store.attachment import LocalStore, ensure_local_store, resi
 from kvledger.local_store.daemon_socket import read_answer, to_line
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import read_page
-from kvledger.settings.config import Settings, load_settings
+from kvledger.settings.config import Settings
+from kvledger.settings.loading import load_settings
 from tests.support.processes import environment, processes_with, wait_until
 
 MIB = 1 << 20

@@ -12,7 +12,7 @@ from kvledger.cli.app import app
 from kvledger.local_store.attachment import ensure_local_store, resize_local_store
 from kvledger.local_store.daemon_socket import read_answer, to_line
 from kvledger.mooncake.master_metrics import read_space
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 
 MIB = 1 << 20
 

@@ -17,7 +17,7 @@ from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.old_store import UNAVAILABLE
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_mooncake_releases import NEWEST, python_with
 from tests.support import clients

@@ -23,7 +23,7 @@ from kvledger.keys import is_note, parse_key
 from kvledger.local_store.attachment import show_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import list_keys
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.published.catalog import Deployment
 from tests.published.engine import Engine
 from tests.published.model import Model, build_model, engine_config

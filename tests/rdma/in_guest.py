@@ -20,7 +20,7 @@ from kvledger.keys import KeySpace
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.installed import master_binary
 from kvledger.protocol import Job, Kind, Report, Result
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.worker.selftest import check_round_trip
 from tests.support.cuda import device as simulated
 from tests.support.rdma_guest import ADDRESS

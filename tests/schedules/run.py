@@ -24,7 +24,7 @@ from kvledger.faults import Faults
 from kvledger.keys import CHECKED, COMPRESSED, KeySpace
 from kvledger.local_store import memory_files, shared_memory
 from kvledger.protocol import Job, Kind
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.worker import side as rank_side
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory import staging

@@ -71,7 +71,7 @@ while not master_answers(sys.argv[1], 1.0):
 """
 _AWAIT_MEMORY = """
 import sys, time
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.selftest import self_test

@@ -10,7 +10,8 @@ from harness.faults import Fault, FaultyStore, Gate, Operation
 from harness.ranks import BareRank
 from kvledger.local_store.attachment import LocalStore
 from kvledger.protocol import Job, Kind
-from kvledger.settings.config import Settings, load_settings
+from kvledger.settings.config import Settings
+from kvledger.settings.loading import load_settings
 from kvledger.worker.transfer.threads.base import LOAD_THREADS
 from tests.support.clients import connect
 

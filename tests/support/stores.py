@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from kvledger.mooncake.client import MooncakeClient
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.processes import environment, wait_until
 
 

@@ -16,7 +16,8 @@ import pytest
 import yaml
 
 from kvledger.local_store.daemon import EVICTION_FLAGS, master_command
-from kvledger.settings.config import Settings, load_settings
+from kvledger.settings.config import Settings
+from kvledger.settings.loading import load_settings
 from tests.support.charts import (
     CHART,
     DEPLOY,

@@ -30,7 +30,8 @@ from kvledger.observe import events
 from kvledger.observe.metrics import METRICS
 from kvledger.protocol import Job, Kind
 from kvledger.scheduler.request_options import what_is_wrong
-from kvledger.settings.config import Settings, load_settings
+from kvledger.settings.config import Settings
+from kvledger.settings.loading import load_settings
 from tests.support.earlier import PUBLIC_MODULES, RELEASES, accepts, interface
 from tests.support.ledgers import make_ledger
 

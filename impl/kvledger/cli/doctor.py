@@ -40,7 +40,8 @@ from kvledger.mooncake.host.memory import check_segment
 from kvledger.mooncake.host.transport import PEERMEM_REMEDY, check_transport, lacks_peermem
 from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
-from kvledger.settings.config import EXTRA_CONFIG, Settings, load_settings
+from kvledger.settings.config import EXTRA_CONFIG, Settings
+from kvledger.settings.loading import load_settings
 from kvledger.settings.releases import check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.secret_text import without_secrets

@@ -33,7 +33,8 @@ from kvledger.local_store.daemon_socket import DaemonInfo
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
-from kvledger.settings.config import EXTRA_CONFIG, Settings, load_settings
+from kvledger.settings.config import EXTRA_CONFIG, Settings
+from kvledger.settings.loading import load_settings
 
 LOOK_S = 0.5
 """Between two looks whether the store is still there."""

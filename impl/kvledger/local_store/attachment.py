@@ -51,7 +51,8 @@ from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment, memor
 from kvledger.mooncake.master_http import list_keys as list_keys
 from kvledger.mooncake.master_http import used_bytes as used_bytes
 from kvledger.mooncake.ssd_folder import VARIABLE
-from kvledger.settings.config import Settings, load_settings
+from kvledger.settings.config import Settings
+from kvledger.settings.loading import load_settings
 from kvledger.times import (
     ANSWER_TIMEOUT_S,
     JOIN_TIMEOUT_S,

@@ -1,109 +1,32 @@
-"""Settings: every option of kvledger, where each value came from, and one clear error for each value that cannot be.
+"""Declares every setting of kvledger, with its default, its parser and its meaning. `loading.py` reads the settings.
 
-Later sources win: default, the JSON file that MOONCAKE_CONFIG_PATH names, environment, `kv_connector_extra_config`.
-What may live here: reading and checking settings; no Mooncake, no vLLM, no network. Invariants: a `Settings` made by
-`load_settings` is typed, in range and consistent; nothing is ignored without a line in `Settings.ignored`.
 Units: `_bytes` and sizes are bytes, `_s` seconds, `_ms` milliseconds. In sizes KB, MB, GB, TB mean powers of 1024, as
 in vLLM's in-tree Mooncake store connector, and so do KiB, MiB, GiB, TiB.
 """
 
 import dataclasses
-import difflib
-import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
 from kvledger.disk.folder import Folder
 from kvledger.disk.place import folder_path
-from kvledger.errors import ConfigError
 from kvledger.settings import config_values
-from kvledger.settings.secret_text import HIDDEN, shown_path
+from kvledger.settings.secret_text import shown_path
 
-CONFIG_PATH_VARIABLE = "MOONCAKE_CONFIG_PATH"
-ENVIRONMENT_PREFIX = "KVLEDGER_"
 EXTRA_CONFIG = "kv_connector_extra_config"
-_FILE, _VARIABLE = "file ", "environment variable "
-_GIVEN_BY = (_FILE, _VARIABLE, EXTRA_CONFIG)
+FROM_FILE, FROM_VARIABLE = "file ", "environment variable "
+_GIVEN_BY = (FROM_FILE, FROM_VARIABLE, EXTRA_CONFIG)
 """How the sources begin that users write; the others say what kvledger concluded."""
-
-# Variables of kvledger's own tests, demo and benchmarks, not settings of the product.
-_RESERVED_VARIABLES = ("KVLEDGER_TEST_", "KVLEDGER_DEMO_", "KVLEDGER_BENCH_", "KVLEDGER_DEV_")
-
-# Mooncake's own variables. KVLEDGER_<FIELD> wins over these; of two for one field the later here wins.
-MOONCAKE_VARIABLES: Mapping[str, str] = {
-    "MOONCAKE_MASTER": "master_server_address",
-    "MOONCAKE_PROTOCOL": "protocol",
-    "MOONCAKE_DEVICE": "device_name",
-    "MOONCAKE_TE_META_DATA_SERVER": "metadata_server",
-    "MOONCAKE_GLOBAL_SEGMENT_SIZE": "global_segment_size",
-    "MOONCAKE_LOCAL_HOSTNAME": "local_hostname",
-    "MOONCAKE_REQUESTER_LOCAL_HOSTNAME": "local_hostname",
-    "MOONCAKE_PREFERRED_SEGMENT": "preferred_segment",
-}
 
 # The transports that some build of Mooncake's store has; the installed one is asked at start. Not among them: rpc_only,
 # which moves no bytes.
 PROTOCOLS: tuple[str, ...] = ("tcp", "rdma", "efa", "nvlink", "nvlink_intra", "barex", "ascend", "ub", "ubshmem")
 PROTOCOLS += ("hip", "musa", "maca", "cxl", "cxi", "nvmeof", "sunrise_link")
 
-# What Kubernetes puts into every pod for a Service whose name begins with "kvledger", as VARIABLE=VALUE.
-_SERVICE = re.compile(
-    r"KVLEDGER_(?:\w+_)?(?:SERVICE_HOST=|SERVICE_PORT(?:_\w+)?=|PORT=(?:tcp|udp|sctp)://\S|"
-    r"PORT_\d+_(?:TCP|UDP|SCTP)(?:_(?:PROTO|PORT|ADDR))?=)",
-    re.ASCII,
-)
-
 _PASSWORD = re.compile(r"(?<=://)[^/@\s]*(?=@)")
 _WITH_PORT = re.compile(r"^(\[.*\]|[^:]*):\d+$")
-
-_NO_PREFETCH = "a lookup starts when vLLM's scheduler first asks for the request's hit"
-_TP_SIZES = "share_tp decides what engines of other tensor parallel sizes share"
-
-# Known names that change nothing here: accepted from every source, with a line that says why.
-_WITHOUT_EFFECT: Mapping[str, str] = {
-    # vLLM's in-tree connector, 0.32 to 0.36
-    "store_tp_size": _TP_SIZES,
-    "enable_store_tp_lcm": _TP_SIZES,
-    "prefill_tp_sizes": _TP_SIZES,
-    "store_pp_size": "engines share blocks only if they have the same pipeline stages",
-    "store_chunk_size": "each object holds one KV block",
-    "lookup_rpc_port": "the scheduler asks the store itself, over no port",
-    "lookup_prefetch_limit": _NO_PREFETCH,
-    "lookup_prefetch_ttl_s": _NO_PREFETCH,
-    "custom_mem_pool": "KV blocks stay in vLLM's own memory pool",
-    "enable_group_semantics": "objects are evicted one by one",
-    "enable_cross_layers_blocks": "blocks lie as vLLM's kv_cache_layout says",
-    "reuse_pd_transfer_engine": "kvledger's store clients have transfer engines of their own",
-    # Mooncake's own configuration file, and SGLang's
-    "enable_ssd_offload": "this setting is called enable_offload here, as in the in-tree connector",
-    "ssd_offload_path": "this setting is called ssd_tier_dir here",
-    "enable_client_http_server": "kvledger's store clients serve no HTTP",
-    "client_http_port": "kvledger's store clients serve no HTTP",
-    "client_server_address": "kvledger starts its own store clients",
-    "transfer_timeout": "this is another program's setting; kvledger's is transfer_timeout_s",
-    "standalone_storage": "where other processes own the store's memory, set mode to standalone-store",
-    # earlier releases of kvledger
-    "load_async": "loads are always asynchronous: a request waits for its load while others run",
-    "fault_delay_ms": "this was a testing aid of earlier releases",
-}
-
-# Values by which other readers of the shared file mean "not set".
-_NOT_SET_ELSEWHERE: Mapping[str, tuple[object, ...]] = {
-    "local_hostname": ("localhost",),  # Mooncake's example; vLLM's in-tree connector does not read it
-    "local_buffer_size": (0,),  # SGLang
-    "preferred_segment": (False, True),  # vllm-ascend: whether to prefer the own segment
-}
-
-# A misspelt setting in the shared file is at least this near to the right name (difflib's ratio); names of other programs
-# are farther away.
-_MISSPELT = 0.75
-
-_FILE_LIMIT = 64 * 1024  # bytes
-
-
-# -- the settings ----------------------------------------------------------
 
 
 def _setting(default: object, parse: config_values.Parser, doc: str) -> Any:
@@ -591,12 +514,12 @@ class Settings:
 
     def describe(self) -> list[str]:
         """One line per setting (name, value, source), and one for each thing that has no effect."""
-        return [f"{self._shown(name)} ({self.sources.get(name, 'default')})" for name in _SPECS] + list(self.ignored)
+        return [f"{self._shown(name)} ({self.sources.get(name, 'default')})" for name in SPECS] + list(self.ignored)
 
     def given(self) -> list[str]:
         """One line for all settings that somebody changed, and one for each thing that has no effect."""
         changed: dict[str, list[str]] = {}
-        for name, spec in _SPECS.items():
+        for name, spec in SPECS.items():
             source = self.sources.get(name, "")
             if source.startswith(_GIVEN_BY) and getattr(self, name) != spec.default:
                 changed.setdefault(source, []).append(self._shown(name))
@@ -610,213 +533,11 @@ class Settings:
         return f"{name} = {_PASSWORD.sub('…', repr(self.written(name)))}"
 
 
-_SPECS: Mapping[str, "dataclasses.Field[Any]"] = {
+SPECS: Mapping[str, "dataclasses.Field[Any]"] = {
     spec.name: spec for spec in dataclasses.fields(Settings) if "parse" in spec.metadata
 }
 
 
 def reference() -> list[tuple[str, object, str]]:
     """Name, default and meaning of every setting, for documentation."""
-    return [(name, spec.default, str(spec.metadata["doc"])) for name, spec in _SPECS.items()]
-
-
-# -- reading the sources ---------------------------------------------------
-
-
-def load_settings(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> Settings:
-    """Read and check all sources.
-
-    Raises:
-        ConfigError: the first thing that cannot be used.
-    """
-    values: dict[str, Any] = {}
-    sources: dict[str, str] = {}
-    services = _service_variables(environ)
-    ignored = [f"{', '.join(services)}: ignored, variables of a Kubernetes Service"] if services else []
-    for found, source in _sources(extra_config, {k: v for k, v in environ.items() if k not in services}):
-        for name, raw in found.items():
-            reason = _why_without_effect(name, raw, source)
-            if reason is None:
-                values[name], sources[name] = _parsed(name, raw, source), source
-            else:
-                # The value of an unknown name may be another program's secret.
-                shown = f"{name} = {raw!r}" if name in _SPECS or name in _WITHOUT_EFFECT else name
-                ignored.append(f"{shown} ({source}): ignored, {reason}")
-    return _checked(Settings(**values, sources=sources, ignored=tuple(ignored)))
-
-
-def _service_variables(environ: Mapping[str, str]) -> list[str]:
-    """Variables that Kubernetes made, and that name no setting."""
-    settings = {ENVIRONMENT_PREFIX + name.upper() for name in _SPECS}
-    return [name for name in sorted(environ) if name not in settings and _SERVICE.match(f"{name}={environ[name]}")]
-
-
-def _sources(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> Iterator[tuple[Mapping[str, object], str]]:
-    """Every source as (values by field, name for messages), weakest first."""
-    path = environ.get(CONFIG_PATH_VARIABLE)
-    if path is not None:
-        yield _read_file(path), f"{_FILE}{path}"
-    for variable, field in MOONCAKE_VARIABLES.items():
-        if variable in environ:
-            yield {field: environ[variable]}, f"{_VARIABLE}{variable}"
-    for variable in sorted(environ):
-        if variable.startswith(ENVIRONMENT_PREFIX) and not variable.startswith(_RESERVED_VARIABLES):
-            yield {variable.removeprefix(ENVIRONMENT_PREFIX).lower(): environ[variable]}, f"{_VARIABLE}{variable}"
-    yield extra_config, EXTRA_CONFIG
-
-
-def _read_file(path: str) -> Mapping[str, object]:
-    def unusable(remedy: str) -> ConfigError:
-        return ConfigError(CONFIG_PATH_VARIABLE, path, remedy, "environment")
-
-    if not path.strip():
-        raise unusable("name a JSON file, or unset the variable")
-    try:
-        with open(path, "rb") as file:
-            data = file.read(_FILE_LIMIT + 1)
-    except OSError as error:
-        raise unusable(f"the file cannot be read ({error.strerror or error}); correct the path") from error
-    if len(data) > _FILE_LIMIT:
-        raise unusable(f"the file has more than {_FILE_LIMIT} bytes, so it is no settings file; correct the path")
-    if not data.strip():
-        raise unusable("the file is empty; write settings into it, or unset the variable")
-    try:
-        # From bytes, json tells UTF-8 from UTF-16 by itself, and skips a byte order mark.
-        content = json.loads(data, object_pairs_hook=_unique_keys)
-    except UnicodeDecodeError as error:
-        raise unusable("the file is neither UTF-8 nor UTF-16 text; save it as UTF-8") from error
-    except (ValueError, RecursionError) as error:
-        raise unusable(f"the file is not valid JSON ({error}); correct it") from error
-    if not isinstance(content, dict):
-        raise unusable('the file must hold one JSON object, like {"master_server_address": "10.0.0.7:50051"}')
-    return content
-
-
-def _unique_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    content = dict(pairs)
-    if len(content) != len(pairs):
-        names = [name for name, _ in pairs]
-        twice = next(name for name in names if names.count(name) > 1)
-        raise ValueError(f"the key {twice!r} stands there twice")
-    return content
-
-
-def _why_without_effect(name: str, raw: object, source: str) -> str | None:
-    """Why a name or its value changes nothing; None for what a setting gets. Raises ConfigError for an unknown name."""
-    shared = source.startswith(_FILE)
-    if name in _SPECS:
-        if shared and raw in _NOT_SET_ELSEWHERE.get(name, ()):
-            return "for other programs this means: not set"
-        if name == "secret_file":  # null leaves what a weaker source says, and the parser refuses an empty text
-            return "it is empty" if raw is None else None
-        return "it is empty" if config_values.is_empty(raw) and not _SPECS[name].metadata["clears"] else None
-    if name in _WITHOUT_EFFECT:
-        return _WITHOUT_EFFECT[name]
-    near = difflib.get_close_matches(str(name).lower(), _SPECS, n=1, cutoff=_MISSPELT if shared else 0.6)
-    if _begins_like_secret(str(name)):
-        if shared and not re.search("fi|path", str(name).lower()):  # such a name may be another program's
-            return "kvledger has no setting of this name, and encrypts KV only with secret_file"
-        raise ConfigError(
-            str(name), HIDDEN, "unknown setting; did you mean 'secret_file'? It takes a file's path", source
-        )
-    if shared and not near:
-        return "kvledger has no setting of this name"
-    hint = f"did you mean {near[0]!r}?" if near else "no setting has a name like it; remove it"
-    raise ConfigError(str(name), HIDDEN, f"unknown setting; {hint}", source)  # the value may be a secret
-
-
-def _begins_like_secret(name: str) -> bool:
-    """To ignore a misspelt `secret_file` would leave KV unencrypted."""
-    letters = re.sub("[^a-z]", "", name.lower()).removeprefix("kvledger")
-    return difflib.SequenceMatcher(None, letters[: len("secret")], "secret").ratio() >= 0.8
-
-
-def _parsed(name: str, raw: object, source: str) -> object:
-    try:
-        return _SPECS[name].metadata["parse"](raw)
-    except config_values.UnusableError as error:
-        may_be_secret = name == "secret_file" and not config_values.is_empty(raw)
-        raise ConfigError(name, HIDDEN if may_be_secret else raw, str(error), source) from None
-
-
-# -- what must fit together ------------------------------------------------
-
-
-def _checked(settings: Settings) -> Settings:
-    old, _, new = (settings.master_server_address or "").rpartition(config_values.UPGRADE_WORD)
-    if old:
-        settings = dataclasses.replace(settings, old_master_address=old, master_server_address=new)
-    settings = _check_store(settings)
-    _check_transfers(settings)
-    return settings
-
-
-def _refuse(settings: Settings, field: str, remedy: str) -> ConfigError:
-    return ConfigError(field, getattr(settings, field), remedy, settings.sources.get(field, "default"))
-
-
-def _check_store(settings: Settings) -> Settings:
-    if settings.uses_local_store:
-        _check_local_store(settings)
-    elif settings.global_segment_size == 0 and "mode" not in settings.sources:
-        # The files of Mooncake and SGLang have no mode: there a size of 0 says that others own the memory.
-        sources = {**settings.sources, "mode": "global_segment_size is 0"}
-        return dataclasses.replace(settings, mode="standalone-store", sources=sources)
-    if settings.mode == "standalone-store":
-        # The in-tree connector accepts a size here and ignores it; so do we, that a user can switch by one word.
-        sources = {**settings.sources, "global_segment_size": "0 in mode standalone-store"}
-        return dataclasses.replace(settings, global_segment_size=0, sources=sources)
-    if not settings.global_segment_size:
-        raise _refuse(
-            settings,
-            "global_segment_size",
-            "use a size above 0, or mode 'standalone-store' where others own the memory",
-        )
-    return settings
-
-
-def _check_local_store(settings: Settings) -> None:
-    """Without a master address the store is a daemon on this host, over loopback TCP."""
-    only_external = {
-        "mode": settings.mode == "standalone-store",
-        "protocol": settings.protocol != "tcp",
-        "metadata_server": settings.metadata_server != config_values.P2P_HANDSHAKE,
-    }
-    for field, wrong in only_external.items():
-        if wrong:
-            raise _refuse(
-                settings, field, "this needs a Mooncake cluster; set master_server_address to its master, or remove it"
-            )
-    if (
-        settings.ssd_tier_dir
-        and settings.disk_dir
-        and folder_path(settings.ssd_tier_dir) == folder_path(settings.disk_dir)
-    ):
-        remedy = "ssd_tier_dir names the same directory, and the local store would convert the tier's files; use two directories"
-        raise _refuse(settings, "disk_dir", remedy)
-
-
-def _check_transfers(settings: Settings) -> None:
-    if settings.device_name and settings.device_name_per_gpu:
-        other = f"device_name = {settings.device_name!r} ({settings.sources['device_name']})"
-        raise _refuse(settings, "device_name_per_gpu", f"{other} is set, too; remove one of the two settings")
-    if settings.staging_bytes < settings.max_batch_bytes:
-        raise _refuse(
-            settings, "staging_bytes", f"use at least max_batch_bytes ({settings.max_batch_bytes}), or lower that"
-        )
-    if settings.secret_file is not None and settings.transfer_mode == "direct":
-        remedy = (
-            "direct transfers cannot encrypt KV, and secret_file is set; remove transfer_mode, or set it to 'staged'"
-        )
-        raise _refuse(settings, "transfer_mode", remedy)
-    if settings.integrity == "crc32c" and settings.is_direct:
-        raise _refuse(
-            settings,
-            "integrity",
-            "direct transfers do not pass memory where a checksum could be made or compared; set transfer_mode to "
-            "'staged', or integrity to 'on'",
-        )
-    if settings.lookup_wait_s > settings.lookup_timeout_s:
-        raise _refuse(
-            settings, "lookup_wait_s", f"use at most lookup_timeout_s ({settings.lookup_timeout_s:g}), or raise that"
-        )
+    return [(name, spec.default, str(spec.metadata["doc"])) for name, spec in SPECS.items()]

@@ -1,6 +1,6 @@
 """Parsers of single values: each takes a raw value and answers the typed one, or says what would do instead.
 
-What may live here: rules about one value alone. What must fit together is checked in `config.py`.
+What may live here: rules about one value alone. What must fit together is checked in `consistency.py`.
 Files, charts, shells and vLLM's flags write one value in many ways (64, 64.0, "64"; true, "True", on), so a parser takes
 every way that has one meaning only.
 """

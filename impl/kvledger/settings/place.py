@@ -17,7 +17,8 @@ from typing import Any
 
 from kvledger.errors import ConfigError
 from kvledger.keys import fingerprint
-from kvledger.settings.config import EXTRA_CONFIG, MOONCAKE_VARIABLES, Settings, load_settings
+from kvledger.settings.config import EXTRA_CONFIG, Settings
+from kvledger.settings.loading import MOONCAKE_VARIABLES, load_settings
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ from vllm.config import ParallelConfig
 from kvledger.cache.plan import plan_groups
 from kvledger.cache.shared_heads import share_heads
 from kvledger.keys import Heads
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.releases import Layer, cache_of, group_of, model_config, since, state, until
 from tests.unit.refusals import refuses
 

@@ -10,7 +10,7 @@ from vllm.v1.kv_cache_interface import KVQuantMode
 
 from kvledger.cache.shared_heads import share_heads
 from kvledger.keys import Heads
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import make_group
 from tests.support.plans import full, make_plan
 from tests.support.releases import cache_of

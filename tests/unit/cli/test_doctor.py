@@ -3,7 +3,7 @@
 import pytest
 
 from kvledger.cli import doctor
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.secret_files import FIRST
 
 

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from kvledger.cli import doctor
 from kvledger.cli.app import app
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.settings.secret_file import read_secrets
 
 

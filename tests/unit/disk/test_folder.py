@@ -25,7 +25,7 @@ from kvledger.disk.distance import MOST_IN_FLIGHT
 from kvledger.disk.folder import Folder
 from kvledger.disk.limit import OWN_BYTES, cost
 from kvledger.errors import ConfigError
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 
 LIMIT, SIZE = 16 << 20, 65_552
 

@@ -16,7 +16,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from kvledger.cache.plan import plan_groups
 from kvledger.identity.namespace import namespace_facts
 from kvledger.keys import Heads
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import TINY_MODEL
 from kvledger_conformance.engine.oracle import LAYERS
 from tests.support.releases import Layer, cache_of

@@ -423,7 +423,7 @@ def test_an_override_by_function_needs_a_version(model: Path) -> None:
 
 IN_ANOTHER_PROCESS = """
 import pickle, sys
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.cache.plan import plan_groups
 from kvledger.keys import fingerprint
 from kvledger.identity.namespace import namespace_facts

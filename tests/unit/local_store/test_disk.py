@@ -9,7 +9,7 @@ import pytest
 from kvledger.errors import ConfigError
 from kvledger.local_store.disk import CHECK_S, MOST_BY_DEFAULT, SLOW_S, Disk, disk_root
 from kvledger.mooncake.ssd_folder import VARIABLE
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 
 GIB = 1 << 30
 CLUSTER = {"master_server_address": "127.0.0.1:50051"}

@@ -6,7 +6,8 @@ import pytest
 
 from kvledger.errors import ConfigError
 from kvledger.local_store.owners import MOST, Host, local_store_owners, shares, standalone_owners
-from kvledger.settings.config import Settings, load_settings
+from kvledger.settings.config import Settings
+from kvledger.settings.loading import load_settings
 
 MIB, GIB = 1 << 20, 1 << 30
 MEMORY_HOST = Host(gpus=0, cores=64)

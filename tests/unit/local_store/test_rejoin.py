@@ -10,7 +10,7 @@ from kvledger.faults import Faults
 from kvledger.local_store.rejoin import RejoiningClient
 from kvledger.mooncake.client import UNREACHABLE
 from kvledger.mooncake.codes import Code
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 
 BOUND_S = 30.0
 

@@ -4,7 +4,7 @@ import pytest
 
 from kvledger.cli.doctor import memory_fits
 from kvledger.local_store import attachment
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.unit.refusals import refuses
 
 GIB = 1 << 30

@@ -8,7 +8,7 @@ import pytest
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.mooncake.host import memory
 from kvledger.observe.store_size import say_store_size
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 
 GROUP = Group(index=0, block_size=16, layer_names=("a",))
 PLAN = GroupPlan(

@@ -13,7 +13,7 @@ import pytest
 from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.master_metrics import http_address, read_space
 from kvledger.observe import metrics, store_watch
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 
 PAGE = b"HTTP/1.0 200 OK\r\n\r\nmaster_total_capacity_bytes 100\n"
 

@@ -13,8 +13,9 @@ import vllm.distributed
 from mooncake import mooncake_config
 
 from kvledger.errors import ConfigError
-from kvledger.settings import config
-from kvledger.settings.config import Settings, load_settings, reference
+from kvledger.settings import loading
+from kvledger.settings.config import Settings, reference
+from kvledger.settings.loading import load_settings
 
 GIB = 1024**3
 VLLM = Path(vllm.distributed.__file__).parent
@@ -87,7 +88,7 @@ def test_every_setting_can_come_from_the_environment() -> None:
         assert load_settings({}, environ).sources[name].startswith(("environment", "auto"))
 
 
-@pytest.mark.parametrize(("variable", "field"), list(config.MOONCAKE_VARIABLES.items()))
+@pytest.mark.parametrize(("variable", "field"), list(loading.MOONCAKE_VARIABLES.items()))
 def test_mooncakes_own_variables_are_known(variable: str, field: str) -> None:
     special = {"protocol": "tcp", "global_segment_size": "1GB", "metadata_server": "http://m:8080/metadata"}
     text = special.get(field, "host:12")

@@ -7,7 +7,7 @@ import pytest
 
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.plugin import NAME, register
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.settings.place import DECIDED, HostId, Joined, check_one_store, decided, settings_here
 from tests.unit.refusals import refuses
 

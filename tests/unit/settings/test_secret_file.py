@@ -12,7 +12,7 @@ import pytest
 
 from kvledger.errors import ConfigError
 from kvledger.secret import Secret
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from kvledger.settings.place import decided
 from kvledger.settings.secret_file import permission_warnings, read_secrets
 from kvledger.settings.secret_text import is_secret_itself, parse

@@ -14,7 +14,8 @@ from harness.ranks import BareRank
 from kvledger.keys import Heads, KeySpace
 from kvledger.mooncake.two_stores import TwoStores
 from kvledger.protocol import Breaker, Job, Kind, Result
-from kvledger.settings.config import Settings, load_settings
+from kvledger.settings.config import Settings
+from kvledger.settings.loading import load_settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.compression import pack

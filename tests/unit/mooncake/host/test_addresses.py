@@ -13,7 +13,7 @@ import pytest
 from kvledger.errors import StoreError
 from kvledger.mooncake.host import addresses
 from kvledger.mooncake.host.addresses import own_address, settle_family, split_address
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.unit.refusals import refuses
 
 LOOPBACK = ["::1", "127.0.0.1"]

@@ -9,7 +9,8 @@ import pytest
 from kvledger.cli import doctor
 from kvledger.mooncake.host import transport
 from kvledger.mooncake.host.transport import check_transport, devices_with_provider
-from kvledger.settings.config import Settings, load_settings
+from kvledger.settings.config import Settings
+from kvledger.settings.loading import load_settings
 from tests.support.cuda_driver import Driver
 from tests.unit.refusals import refuses
 

@@ -30,7 +30,7 @@ from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.leases import Leases
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.ledgers import make_job, make_ledger
 from tests.support.lookups import BOUND_S, Store
 from tests.support.plans import full, make_plan, sliding

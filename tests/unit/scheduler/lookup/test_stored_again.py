@@ -7,7 +7,7 @@ from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled
 from kvledger.scheduler.lookup import stored_again
 from kvledger.scheduler.lookup.stored_again import LOG_EVERY_S, StoredAgain
-from kvledger.settings.config import load_settings
+from kvledger.settings.loading import load_settings
 from tests.support.ledgers import make_job
 
 
