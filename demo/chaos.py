@@ -220,6 +220,7 @@ def main(options: argparse.Namespace, folder: Path) -> bool:
     )
     driver = Driver(plan, folder, (options.reference or folder).resolve())
     values = run(driver, seed, options.minutes * 60, options.requests)
+    options.page.parent.mkdir(parents=True, exist_ok=True)
     options.page.write_text(page(plan, values))
     print(aligned(rows(values), "  "))
     for line in values["log_lines"]:

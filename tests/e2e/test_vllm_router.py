@@ -49,9 +49,9 @@ LOGGING = {
 NO_STORE = {"kv_transfer_params": {"kvledger": {"store": False, "load": False}}}
 
 
-def commands(page: str, heading: str) -> list[str]:
-    """The indented paragraphs behind the heading."""
-    text = (ROOT / "docs" / page).read_text(encoding="utf-8").partition(heading)[2]
+def commands(heading: str) -> list[str]:
+    """The indented paragraphs in a section of docs/routers.md."""
+    text = (ROOT / "docs/routers.md").read_text(encoding="utf-8").partition(heading)[2].partition("\n## ")[0]
     return [block.replace("\\\n", "") for block in re.findall(r"(?:^    .*\n)+", text, re.MULTILINE)]
 
 
@@ -116,7 +116,7 @@ class TwoHosts:
     """The engines `alpha` and `beta` behind the router. Each has its own local store, and its own `variables`."""
 
     def __init__(self, site: Site, variables: dict[str, dict[str, str]]) -> None:
-        engine_command, router_command = commands("events.md", "## Two engines behind vllm-router")
+        engine_command, router_command = commands("## Two engines behind vllm-router")
         self.engines: dict[str, Served] = {}
         self._relays: dict[str, Relay] = {}
         self._chance, addresses = random.Random(0), {}
@@ -187,7 +187,7 @@ def test_a_conversation_returns_to_the_host_whose_store_has_it(site):
 
 
 def test_nixl_hands_a_prompt_to_decode_and_prefill_finds_prompt_and_answer_in_the_store(site):
-    *engine_commands, router_command = commands("prefill-decode.md", "# Prefill and decode")
+    *engine_commands, router_command = commands("## Prefill and decode")
     ports = dict(zip(("8001", "8002", "5601", "5602"), free_ports(4), strict=True))
     path = os.pathsep.join(filter(None, [str(folder_with(NIXL)), os.environ.get("PYTHONPATH")]))
     prefill, decode = (site.engine(command, ports, "store", PYTHONPATH=path) for command in engine_commands)

@@ -1,4 +1,4 @@
-"""The test vector of docs/sealed-format.md fits the formulas of that page, and it fits kvledger."""
+"""The test vector of docs/formats.md fits the formulas of that page, and it fits kvledger."""
 
 import hashlib
 import hmac
@@ -16,7 +16,7 @@ from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.sealing import seal, unseal
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/sealed-format.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/formats.md"
 INPUTS = ("secret", "cache_prefix", "namespace", "epoch", "shard", "group", "block_hash", "kv", "salt", "nonce")
 
 
@@ -43,7 +43,7 @@ def by_the_formulas(given):
     end_of_key = f"@g{given['group']}@{hidden_hash.hexdigest()}"
     store_key = f"{space}@r{given['shard']}{end_of_key}"
 
-    # docs/integrity.md has the formulas of format 2.
+    # The same page has the formulas of format 2.
     checksum_tag = xxh3_64_intdigest(f"{space}@r0{end_of_key}".encode(), seed=int(given["shard"]))
     content = kv + struct.pack("<QQ", checksum_tag, xxh3_64_intdigest(kv, seed=checksum_tag))
 
