@@ -12,6 +12,7 @@ from kvledger.mooncake.selftest import MARK
 from kvledger.mooncake.ssd_folder import SsdFolder
 from tests.support.disks import QUICK_TIER, disk_store
 from tests.support.live import PROMPT, live_engine
+from tests.support.processes import wait_until
 
 OWNER: dict[str, Any] = {"mode": "embedded", "global_segment_size": "16MiB"}
 
@@ -23,6 +24,10 @@ def disk(tmp_path, monkeypatch):
     for name, value in (QUICK_TIER | {"MOONCAKE_OFFLOAD_FILE_STORAGE_PATH": str(folder)}).items():
         monkeypatch.setenv(name, value)
     return folder
+
+
+def keys_of_blocks(engine):
+    return [key for key in engine.stored_keys() if MARK not in key]  # a self-test's objects may stay on a disk
 
 
 def assert_loads_everything(engine):
@@ -88,7 +93,9 @@ def test_a_rank_has_the_buffer_that_reads_from_disk_need(tmp_path, disk, flag, s
 def test_keys_knows_the_size_of_objects_on_disk_and_reads_them_back(tmp_path, disk, flag, settings):
     with disk_store(tmp_path, flag.format(disk)) as store, live_engine(store, **OWNER, **settings) as engine:
         engine.serve("cold", PROMPT)
-        keys = [key for key in engine.stored_keys() if MARK not in key]  # a self-test's objects may stay on a disk
+        # On a busy host, objects may reach the master's list only after the request has ended.
+        wait_until(lambda: len(keys_of_blocks(engine)) == 5, 60.0)
+        keys = keys_of_blocks(engine)
         store.await_eviction(keys)
         asked = ["keys", "--json", "--sample", "5", "--master-http", f"127.0.0.1:{store.metrics_port}"]
         shown = CliRunner().invoke(app, asked, env={"MOONCAKE_MASTER": store.master_address})
