@@ -88,6 +88,7 @@ MOVED = {
     "lookup.service:RESTARTS": "background",
     "lookup.stored_again": "scheduler.lookup.stored_again",
     "lookup.tiers": "scheduler.lookup.tiers",
+    "lookup.tiers:tokens_on_disk": REMOVED,
     "memory": "mooncake.host.memory",
     "metadata:RankStore": "metadata:RankHandshake",
     "mooncake.addresses": "mooncake.host.addresses",

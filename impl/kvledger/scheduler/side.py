@@ -34,7 +34,7 @@ from kvledger.scheduler.conversations.superseder import Superseder
 from kvledger.scheduler.conversations.turns import Turns
 from kvledger.scheduler.copy_check import NOT_COPIES, CopyCheck
 from kvledger.scheduler.epochs import Epoch, Epochs, ToldVersion
-from kvledger.scheduler.lookup.hits import AcceptedLoad, Hits
+from kvledger.scheduler.lookup.hits import LATER, AcceptedLoad, Hits, Offer
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
@@ -185,37 +185,32 @@ class SchedulerSide(OldSchedulerCalls):
         return Kind.LOAD not in self._never and self._hits.may_hit(request)
 
     def match(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
-        """`ExternalHit`; see `Hits.match`."""
-        tokens, waits = self._match(request, num_computed_tokens)
-        if tokens is not None:
-            self._turns.ask_for_shared_state(request, num_computed_tokens + tokens)
-        if self._request_log is not None and tokens is not None:
-            with self._contained("the line of a request"):
-                reason = self._why_not_more(request, num_computed_tokens)
-                lookup_s = self._hits.lookup_seconds(request.request_id)
-                line = Line(request.num_tokens, num_computed_tokens, tokens, reason, lookup_s)
-                self._request_log.offered(request.request_id, line)
-        return tokens, waits
+        """`ExternalHit`: the tokens of `Hits.match`, and whether the request must wait for their load."""
+        tokens, reason = self._match(request, num_computed_tokens)
+        if tokens is None:
+            return None, False
+        self._turns.ask_for_shared_state(request, num_computed_tokens + tokens)
+        if self._request_log is not None:
+            if reason is Reason.NOT_STORED and self.epochs.alone:
+                reason = Reason.ENGINE_ALONE
+            lookup_s = self._hits.lookup_seconds(request.request_id)
+            line = Line(request.num_tokens, num_computed_tokens, tokens, reason, lookup_s)
+            self._request_log.offered(request.request_id, line)
+        return tokens, tokens > 0
 
-    def _why_not_more(self, request: "Request", num_computed_tokens: int) -> Reason:
-        if Kind.LOAD in self._never:
-            return Reason.LOADS_STOPPED
-        if self._ledger.reserved and not self._ledger.may_reserve():
-            return Reason.BLOCKS_RESERVED
-        reason = self._hits.why_not_more(request, num_computed_tokens, len(self._accepted))
-        return Reason.ENGINE_ALONE if reason is Reason.NOT_STORED and self.epochs.alone else reason
-
-    def _match(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
+    def _match(self, request: "Request", num_computed_tokens: int) -> Offer:
         self._follow_weights(admitting=True)
         self._other_connectors.asked(request.request_id, num_computed_tokens)
         reserved = self._ledger.reserved
         if (reserved and self._waits_for_reserved(request)) or self._waits_for_more_urgent(request):
-            return None, False
-        if Kind.LOAD in self._never or (reserved and not self._ledger.may_reserve()):
-            return 0, False
+            return LATER
+        if Kind.LOAD in self._never:
+            return Offer(0, Reason.LOADS_STOPPED)
+        if reserved and not self._ledger.may_reserve():
+            return Offer(0, Reason.BLOCKS_RESERVED)
         with self._contained("lookups"):
             return self._hits.match(request, num_computed_tokens, len(self._accepted))
-        return 0, False
+        return Offer(0, Reason.NO_ANSWER)
 
     def _waits_for_more_urgent(self, request: "Request") -> bool:
         """Whether the request would take the place of a more urgent request. vLLM keeps no place for a request that loads."""
@@ -339,8 +334,8 @@ class SchedulerSide(OldSchedulerCalls):
         accepted, self._accepted, jobs = self._accepted, [], []
         for load in accepted:
             job = self._ledger.emit_load(load.request.request_id, load.blocks, load.names, now=now, forms=load.forms)
-            if load.from_disk:
-                job = replace(job, from_disk=load.from_disk)
+            if from_disk := load.from_disk:
+                job = replace(job, from_disk=from_disk)
             self._hits.emitted(load, job)
             if self._request_log is not None:
                 self._request_log.emitted(job)

@@ -4,7 +4,6 @@ Spec: `match` answers `ExternalHit`, and a missed block leads to `Relearned`. Th
 """
 
 from collections.abc import Callable, Sequence
-from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvledger.cache.groups import GroupPlan
@@ -15,15 +14,24 @@ from kvledger.observe.meter import Meter
 from kvledger.protocol import NO_BLOCK, Job, Ledger, Settled
 from kvledger.scheduler.lookup.load_cost import SLOW_DISK, LoadCost
 from kvledger.scheduler.lookup.loads_in_flight import LoadsInFlight
-from kvledger.scheduler.lookup.questions import TailLookup
+from kvledger.scheduler.lookup.questions import Place, TailLookup
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import PendingLookup, RequestLookups
 from kvledger.scheduler.lookup.stored_again import StoredAgain
-from kvledger.scheduler.lookup.tiers import tokens_on_disk
 from kvledger.settings.config import Settings
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
+
+
+class Offer(NamedTuple):
+    """The tokens that the store adds to vLLM's own hit, and why it adds no more. None means "ask again later"."""
+
+    tokens: int | None
+    reason: Reason
+
+
+LATER = Offer(None, Reason.NO_ANSWER)
 
 
 class AcceptedLoad(NamedTuple):
@@ -41,11 +49,20 @@ class AcceptedLoad(NamedTuple):
     blocks: Sequence[int]
     names: Sequence[bytes]
     forms: tuple[Form, ...]
-    on_disk: int | None = 0
-    """How many of the tokens come from the store's disk tier. None if the store did not say."""
-    in_old_store: AbstractSet[bytes] = frozenset()
-    from_disk: tuple[int, ...] = ()
-    """The positions in `names` that are read from the folder."""
+    places: Sequence[Place]
+    """Where each of `names` lies. This may be empty if all are `IN_MEMORY`."""
+
+    @property
+    def on_disk(self) -> int | None:
+        """How many of the tokens come from a disk, by the share of the blocks there. None if the store did not say."""
+        if any(place.on_ssd_tier is None for place in self.places):
+            return None
+        return self.tokens * sum(bool(place.on_ssd_tier or place.in_folder) for place in self.places) // len(self.names)
+
+    @property
+    def from_disk(self) -> tuple[int, ...]:
+        """The positions in `names` that are read from the folder."""
+        return tuple(position for position, place in enumerate(self.places) if place.in_folder)
 
 
 class Hits:
@@ -80,8 +97,8 @@ class Hits:
         self._forget = forget
         self._in_flight = LoadsInFlight(settings.shared_load_wait_s)
         self._memory_cost, self._disk_cost = LoadCost(token_s), LoadCost(token_s, SLOW_DISK)
-        self._costs: dict[int, tuple[LoadCost, int, float]] = {}
-        """By job: its tier, its tokens, and the seconds of the slowest rank so far."""
+        self._open: dict[int, tuple[AcceptedLoad, float]] = {}
+        """By job: its load, and the seconds of the slowest rank so far."""
         self.declined = 0
         """The number of requests that loaded nothing although the store had blocks for them."""
 
@@ -90,7 +107,7 @@ class Hits:
             self._asked.arrived(request)
 
     def may_hit(self, request: "Request") -> bool:
-        return self._asked is not None and self._asked.may_hit(request)
+        return self._asked is not None and self._asked.obstacle(request) is None
 
     def new_step(self) -> None:
         if self._asked is not None:
@@ -105,30 +122,31 @@ class Hits:
         """The ids of the requests that have a lookup and are not admitted yet."""
         return self._asked.waiting() if self._asked is not None else frozenset()
 
-    def match(self, request: "Request", num_computed_tokens: int, accepted: int) -> tuple[int | None, bool]:
-        """`ExternalHit`: the tokens that the store can add to `num_computed_tokens`, and whether the request must wait for them.
+    def match(self, request: "Request", num_computed_tokens: int, accepted: int) -> Offer:
+        """`ExternalHit`: what the store can add to `num_computed_tokens`. `accepted` counts this step's loads without a job.
 
-        (None, False) means "ask again later": the lookup is not finished, or another request is loading these blocks.
-        The store adds nothing if vLLM's own hit ends within a block. `accepted` counts this step's loads that have no job yet.
+        The answer is `LATER` if the lookup is not finished, or if another request is loading these blocks.
         """
         if self._asked is None:
-            return 0, False
+            return Offer(0, Reason.LOADS_OFF)
+        if isinstance(candidates := self._asked.candidates(request), Reason):
+            return Offer(0, candidates)
+        names, most = candidates
         local = self._plan.count(num_computed_tokens)
-        names, most = self._asked.candidates(request)
         self._asked.rechecks.ask(names, local)
         self._hear_rechecks(self._asked)
-        if most <= num_computed_tokens or self._plan.end(local) < num_computed_tokens:
-            return 0, False
+        if most <= num_computed_tokens:
+            return Offer(0, Reason.FULL_HIT)
+        if self._plan.end(local) < num_computed_tokens:
+            return Offer(0, Reason.WITHIN_BLOCK)
         if local < self._plan.hit(most) and self._in_flight.holds_back(request.request_id, names[local], self._clock()):
-            return None, False
+            return LATER
         if not self._may_load(accepted):
-            return 0, False
+            return Offer(0, Reason.TOO_MANY_LOADS)
         asked = self._asked.result(request, names, local, most)
         if asked is None:
-            return None, False
-        if not asked.noted:
-            self._note(asked, names)
-        asked.noted = True
+            return LATER
+        self._note(asked, names)
         if asked.lookup.reach > asked.lookup.found:
             # The store has more full-attention blocks than the hit can use, so another prompt shares these tokens.
             # Within a prompt, vLLM keeps a window or a state only at `shared_prefix_boundary`. vLLM has set that
@@ -141,23 +159,7 @@ class Hits:
         if asked.declined and needs_folder and tokens >= self._settings.min_load_tokens:
             self._asked.leave_out_folder(request.request_id, tokens)
             return self.match(request, num_computed_tokens, accepted)
-        return (0, False) if asked.declined else (tokens, True)
-
-    def why_not_more(self, request: "Request", num_computed_tokens: int, accepted: int) -> Reason:
-        """Why `match` has just offered no more tokens. This asks the questions of `match` again, and changes nothing."""
-        if self._asked is None:
-            return Reason.LOADS_OFF
-        if (obstacle := self._asked.obstacle(request)) is not None:
-            return obstacle
-        _, most = self._asked.candidates(request)
-        if most <= num_computed_tokens:
-            return Reason.FULL_HIT
-        if self._plan.end(self._plan.count(num_computed_tokens)) < num_computed_tokens:
-            return Reason.WITHIN_BLOCK
-        if not self._may_load(accepted):
-            return Reason.TOO_MANY_LOADS
-        asked = self._asked.pending(request.request_id)
-        return Reason.NO_ANSWER if asked is None else self._why_lookup_ends(asked, most - num_computed_tokens)
+        return Offer(0 if asked.declined else tokens, self._why_lookup_ends(asked, most - num_computed_tokens))
 
     def _why_lookup_ends(self, asked: PendingLookup, wanted_tokens: int) -> Reason:
         lookup, tokens = asked.lookup, asked.tokens(self._plan)
@@ -179,8 +181,11 @@ class Hits:
     def _note(self, asked: PendingLookup, names: Sequence[bytes]) -> None:
         """Forget the blocks that the lookup has missed, and count their tokens.
 
-        Call this only once for each lookup. By a later step the engine may have stored these blocks.
+        This happens only once for each lookup. By a later step the engine may have stored these blocks.
         """
+        if asked.noted:
+            return
+        asked.noted = True
         lookup = asked.lookup
         if lookup.missed is not None:
             end = asked.first + lookup.found
@@ -224,31 +229,27 @@ class Hits:
             raise ProtocolError(
                 f"vLLM accepted {tokens} tokens for {request_id!r}, none were offered", action="EmitLoad"
             )
-        self._in_flight.begin(request_id, names, self._clock(), request.priority)
-        first, others = asked.local, asked.lookup.forms
+        self._in_flight.begin(request_id, names, request.priority)
+        first = asked.local
         # vLLM allocates no block that lies before a sliding window, and such blocks are not loaded.
-        places = enumerate(zip(table(request_id)[first : first + len(names)], names, strict=True), first)
-        indices, blocks, names = zip(*[(i, b, name) for i, (b, name) in places if b != NO_BLOCK], strict=True)
-        forms = tuple(others.get(name, self._form) for name in names) if others else ()
+        numbered = enumerate(zip(table(request_id)[first : first + len(names)], names, strict=True), first)
+        indices, blocks, names = zip(*[(i, b, name) for i, (b, name) in numbered if b != NO_BLOCK], strict=True)
+        places = list(map(asked.lookup.place, names)) if asked.lookup.places else []
+        forms = tuple(place.form or self._form for place in places) if any(place.form for place in places) else ()
         whole = first + self._plan.count(tokens)
-        disk = tokens_on_disk(asked.lookup, names, tokens)
-        in_old_store = asked.lookup.in_old_store
-        in_folder = asked.lookup.in_folder
-        from_disk = tuple(position for position, name in enumerate(names) if name in in_folder) if in_folder else ()
-        self._cost(from_disk=bool(from_disk)).begin(tokens, self._clock())
-        full = [i for i in indices if i < whole]
-        return AcceptedLoad(request, tokens, first, full, blocks, names, forms, disk, in_old_store, from_disk)
+        load = AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, names, forms, places)
+        self._cost(from_disk=bool(load.from_disk)).begin(tokens, self._clock())
+        return load
 
     def emitted(self, load: AcceptedLoad, job: Job) -> None:
         """The scheduler side has made `job` for this load."""
-        self._again.begin(job, load.in_old_store)
-        self._costs[job.job_id] = self._cost(from_disk=bool(load.from_disk)), load.tokens, 0.0
+        self._open[job.job_id] = load, 0.0
 
     def took(self, job_id: int, seconds: float) -> None:
         """Note the transfer time that one rank reports for a load. Call this before `loaded`."""
-        if job_id in self._costs:
-            tier, tokens, slowest = self._costs[job_id]
-            self._costs[job_id] = tier, tokens, max(slowest, seconds)
+        if job_id in self._open:
+            load, slowest = self._open[job_id]
+            self._open[job_id] = load, max(slowest, seconds)
 
     def is_more_urgent_loading(self, request: "Request") -> bool:
         """Whether a request with a higher priority waits for its load."""
@@ -259,15 +260,14 @@ class Hits:
         now, bad = self._clock(), [settled.job.hashes[p] for p in settled.bad]
         if settled.current:
             self._in_flight.end(settled.request_id)
-        cost = self._costs.pop(settled.job.job_id, None)
+        load, seconds = self._open.pop(settled.job.job_id, (None, 0.0))
         if bad:
             self._forget(bad, now, bad)
             if settled.current and self._asked is not None:
                 self._asked.forget()  # earlier answers may promise the same missing blocks
-        elif cost is not None:
-            tier, tokens, seconds = cost
-            tier.took(tokens, seconds)
-        if again := self._again.end(settled, now):
+        elif load is not None:
+            self._cost(from_disk=bool(load.from_disk)).took(load.tokens, seconds)
+        if again := self._again.end(settled, load.places if load else (), now):
             self._forget(again, now, ())
 
     def ended(self, request: "Request") -> None:

@@ -12,11 +12,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class LoadInFlight:
-    """The names that one request loads, the time at which its load began, and the request's priority."""
+    """The names that one request loads, and the request's priority."""
 
     names: Sequence[bytes]
-    begun: float
-    priority: int = 0
+    priority: int
 
 
 class LoadsInFlight:
@@ -29,22 +28,21 @@ class LoadsInFlight:
         self._held: dict[str, float] = {}  # request -> when it was held back first
         self._priorities = Counter[int]()
 
-    def begin(self, request_id: str, names: Sequence[bytes], now: float, priority: int = 0) -> None:
+    def begin(self, request_id: str, names: Sequence[bytes], priority: int) -> None:
         """Note that the request begins to load these blocks."""
         self.end(request_id)
-        self._loads[request_id] = LoadInFlight(names, now, priority)
+        self._loads[request_id] = LoadInFlight(names, priority)
         self._priorities[priority] += 1
         self._loader.update(dict.fromkeys(names, request_id))
 
-    def end(self, request_id: str) -> LoadInFlight | None:
-        """Stop others from waiting for this request's load. Returns that load, or None if the request has no load."""
-        load = self._loads.pop(request_id, None)
-        for name in load.names if load is not None else ():
+    def end(self, request_id: str) -> None:
+        """Stop others from waiting for this request's load, if it has a load."""
+        if (load := self._loads.pop(request_id, None)) is None:
+            return
+        for name in load.names:
             if self._loader.get(name) == request_id:  # a request that waited for `bound_s` may load this block, too
                 del self._loader[name]
-        if load is not None:
-            self._priorities -= Counter([load.priority])
-        return load
+        self._priorities -= Counter([load.priority])
 
     def most_urgent(self) -> float:
         """The priority of the most urgent request that loads. In vLLM, a lower number is more urgent."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from kvledger.keys import Form, KeySpace, by_form
 from kvledger.mooncake.codes import IN_OLD_STORE, STORED
-from kvledger.scheduler.lookup.questions import Lookup, leading
+from kvledger.scheduler.lookup.questions import IN_MEMORY, Lookup, Place, leading
 
 Forms = Mapping[Form, range]
 """The forms that this engine can read, each with its shards. The engine's own form comes first (`KeySpace.forms`)."""
@@ -27,8 +27,8 @@ class KeyQuery:
     shards: Sequence[int]
     found: list[int] = field(default_factory=list)
     """For each name: 1 if the store has every shard, 0 if it lacks a shard, and a negative code after an error."""
-    in_old_store: set[bytes] = field(default_factory=set)
-    in_folder: set[bytes] = field(default_factory=set)
+    places: dict[bytes, Place] = field(default_factory=dict)
+    """Like `Lookup.places`, but without the form."""
 
     def keys(self, space: KeySpace) -> list[str]:
         """The keys to ask for: all names for the first shard, then all names for the next shard, and so on."""
@@ -39,24 +39,16 @@ class KeyQuery:
         """Fill `found`, and note where the blocks are. `answers` has one list for each shard, with an answer for each name."""
         blocks = list(zip(*answers, strict=True))
         self.found = [1 if _THERE.issuperset(each) else min(0, *each) for each in blocks]
-
-        def names_with(answer: int) -> set[bytes]:
-            if not any(answer in shard for shard in answers):
-                return set()
-            each_name = zip(self.names, blocks, self.found, strict=True)
-            return {name for name, each, found in each_name if found == 1 and answer in each}
-
-        self.in_old_store, self.in_folder = names_with(IN_OLD_STORE), names_with(IN_FOLDER)
+        if any(IN_OLD_STORE in shard or IN_FOLDER in shard for shard in answers):
+            self.places = {
+                name: Place(in_old_store=IN_OLD_STORE in each, in_folder=IN_FOLDER in each)
+                for name, each, found in zip(self.names, blocks, self.found, strict=True)
+                if found == 1
+            }
 
     def note(self, name: bytes) -> None:
         """Tell the lookup that the load must read this block in this query's form, and from which store."""
-        self.lookup.forms[name] = self.form
-        self.lookup.in_old_store.discard(name)
-        if name in self.in_old_store:
-            self.lookup.in_old_store.add(name)
-        self.lookup.in_folder.discard(name)
-        if name in self.in_folder:
-            self.lookup.in_folder.add(name)
+        self.lookup.places[name] = self.places.get(name, IN_MEMORY)._replace(form=self.form)
 
     @property
     def leading(self) -> int:
@@ -72,7 +64,7 @@ class KeyQuery:
 def as_found(lookup: Lookup, names: Sequence[bytes], forms: Forms) -> list[KeyQuery]:
     """Group these blocks of a hit by the form in which the lookup found them. Returns one query for each form."""
     own = next(iter(forms))
-    groups = by_form(names, (lookup.forms.get(name, own) for name in names))
+    groups = by_form(names, (lookup.place(name).form or own for name in names))
     return [KeyQuery(lookup, alike, form, forms[form]) for form, alike in groups.items()]
 
 

@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
+from typing import NamedTuple
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.keys import Form
@@ -27,6 +28,22 @@ def leading(found: Sequence[int]) -> int:
     return next((i for i, one in enumerate(found) if one != 1), len(found))
 
 
+class Place(NamedTuple):
+    """Where a found block lies. One shard is enough to set a field."""
+
+    form: Form | None = None
+    """Set if the store has the block only in another form than this engine writes."""
+    in_old_store: bool = False
+    """During an upgrade of the store: the new store lacks the block."""
+    in_folder: bool = False
+    """The store's memory lacks the block, and the folder has it."""
+    on_ssd_tier: bool | None = False
+    """Only Mooncake's SSD tier has the block. None if the store did not say."""
+
+
+IN_MEMORY = Place()
+
+
 @dataclass(slots=True, eq=False)
 class Lookup:
     """Finds how many of the blocks in `hashes` the store has, from the first block on and without a gap."""
@@ -39,12 +56,8 @@ class Lookup:
     missed: bytes | None = None
     """The first name for which the store answered "not there". An error or a timeout does not set this."""
     failed: bool = False
-    forms: dict[bytes, Form] = field(default_factory=dict)
-    """The form of each block that the store has only in another form than this engine writes."""
-    in_old_store: set[bytes] = field(default_factory=set)
-    """During an upgrade of the store: the names of which the new store lacks a shard."""
-    in_folder: set[bytes] = field(default_factory=set)
-    """The names of which the store's memory lacks a shard that the folder has."""
+    places: dict[bytes, Place] = field(default_factory=dict)
+    """Where the found blocks lie. A block without an entry is `IN_MEMORY`, so the usual hit leaves this empty."""
     asks_folder: bool = True
     begun: bool = False
     """Whether the store has been asked about any of the hashes."""
@@ -56,9 +69,6 @@ class Lookup:
     """When the lookup ends with what it has found, by a clock that stands still while the tiers answer in time."""
     keeps: bool = False
     """Whether each question protects all blocks that it finds from eviction. Otherwise only the `needed` blocks get a lease."""
-    on_disk: set[bytes] | None = field(default_factory=set)
-    """Names that were found, and that only Mooncake's SSD tier has. None if the store did not say."""
-
     reach: int = 0
     """With sliding groups: what `found` would be if only the full-attention groups counted."""
     scanning: bool = False
@@ -68,16 +78,17 @@ class Lookup:
         """Mark the result as final."""
         self.done_at, self.done = now, True
 
+    def place(self, name: bytes) -> Place:
+        return self.places.get(name, IN_MEMORY)
+
     def take_places(self, other: "Lookup", names: Sequence[bytes]) -> None:
         """Another lookup has found these blocks."""
-        self.in_folder |= other.in_folder.intersection(names)
-        self.in_old_store |= other.in_old_store.intersection(names)
-        if other.forms:
-            self.forms |= {name: other.forms[name] for name in names if name in other.forms}
-        if other.on_disk is None or self.on_disk is None:
-            self.on_disk = None
-        else:
-            self.on_disk |= other.on_disk.intersection(names)
+        if other.places:
+            self.places |= {name: other.places[name] for name in names if name in other.places}
+
+    def outside_folder(self, names: Sequence[bytes]) -> Sequence[bytes]:
+        """Of these found blocks, those that the store itself has."""
+        return [name for name in names if not self.place(name).in_folder] if self.places else names
 
     def needed(self) -> Sequence[bytes]:
         """The names that a load of the hit reads."""

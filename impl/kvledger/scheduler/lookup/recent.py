@@ -48,7 +48,7 @@ class RecentAnswers:
 
     def without_lease(self, lookup: Lookup, now: float) -> Sequence[bytes]:
         """The blocks of the hit that need a lease. From now on they count as leased."""
-        names = [name for name in lookup.needed() if name not in lookup.in_folder]
+        names = lookup.outside_folder(lookup.needed())
         if self._covers(lookup, now):
             names = [name for name in names if name not in self._leased]
             self._leased.update(names)

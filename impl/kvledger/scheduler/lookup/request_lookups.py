@@ -71,7 +71,7 @@ class PendingLookup:
 
     def needs_folder(self) -> bool:
         """Whether a load of the hit reads files."""
-        return bool(self.lookup.in_folder) and not self.lookup.in_folder.isdisjoint(self.found())
+        return bool(self.lookup.places) and any(self.lookup.place(name).in_folder for name in self.found())
 
     def tokens(self, plan: GroupPlan) -> int:
         """The number of tokens that the store adds to vLLM's own hit."""
@@ -128,30 +128,26 @@ class RequestLookups:
         """Note a new request. Its lookup starts later, together with the lookups of other new requests."""
         self._arrived[request.request_id] = request
 
-    def may_hit(self, request: "Request") -> bool:
-        return self._options.of(request).load and not skips_hits(request) and self._ledger.may_hit(request.request_id)
-
     def obstacle(self, request: "Request") -> Reason | None:
-        """Why the request has no `candidates`, whatever the store holds."""
+        """Why the request may have no hit, whatever the store holds."""
         if not self._options.of(request).load:
             return Reason.REQUEST_OPTION
         if not self._ledger.may_hit(request.request_id):  # first, because vLLM then skips hits, too (contract R-25)
             return Reason.LOAD_FAILED
-        if skips_hits(request):
-            return Reason.NEEDS_ALL_TOKENS
-        return Reason.UNKNOWN_INPUT if self._names.of(request) is None else None
+        return Reason.NEEDS_ALL_TOKENS if skips_hits(request) else None
 
     def pending(self, request_id: str) -> PendingLookup | None:
         return self._asked.get(request_id)
 
-    def candidates(self, request: "Request") -> tuple[Sequence[bytes], int]:
-        """The names of the request's blocks, and the most tokens that a hit may cover.
+    def candidates(self, request: "Request") -> tuple[Sequence[bytes], int] | Reason:
+        """The names of the request's blocks, and the most tokens that a hit may cover; or why no hit is possible.
 
         vLLM must compute at least the last token. If a draft model reads n tokens ahead, vLLM must compute the last n.
         """
-        names = self._names.of(request)
-        if names is None or not self.may_hit(request):
-            return (), 0
+        if obstacle := self.obstacle(request):
+            return obstacle
+        if (names := self._names.of(request)) is None:
+            return Reason.UNKNOWN_INPUT
         left = max(1, self._plan.ahead)
         known = len(request.block_hashes) * self._plan.hash_block_size
         return names, self._plan.longest_hit(min(request.num_tokens - left, known))
@@ -211,7 +207,9 @@ class RequestLookups:
         """Start the lookup of every new request, so that the answer is ready when vLLM asks for its hit."""
         arrived, self._arrived = self._arrived, {}
         for request in arrived.values():
-            names, most = self.candidates(request)
+            if isinstance(candidates := self.candidates(request), Reason):
+                continue
+            names, most = candidates
             local = self._seems_local(request, self._plan.hit(most))
             if self._plan.end(local) < most:
                 self._ask(request, names, local, most)

@@ -356,8 +356,7 @@ class LookupService:
         asked = [KeyQuery(lookup, hashes, self._keys.form, range(self._shards)) for lookup, hashes in batch]
         self._ask(asked)
         for one in asked:
-            one.lookup.in_folder |= one.in_folder
-            one.lookup.in_old_store |= one.in_old_store
+            one.lookup.places |= one.places
         find_elsewhere(asked, self._forms, self._ask)
         if self._has_disks and self._meter.on and self._asks_memory:
             note_tiers(self._client, self._keys, asked, self._forms)

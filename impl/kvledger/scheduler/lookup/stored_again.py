@@ -4,12 +4,13 @@ It also tells the operator how many such blocks are still loaded. Model: `Stores
 """
 
 import logging
-from collections.abc import Set as AbstractSet
+from collections.abc import Sequence
 
 from kvledger.keys import OLD_SECRET, RETIRED, Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
-from kvledger.protocol import Job, Settled
+from kvledger.protocol import Settled
+from kvledger.scheduler.lookup.questions import Place
 from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)
@@ -28,25 +29,18 @@ class StoredAgain:
         self._upgrades = bool(settings.old_master_address)
         self._warns = settings.integrity != "off"
         self._meter = meter
-        self._in_old_store: dict[int, AbstractSet[bytes]] = {}  # by open load job
         self._since = now
         self._from_old = self._total = 0
 
-    def begin(self, job: Job, in_old_store: AbstractSet[bytes]) -> None:
-        """Remember which blocks of this load the lookup found only in the old store."""
-        if in_old_store:
-            self._in_old_store[job.job_id] = in_old_store
-
-    def end(self, settled: Settled, now: float) -> list[bytes]:
-        """The load is over. Returns the blocks that arrived and must be stored again."""
+    def end(self, settled: Settled, places: Sequence[Place], now: float) -> list[bytes]:
+        """The load from these `AcceptedLoad.places` is over. Returns the blocks that arrived and must be stored again."""
         job, bad = settled.job, set(settled.bad)
         if not job.forms and not self._upgrades:
             return []
-        in_old_store = self._in_old_store.pop(job.job_id, frozenset[bytes]())
         arrived = [p for p in range(len(job.hashes)) if p not in bad]
         retired = {p for p in arrived if job.forms and Form(*job.forms[p]).format == RETIRED}
         of_old_secret = {p for p in arrived if job.forms and Form(*job.forms[p]).format == OLD_SECRET}
-        moving = {p for p in arrived if job.hashes[p] in in_old_store}
+        moving = {p for p in arrived if places and places[p].in_old_store}
         if retired:
             self._count_format_1(len(retired))
         if of_old_secret:

@@ -20,6 +20,7 @@ from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.lookup.load_cost import SLOW_DISK, SLOW_IN_A_ROW
+from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
 from kvledger.scheduler.request_options import Options
@@ -65,7 +66,8 @@ class Engine:
         )
 
     def match(self, request: Request, local: int = 0) -> tuple[int | None, bool]:
-        return self.hits.match(request, local, 0)
+        tokens = self.hits.match(request, local, 0).tokens
+        return tokens, bool(tokens)
 
     def accept(self, request: Request, tokens: int, table: tuple[int, ...] = TABLE) -> Any:
         return self.hits.accept(request, tokens, {request.request_id: table}.__getitem__)
@@ -95,8 +97,7 @@ class Engine:
         self.meter.take({})
 
     def reason(self, request: Request, local: int = 0, accepted: int = 0) -> Reason:
-        self.hits.match(request, local, accepted)
-        return self.hits.why_not_more(request, local, accepted)
+        return self.hits.match(request, local, accepted).reason
 
     def end_load(self, *bad: int, current: bool = True, **fields: Any) -> None:
         job, result = make_job(1, Kind.LOAD, **fields), Result.FAILED if bad else Result.DONE
@@ -201,7 +202,6 @@ def test_a_load_is_urgent_only_for_requests_of_lower_priority(make):
     e.a.priority = 5
     e.begin_load()
     assert [e.hits.is_more_urgent_loading(e.b) for e.b.priority in (4, 5, 6)] == [False, False, True]
-    assert e.hits._in_flight.end("a").begun == e.now
 
 
 def test_bad_blocks_and_blocks_of_format_1_are_forgotten_at_the_end_of_their_load(make):
@@ -245,7 +245,7 @@ def test_short_hits_are_not_offered_and_unused_hits_are_counted(make, found, lea
 def test_the_limit_counts_open_loads_and_the_loads_of_this_step(make):
     e = make(max_loads_in_flight=2)
     load(e.ledger, "other")
-    assert [e.hits.match(e.a, 0, accepted) for accepted in (0, 1)] == [HIT, NO_HIT]
+    assert [e.hits.match(e.a, 0, accepted).tokens for accepted in (0, 1)] == [20, 0]
 
 
 @pytest.mark.parametrize(
@@ -274,9 +274,18 @@ def test_a_hit_is_declined_by_the_time_of_the_slowest_rank_and_not_by_the_wait(m
 )
 def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, found, forms):
     e = make()
-    e.lookups.result(e.a, HASHES, 1, 20).lookup.forms = {HASHES[i]: form for i, form in found.items()}
+    e.lookups.result(e.a, HASHES, 1, 20).lookup.places = {HASHES[i]: Place(form) for i, form in found.items()}
     accepted = e.accept(e.a, 12, (11, 0, 13, 14, 15))
-    assert accepted == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms, 0, set(), ())
+    assert accepted[:-1] == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms)
+    assert (accepted.on_disk, accepted.from_disk) == (0, ())
+
+
+@pytest.mark.parametrize(("tokens", "on_disk"), [(8, 4), (12, None)])
+def test_the_tier_of_a_load_is_unknown_only_if_it_has_a_block_of_unknown_tier(make, tokens, on_disk):
+    e = make()
+    places = {HASHES[1]: Place(on_ssd_tier=True), HASHES[2]: Place(on_ssd_tier=None)}
+    e.lookups.result(e.a, HASHES, 0, 20).lookup.places = places
+    assert e.accept(e.a, tokens).on_disk == on_disk
 
 
 def test_a_tail_is_loaded_and_is_no_whole_block(make):
@@ -463,7 +472,6 @@ def test_the_reason_names_a_missing_window_and_a_request_that_forbids_loads(make
 def test_only_a_finished_lookup_has_a_time(make):
     e = make(lookup_wait_s=0.0)
     assert make(asks=False).hits.lookup_seconds("a") == e.hits.lookup_seconds("a") == 0
-    assert e.hits.why_not_more(e.a, 0, 0) == Reason.NO_ANSWER
     e.store.gate.close()
     assert (e.reason(e.a), e.hits.lookup_seconds("a")) == (Reason.NO_ANSWER, 0)
     e.now += 0.25

@@ -1,15 +1,15 @@
 """Who waits for whose load, and for how long at most."""
 
-from kvledger.scheduler.lookup.loads_in_flight import LoadInFlight, LoadsInFlight
+from kvledger.scheduler.lookup.loads_in_flight import LoadsInFlight
 
 BOUND_S = 10.0
 NAMES = [b"a", b"b", b"c"]
 
 
 def in_flight() -> LoadsInFlight:
-    """Request "first" loads a, b and c from time 0 on."""
+    """Request "first" loads a, b and c."""
     loads = LoadsInFlight(BOUND_S)
-    loads.begin("first", NAMES, 0.0)
+    loads.begin("first", NAMES, 0)
     return loads
 
 
@@ -20,16 +20,15 @@ def test_whoever_needs_a_block_next_that_is_being_loaded_waits():
 
 def test_nobody_waits_for_a_load_that_is_over():
     loads = in_flight()
-    assert loads.end("first") == LoadInFlight(NAMES, 0.0)
+    loads.end("first")
     assert not loads.holds_back("second", b"a", 1.0)
-    assert loads.end("first") is None
 
 
 def test_a_request_waits_no_longer_than_the_bound_whoever_loads_meanwhile():
     loads = in_flight()
     assert loads.holds_back("third", b"a", 1.0)
     loads.end("first")
-    loads.begin("second", NAMES, 9.0)
+    loads.begin("second", NAMES, 0)
     assert loads.holds_back("third", b"a", 1.0 + BOUND_S - 0.1)
     assert not loads.holds_back("third", b"a", 1.0 + BOUND_S)
 
@@ -45,7 +44,7 @@ def test_the_bound_is_that_of_one_admission():
 def test_the_end_of_one_of_two_loads_of_a_block_leaves_the_others():
     """After the bound somebody else has begun to load it, too."""
     loads = in_flight()
-    loads.begin("second", NAMES[1:], 1.0)
+    loads.begin("second", NAMES[1:], 0)
     loads.end("first")
     assert [loads.holds_back("third", name, 1.0) for name in NAMES] == [False, True, True]
 
@@ -54,13 +53,13 @@ def test_after_a_reset_nobody_waits():
     loads = in_flight()
     loads.clear()
     assert not loads.holds_back("second", b"a", 1.0)
-    assert loads.end("first") is None
+    assert loads.most_urgent() == float("inf")
 
 
 def test_the_most_urgent_load_counts_until_the_last_load_of_its_priority_ends():
     loads = LoadsInFlight(BOUND_S)
     for request, priority in (("a", -1), ("b", -1), ("c", 5), ("c", 3)):
-        loads.begin(request, NAMES, 0.0, priority)
+        loads.begin(request, NAMES, priority)
     urgency = []
     for request in "abc":
         urgency.append(loads.most_urgent())

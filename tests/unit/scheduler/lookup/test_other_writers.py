@@ -10,7 +10,7 @@ from kvledger.keys import Form, Heads, KeySpace
 from kvledger.mooncake.codes import IN_OLD_STORE
 from kvledger.observe.meter import Meter
 from kvledger.scheduler.lookup.other_writers import IN_FOLDER, KeyQuery, find_elsewhere
-from kvledger.scheduler.lookup.questions import Lookup
+from kvledger.scheduler.lookup.questions import Lookup, Place
 
 KEYS = KeySpace(namespace="n", heads=Heads(4, 2), reads_old=True)
 NAMES = [bytes([i]) for i in range(4)]
@@ -55,16 +55,16 @@ def test_a_scan_asks_each_other_writer_once_for_the_last_shard_of_all_blocks():
 
 @pytest.mark.parametrize(("place", "answer"), [("in_old_store", IN_OLD_STORE), ("in_folder", IN_FOLDER)])
 def test_the_last_answer_about_a_block_says_where_it_is(place, answer):
-    lookup = Lookup(NAMES, "e", 0.0, **{place: {NAMES[0], NAMES[2]}})
+    lookup = Lookup(NAMES, "e", 0.0, places=dict.fromkeys([NAMES[0], NAMES[2]], Place(**{place: True})))
     query = KeyQuery(lookup, NAMES[:2], Form(of=1), range(1))
     query.on_answer([[1, answer]])
     for name in query.names:
         query.note(name)
-    assert getattr(lookup, place) == {NAMES[1], NAMES[2]}
+    assert [name for name in NAMES if getattr(lookup.place(name), place)] == NAMES[1:3]
 
 
 def test_the_names_of_an_earlier_release_still_work():
-    lookup = Lookup(NAMES, "e", 0.0, found=2, forms={NAMES[1]: Form(1, 1)})
+    lookup = Lookup(NAMES, "e", 0.0, found=2, places={NAMES[1]: Place(Form(1, 1))})
     keys = [key for one in needed_by_writer(lookup, 2, other_writers(KEYS, 2)) for key in one.keys(KEYS)]
     assert keys == [*stored(0), "kvl1@n.e@r0of1@g0@01"]
     old = OldHits(KEYS, Meter(), float)

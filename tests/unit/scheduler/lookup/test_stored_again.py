@@ -6,6 +6,7 @@ from kvledger.keys import Form
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled
 from kvledger.scheduler.lookup import stored_again
+from kvledger.scheduler.lookup.questions import IN_MEMORY, Place
 from kvledger.scheduler.lookup.stored_again import LOG_EVERY_S, StoredAgain
 from kvledger.settings.loading import load_settings
 from tests.support.ledgers import make_job
@@ -26,15 +27,15 @@ def lines(monkeypatch):
 @pytest.mark.parametrize(("integrity", "warnings"), [("on", 1), ("off", 0)])
 def test_the_first_block_of_format_1_gives_a_warning(lines, integrity, warnings):
     again = StoredAgain(load_settings({"integrity": integrity}, {}), Meter(), 0.0)
-    again.end(loaded(Form(2, 4), Form()), 0.0)
+    again.end(loaded(Form(2, 4), Form()), (), 0.0)
     assert lines == []
     for _ in range(2):
-        again.end(loaded(Form(1), Form()), 0.0)
+        again.end(loaded(Form(1), Form()), (), 0.0)
     assert ["read_format_1" in line for line in lines] == [True] * warnings
 
 
 def test_an_upgrade_has_one_line_a_minute(lines):
     again = StoredAgain(load_settings({"master_server_address": "127.0.0.1:1 to 127.0.0.1:2"}, {}), Meter(), 0.0)
-    again.begin(loaded().job, {b"a"})
-    assert [again.end(loaded(), now) for now in (1.0, LOG_EVERY_S, LOG_EVERY_S + 1)] == [[b"a"], [], []]
+    loads = [([Place(in_old_store=True), IN_MEMORY], 1.0), ((), LOG_EVERY_S), ((), LOG_EVERY_S + 1)]
+    assert [again.end(loaded(), places, now) for places, now in loads] == [[b"a"], [], []]
     assert lines == ["kvledger: store upgrade: 1 of 4 loaded blocks came from the old store in the last 60 s"]
