@@ -14,7 +14,7 @@ from typing import Any
 from harness.children import end_session, start_session
 from kvledger.local_store.daemon import master_command
 from kvledger.local_store.ports import free_ports
-from kvledger.mooncake.client import master_answers
+from kvledger.mooncake.host.addresses import master_answers
 
 START_TIMEOUT_S = 60.0
 UNTIL_INPUT_ENDS = 'exec 3<&0; { read -r _ <&3; kill -9 0; } >/dev/null & exec "$@" 3<&- </dev/null'

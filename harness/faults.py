@@ -14,9 +14,10 @@ from functools import partial
 from typing import Any, Literal, cast
 
 from kvledger.faults import Faults
-from kvledger.mooncake.client import StoreClient, one_per_key
+from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.forwarding import ForwardingClient
+from kvledger.mooncake.native import one_per_key
 from kvledger.mooncake.selftest import MARK
 
 logger = logging.getLogger(__name__)

@@ -10,8 +10,9 @@ from harness.faults import Fault, FaultyStore, Operation
 from harness.plan import DELAY_MS, FAULT_SEED
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.mooncake.client import MooncakeClient, StoreClient
+from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import Settings
 
 DRAWN_CALLS = 10_000

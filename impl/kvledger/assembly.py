@@ -6,8 +6,8 @@ from dataclasses import dataclass
 import torch
 
 from kvledger.local_store.attachment import LocalStore
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.join import ConnectStore
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.worker.fence import Fence, record_fence
 

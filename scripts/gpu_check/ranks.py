@@ -13,8 +13,8 @@ from harness.ranks import BareRank
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import LocalStore, running_local_store
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.installed import check_direct, installed_distribution
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.protocol import Job, Kind, Result, StepPlan
 from kvledger.settings.loading import load_settings
 from kvledger.worker.fence import Fence, record_fence

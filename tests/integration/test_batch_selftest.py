@@ -11,7 +11,7 @@ import torch
 
 from kvledger.errors import StoreError
 from kvledger.local_store.attachment import list_keys, running_local_store
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
 from kvledger.settings.loading import load_settings
 from kvledger.times import UNREACHABLE_PEER_S

@@ -24,8 +24,8 @@ from kvledger.cli.stored import by_namespace
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import list_keys, show_local_store
 from kvledger.local_store.daemon import FIRST_ENGINE_S
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host import addresses
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.plugin import NAME
 from kvledger.protocol import Kind
 from kvledger.settings.loading import load_settings

@@ -18,7 +18,7 @@ from kvledger.disk.folder import Folder
 from kvledger.keys import Heads, KeySpace, parse_key
 from kvledger.local_store import known_folders
 from kvledger.local_store.attachment import ensure_local_store, list_keys, running_local_store
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
 from kvledger.worker.memory.checksum import make_checksum
 from tests.support.earlier import unpack

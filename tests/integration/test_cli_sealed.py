@@ -16,7 +16,7 @@ from kvledger.cli.app import app
 from kvledger.cli.verify.store import Store
 from kvledger.disk.folder import Folder
 from kvledger.local_store.attachment import ensure_local_store, list_keys, show_local_store
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import running, wait_until

@@ -12,9 +12,9 @@ from kvledger.cli import stored
 from kvledger.disk.folder import Folder
 from kvledger.disk.limit import OWN_BYTES, SUPERSEDED_NS, cost
 from kvledger.keys import parse_key
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.master_metrics import read_space
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.observe import metrics
 from kvledger.scheduler.conversations import removals
 from kvledger.scheduler.retention import renewer

@@ -54,7 +54,7 @@ def test_files_that_were_moved_from_the_top_folder_are_served(tmp_path, disk, mo
     settings = OWNER | {"enable_offload": True}
     with monkeypatch.context() as earlier_release:
         top = SsdFolder(disk, os.open(disk, os.O_RDONLY))
-        earlier_release.setattr("kvledger.mooncake.client.claim_ssd_folder", lambda _: top)
+        earlier_release.setattr("kvledger.mooncake.native_setup.claim_ssd_folder", lambda _: top)
         with disk_store(tmp_path, "--enable_offload=true") as store, live_engine(store, **settings) as cold:
             cold.serve("cold", PROMPT)
             store.await_eviction(cold.stored_keys())

@@ -4,7 +4,7 @@ import pytest
 
 from kvledger.errors import StoreError
 from kvledger.mooncake import leader
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
 from tests.support.etcd import running_etcd
 from tests.support.processes import python

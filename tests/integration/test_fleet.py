@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
 from tests.support.pods import Fleet, of_chart, of_compose
 from tests.support.processes import wait_until

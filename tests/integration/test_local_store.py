@@ -34,7 +34,8 @@ from kvledger.local_store.attachment import (
     used_bytes,
 )
 from kvledger.local_store.daemon_socket import peer, socket_name
-from kvledger.mooncake.client import MooncakeClient, check_master
+from kvledger.mooncake.host.addresses import check_master
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from tests.support.processes import environment, python
@@ -297,7 +298,7 @@ def test_a_start_that_ends_in_silence_tells_how_and_names_mooncakes_variables(
 CLIENT = f"""
 import sys
 from kvledger.local_store import attachment
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
 values = {{"embedded_dir": sys.argv[1], "embedded_linger_s": 0.0, "global_segment_size": {16 * MIB}}}
 settings = load_settings(values, {{}})

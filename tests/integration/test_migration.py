@@ -33,7 +33,7 @@ SELF_TEST = "kvl2@plain@selftest-0123456789abcdef"
 OLD_STORE = """
 import ctypes, json, os, sys
 from kvledger.local_store.lease import ensure_local_store
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
 
 values, keys, size = map(json.loads, sys.argv[1:])

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvledger.keys import KeySpace
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.protocol import Kind, Result
 from tests.support.ranks import OBJECT_BYTES, Rank, job, make_settings, same_block
 

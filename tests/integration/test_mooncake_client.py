@@ -17,13 +17,11 @@ from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store.attachment import LocalStore, list_keys, running_local_store
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import client as client_module
-from kvledger.mooncake.client import (
-    MooncakeClient,
-    check_master,
-    local_address_towards,
-)
+from kvledger.mooncake import native_setup
 from kvledger.mooncake.codes import Code
+from kvledger.mooncake.host.addresses import check_master, local_address_towards
 from kvledger.mooncake.host.installed import import_store
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from tests.support.processes import python
@@ -93,7 +91,7 @@ def test_a_mooncake_without_soft_pins_stores_what_was_to_be_kept_and_says_so(set
     older = SimpleNamespace(
         MooncakeDistributedStore=real.MooncakeDistributedStore, ReplicateConfig=real.ReplicateConfig
     )
-    monkeypatch.setattr(client_module, "import_store", lambda: older)
+    monkeypatch.setattr(native_setup, "import_store", lambda: older)
     client = connect(settings)
     assert client.put(["kept"], [[memory.fill(0, b"k" * 64)]], [[64]], keep=True) == [0]
     assert client._faults.counts() == {"keep refused": 1}
@@ -159,12 +157,10 @@ def test_a_preferred_segment_is_passed_on(settings: Settings, store: LocalStore)
 # -- the end ---------------------------------------------------------------
 
 
-@pytest.mark.parametrize("connected", [True, False])
-def test_a_closed_or_half_built_client_calls_nothing(settings: Settings, memory: Memory, connected: bool) -> None:
-    client = connect(settings) if connected else MooncakeClient(name="half-built")
-    if connected:
-        assert client.health() == client_module.HEALTHY
-        client.close(5)
+def test_a_closed_client_calls_nothing(settings: Settings, memory: Memory) -> None:
+    client = connect(settings)
+    assert client.health() == client_module.HEALTHY
+    client.close(5)
     gone = [int(Code.CLIENT_CLOSED)]
     assert client.exists(["a"]) == gone
     assert client.put(["a"], [[memory.address]], [[1]]) == gone
@@ -186,7 +182,7 @@ def test_close_waits_for_a_call_in_flight(settings: Settings, memory: Memory) ->
     close = threading.Thread(target=client.close, args=(20,))
     close.start()
     with client._changed:
-        assert client._changed.wait_for(lambda: client._closing, timeout=10)
+        assert client._changed.wait_for(lambda: client._native is None, timeout=10)
     assert client.exists(["b"]) == [int(Code.CLIENT_CLOSED)]
     native.go.set()
     call.join(10)
@@ -263,7 +259,7 @@ def test_a_library_that_always_answers_malformed_is_told_once_and_counted(shared
 CONNECT = """
 import os, signal, sys, threading, time
 from kvledger.settings.loading import load_settings
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 settings = load_settings({}, {}).attached_to(sys.argv[1])
 client = MooncakeClient.connect(settings, segment_bytes=int(sys.argv[2]), buffer_bytes=0, name="t")
 def close(timeout_s):
@@ -393,12 +389,11 @@ def native_handle(code: int, health: int) -> Mock:
     return Mock(list(answers), **{f"{name}.return_value": answer for name, answer in answers.items()})
 
 
-def set_up(handle: Mock, address: str, segment_bytes: int = 0, **extra: str) -> MooncakeClient:
-    client = MooncakeClient(name="test")
+def set_up(handle: Mock, address: str, segment_bytes: int = 0, **extra: Any) -> MooncakeClient:
     settings = load_settings({"master_server_address": address, **extra}, {})
     module = SimpleNamespace(MooncakeDistributedStore=lambda: handle, ReplicateConfig=SimpleNamespace)
-    client._setup(module, settings, "h", segment_bytes, 0)
-    return client
+    opened = native_setup.set_up(module, settings, "h", segment_bytes, 0, None)
+    return MooncakeClient(opened, settings, segment_bytes=segment_bytes, buffer_bytes=0, name="test")
 
 
 def test_a_protocol_that_mooncake_refuses_is_named_with_the_build() -> None:
@@ -471,6 +466,16 @@ def test_a_client_whose_masters_are_gone_is_not_closed_natively(caplog: pytest.L
     client.close(1)
     assert handle.close.call_count == 0
     assert "does not answer" in caplog.text
+
+
+def test_a_client_with_a_disk_whose_masters_are_gone_can_be_closed_twice(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("os.environ", {"MOONCAKE_OFFLOAD_FILE_STORAGE_PATH": str(tmp_path)})
+    handle = native_handle(0, client_module.HEALTHY)
+    client = set_up(handle, "etcd://a:1", segment_bytes=1, enable_offload=True)
+    handle.health_check.return_value = client_module.UNREACHABLE
+    client.close(1)
+    client.close(1)
+    assert client.health() == client_module.CLOSED
 
 
 def test_a_masters_name_that_nobody_knows_is_told_as_such(no_resolver) -> None:

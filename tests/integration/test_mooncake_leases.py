@@ -11,9 +11,9 @@ import pytest
 from kvledger.identity.names import group_names
 from kvledger.keys import Heads, KeySpace, old_key
 from kvledger.local_store.rejoin import RejoiningClient
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.protocol import Breaker
 from kvledger.scheduler.lookup.questions import Lookup, MakeLookup, WholeLookup
 from kvledger.scheduler.lookup.rechecks import Rechecks

@@ -16,7 +16,7 @@ KEPT = """
 import sys
 from kvledger.settings.loading import load_settings
 from kvledger.keys import KeySpace
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.local_store.attachment import ensure_local_store
 from kvledger.mooncake.host.installed import installed_distribution
 from kvledger.mooncake.selftest import self_test
@@ -35,7 +35,7 @@ print(*installed_distribution(), kept)
 PROBE = """
 import sys
 from kvledger.settings.loading import load_settings
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 
 client = MooncakeClient.connect(load_settings({}, {}).attached_to(sys.argv[1]), segment_bytes=0, buffer_bytes=0, name="test")
 print(client.can_probe(), *client.probe(["missing"]), client.can_probe())

@@ -12,7 +12,8 @@ from kvledger.local_store import daemon
 from kvledger.local_store.attachment import list_keys
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import selftest
-from kvledger.mooncake.client import MooncakeClient, master_answers
+from kvledger.mooncake.host.addresses import master_answers
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.selftest import self_test
 from kvledger.settings.loading import load_settings
 from tests.support.hosts import Host, two_hosts, why_not
@@ -70,7 +71,7 @@ JOIN = """
 import sys
 from kvledger.settings.loading import load_settings
 from kvledger.keys import KeySpace
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake import selftest
 
 selftest.DEAD_OWNER_S = 0.0

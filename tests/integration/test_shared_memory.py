@@ -26,8 +26,8 @@ from kvledger.local_store.attachment import ensure_local_store, find_local_store
 from kvledger.local_store.daemon_socket import MEMORY_REQUEST, socket_name
 from kvledger.local_store.owners import has_spare_core
 from kvledger.local_store.rejoin import rejoining
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import list_keys
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.settings.loading import load_settings

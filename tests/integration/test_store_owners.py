@@ -20,8 +20,8 @@ from kvledger.cli.app import app
 from kvledger.errors import ConfigError
 from kvledger.local_store.attachment import LocalStore, ensure_local_store, resize_local_store
 from kvledger.local_store.daemon_socket import read_answer, to_line
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import read_page
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from tests.support.processes import environment, processes_with, wait_until

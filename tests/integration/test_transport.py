@@ -8,7 +8,7 @@ import torch
 from kvledger.cli.stored import read_back
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.errors import StoreError
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from tests.support.live import PROMPT, FaultyConnector, connect_faulty_store
 from tests.support.ranks import make_settings
 from tests.unit.refusals import refuses

@@ -21,8 +21,8 @@ from kvledger.errors import ConfigError
 from kvledger.identity.namespace import namespace_facts
 from kvledger.keys import is_note, parse_key
 from kvledger.local_store.attachment import show_local_store
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.master_http import list_keys
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
 from tests.published.catalog import Deployment
 from tests.published.engine import Engine

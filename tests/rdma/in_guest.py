@@ -17,8 +17,8 @@ import torch
 
 from harness.ranks import BareRank
 from kvledger.keys import KeySpace
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.installed import master_binary
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.protocol import Job, Kind, Report, Result
 from kvledger.settings.loading import load_settings
 from kvledger.worker.selftest import check_round_trip

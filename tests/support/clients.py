@@ -4,9 +4,11 @@ Mooncake needs a second to close a client, and holds the interpreter lock meanwh
 """
 
 import contextlib
+import threading
 from collections import defaultdict
 
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.faults import Faults
+from kvledger.mooncake.native import MooncakeClient
 
 _IDLE = {}
 """By the master's address, and then by the settings that a client was made with."""
@@ -16,9 +18,7 @@ class _Lent(MooncakeClient):
     """Behaves as a new client. `close` ends its use, and gives the handle back."""
 
     def __init__(self, real, idle, name):
-        super().__init__(name=name)
-        own = {"name", "_changed", "_faults"}
-        vars(self).update({field: value for field, value in vars(real).items() if field not in own})
+        vars(self).update(vars(real), name=name, _changed=threading.Condition(), _faults=Faults(name))
         self._real, self._idle, self._registered = real, idle, set()
 
     def register(self, ptr, size):
@@ -31,11 +31,12 @@ class _Lent(MooncakeClient):
 
     def close(self, timeout_s):
         with self._changed:
-            was_open, self._closing = not self._closing, True
+            native, self._native = self._native, None
             is_idle = self._changed.wait_for(lambda: self._in_flight == 0, timeout_s)
-        if not is_idle:
-            super().close(0.0)
-        elif was_open:
+            if not is_idle:
+                self._native = native
+                super().close(0.0)
+        if is_idle and native is not None:
             for ptr in self._registered:
                 self._real.unregister(ptr)
             self._idle.append(self._real)

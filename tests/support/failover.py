@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from harness.cluster import Cluster
-from kvledger.mooncake.client import master_answers
+from kvledger.mooncake.host.addresses import master_answers
 from kvledger.mooncake.master_http import list_keys
 from tests.support.etcd import running_etcd
 from tests.support.live import PROMPT, live_engine

@@ -62,7 +62,7 @@ class Host:
 
 _AWAIT = """
 import sys, time
-from kvledger.mooncake.client import master_answers
+from kvledger.mooncake.host.addresses import master_answers
 deadline = time.monotonic() + 30
 while not master_answers(sys.argv[1], 1.0):
     if time.monotonic() > deadline:
@@ -73,7 +73,7 @@ _AWAIT_MEMORY = """
 import sys, time
 from kvledger.settings.loading import load_settings
 from kvledger.keys import KeySpace
-from kvledger.mooncake.client import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.selftest import self_test
 settings = load_settings({"master_server_address": sys.argv[1], "mode": "standalone-store"}, {})
 client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="await memory")

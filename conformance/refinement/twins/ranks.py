@@ -6,7 +6,7 @@ from typing import Any
 from conformance.refinement.adapter import LedgerAdapter
 from conformance.refinement.twins.patching import Patch, Swap, named_patch
 from conformance.refinement.world import State
-from kvledger.mooncake import client as mooncake_client
+from kvledger.mooncake import native
 from kvledger.protocol import Job, Kind, Ledger, RankLedger, Report, Result
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.side import RankSide, StepResults
@@ -130,7 +130,7 @@ def short_list_believed() -> Iterator[Swap]:
         del faults, highest
         return [*(answer or ()), *[success[operation]] * keys][:keys]
 
-    yield mooncake_client, "one_per_key", padded
+    yield native, "one_per_key", padded
 
 
 # -- loads ------------------------------------------------------------------

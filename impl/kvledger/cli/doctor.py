@@ -33,11 +33,11 @@ from kvledger.errors import ConfigError, KvledgerError
 from kvledger.identity import hash_seed
 from kvledger.keys import CHECKED, SEALED, KeySpace
 from kvledger.local_store.attachment import ensure_local_store
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.addresses import own_address
 from kvledger.mooncake.host.installed import check_direct, check_protocol, import_store, installed_distribution
 from kvledger.mooncake.host.memory import check_segment
 from kvledger.mooncake.host.transport import PEERMEM_REMEDY, check_transport, lacks_peermem
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings

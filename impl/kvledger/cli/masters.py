@@ -10,9 +10,10 @@ from kvledger.cli.common import error_console
 from kvledger.cli.stored_files import Files
 from kvledger.errors import StoreError
 from kvledger.local_store.attachment import find_local_store, show_local_store
-from kvledger.mooncake.client import MooncakeClient, split_address
+from kvledger.mooncake.host.addresses import split_address
 from kvledger.mooncake.master_http import join_address, list_keys
 from kvledger.mooncake.master_metrics import http_address
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import Settings
 
 

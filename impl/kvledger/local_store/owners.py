@@ -21,9 +21,11 @@ from pathlib import Path
 from kvledger.background import call_in_thread
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import memory_files
-from kvledger.mooncake.client import HEALTHY, HUGE_PAGES, MooncakeClient
+from kvledger.mooncake.client import HEALTHY
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT
 from kvledger.mooncake.loopback import listening_ports
+from kvledger.mooncake.native import MooncakeClient
+from kvledger.mooncake.native_setup import HUGE_PAGES
 from kvledger.mooncake.ssd_folder import SsdFolder
 from kvledger.settings.config import Settings
 from kvledger.times import CLOSE_S

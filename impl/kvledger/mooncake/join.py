@@ -6,8 +6,7 @@ from functools import partial
 from typing import Protocol
 
 from kvledger.errors import StoreError
-from kvledger.mooncake.client import StoreClient
-from kvledger.mooncake.foreign import completed
+from kvledger.mooncake.client import StoreClient, completed
 from kvledger.mooncake.host.addresses import check_master, master_answers
 from kvledger.mooncake.old_store import OldStore
 from kvledger.mooncake.replaceable import ReplaceableClient

@@ -1,7 +1,7 @@
 """The start-up self-test: one small object is put, asked for, read, compared and removed, before any request is served.
 
 A store whose master answers may still accept nothing, and a cache that never holds anything looks like a cold one. What
-is found here is found once per engine, with a remedy; what happens later is told by `observe/faults.py`.
+is found here is found once per engine, with a remedy; what happens later is told by `faults.py`.
 This test needs no KV cache, so `kvledger doctor` runs it too. `worker/selftest.py` tests the transfers of each rank.
 """
 

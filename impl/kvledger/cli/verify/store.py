@@ -21,11 +21,11 @@ from kvledger.disk.place import folder_path
 from kvledger.errors import StoreError
 from kvledger.keys import FORMATS
 from kvledger.local_store.attachment import ensure_local_store
-from kvledger.mooncake.client import MooncakeClient
 from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
 from kvledger.mooncake.master_metrics import EVICTS_FROM, http_address
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import EXTRA_CONFIG, Settings
 from kvledger.settings.secret_file import read_secrets
 
