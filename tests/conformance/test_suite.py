@@ -13,6 +13,7 @@ from kvledger_conformance.suite import report, runner, shrinking, targets
 from kvledger_conformance.suite.driver import Script, driving, replay
 from kvledger_conformance.suite.properties import Impossible
 from kvledger_conformance.suite.scenarios import SCENARIOS
+from tests.support.earlier import changed_fields
 from tests.support.processes import python
 
 LONG: Script = [
@@ -80,7 +81,7 @@ def test_report_of_a_broken_connector(no_pins, tmp_path, monkeypatch):
     assert "| `blocks-held-during-dma` | **broken** |" in page
     report.write_json(result, tmp_path / "result.json")
     stored = json.loads((tmp_path / "result.json").read_text())
-    assert {"property", "steps", "story"} <= set(stored["violations"][0])
+    assert changed_fields("kvledger-conformance run", stored) == set()
 
 
 def test_replay_file(no_pins, tmp_path, capsys):

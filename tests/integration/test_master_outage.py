@@ -94,7 +94,7 @@ def test_conversations_go_on_through_an_outage_and_a_third_engine_starts(cluster
     serve(engines[0], [old])
     with outage(cluster):
         begun = time.monotonic()
-        found, first_s = serve(engines[1], [old])
+        _, first_s = serve(engines[1], [old])
         assert first_s <= healthy_s + LOOKUP_TIMEOUT_S
         wait_until(lambda: time.monotonic() >= begun + NOTICED_S)
         hits = []
@@ -123,9 +123,6 @@ def test_conversations_go_on_through_an_outage_and_a_third_engine_starts(cluster
         wait_until(lambda engine=engine: uses_memory(engine, rng, Folder(tmp_path / "disk")), RECOVERED_S, 0.2)
         engine.assert_outputs()
     assert time.monotonic() - returned < RECOVERED_S
-    print(
-        f"{sum(hits)} of {len(hits)} turns hit; first request: {found} in {first_s:.2f} s; {time.monotonic() - returned:.0f} s"
-    )
 
 
 def test_a_clear_without_the_master_removes_the_files_and_says_that_it_has_failed(cluster, start, tmp_path):

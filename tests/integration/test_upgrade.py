@@ -1,20 +1,22 @@
-"""An upgrade keeps the cache: engines hit the objects that b7d0c5a (format 1) and 3b29f12 (format 2) have stored."""
+"""An upgrade keeps the cache: engines hit the objects and the files that earlier releases have stored."""
 
 import json
-import os
-import subprocess
-import sys
 from typing import Any
 
 import pytest
 
+from kvledger.disk.folder import Folder
+from kvledger.disk.limit import OWN_BYTES, cost
 from kvledger.keys import Heads, KeySpace
 from kvledger.protocol import Kind, Result
-from tests.support.earlier import unpack
+from kvledger_conformance.engine.compat import STATE
+from tests.support.earlier import run_with
+from tests.support.fleets import ALL_HIT, NO_HIT, serve_all
 from tests.support.formats import writing_format_1
 from tests.support.live import live_engine
 from tests.support.ranks import job, same_block
 from tests.support.releases import until
+from tests.support.secret_files import FIRST, write_secrets
 
 FORMAT_1, FORMAT_2 = "b7d0c5a", "3b29f12"
 PROMPT = list(range(100, 117))
@@ -49,9 +51,7 @@ for name, (facts, _) in ast.literal_eval(sys.argv[2]).items():
 
 def fill(store, commit, engines, old):
     """Let the code of that commit store the prompt."""
-    unpack(commit, old)
-    command = [sys.executable, "-c", OLD_ENGINES, store.master_address, repr(engines), json.dumps(PROMPT)]
-    subprocess.run(command, cwd=old, env=os.environ | {"PYTHONPATH": "impl:conformance:."}, check=True, timeout=600)
+    run_with(commit, old, "-c", OLD_ENGINES, store.master_address, repr(engines), json.dumps(PROMPT))
     return store
 
 
@@ -128,10 +128,60 @@ def test_a_rank_of_0_2_and_a_rank_that_copies_in_one_pass_hit_each_others_object
     rank = make_rank(KeySpace(namespace="both", heads=Heads(2, 1)), seed=1)
     assert rank.threads.save.context.objects.one_pass
     assert rank.run(job(1, Kind.STORE, [0, 1], [0, 1]))[0].result is Result.DONE
-    unpack("1a1d6a3", tmp_path)
-    command = [sys.executable, "-c", RANK_OF_0_2, store.master_address]
-    subprocess.run(
-        command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": "impl:conformance:."}, check=True, timeout=300
-    )
+    run_with("1a1d6a3", tmp_path, "-c", RANK_OF_0_2, store.master_address)
     assert rank.run(job(2, Kind.LOAD, [8, 9], [2, 3]))[0].result is Result.DONE
     assert same_block(rank, 9, rank, 3)
+
+
+OF_0_4: dict[str, dict[str, Any]] = {
+    "plain": {},
+    "compressed": {"compression": "zstd"},
+    "sealed": {"secret_file": True},
+    "sealed and compressed": {"secret_file": True, "compression": "zstd"},
+    "sealed, two ranks": {"secret_file": True, "ranks": 2, "heads": 4},
+    "window and state": {"windows": (None, 6, STATE)},
+}
+ENGINES_OF_0_4 = """
+import ast, sys, types
+from tests.support.fleets import serve_all
+from tests.support.live import live_engine
+store = types.SimpleNamespace(master_address=sys.argv[1])
+for facts, hits in ast.literal_eval(sys.argv[2]):
+    with live_engine(store, **facts) as engine:
+        assert serve_all(engine) == hits, facts
+"""
+
+
+def forget(engine):
+    """Empty the store's memory of this engine's objects, so that the next hit must come from the folder."""
+    assert engine.clients["rank0"]._inner.remove_by_prefix(engine.connector.scheduler_side.keys.prefix(), force=True)
+    assert engine.stored_keys() == []
+
+
+@until(36)  # 0.4.0 refuses later releases
+def test_0_4_and_today_hit_each_others_objects_and_files(store, tmp_path, tmp_path_factory):
+    """Today's engines write first, so 0.4.0 finds today's longer file `usage` in the folder."""
+    folder, secret = Folder(tmp_path / "disk"), write_secrets(tmp_path / "secret", FIRST)
+
+    def facts(writer, name):
+        common = {"cache_prefix": f"{writer} {name}", "num_blocks": 257, "disk_dir": str(folder.root)}
+        return common | OF_0_4[name] | ({"secret_file": secret} if "secret_file" in OF_0_4[name] else {})
+
+    for name in ("plain", "sealed"):
+        with live_engine(store, **facts("today", name)) as engine:
+            assert serve_all(engine) == NO_HIT
+            forget(engine)
+    before = folder.figures()
+    work = [(facts("today", name), ALL_HIT) for name in ("plain", "sealed")]
+    work += [(facts("0.4", name), NO_HIT) for name in OF_0_4]
+    run_with("e2db1c6", tmp_path_factory.mktemp("old"), "-c", ENGINES_OF_0_4, store.master_address, repr(work))
+    after = folder.figures()
+    assert after.used_bytes == OWN_BYTES + sum(cost(entry.size) for entry in folder.entries()) > before.used_bytes
+    assert after.written_bytes == before.written_bytes > 0
+
+    for name in OF_0_4:
+        with live_engine(store, **facts("0.4", name) | {"disk_dir": None}) as engine:
+            assert serve_all(engine) == ALL_HIT, name
+            forget(engine)
+        with live_engine(store, **facts("0.4", name)) as engine:
+            assert serve_all(engine) == ALL_HIT, name

@@ -1,18 +1,21 @@
-"""The earlier releases, and how the parameters of an interface are written down and compared.
+"""The earlier releases, and how their parameters and their JSON are written down and compared.
 
 For a new release, put the output of `python -m tests.support.earlier` into its `promises-COMMIT.json` as "calls".
+Put the `json_types` of what its commands print there as "json".
 """
 
 import enum
 import importlib
 import inspect
 import json
+import os
 import subprocess
+import sys
 from pathlib import Path
 
 from tests.support.programs import missing
 
-RELEASES = ("b7d0c5a", "3b29f12", "1a1d6a3", "a9fd6cd")
+RELEASES = ("b7d0c5a", "3b29f12", "1a1d6a3", "a9fd6cd", "e2db1c6")
 PUBLIC_MODULES = (
     "kvledger",
     "kvledger.assembly",
@@ -28,6 +31,10 @@ PUBLIC_MODULES = (
 P = inspect.Parameter
 
 
+def promises_of(commit):
+    return json.loads((Path(__file__).parents[1] / "unit" / f"promises-{commit}.json").read_bytes())
+
+
 def unpack(commit, folder):
     """Put the files of that commit into the folder."""
     archive = subprocess.run(
@@ -36,6 +43,43 @@ def unpack(commit, folder):
     if archive.returncode:
         missing(f"this checkout does not have commit {commit}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+
+
+def run_with(commit, folder, *arguments):
+    """Run Python with the code and the test helpers of that commit, which are put into the folder."""
+    unpack(commit, folder)
+    environment = os.environ | {"PYTHONPATH": "impl:conformance:."}
+    subprocess.run([sys.executable, *arguments], cwd=folder, env=environment, check=True, timeout=600)
+
+
+def json_types(value, path=""):
+    """The type of each field, as a set of words such as ".namespaces[].bytes:int"."""
+    found = {f"{path}:{type(value).__name__}"}
+    if isinstance(value, dict):
+        return found.union(*(json_types(one, f"{path}.{name}") for name, one in value.items()))
+    if isinstance(value, list):
+        return found.union(*(json_types(one, f"{path}[]") for one in value))
+    return found
+
+
+def changed_fields(case, value):
+    """The fields that are gone, or have a new type, since a release has printed this case. A null may get a value."""
+    promised = [words for commit in RELEASES if (words := promises_of(commit).get("json", {}).get(case))]
+    assert promised, f"no release lists {case!r}"
+    today, changed = _by_field(json_types(value)), set()
+    for words in promised:
+        for field, types in _by_field(words.split()).items():
+            if field not in today or not (today[field] <= types or types == {"NoneType"}):
+                changed.add(field)
+    return changed
+
+
+def _by_field(words):
+    types = {}
+    for word in words:
+        field, _, kind = word.rpartition(":")
+        types.setdefault(field, set()).add(kind)
+    return types
 
 
 def parameters(value):

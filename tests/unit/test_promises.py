@@ -32,7 +32,7 @@ from kvledger.protocol import Job, Kind
 from kvledger.scheduler.request_options import what_is_wrong
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
-from tests.support.earlier import PUBLIC_MODULES, RELEASES, accepts, interface
+from tests.support.earlier import PUBLIC_MODULES, RELEASES, accepts, changed_fields, interface, promises_of
 from tests.support.ledgers import make_ledger
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -44,9 +44,7 @@ def merged(first: Any, later: Any) -> Any:
     return first + later if isinstance(first, list) else later
 
 
-BY_RELEASE = {
-    commit: json.loads(Path(__file__).with_name(f"promises-{commit}.json").read_bytes()) for commit in RELEASES
-}
+BY_RELEASE = {commit: promises_of(commit) for commit in RELEASES}
 PROMISED = functools.reduce(merged, BY_RELEASE.values())
 IMPLEMENTED_BY_PROGRAMS = ("StoreClient", "ConnectStore", "Fence")
 MASTER = {"master_server_address": "10.0.0.7:50051"}
@@ -133,6 +131,21 @@ def test_each_public_call_takes_the_arguments_of_a_release(commit) -> None:
 )
 def test_the_comparison_of_parameters(today, fits) -> None:
     assert accepts(today, "a, b=, *, c") == fits
+
+
+def test_each_json_of_a_command_has_its_fields_listed():
+    """`./dev` is left out: its JSON files are the results of the project's own checks."""
+    with_json = {command for command, options in PROMISED["commands"].items() if "--json" in options}
+    listed = {case.partition(",")[0] for case in PROMISED["json"]}
+    assert listed == {command for command in with_json if not command.startswith("./dev")}
+
+
+@pytest.mark.parametrize(
+    ("today", "changed"),
+    [({"running": True, "new": 1}, set()), ({"running": None}, {".running"}), ({}, {".running"})],
+)
+def test_the_comparison_of_json(today, changed) -> None:
+    assert changed_fields("kvledger store show, no store", today) == changed
 
 
 def test_a_newer_method_of_the_store_client_has_a_body() -> None:

@@ -69,7 +69,7 @@ class Report:
             "tiers": self.tiers,
             "noise": noise(self.trials) if self.trials else None,
             "tolerance": tolerance(self.trials) if self.trials else None,
-            "prompts": [_as_json(result) for result in self.results()],
+            "prompts": list(map(_as_json, self.results(), self.trials)),
             "faults": self.faults,
             "warnings": self.warnings,
             "log": self.log and str(self.log),
@@ -102,9 +102,11 @@ class Report:
         console.print(f"{verdict.value.upper()}: {reason}", style=_COLOURS[verdict])
 
 
-def _as_json(result: Result) -> dict[str, Any]:
-    # Programs for 0.4.0 read the last field. It was the figure of a control, which the exact comparison does not need.
-    return dataclasses.asdict(result) | {"verdict": result.verdict.value, "difference_of_other_prefix": None}
+def _as_json(result: Result, trial: Trial) -> dict[str, Any]:
+    # Programs for 0.4.0 need a number in the first field, also for a conversation, whose earlier turns are hits.
+    # The second field was the figure of a control, which the exact comparison does not need.
+    of_0_4_0 = {"computed_s": trial.computed.first_token_s, "difference_of_other_prefix": None}
+    return dataclasses.asdict(result) | {"verdict": result.verdict.value} | of_0_4_0
 
 
 def _table(results: list[Result], *, has_disk: bool) -> Table:

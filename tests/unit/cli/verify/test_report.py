@@ -3,14 +3,17 @@
 import dataclasses
 import json
 import random
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 from kvledger.cli.verify.engine import IMPOSSIBLE, cause_in
 from kvledger.cli.verify.hashes import Layer
+from kvledger.cli.verify.prompts import Shape
 from kvledger.cli.verify.report import Report
 from kvledger.cli.verify.verdict import DISK, MEMORY, Answer, Trial, distance
+from tests.support.earlier import changed_fields
 
 PROMPT, HIT = 99, 96
 
@@ -118,12 +121,13 @@ def test_wrong_bytes_from_the_disk_fail_although_the_memory_gave_no_hit(capsys):
 
 
 def test_the_json_has_the_fields_of_0_4_0():
-    report = Report(trials=[trial()]).as_json()
-    of_report = "verdict reason store engine noise tolerance prompts faults warnings log"
-    of_prompt = """name engine prompt_tokens verdict reason hit_tokens computed_s own_hit_s store_hit_s same_tokens
-        difference difference_of_other_prefix"""
-    assert set(report) >= set(of_report.split())
-    assert set(report["prompts"][0]) >= set(of_prompt.split())
+    """The second trial is a conversation: vLLM's own cache has its earlier turns."""
+    sizes = {"block": 16, "hit_unit": 16, "max_model_len": 99, "step_tokens": 99, "vocabulary": 100, "block_bytes": 64}
+    shape = Shape(windows=[8], has_state=False, has_draft=False, replay_tokens=0, **sizes)
+    trials = [trial(), trial(computed=answer(own=32))]
+    report = Report(store="a store", shape=shape, trials=trials, warnings=["a warning"], log=Path("log"))
+    # 0.4.0 also gave null there if no hit came. The changelog says that it always is null now.
+    assert changed_fields("kvledger verify", report.as_json()) == {".prompts[].difference_of_other_prefix"}
 
 
 PROVES_NOTHING = {
