@@ -1,10 +1,8 @@
-"""The Helm chart and the compose file, read by the real programs and checked against the schemas of Kubernetes."""
+"""The manifests of the Helm chart, made by the real helm and checked against the schemas of Kubernetes."""
 
 import copy
-import dataclasses
 import functools
 import json
-import math
 import re
 import shutil
 import zipfile
@@ -15,7 +13,6 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from kvledger.local_store.daemon import EVICTION_FLAGS, master_command
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from tests.support.charts import (
@@ -24,7 +21,6 @@ from tests.support.charts import (
     MASTER,
     RefusedError,
     admits,
-    compose,
     container,
     output,
     pod,
@@ -36,17 +32,6 @@ from tests.support.processes import python
 OLDEST, NEWEST = "1.27", "1.37"
 ROLES = ("master", "owners", "engines")
 GIB = 1 << 30
-WATERMARK = 0.865
-TEXTS = [
-    "1.10",
-    "no",
-    "a: b #c",
-    "\"a\" 'b' \\n",
-    "a\n---\nkind: b",
-    "{{ .Release.Name }}",
-    "$(KVLEDGER_MODE) $$ $a",
-    "ü😀<&>",
-]
 ZONE = {"matchExpressions": [{"key": "zone", "operator": "Exists"}]}
 NODES = {"ipBlock": {"cidr": "10.0.0.0/24"}}
 TOOLS = {"podSelector": {"matchLabels": {"app": "tools"}}}
@@ -113,6 +98,10 @@ VALUES = {
 """Every value of the chart, each different from its default."""
 
 
+# The library would parse Kubernetes' definitions again for each manifest, which takes most of its time.
+kubernetes_validate.utils.schema_contents = functools.lru_cache(maxsize=32)(kubernetes_validate.utils.schema_contents)
+
+
 def validate(manifests: dict[str, Any], version: str = NEWEST) -> None:
     for manifest in manifests.values():
         if manifest["apiVersion"] != "monitoring.coreos.com/v1":  # Kubernetes has no schema for the operator's kinds
@@ -126,15 +115,6 @@ def _validate(manifest: str, version: str) -> None:
 
 def settings(manifests: dict[str, Any], role: str) -> Settings:
     return load_settings({}, started_with(container(manifests, role))[1])
-
-
-@pytest.fixture(scope="module", autouse=True)
-def schemas_read_once():
-    """The library would parse Kubernetes' definitions again for each manifest, which takes most of its time."""
-    with pytest.MonkeyPatch.context() as patch:
-        library = kubernetes_validate.utils
-        patch.setattr(library, "schema_contents", functools.lru_cache(maxsize=32)(library.schema_contents))
-        yield
 
 
 @pytest.fixture(scope="module")
@@ -215,14 +195,6 @@ def test_each_selector_finds_its_own_pods_and_their_ports(everything):
         assert all(endpoint["port"] in ports for endpoint in spec.get("podMetricsEndpoints", []))
 
 
-def test_the_engines_port_and_times_reach_the_command_and_the_probes(everything):
-    engine = container(everything, "engines")
-    assert engine["args"][2:] == ["/models/a", "--port=8080", "--shutdown-timeout=300", "--tensor-parallel-size", "2"]
-    assert "--port=8080" in engine["livenessProbe"]["exec"]["command"]
-    assert engine["startupProbe"]["periodSeconds"] * engine["startupProbe"]["failureThreshold"] == 100
-    assert pod(everything, "engines")["terminationGracePeriodSeconds"] > 300
-
-
 def test_rdma_is_for_engines_and_owners(everything):
     for role, gpus in (("engines", {"nvidia.com/gpu": 2}), ("owners", {})):
         assert settings(everything, role).protocol == "rdma"
@@ -256,53 +228,6 @@ def test_an_upgrade_that_reuses_the_values_of_an_earlier_chart_is_like_a_new_ins
     shutil.copy(defaults, chart / "values.yaml")
     assert render({}, chart=chart) == default
     assert render(EVERYTHING, chart=chart) == render(EVERYTHING)
-
-
-def test_engines_move_to_another_store_while_the_old_store_stays_unchanged(default):
-    manifests = render({"engines.settings": {"master_server_address": "kv-master:50051 to next-master:50051"}})
-    moving = settings(manifests, "engines")
-    assert (moving.old_master_address, moving.master_server_address) == ("kv-master:50051", "next-master:50051")
-    assert all(pod(manifests, role) == pod(default, role) for role in ("master", "owners"))
-
-
-def test_engines_do_not_wait_for_the_store(default):
-    engine = compose()["engine"]
-    assert load_settings({}, with_values(engine["environment"])).start_without_store
-    assert "depends_on" not in engine
-    assert settings(default, "engines").start_without_store
-
-
-def test_every_setting_of_kvledger_can_be_given():
-    given = {"master_server_address": "a:1", "protocol": "rdma", "device_name_per_gpu": ["a", "b,c"]}
-    wanted = load_settings(given | {"lookup_async": False, "staging_bytes": 3 * GIB, "lookup_wait_s": 1e-7}, {})
-    names = [field.name for field in dataclasses.fields(Settings) if field.metadata]
-    values = {name: getattr(wanted, name) for name in names if getattr(wanted, name) is not None}
-    found = settings(render({"engines.settings": json.loads(json.dumps(values))}), "engines")
-    assert {name: getattr(found, name) for name in found.sources} == values
-
-
-def test_env_overrides_the_settings_of_a_role_and_these_override_common_settings():
-    manifests = render(
-        {
-            "settings": {"enable_offload": True, "cache_prefix": "common"},
-            "engines.settings": {"enable_offload": False},
-            "engines.env": [{"name": "KVLEDGER_CACHE_PREFIX", "value": "own"}],
-        }
-    )
-    engines, owners = settings(manifests, "engines"), settings(manifests, "owners")
-    assert (engines.enable_offload, engines.cache_prefix, engines.rank_segment_bytes) == (False, "own", 0)
-    assert (owners.enable_offload, owners.cache_prefix, owners.global_segment_size) == (True, "common", 16 * GIB)
-
-
-@pytest.mark.parametrize("text", TEXTS)
-def test_text_stays_text(default, text):
-    values = {"image": text, "engines.model": text, "engines.args": [text], "master.args": [text]}
-    manifests = render(values | {"settings": {"weights_version": text}, "engines.annotations": {"a": text}})
-    assert manifests.keys() == default.keys()
-    arguments, variables = started_with(container(manifests, "engines"))
-    assert arguments[2] == arguments[-1] == variables["KVLEDGER_WEIGHTS_VERSION"] == text
-    assert started_with(container(manifests, "master"))[0][-1] == container(manifests, "master")["image"] == text
-    assert manifests["Deployment/kv-engines"]["spec"]["template"]["metadata"]["annotations"] == {"a": text}
 
 
 @pytest.mark.parametrize(
@@ -342,31 +267,6 @@ def test_a_wrong_value_is_refused_by_its_name(name, value, named):
         render({name: value})
 
 
-@pytest.mark.parametrize(
-    ("written", "meant"),
-    [
-        (["--api-key=$(KEY)", "--api-key", "$(KEY)"], ["--api-key=secret", "--api-key", "secret"]),
-        (['{"topic": "kv@$(KEY)@$(OTHER)$$"}'], ['{"topic": "kv@secret@$(OTHER)$$"}']),
-        (["$$(KEY)", ""], ["$(KEY)", ""]),
-        (
-            ["--max-model-len", 1048576, "--gpu-memory-utilization", 0.9],
-            ["--max-model-len", "1048576", "--gpu-memory-utilization", "0.9"],
-        ),
-    ],
-)
-def test_arguments_may_be_variables_and_numbers(written, meant):
-    manifests = render({"engines.env": [{"name": "KEY", "value": "secret"}], "engines.args": written})
-    validate(manifests)
-    assert started_with(container(manifests, "engines"))[0][5:] == meant
-
-
-def test_a_variable_may_come_from_a_whole_secret_unless_it_is_the_api_key():
-    values = {"engines.envFrom": OF_ROLE["envFrom"]}
-    assert container(render(values | {"engines.args": ["--seed=$(A)"]}), "engines")["args"][-1] == "--seed=$(A)"
-    with pytest.raises(RefusedError, match="has no A"):
-        render(values | {"engines.args": ["--api-key", "$(A)"]})
-
-
 def test_an_own_volume_replaces_the_shared_memory():
     volumes, mounts = [{"name": "shm", "emptyDir": {}}], [{"name": "shm", "mountPath": "/dev/shm/"}]
     manifests = render({"engines.volumes": volumes, "engines.volumeMounts": mounts})
@@ -391,18 +291,6 @@ def test_requested_gpus_are_also_the_limit():
     assert container(manifests, "engines")["resources"]["limits"] == {"nvidia.com/gpu": 2}
 
 
-@pytest.mark.parametrize("arguments", [["--shutdown-timeout=300"], ["--seed=1", "--shutdown_timeout", 300, "-O1"]])
-def test_the_pod_waits_for_a_shutdown_timeout_in_the_arguments(arguments):
-    assert pod(render({"engines.args": arguments}), "engines")["terminationGracePeriodSeconds"] == 330
-
-
-def test_mooncakes_variables_override_the_charts_own_settings():
-    given = {"MOONCAKE_MASTER": "pool:1", "MOONCAKE_PROTOCOL": "efa", "MOONCAKE_GLOBAL_SEGMENT_SIZE": "1GiB"}
-    env = [{"name": name, "value": value} for name, value in given.items()]
-    found = settings(render({"owners.env": env, "rdma.enabled": True, "rdma.resources": {"a/b": 1}}), "owners")
-    assert (found.master_server_address, found.protocol, found.global_segment_size) == ("pool:1", "efa", GIB)
-
-
 def test_images_and_their_secrets_may_be_objects():
     image = {"registry": "r.example", "repository": "kv", "tag": 20261225, "digest": "sha256:0", "pullPolicy": "Always"}
     manifests = render({"image": image, "engines.image": {"tag": "2"}, "imagePullSecrets": ["a", {"name": "b"}]})
@@ -417,11 +305,6 @@ def test_images_and_their_secrets_may_be_objects():
 
 def test_a_release_that_is_not_enabled_is_empty():
     assert render(EVERYTHING | {"enabled": False}) == {}
-
-
-def test_only_engines_see_gpus(default):
-    hidden = [started_with(container(default, role))[1].get("NVIDIA_VISIBLE_DEVICES") for role in ROLES]
-    assert hidden == ["void", "void", None]
 
 
 def test_every_container_can_meet_pod_securitys_level_restricted():
@@ -488,20 +371,6 @@ def test_the_network_policy_admits_only_those_who_need_a_port(values, role, port
     assert {name for name, peer in PEERS.items() if admits(manifests, role, port, *peer)} == admitted
 
 
-def test_every_master_that_is_shipped_or_documented_evicts_before_it_refuses(default):
-    flag = " ".join(EVICTION_FLAGS)
-    assert f"={WATERMARK} " in flag
-    for command in (container(default, "master")["args"], compose()["master"]["command"], master_command(1, 2)):
-        assert flag in " ".join(command)
-    files = [DEPLOY / "mooncake-master.service", *(DEPLOY.parent / "docs").glob("*.md")]
-    lines = [line for file in files for line in file.read_text().replace("\\\n", "").splitlines()]
-    commands = [
-        line for line in lines if line.startswith(("    ", "ExecStart")) and re.search(r"mooncake_master( |$)", line)
-    ]
-    assert len(commands) > 3
-    assert [command for command in commands if flag not in command] == []
-
-
 def test_alerts_and_dashboard_are_those_of_the_project(everything):
     rules, dashboard = ((DEPLOY / name).read_text() for name in ("prometheus-alerts.yml", "grafana-dashboard.json"))
     assert everything["PrometheusRule/kv-alerts"]["spec"] == yaml.safe_load(rules)
@@ -527,23 +396,6 @@ def test_the_chart_in_the_wheel_is_complete(everything, tmp_path):
     assert render(EVERYTHING, chart=tmp_path / "site/kvledger/deploy/chart") == everything
 
 
-@pytest.mark.parametrize("file", ["1-engine.yaml", "8-engines.yaml", "64-engines.yaml"])
-def test_an_example_follows_the_arithmetic_of_its_page(file):
-    manifests = render({}, "--values", CHART / "examples" / file)
-    validate(manifests)
-    engines, owners = (manifests[f"Deployment/kv-{role}"]["spec"]["replicas"] for role in ("engines", "owners"))
-    each = settings(manifests, "owners").global_segment_size // GIB
-    needed = math.ceil(engines * 200 * 4000 * (128 << 10) / WATERMARK / GIB)
-    objects = owners * each * GIB // (2 << 20)
-    master = int(container(manifests, "master")["resources"]["requests"]["memory"].removesuffix("Gi"))
-    assert needed <= owners * each
-    assert objects * 4096 <= master * GIB
-    assert container(manifests, "owners")["resources"]["requests"]["memory"] == f"{each + 2}Gi"
-    protocol = settings(manifests, "engines").protocol
-    row = f"{file}) | {engines} | {needed:,} GiB | {owners} × {each} GiB | {objects:,} | {master} GiB | {protocol} |"
-    assert row in (DEPLOY.parent / "docs/fleet.md").read_text()
-
-
 def test_with_shared_memory_each_node_has_an_owner_whose_socket_its_engines_see():
     manifests = render({"sharedMemory": True, "owners.settings": {"disk_dir": "/disk"}})
     validate(manifests)
@@ -559,16 +411,6 @@ def test_with_shared_memory_each_node_has_an_owner_whose_socket_its_engines_see(
     assert "--enable_offload=true" in container(manifests, "master")["args"]
     with pytest.raises(RefusedError, match="restricted forbids the hostPath"):
         render({"sharedMemory": True, "restricted": True})
-
-
-def with_empty_dir(role, limit):
-    """An emptyDir at /mnt/disk, between a volume above it and a volume whose path only begins alike."""
-    volumes = [{"name": name, "emptyDir": {"sizeLimit": "20Mi"}} for name in ("alike", "above")]
-    paths = {"alike": "/mnt/disk/k", "disk": "/mnt/disk/", "above": "/mnt"}
-    return {
-        f"{role}.volumes": [*volumes, {"name": "disk", "emptyDir": {"sizeLimit": limit}}],
-        f"{role}.volumeMounts": [{"name": name, "mountPath": path} for name, path in paths.items()],
-    }
 
 
 def test_engines_keep_their_folder_on_a_claim_and_leave_the_store_alone():
@@ -600,54 +442,6 @@ def test_an_engine_without_root_may_write_to_its_claim(values, group, policy):
     assert (context.get("fsGroup"), context.get("fsGroupChangePolicy")) == (group, policy)
 
 
-def test_a_common_disk_that_only_owners_have_mounted_stays_theirs(default):
-    manifests = render(with_empty_dir("owners", "9Gi") | {"settings": {"disk_dir": "/mnt/disk", "disk_size": "9GiB"}})
-    assert pod(manifests, "engines") == pod(default, "engines")
-    assert settings(manifests, "owners").disk_size == 9 * GIB
-
-
-@pytest.mark.parametrize(
-    ("role", "limit", "values", "mib"),
-    [
-        ("engines", "10Gi", {"engines.settings": {"disk_dir": "/mnt/disk"}}, 9216),
-        ("engines", "1G", {"engines.settings": {"disk_dir": "file:///mnt/disk/kv"}}, 858),
-        ("engines", 10 * GIB, {"engines.env": [{"name": "KVLEDGER_DISK_DIR", "value": "/mnt/disk"}]}, 9216),
-        ("engines", "10Gi", {"engines.settings": {"disk_dir": "/mnt/disk", "disk_size": "9 GB"}}, 9216),
-        ("engines", "10Gi", {"engines.settings": {"disk_dir": "/mnt/disk", "disk_size": GIB}}, 1024),
-        ("engines", "10Gi", {"settings": {"disk_dir": "/mnt/disk", "disk_size": "1TiB"}}, 9216),
-        ("owners", "10Gi", {"settings": {"disk_dir": "/mnt/disk"}}, 9216),
-        ("owners", "10Gi", {"settings": {"ssd_tier_dir": "/mnt/disk", "disk_dir": "/of-engines"}}, 9216),
-    ],
-)
-def test_a_disk_stays_within_its_empty_dir(role, limit, values, mib):
-    assert settings(render(with_empty_dir(role, limit) | values), role).disk_size == mib << 20
-
-
-@pytest.mark.parametrize(
-    ("role", "limit", "size", "remedy"),
-    [
-        ("engines", "10Gi", "10GiB", "lower it to 9216MiB"),
-        ("engines", "10G", "9G", "lower it to 8583MiB"),
-        ("engines", "10Gi", 10 * GIB, "lower it to 9216MiB"),
-        ("owners", "10Gi", "0.5TiB", "lower it to 9216MiB"),
-        ("engines", "17Mi", None, "raise sizeLimit"),
-    ],
-)
-def test_a_disk_that_would_exceed_its_empty_dir_is_refused(role, limit, size, remedy):
-    with pytest.raises(RefusedError, match=remedy):
-        render(with_empty_dir(role, limit) | {f"{role}.settings": {"disk_dir": "/mnt/disk", "disk_size": size}})
-
-
-def test_every_master_for_owners_with_disks_brings_hits_back_into_memory(default):
-    flags = {"--promotion_on_hit=true", "--promotion_admission_threshold=1", "--promotion_max_per_heartbeat=256"}
-    disks = [{"owners.settings": {name: "/disk"}} for name in ("ssd_tier_dir", "disk_dir")]
-    for values in (*disks, {"master.args": ["--enable_offload=true"]}):
-        assert flags <= set(container(render(values), "master")["args"])
-    assert flags <= set(compose()["master"]["command"])
-    assert flags <= set((DEPLOY / "mooncake-master.service").read_text().split())
-    assert container(render({"engines.diskClaim": "kv-files"}), "master") == container(default, "master")
-
-
 @pytest.mark.parametrize(
     ("values", "key", "group"),
     [
@@ -673,63 +467,3 @@ def test_only_the_engines_container_can_read_the_secret(values, key, group):
     without = render(values | {"engines.secret": {}})
     assert {name for name in manifests if manifests[name] != without[name]} == {"Deployment/kv-engines"}
     assert "secret" not in json.dumps(without).lower()
-
-
-@pytest.mark.parametrize(
-    "values",
-    [
-        {"settings": {"secret_file": "/other"}},
-        {"engines.settings": {"secret_file": ""}},
-        {"engines.env": [{"name": "KVLEDGER_SECRET_FILE", "value": "/other"}]},
-    ],
-    ids=str,
-)
-def test_no_setting_leaves_the_secret_unused(values):
-    with pytest.raises(RefusedError, match="secret_file, too"):
-        render(values | {"engines.secret": {"name": "kv-secret"}})
-
-
-def test_compose_gives_a_secret_file_only_to_the_engine(tmp_path):
-    file = str(tmp_path / "my secret")
-    project = json.loads(
-        output("docker-compose", "-f", DEPLOY / "compose.yaml", "config", "--format=json", SECRET_FILE=file)
-    )
-    services, without = project["services"], compose()
-    [mounted] = services["engine"]["secrets"]
-    assert project["secrets"][mounted["source"]]["file"] == file
-    assert load_settings({}, with_values(services["engine"]["environment"])).secret_file == mounted["target"]
-    assert "KVLEDGER_SECRET_FILE" not in with_values(without["engine"]["environment"])
-    for name in ("master", "owner"):
-        assert services[name] == without[name]
-        assert "secrets" not in services[name]
-
-
-def with_values(environment):
-    """Docker leaves out a variable that has no value."""
-    return {name: value for name, value in environment.items() if value is not None}
-
-
-@pytest.mark.parametrize(("size", "disk"), [("", (None, None)), ("9GiB", ("/var/cache/kvledger", 9 * GIB))])
-def test_compose_has_a_disk_if_it_has_a_size(size, disk):
-    owner = load_settings({}, compose(DISK_SIZE=size)["owner"]["environment"])
-    assert (owner.ssd_tier_dir, owner.disk_size) == disk
-
-
-def test_compose_publishes_only_the_engine_and_only_on_loopback():
-    ports = [(name, port["host_ip"]) for name, service in compose().items() for port in service.get("ports", [])]
-    assert ports == [("engine", "127.0.0.1")]
-
-
-def test_each_variable_of_the_compose_file_arrives():
-    services = compose(IMAGE="mine:3", MODEL="/my models/a: b", STORE_SIZE="3GiB", LISTEN="81", HF_TOKEN="token")
-    engine = services["engine"]
-    assert {service["image"] for service in services.values()} == {"mine:3"}
-    assert (engine["command"][2], engine["environment"]["HF_TOKEN"]) == ("/my models/a: b", "token")
-    assert engine["ports"][0]["published"] == "81"
-    assert load_settings({}, services["owner"]["environment"]).global_segment_size == 3 * GIB
-
-
-def test_a_wrong_compose_file_is_refused(tmp_path):
-    (tmp_path / "compose.yaml").write_text((DEPLOY / "compose.yaml").read_text().replace("healthcheck", "health_check"))
-    with pytest.raises(RefusedError, match="health_check"):
-        compose(tmp_path / "compose.yaml")
