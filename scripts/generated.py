@@ -11,7 +11,7 @@ import json
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from kvledger.observe.metrics import METRICS
 from kvledger.protocol import LOAD_LIFE, RANK_LIFE, Life, Load
@@ -67,7 +67,6 @@ def metrics_table() -> str:
 
 
 HEADLINES = {
-    "first token of a hit of 8,192 tokens, real engine": "first token of a store hit, 8,192 tokens, TP 1",
     "16 clients, 3 of 4 prompts stored, simulated model": "busy engine: requests",
     "the same, first token at the 99th percentile": "busy engine: first token, 99th percentile",
     "one long hit": "defaults, blocks of 2,048 KiB: one long hit",
@@ -77,14 +76,45 @@ HEADLINES = {
     "one long hit from a store on TCP": "remote store, blocks of 2,048 KiB: one long hit",
 }
 """The rows of the README's table, and the measures of `./dev bench` that they show."""
+CHAT_MODELS = ("llama", "kimi-k3")
+"""A model with full attention, and a model with recurrent state."""
+CHAT_COLUMNS = ("in-tree, memory", "kvledger, memory", "perfect cache, no states")
+
+
+def published(kind: str, name: str, benchmark: str = "") -> dict[str, Any]:
+    """One of the "measures" or "curves" in bench/results, or in a benchmark's own subfolder."""
+    result = json.loads((ROOT / "bench/results" / benchmark / "result.json").read_text(encoding="utf-8"))
+    by_name: dict[str, dict[str, Any]] = {one["name"]: one for one in result[kind]}
+    return by_name[name]
+
+
+def chats_table() -> str:
+    """The share of prompt tokens that the published replay has computed with its largest stores."""
+    lines = ["| model, size of the store | in-tree | kvledger | a perfect cache |", "| --- | ---: | ---: | ---: |"]
+    for name in CHAT_MODELS:
+        curve = published("curves", name, "replay")
+        model = curve["x_name"].partition(":")[0]
+        shares = [f"{curve['series'][column][-1]:.1f} %" for column in CHAT_COLUMNS]
+        lines.append(f"| {model}, {curve['x'][-1]:,.0f} GiB | {' | '.join(shares)} |")
+    return "\n".join(lines) + "\n"
+
+
+def first_token_table() -> str:
+    """The published time to the first token of a stored prompt, beside the time to compute that prompt."""
+    measure = published("measures", "first token of a store hit, 8,192 tokens, TP 1")
+    times = [f"{measure[side]:,.0f} ms" for side in ("raw", "in_tree", "kvledger")]
+    return (
+        "| | computed | hit, in-tree | hit, kvledger |\n"
+        "| --- | ---: | ---: | ---: |\n"
+        f"| first token of 8,192 prompt tokens | {' | '.join(times)} |\n"
+    )
 
 
 def speed_table() -> str:
     """The published medians, and the worst repetition's ratio."""
-    measures = json.loads((ROOT / "bench/results/result.json").read_text(encoding="utf-8"))["measures"]
     lines = ["| | in-tree | kvledger | ratio | ratio of the worst round |", "| --- | ---: | ---: | ---: | ---: |"]
     for title, name in HEADLINES.items():
-        one = next(measure for measure in measures if measure["name"] == name)
+        one = published("measures", name)
         unit = "requests/s" if one["unit"] == "1/s" else one["unit"]
         figures = [f"{one[side]:,.{0 if unit == 'ms' else 1}f} {unit}" for side in ("in_tree", "kvledger")]
         lines.append(f"| {title} | {' | '.join(figures)} | {one['ratio']:.2f} | {one['spread'][0]:.2f} |")
@@ -113,6 +143,8 @@ def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
 PARTS: list[tuple[str, str, Callable[[], str]]] = [
     *(("settings.md", group, functools.partial(settings_list, group)) for group in (*GROUPS, "tuning")),
     ("metrics.md", "metrics", metrics_table),
+    ("../README.md", "chats", chats_table),
+    ("../README.md", "first token", first_token_table),
     ("../README.md", "speed", speed_table),
     ("../README.md", "peers", functools.partial(result_tables, "peers")),
     ("protocol.md", "RANK_LIFE", lambda: life_diagram(Life.QUEUED, RANK_LIFE)),

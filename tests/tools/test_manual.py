@@ -1,5 +1,6 @@
 """The manual promises only what a test checks, shows only commands that parse, and stays short."""
 
+import ast
 import functools
 import importlib
 import re
@@ -16,7 +17,7 @@ from kvledger.cli.serve import split_arguments
 from kvledger.errors import ConfigError
 from tests.tools.test_references import ROOT, name, pages
 
-MAX_WORDS = 55_500
+MAX_WORDS = 52_000
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 INDENTED = re.compile(r"(?:^    .*\n)+", re.MULTILINE)
 INLINE = re.compile(r"`([^`\n]+)`")
@@ -43,6 +44,15 @@ def test_no_page_shows_vllms_own_command():
     """In vLLM's build for CPUs, the command `vllm` ends with PackageNotFoundError."""
     command = re.compile(r"^    +(\w+=\S+ )*vllm ", re.MULTILINE)
     assert [name(page) for page in pages() if command.search(page.read_text(encoding="utf-8"))] == []
+
+
+def test_the_code_has_each_message_that_troubleshooting_quotes():
+    table = text_of("docs/troubleshooting.md").partition("## It does not start\n")[2].partition("\n#")[0]
+    quoted = INLINE.findall(" ".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE)))
+    modules = [ast.parse(path.read_text(encoding="utf-8")) for path in (ROOT / "impl/kvledger").rglob("*.py")]
+    texts = [str(node.value) for module in modules for node in ast.walk(module) if isinstance(node, ast.Constant)]
+    assert len(quoted) > 10
+    assert [message for message in quoted if not any(message in text for text in texts)] == []
 
 
 def test_all_pages_together_stay_within_their_words():

@@ -16,10 +16,8 @@ ROOT = Path(__file__).resolve().parents[2]
 CONTRACT, FOUND = "docs/vllm-contract.md", "docs/found.md"
 
 # Which page defines which numbers, and what a definition looks like there: a list item, or the first cell of a row.
-HOMES = {
-    CONTRACT: r"^- \*\*(G\d+|[A-Z]-\d\d)\*\* ",
-    FOUND: r"^\| ([KMT]\d+) \|",
-}
+ITEM, FIRST_CELL = r"^- \*\*(\S+)\*\* ", r"^\| ([^|]+) \|"
+HOMES = ((CONTRACT, ITEM), (FOUND, ITEM), (FOUND, FIRST_CELL))
 NUMBER = re.compile(r"(?<![\w#-])(?:[GKMT]\d+|[A-Z]-\d\d)(?!\w)")
 LINTER = re.compile(r"noqa(: ?[A-Z]+\d+(, ?[A-Z]+\d+)*)?")  # the linter's rules have such names, too
 
@@ -70,8 +68,9 @@ def written(path: Path) -> str:
 def defined() -> dict[str, list[str]]:
     """Number → the pages that define it."""
     found: dict[str, list[str]] = {}
-    for page, pattern in HOMES.items():
-        for number in re.findall(pattern, (ROOT / page).read_text(encoding="utf-8"), re.MULTILINE):
+    for page, pattern in HOMES:
+        definitions = re.findall(pattern, (ROOT / page).read_text(encoding="utf-8"), re.MULTILINE)
+        for number in NUMBER.findall(" ".join(definitions)):
             found.setdefault(number, []).append(page)
     return found
 
