@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.children import end_session, start_session
-from kvledger.local_store.daemon import master_command
+from kvledger.local_store.master import master_command
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake.host.addresses import master_answers
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 import pytest
 
 from kvledger.keys import KeySpace
-from kvledger.local_store import daemon
 from kvledger.local_store.attachment import LocalStore, running_local_store
+from kvledger.local_store.master import end_master, start_master
 from tests.support import clients
 from tests.support.ranks import Rank
 
@@ -48,6 +48,6 @@ def engines(store, request):
 @pytest.fixture
 def bare_master() -> Iterator[str]:
     """The address of a master without any memory owner."""
-    master, rpc_port, _ = daemon._start_master()
+    master, rpc_port, _ = start_master()
     yield f"127.0.0.1:{rpc_port}"
-    daemon._end_master(master)
+    end_master(master)

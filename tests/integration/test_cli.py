@@ -23,7 +23,7 @@ from kvledger.cli.doctor import round_trip
 from kvledger.cli.stored import by_namespace
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import list_keys, show_local_store
-from kvledger.local_store.daemon import FIRST_ENGINE_S
+from kvledger.local_store.socket_server import FIRST_ENGINE_S
 from kvledger.mooncake.host import addresses
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.plugin import NAME

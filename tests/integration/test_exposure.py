@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvledger.local_store.daemon import master_command
+from kvledger.local_store.master import master_command
 from tests.support.hosts import Host, two_hosts, why_not
 from tests.support.processes import environment, running
 

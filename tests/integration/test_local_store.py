@@ -21,7 +21,7 @@ from unittest import mock
 import pytest
 
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store import attachment, daemon
+from kvledger.local_store import attachment, launch, socket_server
 from kvledger.local_store.attachment import (
     LocalStore,
     ensure_local_store,
@@ -244,13 +244,13 @@ def test_leases_that_cannot_be_accepted_cost_no_flood_of_lines_and_come_later(tm
     No store runs here: without file descriptors, Mooncake's own threads abort the process or flood its log.
     """
     pauses = []
-    monkeypatch.setattr(daemon, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
+    monkeypatch.setattr(socket_server, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
     with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as guest:
         listener.bind(socket_name(tmp_path))
         listener.listen()
         listener.setblocking(False)
         guest.connect(socket_name(tmp_path))
-        serving = daemon.Daemon(listener=listener, store=None)
+        serving = socket_server.SocketServer(listener=listener, store=None)
         with mock.patch.object(socket.socket, "accept", side_effect=OSError(errno.EMFILE, "Too many open files")):
             for _ in range(3):
                 serving._accept_all(listener)
@@ -322,7 +322,7 @@ def test_a_variable_that_asks_for_calls_over_rdma_stops_neither_store_nor_client
 
 def test_a_start_that_hangs_is_ended(tmp_path, fake_mooncake, monkeypatch) -> None:
     fake_mooncake("import os, signal\nprint('pid', os.getpid(), flush=True)\nsignal.pause()")
-    monkeypatch.setattr(attachment, "START_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(launch, "START_TIMEOUT_S", 2.0)
     with pytest.raises(StoreError, match="import_store"):
         ensure_local_store(settings_for(tmp_path / "store"))
     (pid,) = re.findall(r"pid (\d+)", (tmp_path / "store" / "daemon.log").read_text())
@@ -584,7 +584,7 @@ def test_the_helper_ends_what_it_started(tmp_path: Path, caplog: pytest.LogCaptu
 
 def test_a_guest_that_asks_after_a_failed_daemon_has_ended_hears_why(tmp_path, fake_mooncake, monkeypatch) -> None:
     fake_mooncake("raise ImportError('libibverbs.so.1: cannot open shared object file')")
-    connect = attachment._connect
+    connect = attachment.connect
 
     def connect_slowly(*arguments):
         if (connection := connect(*arguments)) is not None:
@@ -593,6 +593,6 @@ def test_a_guest_that_asks_after_a_failed_daemon_has_ended_hears_why(tmp_path, f
             assert ended.poll(60_000)
         return connection
 
-    monkeypatch.setattr(attachment, "_connect", connect_slowly)
+    monkeypatch.setattr(attachment, "connect", connect_slowly)
     with pytest.raises(StoreError, match=r"libibverbs1.*what Mooncake says is in"):
         ensure_local_store(settings_for(tmp_path / "store"))

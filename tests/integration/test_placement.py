@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvledger.local_store import daemon
+from kvledger.local_store.master import end_master, start_master
 from kvledger.local_store.owners import Owners
 from kvledger.mooncake.placement import Segment, order_of_owners, read_segments
 from kvledger.settings.loading import load_settings
@@ -19,7 +19,7 @@ CONVERSATIONS = 32
 
 @pytest.fixture
 def cluster():
-    master, rpc_port, metrics_port = daemon._start_master()
+    master, rpc_port, metrics_port = start_master()
     address = f"127.0.0.1:{rpc_port}"
     owners = Owners(load_settings({}, {}).attached_to(address))
     try:
@@ -27,7 +27,7 @@ def cluster():
         yield SimpleNamespace(master_address=address, metrics_port=metrics_port, owners=owners.members)
     finally:
         owners.close()
-        daemon._end_master(master)
+        end_master(master)
 
 
 def engine_on(cluster, **settings):

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvledger.local_store import daemon
 from kvledger.local_store.attachment import list_keys
+from kvledger.local_store.master import end_master, master_command
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import selftest
 from kvledger.mooncake.host.addresses import master_answers
@@ -59,12 +59,12 @@ def ipv6_master() -> Iterator[str]:
     """The address of a master on the IPv6 loopback."""
     rpc_port, metrics_port = free_ports(2)
     address = f"[::1]:{rpc_port}"
-    master = subprocess.Popen([*daemon.master_command(rpc_port, metrics_port), "--rpc_address=::1"])
+    master = subprocess.Popen([*master_command(rpc_port, metrics_port), "--rpc_address=::1"])
     try:
         wait_until(lambda: master_answers(address, 1.0))
         yield address
     finally:
-        daemon._end_master(master)
+        end_master(master)
 
 
 JOIN = """
@@ -136,9 +136,9 @@ def test_hosts_that_disagree_about_ipv6_are_found_at_start(bare_master):
 def test_localhost_is_as_good_as_127_0_0_1():
     """On a host where it has an IPv6 address, too, and that comes first."""
     with two_hosts() as (host, _):
-        master = subprocess.Popen(host.command(*daemon.master_command(50051, 9003)))
+        master = subprocess.Popen(host.command(*master_command(50051, 9003)))
         try:
             host.await_master("localhost:50051")
             assert second("localhost:50051", on=host)[0] == "joined\n"
         finally:
-            daemon._end_master(master)
+            end_master(master)

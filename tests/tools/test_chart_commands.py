@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from kvledger.local_store.daemon import EVICTION_FLAGS, master_command
+from kvledger.local_store.master import EVICTION_FLAGS, master_command
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from tests.support.charts import CHART, DEPLOY, RefusedError, compose, container, output, pod, render, started_with

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from kvledger import times
-from kvledger.local_store import attachment, daemon
+from kvledger.local_store import attachment, master
 from kvledger.mooncake.host.installed import master_binary
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue import shutdown
@@ -69,7 +69,7 @@ def test_a_resize_is_awaited_until_the_daemon_gives_up(monkeypatch, ssd_tier):
 def test_no_master_of_ours_changes_the_times_that_the_limits_are_derived_from():
     commands = [path.read_text(encoding="utf-8") for path in DEPLOY.rglob("*") if path.suffix in (".yaml", ".service")]
     assert sum("--eviction_ratio" in text for text in commands) >= 3, "the chart, Compose and systemd"
-    commands += [*daemon.master_command(1, 2), *daemon.SSD_TIER_FLAGS]
+    commands += [*master.master_command(1, 2), *master.SSD_TIER_FLAGS]
     assert TIME_FLAG.findall(" ".join(commands)) == []
     assert len(TIME_FLAG.findall("--default_kv_lease_ttl=4s --client_ttl=5 --client_active_ttl_sec=5")) == 3
 

@@ -28,8 +28,8 @@ from kvledger.local_store.attachment import (
     show_local_store,
     store_directory,
 )
-from kvledger.local_store.daemon import ENDS
 from kvledger.local_store.daemon_socket import DaemonInfo
+from kvledger.local_store.socket_server import ENDS
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics

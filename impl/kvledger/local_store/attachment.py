@@ -5,6 +5,7 @@ outlive the engine that stored them. An engine holds an attachment: an open conn
 process however it ends. Each attachment says how long the store stays after it; then the daemon ends master and itself.
 
 What may live here: the engines' side of that arrangement; `daemon.py` is the other, `daemon_socket.py` what both agree on.
+`launch.py` starts a daemon.
 Invariants: the daemon that has the socket's name is the only one; every wait has a bound.
 
 Master, daemon and engines serve on loopback only (`mooncake/loopback.py`).
@@ -14,15 +15,10 @@ In the folder: `daemon.log` (of the last start; it stays) and the store's settin
 
 import contextlib
 import dataclasses
-import errno
-import json
 import logging
 import os
 import select
-import signal
 import socket
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -32,50 +28,39 @@ from typing import Literal
 from kvledger.disk.place import folder_path
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import earlier_daemon, known_folders, restart
-from kvledger.local_store.daemon import LISTENS, NAME_IS_TAKEN
 from kvledger.local_store.daemon_socket import (
-    LONGEST_LINE,
     DaemonInfo,
     Request,
+    connect,
     host_socket,
     named_directory,
-    peer,
-    read_answer,
-    short,
     socket_name,
+    talk,
     to_line,
 )
-from kvledger.local_store.disk import buffer_bytes, disk_root
-from kvledger.local_store.owners import NO_GPUS, UNCACHED_COPIES, check_owners
-from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment, memory_available, readable
+from kvledger.local_store.disk import disk_root
+from kvledger.local_store.launch import launched_daemon, start_error
+from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, readable
 from kvledger.mooncake.master_http import list_keys as list_keys
 from kvledger.mooncake.master_http import used_bytes as used_bytes
-from kvledger.mooncake.ssd_folder import VARIABLE
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from kvledger.times import (
     ANSWER_TIMEOUT_S,
     JOIN_TIMEOUT_S,
     SCAN_TIMEOUT_S,
-    START_TIMEOUT_S,
     STOP_TIMEOUT_S,
     resize_answer_timeout_s,
 )
 
 logger = logging.getLogger(__name__)
 
-LAUNCH_TIMEOUT_S = 30.0
-HTTP_TIMEOUT_S = 10.0
-_LOG_TAIL_LINES = 20
 _RPC_PROTOCOL = "MC_RPC_PROTOCOL"
 _DEFAULT_DIRECTORY = "/tmp/kvledger-{}"
 """Not by XDG_RUNTIME_DIR, TMPDIR or HOME: a service, a login and a batch job of one user have others."""
 
 Role = Literal["engine", "service", "check"]
 """Who attaches: an engine, `kvledger store`, or a check, which changes nothing in a store that runs."""
-
-
-# -- the engine's side -----------------------------------------------------
 
 
 class LocalStore:
@@ -134,7 +119,7 @@ class LocalStore:
                 following.release()
                 raise StoreError("local store", None, "nobody needs it any more: the attachment has been given back")
             self._connection.close()
-            self.info, self._connection = following.hand_over()
+            self.info, self._connection = following.info, following._connection  # noqa: SLF001 - the same class
 
     def connect_for_memory(self) -> socket.socket | None:
         """A new connection to the daemon, for `SharedMemory`. None if the daemon has ended.
@@ -146,11 +131,7 @@ class LocalStore:
             raise StoreError(
                 "shared memory", None, "an earlier release started this store; `kvledger store stop` ends it"
             )
-        return _connect(socket_name(self.directory), ANSWER_TIMEOUT_S)
-
-    def hand_over(self) -> tuple[DaemonInfo, socket.socket]:
-        """What the attachment consists of; whoever takes it has to end it."""
-        return self.info, self._connection
+        return connect(socket_name(self.directory), ANSWER_TIMEOUT_S)
 
     def release(self) -> None:
         """Give the attachment back. May be repeated."""
@@ -200,10 +181,10 @@ def ensure_local_store(settings: Settings, *, role: Role = "engine") -> LocalSto
             raise StoreError(
                 "local store", None, f"one after the other has ended for {JOIN_TIMEOUT_S:g} s; look into {directory}"
             )
-        with _launched_daemon(directory, settings) as report:
+        with launched_daemon(directory, settings) as report:
             found = _ask(directory, request, deadline)
             if found is None and report is not None:
-                raise _start_error(directory, report)
+                raise start_error(directory, report)
     store = LocalStore(*found, directory)
     if role != "check":
         for folder in filter(None, {request.disk_dir, store.info.disk}):
@@ -283,7 +264,7 @@ def renew_linger(settings: Settings) -> None:
         return
     directory = store_directory(settings)
     with contextlib.suppress(StoreError, OSError):
-        connection = _connect(socket_name(directory), 0.1)
+        connection = connect(socket_name(directory), 0.1)
         if connection is not None:
             with connection:
                 connection.sendall(to_line(Request(ask="lease", linger_s=settings.embedded_linger_s, only_renews=True)))
@@ -318,7 +299,7 @@ def _answer_of(settings: Settings, request: Request, timeout_s: float) -> Daemon
         found = _ask(directory, request, deadline)
     else:
         connection = connect_to_host(settings)
-        found = None if connection is None else _talk(connection, request, deadline)
+        found = None if connection is None else talk(connection, request, deadline)
     if found is None:
         return None
     info, connection = found
@@ -350,89 +331,18 @@ def store_directory(settings: Settings) -> Path:
     return named_directory(settings) or Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
 
 
-# -- the store of this host at somebody else's master ----------------------
-
-
 def connect_to_host(settings: Settings) -> socket.socket | None:
     """A new connection to `kvledger store` with the same master, for `SharedMemory`. None if none runs on this host."""
-    return _connect(host_socket(settings), ANSWER_TIMEOUT_S)
-
-
-# -- talking to the daemon -------------------------------------------------
+    return connect(host_socket(settings), ANSWER_TIMEOUT_S)
 
 
 def _ask(directory: Path, request: Request, deadline: float) -> tuple[DaemonInfo, socket.socket] | None:
     """The daemon's answer, and the connection; None if none runs, or it ended meanwhile. Raises what it refuses with."""
-    connection = _connect(socket_name(directory), max(0.1, deadline - time.monotonic()))
+    connection = connect(socket_name(directory), max(0.1, deadline - time.monotonic()))
     if connection is None:
         is_default = directory == Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
         return earlier_daemon.join(None if is_default else directory)
-    return _talk(connection, request, deadline)
-
-
-def _talk(connection: socket.socket, request: Request, deadline: float) -> tuple[DaemonInfo, socket.socket] | None:
-    try:
-        with contextlib.suppress(BrokenPipeError):  # a daemon that did not start has told why, and may be gone already
-            connection.sendall(to_line(request))
-        line = _read_line(connection, deadline)
-        if line:
-            info = read_answer(line)
-            connection.settimeout(None)
-            return info, connection
-    except ConnectionResetError as error:
-        logger.debug("kvledger: the local store ended as it was asked: %s", error)
-    except OSError as error:
-        pid, _ = peer(connection)
-        connection.close()
-        raise StoreError(
-            "local store",
-            None,
-            f"its daemon does not answer ({error}); end process {pid}, or use another embedded_dir",
-        ) from error
-    except BaseException:
-        connection.close()
-        raise
-    connection.close()
-    return None
-
-
-def _connect(name: str, timeout_s: float) -> socket.socket | None:
-    """A connection to this user's daemon; None if none runs."""
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    connection.settimeout(timeout_s)
-    try:
-        with short(name) as address:
-            error = connection.connect_ex(address)
-    except OSError as failure:
-        error = failure.errno or errno.EIO
-    if error:
-        connection.close()
-        if error in (errno.ECONNREFUSED, errno.ENOENT):
-            return None
-        raise StoreError(
-            "local store", None, f"its daemon cannot be reached ({os.strerror(error)}); use another embedded_dir"
-        )
-    owner = peer(connection)[1]
-    if owner != os.geteuid():
-        connection.close()
-        raise StoreError(
-            "local store",
-            None,
-            f"its socket is held by another user ({owner}); set embedded_dir to a folder of your own",
-        )
-    return connection
-
-
-def _read_line(connection: socket.socket, deadline: float) -> bytes:
-    """The daemon's answer; nothing if it closed the connection instead."""
-    received = b""
-    while not received.endswith(b"\n"):
-        connection.settimeout(max(0.001, deadline - time.monotonic()))
-        part = connection.recv(4096)
-        if not part or len(received) > LONGEST_LINE:
-            return b""
-        received += part
-    return received
+    return talk(connection, request, deadline)
 
 
 def _at_end(connection: socket.socket, timeout_s: float) -> bool:
@@ -481,162 +391,3 @@ def _say_state(store: LocalStore, settings: Settings, role: Role) -> None:
         store.pid,
         store.info.log or f"none ({store.directory} cannot be written)",
     )
-
-
-# -- starting the daemon ---------------------------------------------------
-
-
-def _segment_bytes(settings: Settings) -> int:
-    """`global_segment_size`. On a small host, where nobody has set it, half of what is left.
-
-    Raises:
-        ConfigError: the host cannot give what somebody asked for.
-    """
-    wanted = settings.global_segment_size
-    half = memory_available() // 2
-    if "global_segment_size" not in settings.sources and half < wanted:
-        wanted = half - half % SMALLEST_SEGMENT
-        logger.warning(
-            "kvledger: this host has little memory left: its store gets %d bytes (global_segment_size)", wanted
-        )
-    source = settings.sources.get("global_segment_size", "default")
-    buffers = buffer_bytes(settings, os.environ)
-    check_segment(wanted, has=-buffers, source=source, beside_engine=True)
-    return wanted
-
-
-@contextlib.contextmanager
-def _launched_daemon(directory: Path, settings: Settings) -> Iterator[socket.socket | None]:
-    """Start a daemon, which answers when it is ready. None if another daemon was faster.
-
-    During the block, the launcher waits for the daemon. If the daemon ends, its status arrives on the yielded connection.
-    """
-    report, launchers_end = socket.socketpair()
-    with report:
-        with launchers_end:
-            launcher = _start_launcher(directory, settings, launchers_end.fileno())
-        with launcher:
-            try:
-                yield report if _await_launch(launcher, report, directory) else None
-            finally:
-                launcher.kill()
-
-
-def _store_settings(directory: Path, settings: Settings) -> restart.StoreSettings:
-    """What the next store starts with: the settings of a crashed store, and otherwise the starter's.
-
-    The starter's folder is not among them, or engines without a `disk_dir` would write files because of another engine.
-    """
-    tier = disk_root(settings, os.environ)
-    disk_dir: str | None = None
-    disk_size = settings.disk_size if tier else None
-    ssd_tier_dir = str(tier) if tier else None
-    crashed = restart.recall(directory)
-    if crashed is not None:
-        logger.warning(
-            "kvledger: the local store had crashed, and comes back with the settings that it had; "
-            "`kvledger store stop` ends it and forgets them"
-        )
-        if crashed.disk_dir or crashed.ssd_tier_dir:
-            disk_dir, disk_size, ssd_tier_dir = crashed.disk_dir, crashed.disk_size, crashed.ssd_tier_dir
-    if crashed is not None and _fits_again(crashed):
-        segment_bytes, owners = crashed.segment_bytes, crashed.owners
-    else:
-        segment_bytes, owners = _segment_bytes(settings), settings.store_owners
-        check_owners(settings, segment_bytes)
-    return restart.StoreSettings(
-        segment_bytes=segment_bytes, owners=owners, disk_dir=disk_dir, disk_size=disk_size, ssd_tier_dir=ssd_tier_dir
-    )
-
-
-def _fits_again(crashed: restart.StoreSettings) -> bool:
-    """Whether this host still has the memory. A lack of memory may be what has killed the store."""
-    try:
-        check_segment(crashed.segment_bytes, beside_engine=True)
-    except ConfigError:
-        logger.warning(
-            "kvledger: this host no longer has %s for its store, so global_segment_size counts instead",
-            readable(crashed.segment_bytes),
-        )
-        return False
-    return True
-
-
-def _start_launcher(directory: Path, settings: Settings, report: int) -> "subprocess.Popen[bytes]":
-    store = _store_settings(directory, settings)
-    disk = {"disk_dir": store.disk_dir, "disk_size": store.disk_size, "enable_offload": store.ssd_tier_dir is not None}
-    environment = _daemon_environment()
-    if store.ssd_tier_dir is not None:
-        environment[VARIABLE] = store.ssd_tier_dir
-    return subprocess.Popen(
-        [
-            sys.executable, "-m", "kvledger.local_store.daemon",
-            "--directory", str(directory),
-            "--segment-bytes", str(store.segment_bytes),
-            *(["--owners", str(store.owners)] if store.owners else []),
-            "--disk", json.dumps(disk),
-            "--start-timeout-s", repr(START_TIMEOUT_S),
-            "--report", str(report),
-        ],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-        pass_fds=[report],
-        env=environment,
-        cwd="/",
-        start_new_session=True,
-    )  # fmt: skip
-
-
-def _await_launch(launcher: "subprocess.Popen[bytes]", report: socket.socket, directory: Path) -> bool:
-    """Wait until the new daemon listens. False if another daemon has the socket's name."""
-    report.settimeout(LAUNCH_TIMEOUT_S)
-    try:
-        first = report.recv(1, socket.MSG_PEEK)
-        if first == LISTENS:
-            report.recv(1)
-            return True
-        if first:
-            raise _start_error(directory, report)
-        _, said = launcher.communicate(timeout=LAUNCH_TIMEOUT_S)
-    except (TimeoutError, subprocess.TimeoutExpired) as error:
-        raise StoreError("local store", None, f"no daemon in {LAUNCH_TIMEOUT_S:g} s; try again") from error
-    if launcher.returncode == NAME_IS_TAKEN:
-        return False
-    reason = f"its daemon could not be started, because the launcher ended {_how_it_ended(launcher.returncode)}"
-    raise StoreError("local store", None, f"{reason}: {said.decode('utf-8', 'replace')[-2000:]}")
-
-
-def _daemon_environment() -> dict[str, str]:
-    """The same environment without GPUs and the secret's path, and with this very package first on the path."""
-    package_root = str(Path(__file__).resolve().parents[2])
-    inherited = [part for part in os.environ.get("PYTHONPATH", "").split(os.pathsep) if part]
-    absolute = [os.path.abspath(part) for part in inherited]
-    own = {name: value for name, value in os.environ.items() if not name.upper().startswith("KVLEDGER_SECRET")}
-    return {**UNCACHED_COPIES, **own, **NO_GPUS, "PYTHONPATH": os.pathsep.join([package_root, *absolute])}
-
-
-def _how_it_ended(status: int) -> str:
-    """`status` is an exit code, or the negative number of a signal."""
-    if status >= 0:
-        return f"with exit code {status}"
-    names = {one.value: one.name for one in signal.Signals}
-    return f"by {names.get(-status, f'signal {-status}')}"
-
-
-def _start_error(directory: Path, report: socket.socket) -> StoreError:
-    """For a daemon that has ended without an answer."""
-    reason = "the daemon ended as it started"
-    with contextlib.suppress(OSError, ValueError):  # the launcher has been killed, too
-        status = int(_read_line(report, time.monotonic() + ANSWER_TIMEOUT_S))
-        reason += f", {_how_it_ended(status)}"
-    # Only the names: some of these variables hold passwords.
-    if variables := sorted(name for name in os.environ if name.startswith(("MC_", "MOONCAKE_"))):
-        reason += f"; these variables of Mooncake are set, and may be the cause: {', '.join(variables)}"
-    path = directory / "daemon.log"
-    try:
-        lines = path.read_text("utf-8", "replace").splitlines()[-_LOG_TAIL_LINES:]
-    except OSError:
-        lines = []
-    shown = "".join(f"\n  {line:.300}" for line in lines)
-    return StoreError("local store", None, f"{reason}; the end of {path}:{shown or ' (empty)'}")

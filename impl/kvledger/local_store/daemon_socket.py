@@ -12,12 +12,15 @@ A guest sends a `Request` as a line of JSON, and gets one line: `DaemonInfo`, or
 
 import contextlib
 import dataclasses
+import errno
 import hashlib
 import json
+import logging
 import os
 import socket
 import stat
 import struct
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +30,12 @@ from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.host.memory import readable
 from kvledger.settings.config import Settings
 
+logger = logging.getLogger(__name__)
+
+NAME_IS_TAKEN = 3
+"""Exit status of a launcher that was not the first."""
+LISTENS = b"+"
+"""What a new daemon reports to its starter when guests can connect."""
 LONGEST_LINE = 65536
 MEMORY_REQUEST = b'{"ask": "memory"}\n'
 """After this line the connection goes on as `memory_server.py` says."""
@@ -87,6 +96,13 @@ def why_not_private(directory: Path) -> str:
     if status.st_uid != os.geteuid():
         return "this folder belongs to another user"
     return "other users can write to this folder" if status.st_mode & 0o022 else ""
+
+
+def make_private(directory: Path) -> None:
+    """Make the folder if need be. Raises OSError, also if the folder is not this user's alone."""
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if wrong := why_not_private(directory):
+        raise PermissionError(wrong)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,3 +212,63 @@ def read_answer(line: bytes) -> DaemonInfo:
 def _known_fields(kind: type[Request] | type[DaemonInfo], values: dict[str, Any]) -> dict[str, Any]:
     """Another release may say more."""
     return {field.name: values[field.name] for field in dataclasses.fields(kind) if field.name in values}
+
+
+# -- a guest's calls -------------------------------------------------------
+
+
+def connect(name: str, timeout_s: float) -> socket.socket | None:
+    """A connection to this user's daemon; None if none runs."""
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    connection.settimeout(timeout_s)
+    try:
+        with short(name) as address:
+            error = connection.connect_ex(address)
+    except OSError as failure:
+        error = failure.errno or errno.EIO
+    if error:
+        connection.close()
+        if error in (errno.ECONNREFUSED, errno.ENOENT):
+            return None
+        raise StoreError(
+            "local store", None, f"its daemon cannot be reached ({os.strerror(error)}); use another embedded_dir"
+        )
+    owner = peer(connection)[1]
+    if owner != os.geteuid():
+        connection.close()
+        raise StoreError(
+            "local store",
+            None,
+            f"its socket is held by another user ({owner}); set embedded_dir to a folder of your own",
+        )
+    return connection
+
+
+def talk(connection: socket.socket, request: Request, deadline: float) -> tuple[DaemonInfo, socket.socket] | None:
+    """The daemon's answer, and the connection. None if the daemon has ended. Without an answer, the connection is closed."""
+    with contextlib.ExitStack() as undo:
+        undo.enter_context(connection)
+        try:
+            connection.settimeout(max(0.001, deadline - time.monotonic()))
+            with contextlib.suppress(BrokenPipeError):  # a daemon that did not start has told why, and may be gone
+                connection.sendall(to_line(request))
+            info = read_answer(read_line(connection))
+        except ConnectionResetError as error:
+            logger.debug("kvledger: the local store ended as it was asked: %s", error)
+            return None
+        except OSError as error:
+            remedy = f"end process {peer(connection)[0]}, or use another embedded_dir"
+            raise StoreError("local store", None, f"its daemon does not answer ({error}); {remedy}") from error
+        connection.settimeout(None)
+        undo.pop_all()
+        return info, connection
+
+
+def read_line(connection: socket.socket, line: bytes = b"", most: int = LONGEST_LINE) -> bytes:
+    """Complete the daemon's `line`. Raises OSError, after the connection's timeout or at its end."""
+    while not line.endswith(b"\n"):
+        part = connection.recv(LONGEST_LINE)
+        if not part or len(line) > most:
+            raise ConnectionResetError("the daemon has ended the connection")
+        line += part
+    return line

@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 from kvledger.errors import StoreError
-from kvledger.local_store.daemon_socket import LONGEST_LINE, DaemonInfo, peer
+from kvledger.local_store.daemon_socket import DaemonInfo, peer, read_line
 from kvledger.mooncake.host.addresses import master_answers
 
 logger = logging.getLogger(__name__)
@@ -28,8 +28,7 @@ def join(directory: Path | None) -> tuple[DaemonInfo, socket.socket] | None:
         folder = directory or _default_directory()
         connection.connect(os.fspath(folder / "lease.sock"))
         if peer(connection)[1] == os.geteuid():
-            with connection.makefile("rb") as lines:
-                said = json.loads(lines.readline(LONGEST_LINE))
+            said = json.loads(read_line(connection))
             info = DaemonInfo(
                 **said, log=str(folder / "daemon.log"), users=[], stays_s=0.0, owners=1, takes_requests=False
             )

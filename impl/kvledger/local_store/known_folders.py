@@ -11,7 +11,7 @@ import stat
 import tempfile
 from pathlib import Path
 
-from kvledger.local_store.daemon_socket import named_directory, why_not_private
+from kvledger.local_store.daemon_socket import make_private, named_directory, why_not_private
 from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)
@@ -34,9 +34,7 @@ def note_of(directory: Path, folder: str) -> Path:
 def note(directory: Path, folder: str) -> None:
     """Does not touch the folder itself, whose disk may hang. A failure costs a warning."""
     try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if wrong := why_not_private(directory):
-            raise PermissionError(wrong)
+        make_private(directory)
         if not note_of(directory, folder).exists():
             _write(note_of(directory, folder), os.fsencode(folder))
     except OSError as error:

@@ -1,15 +1,17 @@
-"""Makes the store's process a good neighbour of the engines on its host."""
+"""Makes the store's process a good neighbour of the engines on its host: its priority, its limits and its log."""
 
 import contextlib
 import ctypes
+import faulthandler
 import logging
 import os
 import platform
 import resource
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
-from kvledger.local_store.daemon_socket import why_not_private
+from kvledger.local_store.daemon_socket import make_private
 
 logger = logging.getLogger(__name__)
 
@@ -44,13 +46,21 @@ def drop_inherited_limits() -> str:
     return ", ".join(kept)
 
 
+@contextlib.contextmanager
+def bounded(seconds: float) -> Iterator[None]:
+    """Mooncake's calls take no timeout: end this process if they hang, and say in the log where."""
+    faulthandler.dump_traceback_later(seconds, exit=True, file=2)
+    try:
+        yield
+    finally:
+        faulthandler.cancel_dump_traceback_later()
+
+
 def open_log(directory: Path) -> tuple[int, str]:
     """A new daemon.log, and its path. Without a folder for it there is no log: the store matters more."""
     path = directory / "daemon.log"
     try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if wrong := why_not_private(directory):
-            raise PermissionError(wrong)
+        make_private(directory)
         path.unlink(missing_ok=True)  # a daemon in another network namespace may still write to the old one
         return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o600), str(path)
     except OSError as error:

@@ -21,7 +21,7 @@ import msgspec
 
 from kvledger.errors import KvledgerError, StoreError
 from kvledger.local_store import memory_files
-from kvledger.local_store.daemon_socket import LONGEST_LINE, MEMORY_REQUEST, Request, read_answer, to_line
+from kvledger.local_store.daemon_socket import LONGEST_LINE, MEMORY_REQUEST, Request, read_answer, read_line, to_line
 from kvledger.local_store.memory_files import Mapping, Span
 from kvledger.local_store.memory_server import LONGEST_PUT, MOST_FILES, Put
 from kvledger.mooncake.client import StoreClient
@@ -145,7 +145,7 @@ class SharedMemory:
         with self._putting:
             try:
                 view.connection.sendall(msgspec.json.encode(Put(keys, offsets, sizes, keep, tuple(owners))) + b"\n")
-                line = _read_line(view.connection, b"", LONGEST_PUT)
+                line = read_line(view.connection, most=LONGEST_PUT)
             except TimeoutError:
                 # Under the lock: the next put would get this put's late answer, or lose its own answer while the daemon reads.
                 _hang_up(view.connection)
@@ -191,7 +191,7 @@ class SharedMemory:
     def _greet(self, connection: socket.socket) -> _View:
         connection.settimeout(ANSWER_TIMEOUT_S)
         connection.sendall(to_line(Request(ask="show")))
-        info = read_answer(_read_line(connection, b"", LONGEST_LINE))
+        info = read_answer(read_line(connection))
         if not info.shares_memory:
             raise StoreError(
                 "shared memory", None, "it runs with shared_memory: false, or with another protocol than tcp"
@@ -201,7 +201,7 @@ class SharedMemory:
             begin, descriptors, _, _ = socket.recv_fds(connection, LONGEST_LINE, MOST_FILES, socket.MSG_CMSG_CLOEXEC)
             for descriptor in descriptors:
                 opened.callback(os.close, descriptor)
-            files = zip(json.loads(_read_line(connection, begin, LONGEST_LINE)), map(Mapping, descriptors), strict=True)
+            files = zip(json.loads(read_line(connection, begin)), map(Mapping, descriptors), strict=True)
             spans = [(Span(*span), mapping) for its_spans, mapping in files for span in its_spans]
             staging = [] if self._staging_file is None else [memory_files.read_only(self._staging_file)]
             for descriptor in staging:
@@ -209,15 +209,6 @@ class SharedMemory:
             socket.send_fds(connection, [b"\n"], staging)
         connection.settimeout(PUT_TIMEOUT_S)
         return _View(connection, sorted(spans, key=lambda entry: entry[0]), frozenset(info.endpoints))
-
-
-def _read_line(connection: socket.socket, line: bytes, most: int) -> bytes:
-    while not line.endswith(b"\n"):
-        part = connection.recv(LONGEST_LINE)
-        if not part or len(line) > most:
-            raise ConnectionResetError("the daemon has ended the connection")
-        line += part
-    return line
 
 
 def _hang_up(connection: socket.socket) -> None:

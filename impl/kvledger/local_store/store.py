@@ -1,0 +1,199 @@
+"""What one process gives to a store: memory, the SSD tier, and for the local store also the master."""
+
+import os
+import subprocess
+import threading
+import time
+from concurrent.futures import wait
+from dataclasses import replace
+from pathlib import Path
+
+from kvledger.background import call_in_thread
+from kvledger.disk.folder import Folder
+from kvledger.errors import ConfigError, StoreError
+from kvledger.local_store import restart
+from kvledger.local_store.daemon_socket import (
+    DaemonInfo,
+)
+from kvledger.local_store.disk import Disk, disk_root
+from kvledger.local_store.master import SSD_TIER_FLAGS, end_master, start_master
+from kvledger.local_store.memory_server import MemoryServer
+from kvledger.local_store.migration import migrate
+from kvledger.local_store.owners import Host, Owners, local_store_owners, standalone_owners
+from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
+from kvledger.mooncake.ssd_folder import NOBODY, VARIABLE
+from kvledger.settings.config import Settings
+from kvledger.times import (
+    FLUSH_S,
+)
+
+
+class Store:
+    """The memory and the SSD tier of this process, at the master that `settings` name, or else at a master of its own.
+
+    `directory` is the local store's folder, where it notes its settings.
+    """
+
+    def __init__(self, settings: Settings, directory: Path | None = None) -> None:
+        self._settings = settings
+        self._directory = directory
+        self.master: subprocess.Popen[bytes] | None = None
+        self.metrics_port = 0
+        root = disk_root(settings, os.environ)
+        self.disk = None if root is None else Disk(root)
+        if settings.uses_local_store:
+            self.master, rpc_port, self.metrics_port = start_master(*SSD_TIER_FLAGS if root else ())
+            settings = settings.attached_to(f"127.0.0.1:{rpc_port}")
+        self.address = str(settings.master_server_address)
+        # A network card moves the bytes without the processor, and needs memory that Mooncake has registered itself.
+        self.shares_memory = settings.shared_memory and settings.protocol == "tcp"
+        self.owners = Owners(settings, shared=self.shares_memory)
+        self.memory = MemoryServer()
+        self.inherited = ""
+        self._folders: set[str] = set()
+
+    def open_disk(self) -> None:
+        """Call it before `give_memory`. Raises StoreError only if `enable_offload` alone has asked for the disk."""
+        if self.disk is None:
+            return
+        try:
+            self.disk.open(self._settings, self._count(self._settings.global_segment_size), os.environ)
+        except OSError as error:
+            remedy = f"{VARIABLE} = {self.disk.root} must name a folder that exists, can be written and has file locks"
+            self._lose_disk(self.disk, str(error), StoreError("setup", None, f"{remedy} ({error})"))
+        for folder in self.disk.folders if self.master is not None else ():
+            folder.served_by(NOBODY)  # the master is new
+
+    def _lose_disk(self, disk: Disk, cause: str, error: StoreError) -> None:
+        if self._settings.tier_dir is None:
+            raise error
+        disk.give_up(cause)
+
+    def give_memory(self, segment_bytes: int) -> None:
+        """Raises as `Owners.add`. With a disk it takes as long as Mooncake reads the disk, and no Python thread runs."""
+        disk = self.disk
+        if disk is not None and not disk.is_gone:
+            if self.owners:
+                self.owners.grow(segment_bytes)
+                return
+            try:
+                self.owners.add(segment_bytes, min(len(disk.folders), self._count(segment_bytes)), disk.folders)
+            except StoreError as error:
+                self.owners.close()
+                # If this fails too, the disk is not to blame.
+                self.owners.add(segment_bytes, self._count(segment_bytes))
+                self._lose_disk(disk, error.remedy, error)
+            return
+        self.owners.add(segment_bytes, self._count(segment_bytes))
+
+    def _count(self, segment_bytes: int) -> int:
+        settings = self._settings
+        if not settings.uses_local_store:
+            return standalone_owners(settings, Host.here(), os.environ)
+        return local_store_owners(settings.store_owners or (1 if self.disk else None), segment_bytes, Host.here())
+
+    def resize(self, segment_bytes: int, *, may_empty: bool) -> None:
+        """Growing keeps every object. A smaller store begins with empty memory: Mooncake cannot make a segment smaller.
+
+        Raises:
+            ConfigError: this host has no memory for it, or the store would be emptied, and may not be; or the difference is
+                smaller than a segment.
+            StoreError: Mooncake refuses the memory.
+        """
+        more = segment_bytes - self.owners.segment_bytes
+        if not more:  # each rank of an engine asks, and the first rank may already use the memory
+            return
+        if more < 0 and not may_empty:
+            raise ConfigError(
+                "global_segment_size",
+                segment_bytes,
+                f"the store has {self.owners.segment_bytes} bytes, and a smaller one begins empty; say that it may",
+            )
+        check_segment(segment_bytes, has=_resident_bytes(), beside_engine=more > 0)
+        if 0 < more < SMALLEST_SEGMENT:
+            least = self.owners.segment_bytes + SMALLEST_SEGMENT
+            raise ConfigError(
+                "global_segment_size", segment_bytes, f"the store grows by a segment; use {least} or more"
+            )
+        self.memory.end_connections()
+        if more < 0:
+            self._flush()
+            self.owners.close()
+            more = segment_bytes
+        self.give_memory(more)
+        self.remember_settings(segment_bytes)
+
+    def remember_settings(self, segment_bytes: int) -> None:
+        """Note what the next local store needs if this store crashes."""
+        if self._directory is None:
+            return
+        settings = restart.StoreSettings(
+            segment_bytes=segment_bytes,
+            owners=self._settings.store_owners,
+            disk_dir=self._settings.disk_dir,
+            disk_size=self._settings.disk_size,
+            ssd_tier_dir=str(self.disk.root) if self.disk else None,
+        )
+        restart.remember(self._directory, settings)
+
+    def take_folder(self, name: str, size: int | None, *, is_shared: bool) -> None:
+        """An engine uses this folder. Engines without a `disk_dir` get the folder only if it `is_shared`."""
+        if name not in self._folders:
+            self._folders.add(name)
+            # Nobody waits for this thread: the disk may hang, and the migration may end at any point.
+            threading.Thread(target=migrate, args=(Folder(Path(name), size),), name="migration", daemon=True).start()
+        if is_shared and self.disk is None:
+            self._settings = replace(self._settings, disk_dir=name, disk_size=size)
+            self.remember_settings(self.owners.segment_bytes)
+
+    def master_has_ended(self) -> bool:
+        return self.master is not None and self.master.poll() is not None
+
+    def watch_disk(self) -> None:
+        """Call it about once a second. The master must not offer objects whose files are gone."""
+        if self.disk is not None:
+            self.disk.watch(time.monotonic())
+            for owner in self.owners.members if self.disk.is_gone else ():
+                owner.client.leave_disk()
+
+    def info(self, log: str = "") -> DaemonInfo:
+        """The store without its guests."""
+        info = DaemonInfo(
+            pid=os.getpid(),
+            master_pid=self.master.pid if self.master else 0,
+            master_address=self.address,
+            metrics_port=self.metrics_port,
+            segment_bytes=self.owners.segment_bytes,
+            owners=len(self.owners),
+            log=log,
+            users=[],
+            stays_s=0.0,
+            shares_memory=self.shares_memory,
+            endpoints=self.owners.endpoints(),
+            inherited=self.inherited,
+            folders=sorted(self._folders),
+        )
+        if (tier := self.disk) is not None:
+            size = 0 if tier.is_gone else tier.size
+            return replace(info, disk=str(tier.root), disk_bytes=size, ssd_tier=True, disk_problem=tier.problem)
+        if self._settings.uses_local_store and self._settings.disk_dir is not None:
+            return replace(info, disk=self._settings.disk_dir, disk_bytes=self._settings.disk_size or 0)
+        return info
+
+    def _flush(self) -> None:
+        if self.disk is not None and self.owners:
+            wait([call_in_thread("flush", self.disk.flush)], FLUSH_S)
+
+    def end(self) -> None:
+        """End the own master, and the memory then goes with this process; or leave the master of others."""
+        self._flush()
+        if self.master is not None:
+            end_master(self.master)
+        else:
+            self.memory.end_connections()
+            self.owners.close()
+
+
+def _resident_bytes() -> int:
+    pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
+    return pages * os.sysconf("SC_PAGE_SIZE")
