@@ -151,7 +151,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     @classmethod
     def get_required_kvcache_layout(cls, vllm_config: "VllmConfig") -> str | None:
         settings = settings_here(vllm_config.kv_transfer_config.kv_connector_extra_config, os.environ)
-        return wanted_layout(vllm_config, settings)
+        return wanted_layout(settings)
 
     # -- scheduler side ----------------------------------------------------
 

@@ -19,7 +19,7 @@ _SECOND_CACHE = ("index_", "indexer", "sparse_att", "sparse_config", "global_hea
 """Parts of field names in a model's configuration. Such a model may have caches of several sizes."""
 
 
-def wanted_layout(vllm_config: "VllmConfig", settings: Settings) -> str | None:  # noqa: ARG001 - as the hook
+def wanted_layout(settings: Settings) -> str | None:
     """vLLM hook `get_required_kvcache_layout`. None leaves the choice to vLLM.
 
     kvledger does not ask for blocks first, because nobody has measured attention with it. VLLM_KV_CACHE_LAYOUT chooses it.

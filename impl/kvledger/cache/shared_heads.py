@@ -28,7 +28,7 @@ def share_heads(
 ) -> tuple[GroupPlan, Heads | None]:
     """How objects are shared with engines of other tensor parallel sizes, and the plan with the shards that such keys have.
 
-    None: they are not, for a reason that the log names.
+    None: they are not. With `share_tp: on`, the refusal names the reason.
 
     Raises:
         ConfigError: `share_tp` asks for what is not possible.

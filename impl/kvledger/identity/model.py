@@ -8,6 +8,7 @@ releases of vLLM and Transformers that fill in the rest.
 import hashlib
 import importlib.metadata
 import json
+import logging
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,8 @@ from kvledger.settings.config import Settings
 
 if TYPE_CHECKING:
     from vllm.config import LoadConfig, ModelConfig
+
+logger = logging.getLogger(__name__)
 
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 # Of config.json: where it came from and what the engine's own dtype replaces; nothing in a forward pass.
@@ -259,4 +262,9 @@ def _release(package: str) -> str:
             return ".".join(importlib.metadata.version(name).split(".")[:2])
         except importlib.metadata.PackageNotFoundError:
             continue
+    logger.warning(
+        "kvledger: the release of %s is unknown, so this engine may share with engines of another release; install that "
+        "package with pip, or give each release its own cache_prefix",
+        package,
+    )
     return ""

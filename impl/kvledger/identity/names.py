@@ -6,10 +6,11 @@ reads them, and the number of the cache group if the model has several groups.
 
 import hashlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, overload
+from typing import TYPE_CHECKING
 
 from kvledger.cache.block_order import Woven
 from kvledger.cache.groups import GroupPlan
+from kvledger.cache.mapped import Mapped
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.media import Media
 from kvledger.identity.unhashed import is_unshared
@@ -19,72 +20,24 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 
-class Salted(Sequence[bytes]):
-    """`hashes` with `salt` mixed in, each when it is asked for: a request has many, a step needs few."""
-
-    def __init__(self, hashes: Sequence[bytes], salt: bytes) -> None:
-        self._hashes = hashes
-        self._salt = salt
-
-    def __len__(self) -> int:
-        return len(self._hashes)
-
-    @overload
-    def __getitem__(self, index: int) -> bytes: ...
-
-    @overload
-    def __getitem__(self, index: slice) -> list[bytes]: ...
-
-    def __getitem__(self, index: int | slice) -> bytes | list[bytes]:
-        if isinstance(index, slice):
-            return [self._mixed(h) for h in self._hashes[index]]
-        return self._mixed(self._hashes[index])
-
-    def _mixed(self, block_hash: bytes) -> bytes:
-        return hashlib.sha256(self._salt + block_hash).digest()
-
-
-class WithNextTokens(Sequence[bytes]):
+def with_next_tokens(hashes: Sequence[bytes], request: "Request", step: int, ahead: int) -> Sequence[bytes]:
     """`hashes` of a request's tokens, one for each `step` of them, each with the `ahead` tokens behind it.
 
     As many as there are tokens for. What these tokens stand for beside their numbers (images, embeddings) is mixed in.
     """
+    is_plain = not request.mm_features and request.prompt_embeds is None
 
-    def __init__(self, hashes: Sequence[bytes], request: "Request", step: int, ahead: int) -> None:
-        self._hashes = hashes
-        self._request = request
-        self._step = step
-        self._ahead = ahead
-        self._plain = not request.mm_features and request.prompt_embeds is None
-        self._length: int = max(0, min(len(hashes), (request.num_tokens - ahead) // step))
-
-    def __len__(self) -> int:
-        return self._length
-
-    @overload
-    def __getitem__(self, index: int) -> bytes: ...
-
-    @overload
-    def __getitem__(self, index: slice) -> list[bytes]: ...
-
-    def __getitem__(self, index: int | slice) -> bytes | list[bytes]:
-        wanted = range(self._length)[index]
-        if isinstance(wanted, int):
-            return self._hashes[wanted] + self._behind((wanted + 1) * self._step)
-        return [
-            h + self._behind((i + 1) * self._step)
-            for i, h in zip(wanted, self._hashes[wanted.start : wanted.stop : wanted.step], strict=True)
-        ]
-
-    def _behind(self, end: int) -> bytes:
-        tokens: list[int] = self._request.all_token_ids[end : end + self._ahead]
-        numbers = b"".join([token.to_bytes(4, "little") for token in tokens])
-        if self._plain:
-            return numbers
+    def name(index: int) -> bytes:
+        end = (index + 1) * step
+        numbers = b"".join([token.to_bytes(4, "little") for token in request.all_token_ids[end : end + ahead]])
+        if is_plain:
+            return hashes[index] + numbers
         from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys
 
-        keys, _ = generate_block_hash_extra_keys(self._request, end, end + self._ahead, 0)
-        return numbers + hashlib.sha256(repr(keys).encode()).digest()[:8]
+        keys, _ = generate_block_hash_extra_keys(request, end, end + ahead, 0)
+        return hashes[index] + numbers + hashlib.sha256(repr(keys).encode()).digest()[:8]
+
+    return Mapped(name, range(min(len(hashes), (request.num_tokens - ahead) // step)))
 
 
 def group_names(plan: GroupPlan, hashes: Sequence[bytes], ahead: Sequence[bytes] | None = None) -> Sequence[bytes]:
@@ -128,7 +81,8 @@ class BlockNames:
         salt = self._adapters.salt(request.lora_request)
         if salt is None or is_unshared(request) or (salt and self._adapters.may_mix_media(request)):
             return None
-        return Salted(request.block_hashes, salt) if salt else request.block_hashes
+        hashes: Sequence[bytes] = request.block_hashes
+        return Mapped(lambda block_hash: hashlib.sha256(salt + block_hash).digest(), hashes) if salt else hashes
 
     def of_tail(self, request: "Request", tokens: int) -> Sequence[bytes]:
         """Those of the blocks that so many tokens begin; none if they must not be shared."""
@@ -143,5 +97,5 @@ class BlockNames:
         if not self._plan.ahead:
             return group_names(self._plan, hashes)
         return group_names(
-            self._plan, hashes, WithNextTokens(hashes, request, self._plan.hash_block_size, self._plan.ahead)
+            self._plan, hashes, with_next_tokens(hashes, request, self._plan.hash_block_size, self._plan.ahead)
         )

@@ -6,10 +6,11 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.cache.tables import BlockIds
+from kvledger.cache.mapped import Mapped
 from kvledger.errors import ConfigError
 from kvledger.identity import hash_seed
 from kvledger.keys import COMPRESSED, KeySpace
@@ -107,7 +108,8 @@ def bind_manager(
         observer.store = watch_store(settings, attachment)
     if manager.block_pool.enable_kv_cache_events:
         observer.events = StoreEvents(manager, plan)
-    side.blocks.tables = lambda request_id: [*map(BlockIds, manager.get_blocks(request_id).blocks)]
+    block_ids = partial(Mapped, attrgetter("block_id"))
+    side.blocks.tables = lambda request_id: [*map(block_ids, manager.get_blocks(request_id).blocks)]
     side.blocks.free_before_last_window = partial(reach.free_before_last_window, manager)
 
 

@@ -9,7 +9,7 @@ from vllm import SamplingParams
 from vllm.v1.request import Request
 
 from kvledger.cache.drafts import drafting_groups
-from kvledger.identity.names import WithNextTokens, group_names
+from kvledger.identity.names import group_names, with_next_tokens
 from tests.support.plans import full, make_plan
 
 SIZE = 4
@@ -21,7 +21,7 @@ def names(tokens: list[int], ahead: int = 1, drafting: tuple[bool, ...] = (True,
     hashes = [bytes([i]) for i in range(len(tokens) // SIZE)]
     groups = (replace(full(i, SIZE), reads_ahead=reads) for i, reads in enumerate(drafting))
     made = replace(make_plan(*groups), ahead=ahead)
-    return list(group_names(made, hashes, WithNextTokens(hashes, request, SIZE, ahead)))
+    return list(group_names(made, hashes, with_next_tokens(hashes, request, SIZE, ahead)))
 
 
 def test_prompts_share_a_block_only_if_what_the_draft_reads_behind_it_is_equal_too():
@@ -56,7 +56,7 @@ def test_what_an_image_shows_counts_not_only_its_placeholder():
             mm_features=[feature], prompt_embeds=None, num_tokens=6, all_token_ids=[1, 1, 1, 1, 9, 9], lora_request=None,
             cache_salt=None,
         )  # fmt: skip
-        return WithNextTokens(hashes, request, SIZE, 1)[0]
+        return with_next_tokens(hashes, request, SIZE, 1)[0]
 
     assert name("cat") == name("cat") != name("dog")
 

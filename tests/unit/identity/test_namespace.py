@@ -22,7 +22,7 @@ from vllm.config.cache import PrefixCachingHashAlgo
 from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core import kv_cache_utils
 
-from kvledger.identity.model import model_facts
+from kvledger.identity.model import _release, model_facts
 from kvledger.identity.namespace import build_keys, facts_of_worker, namespace_facts
 from kvledger.keys import COMPRESSED, Heads, KeySpace, fingerprint
 from kvledger.secret import Secret
@@ -260,3 +260,9 @@ def test_the_key_space_has_the_copies_of_the_plan_and_the_secrets():
     plan = replace(plan, groups=(replace(plan.groups[0], replicas=2),))
     keys = build_keys(config, cache, plan, settings, secrets=(Secret(FIRST),))
     assert (keys.copies, keys.secrets) == (((1, 2),), (Secret(FIRST),))
+
+
+def test_a_package_without_a_known_release_is_logged_and_keeps_its_fact(caplog):
+    assert (_release("pytest"), caplog.text) == (".".join(pytest.__version__.split(".")[:2]), "")
+    assert _release("not-installed") == ""
+    assert "the release of not-installed is unknown" in caplog.text
