@@ -28,6 +28,7 @@ BENCHMARKS = {
     "pressure": "a full store that evicts: blocks stored, youngest prompts hit, time",
     "serving": "real engines: first token of a hit, computing while storing, decoding beside saves; TP 1 and 2",
     "checksum": "kvledger with and (column raw) without checksums, on a remote store",
+    "memory": "the host memory that a rank holds, idle and after hits and saves",
     "compression": "ratio and speed of `compression: zstd` on one core, with a real model's KV",
     "owners": "four memory owners: speed of many hits, and the hits that stay when one owner stops",
     "host_store": "the store of a host: shared memory in a cluster against TCP",

@@ -30,10 +30,7 @@ def run(options: Options) -> Findings:
     torch.set_num_threads(1)
     found = Findings()
     with tempfile.TemporaryDirectory(prefix="bench-") as work:
-        secret_file = Path(work, "secret")
-        secret_file.touch(mode=0o600)
-        secret_file.write_text(secrets.token_hex(32))
-        settings: Settings = {MEASURED: {"secret_file": str(secret_file)}, BASELINE: {}}
+        settings: Settings = {MEASURED: {"secret_file": new_secret_file(work)}, BASELINE: {}}
         for way, deploy in WAYS.items():
             comparison = Comparison(way, NAMES[MEASURED], NAMES[BASELINE])
             for block_bytes in transfer.BLOCK_BYTES[: 1 if options.quick else None]:
@@ -45,6 +42,13 @@ def run(options: Options) -> Findings:
             found.tables.append(comparison.table())
             found.notes[way] = comparison.rows
     return found
+
+
+def new_secret_file(folder: str) -> str:
+    path = Path(folder, "secret")
+    path.touch(mode=0o600)
+    path.write_text(secrets.token_hex(32))
+    return str(path)
 
 
 def _transfers(comparison: Comparison, deploy: Deploy, block_bytes: int, settings: Settings, options: Options) -> None:

@@ -90,6 +90,12 @@ SECTIONS = (
         reworded={"remote store: ": "", " into a used store": "", ", with checksums (raw: without)": ""},
     ),
     Section(
+        heading="Host memory",
+        sentence="`memory` measures the resident memory of a rank without a GPU, beside its KV cache and the store.",
+        names="host memory of a rank, ",
+        reworded={"host memory of a rank, ": ""},
+    ),
+    Section(
         heading="Compression",
         sentence="`compression` measures `compression: zstd` on one thread, with real bf16 KV of SmolLM2-135M-Instruct.",
         names="compression of ",

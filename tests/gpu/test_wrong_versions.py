@@ -148,8 +148,7 @@ def lanes_share_the_default_stream(patch):
 
 
 def staging_is_not_page_locked(patch):
-    empty = torch.empty
-    patch(torch, "empty", lambda *size, **options: empty(*size, **options | {"pin_memory": False}))
+    patch("kvledger.worker.memory.staging._page_lock", lambda _buffer, _owner: True)
 
 
 @pytest.mark.parametrize(

@@ -222,6 +222,20 @@ def test_decode_blocks_are_saved_when_asked_and_a_consumer_saves_no_prompt(engin
     assert len(engine.stored_keys()) == stored
 
 
+@pytest.mark.parametrize(
+    ("settings", "has_rows"),
+    [
+        ({"role": "kv_both"}, (True, True)),
+        ({"role": "kv_consumer"}, (False, True)),
+        ({"role": "kv_consumer", "save_decode_cache": True}, (True, True)),
+        ({"role": "kv_producer", "enable_lookup": False}, (True, False)),
+    ],
+)
+def test_a_rank_takes_staging_memory_only_for_the_jobs_of_its_role(engines, settings, has_rows):
+    threads = engines(**settings).ranks[0].connector.rank_side.threads
+    assert (len(threads.save.staging) > 1, len(threads.loads[0].staging) > 1) == has_rows
+
+
 def test_an_engine_may_give_memory_and_move_no_kv(engines):
     engines().serve("a", PROMPT_A)
     engine = engines(role="kv_consumer", enable_lookup=False)

@@ -91,9 +91,9 @@ class Forward(Fence):
             raise FenceTimeoutError("the forward is late")
 
 
-def _threads_with(folder, settings, context, *arguments):
+def _threads_with(folder, settings, context, *arguments, **options):
     tier = FolderTier(folder, context.store.calls, settings.silence_timeout_s)
-    return StagedThreads(settings, replace(context, folder=tier), *arguments)
+    return StagedThreads(settings, replace(context, folder=tier), *arguments, **options)
 
 
 class Run:

@@ -75,7 +75,7 @@ def make_scheduler_side(
         keys=keys,
         ledger=make_ledger(settings, plan),
         lookups=make_lookups(connect, settings, plan, keys, meter, clock) if loads else None,
-        may_save=config.kv_role in ("kv_producer", "kv_both") or writes_back,
+        may_save=settings.saves_as(config.kv_role),
         decoded_only=writes_back,
         recorder=make_recorder(settings, plan),
         clock=clock,

@@ -476,6 +476,10 @@ class Settings:
         """`max_kept_bytes`, or its default."""
         return (self.global_segment_size // 4 or _GIB) if self.max_kept_bytes is None else self.max_kept_bytes
 
+    def saves_as(self, kv_role: str | None) -> bool:
+        """Whether an engine with this role saves. A consumer saves only its answers, and only if it is told to."""
+        return kv_role != "kv_consumer" or self.save_decode_cache
+
     def fitted_to(self, object_bytes: int) -> "Settings":
         """The settings of a rank whose largest object has this size. Defaults grow, and values that somebody gave stay."""
         least = {"max_batch_bytes": object_bytes, "staging_bytes": _STAGED_BLOCKS * object_bytes}

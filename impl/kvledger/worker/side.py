@@ -128,7 +128,9 @@ class RankSide:
         load_threads: int = LOAD_THREADS,
         folder: Folder | None = None,
         state_groups: frozenset[int] = frozenset(),
+        saves: bool = True,
     ) -> None:
+        self._saves = saves
         self._state_groups = state_groups
         self._folder = folder
         self.keeper: FolderKeeper | None = None
@@ -206,7 +208,9 @@ class RankSide:
         if self._direct:
             self._threads = DirectThreads(settings, context, self._take_fence)
         else:
-            self._threads = threads = StagedThreads(settings, context, self._take_fence, self._load_threads)
+            self._threads = threads = StagedThreads(
+                settings, context, self._take_fence, self._load_threads, saves=self._saves
+            )
             if context.folder is not None:
                 self.keeper = FolderKeeper(context, context.folder, threads.save.staging, self._is_loading)
                 threads.save.lend = self.keeper.take_over

@@ -92,7 +92,6 @@ class StagingArea:
 
         With `page_aligned` each row is whole pages, so that files can be read and written past the page cache.
         """
-        self._page_aligned = page_aligned
         self._threads = threads
         self.batch_objects = batch_bytes // object_bytes
         if min(batch_bytes, total_bytes) < object_bytes:
@@ -106,9 +105,8 @@ class StagingArea:
         if page_aligned:
             pitch += -pitch % mmap.PAGESIZE
         self._count = max(1, total_bytes // pitch)
-        with torch.inference_mode(
-            mode=False
-        ):  # the threads are outside that mode, and could not write an inference tensor
+        # The threads are outside that mode, and could not write an inference tensor.
+        with torch.inference_mode(mode=False):
             self.buffer = self._allocate(self._count * pitch, pin_memory, allocate_shared)
             self._rows = self.buffer.view(self._count, pitch)
         self._held: dict[int, tuple[int, float]] = {}  # first row -> row after the last, and when they are free again
@@ -119,16 +117,16 @@ class StagingArea:
         self._closed = False
 
     def _allocate(self, size: int, pin_memory: bool, allocate_shared: Callable[[int], Any] | None) -> torch.Tensor:
+        """The memory holds only zeros, because peers can read registered memory."""
         if size > (available := memory_available()):
             raise ConfigError("staging_bytes", 2 * size, f"this host has only {available} bytes left; use less")
-        if allocate_shared is not None and (shared := allocate_shared(size)) is not None:
-            buffer = torch.frombuffer(shared, dtype=torch.uint8)
+        try:
+            shared = allocate_shared(size) if allocate_shared is not None else None
+            buffer = torch.frombuffer(_new_pages(size) if shared is None else shared, dtype=torch.uint8)
+            # PyTorch's own page-locked memory is the last choice, because PyTorch rounds its size up to a power of two.
             if not pin_memory or _page_lock(buffer, self):
                 return buffer
-        try:
-            if self._page_aligned and not pin_memory:  # CUDA's page-locked memory begins at a page by itself
-                return _pages(size)
-            return torch.empty(size, dtype=torch.uint8, pin_memory=pin_memory)
+            return torch.empty(size, dtype=torch.uint8, pin_memory=True).zero_()
         except (RuntimeError, MemoryError, OSError) as error:
             raise ConfigError("staging_bytes", 2 * size, "this host cannot allocate so much; use less") from error
 
@@ -221,12 +219,12 @@ class StagingArea:
             self._changed.notify_all()
 
 
-def _pages(size: int) -> torch.Tensor:
-    """Memory that begins at a page. The kernel pins each page for a direct read, so huge pages save much of its time."""
+def _new_pages(size: int) -> mmap.mmap:
+    """Memory that takes no room until it is written. The kernel pins each page for a direct read, so huge pages save time."""
     memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     with contextlib.suppress(OSError):
         memory.madvise(mmap.MADV_HUGEPAGE)
-    return torch.frombuffer(memory, dtype=torch.uint8)
+    return memory
 
 
 def _page_lock(buffer: torch.Tensor, owner: object) -> bool:
@@ -235,7 +233,9 @@ def _page_lock(buffer: torch.Tensor, owner: object) -> bool:
     if code := int(runtime.cudaHostRegister(buffer.data_ptr(), buffer.nbytes, 0)):
         with contextlib.suppress(RuntimeError):
             torch.zeros(1, device="cuda")  # CUDA reports the error once more, with the next kernel
-        logger.info("kvledger: puts use TCP, because CUDA cannot page-lock shared memory (error %d)", code)
+        logger.info(
+            "kvledger: CUDA cannot page-lock staging memory (error %d), so PyTorch allocates it, and puts use TCP", code
+        )
         return False
     weakref.finalize(owner, lambda: runtime.cudaHostUnregister(buffer.data_ptr())).atexit = False
     return True

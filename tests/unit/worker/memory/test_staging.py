@@ -186,7 +186,7 @@ class Cuda:
 
         def allocate(size, *, dtype, pin_memory):
             self.calls.append(("allocate", pin_memory))
-            return empty(size, dtype=dtype)
+            return empty(size, dtype=dtype).fill_(1)  # old bytes of this process
 
         def kernel(size, *, device):
             self.calls.append(("kernel", empty(size).numel() > 0, device))
@@ -202,22 +202,20 @@ class TestMemory:
         sizes: dict[str, Any] = {"total_bytes": 128, "batch_bytes": 64, "object_bytes": 64, "quarantine_s": 1.0}
         return StagingArea(**sizes, pin_memory=pin_memory, allocate_shared={128: shared}.__getitem__)
 
-    @pytest.mark.parametrize(
-        ("can_share", "pin_memory", "calls"),
-        [(True, False, []), (False, False, [("allocate", False)]), (False, True, [("allocate", True)])],
-    )
-    def test_is_shared_with_the_store_if_that_is_possible(self, monkeypatch, can_share, pin_memory, calls):
+    @pytest.mark.parametrize("can_share", [True, False])
+    def test_is_shared_with_the_store_if_that_is_possible(self, monkeypatch, can_share):
         cuda, shared = Cuda(monkeypatch, 0), bytearray(128)
-        self.make(shared if can_share else None, pin_memory=pin_memory).buffer.fill_(1)
-        assert (cuda.calls, sum(shared)) == (calls, 128 * can_share)
+        self.make(shared if can_share else None, pin_memory=False).buffer.fill_(1)
+        assert (cuda.calls, sum(shared)) == ([], 128 * can_share)
 
-    def test_that_is_shared_is_page_locked_as_long_as_the_area_lives(self, monkeypatch):
+    @pytest.mark.parametrize("shared", [bytearray(128), None], ids=["shared", "private"])
+    def test_is_page_locked_with_its_exact_size_as_long_as_the_area_lives(self, monkeypatch, shared):
         """But not unlocked at the exit of the process, when CUDA may be gone."""
         cuda, finalize, made = Cuda(monkeypatch, 0), staging.weakref.finalize, []
         monkeypatch.setattr(
             staging, "weakref", SimpleNamespace(finalize=lambda *a: made.append(finalize(*a)) or made[0])
         )
-        area = self.make(bytearray(128), pin_memory=True)
+        area = self.make(shared, pin_memory=True)
         address = area.buffer.data_ptr()
         assert (cuda.calls, made[0].atexit) == ([("lock", address, 128, 0)], False)
         del area
@@ -225,17 +223,20 @@ class TestMemory:
 
     def test_is_not_shared_if_cuda_cannot_page_lock_it(self, monkeypatch):
         cuda = Cuda(monkeypatch, 1)
-        self.make(bytearray(128), pin_memory=True)
+        assert not self.make(bytearray(128), pin_memory=True).buffer.any()
         assert cuda.calls[1:] == [("kernel", True, "cuda"), ("allocate", True)]
 
     @pytest.mark.parametrize(
         ("available", "error", "why"),
         [(127, None, "this host has only 127 bytes left; use less")]
-        + [(128, error, "this host cannot allocate so much; use less") for error in (RuntimeError, MemoryError)],
+        + [
+            (128, error, "this host cannot allocate so much; use less")
+            for error in (RuntimeError, MemoryError, OSError)
+        ],
     )
     def test_that_the_host_lacks_is_refused_with_the_size_for_saves_and_loads(self, monkeypatch, available, error, why):
         monkeypatch.setattr(staging, "memory_available", lambda: available)
-        monkeypatch.setattr(torch, "empty", Mock(side_effect=error))
+        monkeypatch.setattr(mmap, "mmap", Mock(side_effect=error))
         with pytest.raises(ConfigError) as refusal:
             self.make(None, pin_memory=False)
         assert (refusal.value.field, refusal.value.value, refusal.value.remedy) == ("staging_bytes", 256, why)

@@ -39,22 +39,30 @@ class StagedThreads(TransferThreads):
     save: StagedSave
 
     def __init__(
-        self, settings: Settings, context: RankContext, fence_of: Callable[[int], Fence], load_threads: int
+        self,
+        settings: Settings,
+        context: RankContext,
+        fence_of: Callable[[int], Fence],
+        load_threads: int,
+        *,
+        saves: bool = True,
     ) -> None:
+        """`saves`: whether the engine's role lets it save."""
         super().__init__(settings, context, fence_of)
         self._areas: list[StagingArea] = []
         self._replaced: dict[Kind, Stage] = {kind: [] for kind in Kind}
         """Threads that end when their present work does."""
         shared = context.store.calls.shared
+        has_folder = context.folder is not None  # copies between the tiers use the rows of saves
         self.save = StagedSave(
             context,
             self._breaker(),
-            self._staging(shared.allocate if shared else None, page_aligned=context.folder is not None),
+            self._staging(shared.allocate if shared else None, is_used=saves or has_folder, page_aligned=has_folder),
             SendQueue(context.clock),
             refused_retry_s=settings.refused_retry_s,
             sealers=Sealers(load_threads, compress=settings.compression == "zstd"),
         )
-        load = StagedLoad(context, self._breaker(), self._staging(threads=load_threads))
+        load = StagedLoad(context, self._breaker(), self._staging(is_used=settings.enable_lookup, threads=load_threads))
         self.loads = [load]
         rows = len(load.staging) // (2 * load_threads)
         ranges = ranges_in_flight(settings) // 3 // load_threads
@@ -78,13 +86,20 @@ class StagedThreads(TransferThreads):
         }
 
     def _staging(
-        self, allocate_shared: Callable[[int], Any] | None = None, threads: int = 1, *, page_aligned: bool = False
+        self,
+        allocate_shared: Callable[[int], Any] | None = None,
+        *,
+        is_used: bool,
+        threads: int = 1,
+        page_aligned: bool = False,
     ) -> StagingArea:
+        """An area that no job uses has one row, for the self-test."""
+        object_bytes = self._context.objects.largest.object_bytes
         ranges = max(1, ranges_in_flight(self._settings) // (1 + LOAD_THREADS))  # a staged object is one range
         area = StagingArea(
-            total_bytes=self._settings.staging_bytes // len(Kind),
-            batch_bytes=min(self._settings.max_batch_bytes, ranges * self._context.objects.largest.object_bytes),
-            object_bytes=self._context.objects.largest.object_bytes,
+            total_bytes=self._settings.staging_bytes // len(Kind) if is_used else object_bytes,
+            batch_bytes=min(self._settings.max_batch_bytes, ranges * object_bytes),
+            object_bytes=object_bytes,
             trailer_bytes=self._context.objects.bytes_beside_kv,
             pin_memory=self._context.objects.device.type == "cuda",
             quarantine_s=self._settings.quarantine_s,
@@ -93,8 +108,6 @@ class StagedThreads(TransferThreads):
             threads=threads,
             page_aligned=page_aligned,
         )
-        if self._context.objects.key_space.secrets:
-            area.buffer.zero_()  # peers can read registered memory, and the allocator may hand out old bytes of this process
         area.register(self._context.store.calls.client.register)
         self._areas.append(area)
         return area
