@@ -116,6 +116,7 @@ MOVED = {
     "mooncake.installed": "mooncake.host.installed",
     "mooncake.installed:MINIMUM_VERSION": "_legacy",
     "mooncake.lease_socket": "local_store.daemon_socket",
+    "mooncake.master_http:read_lines": REMOVED,
     "mooncake.master_metrics:MAX_BYTES": "mooncake.master_http",
     "mooncake.owners": "local_store.owners",
     "mooncake.ports": "local_store.ports",

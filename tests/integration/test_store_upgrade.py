@@ -151,7 +151,7 @@ def test_a_bad_old_store_costs_only_its_own_hits(start, prefix, tmp_path, troubl
         assert [loaded(engine, prompt) for prompt in OTHERS[1:]] == [0] * 5
         assert [loaded(engine, prompt) for prompt in [PROMPT, *OTHERS[1:]]] == [HIT] * 6
         engine.run(lambda: not all(one.usable for one in old_stores(engine)))
-        waited = sum(one.faults.counts().get(UNAVAILABLE, 0) for one in old_stores(engine))
+        waited = sum(one._faults.counts().get(UNAVAILABLE, 0) for one in old_stores(engine))
         assert waited <= 1 + (trouble == "frozen owner"), "one call waits, and one more after a silent get"
         during.close()
         if trouble == "frozen master":

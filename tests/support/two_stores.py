@@ -47,6 +47,9 @@ class OneKey:
         self.held = "none" if self.up else self.held
         return codes
 
+    def count_faults_in(self, faults: Any) -> None:
+        pass
+
     def register(self, ptr: int, size: int) -> None:
         self.memory.add(ptr)
 

@@ -9,7 +9,6 @@ A disk that does not work costs hits: the store then goes on with its memory, an
 import contextlib
 import logging
 import os
-import shutil
 import tempfile
 import time
 from collections.abc import Mapping, MutableMapping
@@ -17,6 +16,7 @@ from concurrent.futures import Future
 from pathlib import Path
 
 from kvledger.background import call_in_thread
+from kvledger.disk.space import MOST_BY_DEFAULT, Space
 from kvledger.mooncake import ssd_files
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.ssd_folder import VARIABLE, SsdFolder, claim_in, named_root
@@ -25,8 +25,6 @@ from kvledger.times import FLUSH_S
 
 logger = logging.getLogger(__name__)
 
-MOST_BY_DEFAULT = 256 << 30
-"""The master keeps a record of each object in its memory, and a start reads a file for each object."""
 LEFT_FREE = 256 << 20
 """Mooncake removes its own files to leave so much of the file system free."""
 CHECK_S = 5.0
@@ -105,15 +103,16 @@ class Disk:
                 )
 
     def _size(self, wanted: int | None) -> int:
-        """Without `disk_size`, half of the room. The store's own files count as room, or each restart would shrink it."""
-        room = shutil.disk_usage(self.root).free
-        if room < (wanted or 2 * MOST_BY_DEFAULT):
-            room += sum(file.stat().st_blocks * 512 for folder in self.folders for file in os.scandir(folder.path))
+        """The store's own files count as room, or each restart would shrink it."""
+        space, own = Space.of(self.root), 0
+        if space.free_bytes < (wanted or 2 * MOST_BY_DEFAULT):
+            own = sum(file.stat().st_blocks * 512 for folder in self.folders for file in os.scandir(folder.path))
+        room = space.free_bytes + own
         if wanted is not None and wanted > room:
             logger.warning(
                 "kvledger: disk_size is %s, but %s has room for only %s", readable(wanted), self.root, readable(room)
             )
-        return wanted or min(MOST_BY_DEFAULT, room // 2)
+        return wanted or space.default_limit(own)
 
     def give_up(self, cause: str) -> None:
         """The store goes on without this disk until its next start."""
@@ -143,7 +142,7 @@ class Disk:
             with tempfile.TemporaryFile(dir=folder.path, buffering=0) as file:
                 file.write(b"\n")
                 os.fdatasync(file.fileno())
-        if shutil.disk_usage(self.root).free < LEFT_FREE // 2:
+        if Space.of(self.root).free_bytes < LEFT_FREE // 2:
             raise OSError(0, "its file system is full")
 
     def _say(self, problem: str) -> None:

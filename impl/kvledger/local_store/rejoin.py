@@ -56,7 +56,7 @@ class RejoiningClient(ReplaceableClient):
         try:
             if not self._attachment.alive():
                 self._attachment.renew(self._settings)
-            self._client = self._with_memory(self._connect(self._attachment.master_address))
+            self._adopt(self._connect(self._attachment.master_address))
             logger.warning(
                 "kvledger %s: the local store had ended, with all that was only in its memory; joined the next one at %s",
                 self._name,

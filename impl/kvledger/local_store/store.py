@@ -21,7 +21,7 @@ from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.migration import migrate
 from kvledger.local_store.owners import Host, Owners, local_store_owners, standalone_owners
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
-from kvledger.mooncake.ssd_folder import NOBODY, VARIABLE
+from kvledger.mooncake.ssd_folder import NOBODY, unusable
 from kvledger.settings.config import Settings
 from kvledger.times import (
     FLUSH_S,
@@ -59,8 +59,7 @@ class Store:
         try:
             self.disk.open(self._settings, self._count(self._settings.global_segment_size), os.environ)
         except OSError as error:
-            remedy = f"{VARIABLE} = {self.disk.root} must name a folder that exists, can be written and has file locks"
-            self._lose_disk(self.disk, str(error), StoreError("setup", None, f"{remedy} ({error})"))
+            self._lose_disk(self.disk, str(error), unusable(self.disk.root, error))
         for folder in self.disk.folders if self.master is not None else ():
             folder.served_by(NOBODY)  # the master is new
 

@@ -6,13 +6,13 @@ and 0.3.14 waits for ten minutes and cannot be interrupted.
 
 import base64
 import contextlib
-import http.client
 import json
 import os
 import time
 
 from kvledger.errors import StoreError
-from kvledger.mooncake.host.addresses import master_answers, split_address
+from kvledger.mooncake.host.addresses import master_answers
+from kvledger.mooncake.master_http import read_page
 from kvledger.settings.config_values import endpoints
 from kvledger.times import ELECTION_S
 
@@ -41,13 +41,10 @@ def await_leader(address: str) -> None:
 def _leader(address: str, cluster: str) -> str | None:
     """The leader's address. Empty if the cluster has no leader, and None if no member of etcd says."""
     key = base64.b64encode(f"mooncake-store/{cluster.removesuffix('/')}/master_view".encode()).decode()
+    question = json.dumps({"key": key, "serializable": True})
     for endpoint in endpoints(address):
-        with (
-            contextlib.suppress(OSError, http.client.HTTPException, ValueError, LookupError, TypeError),
-            contextlib.closing(http.client.HTTPConnection(*split_address(endpoint), timeout=_ANSWER_S)) as etcd,
-        ):
-            etcd.request("POST", "/v3/kv/range", json.dumps({"key": key, "serializable": True}))
-            answer = json.loads(etcd.getresponse().read(1 << 16))
+        with contextlib.suppress(StoreError, ValueError, LookupError, TypeError):
+            answer = json.loads(read_page(endpoint, "v3/kv/range", timeout_s=_ANSWER_S, post=question))
             if "header" in answer:
                 return base64.b64decode(answer["kvs"][0].get("value", "")).decode() if "kvs" in answer else ""
     return None

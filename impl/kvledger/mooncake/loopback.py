@@ -5,11 +5,13 @@ against that. So kvledger finds the new listening sockets and binds them to the 
 """
 
 import contextlib
-import ipaddress
 import logging
 import os
 import socket
 from collections.abc import Iterator
+
+from kvledger.mooncake.host.addresses import without_port
+from kvledger.settings.place import is_loopback
 
 logger = logging.getLogger(__name__)
 
@@ -17,7 +19,7 @@ logger = logging.getLogger(__name__)
 @contextlib.contextmanager
 def private_if_loopback(address: str) -> Iterator[None]:
     """If `address` is a loopback address, only this host can reach the listeners that the block has opened."""
-    if not _is_loopback(address):
+    if not is_loopback(without_port(address)):
         yield
         return
     before = {inode for inode, _ in _wildcard_listeners()}
@@ -38,13 +40,6 @@ def private_if_loopback(address: str) -> Iterator[None]:
 def listening_ports() -> set[int]:
     """The ports of this process that listen on all interfaces, as Mooncake's do."""
     return {listener.getsockname()[1] for _, listener in _wildcard_listeners()}
-
-
-def _is_loopback(address: str) -> bool:
-    for host in (address, address.rpartition(":")[0]):
-        with contextlib.suppress(ValueError):
-            return host == "localhost" or ipaddress.ip_address(host.strip("[]")).is_loopback
-    return False
 
 
 def _wildcard_listeners() -> Iterator[tuple[int, socket.socket]]:

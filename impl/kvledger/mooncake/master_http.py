@@ -1,4 +1,4 @@
-"""The one client of a Mooncake master's HTTP port. Each page has a limit for its size and for its total time."""
+"""The one client of a Mooncake master's HTTP port, and of etcd's. Each page has a limit for its size and for its total time."""
 
 import contextlib
 import http.client
@@ -16,10 +16,12 @@ MAX_KEY_BYTES = 4 << 30
 _SAMPLE = re.compile(rb"\nmaster_(\w+) (\d{1,20}(?:\.\d+)?(?:e\+?\d\d?)?)(?=\s)")
 
 
-def read_page(address: str, page: str, *, timeout_s: float = TIMEOUT_S, max_bytes: int = MAX_BYTES) -> bytes:
-    """Ask the master at host:port, without a proxy and without following a redirect. Raises StoreError."""
+def read_page(
+    address: str, page: str, *, timeout_s: float = TIMEOUT_S, max_bytes: int = MAX_BYTES, post: str | None = None
+) -> bytes:
+    """Ask the server at host:port, without a proxy and without following a redirect. Raises StoreError."""
     try:
-        return _page(address, page, timeout_s, max_bytes)
+        return _page(address, page, timeout_s, max_bytes, post)
     except (OSError, ValueError, http.client.HTTPException) as error:
         name = page.partition("?")[0]
         raise StoreError(name, None, f"no answer from the master at {address} ({error!r:.200})") from error
@@ -31,29 +33,24 @@ def read_metrics(address: str, timeout_s: float = TIMEOUT_S) -> dict[str, float]
     return {name.decode(): float(value) for name, value in _SAMPLE.findall(b"\n" + page)}
 
 
-def read_lines(address: str, page: str, *, timeout_s: float = TIMEOUT_S, max_bytes: int = MAX_BYTES) -> list[str]:
-    """A page with one name on each line, sorted."""
-    text = read_page(address, page, timeout_s=timeout_s, max_bytes=max_bytes).decode("utf-8", "replace")
-    return sorted(line for line in text.split("\n") if line)
-
-
-def list_keys(metrics_port: int, *, host: str = "127.0.0.1", timeout_s: float = 6 * TIMEOUT_S) -> list[str]:
+def list_keys(metrics_port: int, *, host: str = "127.0.0.1") -> list[str]:
     """All keys of the default tenant, sorted."""
-    return read_lines(join_address(host, metrics_port), "get_all_keys", timeout_s=timeout_s, max_bytes=MAX_KEY_BYTES)
+    page = read_page(join_address(host, metrics_port), "get_all_keys", timeout_s=6 * TIMEOUT_S, max_bytes=MAX_KEY_BYTES)
+    return sorted(key for key in page.decode("utf-8", "replace").split("\n") if key)
 
 
-def used_bytes(metrics_port: int, *, host: str = "127.0.0.1", timeout_s: float = TIMEOUT_S) -> int:
-    """Bytes that a store's objects take."""
-    return int(read_metrics(join_address(host, metrics_port), timeout_s).get("allocated_bytes", 0))
+def used_bytes(metrics_port: int) -> int:
+    """Bytes that the objects of a store on this host take."""
+    return int(read_metrics(f"127.0.0.1:{metrics_port}").get("allocated_bytes", 0))
 
 
 def join_address(host: str, port: int) -> str:
     return f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _page(address: str, name: str, timeout_s: float, max_bytes: int) -> bytes:
+def _page(address: str, name: str, timeout_s: float, max_bytes: int, post: str | None) -> bytes:
     with contextlib.closing(http.client.HTTPConnection(*split_address(address), timeout=timeout_s)) as connection:
-        connection.request("GET", f"/{name}")
+        connection.request("GET" if post is None else "POST", f"/{name}", post)
         # A socket's timeout starts again with every byte, so it does not limit a server that sends slowly.
         late = threading.Event()
         limit = threading.Timer(timeout_s, _cut, [connection.sock, late])

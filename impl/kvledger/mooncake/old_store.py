@@ -13,9 +13,10 @@ from concurrent.futures import Future
 
 from kvledger.background import call_in_thread
 from kvledger.errors import KvledgerError
-from kvledger.faults import Faults
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, describe, is_indeterminate, is_store_down
+from kvledger.mooncake.outage import Outage, Question
+from kvledger.mooncake.replaceable import ReplaceableHandle
 
 logger = logging.getLogger(__name__)
 
@@ -23,44 +24,35 @@ UNAVAILABLE = "old store unavailable"
 """The name of the fault."""
 TRIAL_OBJECTS = 64
 """Mooncake reads parts key by key. A trial of all small objects of a call would take longer than the call."""
-_ANY_KEY = "kvledger-old-store-check"
 _SCRATCH = ctypes.create_string_buffer(8)
 """The target of trial reads. Nobody reads it, and it lives as long as the process, so a late write does no harm."""
 
-Question = Callable[[StoreClient], list[int]]
 
-
-class OldStore:
+class OldStore(ReplaceableHandle):
     """Thread-safe. `answers` says within a time limit whether the master is there. `wait_s` limits each question."""
 
     def __init__(
         self, *, address: str, connect: Callable[[], StoreClient], answers: Callable[[], bool], wait_s: float, name: str
     ) -> None:
+        super().__init__(None, name)
         self.address = address
-        self.faults = Faults(name)
         self._connect: Callable[[], StoreClient] | None = connect
         self._answers = answers
         self._wait_s = wait_s
-        self._name = name
-        self._handle_lock = threading.Lock()  # for `_client` and `_memory`
-        self._client: StoreClient | None = None
-        self._memory = {ctypes.addressof(_SCRATCH): len(_SCRATCH)}
-        self._lock = threading.Lock()  # for the next three
-        self._usable = False
-        self._overdue: list[Future[list[int]]] = []
-        self._owed: list[str] = []
-        self._closed = threading.Event()
+        self._memory[ctypes.addressof(_SCRATCH)] = len(_SCRATCH)
+        self._outage = Outage(is_on=True)
+        self._overdue: set[Future[list[int]]] = set()
 
     @property
     def usable(self) -> bool:
         """Whether questions reach the store now."""
-        return self._usable
+        return not self._outage.is_on
 
     # -- questions -------------------------------------------------------------
 
     def ask(self, question: Question) -> list[int] | None:
         """The answer, or None if the store does not work. The question must not write to the caller's memory."""
-        return self._ask(question) if self._usable else None
+        return self._ask(question) if self.usable else None
 
     def _ask(self, question: Question) -> list[int] | None:
         client = self._client
@@ -70,8 +62,8 @@ class OldStore:
         try:
             codes = answer.result(self._wait_s)
         except TimeoutError:
-            with self._lock:
-                self._overdue.append(answer)
+            self._overdue.add(answer)
+            answer.add_done_callback(self._overdue.discard)
             self._failed(f"no answer within {self._wait_s:g} s")
         except Exception as error:  # noqa: BLE001 - any failure of the old store is a miss
             self._failed(repr(error))
@@ -98,9 +90,7 @@ class OldStore:
         """`OwesRemoval`: if the store does not answer, the keys are removed before this client reads there again."""
         codes = self.ask(lambda store: store.remove(keys))
         if codes is None:
-            with self._lock:
-                self._owed += keys
-                self._usable = False
+            self._outage.begin(keys)
         return codes or [int(Code.OBJECT_NOT_FOUND)] * len(keys)
 
     def _works(self, codes: list[int]) -> bool:
@@ -110,9 +100,8 @@ class OldStore:
         return not failures
 
     def _failed(self, why: str) -> None:
-        with self._lock:
-            self._usable = False
-        self.faults.record(UNAVAILABLE, f"{self.address}: {why}; its objects count as misses")
+        self._outage.begin()
+        self._faults.record(UNAVAILABLE, f"{self.address}: {why}; its objects count as misses")
 
     # -- coming back -----------------------------------------------------------
 
@@ -128,41 +117,32 @@ class OldStore:
 
         threading.Thread(target=loop, name="kvledger-old-store", daemon=True).start()
         tried.wait(first_wait_s)
-        if not self._usable:
-            self.faults.record(UNAVAILABLE, f"{self.address}: no answer at start; its objects count as misses")
+        if not self.usable:
+            self._faults.record(UNAVAILABLE, f"{self.address}: no answer at start; its objects count as misses")
 
     def recover(self) -> None:
         """`RemoveLater`: use the store again if it answers, after the removals that it has missed. For one thread only."""
-        with self._lock:
-            self._overdue = [answer for answer in self._overdue if not answer.done()]
-            owed = list(self._owed)
-        if self._usable or self._overdue or not self._answers():
+        if self.usable or self._overdue or not self._answers():
             return
         self._join()
-        if self._ask(lambda store: store.remove(owed) if owed else store.exists([_ANY_KEY])) is None:
-            return
-        with self._lock:
-            del self._owed[: len(owed)]
-            self._usable = not self._owed
-        logger.info("kvledger %s: reads from the old store at %s", self._name, self.address)
+        if self._outage.check(lambda question: self._ask(question) is not None):
+            logger.info("kvledger %s: reads from the old store at %s", self._name, self.address)
 
     def _join(self) -> None:
         """Tries only once: a set-up that Mooncake refuses stops every thread of the process for seconds."""
-        with self._handle_lock:
+        with self._joining:
             connect, self._connect = self._connect, None
             if connect is None or self._closed.is_set():
                 return
             try:
-                self._client = connect()
-                for ptr, size in self._memory.items():
-                    self._client.register(ptr, size)
+                self._adopt(connect())
             except KvledgerError as error:
                 self._give_up(error)
 
     def _give_up(self, error: KvledgerError) -> None:
         client, self._client = self._client, None
-        self._usable = False
-        self.faults.record("old store refused", f"{self.address} is not used until the engine restarts: {error}")
+        self._outage.begin()
+        self._faults.record("old store refused", f"{self.address} is not used until the engine restarts: {error}")
         if client is not None:
             client.close(0.0)
 
@@ -170,22 +150,11 @@ class OldStore:
 
     def register(self, ptr: int, size: int) -> None:
         """See `StoreClient.register`. A refusal ends the use of the old store, and does not raise."""
-        with self._handle_lock:
-            self._memory[ptr] = size
-            try:
-                if self._client is not None:
-                    self._client.register(ptr, size)
-            except KvledgerError as error:
+        try:
+            super().register(ptr, size)
+        except KvledgerError as error:
+            with self._joining:
                 self._give_up(error)
 
-    def unregister(self, ptr: int) -> None:
-        with self._handle_lock:
-            self._memory.pop(ptr, None)
-            if self._client is not None:
-                self._client.unregister(ptr)
-
     def close(self, timeout_s: float) -> None:
-        self._closed.set()
-        with self._handle_lock:
-            if self._client is not None:
-                self._client.close(timeout_s if self._usable else 0.0)
+        super().close(timeout_s if self.usable else 0.0)

@@ -1,4 +1,4 @@
-"""The base of store clients whose Mooncake handle comes late, or is replaced."""
+"""A Mooncake handle that comes late or is replaced, and the base of store clients with such a handle."""
 
 import threading
 
@@ -8,8 +8,8 @@ from kvledger.mooncake.codes import Code
 from kvledger.mooncake.forwarding import ForwardingClient
 
 
-class ReplaceableClient(ForwardingClient):
-    """Thread-safe. Whoever changes `_client` holds `_joining`, and registers the memory before anybody uses the handle."""
+class ReplaceableHandle:
+    """Thread-safe. Whoever changes `_client` holds `_joining`. A new handle knows the memory before anybody uses it."""
 
     def __init__(self, client: StoreClient | None, name: str) -> None:
         self._client = client
@@ -19,8 +19,8 @@ class ReplaceableClient(ForwardingClient):
         self._closed = threading.Event()
         self._memory: dict[int, int] = {}
 
-    def _with_memory(self, client: StoreClient) -> StoreClient:
-        """Prepare a new handle. It is closed if that fails."""
+    def _adopt(self, client: StoreClient) -> None:
+        """Use a new handle. The handle is closed if it refuses the memory, or if `close` has not waited for it."""
         client.count_faults_in(self._faults)
         try:
             for address, size in self._memory.items():
@@ -28,20 +28,14 @@ class ReplaceableClient(ForwardingClient):
         except BaseException:
             client.close(0.0)
             raise
-        return client
+        self._client = client
+        if self._closed.is_set():
+            client.close(0.0)
 
     def count_faults_in(self, faults: Faults) -> None:
         self._faults = faults
         if self._client is not None:
             self._client.count_faults_in(faults)
-
-    def can_probe(self) -> bool:
-        client = self._client
-        return client is not None and client.can_probe()
-
-    def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
-        client = self._reach()
-        return int(Code.RPC_FAIL) if client is None else client.remove_by_prefix(prefix, force=force)
 
     def register(self, ptr: int, size: int) -> None:
         """See StoreClient. The next handle will know this memory, too."""
@@ -64,3 +58,15 @@ class ReplaceableClient(ForwardingClient):
             self._client.close(timeout_s)
         if joined:
             self._joining.release()
+
+
+class ReplaceableClient(ReplaceableHandle, ForwardingClient):
+    """`_reach` decides whether a call gets the handle."""
+
+    def can_probe(self) -> bool:
+        client = self._client
+        return client is not None and client.can_probe()
+
+    def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
+        client = self._reach()
+        return int(Code.RPC_FAIL) if client is None else client.remove_by_prefix(prefix, force=force)

@@ -95,8 +95,12 @@ def claim_ssd_folder(environ: Mapping[str, str]) -> SsdFolder:
     try:
         return claim_in(root)
     except OSError as error:
-        remedy = f"{VARIABLE} = {root} must name a folder that exists, can be written and has file locks ({error})"
-        raise StoreError("setup", None, remedy) from error
+        raise unusable(root, error) from error
+
+
+def unusable(root: Path, error: OSError) -> StoreError:
+    remedy = f"{VARIABLE} = {root} must name a folder that exists, can be written and has file locks ({error})"
+    return StoreError("setup", None, remedy)
 
 
 def claim_in(root: Path) -> SsdFolder:

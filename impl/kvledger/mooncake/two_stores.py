@@ -25,7 +25,7 @@ class TwoStores(ForwardingClient):
 
     def count_faults_in(self, faults: Faults) -> None:
         self.new.count_faults_in(faults)
-        self.old.faults = faults
+        self.old.count_faults_in(faults)
 
     def _reach(self) -> StoreClient:
         """`SkipsPut`: a rank asks before a put, so only the new store counts. The old store's tiers are unknown."""

@@ -14,12 +14,11 @@ from collections.abc import Callable
 from kvledger.errors import KvledgerError
 from kvledger.mooncake.client import HEALTHY, UNREACHABLE, StoreClient
 from kvledger.mooncake.codes import is_store_down
+from kvledger.mooncake.outage import Outage
 from kvledger.mooncake.replaceable import ReplaceableClient
 from kvledger.times import JOIN_AGAIN_S, WATCH_EVERY_S
 
 logger = logging.getLogger(__name__)
-
-_ANY_KEY = "kvledger-master-check"
 
 
 class WatchedClient(ReplaceableClient):
@@ -46,15 +45,13 @@ class WatchedClient(ReplaceableClient):
         self._has_joined = client is not None
         self._join_at = 0.0
         self._asked_at = math.inf
-        self._lock = threading.Lock()  # for the next two
-        self._is_away = client is None
-        self._owed: list[str] = []
+        self._outage = Outage(is_on=client is None)
 
     def start(self) -> None:
         threading.Thread(target=self._watch, name="kvledger-master-watch", daemon=True).start()
 
     def _reach(self) -> StoreClient | None:
-        return None if self._is_away or time.monotonic() > self._asked_at + self._silence_s else self._client
+        return None if self._outage.is_on or time.monotonic() > self._asked_at + self._silence_s else self._client
 
     def health(self) -> int:
         return UNREACHABLE if self._reach() is None else HEALTHY
@@ -66,9 +63,7 @@ class WatchedClient(ReplaceableClient):
         """`OwesRemoval`: a master that was only frozen or cut off still has the objects, so they go before any other call."""
         codes = super().remove(keys)
         if owed := [key for key, code in zip(keys, codes, strict=True) if is_store_down(code)]:
-            with self._lock:
-                self._owed += owed
-                self._is_away = True
+            self._outage.begin(owed)
         return codes
 
     # -- the watch's thread ----------------------------------------------------
@@ -80,7 +75,7 @@ class WatchedClient(ReplaceableClient):
 
     def check(self) -> None:
         """One round. While the master is away, only a plain socket asks, because a call in Mooncake delays the engine's end."""
-        if self._is_away and not self._answers():
+        if self._outage.is_on and not self._answers():
             return
         if not self._has_joined and time.monotonic() >= self._join_at:
             self._join_late()
@@ -91,7 +86,7 @@ class WatchedClient(ReplaceableClient):
         try:
             with self._joining:
                 if self._client is None and not self._closed.is_set():
-                    self._client = self._with_memory(self._join())
+                    self._adopt(self._join())
             if self._client is not None:
                 self._test(self._client)
                 self._has_joined = True
@@ -100,18 +95,13 @@ class WatchedClient(ReplaceableClient):
             self._faults.record("store not joined", f"{error}; the next try is in {JOIN_AGAIN_S:g} s")
 
     def _ask(self, client: StoreClient) -> None:
-        with self._lock:
-            owed, was_away = list(self._owed), self._is_away
+        was_away = self._outage.is_on
         self._asked_at = time.monotonic()
-        has_answered = False
         try:
-            has_answered = not any(map(is_store_down, client.remove(owed) if owed else client.exists([_ANY_KEY])))
+            has_answered = self._outage.check(lambda question: not any(map(is_store_down, question(client))))
         finally:
-            with self._lock:
-                del self._owed[: len(owed) if has_answered else 0]
-                self._is_away = bool(self._owed) or not has_answered
             self._asked_at = math.inf
-        if was_away and not self._is_away:
+        if was_away and not self._outage.is_on:
             logger.info("kvledger %s: the master answers, and the store's memory is in use", self._name)
         elif not was_away and not has_answered:
             self._faults.record(

@@ -104,7 +104,7 @@ def check_hosts(settings: Settings, parallel: Any) -> str | None:
     """
     if not settings.uses_local_store:
         return None
-    if _nodes_of_one_engine(parallel) > 1 and not _is_loopback(parallel.master_addr):
+    if _nodes_of_one_engine(parallel) > 1 and not is_loopback(parallel.master_addr):
         raise ConfigError(
             "master_server_address",
             None,
@@ -151,10 +151,10 @@ def _has_engines_elsewhere(parallel: Any) -> bool:
         first_host = parallel.data_parallel_address or parallel.master_addr
     else:
         first_host = parallel.data_parallel_master_ip
-    return _engines_here(parallel) < parallel.data_parallel_size and not _is_loopback(first_host)
+    return _engines_here(parallel) < parallel.data_parallel_size and not is_loopback(first_host)
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
     """Processes that meet at such an address are all on one host."""
     try:
         return ipaddress.ip_address(host).is_loopback

@@ -1,11 +1,10 @@
 """The size of a store's SSD tier, Mooncake's variables, and what is said when the disk does not work."""
 
-import shutil
 import threading
-from types import SimpleNamespace
 
 import pytest
 
+from kvledger.disk.space import Space
 from kvledger.errors import ConfigError
 from kvledger.local_store.disk import CHECK_S, MOST_BY_DEFAULT, SLOW_S, Disk, disk_root
 from kvledger.mooncake.ssd_folder import VARIABLE
@@ -35,7 +34,7 @@ def opened(tmp_path):
 def test_the_default_is_half_of_the_room_and_own_files_are_room(opened, tmp_path, monkeypatch, free, size):
     (tmp_path / "kvledger-0").mkdir()
     (tmp_path / "kvledger-0" / "1.bucket").write_bytes(b"x" * 8192)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
+    monkeypatch.setattr(Space, "of", lambda _: Space(free, 0, 0))
     assert opened({}).size == size
 
 

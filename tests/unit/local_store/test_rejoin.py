@@ -55,7 +55,7 @@ class Handle:
         self.faults = faults
 
     def exists(self, keys: list[str]) -> list[int]:
-        assert not self.closed
+        assert not (keys and self.closed)
         return [self.number] * len(keys)
 
     def register(self, ptr: int, size: int) -> None:
@@ -136,3 +136,15 @@ def test_once_closed_it_joins_nothing(client, lease, made):
     lease.ended = True
     assert client.health() == UNREACHABLE
     assert (lease.starting.is_set(), len(made), made[0].closed) == (False, 1, True)
+
+
+def test_a_handle_that_comes_after_the_close_is_closed(client, lease, made):
+    lease.ended = True
+    lease.held.clear()
+    joining = threading.Thread(target=client.exists, args=([],))
+    joining.start()
+    assert lease.starting.wait(BOUND_S)
+    client.close(0.0)
+    lease.held.set()
+    joining.join(BOUND_S)
+    assert [h.closed for h in made] == [True, True]

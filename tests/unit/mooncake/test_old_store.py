@@ -53,7 +53,7 @@ def test_a_store_that_is_joined_late_knows_the_memory():
 def test_a_refused_set_up_is_not_repeated():
     old = old_store(OneKey("right", []), connect=refuse)
     old.recover()
-    assert (old.usable, old.faults.counts()) == (False, {"old store refused": 1})
+    assert (old.usable, old._faults.counts()) == (False, {"old store refused": 1})
 
 
 def test_refused_memory_ends_only_the_use_of_the_old_store(monkeypatch):

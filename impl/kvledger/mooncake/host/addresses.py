@@ -103,7 +103,7 @@ def own_address(settings: Settings, master: str, *, gives_memory: bool) -> str:
     """
     named = settings.local_hostname
     own = _found(master) if named is None else _checked(settings, named, master, gives_memory=gives_memory)
-    if gives_memory and (doubt := _doubt(_without_port(own), master)):
+    if gives_memory and (doubt := _doubt(without_port(own), master)):
         logger.warning(
             "kvledger: this process offers its memory at %s, %s; set local_hostname to the address by which other hosts "
             "reach this host",
@@ -170,7 +170,7 @@ def _found(master: str) -> str:
 
 def _checked(settings: Settings, named: str, master: str, *, gives_memory: bool) -> str:
     """`local_hostname`, if others can use it."""
-    family, host = settle_family(master), _without_port(named)
+    family, host = settle_family(master), without_port(named)
     fault = f"Mooncake needs an {_SHOWN[family]} address here ({IPV6_SWITCH} is for IPv6)"
     refused = gives_memory
     if _stays_here(host):
@@ -230,7 +230,7 @@ def _source(target: str, family: AddressFamily) -> str | None:
         return None
 
 
-def _without_port(named: str) -> str:
+def without_port(named: str) -> str:
     """The host of `host`, `host:port`, `v6`, `[v6]` or `[v6]:port`."""
     if named.startswith("["):
         return named[1:].partition("]")[0]

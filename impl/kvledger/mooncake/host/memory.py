@@ -26,9 +26,9 @@ def readable(size: float) -> str:
     return f"{size / (1 << 30):.2f} GiB" if size >= 1 << 30 else f"{size / (1 << 20):.1f} MiB"
 
 
-def shared_in_use(proc: Path = Path("/proc")) -> int:
+def shared_in_use() -> int:
     """All shared memory of this host that has its pages. A store takes its pages one after the other."""
-    return _numbers(proc / "meminfo").get("Shmem:", 0) * 1024
+    return _numbers(Path("/proc/meminfo")).get("Shmem:", 0) * 1024
 
 
 def room_for_store(*, has: int = 0, beside_engine: bool = False) -> int:
