@@ -217,8 +217,8 @@ def test_a_namespace_is_shown_whole_and_as_json(kvledger, filled, make_rank):
 
 def test_keys_asks_engines_for_the_model_of_a_namespace(kvledger, filled, monkeypatch):
     page = 'vllm:kvledger_info{{engine="0",model_name="{}",namespace="{}",version="1"}} 1.0\n'
-    pages = {"http://a/metrics": page.format("[b]llama", "ns"), "http://b/metrics": page.format("qwen", "other")}
-    monkeypatch.setattr(gauges, "_ask", pages.get)
+    pages = {"a": page.format("[b]llama", "ns"), "b": page.format("qwen", "other")}
+    monkeypatch.setattr(gauges, "_page", pages.get)
     shown = kvledger("keys", "--engine=a", "--engine=b", "--master-http", filled["http"], config=filled["config"])
     row = next(line for line in shown.output.splitlines() if filled["name"] in line)
     assert row.split("│")[-2].strip() == "[b]llama"

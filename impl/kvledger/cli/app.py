@@ -12,18 +12,16 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from rich.console import Console
 from rich.live import Live
 from rich.table import Table
-from rich.text import Text
 
 from kvledger import __version__
 from kvledger.cli import clearing, masters, recorded, stored, stored_files, timeline
-from kvledger.cli import store as store_command
-from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
+from kvledger.cli.common import DEFAULT, AsJson, TransferConfig, console, settings_of, told, wide_console
 from kvledger.cli.doctor import examine
 from kvledger.cli.probe import probe
 from kvledger.cli.secret import secret
+from kvledger.cli.store import store as store_commands
 from kvledger.errors import KvledgerError, StoreError
 from kvledger.mooncake.host import addresses
 
@@ -48,9 +46,6 @@ SsdTierDir = Annotated[
     list[str] | None,
     typer.Option(metavar="FOLDER", help="A directory of Mooncake's SSD tier, beside the setting ssd_tier_dir."),
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object, for programs.")]
-WIDEST = 10_000
-"""Columns of a table; it takes only what it needs."""
 _SERVE_OPTIONS = """\b
 Options:
   --kv-transfer-config JSON  Its kv_connector_extra_config takes kvledger's
@@ -90,7 +85,7 @@ def serve(
     The command first runs the checks of `kvledger doctor`. So it reports a mistake within seconds, before vLLM loads the model.
     """
     if not arguments or arguments[0] in ("-h", "--help"):
-        console.print(context.get_help(), markup=False)
+        console.print(context.get_help())
         raise typer.Exit(0 if arguments else 2)
     from kvledger.cli.serve import start
 
@@ -122,7 +117,7 @@ def verify(
     command could not check.
     """
     if "-h" in arguments:
-        console.print(context.get_help(), markup=False)
+        console.print(context.get_help())
         return
     from kvledger.cli.verify import command
 
@@ -131,7 +126,7 @@ def verify(
     )
     report = command.verify(arguments, context.obj or os.environ, choices)
     if as_json:
-        console.print(json.dumps(report.as_json()), markup=False, emoji=False)
+        console.print(json.dumps(report.as_json()))
     else:
         report.show()
     raise typer.Exit(report.exit_code())
@@ -153,18 +148,17 @@ def doctor(
     for finding in examine(kv_transfer_config, os.environ, model):
         findings.append(finding)
         if not as_json:
-            word, style = ("ok   ", "") if finding.well else ("wrong", "red")
-            console.print(word, finding.text, style=style, markup=False)
+            console.print(finding.line(), style="" if finding.well else "red")
     well = all(finding.well for finding in findings)
     report: dict[str, Any] = {"well": well, "findings": [dataclasses.asdict(finding) for finding in findings]}
     if settings:
         with contextlib.suppress(KvledgerError):  # it is among the findings
             report["settings"] = settings_of(kv_transfer_config).describe()
     if as_json:
-        console.print(json.dumps(report), markup=False)
+        console.print(json.dumps(report))
     else:
         for line in report.get("settings", []):
-            console.print("     ", line, markup=False)
+            console.print("     ", line)
     if not well:
         raise typer.Exit(1)
 
@@ -202,18 +196,18 @@ def keys(
         own = stored.fingerprint_in(row["namespace"])
         row["models"] = sorted({model for namespace, model in served if stored.fingerprint_in(namespace) == own})
     if as_json:
-        console.print(json.dumps({"namespaces": rows, "other_keys": others}), markup=False)
+        console.print(json.dumps({"namespaces": rows, "other_keys": others}))
     else:
         columns = ["ranks", "blocks", "whole", "objects", *["files"] * bool(files.folders)]
         shown = Table("namespace", *columns, "MiB", "read back", *["model"] * bool(engine))
         for row in rows:
             whole = f"{row['read_back']} of {row['sampled']}" if sample else ""
             counts = [str(row[column]) for column in columns]
-            models = [Text(", ".join(row["models"]))] if engine else []
-            shown.add_row(Text(row["namespace"]), *counts, f"{row['bytes'] / (1 << 20):.1f}", whole, *models)
-        Console(width=WIDEST).print(shown)  # a name that is cut cannot be given to `clear`
+            models = [", ".join(row["models"])] if engine else []
+            shown.add_row(row["namespace"], *counts, f"{row['bytes'] / (1 << 20):.1f}", whole, *models)
+        wide_console.print(shown)
         if files.folders:
-            console.print(f"the files are in {files.describe()}", markup=False)
+            console.print(f"the files are in {files.describe()}")
         if others:
             console.print(f"{others} other keys")
         if len(rows) > 1 and not engine:
@@ -346,15 +340,15 @@ def show(
         output.write_text(line.page(), encoding="utf-8")
     except OSError as error:
         raise typer.BadParameter(f"{output} cannot be written: {error.strerror}", param_hint="--output") from error
-    console.print(f"{output}, events: {len(line.steps)}", markup=False)
+    console.print(f"{output}, events: {len(line.steps)}")
     for number, said in list(line.broken.items())[:1]:
-        console.print(f"a rule is broken at event {number + 1}: {said}", style="red", markup=False)
+        console.print(f"a rule is broken at event {number + 1}: {said}", style="red")
 
 
 app.add_typer(traces, name="trace")
 app.add_typer(probe, name="probe")
 app.add_typer(secret, name="secret")
-store_command.register(app)
+app.add_typer(store_commands, name="store")
 
 
 class _Once(logging.Filter):

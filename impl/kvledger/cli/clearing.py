@@ -117,7 +117,7 @@ def _has_ssd_tier(settings: Settings) -> bool:
 
 def _say_rest(namespace: str, files: stored_files.Files, removed_files: int, *, has_left: bool, has_tier: bool) -> None:
     if files.folders:
-        console.print(f"{removed_files} files removed from {files.describe()}", markup=False)
+        console.print(f"{removed_files} files removed from {files.describe()}")
         console.print(
             "if another store shares the folder and has these objects in memory, its engines write them again; "
             "stop that store, and clear once more"
@@ -129,13 +129,12 @@ def _say_rest(namespace: str, files: stored_files.Files, removed_files: int, *, 
             "but files remain in Mooncake's SSD tier, and bring the objects back when a store or the master restarts. Stop "
             f"each store that has a disk, and run this on its host: {_command(namespace)} --ssd-tier-dir FOLDER",
             style="red",
-            markup=False,
         )
 
 
 def _say_doubts(namespace: str, given: Settings, files: stored_files.Files) -> None:
     for doubt in _doubts(given, files, again=f"{_command(namespace)} --disk-dir"):
-        error_console.print(f"not final: {doubt}", style="yellow", markup=False)
+        error_console.print(f"not final: {doubt}", style="yellow")
 
 
 def _doubts(given: Settings, files: stored_files.Files, *, again: str) -> Iterator[str]:

@@ -4,7 +4,7 @@ import contextlib
 import json
 import os
 from collections.abc import Iterator
-from typing import Annotated
+from typing import Annotated, Any, NoReturn
 
 import typer
 from rich.console import Console
@@ -14,8 +14,12 @@ from kvledger.errors import KvledgerError
 from kvledger.plugin import NAME
 from kvledger.settings.config import Settings
 
-console = Console(highlight=False, soft_wrap=True)
-error_console = Console(stderr=True, highlight=False, soft_wrap=True)
+_PLAIN: dict[str, Any] = {"highlight": False, "markup": False, "emoji": False, "soft_wrap": True}
+"""Texts quote users' values, in which Rich would take `[bold]` for a style and `:b:` for a picture."""
+console = Console(**_PLAIN)
+error_console = Console(stderr=True, **_PLAIN)
+wide_console = Console(width=10_000, **_PLAIN)
+"""For tables, which take only the columns that they need. A namespace that is cut cannot be given to `clear`."""
 
 DEFAULT = json.dumps({"kv_connector": NAME, "kv_role": "kv_both"})
 TransferConfig = Annotated[
@@ -27,16 +31,22 @@ TransferConfig = Annotated[
         show_default=False,
     ),
 ]
+AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object, for programs.")]
+
+
+def fail(text: object) -> NoReturn:
+    """End with a line that says what to do, and exit code 1."""
+    console.print(f"error: {text}", style="red")
+    raise typer.Exit(1)
 
 
 @contextlib.contextmanager
 def told() -> Iterator[None]:
-    """An error of kvledger's is a line that says what to do, and exit code 1."""
+    """An error of kvledger's leads to `fail`."""
     try:
         yield
     except KvledgerError as error:
-        console.print(f"error: {error}", style="red", markup=False)
-        raise typer.Exit(1) from error
+        fail(error)
 
 
 def settings_of(transfer_config: str) -> Settings:

@@ -11,6 +11,7 @@ neither vLLM, nor torch, nor Mooncake is installed.
 import contextlib
 import ctypes
 import dataclasses
+import functools
 import importlib
 import importlib.metadata
 import importlib.util
@@ -23,10 +24,10 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, ParamSpec
 
 from kvledger import __version__
-from kvledger.cli import disk_check
+from kvledger.cli import disk_check, stored
 from kvledger.cli.stored_files import shared_folder
 from kvledger.disk import place
 from kvledger.errors import ConfigError, KvledgerError
@@ -37,7 +38,6 @@ from kvledger.mooncake.host.addresses import own_address
 from kvledger.mooncake.host.installed import check_direct, check_protocol, import_store, installed_distribution
 from kvledger.mooncake.host.memory import check_segment
 from kvledger.mooncake.host.transport import PEERMEM_REMEDY, check_transport, lacks_peermem
-from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings
@@ -68,21 +68,35 @@ class Finding:
     well: bool
     text: str
 
+    def line(self) -> str:
+        return f"{'ok   ' if self.well else 'wrong'} {self.text}"
+
 
 Findings = Iterator[Finding]
+P = ParamSpec("P")
 
 
 def _wrong(text: str) -> Finding:
     return Finding(False, text)
 
 
+def _check(function: Callable[P, Findings | None]) -> Callable[P, Findings]:
+    """A KvledgerError ends the check, and is its last finding. A check that can only refuse yields nothing."""
+
+    @functools.wraps(function)
+    def findings(*arguments: P.args, **named: P.kwargs) -> Findings:
+        try:
+            yield from function(*arguments, **named) or ()
+        except KvledgerError as error:
+            yield _wrong(str(error))
+
+    return findings
+
+
+@_check
 def examine(text: str, environ: Mapping[str, str], model: str | None = None) -> Findings:
     """Everything about a `--kv-transfer-config` in this environment, step by step. What is wrong ends it with its step."""
-    try:
-        config = read_config(text)
-    except ConfigError as error:
-        yield _wrong(str(error))
-        return
+    config = read_config(text)
     steps: list[Callable[[], Findings]] = [
         lambda: without_vllm(config, environ, model),
         lambda: _quietly(with_vllm(config)),
@@ -107,6 +121,7 @@ def _quietly(findings: Findings) -> Findings:
     return iter(found)
 
 
+@_check
 def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str | None = None) -> Findings:
     """What can be said within a second: releases, the configuration, its settings, and this host."""
     yield from versions()
@@ -116,11 +131,7 @@ def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str 
         yield _wrong(problem)
         if ours(config).get("kv_connector") != NAME:
             return  # the settings are another connector's
-    try:
-        settings = settings_in(config, environ)
-    except ConfigError as error:
-        yield _wrong(str(error))
-        return
+    settings = settings_in(config, environ)
     yield Finding(True, "every setting can be used")
     yield from secret(settings)
     hashes = hash_seed.describe("sha256", environ)
@@ -156,6 +167,7 @@ def with_vllm(config: dict[str, Any]) -> Findings:
 # -- what is installed ------------------------------------------------------------
 
 
+@_check
 def versions() -> Findings:
     """What runs here."""
     known = f"kvledger {__version__}, Python {sys.version.split()[0]}, torch {_version('torch') or 'missing'}"
@@ -163,7 +175,8 @@ def versions() -> Findings:
     if not vllm:
         yield _wrong(f"{known}: vLLM is not installed in this environment ({sys.prefix}); run: {_install()}")
         return
-    yield from _refusals(lambda: check_vllm(vllm), well=f"{known}, vLLM {vllm}")
+    check_vllm(vllm)
+    yield Finding(True, f"{known}, vLLM {vllm}")
 
 
 def vllm_version() -> str:
@@ -338,14 +351,11 @@ def _refusal_of_model(error: Exception) -> str:
 # -- this host ------------------------------------------------------------------
 
 
+@_check
 def secret(settings: Settings) -> Findings:
     """The fingerprints of the secrets in `secret_file`."""
-    try:
-        fingerprints = [one.fingerprint for one in read_secrets(settings)]
-        remarks = secret_warnings(settings.secret_file)
-    except ConfigError as error:
-        yield _wrong(str(error))
-        return
+    fingerprints = [one.fingerprint for one in read_secrets(settings)]
+    remarks = secret_warnings(settings.secret_file)
     if not fingerprints:
         yield Finding(True, "no secret is set (secret_file), so whoever reaches the store can read and change KV")
         return
@@ -356,25 +366,14 @@ def secret(settings: Settings) -> Findings:
         yield Finding(True, f"but {warning}")
 
 
+@_check
 def mooncake(settings: Settings) -> Findings:
     """Is Mooncake here, and can it do what is asked of it?"""
-    yield from _refusals(
-        import_store,
-        lambda: check_protocol(settings.protocol, installed_distribution()),
-        lambda: _check_device(settings),
-        lambda: _check_integrity(settings),
-        well=f"Mooncake loads: {' '.join(installed_distribution() or ('a build of its own',))}",
-    )
-
-
-def _refusals(*checks: Callable[[], object], well: str) -> Findings:
-    for check in checks:
-        try:
-            check()
-        except KvledgerError as error:
-            yield _wrong(str(error))
-            return
-    yield Finding(True, well)
+    import_store()
+    check_protocol(settings.protocol, installed_distribution())
+    _check_device(settings)
+    _check_integrity(settings)
+    yield Finding(True, f"Mooncake loads: {' '.join(installed_distribution() or ('a build of its own',))}")
 
 
 def _check_device(settings: Settings) -> None:
@@ -400,32 +399,25 @@ def host(settings: Settings, environ: Mapping[str, str]) -> Findings:
         yield Finding(True, f"but direct transfers will probably not start: {PEERMEM_REMEDY}")
 
 
-def memory_fits(settings: Settings, ranks: int = 1) -> Findings:
+@_check
+def memory_fits(settings: Settings, ranks: int = 1) -> None:
     """For so many ranks that give memory to a master. The local store checks its memory itself, and has it already if it runs."""
     if not settings.uses_local_store:
-        try:
-            source = settings.sources.get("global_segment_size")
-            check_segment(settings.rank_segment_bytes, source=source, beside_engine=True, times=ranks)
-        except ConfigError as error:
-            yield _wrong(str(error))
+        source = settings.sources.get("global_segment_size")
+        check_segment(settings.rank_segment_bytes, source=source, beside_engine=True, times=ranks)
 
 
-def _transport(settings: Settings, environ: Mapping[str, str]) -> Findings:
+@_check
+def _transport(settings: Settings, environ: Mapping[str, str]) -> None:
     of_all_ranks = ",".join(settings.device_name_per_gpu or [settings.device_name])
-    try:
-        check_transport(dataclasses.replace(settings, device_name=of_all_ranks), environ)
-    except ConfigError as error:
-        yield _wrong(str(error))
+    check_transport(dataclasses.replace(settings, device_name=of_all_ranks), environ)
 
 
-def _address(settings: Settings) -> Findings:
+@_check
+def _address(settings: Settings) -> None:
     """By which other hosts would reach the memory that a rank gives."""
-    master = settings.master_server_address
-    if master is not None:
-        try:
-            own_address(settings, master, gives_memory=settings.rank_segment_bytes > 0)
-        except KvledgerError as error:
-            yield _wrong(str(error))
+    if (master := settings.master_server_address) is not None:
+        own_address(settings, master, gives_memory=settings.rank_segment_bytes > 0)
 
 
 def _folders(settings: Settings) -> Findings:
@@ -442,26 +434,21 @@ def _folders(settings: Settings) -> Findings:
 # -- the store --------------------------------------------------------------------
 
 
+@_check
 def round_trip(settings: Settings) -> Findings:
     """Join the store as an engine does, put an object, and get it back."""
-    attachment = None
-    try:
+    with contextlib.ExitStack() as stack:
         if settings.uses_local_store:
             # A check leaves no store behind.
             attachment = ensure_local_store(dataclasses.replace(settings, embedded_linger_s=0.0), role="check")
+            stack.callback(attachment.release)
             settings = settings.attached_to(attachment.master_address)
         # Memory only as a last resort: the master would put other engines' objects there, and they would leave with it.
-        stored = _tested(settings, 0)
-        if not stored and settings.rank_segment_bytes:
-            stored = _tested(settings, min(settings.rank_segment_bytes, TEST_SEGMENT_BYTES))
-    except KvledgerError as error:
-        yield _wrong(str(error))
-        return
-    finally:
-        if attachment is not None:
-            attachment.release()
+        has_room = _tested(settings, 0)
+        if not has_room and settings.rank_segment_bytes:
+            has_room = _tested(settings, min(settings.rank_segment_bytes, TEST_SEGMENT_BYTES))
     where = f"the store at {settings.master_server_address}"
-    if stored:
+    if has_room:
         yield Finding(True, f"{where} keeps an object and gives it back")
     else:
         yield _wrong(
@@ -476,11 +463,8 @@ def _tested(settings: Settings, segment_bytes: int) -> bool:
     keys = KeySpace(
         namespace="doctor", cache_prefix=settings.cache_prefix, format=SEALED if secrets else CHECKED, secrets=secrets
     )
-    client = MooncakeClient.connect(settings, segment_bytes=segment_bytes, buffer_bytes=0, name="doctor")
-    try:
+    with stored.connected(settings, segment_bytes=segment_bytes) as client:
         return self_test(client, keys)
-    finally:
-        client.close(5.0)
 
 
 def old_store(settings: Settings) -> Findings:
@@ -489,22 +473,21 @@ def old_store(settings: Settings) -> Findings:
         return
     where = f"the old store at {settings.old_master_address}"
     try:
-        stored = _tested(settings.of_old_store(), 0)
+        has_room = _tested(settings.of_old_store(), 0)
     except KvledgerError as error:
         yield _wrong(
             f"an engine would start without {where}: {error}; if the upgrade is over, name only the new master"
         )
     else:
-        yield Finding(True, f"{where} " + ("can be read" if stored else "answers, but has no space for a test object"))
+        yield Finding(
+            True, f"{where} " + ("can be read" if has_room else "answers, but has no space for a test object")
+        )
 
 
+@_check
 def disk(settings: Settings) -> Findings:
     """The place of `disk_dir`. `kvledger serve` leaves this out: a bad disk costs an engine only hits."""
-    try:
-        name = settings.disk_dir or (shared_folder(settings) if settings.uses_local_store else None)
-    except KvledgerError as error:
-        yield _wrong(str(error))
-        return
+    name = settings.disk_dir or (shared_folder(settings) if settings.uses_local_store else None)
     if name is None:
         return
     root = place.folder_path(name)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import typer
 
 from kvledger.cli.common import error_console
+from kvledger.cli.stored import connected
 from kvledger.cli.stored_files import Files
 from kvledger.errors import StoreError
 from kvledger.local_store.attachment import find_local_store, show_local_store
@@ -61,15 +62,10 @@ def listing(stack: contextlib.ExitStack, settings: Settings, master_http: str | 
     return Listing(settings, host, port, set(list_keys(port, host=host)))
 
 
-@contextlib.contextmanager
-def client(settings: Settings, buffer_bytes: int = 0) -> Iterator[MooncakeClient]:
+def client(settings: Settings, buffer_bytes: int = 0) -> contextlib.AbstractContextManager[MooncakeClient]:
     if settings.master_server_address is None:
         raise typer.BadParameter("to reach objects, name the master's own port, too: MOONCAKE_MASTER=HOST:PORT")
-    connected = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=buffer_bytes, name="kvledger command")
-    try:
-        yield connected
-    finally:
-        connected.close(5.0)
+    return connected(settings, buffer_bytes=buffer_bytes)
 
 
 def only_files(settings: Settings, master_http: str | None, files: Files) -> bool:
@@ -91,5 +87,5 @@ def noting_failure(files: Files, failures: list[StoreError]) -> Iterator[None]:
 def end_if_failed(failures: list[StoreError]) -> None:
     if failures:
         message = f"error: the command has reached the folder, but not the store's memory: {failures[0]}"
-        error_console.print(message, style="red", markup=False)
+        error_console.print(message, style="red")
         raise typer.Exit(1)

@@ -9,11 +9,11 @@ import http.client
 import json
 import time
 from pathlib import Path
-from typing import Annotated, NoReturn
+from typing import Annotated
 
 import typer
 
-from kvledger.cli.common import console, told
+from kvledger.cli.common import fail, told
 from kvledger.mooncake.host.addresses import check_master
 from kvledger.observe.metrics import LANE_UP
 from kvledger.times import STATUS_STALE_S
@@ -48,11 +48,11 @@ def owner(
         status = json.loads(file.read_bytes())
         age_s, reaches_master = time.monotonic() - status["at"], status["joined"]
     except (OSError, ValueError, KeyError, TypeError) as error:
-        _fail(f"{file} has no status ({error}); start kvledger store --status-file {file}")
+        fail(f"{file} has no status ({error}); start kvledger store --status-file {file}")
     if not 0 <= age_s <= STATUS_STALE_S:  # a negative age comes from before a reboot
-        _fail(f"{file} is older than {STATUS_STALE_S:g} s; restart kvledger store")
+        fail(f"{file} is older than {STATUS_STALE_S:g} s; restart kvledger store")
     if joined and not reaches_master:
-        _fail("the memory owner does not reach its master; check the master and the network")
+        fail("the memory owner does not reach its master; check the master and the network")
 
 
 @probe.command()
@@ -60,12 +60,12 @@ def engine(port: Annotated[int, typer.Option(min=1, max=65535, help="The port of
     """Check an engine. vLLM must be healthy, and no thread of kvledger may have died. The store's state does not count."""
     status, _ = _get(port, "/health")
     if status != http.client.OK:
-        _fail(f"/health at port {port} answers {status}; restart the engine")
+        fail(f"/health at port {port} answers {status}; restart the engine")
     # An engine has no such series before its first request, or with --disable-log-stats.
     for line in _get(port, "/metrics")[1].splitlines():
         series, _, value = line.rpartition(" ")
         if series.startswith(LANE_UP.full_name + "{") and float(value) == 0:
-            _fail(f"a thread of kvledger has died: {series}; restart the engine")
+            fail(f"a thread of kvledger has died: {series}; restart the engine")
 
 
 def _get(port: int, path: str) -> tuple[int, str]:
@@ -76,9 +76,4 @@ def _get(port: int, path: str) -> tuple[int, str]:
             answer = connection.getresponse()
             return answer.status, answer.read().decode(errors="replace")
     except (OSError, http.client.HTTPException) as error:
-        _fail(f"no answer from http://{HOST}:{port}{path} ({error}); start the engine, or correct --port")
-
-
-def _fail(text: str) -> NoReturn:
-    console.print(f"error: {text}", style="red", markup=False)
-    raise typer.Exit(1)
+        fail(f"no answer from http://{HOST}:{port}{path} ({error}); start the engine, or correct --port")

@@ -90,7 +90,7 @@ def _say(file: str, materials: list[bytes], next_step: str = "") -> None:
     lines += [f"warning: {warning}" for warning in permission_warnings(file)]
     if next_step:
         lines.append(f"next: {next_step}")
-    console.print("\n".join(lines), markup=False, emoji=False)
+    console.print("\n".join(lines))
 
 
 @contextlib.contextmanager

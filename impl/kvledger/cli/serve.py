@@ -85,11 +85,7 @@ def _prepared(config: dict[str, Any], environ: Mapping[str, str], model: str | N
     attachment = inherit_attachment(settings) if settings.uses_local_store else None
     if settings.may_join_late:
         for finding in round_trip(settings):
-            _say(
-                f"ok    {finding.text}"
-                if finding.well
-                else f"later {finding.text}; the engine starts (start_without_store)"
-            )
+            _say(finding.line() if finding.well else f"later {finding.text}; the engine starts (start_without_store)")
     else:
         _refuse_if_wrong(round_trip(settings), shown=True)
     own = ours(config)
@@ -103,7 +99,7 @@ def _refuse_if_wrong(findings: Iterable[Finding], *, shown: bool = False) -> Non
     for finding in findings:
         wrong = wrong or not finding.well
         if shown or not finding.well:
-            _say(f"{'ok   ' if finding.well else 'wrong'} {finding.text}")
+            _say(finding.line())
     if wrong:
         raise SystemExit(1)
 

@@ -14,7 +14,7 @@ from typing import Annotated
 import typer
 
 from kvledger.cli import disk_check, stored_files
-from kvledger.cli.common import DEFAULT, TransferConfig, console, settings_of, told
+from kvledger.cli.common import DEFAULT, AsJson, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import ours, read_config
 from kvledger.cli.probe import write_status
 from kvledger.disk.layout import TOP
@@ -41,11 +41,6 @@ LOOK_S = 0.5
 _UNKNOWN = "unknown: an earlier release started this store"
 
 store = typer.Typer(add_completion=False)
-
-
-def register(app: typer.Typer) -> None:
-    """Add the command to `app`."""
-    app.add_typer(store, name="store")
 
 
 @store.callback(invoke_without_command=True)
@@ -126,7 +121,7 @@ def _say_up(info: DaemonInfo, ending: str, *remarks: str) -> None:
     """One write, because a script may close the pipe after the first line."""
     up = f"the store is up; its master is at {info.master_address}. Ctrl-C {ending}"
     owners_line = f"memory owners: {info.owners or _UNKNOWN}"
-    console.print("\n".join([up, info.describe(), *remarks, owners_line]), markup=False)
+    console.print("\n".join([up, info.describe(), *remarks, owners_line]))
 
 
 @contextlib.contextmanager
@@ -167,15 +162,12 @@ def _local_settings(transfer_config: str) -> Settings:
 
 
 def _none_runs() -> typer.Exit:
-    console.print("no store of this user runs here; an engine starts it, and so does `kvledger store`", markup=False)
+    console.print("no store of this user runs here; an engine starts it, and so does `kvledger store`")
     return typer.Exit(1)
 
 
 @store.command()
-def show(
-    kv_transfer_config: TransferConfig = DEFAULT,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object, for programs.")] = False,
-) -> None:
+def show(kv_transfer_config: TransferConfig = DEFAULT, as_json: AsJson = False) -> None:
     """Describe the store of this host. The exit code is 1 if none runs."""
     with told():
         settings = settings_of(kv_transfer_config)
@@ -183,7 +175,7 @@ def show(
         if found is None and not as_json:
             raise _none_runs()
         if found is None:
-            console.print(json.dumps({"running": False}), markup=False)
+            console.print(json.dumps({"running": False}))
             raise typer.Exit(1)
         # The figures of somebody else's master are those of all hosts.
         metrics = read_metrics(f"127.0.0.1:{found.metrics_port}") if settings.uses_local_store else None
@@ -225,7 +217,7 @@ def show(
             "stays_s": found.stays_s if knows_users else None,
             "log": found.log or None,
         }
-        console.print(json.dumps(values), markup=False)
+        console.print(json.dumps(values))
         return
     lines: dict[str, object] = {
         "address": found.master_address,
@@ -240,7 +232,7 @@ def show(
         lines["stays"] = stays if knows_users else _UNKNOWN
         lines["log"] = found.log or "none: its folder cannot be written"
     for name, value in lines.items():
-        console.print(f"{name:8} {value}", markup=False)
+        console.print(f"{name:8} {value}")
 
 
 def _folders(info: DaemonInfo, settings: Settings) -> list[disk_check.State]:

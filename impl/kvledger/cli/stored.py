@@ -1,12 +1,13 @@
 """What lies in the store: objects by namespace, read from the master's HTTP interface; samples read back; removal."""
 
+import contextlib
 import ctypes
 import json
 import random
 import time
 import urllib.parse
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -14,9 +15,23 @@ from kvledger.errors import StoreError
 from kvledger.keys import FORMATS, is_note, parse_key
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import join_address, read_page
+from kvledger.mooncake.native import MooncakeClient
+from kvledger.settings.config import Settings
 
 CLEAR_PAUSE_S = 1.0
 SMALLEST_BUFFER = 16 << 20
+
+
+@contextlib.contextmanager
+def connected(settings: Settings, *, segment_bytes: int = 0, buffer_bytes: int = 0) -> Iterator[MooncakeClient]:
+    """A command's client of the store. Raises as `MooncakeClient.connect`."""
+    client = MooncakeClient.connect(
+        settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name="kvledger command"
+    )
+    try:
+        yield client
+    finally:
+        client.close(5.0)
 
 
 @dataclass(slots=True)
@@ -119,13 +134,13 @@ def key_prefixes(namespace: str) -> tuple[str, ...]:
     return tuple(f"{start}@{namespace}@r" for start in FORMATS)
 
 
-def remove(client: StoreClient, namespace: str, *, force: bool = False) -> int:
-    """Remove the namespace's objects, with `force` also those that have a lease. Returns how many were removed.
+def remove(client: StoreClient, prefixes: Iterable[str], *, force: bool) -> int:
+    """Remove the objects whose keys begin so, with `force` also those that have a lease. Returns how many were removed.
 
     Raises:
         StoreError: the store refuses.
     """
-    counts = [client.remove_by_prefix(prefix, force=force) for prefix in key_prefixes(namespace)]
+    counts = [client.remove_by_prefix(prefix, force=force) for prefix in prefixes]
     if min(counts) < 0:
         raise StoreError("remove_by_regex", min(counts), "see the master's log")
     return sum(counts)
@@ -141,7 +156,7 @@ def clear(client: StoreClient, space: Namespace, timeout_s: float, *, force: boo
     """
     deadline, removed = time.monotonic() + timeout_s, 0
     while True:
-        removed += remove(client, space.name, force=force)
+        removed += remove(client, key_prefixes(space.name), force=force)
         if removed >= len(space.keys) or time.monotonic() >= deadline:
             return removed
         time.sleep(min(CLEAR_PAUSE_S, max(0.0, deadline - time.monotonic())))

@@ -4,9 +4,8 @@ import logging
 import math
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.errors import StoreError
 from kvledger.mooncake.host.memory import room_for_store, shared_in_use
-from kvledger.mooncake.master_metrics import http_address, read_space
+from kvledger.observe.store_watch import space_of
 from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)
@@ -64,7 +63,4 @@ def _local_remedy(wanted: int, local_bytes: int, *, has_disk: bool) -> str:
 
 def capacities(settings: Settings) -> dict[str, float]:
     """The bytes of each tier of a cluster; empty if its master does not say."""
-    try:
-        return read_space(address).capacity if (address := http_address(settings)) else {}
-    except StoreError:  # `StoreWatch` says why
-        return {}
+    return space.capacity if (space := space_of(settings, None)) else {}

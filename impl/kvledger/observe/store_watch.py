@@ -16,6 +16,7 @@ from kvledger.observe import metrics
 from kvledger.observe.folder import FolderUsage
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
+from kvledger.settings.place import is_loopback
 from kvledger.times import STORE_READ_EVERY_S
 
 logger = logging.getLogger(__name__)
@@ -120,4 +121,4 @@ def space_of(settings: Settings, attachment: LocalStore | None) -> Space | None:
 def store_name(address: str) -> str:
     """A loopback address means another store on each host."""
     host, _, port = address.rpartition(":")
-    return f"{socket.gethostname()}:{port}" if host in ("localhost", "[::1]") or host.startswith("127.") else address
+    return f"{socket.gethostname()}:{port}" if is_loopback(host) else address

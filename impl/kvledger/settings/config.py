@@ -294,7 +294,7 @@ class Settings:
     )
     max_pinned_fraction: float = _setting(
         0.5,
-        config_values.number(above=0, at_most=1),
+        config_values.number(at_most=1),
         "Saves may pin this part of vLLM's KV cache. Lower it if saves cause preemptions.",
     )
     max_pinned_blocks: int | None = _setting(

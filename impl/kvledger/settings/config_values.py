@@ -149,15 +149,13 @@ def count(*, at_least: int, at_most: float = math.inf) -> Parser:
     return parse
 
 
-def number(*, above: float | None = None, at_least: float = 0.0, at_most: float = math.inf) -> Parser:
+def number(*, may_be_0: bool = False, at_most: float = math.inf) -> Parser:
     def parse(raw: object) -> object:
         value = _number_value(raw)
         if not math.isfinite(value):
             raise UnusableError("use a finite number")
-        if above is not None and value <= above:
-            raise UnusableError(f"use a number above {above:g}")
-        if above is None and value < at_least:
-            raise UnusableError(f"use {at_least:g} or more")
+        if value < 0 or (value == 0 and not may_be_0):
+            raise UnusableError("use 0 or more" if may_be_0 else "use a number above 0")
         if value > at_most:
             raise UnusableError(f"use {at_most:g} or less")
         return value
@@ -166,7 +164,7 @@ def number(*, above: float | None = None, at_least: float = 0.0, at_most: float 
 
 
 def seconds(*, may_be_0: bool = False) -> Parser:
-    checked = number() if may_be_0 else number(above=0)
+    checked = number(may_be_0=may_be_0)
 
     def parse(raw: object) -> object:
         value = _number_value(checked(raw))

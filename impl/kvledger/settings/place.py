@@ -157,9 +157,9 @@ def _has_engines_elsewhere(parallel: Any) -> bool:
 def is_loopback(host: str) -> bool:
     """Processes that meet at such an address are all on one host."""
     try:
-        return ipaddress.ip_address(host).is_loopback
+        return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
-        return host == "localhost"
+        return host.rpartition(".")[2] == "localhost"
 
 
 def _this_process() -> str:

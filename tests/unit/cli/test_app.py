@@ -24,3 +24,10 @@ def test_a_missing_argument_is_named(words, tmp_path):
     """An older Typer beside a newer Click calls the command with None instead."""
     result = CliRunner().invoke(app, words.split(), env={"KVLEDGER_EMBEDDED_DIR": str(tmp_path)})
     assert (result.exit_code, "Missing argument" in result.output) == (2, True)
+
+
+@pytest.mark.parametrize("options", [[], ["--json"]])
+def test_a_value_is_printed_as_it_is(options):
+    """Rich would make a picture of the `:b:` in an IPv6 address, and a style of the brackets."""
+    result = CliRunner().invoke(app, ["doctor", "--kv-transfer-config", "[bold]fd00::a:b:1", *options])
+    assert "[bold]fd00::a:b:1" in result.output

@@ -63,9 +63,14 @@ def site_proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         yield address
 
 
+def rows_of(found: gauges.Samples, column: int = 1) -> dict[str, str]:
+    columns = gauges.table(found, {}, 1.0).columns
+    return dict(zip(columns[0].cells, columns[column].cells, strict=True))
+
+
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 def test_this_host_is_asked_directly_whatever_the_proxy(port: int, host: str) -> None:
-    assert gauges.scrape(f"{host}:{port}")["0", LOOKUP_TOKENS.series("hit")] == 30
+    assert gauges.scrape(f"{host}:{port}")["0"][LOOKUP_TOKENS.series("hit")] == 30
 
 
 def test_a_failure_through_a_proxy_names_the_proxy_but_not_its_password(site_proxy: str) -> None:
@@ -95,29 +100,31 @@ def test_watch_says_when_another_program_has_the_port(monkeypatch, port):
 
 def test_the_hit_rate_counts_what_was_not_answered(port: int) -> None:
     found = gauges.scrape(f"127.0.0.1:{port}")
-    rows = dict(zip(gauges.ROWS, gauges.table(found, found, 1.0).columns[1].cells, strict=True))
+    rows = rows_of(found)
     assert rows["hit rate"] == "75.0%"
 
 
 def test_loaded_bytes_are_those_from_the_store_and_from_the_folder() -> None:
-    now = {("0", gauges.metrics.BYTES.series(name)): float(1 << 20) for name in ("get", "read_file", "write_file")}
-    assert gauges.ROWS["MiB/s loaded"](now, {}, "0", 1.0) == "2.0"
+    now = {gauges.metrics.BYTES.series(name): float(1 << 20) for name in ("get", "read_file", "write_file")}
+    assert rows_of({"0": now})["MiB/s loaded"] == "2.0"
 
 
 def test_an_engine_that_has_looked_up_nothing_has_no_hit_rate() -> None:
-    assert gauges.ROWS["hit rate"]({}, {}, "0", 1.0) == "-"
+    assert rows_of({"0": {}})["hit rate"] == "-"
 
 
 def test_sources_and_the_store_are_shown_and_an_unknown_figure_is_not(port: int) -> None:
     found = gauges.scrape(f"127.0.0.1:{port}")
-    rows = dict(zip(gauges.ROWS, gauges.table(found, found, 1.0).columns[1].cells, strict=True))
+    rows = rows_of(found)
     assert rows["tokens from the store's disks"] == "30 (25%)"
     assert rows["whole store: memory used"] == "25.0% of 4.00 GiB"
     assert rows["whole store: MiB/s evicted"] == "3.0"
     assert rows["whole store: disks used"] == rows["computing saved by the store (estimate)"] == "-"
 
 
-@pytest.mark.parametrize(("alone", "shown"), [(0, r"kvl2@\[bold]@7f"), (1, "nobody (the log says why)")])
+@pytest.mark.parametrize(
+    ("alone", "shown"), [(0, "engines whose keys begin with kvl2@[bold]@7f"), (1, "nobody (the log says why)")]
+)
 def test_it_says_with_whom_an_engine_shares(monkeypatch: pytest.MonkeyPatch, alone: int, shown: str) -> None:
     page = f"""\
 vllm:kvledger_info{{engine="0",key_prefix="earlier"}} 0
@@ -127,7 +134,9 @@ vllm:kvledger_info{{engine="of 0.2",namespace="7f"}} 1
 """
     monkeypatch.setattr(gauges, "_page", lambda _: page)
     found = gauges.scrape("")
-    assert [gauges.ROWS["shares with"](found, found, engine, 1.0) for engine in ("0", "of 0.2")] == [shown, "-"]
+    assert [rows_of(found, column)["shares with"] for column in (1, 2)] == [shown, "-"]
+    result = CliRunner().invoke(app, ["watch", "--every-s", "0.1", "--times", "1"])
+    assert shown.split()[-1] in result.output
 
 
 @pytest.mark.parametrize(("secret", "old", "shown"), [("", "", "none"), ("1a", "", "1a"), ("1a", "2b", "1a (old: 2b)")])
@@ -135,5 +144,5 @@ def test_it_shows_the_fingerprints_beside_the_key_prefix(monkeypatch, secret, ol
     page = f'vllm:kvledger_info{{engine="0",key_prefix="kvl4@7f",secret="{secret}",old_secret="{old}"}} 1\n'
     monkeypatch.setattr(gauges, "_page", lambda _: page)
     found = gauges.scrape("")
-    rows = dict(zip(gauges.ROWS, gauges.table(found, found, 1.0).columns[1].cells, strict=True))
-    assert (rows["shares with"], rows["secret's fingerprint"]) == ("kvl4@7f", shown)
+    rows = rows_of(found)
+    assert (rows["shares with"].split()[-1], rows["secret's fingerprint"]) == ("kvl4@7f", shown)

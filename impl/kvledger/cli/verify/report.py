@@ -7,16 +7,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
 from rich.table import Table
 
+from kvledger.cli.common import wide_console as console
 from kvledger.cli.verify.prompts import Shape
 from kvledger.cli.verify.verdict import DISK, Result, Trial, Verdict, judge, noise, overall, tolerance
 
 EXIT_CODES = {Verdict.PASS: 0, Verdict.FAIL: 1, Verdict.NOT_CHECKED: 3}
 """As in every command, 1 means that something is wrong, and 2 that the command line is."""
 _COLOURS = {Verdict.PASS: "green", Verdict.FAIL: "red", Verdict.NOT_CHECKED: "yellow"}
-_WIDEST = 200
 _MOST_WRONG_LINES = 8
 
 
@@ -76,7 +75,6 @@ class Report:
         }
 
     def show(self) -> None:
-        console = Console(width=_WIDEST, highlight=False, markup=False, soft_wrap=True)
         if results := self.results():
             console.print(_table(results, has_disk=DISK in self.tiers))
             for result in results:

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from kvledger.cli import stored
 from kvledger.cli.doctor import ours, round_trip, settings_in
 from kvledger.cli.verify.server import PREFIX
 from kvledger.cli.verify.stopping import NotChecked, stop_if_wrong
@@ -25,7 +26,6 @@ from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
 from kvledger.mooncake.master_metrics import EVICTS_FROM, http_address
-from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import EXTRA_CONFIG, Settings
 from kvledger.settings.secret_file import read_secrets
 
@@ -158,14 +158,8 @@ class Store:
 
     def remove(self, prefix: str) -> None:
         """Remove the check's objects. Raises StoreError."""
-        settings, prefix = without_transfers(self.settings), self.stored_prefix(prefix)
-        client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="kvledger verify")
-        try:
-            codes = [client.remove_by_prefix(f"{start}@{prefix}@", force=True) for start in FORMATS]
-        finally:
-            client.close(5.0)
-        if min(codes) < 0:
-            raise StoreError("remove_by_regex", min(codes), "see the master's log")
+        with stored.connected(without_transfers(self.settings)) as client:
+            stored.remove(client, [f"{start}@{self.stored_prefix(prefix)}@" for start in FORMATS], force=True)
 
 
 @contextlib.contextmanager
