@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from kvledger.keys import CHECKED, RETIRED, Form, KeySpace, mark, parse_key
 from kvledger.local_store.attachment import LocalStore
 from kvledger.local_store.rejoin import rejoining
+from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol.known import KnownHashes
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 BREAKER_OPEN_MAX_S = 60.0
 FORMAT = "kvl1"
+MEANING = {code: code.meaning for code in Code}
 MINIMUM_VERSION = (0, 3, 13)
 CAPACITY = 1 << 20
 """Blocks between their lookup and their load. A forgotten block moves with its next hit."""

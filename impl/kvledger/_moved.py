@@ -106,6 +106,7 @@ MOVED = {
     "mooncake.client:EXIT_TIMEOUT_S": "times",
     "mooncake.client:MooncakeClient one_per_key prefix_pattern": "mooncake.native",
     "mooncake.client:check_master local_address_towards master_answers split_address": "mooncake.host.addresses",
+    "mooncake.codes:MEANING": "_legacy",
     "mooncake.daemon": "local_store.daemon",
     "mooncake.daemon:free_ports": "local_store.ports",
     "mooncake.daemon:try_lock": REMOVED,

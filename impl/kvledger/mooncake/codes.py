@@ -5,6 +5,7 @@ exists 1 or 0; below zero a code of this table. Invariant: a code that this tabl
 """
 
 from enum import IntEnum
+from typing import Self
 
 IN_OLD_STORE = 2
 """During an upgrade, a lookup's answer for an object that only the old store has."""
@@ -15,79 +16,54 @@ STORED = frozenset({1, IN_OLD_STORE})
 class Code(IntEnum):
     """The codes that kvledger can meet (Mooncake 0.3.13), and one of its own."""
 
-    OK = 0
-    INTERNAL_ERROR = -1
-    BUFFER_OVERFLOW = -10
-    SEGMENT_NOT_FOUND = -101
-    SEGMENT_ALREADY_EXISTS = -102
-    CLIENT_NOT_FOUND = -103
-    NO_AVAILABLE_HANDLE = -200
-    INVALID_KEY = -400
-    WRITE_FAIL = -500
-    INVALID_PARAMS = -600
-    ILLEGAL_CLIENT = -601
-    INVALID_WRITE = -700
-    INVALID_READ = -701
-    INVALID_REPLICA = -702
-    REPLICA_IS_NOT_READY = -703
-    OBJECT_NOT_FOUND = -704
-    OBJECT_ALREADY_EXISTS = -705
-    OBJECT_HAS_LEASE = -706
-    LEASE_EXPIRED = -707
-    OBJECT_HAS_REPLICATION_TASK = -708
-    REPLICA_IS_GONE = -712
-    TRANSFER_FAIL = -800
-    CHECKSUM_MISMATCH = -801
-    RPC_FAIL = -900
-    RPC_TIMEOUT = -901
-    UNAVAILABLE_IN_CURRENT_STATUS = -1010
-    UNAVAILABLE_IN_CURRENT_MODE = -1011
-    FILE_NOT_FOUND = -1100
-    FILE_OPEN_FAIL = -1101
-    FILE_READ_FAIL = -1102
-    UNABLE_OFFLOAD = -1300
-    TENANT_QUOTA_EXCEEDED = -1700
-    TENANT_NOT_REGISTERED = -1701
-    CLIENT_CLOSED = -10_001
+    meaning: str
 
+    def __new__(cls, number: int, meaning: str = "") -> Self:
+        code = int.__new__(cls, number)
+        code._value_, code.meaning = number, meaning
+        return code
 
-MEANING: dict[Code, str] = {
-    Code.OK: "done",
-    Code.INTERNAL_ERROR: "internal error in the store client",
-    Code.BUFFER_OVERFLOW: "a buffer is full; for a disk, raise the owner's MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES",
-    Code.SEGMENT_NOT_FOUND: "no segment is mounted: the store has no memory",
-    Code.SEGMENT_ALREADY_EXISTS: "the segment is mounted already",
-    Code.CLIENT_NOT_FOUND: "the master does not know this client (any more)",
-    Code.NO_AVAILABLE_HANDLE: "the store is full",
-    Code.INVALID_KEY: "the key is not allowed",
-    Code.WRITE_FAIL: "the write failed",
-    Code.INVALID_PARAMS: "wrong arguments, or a buffer smaller than the object",
-    Code.ILLEGAL_CLIENT: "another client owns this write",
-    Code.INVALID_WRITE: "the write is not allowed now",
-    Code.INVALID_READ: "the read is not allowed now",
-    Code.INVALID_REPLICA: "the replica cannot be used",
-    Code.REPLICA_IS_NOT_READY: "another client is still writing the object",
-    Code.OBJECT_NOT_FOUND: "the object is not in the store",
-    Code.OBJECT_ALREADY_EXISTS: "the object is in the store already",
-    Code.OBJECT_HAS_LEASE: "a read from an owner's disk took too long (5 s by default), so check that disk; or a reader "
-    "holds an object that was to be removed",
-    Code.LEASE_EXPIRED: "the read took longer than the key lease; the bytes are not proven",
-    Code.OBJECT_HAS_REPLICATION_TASK: "the object is being copied",
-    Code.REPLICA_IS_GONE: "the segment that held the object is gone",
-    Code.TRANSFER_FAIL: "the client stopped waiting for the transfer; bytes may still be moving",
-    Code.CHECKSUM_MISMATCH: "the bytes read are not the bytes stored",
-    Code.RPC_FAIL: "the master did not answer",
-    Code.RPC_TIMEOUT: "the master did not answer in time",
-    Code.UNAVAILABLE_IN_CURRENT_STATUS: "the master is not serving now",
-    Code.UNAVAILABLE_IN_CURRENT_MODE: "the master does not offer this operation",
-    Code.FILE_NOT_FOUND: "the object's file is gone from its owner's disk; the object is removed and computed again",
-    Code.FILE_OPEN_FAIL: "the object's file on its owner's disk cannot be opened; it is removed and computed again",
-    Code.FILE_READ_FAIL: "the object's file on its owner's disk is cut off or unreadable; it is removed and computed again",
-    Code.UNABLE_OFFLOAD: "the master keeps no objects on disks",
-    Code.TENANT_QUOTA_EXCEEDED: "the tenant's quota is used up",
-    Code.TENANT_NOT_REGISTERED: "the master does not know the tenant",
-    Code.CLIENT_CLOSED: "kvledger's client is closed; nothing was sent",
-}
+    OK = 0, "done"
+    INTERNAL_ERROR = -1, "internal error in the store client"
+    BUFFER_OVERFLOW = -10, "a buffer is full; for a disk, raise the owner's MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES"
+    SEGMENT_NOT_FOUND = -101, "no segment is mounted: the store has no memory"
+    SEGMENT_ALREADY_EXISTS = -102, "the segment is mounted already"
+    CLIENT_NOT_FOUND = -103, "the master does not know this client (any more)"
+    NO_AVAILABLE_HANDLE = -200, "the store is full"
+    INVALID_KEY = -400, "the key is not allowed"
+    WRITE_FAIL = -500, "the write failed"
+    INVALID_PARAMS = -600, "wrong arguments, or a buffer smaller than the object"
+    ILLEGAL_CLIENT = -601, "another client owns this write"
+    INVALID_WRITE = -700, "the write is not allowed now"
+    INVALID_READ = -701, "the read is not allowed now"
+    INVALID_REPLICA = -702, "the replica cannot be used"
+    REPLICA_IS_NOT_READY = -703, "another client is still writing the object"
+    OBJECT_NOT_FOUND = -704, "the object is not in the store"
+    OBJECT_ALREADY_EXISTS = -705, "the object is in the store already"
+    OBJECT_HAS_LEASE = (
+        -706,
+        "a read from an owner's disk took too long (5 s by default), so check that disk; or a removal met a reader",
+    )
+    LEASE_EXPIRED = -707, "the read took longer than the key lease; the bytes are not proven"
+    OBJECT_HAS_REPLICATION_TASK = -708, "the object is being copied"
+    REPLICA_IS_GONE = -712, "the segment that held the object is gone"
+    TRANSFER_FAIL = -800, "the client stopped waiting for the transfer; bytes may still be moving"
+    CHECKSUM_MISMATCH = -801, "the bytes read are not the bytes stored"
+    RPC_FAIL = -900, "the master did not answer"
+    RPC_TIMEOUT = -901, "the master did not answer in time"
+    UNAVAILABLE_IN_CURRENT_STATUS = -1010, "the master is not serving now"
+    UNAVAILABLE_IN_CURRENT_MODE = -1011, "the master does not offer this operation"
+    FILE_NOT_FOUND = -1100, "the object's file is gone from its owner's disk; the object is removed and computed again"
+    FILE_OPEN_FAIL = -1101, "the object's file on its owner's disk cannot be opened; it is removed and computed again"
+    FILE_READ_FAIL = (
+        -1102,
+        "the object's file on its owner's disk is cut off or unreadable; it is removed and computed again",
+    )
+    UNABLE_OFFLOAD = -1300, "the master keeps no objects on disks"
+    TENANT_QUOTA_EXCEEDED = -1700, "the tenant's quota is used up"
+    TENANT_NOT_REGISTERED = -1701, "the master does not know the tenant"
+    CLIENT_CLOSED = -10_001, "kvledger's client is closed; nothing was sent"
+
 
 BAD_FILE = frozenset({Code.FILE_NOT_FOUND, Code.FILE_OPEN_FAIL, Code.FILE_READ_FAIL})
 """An owner reads all files of a get before it sends a byte, so one bad file fails the whole get."""
@@ -151,4 +127,4 @@ def describe(code: int) -> str:
         known = Code(code)
     except ValueError:
         return f"unknown code {code}"
-    return f"{known.name} ({code}): {MEANING[known]}"
+    return f"{known.name} ({code}): {known.meaning}"

@@ -9,8 +9,8 @@ FINAL = (-200, -600, -702, -704, -705, -707, -801, -900)
 
 
 def test_every_code_has_a_meaning() -> None:
-    assert set(codes.MEANING) == set(Code)
     for code in Code:
+        assert code.meaning
         assert code.name in codes.describe(code)
 
 
