@@ -30,8 +30,6 @@ class TourResult:
     resets: int = 0
     refusals: int = 0
     failure: str = ""
-    failed_in: str = ""
-    """What found the failure: the tour, or the refusal sweep."""
     labels: list[str] = field(default_factory=list)
 
     def row(self) -> dict[str, Any]:
@@ -187,7 +185,6 @@ class _Tour:
             self._sweep(target)
 
     def _step(self, number: int, *, known: bool) -> None:
-        self.result.failed_in = "tour"
         source, action, target = self.graph.edges[number]
         before, after = self.graph.state(source), self.graph.state(target)
         self.result.labels.append(action)
@@ -202,7 +199,6 @@ class _Tour:
     def _sweep(self, name: str) -> None:
         if name in self.swept:
             return
-        self.result.failed_in = "refusal sweep"
         self.swept.add(name)
         refused = sweep(self.adapter, self.graph.state(name))
         if not refused:

@@ -1,13 +1,16 @@
 """A real store, and ranks and engines on it."""
 
 import contextlib
+import os
 from collections.abc import Iterator
 
 import pytest
 
+from kvledger.disk.folder import Folder
 from kvledger.keys import KeySpace
-from kvledger.local_store.attachment import LocalStore, running_local_store
+from kvledger.local_store.attachment import LocalStore, ensure_local_store, running_local_store
 from kvledger.local_store.master import end_master, start_master
+from kvledger.settings.loading import load_settings
 from tests.support import clients
 from tests.support.ranks import Rank
 
@@ -51,3 +54,22 @@ def bare_master() -> Iterator[str]:
     master, rpc_port, _ = start_master()
     yield f"127.0.0.1:{rpc_port}"
     end_master(master)
+
+
+@pytest.fixture
+def folder(tmp_path) -> Folder:
+    return Folder(tmp_path / "disk")
+
+
+@pytest.fixture
+def start_store(tmp_path, monkeypatch):
+    """Starts or joins this test's local store, which the commands find, too. The store ends with the test."""
+    monkeypatch.setenv("KVLEDGER_EMBEDDED_DIR", str(tmp_path / "store"))
+    with contextlib.ExitStack() as stack:
+
+        def start(role="engine", **values) -> LocalStore:
+            store = ensure_local_store(load_settings({"global_segment_size": "16MiB", **values}, os.environ), role=role)
+            stack.callback(store.stop)
+            return store
+
+        yield start

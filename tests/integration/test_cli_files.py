@@ -1,7 +1,6 @@
 """`kvledger keys`, `clear`, `store show` and `doctor` on folders, with and without a store."""
 
 import contextlib
-import ctypes
 import json
 import os
 import shutil
@@ -10,21 +9,19 @@ import threading
 
 import pytest
 import torch
-from typer.testing import CliRunner
 
 from kvledger.cli import disk_check, doctor
-from kvledger.cli.app import app
 from kvledger.disk.folder import Folder
 from kvledger.keys import Heads, KeySpace, parse_key
 from kvledger.local_store import known_folders
-from kvledger.local_store.attachment import ensure_local_store, list_keys, running_local_store
-from kvledger.mooncake.native import MooncakeClient
+from kvledger.local_store.attachment import list_keys, running_local_store
 from kvledger.settings.loading import load_settings
 from kvledger.worker.memory.checksum import make_checksum
-from tests.support.earlier import unpack
+from tests.support.commands import kvledger
+from tests.support.earlier import run_with
+from tests.support.fleets import keys_in
 from tests.support.live import PROMPT, live_engine, on_embedded
-from tests.support.processes import python
-from tests.support.stores import store_service
+from tests.support.stores import client_of, put_bytes, store_service
 
 NAMES = [bytes([number]) * 8 for number in range(4)]
 OURS = KeySpace(namespace="ns", cache_prefix="team", heads=Heads(8, 2))
@@ -52,16 +49,8 @@ def folder(tmp_path, monkeypatch):
     return folder
 
 
-def kvledger(*arguments, **environment):
-    return CliRunner().invoke(app, list(map(str, arguments)), env=environment)
-
-
 def our_row(result):
     return next(row for row in json.loads(result.stdout)["namespaces"] if row["namespace"] == "team@ns")
-
-
-def keys_in(folder):
-    return {entry.key for entry in folder.entries()}
 
 
 def test_keys_reads_a_folder_without_a_store_and_finds_a_cut_file(folder):
@@ -82,25 +71,19 @@ def test_clear_takes_one_namespace_from_a_folder_without_a_store(folder, flags):
     assert keys_in(folder) == set(OTHERS.object_keys(shard=1, names=NAMES[:3]))
 
 
-def test_the_commands_find_the_folder_of_the_local_store_and_cover_both_tiers(folder):
-    settings = load_settings({"disk_dir": str(folder.root), "global_segment_size": "16MiB"}, os.environ)
-    lease = ensure_local_store(settings)
-    try:
-        attached = settings.attached_to(lease.master_address)
-        client = MooncakeClient.connect(attached, segment_bytes=0, buffer_bytes=0, name="test")
-        for key in OURS.object_keys(shard=1, names=NAMES[2:]):
-            memory = ctypes.create_string_buffer(signed(OURS, key), SIZE)
-            assert client.put([key], [[ctypes.addressof(memory)]], [[SIZE]]) == [0]
-        client.close(5)
-        row = our_row(kvledger("keys", "--json", "--sample", "5"))
-        assert (row["objects"], row["files"], row["read_back"]) == (4, 3, 4)
+def test_the_commands_find_the_folder_of_the_local_store_and_cover_both_tiers(folder, start_store):
+    lease = start_store(disk_dir=str(folder.root))
+    client = client_of(lease.master_address)
+    for key in OURS.object_keys(shard=1, names=NAMES[2:]):
+        assert put_bytes(client, [key], signed(OURS, key)) == [0]
+    client.close(5)
+    row = our_row(kvledger("keys", "--json", "--sample", "5"))
+    assert (row["objects"], row["files"], row["read_back"]) == (4, 3, 4)
 
-        gentle = kvledger("clear", "team@ns", "--yes", "--timeout-s=0")  # the sample has leased two objects
-        assert (gentle.exit_code, "2 of 4 objects removed" in gentle.output) == (1, True)
-        assert kvledger("clear", "team@ns", "--yes", "--force").exit_code == 0
-        assert list_keys(lease.metrics_port) == []
-    finally:
-        lease.stop()
+    gentle = kvledger("clear", "team@ns", "--yes", "--timeout-s=0")  # the sample has leased two objects
+    assert (gentle.exit_code, "2 of 4 objects removed" in gentle.output) == (1, True)
+    assert kvledger("clear", "team@ns", "--yes", "--force").exit_code == 0
+    assert list_keys(lease.metrics_port) == []
     assert keys_in(folder) == set(OTHERS.object_keys(shard=1, names=NAMES[:3]))
 
 
@@ -108,8 +91,7 @@ def serve(store, **settings):
     """Start an engine, and serve one prompt. Returns the tokens that the engine has loaded."""
     with live_engine(store, around=on_embedded(store.directory), **settings) as engine:
         hit = engine.serve("a", PROMPT)
-        if (keeper := engine.ranks[0].connector.rank_side.keeper) is not None:
-            assert keeper.wait_idle(30.0)
+        engine.await_files()
     return hit
 
 
@@ -145,31 +127,23 @@ def test_clear_is_final_for_all_folders_of_later_engines(directory, tmp_path, st
             assert serve(store, disk_dir=str(folders[1].root), cache_prefix="team", weights_version="1") == 0
 
 
-def test_an_engine_uses_the_folder_of_the_store_command_but_not_that_of_another_engine(directory, tmp_path):
+def test_an_engine_uses_the_folder_of_the_store_command_but_not_that_of_another_engine(start_store, tmp_path):
     of_engine, of_command = Folder(tmp_path / "engine"), Folder(tmp_path / "command")
     small = {"global_segment_size": "16MiB"}
-    store = ensure_local_store(load_settings(small | {"disk_dir": str(of_engine.root)}, os.environ))
-    try:
-        serve(store, cache_prefix="before")
-        assert not of_engine.root.exists()
-        with store_service(tmp_path / "log", disk_dir=str(of_command.root), disk_size="32MiB", **small):
-            serve(store, cache_prefix="after")
-            assert (len(keys_in(of_command)), of_command.usage()[1], of_engine.root.exists()) == (5, 32 << 20, False)
-            (row,) = [row for row in json.loads(kvledger("keys", "--json").stdout)["namespaces"] if row["files"]]
-            assert "not final: other processes" in kvledger("clear", row["namespace"], "--yes", "--force").stderr
-    finally:
-        store.stop()
+    store = start_store(disk_dir=str(of_engine.root))
+    serve(store, cache_prefix="before")
+    assert not of_engine.root.exists()
+    with store_service(tmp_path / "log", disk_dir=str(of_command.root), disk_size="32MiB", **small):
+        serve(store, cache_prefix="after")
+        assert (len(keys_in(of_command)), of_command.usage()[1], of_engine.root.exists()) == (5, 32 << 20, False)
+        (row,) = [row for row in json.loads(kvledger("keys", "--json").stdout)["namespaces"] if row["files"]]
+        assert "not final: other processes" in kvledger("clear", row["namespace"], "--yes", "--force").stderr
 
 
-def test_a_running_store_knows_a_folder_whose_note_the_command_cannot_see(folder, directory):
-    store = ensure_local_store(
-        load_settings({"disk_dir": str(folder.root), "global_segment_size": "16MiB"}, os.environ)
-    )
-    try:
-        known_folders.note_of(directory, str(folder.root)).unlink()
-        assert "3 files removed" in kvledger("clear", "team@ns", "--yes").stdout
-    finally:
-        store.stop()
+def test_a_running_store_knows_a_folder_whose_note_the_command_cannot_see(folder, directory, start_store):
+    start_store(disk_dir=str(folder.root))
+    known_folders.note_of(directory, str(folder.root)).unlink()
+    assert "3 files removed" in kvledger("clear", "team@ns", "--yes").stdout
 
 
 def test_clear_is_not_final_while_a_known_folder_is_not_mounted(folder, directory, tmp_path):
@@ -193,22 +167,15 @@ def test_notes_that_others_can_write_do_not_count(folder, directory):
 OLD_STORE = """
 import os
 from kvledger.local_store.attachment import ensure_local_store
-from kvledger.settings.loading import load_settings
+from kvledger.settings.config import load_settings
 ensure_local_store(load_settings({"global_segment_size": "16MiB", "embedded_linger_s": 120}, os.environ))
 """
 
 
-def test_clear_finds_the_folder_of_an_engine_beside_a_store_of_0_4_0(folder, tmp_path):
-    (old := tmp_path / "old").mkdir()
-    unpack("e2db1c6", old)
-    assert python("-c", OLD_STORE, PYTHONPATH=str(old / "impl")).returncode == 0
-    store = ensure_local_store(
-        load_settings({"disk_dir": str(folder.root), "global_segment_size": "32MiB"}, os.environ)
-    )
-    try:
-        result = kvledger("clear", "team@ns", "--yes")
-    finally:
-        store.stop()
+def test_clear_finds_the_folder_of_an_engine_beside_a_store_of_0_4_0(folder, start_store, tmp_path_factory):
+    run_with("e2db1c6", tmp_path_factory.mktemp("old"), "-c", OLD_STORE)
+    store = start_store(disk_dir=str(folder.root), global_segment_size="32MiB")
+    result = kvledger("clear", "team@ns", "--yes")
     assert (store.segment_bytes, result.exit_code, len(keys_in(folder))) == (32 << 20, 0, 3)
     assert "not final: an earlier release" in result.stderr
 

@@ -2,22 +2,20 @@
 
 import json
 import logging
-import os
 import random
 import re
 import sys
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
 from kvledger.cli import doctor, gauges
-from kvledger.cli.app import app
 from kvledger.cli.verify.store import Store
 from kvledger.disk.folder import Folder
-from kvledger.local_store.attachment import ensure_local_store, list_keys, show_local_store
+from kvledger.local_store.attachment import list_keys, show_local_store
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
+from tests.support.commands import kvledger
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import running, wait_until
 
@@ -29,24 +27,12 @@ def secret_file(folder, seed, mode=0o600):
     return str(file)
 
 
-def kvledger(*arguments):
-    return CliRunner().invoke(app, list(map(str, arguments)))
-
-
-def store_a_prompt(engine):
-    engine.serve("a", PROMPT)
-
-
 @pytest.fixture
-def local(tmp_path, monkeypatch):
+def local(start_store, tmp_path, monkeypatch):
     """A local store that passes a folder on. Its starter has a secret."""
-    monkeypatch.setenv("KVLEDGER_EMBEDDED_DIR", str(tmp_path / "store"))
     with monkeypatch.context() as starter:
         starter.setenv("KVLEDGER_SECRET_FILE", secret_file(tmp_path, 0))
-        settings = load_settings({"disk_dir": str(tmp_path / "disk"), "global_segment_size": "32MiB"}, os.environ)
-        lease = ensure_local_store(settings, role="service")
-    yield lease
-    lease.stop()
+        return start_store("service", disk_dir=str(tmp_path / "disk"), global_segment_size="32MiB")
 
 
 def test_engines_with_different_secrets_share_a_local_store_that_knows_of_none(local, tmp_path, caplog):
@@ -56,7 +42,7 @@ def test_engines_with_different_secrets_share_a_local_store_that_knows_of_none(l
     caplog.set_level(logging.WARNING)
     for secret in ({"secret_file": secret_file(tmp_path, 1)}, {"secret_file": secret_file(tmp_path, 2)}, {}):
         with live_engine(local, around=on_embedded(tmp_path / "store"), **secret) as engine:
-            store_a_prompt(engine)
+            engine.serve("a", PROMPT)
     assert len({key.split("@")[1] for key in list_keys(local.metrics_port)}) == 3
     assert [line for line in caplog.messages if re.search("local store|secret", line.replace(str(tmp_path), ""))] == []
 
@@ -84,7 +70,7 @@ def test_keys_and_clear_need_no_secret_and_use_the_name_of_the_start_line(
     settings = {"secret_file": secret_file(tmp_path, 1), "compression": compression, "cache_prefix": "team"}
     folder = Folder(tmp_path / "disk")
     with live_engine(local, around=on_embedded(tmp_path / "store"), **settings) as engine:
-        store_a_prompt(engine)
+        engine.serve("a", PROMPT)
         stored = list_keys(local.metrics_port)
         wait_until(lambda: len(list(folder.entries())) == len(stored))
         keys = engine.connector.scheduler_side.keys
@@ -104,10 +90,10 @@ def test_keys_and_clear_need_no_secret_and_use_the_name_of_the_start_line(
 def test_verify_removes_its_sealed_objects_and_no_others(local, tmp_path):
     file = secret_file(tmp_path, 1)
     with live_engine(local, cache_prefix="production", secret_file=file) as engine:
-        store_a_prompt(engine)
+        engine.serve("a", PROMPT)
     before = set(list_keys(local.metrics_port))
     with live_engine(local, cache_prefix="check", secret_file=file) as engine:
-        store_a_prompt(engine)
+        engine.serve("a", PROMPT)
     assert set(list_keys(local.metrics_port)) > before
     settings = load_settings({"secret_file": file}, {}).attached_to(local.master_address)
     Store(settings, guarded=False).remove("check")

@@ -1,6 +1,5 @@
 """Chats on models with windows or recurrent state: which states a turn uses, and which states go first."""
 
-import ctypes
 import itertools
 import os
 from pathlib import Path
@@ -14,16 +13,15 @@ from kvledger.disk.limit import OWN_BYTES, SUPERSEDED_NS, cost
 from kvledger.keys import parse_key
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.master_metrics import read_space
-from kvledger.mooncake.native import MooncakeClient
 from kvledger.observe import metrics
 from kvledger.scheduler.conversations import removals
 from kvledger.scheduler.retention import renewer
-from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import STATE
 from tests.support import clients
 from tests.support.live import live_engine
 from tests.support.processes import wait_until
 from tests.support.secret_files import FIRST, write_secrets
+from tests.support.stores import client_of, put_bytes
 
 BLOCK = 4
 NUMBERS = itertools.count()
@@ -43,8 +41,7 @@ def store(tmp_path_factory):
 
 @pytest.fixture(scope="module", autouse=True)
 def owner(store):
-    settings = load_settings({}, {}).attached_to(store.master_address)
-    client = MooncakeClient.connect(settings, segment_bytes=MEMORY_BYTES, buffer_bytes=0, name="owner")
+    client = client_of(store.master_address, MEMORY_BYTES)
     yield client
     client.close(5.0)
 
@@ -52,11 +49,10 @@ def owner(store):
 @pytest.fixture
 def crowd(store, owner):
     """Fills the memory to just below the mark at which the master evicts."""
-    content = ctypes.create_string_buffer(MEMORY_BYTES // 64)
 
     def fill():
         while read_space(f"127.0.0.1:{store.metrics_port}").used["memory"] < 0.82 * MEMORY_BYTES:
-            assert owner.put([f"other{next(NUMBERS)}"], [[ctypes.addressof(content)]], [[len(content)]]) == [0]
+            assert put_bytes(owner, [f"other{next(NUMBERS)}"], bytes(MEMORY_BYTES // 64)) == [0]
 
     yield fill
     owner.remove_by_prefix("other", force=True)
@@ -87,8 +83,7 @@ class Fleet:
         name = str(next(NUMBERS))
         hit = engine.serve_with(name, prompt, options=options) if options else engine.serve(name, prompt, answer)
         self.tokens = list(engine.requests[name].all_token_ids)
-        for keeper in filter(None, (rank.connector.rank_side.keeper for rank in engine.ranks)):
-            assert keeper.wait_idle(30)
+        engine.await_files()
         assert engine.connector.scheduler_side.superseder.wait_idle(30)
         return hit
 

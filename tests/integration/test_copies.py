@@ -132,7 +132,8 @@ OF_0_3_0 = {  # the engine, and the tokens that it hits after the upgrade
 }
 OLD_ENGINES = """
 import ast, sys, types
-import kvledger
+import kvledger.mooncake.client
+sys.modules["kvledger.mooncake.native"] = kvledger.mooncake.client  # where today's helpers look for the client
 from tests.support.live import live_engine
 assert kvledger.__version__ == "0.3.0"
 store = types.SimpleNamespace(master_address=sys.argv[1])

@@ -3,16 +3,15 @@
 import json
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from kvledger.cli.app import app
 from kvledger.errors import StoreError
 from kvledger.local_store import attachment
 from kvledger.mooncake.host.installed import import_store
 from kvledger.settings.loading import load_settings
+from tests.support.commands import kvledger
+from tests.support.earlier import unpack
 from tests.support.processes import environment
 
 COMMIT = "b7d0c5a"
@@ -32,12 +31,7 @@ def test_the_store_outlives_the_old_engine_and_its_successor_is_of_today(
     tmp_path_factory, monkeypatch, variable
 ) -> None:
     code, folder = tmp_path_factory.mktemp("old"), tmp_path_factory.mktemp("s")  # a socket's path must be short
-    archive = subprocess.run(
-        ["git", "archive", COMMIT, "impl"], cwd=Path(__file__).parents[2], capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip(f"this checkout does not have commit {COMMIT}")
-    subprocess.run(["tar", "-x", "-C", code], input=archive.stdout, check=True)
+    unpack(COMMIT, code)
     monkeypatch.setattr(attachment, "_DEFAULT_DIRECTORY", str(folder / "default"))
     monkeypatch.delenv("KVLEDGER_EMBEDDED_DIR", raising=False)
     monkeypatch.setenv(variable, str(folder))
@@ -50,11 +44,11 @@ def test_the_store_outlives_the_old_engine_and_its_successor_is_of_today(
         lease = attachment.ensure_local_store(settings)
     try:
         assert lease.master_address == address
-        shown = json.loads(CliRunner().invoke(app, ["store", "show", "--json"]).stdout)
+        shown = json.loads(kvledger("store", "show", "--json").stdout)
         assert (shown["address"], shown["owners"], shown["processes"]) == (address, 1, None)
         with pytest.raises(StoreError):
             attachment.resize_local_store(settings, 64 << 20)
-        assert CliRunner().invoke(app, ["store", "stop"]).exit_code == 0
+        assert kvledger("store", "stop").exit_code == 0
         assert lease.wait_ended(30)
         lease.renew(settings)
         assert lease.info.takes_requests

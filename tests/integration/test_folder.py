@@ -14,16 +14,12 @@ from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Job, Kind, StepPlan
 from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
+from tests.support.fleets import keys_in, random_prompt
 from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
 
 HIT, BLOCKS = 16, 5
 LONG = {"num_blocks": 257, "max_model_len": 512, "max_num_batched_tokens": 512}
-
-
-@pytest.fixture
-def folder(tmp_path):
-    return Folder(tmp_path / "disk")
 
 
 @pytest.fixture
@@ -34,22 +30,8 @@ def with_folder(engines, folder):
 def serve(engine, prompt, name=None):
     """Returns the tokens that came from the store, once the files are up to date."""
     hit = engine.serve(name or f"r{len(engine.requests)}", prompt)
-    assert all(rank.connector.rank_side.keeper.wait_idle(30.0) for rank in engine.ranks)
+    engine.await_files()
     return hit
-
-
-def empty_memory(engine):
-    client = engine.clients["rank0"]._inner
-    assert client.remove_by_prefix(f"kvl{engine.format}@{engine.cache_prefix}@", force=True) > 0
-    assert engine.stored_keys() == []
-
-
-def files(folder):
-    return {entry.key for entry in folder.entries()}
-
-
-def prompt(seed):
-    return random.Random(seed).choices(range(100, 400), k=len(PROMPT))
 
 
 @contextlib.contextmanager
@@ -78,9 +60,9 @@ def test_a_prompt_comes_from_its_files_and_then_lies_in_memory_again(with_folder
     first = with_folder(**facts)
     serve(first, PROMPT)
     saved = set(first.stored_keys())
-    assert files(folder) == saved
+    assert keys_in(folder) == saved
     assert len(saved) >= BLOCKS
-    empty_memory(first)
+    first.forget_objects()
 
     second = with_folder(**facts)
     assert serve(second, PROMPT) == HIT
@@ -96,9 +78,9 @@ def test_two_pods_with_separate_stores_hit_each_others_prompts(with_folder, fold
         running_local_store(tmp_path / "other", 64 << 20) as store,
         live_engine(store, cache_prefix=here.cache_prefix, disk_dir=str(folder.root), heads=4, ranks=2) as there,
     ):
-        serve(here, prompt(1))
-        serve(there, prompt(2))
-        assert (serve(there, prompt(1)), serve(here, prompt(2))) == (HIT, HIT)
+        serve(here, random_prompt(1))
+        serve(there, random_prompt(2))
+        assert (serve(there, random_prompt(1)), serve(here, random_prompt(2))) == (HIT, HIT)
         here.assert_right()
         there.assert_right()
 
@@ -117,22 +99,22 @@ def test_what_a_full_store_refuses_still_gets_its_files(with_folder, folder):
     engine = with_folder()
     engine.clients["rank0"].add(Fault(operation="put", code=int(Code.NO_AVAILABLE_HANDLE)))
     serve(engine, PROMPT)
-    assert (engine.stored_keys(), len(files(folder))) == ([], BLOCKS)
+    assert (engine.stored_keys(), len(keys_in(folder))) == ([], BLOCKS)
 
 
 def test_an_engine_that_moves_nothing_notes_no_use(with_folder, folder):
     engine = with_folder(role="kv_consumer", enable_lookup=False)
     engine.serve("a", PROMPT)
-    assert (engine.connector.snapshot()["faults"], files(folder)) == ({}, set())
+    assert (engine.connector.snapshot()["faults"], keys_in(folder)) == ({}, set())
 
 
 class TestUse:
     def test_a_hit_in_vllms_own_cache_counts_and_the_first_block_is_the_newest(self, with_folder, folder):
         engine = with_folder()
         serve(engine, PROMPT, "a")
-        serve(engine, prompt(1))
+        serve(engine, random_prompt(1))
         assert serve(engine, PROMPT) == 0
-        newest = sorted(files(folder), key=lambda key: -os.stat(folder.path(key)).st_mtime_ns)[:BLOCKS]
+        newest = sorted(keys_in(folder), key=lambda key: -os.stat(folder.path(key)).st_mtime_ns)[:BLOCKS]
         assert [key.rpartition("@")[2] for key in newest] == [
             h.hex() for h in engine.requests["a"].block_hashes[:BLOCKS]
         ]
@@ -142,8 +124,8 @@ class TestUse:
         engines(**writer).serve("a", PROMPT)
         second = with_folder(**writer)
         assert serve(second, PROMPT) == HIT
-        assert files(folder) == set(second.stored_keys())
-        empty_memory(second)
+        assert keys_in(folder) == set(second.stored_keys())
+        second.forget_objects()
         third = with_folder(**writer)
         assert serve(third, PROMPT) == HIT
         third.assert_right()
@@ -160,12 +142,12 @@ class TestUse:
         assert len(set(touched)) == 100
         folder.clear("")
         serve(engine, chat)
-        assert len(files(folder)) == 100, "fresh marks hide no missing files"
+        assert len(keys_in(folder)) == 100, "fresh marks hide no missing files"
 
     def test_a_damaged_object_in_memory_gets_no_file(self, with_folder, folder):
         engine = with_folder()
         serve(engine, PROMPT)
-        damaged, *others = sorted(files(folder))
+        damaged, *others = sorted(keys_in(folder))
         client, row = engine.clients["rank0"]._inner, engine.ranks[0].connector.rank_side.threads.save.staging
         slot = row.take(1, 1.0)
         size = folder.read_into(others[0], slot.memory(0))
@@ -174,7 +156,7 @@ class TestUse:
         row.give_back(slot)
         folder.clear("")
         serve(engine, PROMPT)
-        assert files(folder) == set(others)
+        assert keys_in(folder) == set(others)
 
 
 class TestRemoval:
@@ -183,13 +165,13 @@ class TestRemoval:
         first = with_folder()
         serve(first, PROMPT, "a")
         key, other = (
-            next(k for k in files(folder) if k.endswith(h.hex())) for h in first.requests["a"].block_hashes[1:3]
+            next(k for k in keys_in(folder) if k.endswith(h.hex())) for h in first.requests["a"].block_hashes[1:3]
         )
         right = folder.read(key)
         wrong = {"zeros": bytes(len(right)), "cut": right[:-1], "longer": right + b"x", "swapped": folder.read(other)}
         with open(folder.path(key), "wb") as file:
             file.write(wrong[damage])
-        empty_memory(first)
+        first.forget_objects()
         serve(second := with_folder(), PROMPT)
         second.assert_right()
         assert folder.read(key) == right
@@ -201,9 +183,9 @@ class TestRemoval:
         serve(first, document)
         for entry in folder.entries():
             Path(folder.path(entry.key)).write_bytes(torn(entry.size))
-        empty_memory(first)
+        first.forget_objects()
         serve(with_folder(**small), document)
-        empty_memory(first)
+        first.forget_objects()
         third = with_folder(**small)
         assert serve(third, document) == 400
         assert third.ranks[0].connector.rank_side.snapshot().faults == {}
@@ -217,20 +199,20 @@ class TestRemoval:
         side = engine.ranks[0].connector.rank_side
         side.bind(StepPlan(namespace=engine.connector.snapshot()["namespace"], discard=(suspect,)))
         assert side.keeper.wait_idle(30.0)
-        assert (files(folder), engine.stored_keys()) == (set(), [])
+        assert (keys_in(folder), engine.stored_keys()) == (set(), [])
 
     def test_a_save_that_waits_for_the_disk_does_not_outlive_a_clear(self, with_folder, folder, monkeypatch):
         engine = with_folder()
-        serve(engine, prompt(1))
+        serve(engine, random_prompt(1))
         with hanging(monkeypatch, "tidy") as reached:
-            engine.serve("holds the writer", prompt(2))
+            engine.serve("holds the writer", random_prompt(2))
             assert reached.wait(30)
             engine.serve("a", PROMPT)
             with folder.clearing():
-                empty_memory(engine)
+                engine.forget_objects()
                 folder.clear("")
-        assert engine.ranks[0].connector.rank_side.keeper.wait_idle(30.0)
-        assert (files(folder), engine.stored_keys()) == (set(), [])
+        engine.await_files()
+        assert (keys_in(folder), engine.stored_keys()) == (set(), [])
 
 
 class TestBadDisk:
@@ -240,33 +222,33 @@ class TestBadDisk:
         count = 2 * rows // BLOCKS + 1
         with hanging(monkeypatch, "write_all") as reached:
             for seed in range(count):
-                engine.serve(f"r{seed}", prompt(seed))
+                engine.serve(f"r{seed}", random_prompt(seed))
             assert reached.is_set()
             engine.assert_right()
             assert len(engine.stored_keys()) == count * BLOCKS
-        wait_until(lambda: len(files(folder)) == count * BLOCKS, 30.0, 0.01)
+        wait_until(lambda: len(keys_in(folder)) == count * BLOCKS, 30.0, 0.01)
 
     def test_a_hung_lookup_costs_only_the_folders_hits(self, with_folder, monkeypatch):
         serve(with_folder(), PROMPT)
         engine = with_folder()
         with hanging(monkeypatch, "has") as reached:
-            assert serve(engine, [*PROMPT[:HIT], *prompt(1)]) == HIT
+            assert serve(engine, [*PROMPT[:HIT], *random_prompt(1)]) == HIT
             assert reached.is_set()
-            assert serve(engine, prompt(2)) == 0
+            assert serve(engine, random_prompt(2)) == 0
         lookups = engine.connector.snapshot()["lookups"]
         assert (lookups["timed_out"], lookups["breakers"], lookups["faults"]) == (0, {}, {"disk slow": 1})
 
     def test_slow_loads_from_the_disk_leave_the_hits_from_memory_alone(self, with_folder):
         first = with_folder()
-        serve(first, prompt(1), "disk")
-        empty_memory(first)
-        serve(first, prompt(2))
+        serve(first, random_prompt(1), "disk")
+        first.forget_objects()
+        serve(first, random_prompt(2))
         engine = with_folder()
         disk = engine.connector.scheduler_side._hits._cost(from_disk=True)
         disk.begin(HIT, float("inf"))
         for _ in range(SLOW_IN_A_ROW):
             disk.took(HIT, 100.0)
-        assert (serve(engine, prompt(1)), serve(engine, prompt(2))) == (0, HIT)
+        assert (serve(engine, random_prompt(1)), serve(engine, random_prompt(2))) == (0, HIT)
         engine.assert_right()
 
     def test_a_folder_that_cannot_be_made_costs_only_its_hits(self, engines, tmp_path, caplog):

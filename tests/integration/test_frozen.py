@@ -21,7 +21,7 @@ from kvledger.local_store.attachment import running_local_store, used_bytes
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.transfer.save.staged import PIECE_BYTES
-from tests.support.processes import wait_until
+from tests.support.processes import freeze, frozen, wait_until
 from tests.support.ranks import Rank, job, same_block
 
 KEYS = KeySpace(namespace="ns", cache_prefix="frozen")
@@ -60,20 +60,6 @@ def other_process(work: Callable[[Any, Connection], None], store) -> Iterator[tu
 def receive(pipe: Connection) -> Any:
     assert pipe.poll(LIMIT_S)
     return pipe.recv()
-
-
-def freeze(pid: int) -> None:
-    os.kill(pid, signal.SIGSTOP)
-    wait_until(lambda: "T (stopped)" in Path(f"/proc/{pid}/status").read_text())
-
-
-@contextlib.contextmanager
-def frozen(pid: int) -> Iterator[None]:
-    try:
-        freeze(pid)
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 def quarantine_a_put(store, pipe: Connection) -> None:

@@ -6,14 +6,12 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
-from typer.testing import CliRunner
 
 from harness.cluster import running_master
-from kvledger.cli.app import app
 from kvledger.worker.memory.staging import Motion
-from tests.integration.test_shared_memory import frozen
+from tests.support.commands import kvledger
 from tests.support.live import live_engine
-from tests.support.processes import wait_until
+from tests.support.processes import frozen, wait_until
 from tests.support.stores import store_service
 
 SYSTEM = list(range(100, 104))
@@ -114,7 +112,7 @@ def test_show_describes_the_store_of_this_host_and_a_second_store_says_that_it_s
     cluster.store(1)
     assert "another store has its socket" in (tmp_path / "1.log").read_text()
     config = json.dumps({"kv_connector_extra_config": cluster.on(1)})
-    shown = CliRunner().invoke(app, ["store", "show", "--kv-transfer-config", config]).stdout
+    shown = kvledger("store", "show", "--kv-transfer-config", config).stdout
     assert "memory   32.0 MiB\n" in shown
 
 

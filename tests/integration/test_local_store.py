@@ -38,7 +38,7 @@ from kvledger.mooncake.host.addresses import check_master
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
-from tests.support.processes import environment, python
+from tests.support.processes import environment, frozen, python
 
 MIB = 1 << 20
 
@@ -333,12 +333,8 @@ def test_a_start_that_hangs_is_ended(tmp_path, fake_mooncake, monkeypatch) -> No
 def test_a_daemon_that_does_not_answer_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with ensured(settings_for(tmp_path, linger_s=60)) as store:
         monkeypatch.setattr(attachment, "JOIN_TIMEOUT_S", 0.3)
-        os.kill(store.pid, signal.SIGSTOP)
-        try:
-            with pytest.raises(StoreError, match=rf"\b{store.pid}\b"):
-                ensure_local_store(settings_for(tmp_path))
-        finally:
-            os.kill(store.pid, signal.SIGCONT)
+        with frozen(store.pid), pytest.raises(StoreError, match=rf"\b{store.pid}\b"):
+            ensure_local_store(settings_for(tmp_path))
         assert store.alive()
 
 

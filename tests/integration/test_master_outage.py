@@ -6,13 +6,12 @@ import random
 import time
 
 import pytest
-from typer.testing import CliRunner
 
 from harness.cluster import running_cluster
-from kvledger.cli.app import app
 from kvledger.disk.folder import Folder
 from kvledger.errors import StoreError
 from kvledger.observe import metrics
+from tests.support.commands import kvledger
 from tests.support.live import live_engine
 from tests.support.processes import wait_until
 
@@ -74,7 +73,7 @@ def uses_memory(engine, rng, folder):
     """Whether the engine saves a new prompt into the memory, and hits it there."""
     prompt = rng.choices(range(100, 400), k=TURN_TOKENS + 1)
     serve(engine, [prompt])
-    assert engine.ranks[0].connector.rank_side.keeper.wait_idle(30.0)
+    engine.await_files()
     folder.clear("")
     return serve(engine, [prompt])[0] == [TURN_TOKENS]
 
@@ -130,7 +129,7 @@ def test_a_clear_without_the_master_removes_the_files_and_says_that_it_has_faile
     serve(engine, [list(range(100, 117))])
     namespace = engine.connector.snapshot()["namespace"]
     with frozen(cluster):
-        arguments = ["clear", namespace, "--force", "--yes", "--disk-dir", str(folder.root)]
-        result = CliRunner().invoke(app, arguments, env={"KVLEDGER_MASTER_SERVER_ADDRESS": cluster.master_address})
+        arguments = ["clear", namespace, "--force", "--yes", "--disk-dir", folder.root]
+        result = kvledger(*arguments, KVLEDGER_MASTER_SERVER_ADDRESS=cluster.master_address)
     assert result.exit_code != 0
     assert (list(folder.entries()), len(engine.stored_keys())) == ([], 4)

@@ -4,22 +4,19 @@ import json
 import os
 import shutil
 import signal
-import subprocess
-import sys
 from concurrent.futures import wait
 
 import pytest
-from typer.testing import CliRunner
 
 from kvledger.background import call_in_thread
-from kvledger.cli.app import app
 from kvledger.disk.folder import Folder
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import ensure_local_store, running_local_store
 from kvledger.local_store.migration import migrate
 from kvledger.mooncake.ssd_folder import claim, claim_in
 from kvledger.settings.loading import load_settings
-from tests.support.earlier import unpack
+from tests.support.commands import kvledger
+from tests.support.earlier import run_with
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import python, wait_until
 from tests.support.stores import files_in
@@ -33,8 +30,8 @@ SELF_TEST = "kvl2@plain@selftest-0123456789abcdef"
 OLD_STORE = """
 import ctypes, json, os, sys
 from kvledger.local_store.lease import ensure_local_store
-from kvledger.mooncake.native import MooncakeClient
-from kvledger.settings.loading import load_settings
+from kvledger.mooncake.client import MooncakeClient
+from kvledger.settings.config import load_settings
 
 values, keys, size = map(json.loads, sys.argv[1:])
 settings = load_settings(values, {})
@@ -51,7 +48,7 @@ os._exit(0)
 OLD_ENGINE = """
 import json, pathlib, sys
 from kvledger.local_store.lease import ensure_local_store
-from kvledger.settings.loading import load_settings
+from kvledger.settings.config import load_settings
 from tests.support.live import PROMPT, live_engine, on_embedded
 
 values = json.loads(sys.argv[1])
@@ -97,11 +94,9 @@ def bucket_of(key, root):
 @pytest.fixture(scope="module")
 def filled_by_0_3_0(tmp_path_factory):
     old = tmp_path_factory.mktemp("old")
-    unpack(RELEASE_0_3_0, old)
     values = {"embedded_dir": str(old / "store"), "disk_dir": str(old / "disk"), "global_segment_size": "16MiB"}
     arguments = map(json.dumps, (values, [*PLAIN, *PREFIXED, SELF_TEST], SIZE))
-    command = [sys.executable, "-c", OLD_STORE, *arguments]
-    subprocess.run(command, cwd=old, env=os.environ | {"PYTHONPATH": "impl"}, check=True, timeout=120)
+    run_with(RELEASE_0_3_0, old, "-c", OLD_STORE, *arguments)
     assert len(files_in(old / "disk")) == 13
     return old / "disk"
 
@@ -123,27 +118,19 @@ def test_the_local_store_converts_each_block_and_leaves_no_old_file(root, tmp_pa
 
 
 @pytest.mark.deep
-def test_an_engine_hits_what_an_engine_of_0_3_0_left_on_the_disk(tmp_path):
-    (old := tmp_path / "old").mkdir()
-    unpack(RELEASE_0_3_0, old)
+def test_an_engine_hits_what_an_engine_of_0_3_0_left_on_the_disk(start_store, tmp_path, tmp_path_factory):
     root = tmp_path / "disk"
     values = {"embedded_dir": str(tmp_path / "store"), "disk_dir": str(root), "global_segment_size": "16MiB"}
-    command = [sys.executable, "-c", OLD_ENGINE, json.dumps(values)]
-    subprocess.run(command, cwd=old, env=os.environ | {"PYTHONPATH": "impl:conformance:."}, check=True, timeout=300)
-    lease = ensure_local_store(load_settings(values, {}))
-    try:
-        wait_until(lambda: os.listdir(root) == ["kvledger-files-1"])
-        listed = CliRunner().invoke(
-            app, ["keys", "--json", "--sample", "99"], env={"KVLEDGER_EMBEDDED_DIR": values["embedded_dir"]}
-        )
-        (row,) = json.loads(listed.stdout)["namespaces"]
-        assert (row["files"], row["read_back"], row["broken"]) == (10, 10, 0)
-        with live_engine(lease, around=on_embedded(tmp_path / "store"), disk_dir=str(root), ranks=2, heads=4) as warm:
-            assert warm.serve("warm", PROMPT) == 16
-            assert warm.connector.snapshot()["load_jobs"]["done"] == 1
-            warm.assert_outputs()
-    finally:
-        lease.stop()
+    run_with(RELEASE_0_3_0, tmp_path_factory.mktemp("old"), "-c", OLD_ENGINE, json.dumps(values))
+    lease = start_store(disk_dir=str(root))
+    wait_until(lambda: os.listdir(root) == ["kvledger-files-1"])
+    listed = kvledger("keys", "--json", "--sample", "99")
+    (row,) = json.loads(listed.stdout)["namespaces"]
+    assert (row["files"], row["read_back"], row["broken"]) == (10, 10, 0)
+    with live_engine(lease, around=on_embedded(tmp_path / "store"), disk_dir=str(root), ranks=2, heads=4) as warm:
+        assert warm.serve("warm", PROMPT) == 16
+        assert warm.connector.snapshot()["load_jobs"]["done"] == 1
+        warm.assert_outputs()
 
 
 def test_kills_before_each_rename_and_removal_lose_nothing(root):
@@ -210,7 +197,7 @@ def test_the_migration_waits_for_a_clear(root):
 @pytest.mark.parametrize("flags", [[], ["--force"]])
 def test_cleared_objects_do_not_come_back_from_old_files(root, tmp_path, flags):
     environment = {"KVLEDGER_EMBEDDED_DIR": str(tmp_path / "store"), "KVLEDGER_DISK_DIR": str(root)}
-    result = CliRunner().invoke(app, ["clear", "a/b@ü@ns", "--yes", *flags], env=environment)
+    result = kvledger("clear", "a/b@ü@ns", "--yes", *flags, **environment)
     assert (result.exit_code, "6 files removed" in result.output) == (0, True), result.output
     migrate(Folder(root))
     assert objects_in(root) == bytes_of(PLAIN)

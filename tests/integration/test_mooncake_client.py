@@ -131,6 +131,7 @@ def test_registering_twice_is_an_error_at_once(shared: MooncakeClient) -> None:
     with pytest.raises(StoreError, match="registered already") as caught:
         shared.register(extra.address, MIB)
     assert caught.value.code == Code.INVALID_PARAMS
+    assert "WITH_NVIDIA_PEERMEM=0" in caught.value.remedy
     shared.unregister(extra.address)
     shared.unregister(extra.address)  # only logged
 

@@ -2,17 +2,16 @@
 
 import contextlib
 import itertools
-import random
 import time
 
 import pytest
-from typer.testing import CliRunner
 
-from kvledger.cli.app import app
 from kvledger.disk.folder import Folder
 from kvledger.local_store.attachment import running_local_store
 from tests.support import clients
 from tests.support.cephfs import running_cephfs
+from tests.support.commands import kvledger
+from tests.support.fleets import keys_in, random_prompt
 from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
 
@@ -51,30 +50,18 @@ def engine_on(stores, folders, request):
         yield make
 
 
-def prompt(seed):
-    return random.Random(seed).choices(range(100, 400), k=len(PROMPT))
-
-
 def ask(engine, seed):
     """Returns the tokens that were not computed, so a failed load is no hit. vLLM's own cache has none of them."""
     assert engine.scheduler.reset_prefix_cache()
-    engine.serve(name := f"r{len(engine.requests)}", prompt(seed), max_tokens=1)
+    engine.serve(name := f"r{len(engine.requests)}", random_prompt(seed), max_tokens=1)
     return len(PROMPT) - engine.computed[name]
-
-
-def await_files(engine):
-    assert engine.ranks[0].connector.rank_side.keeper.wait_idle(60.0)
 
 
 def serve(engine, seed):
     """`ask`, and wait until the files are up to date."""
     hit = ask(engine, seed)
-    await_files(engine)
+    engine.await_files()
     return hit
-
-
-def files(folder):
-    return {entry.key for entry in folder.entries()}
 
 
 def new_files(engine, folder, seed):
@@ -124,11 +111,11 @@ def test_two_hosts_that_write_together_keep_one_limit(engine_on, folders):
     for seed in range(6):  # the prompts of one host would fit, but not those of both
         ask(engines[seed % 2], seed)
     for engine in engines:
-        await_files(engine)
-    kept = files(folders[HERE])
+        engine.await_files()
+    kept = keys_in(folders[HERE])
     assert pages // 2 <= len(kept) <= pages
     assert all(kept & set(engine.stored_keys()) for engine in engines)
-    assert files(folders[THERE]) == kept
+    assert keys_in(folders[THERE]) == kept
     used, shown = folders[THERE].usage()
     assert (used <= size, shown, folders[HERE].usage()) == (True, size, (used, size))
 
@@ -137,11 +124,11 @@ def test_a_use_on_one_host_keeps_a_prompt_while_the_other_host_trims(engine_on, 
     limit(folders[HERE], 6 * BLOCKS)
     here, there = engine_on(HERE), engine_on(THERE)
     oldest, unused, *_ = (new_files(here, folders[HERE], seed) for seed in range(4))
-    assert oldest | unused <= files(folders[HERE])  # this host has now seen the old times
+    assert oldest | unused <= keys_in(folders[HERE])  # this host has now seen the old times
     assert serve(there, 0) == HIT
     for seed in range(4, 10):
         serve(here, seed)
-        if not unused & (kept := files(folders[HERE])):
+        if not unused & (kept := keys_in(folders[HERE])):
             break
     assert (oldest - kept, unused & kept) == (set(), set())
 
@@ -152,9 +139,9 @@ def test_a_clear_on_one_host_is_final_for_the_other(engine_on, folders, stores):
     assert all(folders[THERE].read(key) for key in keys)  # the other host's caches now have the names and the bytes
     namespace = f"{here.cache_prefix}@{here.connector.snapshot()['namespace']}"
     command = ["clear", namespace, "--yes", "--force", "--disk-dir", str(folders[HERE].root)]
-    result = CliRunner().invoke(app, command, env={"KVLEDGER_EMBEDDED_DIR": str(stores[HERE].directory)})
+    result = kvledger(*command, KVLEDGER_EMBEDDED_DIR=str(stores[HERE].directory))
     assert (result.exit_code, here.stored_keys()) == (0, []), result.output
-    assert (any(map(folders[THERE].has, keys)), files(folders[THERE])) == (False, set())
+    assert (any(map(folders[THERE].has, keys)), keys_in(folders[THERE])) == (False, set())
     assert serve(there, 0) == 0
     assert serve(here, 0) == HIT  # what was computed after the clear is shared again
     here.assert_right()

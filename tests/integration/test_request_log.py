@@ -48,18 +48,8 @@ def told(line):
 
 def computed_by_vllm(engine, prompt):
     """Serves a request with one output token."""
-    engine.add(f"r{len(engine.requests)}", prompt, max_tokens=1)
-    scheduled, schedule = [], engine.scheduler.schedule
-
-    def counting(*arguments):
-        output = schedule(*arguments)
-        scheduled.append(output.total_num_scheduled_tokens)
-        return output
-
-    engine.scheduler.schedule = counting
-    engine.run_to_idle()
-    engine.scheduler.schedule = schedule
-    return sum(scheduled)
+    engine.serve(name := f"r{len(engine.requests)}", prompt, max_tokens=1)
+    return engine.computed[name]
 
 
 def test_each_request_has_one_line_with_the_tokens_that_vllm_computes(reader, lines):
@@ -78,8 +68,8 @@ def test_each_request_has_one_line_with_the_tokens_that_vllm_computes(reader, li
 def test_tokens_from_files_are_told_apart(engines, lines, tmp_path):
     writer = engines(disk_dir=str(tmp_path))
     writer.serve("writer", PROMPT)
-    assert all(rank.connector.rank_side.keeper.wait_idle(30.0) for rank in writer.ranks)
-    writer.clients["rank0"]._inner.remove_by_prefix(f"kvl2@{writer.cache_prefix}@", force=True)
+    writer.await_files()
+    writer.forget_objects()
     engines(disk_dir=str(tmp_path), log_requests=True).serve("r", PROMPT)
     assert list(map(told, lines)) == [(0, 0, 16, 4, "full_hit")]
 

@@ -1,14 +1,12 @@
 """What one request asks of the store, behind vLLM's real scheduler, on a real store."""
 
-import time
-
 import pytest
-import torch
 
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.client import StoreClient
-from kvledger.mooncake.codes import Code
 from tests.support.live import PROMPT, LiveEngine, live_engine
+from tests.support.processes import wait_until
+from tests.support.stores import put_bytes
 
 BLOCKS = 5
 
@@ -55,11 +53,5 @@ def test_what_is_kept_outlasts_what_is_not(tmp_path):
 
 def overfill(client: StoreClient) -> None:
     """Put 96 MiB into the store, which evicts to take them."""
-    objects = torch.zeros(1 << 20, dtype=torch.uint8)
-    client.register(objects.data_ptr(), objects.nbytes)
-    deadline = time.monotonic() + 60
-    for i in range(96):
-        while client.put([f"other{i}"], [[objects.data_ptr()]], [[objects.nbytes]]) == [int(Code.NO_AVAILABLE_HANDLE)]:
-            assert time.monotonic() < deadline
-            time.sleep(0.01)  # the master evicts in a thread of its own, and tells nobody
-    client.unregister(objects.data_ptr())
+    for i in range(96):  # the master evicts in a thread of its own, and tells nobody
+        wait_until(lambda key=f"other{i}": put_bytes(client, [key], bytes(1 << 20)) == [0])

@@ -1,6 +1,5 @@
 """Durations in `keep` and vLLM's hints, behind vLLM's real scheduler, on a real master that evicts."""
 
-import ctypes
 import dataclasses
 import itertools
 import math
@@ -17,11 +16,9 @@ from harness.faults import Fault
 from kvledger.faults import Faults
 from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.native import MooncakeClient
 from kvledger.scheduler.retention import renewer
 from kvledger.scheduler.retention.hints import INVALIDATE, RELEASE, RETAIN, read_hints
 from kvledger.scheduler.retention.soft_pins import SOFT_PIN_S
-from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import RELEASE as VLLM_RELEASE
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.engine.oracle import LAYERS
@@ -30,6 +27,7 @@ from tests.support.live import PROMPT, SHAPE, FaultyConnector, LiveEngine
 from tests.support.processes import wait_until
 from tests.support.releases import since
 from tests.support.secret_files import FIRST, SECOND, write_secrets
+from tests.support.stores import client_of, put_bytes
 
 NUMBERS = itertools.count()
 LONGER = [*PROMPT, *range(8)]
@@ -48,12 +46,10 @@ def store(tmp_path_factory):
 @pytest.fixture(scope="module", autouse=True)
 def evict(store):
     """Evicts all that nobody renews: fills the store until an object with a newer lease has gone, and these keys too."""
-    settings = load_settings({}, {}).attached_to(store.master_address)
-    owner = MooncakeClient.connect(settings, segment_bytes=16 << 20, buffer_bytes=0, name="owner")
-    content = ctypes.create_string_buffer(1 << 20)
+    owner = client_of(store.master_address, 16 << 20)
 
     def put(key: str) -> bool:
-        return owner.put([key], [[ctypes.addressof(content)]], [[len(content)]]) == [0]
+        return put_bytes(owner, [key], bytes(1 << 20)) == [0]
 
     def press(keys: set[str]) -> bool:
         put(f"other{next(NUMBERS)}")
@@ -222,7 +218,7 @@ def test_a_reset_ends_the_keeping_and_an_outage_does_not(engines, evict):
 
 
 def test_an_idle_engine_gives_way_if_leases_fill_the_store(engines, evict, skipped):
-    engine, content, others = engines(), ctypes.create_string_buffer(1 << 20), []
+    engine, others = engines(), []
     first, second = serve(engine, PROMPT, "1h"), serve(engine, [1, *PROMPT], "1h")
     client, thread = engine.clients["rank0"], engine.connector.scheduler_side._retention._renewer
     wait_until(lambda: len(thread._leases.found) == 10)
@@ -230,7 +226,7 @@ def test_an_idle_engine_gives_way_if_leases_fill_the_store(engines, evict, skipp
     def fill_and_lease() -> bool:
         """As other engines do that keep their blocks."""
         for size in (1 << bits for bits in range(20, 5, -1)):
-            while client.put([key := f"other{next(NUMBERS)}"], [[ctypes.addressof(content)]], [[size]]) == [0]:
+            while put_bytes(client, [key := f"other{next(NUMBERS)}"], bytes(size)) == [0]:
                 others.append(key)
                 client.exists(others)
         client.exists(others)

@@ -13,7 +13,6 @@ from prometheus_client import REGISTRY, generate_latest
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
 from harness.cluster import running_cluster
-from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError
 from kvledger.local_store.attachment import list_keys
 from kvledger.observe.metrics import PREFIX
@@ -47,11 +46,6 @@ SHAPES = {"attention": {}, "window": {"windows": (None, 6)}, "recurrent": {"wind
 def start(store, tmp_path, request):
     with fleet(store, tmp_path, request.node.name) as start:
         yield start
-
-
-@pytest.fixture
-def folder(tmp_path):
-    return Folder(tmp_path / "disk")
 
 
 @pytest.fixture(scope="module")

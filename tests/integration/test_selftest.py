@@ -13,22 +13,16 @@ from kvledger.local_store.master import end_master, master_command
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import selftest
 from kvledger.mooncake.host.addresses import master_answers
-from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.selftest import self_test
-from kvledger.settings.loading import load_settings
 from tests.support.hosts import Host, two_hosts, why_not
 from tests.support.processes import wait_until
+from tests.support.stores import client_of
 
 NO_HOSTS = why_not()
 
 
-def connect(address: str, segment_bytes: int = 0) -> MooncakeClient:
-    settings = load_settings({}, {}).attached_to(address)
-    return MooncakeClient.connect(settings, segment_bytes=segment_bytes, buffer_bytes=0, name="selftest")
-
-
 def test_a_store_that_works_passes_and_keeps_nothing(store, keys):
-    client = connect(store.master_address)
+    client = client_of(store.master_address)
     self_test(client, keys)
     self_test(client, keys)
     client.close(5.0)
@@ -38,7 +32,7 @@ def test_a_store_that_works_passes_and_keeps_nothing(store, keys):
 def test_a_store_without_any_memory_is_told_with_the_remedy(bare_master, keys, monkeypatch, caplog):
     """Mooncake answers it as it answers for a full store, which must not keep an engine from starting."""
     monkeypatch.setattr(selftest, "RETRY_FOR_S", 1.0)
-    client = connect(bare_master)
+    client = client_of(bare_master)
     self_test(client, keys)
     client.close(5.0)
     assert "start a memory owner, or set global_segment_size" in caplog.text
@@ -110,7 +104,7 @@ def test_a_start_just_after_the_death_of_an_owner_passes(bare_master, keys):
     with join(bare_master, 16 << 20, None, {}) as victim:
         assert victim.stdout is not None
         victim.stdout.readline()
-        healthy = connect(bare_master, 16 << 20)
+        healthy = client_of(bare_master, 16 << 20)
         victim.kill()
     try:
         assert all(self_test(healthy, keys) for _ in range(12))

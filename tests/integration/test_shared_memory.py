@@ -34,7 +34,7 @@ from kvledger.settings.loading import load_settings
 from kvledger.worker.build import share_memory
 from kvledger.worker.transfer.threads import staged as staged_threads
 from tests.support import ranks
-from tests.support.processes import wait_until
+from tests.support.processes import frozen, wait_until
 from tests.support.ranks import OBJECT_BYTES, job, same_block
 
 KEYS = KeySpace(namespace="ns")
@@ -123,16 +123,6 @@ def mapped(name, pid="self"):
 
 def equal(a, b, blocks=ALL):
     return all(same_block(a, block, b, block) for block in blocks)
-
-
-@contextlib.contextmanager
-def frozen(pid):
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        wait_until(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED)
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
 
 
 def test_a_save_and_a_hit_cross_no_socket(alone):

@@ -14,17 +14,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from kvledger.cli.app import app
 from kvledger.errors import ConfigError
 from kvledger.local_store.attachment import LocalStore, ensure_local_store, resize_local_store
 from kvledger.local_store.daemon_socket import read_answer, to_line
 from kvledger.mooncake.master_http import read_page
-from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
+from tests.support.commands import kvledger
 from tests.support.processes import environment, processes_with, wait_until
+from tests.support.stores import client_of
 
 MIB = 1 << 20
 OBJECTS, SIZE = 120, 4096  # the master picks owners at random; an owner stays empty in 1 of 10^20 runs
@@ -71,9 +70,7 @@ def test_objects_spread_over_all_owners_and_stay_when_the_store_grows(three: Loc
     memory = ctypes.create_string_buffer(content, len(content))
     start = ctypes.addressof(memory)
     batch = [str(i) for i in range(OBJECTS)], [[start + i * SIZE] for i in range(OBJECTS)], [[SIZE]] * OBJECTS
-    client = MooncakeClient.connect(
-        settings.attached_to(three.master_address), segment_bytes=0, buffer_bytes=0, name="test"
-    )
+    client = client_of(three.master_address)
     try:
         client.register(start, len(memory))
         assert client.put(*batch) == [0] * OBJECTS
@@ -88,7 +85,7 @@ def test_objects_spread_over_all_owners_and_stay_when_the_store_grows(three: Loc
 
 
 def test_show_tells_the_number_and_an_engine_that_wants_more_is_warned(three, tmp_path, caplog) -> None:
-    assert re.search(r"owners +3", CliRunner().invoke(app, ["store", "show"]).stdout)
+    assert re.search(r"owners +3", kvledger("store", "show").stdout)
     assert "store_owners" not in caplog.text
     ensure_local_store(settings_for(tmp_path, 4)).release()
     assert "store_owners = 4" in caplog.text
@@ -106,7 +103,7 @@ def test_no_process_is_left_and_the_next_store_has_all_owners(three: LocalStore,
     if end == "kill":
         os.kill(three.pid, signal.SIGKILL)
     else:
-        assert CliRunner().invoke(app, ["store", "stop"]).exit_code == 0
+        assert kvledger("store", "stop").exit_code == 0
     assert three.wait_ended(30)
     wait_until(lambda: not processes_with(str(tmp_path), "environ"))
     three.renew(settings_for(tmp_path, 3))

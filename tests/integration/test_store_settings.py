@@ -1,44 +1,27 @@
 """The local store remembers the folder of `kvledger store`, and comes back after a crash with the settings that it had."""
 
-import contextlib
 import json
 import os
 import signal
 
-import pytest
-from typer.testing import CliRunner
-
-from kvledger.cli.app import app
-from kvledger.local_store.attachment import ensure_local_store, resize_local_store
+from kvledger.local_store.attachment import resize_local_store
 from kvledger.local_store.daemon_socket import read_answer, to_line
 from kvledger.mooncake.master_metrics import read_space
 from kvledger.settings.loading import load_settings
+from tests.support.commands import kvledger
 
 MIB = 1 << 20
 
 
-@pytest.fixture
-def start(tmp_path, monkeypatch):
-    monkeypatch.setenv("KVLEDGER_EMBEDDED_DIR", str(tmp_path / "store"))
-    with contextlib.ExitStack() as stack:
-
-        def start_store(role="engine", **values):
-            lease = ensure_local_store(load_settings({"global_segment_size": "16MiB", **values}, os.environ), role=role)
-            stack.callback(lease.stop)
-            return lease
-
-        yield start_store
-
-
 def store_command(*arguments):
-    result = CliRunner().invoke(app, ["store", *arguments])
+    result = kvledger("store", *arguments)
     assert result.exit_code == 0, result.output
     return result.stdout
 
 
-def test_the_store_only_remembers_the_folder_and_show_names_its_problem(start, tmp_path, monkeypatch, caplog):
+def test_the_store_only_remembers_the_folder_and_show_names_its_problem(start_store, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
-    info = start("service", disk_dir="disk", disk_size="1GiB").info
+    info = start_store("service", disk_dir="disk", disk_size="1GiB").info
     assert (info.disk, info.disk_bytes, info.ssd_tier) == (str(tmp_path / "disk"), 1024 * MIB, False)
     assert read_space(f"127.0.0.1:{info.metrics_port}").capacity == {"memory": 16 * MIB}
     assert f"1.00 GiB in {tmp_path / 'disk'}, 0.0 MiB used\n" in store_command("show")
@@ -46,7 +29,7 @@ def test_the_store_only_remembers_the_folder_and_show_names_its_problem(start, t
     assert (shown["disk_bytes"], shown["disk_used_bytes"]) == (1024 * MIB, 0)
     assert not (tmp_path / "disk").exists()
 
-    start(disk_dir=str(tmp_path / "other"), disk_size="2GiB")
+    start_store(disk_dir=str(tmp_path / "other"), disk_size="2GiB")
     assert [record.message for record in caplog.records if record.levelname == "WARNING"] == []
 
     (tmp_path / "disk").write_text("a file")
@@ -57,21 +40,21 @@ def test_the_store_only_remembers_the_folder_and_show_names_its_problem(start, t
     assert not read_answer(json.dumps(of_0_3_0 | {"disk": ""}).encode()).ssd_tier
 
 
-def test_a_crashed_store_keeps_its_settings_whoever_restarts_it_until_it_is_stopped(start, tmp_path):
-    lease = start("service", disk_dir=str(tmp_path / "disk"), disk_size="1GiB")
+def test_a_crashed_store_keeps_its_settings_whoever_restarts_it_until_it_is_stopped(start_store, tmp_path):
+    lease = start_store("service", disk_dir=str(tmp_path / "disk"), disk_size="1GiB")
     resize_local_store(load_settings({}, os.environ), 32 * MIB)
     for killed in ("pid", "master_pid"):
         os.kill(getattr(lease, killed), signal.SIGKILL)
         assert lease.wait_ended(30)
-        lease = start()
+        lease = start_store()
         assert lease.info.describe() == f"memory 32.0 MiB, disk 1.00 GiB in {tmp_path / 'disk'}"
     store_command("stop")
-    assert start().info.describe() == "memory 16.0 MiB, disk none (disk_dir)"
+    assert start_store().info.describe() == "memory 16.0 MiB, disk none (disk_dir)"
 
 
-def test_stop_also_forgets_the_settings_of_a_store_that_has_crashed(start, tmp_path):
-    lease = start("service", disk_dir=str(tmp_path / "disk"))
+def test_stop_also_forgets_the_settings_of_a_store_that_has_crashed(start_store, tmp_path):
+    lease = start_store("service", disk_dir=str(tmp_path / "disk"))
     os.kill(lease.pid, signal.SIGKILL)
     assert lease.wait_ended(30)
     store_command("stop")
-    assert start().info.disk == ""
+    assert start_store().info.disk == ""

@@ -1,18 +1,15 @@
 """An upgrade of the store keeps the hits, and a bad old store costs only its own hits. `store` is the new store."""
 
 import contextlib
-import ctypes
 import re
 import types
 from typing import Any
 
 import pytest
-from typer.testing import CliRunner
 
 from harness.cluster import Cluster, running_cluster, running_master
 from harness.faults import Fault
 from kvledger.cli import doctor, stored
-from kvledger.cli.app import app
 from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
@@ -21,6 +18,8 @@ from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_mooncake_releases import NEWEST, python_with
 from tests.support import clients
+from tests.support.commands import kvledger
+from tests.support.fleets import write_object
 from tests.support.formats import writing_format_1
 from tests.support.live import PROMPT, live_engine
 
@@ -117,9 +116,8 @@ def test_a_request_does_not_get_a_state_that_a_put_may_still_read(start, old):
 def test_a_wrong_object_of_the_old_store_is_removed_and_does_not_move(start, old, facts):
     writer = start(old, enable_lookup=False, **facts)
     writer.serve("a", PROMPT[: HIT + 1])
-    key, client = writer.stored_keys()[0], writer.clients["rank0"]
-    zeros = ctypes.create_string_buffer(stored.sizes("127.0.0.1", old.metrics_port, [key])[key])
-    assert client.remove([key]) == client.put([key], [[ctypes.addressof(zeros)]], [[len(zeros)]]) == [0]
+    key = writer.stored_keys()[0]
+    write_object(writer, key, bytes(stored.sizes("127.0.0.1", old.metrics_port, [key])[key]))
     engine = start(old=old, **facts)
     assert loaded(engine) == 0
     assert key not in writer.stored_keys()
@@ -223,7 +221,7 @@ def test_clear_empties_both_stores(start, old, store, prefix):
     namespace = f"{prefix}@{writers[0].connector.snapshot()['namespace']}"
     command = ["clear", namespace, "--yes", "--master-http", f"127.0.0.1:{store.metrics_port}"]
     for more, code, left in (([], 2, 5), (["--old-master-http", f"127.0.0.1:{old.metrics_port}"], 0, 0)):
-        result = CliRunner().invoke(app, command + more, env={"MOONCAKE_MASTER": both(old, store)})
+        result = kvledger(*command, *more, MOONCAKE_MASTER=both(old, store))
         assert (result.exit_code, [len(writer.stored_keys()) for writer in writers]) == (code, [left, left]), (
             result.output
         )

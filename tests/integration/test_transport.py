@@ -3,7 +3,6 @@
 import dataclasses
 
 import pytest
-import torch
 
 from kvledger.cli.stored import read_back
 from kvledger.connector import MooncakeLedgerConnector
@@ -41,14 +40,6 @@ def test_the_lookup_client_opens_no_rdma_device(engines, monkeypatch):
     monkeypatch.setattr(FaultyConnector, "parts", dataclasses.replace(FaultyConnector.parts, connect_store=over_tcp))
     engines(protocol="rdma", device_name="mlx5_0").serve("a", PROMPT)
     assert asked == {"lookup": ("tcp", ""), "rank0": ("rdma", "mlx5_0")}
-
-
-def test_a_refused_registration_names_the_switch_for_gpu_memory(make_rank):
-    client, memory = make_rank().client, torch.zeros(1024)
-    client.register(memory.data_ptr(), memory.nbytes)
-    with pytest.raises(StoreError) as caught:
-        client.register(memory.data_ptr(), memory.nbytes)
-    assert "WITH_NVIDIA_PEERMEM=0" in caught.value.remedy
 
 
 def test_objects_are_read_back_into_registered_memory(make_rank):

@@ -29,19 +29,8 @@ def prompt(number):
 def serve_all(engine, numbers):
     """All at once. Returns the tokens that each request did not compute."""
     ids = [engine.add(next(_ids), prompt(number), 1).request_id for number in numbers]
-    computed = dict.fromkeys(ids, 0)
-    schedule = engine.scheduler.schedule
-
-    def counting(*arguments):
-        output = schedule(*arguments)
-        for request_id, tokens in output.num_scheduled_tokens.items():
-            computed[request_id] += tokens
-        return output
-
-    engine.scheduler.schedule = counting
     engine.run(lambda: all(engine.requests[one].is_finished() for one in ids), timeout_s=45)  # Mooncake waits 60 s
-    engine.scheduler.schedule = schedule
-    return [len(PROMPT) - computed[one] for one in ids]
+    return [len(PROMPT) - engine.computed[one] for one in ids]
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from kvledger.disk.folder import Folder
 from kvledger.disk.limit import OWN_BYTES, cost
 from kvledger.keys import Heads, KeySpace
 from kvledger.protocol import Kind, Result
@@ -152,16 +151,10 @@ for facts, hits in ast.literal_eval(sys.argv[2]):
 """
 
 
-def forget(engine):
-    """Empty the store's memory of this engine's objects, so that the next hit must come from the folder."""
-    assert engine.clients["rank0"]._inner.remove_by_prefix(engine.connector.scheduler_side.keys.prefix(), force=True)
-    assert engine.stored_keys() == []
-
-
 @until(36)  # 0.4.0 refuses later releases
-def test_0_4_and_today_hit_each_others_objects_and_files(store, tmp_path, tmp_path_factory):
+def test_0_4_and_today_hit_each_others_objects_and_files(store, folder, tmp_path, tmp_path_factory):
     """Today's engines write first, so 0.4.0 finds today's longer file `usage` in the folder."""
-    folder, secret = Folder(tmp_path / "disk"), write_secrets(tmp_path / "secret", FIRST)
+    secret = write_secrets(tmp_path / "secret", FIRST)
 
     def facts(writer, name):
         common = {"cache_prefix": f"{writer} {name}", "num_blocks": 257, "disk_dir": str(folder.root)}
@@ -170,7 +163,7 @@ def test_0_4_and_today_hit_each_others_objects_and_files(store, tmp_path, tmp_pa
     for name in ("plain", "sealed"):
         with live_engine(store, **facts("today", name)) as engine:
             assert serve_all(engine) == NO_HIT
-            forget(engine)
+            engine.forget_objects()
     before = folder.figures()
     work = [(facts("today", name), ALL_HIT) for name in ("plain", "sealed")]
     work += [(facts("0.4", name), NO_HIT) for name in OF_0_4]
@@ -182,6 +175,6 @@ def test_0_4_and_today_hit_each_others_objects_and_files(store, tmp_path, tmp_pa
     for name in OF_0_4:
         with live_engine(store, **facts("0.4", name) | {"disk_dir": None}) as engine:
             assert serve_all(engine) == ALL_HIT, name
-            forget(engine)
+            engine.forget_objects()
         with live_engine(store, **facts("0.4", name)) as engine:
             assert serve_all(engine) == ALL_HIT, name

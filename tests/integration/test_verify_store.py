@@ -1,7 +1,6 @@
 """`kvledger verify` leaves a production store as it was."""
 
 import contextlib
-import ctypes
 
 import pytest
 
@@ -12,7 +11,7 @@ from kvledger.cli.verify.store import config_for_check, opened
 from kvledger.local_store.attachment import find_local_store
 from kvledger.mooncake.master_http import list_keys
 from kvledger.plugin import NAME
-from tests.support.stores import Objects
+from tests.support.stores import Objects, put_bytes
 
 MIB = 1 << 20
 
@@ -43,8 +42,7 @@ def test_the_engine_gives_no_memory_and_only_its_objects_are_removed(production,
     with store_of_check(variables_of(cluster), tmp_path) as (store, settings):
         assert settings.rank_segment_bytes == 0
         theirs, ours = (f"kvl2@{prefix}namespace@r0@g0@ab" for prefix in ("", f"{settings.cache_prefix}@"))
-        memory = ctypes.create_string_buffer(64)
-        assert objects.client.put([theirs, ours], [[ctypes.addressof(memory)]] * 2, [[64]] * 2) == [0, 0]
+        assert put_bytes(objects.client, [theirs, ours], bytes(64)) == [0, 0]
         objects.client.exists([ours])  # the master now keeps the object for a reader
         store.remove(settings.cache_prefix)
     assert list_keys(cluster.metrics_port) == [theirs]

@@ -7,20 +7,18 @@ Without root, FUSE or the packages a test is skipped, also in CI, whose sandbox 
 import contextlib
 import os
 import re
-import shutil
 import signal
 import subprocess
-import tempfile
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from filelock import FileLock
 
 from harness.children import end_session, start_session
 from kvledger.local_store.ports import free_ports
+from tests.support.packages import unpack_debian
 from tests.support.processes import wait_until
 
 UNPACKED = Path(__file__).resolve().parents[2] / ".cache" / "cephfs"
@@ -82,7 +80,7 @@ class CephFS:
 def running_cephfs(work: Path) -> Iterator[CephFS]:
     """The logs and the mounts lie in `work`."""
     _need_fuse(work)
-    _unpack()
+    unpack_debian(UNPACKED, _packages)
     fsid, (port,) = str(uuid.uuid4()), free_ports(1)
     (work / "ceph.conf").write_text(CONFIG.format(fsid=fsid, port=port, work=work, libraries=LIBRARIES))
     mounts = [work / "first", work / "second"]
@@ -147,30 +145,6 @@ def _need_fuse(mount: Path) -> None:
     _unmount(mount)
 
 
-def _unpack() -> None:
-    """apt gets package lists of its own, because the system's lists may be missing or outdated."""
-    if not Path("/etc/debian_version").exists() or os.uname().machine != "x86_64":
-        pytest.skip("CephFS is made from Debian's packages for x86-64")
-    UNPACKED.parent.mkdir(exist_ok=True)
-    with FileLock(f"{UNPACKED}.lock", timeout=2 * TIMEOUT_S), tempfile.TemporaryDirectory() as work:
-        if (UNPACKED / "complete").exists():
-            return
-        shutil.rmtree(UNPACKED, ignore_errors=True)
-        Path(work, "lists/partial").mkdir(parents=True)
-
-        def apt(*arguments: str) -> str:
-            own = (f"-oDir::State::Lists={work}/lists", f"-oDir::Cache={work}", "-oAPT::Sandbox::User=root")
-            command, variables = ["apt-get", "-q", *own, *arguments], os.environ | {"LC_ALL": "C"}
-            done = subprocess.run(
-                command, cwd=work, env=variables, capture_output=True, text=True, check=False, timeout=TIMEOUT_S
-            )
-            if done.returncode:
-                pytest.skip(f"apt cannot get Ceph's packages: {done.stderr.strip()}")
-            return done.stdout
-
-        apt("update")
-        plan = apt("--simulate", "install", "--no-install-recommends", *PACKAGES)
-        apt("download", *{*PACKAGES, "ceph-base", "ceph-common", *re.findall(r"(?m)^Inst ((?:lib|python3)\S*)", plan)})
-        for package in Path(work).glob("*.deb"):
-            subprocess.run(["dpkg-deb", "-x", package, UNPACKED], check=True, timeout=TIMEOUT_S)
-        (UNPACKED / "complete").touch()
+def _packages(apt: Callable[..., str]) -> set[str]:
+    plan = apt("apt-get", "--simulate", "install", "--no-install-recommends", *PACKAGES)
+    return {*PACKAGES, "ceph-base", "ceph-common", *re.findall(r"(?m)^Inst ((?:lib|python3)\S*)", plan)}

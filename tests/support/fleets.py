@@ -9,9 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from kvledger.disk.folder import Folder
 from kvledger.local_store.attachment import LocalStore
-from tests.support.live import LiveEngine, live_engine, on_embedded
+from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.secret_files import write_secrets
+from tests.support.stores import put_bytes
 
 BLOCKS, HIT = 4, 16
 PROMPTS = [random.Random(seed).choices(range(100, 400), k=HIT + 1) for seed in range(6)]
@@ -56,9 +58,7 @@ def serve_all(engine: LiveEngine, prompts: Sequence[list[int]] = PROMPTS) -> lis
     assert engine.scheduler.reset_prefix_cache()
     names = [engine.add(f"r{len(engine.requests)}", prompt, max_tokens=1).request_id for prompt in prompts]
     engine.run_to_idle()
-    for rank in engine.ranks:
-        keeper = rank.connector.rank_side.keeper
-        assert keeper is None or keeper.wait_idle(30.0)
+    engine.await_files()
     engine.assert_outputs()
     return [len(prompt) - engine.computed[name] for name, prompt in zip(names, prompts, strict=True)]
 
@@ -80,11 +80,20 @@ def read_object(engine: LiveEngine, key: str) -> bytes:
 
 def write_object(engine: LiveEngine, key: str, data: bytes) -> None:
     """Replaces the object if the store has it."""
-    client, buffer = engine.clients["rank0"]._inner, ctypes.create_string_buffer(data, len(data))
+    client = engine.clients["rank0"]._inner
     client.remove([key])
-    assert client.put([key], [[ctypes.addressof(buffer)]], [[len(data)]]) == [0]
+    assert put_bytes(client, [key], data) == [0]
 
 
 def empty_memory(engine: LiveEngine) -> None:
     """Removes the objects of all engines."""
     assert engine.clients["rank0"]._inner.remove_by_prefix("kvl", force=True) > 0
+
+
+def random_prompt(seed: int) -> list[int]:
+    """Five blocks that no other seed gives."""
+    return random.Random(seed).choices(range(100, 400), k=len(PROMPT))
+
+
+def keys_in(folder: Folder) -> set[str]:
+    return {entry.key for entry in folder.entries()}

@@ -117,6 +117,17 @@ class LiveEngine(Engine):
         self.run(lambda: not self.busy, timeout_s=timeout_s)
         return int(self.connector.snapshot()["hit_tokens"] - before)
 
+    def await_files(self) -> None:
+        """Wait until the folder is up to date, if the engine has a folder."""
+        for rank in self.ranks:
+            keeper = rank.connector.rank_side.keeper
+            assert keeper is None or keeper.wait_idle(60.0)
+
+    def forget_objects(self) -> None:
+        """Remove this engine's objects from the store's memory. Their files stay."""
+        assert self.clients["rank0"]._inner.remove_by_prefix(self.connector.scheduler_side.keys.prefix(), force=True)
+        assert self.stored_keys() == []
+
     # -- what must hold ----------------------------------------------------
 
     def assert_right(self) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -50,3 +51,18 @@ def wait_until(holds: Callable[[], object], timeout_s: float = 30.0, pause_s: fl
     while not holds():
         assert time.monotonic() < deadline, f"the condition does not hold after {timeout_s:g} s"
         time.sleep(pause_s)
+
+
+@contextlib.contextmanager
+def frozen(pid: int) -> Iterator[None]:
+    """The process stands still during the block."""
+    try:
+        freeze(pid)
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def freeze(pid: int) -> None:
+    os.kill(pid, signal.SIGSTOP)
+    wait_until(lambda: "T (stopped)" in Path(f"/proc/{pid}/status").read_text())

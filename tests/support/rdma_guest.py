@@ -11,11 +11,12 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import pytest
-from filelock import FileLock
+
+from tests.support.packages import unpack_debian
 
 ROOT = Path(__file__).resolve().parents[2]
 UNPACKED = ROOT / ".cache" / "rdma-guest"
@@ -49,7 +50,7 @@ echo "exit code in the guest: $?"
 
 def run_in_guest(command: Sequence[str], variables: Mapping[str, str], log: Path, timeout_s: float) -> None:
     """Run a command in the checkout, and write the guest's console to `log`. Folders in the variables are shared, too."""
-    _unpack()
+    unpack_debian(UNPACKED, _packages)
     named = [Path(part) for value in variables.values() for part in value.split(":") if part.startswith("/")]
     wanted = [Path("/usr"), ROOT, Path(sys.prefix), Path(sys.base_prefix), UNPACKED, *named]
     folders = _outermost([*wanted, *(folder.resolve() for folder in wanted)])
@@ -69,43 +70,6 @@ def run_in_guest(command: Sequence[str], variables: Mapping[str, str], log: Path
 
 def _outermost(folders: Sequence[Path]) -> list[Path]:
     return sorted({folder for folder in folders if not set(folder.parents) & set(folders)})
-
-
-def _run(*command: str | Path, cwd: Path | None = None) -> str:
-    return subprocess.check_output(command, cwd=cwd, text=True, timeout=TIMEOUT_S, env=os.environ | {"LC_ALL": "C"})
-
-
-def _unpack() -> None:
-    """apt gets package lists of its own, because the system's lists may be missing or outdated."""
-    if not Path("/etc/debian_version").exists() or os.uname().machine != "x86_64":
-        pytest.skip("the guest is made from Debian's packages for x86-64")
-    UNPACKED.parent.mkdir(exist_ok=True)
-    with FileLock(f"{UNPACKED}.lock", timeout=TIMEOUT_S), tempfile.TemporaryDirectory() as work:
-        if (UNPACKED / "complete").exists():
-            return
-        shutil.rmtree(UNPACKED, ignore_errors=True)
-        Path(work, "lists/partial").mkdir(parents=True)
-        own = (
-            "-q",
-            "-o",
-            f"Dir::State::Lists={work}/lists",
-            "-o",
-            f"Dir::Cache={work}",
-            "-o",
-            "APT::Sandbox::User=root",
-        )
-        _run("apt-get", *own, "update")
-        kernel = re.findall(
-            r"Depends: (linux-image-\S+)", _run("apt-cache", *own, "search", "--full", "^linux-image-amd64$")
-        )
-        if not kernel:
-            pytest.skip("the guest needs Debian's kernel, and apt does not know linux-image-amd64; use Debian 12")
-        plan = _run("apt-get", *own, "--simulate", "install", "--no-install-recommends", *PACKAGES, *PACKAGES_OF_GUEST)
-        packages = {kernel[0], *PACKAGES, *PACKAGES_OF_GUEST, *re.findall(r"(?m)^Inst (\S+)", plan)}
-        _run("apt-get", *own, "download", *packages, cwd=Path(work))
-        for package in Path(work).glob("*.deb"):
-            _run("dpkg-deb", "-x", package, UNPACKED)
-        (UNPACKED / "complete").touch()
 
 
 def _with_dependencies(modules: Iterable[str], files: Mapping[str, Path]) -> list[str]:
@@ -161,3 +125,11 @@ def _boot_image(work: Path, folders: Sequence[Path], command: Sequence[str], var
     pack = [busybox, "cpio", "-o", "-H", "newc", "-F", work / "image.cpio"]
     subprocess.run(pack, input=names, cwd=image, check=True, timeout=TIMEOUT_S)
     return work / "image.cpio"
+
+
+def _packages(apt: Callable[..., str]) -> set[str]:
+    kernel = re.findall(r"Depends: (linux-image-\S+)", apt("apt-cache", "search", "--full", "^linux-image-amd64$"))
+    if not kernel:
+        pytest.skip("the guest needs Debian's kernel, and apt does not know linux-image-amd64; use Debian 12")
+    plan = apt("apt-get", "--simulate", "install", "--no-install-recommends", *PACKAGES, *PACKAGES_OF_GUEST)
+    return {kernel[0], *PACKAGES, *PACKAGES_OF_GUEST, *re.findall(r"(?m)^Inst (\S+)", plan)}

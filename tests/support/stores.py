@@ -14,21 +14,30 @@ from kvledger.settings.loading import load_settings
 from tests.support.processes import environment, wait_until
 
 
+def client_of(master_address: str, segment_bytes: int = 0) -> MooncakeClient:
+    """A client with default settings, which gives so much memory to the store."""
+    settings = load_settings({}, {}).attached_to(master_address)
+    return MooncakeClient.connect(settings, segment_bytes=segment_bytes, buffer_bytes=0, name="test")
+
+
+def put_bytes(client: Any, keys: list[str], data: bytes) -> list[int]:
+    """Stores the same bytes under each key. Returns Mooncake's codes."""
+    memory = ctypes.create_string_buffer(data, len(data))
+    return client.put(keys, [[ctypes.addressof(memory)]] * len(keys), [[len(data)]] * len(keys))
+
+
 class Objects:
     """A client without memory. Object n has `size` bytes of the value n % 251."""
 
     def __init__(self, master_address: str, size: int = 256 << 10) -> None:
-        settings = load_settings({}, {}).attached_to(master_address)
-        self.client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="test")
+        self.client = client_of(master_address)
         self.size = size
 
     def put(self, numbers: Iterable[int]) -> None:
         """Waits while the store refuses, as it does until the disk has caught up."""
-        memory = ctypes.create_string_buffer(self.size)
-        place = [[ctypes.addressof(memory)]], [[self.size]]
         for number in numbers:
-            ctypes.memset(memory, number % 251, self.size)
-            wait_until(lambda key=str(number): self.client.put([key], *place) == [0], 60, pause_s=0.2)
+            data = bytes([number % 251]) * self.size
+            wait_until(lambda key=str(number), data=data: put_bytes(self.client, [key], data) == [0], 60, pause_s=0.2)
 
     def right(self, numbers: Iterable[int]) -> list[int]:
         """The objects that one get returns with the right bytes."""
