@@ -13,7 +13,6 @@ from kvledger.cache.groups import Group, GroupPlan
 from kvledger.keys import KeySpace
 from kvledger.protocol import Job, Kind
 from kvledger.scheduler.lookup.questions import Lookup, MakeLookup
-from kvledger.scheduler.lookup.service import LookupCounters
 from kvledger.settings.config import Settings
 
 BLOCK_SIZE = 2
@@ -144,7 +143,6 @@ class Objects:
     def __init__(self, ranks: int) -> None:
         self._ranks = ranks
         self._content: dict[str, tuple[Named, Any]] = {}
-        self.counters = LookupCounters()
 
     def get(self, rank: int, name: bytes, epoch: str) -> Any:
         """What lies there, or None."""
@@ -179,6 +177,10 @@ class Objects:
     def result(self, lookup: Lookup, _wait_s: float) -> int | None:
         """`LookupService.result`."""
         return lookup.found
+
+    def snapshot(self) -> dict[str, Any]:
+        """`LookupService.snapshot`. These lookups count nothing."""
+        return {}
 
     def forget(self) -> None:
         """`LookupService.forget`. These lookups share no answers."""

@@ -7,7 +7,7 @@ from typing import Any
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
 from kvledger.observe import metrics
-from kvledger.observe.meter import merge
+from kvledger.observe.meter import merge, type_of
 from kvledger.observe.metrics import METRICS, SECONDS, SEPARATOR, Metric, Type
 from kvledger.times import STORE_READING_FRESH_S
 
@@ -103,7 +103,7 @@ class LedgerPromMetrics(KVConnectorPromMetrics):
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         for name, value in transfer_stats_data.items():
             series = self._series.get((engine_idx, name)) or self._make_series(engine_idx, name)
-            match METRICS[name.partition(SEPARATOR)[0]].type:
+            match type_of(name):
                 case Type.GAUGE:
                     series.set(value)
                     if not value and name.startswith(metrics.INFO.series("")):

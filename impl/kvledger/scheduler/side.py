@@ -7,7 +7,6 @@ Hook → action: `on_new_request`, `get_num_new_matched_tokens` → lookup; `upd
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -486,7 +485,7 @@ class SchedulerSide(OldSchedulerCalls):
     def snapshot(self) -> dict[str, Any]:
         never = sorted(kind.value for kind in self._never)
         own = {"never": never, "loads_declined": self._hits.declined, "namespace": self.keys.namespace}
-        lookups = asdict(self._lookups.counters) if self._lookups is not None else {}
+        lookups = self._lookups.snapshot() if self._lookups is not None else {}
         return self.observer.snapshot() | own | {"lookups": lookups}
 
     def telemetry(self) -> Figures:

@@ -15,8 +15,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass
 from itertools import islice
+from typing import Any
 
 from kvledger.background import WorkerThread
 from kvledger.disk.folder import Folder
@@ -57,10 +58,6 @@ class LookupCounters:
     """Further calls, which leased hits after their lookups had ended."""
     dead: int = 0
     """Misses because the thread was down."""
-    faults: dict[str, int] = field(default_factory=dict)
-    """The number of faults of each kind; an error code counts once for each key. Replaced as a whole, so readers need no lock."""
-    breakers: dict[str, int] = field(default_factory=dict)
-    """How often the breaker opened, allowed a trial, and closed. Also replaced as a whole."""
 
 
 class LookupService:
@@ -138,6 +135,10 @@ class LookupService:
         """Whether the thread answers lookups."""
         return self._thread.alive
 
+    def snapshot(self) -> dict[str, Any]:
+        """The counters, the faults of each kind, and the changes of the breaker. An error code counts once for each key."""
+        return asdict(self.counters) | {"faults": self._faults.counts(), "breakers": self._faults.transitions()}
+
     def readings(self) -> dict[str, float]:
         """Figures for vLLM's stats."""
         ends = ("answered", "timed_out", "failed", "refused", "dead")
@@ -187,7 +188,6 @@ class LookupService:
         self._faults.record("lookup timed out", meaning)
         if self._files is None and self._heard_at <= self._clock() - self._timeout_s:
             self._memory.failed(silent=True)
-        self._publish()
         self._end([lookup])
 
     def drop(self, lookup: Lookup) -> None:
@@ -243,7 +243,6 @@ class LookupService:
             ends, then = "ended", "it died too often: from now on every lookup is a miss; restart vLLM"
         cause = f"{type(error).__name__}: {error!s:.300}"
         self._faults.record(f"lookup thread {ends}", f"{cause}; {then}", level=logging.ERROR, error=error)
-        self._publish()
         while not self._queue.empty():
             if (left := self._queue.get()) is not None:
                 self._open.append(left)
@@ -265,7 +264,6 @@ class LookupService:
             self._memory.worked()
         if now - begun < self._timeout_s:
             self._worked()
-        self._publish()
         is_shared = len(batch) > 1 or bool(self._open) or not self._queue.empty()
         with self._answered:
             for answer in answers if is_shared else ():
@@ -383,6 +381,3 @@ class LookupService:
             return answers
         self._asks_memory, self._memory_failed = False, True
         return [max(0, answer) for answer in answers]
-
-    def _publish(self) -> None:
-        self.counters.faults, self.counters.breakers = self._faults.counts(), self._faults.transitions()

@@ -91,10 +91,10 @@ def test_a_folder_that_is_slow_for_each_file_is_told_from_a_silent_one(service, 
 def test_the_folder_answers_while_the_master_is_dead(service, store):
     store.answers = dict.fromkeys(store.answers, int(Code.RPC_FAIL))
     assert [found(service) for _ in range(5)] == [len(NAMES)] * 5
-    assert (len(store.asked), service.counters.breakers) == (3, {"lookup breaker opened": 1})
+    assert (len(store.asked), service.snapshot()["breakers"]) == (3, {"lookup breaker opened": 1})
 
 
 def test_a_frozen_master_delays_one_lookup_and_costs_no_hit(service, store):
     store.gate.close()
     assert [found(service) for _ in range(3)] == [len(NAMES)] * 3
-    assert (service.counters.calls, service.counters.faults) == (1, {"lookup call silent": 1})
+    assert (service.counters.calls, service.snapshot()["faults"]) == (1, {"lookup call silent": 1})

@@ -388,7 +388,7 @@ def test_after_the_first_timeout_no_request_waits_for_a_frozen_store(make, looku
         e.now += OPEN_S
     assert (e.service.counters.timed_out, e.service.counters.refused) == (1, 4)
     e.store.gate.open()
-    wait_until(lambda: "lookup breaker closed" in e.service.counters.breakers)
+    wait_until(lambda: "lookup breaker closed" in e.service.snapshot()["breakers"])
     late = make_request("late")
     wait_until(lambda: e.match(late) == HIT)
 

@@ -124,7 +124,10 @@ class TestFailures:
         for _ in range(times):
             world.fail(how)
         assert counters.refused == 0
-        assert (counters.faults, counters.breakers) == ({FAULTS[how]: times}, {"lookup breaker opened": 1})
+        assert (world.service.snapshot()["faults"], world.service.snapshot()["breakers"]) == (
+            {FAULTS[how]: times},
+            {"lookup breaker opened": 1},
+        )
         assert (counters.failed, counters.timed_out) == ((0, 1) if how == "timeout" else (2, 0))
         for later in (0.0, OPEN_S - 0.1):
             world.now += later
@@ -251,7 +254,7 @@ class TestAThreadThatDies:
         world.store.answers.clear()
         wait_until(world.service.alive)
         assert world.ask()[1] == 6
-        assert world.service.counters.faults == {"lookup thread died": 1}
+        assert world.service.snapshot()["faults"] == {"lookup thread died": 1}
         assert "SystemExit: out" in caplog.text
 
     def test_too_often_in_a_row_makes_waiting_and_later_lookups_misses_at_once(self, world, caplog):
@@ -270,7 +273,7 @@ class TestAThreadThatDies:
 
         assert len(store.asked) == background.RESTARTS + 1
         assert (service.counters.dead, service.counters.timed_out) == (background.RESTARTS + 3 + 3, 0)
-        assert service.counters.faults["lookup thread ended"] == 1
+        assert service.snapshot()["faults"]["lookup thread ended"] == 1
         assert sum("lookup thread ended" in line for line in caplog.messages) == 1
 
 
