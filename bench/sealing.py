@@ -1,20 +1,25 @@
-"""What `secret_file` costs: hits, saves and a busy engine, each with and without a secret."""
+"""What `secret_file` costs: hits, saves and a busy engine, each with and without a secret, and a hit beside the cipher alone."""
 
 import contextlib
 import secrets
 import tempfile
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from bench import busy, transfer
 from bench.comparison import BASELINE, MEASURED, Comparison, in_turns
 from bench.connectors import Deployment, by_default, remote
 from bench.engine import BenchEngine
 from bench.harness import KVLEDGER, Findings, Options
+from kvledger.settings.config import Settings as AllSettings
+from kvledger.worker.transfer.threads.base import load_threads
 
 Deploy = Callable[[str], contextlib.AbstractContextManager[Deployment]]
 Settings = dict[str, dict[str, Any]]
@@ -31,6 +36,13 @@ def run(options: Options) -> Findings:
     found = Findings()
     with tempfile.TemporaryDirectory(prefix="bench-") as work:
         settings: Settings = {MEASURED: {"secret_file": new_secret_file(work)}, BASELINE: {}}
+        beside_cipher = Comparison("one long hit through shared memory", "sealed", "AES-GCM alone")
+        for block_bytes in transfer.BLOCK_BYTES[: 1 if options.quick else None]:
+            options.say(f"  beside the cipher, blocks of {block_bytes >> 10:,} KiB")
+            _beside_cipher(beside_cipher, block_bytes, settings[MEASURED], options)
+        options.say(beside_cipher.table())
+        found.tables.append(beside_cipher.table())
+        found.notes["beside the cipher"] = beside_cipher.rows
         for way, deploy in WAYS.items():
             comparison = Comparison(way, NAMES[MEASURED], NAMES[BASELINE])
             for block_bytes in transfer.BLOCK_BYTES[: 1 if options.quick else None]:
@@ -49,6 +61,37 @@ def new_secret_file(folder: str) -> str:
     path.touch(mode=0o600)
     path.write_text(secrets.token_hex(32))
     return str(path)
+
+
+def _beside_cipher(comparison: Comparison, block_bytes: int, settings: dict[str, Any], options: Options) -> None:
+    with contextlib.ExitStack() as stack:
+        site = transfer.start(stack, KVLEDGER, by_default, block_bytes, decline_slow_loads=False, **settings)
+        decrypt = _cipher_alone(block_bytes, stack)
+        time.sleep(0 if options.quick else transfer.START_S)
+        for _, side in in_turns(options.repetitions(21, 1)):
+            if side == MEASURED:
+                prompts = site.prompts(1)
+                site.serve(prompts, hit=False)
+                speed, _ = site.serve(prompts, hit=True)
+                site.empty_store()
+            else:
+                speed, _ = transfer.timed(decrypt, ())
+            comparison.add(f"blocks of {block_bytes >> 10:,} KiB, GB/s", side, speed)
+
+
+def _cipher_alone(block_bytes: int, stack: contextlib.ExitStack) -> Callable[[], object]:
+    """Decrypts as many objects as a hit has, from memory to memory, on as many threads as a rank has for loads."""
+    threads, count = load_threads(AllSettings(), ranks=1), transfer.ROUND_BYTES // block_bytes
+    cipher, nonce = AESGCM(secrets.token_bytes(32)), secrets.token_bytes(12)
+    sealed = np.tile(np.frombuffer(cipher.encrypt(nonce, bytes(block_bytes), None), np.uint8), (count, 1))
+    plain = np.ones((count, block_bytes), np.uint8)
+    pool = stack.enter_context(ThreadPoolExecutor(threads))
+
+    def decrypt_share(first: int) -> None:
+        for row in range(first, count, threads):
+            cipher.decrypt_into(nonce, sealed[row].data, None, plain[row].data)
+
+    return lambda: list(pool.map(decrypt_share, range(threads)))
 
 
 def _transfers(comparison: Comparison, deploy: Deploy, block_bytes: int, settings: Settings, options: Options) -> None:

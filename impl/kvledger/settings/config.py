@@ -229,8 +229,8 @@ class Settings:
         "auto",
         config_values.choice("auto", "staged", "direct"),
         "`staged` copies KV through host memory. `direct` saves that copy, but checks less and has not run on a GPU. "
-        "An engine with `disk_dir` is always staged. `auto` is staged, too; with another protocol than `tcp`, its "
-        "objects have the byte order of `direct`. Set `staged` on such engines to share with engines that use `tcp`.",
+        "`auto` means `staged`, and an engine with `disk_dir` is always staged. With RDMA, `auto` orders the bytes of "
+        "an object as `direct` does. Set `staged` there to share with engines that use `tcp`.",
     )
     shared_memory: bool = _setting(
         True,

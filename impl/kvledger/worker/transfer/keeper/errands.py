@@ -18,7 +18,7 @@ from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.batch import Batch, JobRun
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.keeper.copies import copy, read_checked
-from kvledger.worker.transfer.keeper.file_writes import POLL_S, FileWrites
+from kvledger.worker.transfer.keeper.file_writes import POLL_S, SLOW_S, FileWrites
 from kvledger.worker.transfer.keeper.marks import Marks
 from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.save.send_queue import SlotBatch
@@ -147,7 +147,7 @@ class FolderKeeper:
                 self._is_busy = True
                 errand = self._errands.popleft()
                 self._waiting_blocks -= errand.blocks
-            self._writes.wait(None)  # a disk that holds up those writes would hold up this errand, too
+            self._writes.wait(SLOW_S)  # else the errand finds the files of the last saves missing, and writes them, too
             with self._context.faults.contained("the keeper of the folder"):
                 self._work(errand)
 

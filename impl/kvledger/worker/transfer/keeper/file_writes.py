@@ -87,7 +87,7 @@ class FileWrites:
             self._given += len(keys)
             self._changed.notify_all()
 
-    def wait(self, timeout_s: float | None) -> bool:
+    def wait(self, timeout_s: float) -> bool:
         """Wait for all that the thread has been given so far."""
         with self._changed:
             given = self._given
