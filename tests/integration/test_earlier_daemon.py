@@ -1,8 +1,9 @@
-"""Today's code joins, shows and stops a local store that the code of b7d0c5a started."""
+"""A local store during an upgrade: the code of one release meets the daemon of another release."""
 
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -54,3 +55,31 @@ def test_the_store_outlives_the_old_engine_and_its_successor_is_of_today(
         assert lease.info.takes_requests
     finally:
         lease.stop()
+
+
+ENGINE_DURING_AN_UPGRADE = """
+import os, shutil, sys
+from kvledger.settings.config import load_settings
+from kvledger.local_store.lease import ensure_local_store
+installed, today = sys.argv[1:]
+shutil.rmtree(installed)
+shutil.copytree(today, installed)
+store = ensure_local_store(load_settings({"global_segment_size": 16 << 20, "embedded_linger_s": 0}, os.environ))
+print(store.info.segment_bytes)
+store.stop()
+"""
+
+
+def test_a_running_engine_of_0_3_starts_the_daemon_that_an_upgrade_has_installed(tmp_path_factory) -> None:
+    code, folder = tmp_path_factory.mktemp("old"), tmp_path_factory.mktemp("s")
+    unpack("a9fd6cd", code)
+    command = [
+        sys.executable,
+        "-c",
+        ENGINE_DURING_AN_UPGRADE,
+        code / "impl/kvledger",
+        Path(attachment.__file__).parents[1],
+    ]
+    env = environment(PYTHONPATH=str(code / "impl"), KVLEDGER_EMBEDDED_DIR=str(folder))
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=120, check=False)
+    assert done.stdout.split() == [str(16 << 20)], done.stderr

@@ -20,13 +20,7 @@ from pathlib import Path
 
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import restart
-from kvledger.local_store.daemon_socket import (
-    LISTENS,
-    NAME_IS_TAKEN,
-    host_socket,
-    refusal,
-    socket_name,
-)
+from kvledger.local_store.daemon_socket import LISTENS, NAME_IS_TAKEN, host_socket, refusal, socket_name
 from kvledger.local_store.disk import buffer_bytes
 from kvledger.local_store.owners import NO_GPUS
 from kvledger.local_store.process import bound_log, bounded, drop_inherited_limits, end_first_without_memory, open_log
@@ -34,9 +28,7 @@ from kvledger.local_store.socket_server import SocketServer, refuse_all, take_na
 from kvledger.local_store.store import Store
 from kvledger.mooncake.host.memory import check_segment
 from kvledger.settings.config import Settings
-from kvledger.times import (
-    SCAN_TIMEOUT_S,
-)
+from kvledger.times import SCAN_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 
@@ -126,6 +118,7 @@ def main() -> None:
 
     The daemon writes one byte to the descriptor `--report` when it listens. If the daemon ends, the launcher writes its status
     there. The starter ends the launcher once the daemon answers, so that the daemon is nobody's child.
+    A running engine of 0.3 gives no `--report` after an upgrade, and waits for the launcher to end.
     """
     parser = argparse.ArgumentParser(prog="python -m kvledger.local_store.daemon", description=main.__doc__)
     parser.add_argument("--directory", type=Path, required=True)
@@ -133,7 +126,7 @@ def main() -> None:
     parser.add_argument("--owners", type=int)
     parser.add_argument("--disk", type=json.loads, default={}, help="the settings of the disk, as JSON")
     parser.add_argument("--start-timeout-s", type=float, required=True)
-    parser.add_argument("--report", type=int, required=True)
+    parser.add_argument("--report", type=int)
     options = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     os.umask(0o077)
@@ -147,17 +140,22 @@ def main() -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if the starter ignores this signal, Linux would drop the status
     if daemon_pid := os.fork():
         listener.close()
-        _, status = os.waitpid(daemon_pid, 0)
-        with contextlib.suppress(OSError):  # the starter has ended
-            os.write(options.report, b"%d\n" % os.waitstatus_to_exitcode(status))
+        if options.report is not None:
+            _, status = os.waitpid(daemon_pid, 0)
+            _report(options.report, b"%d\n" % os.waitstatus_to_exitcode(status))
         os._exit(0)
     listener.listen(_WAITING)  # here: guests are told the id of the process that does it
-    with contextlib.suppress(OSError):
-        os.write(options.report, LISTENS)
-    os.close(options.report)
+    if options.report is not None:
+        _report(options.report, LISTENS)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # whoever started it may have blocked some, `kvledger store` for one
     settings = Settings(global_segment_size=options.segment_bytes, store_owners=options.owners, **options.disk)
     _serve(listener, options.directory, path, settings, options.start_timeout_s)
+
+
+def _report(descriptor: int, message: bytes) -> None:
+    with contextlib.suppress(OSError):  # the starter has ended
+        os.write(descriptor, message)
+    os.close(descriptor)
 
 
 if __name__ == "__main__":
