@@ -132,10 +132,10 @@ def start(
 
 
 def start_on(
-    stack: contextlib.ExitStack, store: contextlib.AbstractContextManager[Deployment], block_bytes: int
+    stack: contextlib.ExitStack, store: contextlib.AbstractContextManager[Deployment], block_bytes: int, **settings: Any
 ) -> Site:
     """The same for kvledger on this store."""
-    return start(stack, KVLEDGER, lambda _: store, block_bytes)
+    return start(stack, KVLEDGER, lambda _: store, block_bytes, **settings)
 
 
 def shape_of(block_bytes: int, **sizes: int) -> compat.Shape:
