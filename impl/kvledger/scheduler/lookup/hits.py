@@ -207,7 +207,7 @@ class Hits:
 
     def _pays(self, tokens: int, *, from_disk: bool) -> bool:
         """Whether a hit of this length is better loaded than computed."""
-        if tokens == 0 or tokens < self._settings.min_load_tokens:
+        if tokens < self._settings.min_load_tokens:
             return False
         return not self._settings.decline_slow_loads or self._cost(from_disk=from_disk).pays(tokens, self._clock())
 

@@ -398,7 +398,7 @@ def test_a_load_names_the_blocks_that_come_from_the_folder(make, folder):
     e.move_to_folder(2, 4)
     assert e.match(e.a, 4) == (16, True)
     accepted = e.accept(e.a, 16)
-    assert (accepted.from_disk, accepted.on_disk) == ((1, 3), 8)
+    assert (accepted.from_disk, accepted.on_disk, accepted.forms) == ((1, 3), 8, ())
 
 
 @pytest.mark.parametrize(("least", "answer"), [(0, (16, True)), (20, NO_HIT)])
@@ -467,6 +467,7 @@ def test_the_reason_names_a_missing_window_and_a_request_that_forbids_loads(make
     e.store.answers |= {(name, 0): 0 for name in group_names(plan, HASHES)[1::2]}
     e.b.kv_transfer_params = {"kvledger": {"load": False}}
     assert (e.reason(e.a), e.reason(e.b)) == (Reason.NO_STATE, Reason.REQUEST_OPTION)
+    assert e.match(e.b) == NO_HIT
 
 
 def test_only_a_finished_lookup_has_a_time(make):
