@@ -241,7 +241,7 @@ class Settings:
         384 * _MIB,
         config_values.size(),
         "Each rank has this much staging memory, half for saves and half for loads. The default grows to hold 8 "
-        "blocks. Lower it if host memory is scarce.",
+        "blocks. A half that the engine's role does not use is not taken. Lower it if host memory is scarce.",
     )
     max_batch_bytes: int = _setting(
         64 * _MIB,
