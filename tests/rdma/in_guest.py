@@ -23,9 +23,8 @@ from kvledger.protocol import Job, Kind, Report, Result
 from kvledger.settings.loading import load_settings
 from kvledger.worker.selftest import check_round_trip
 from tests.support.cuda import device as simulated
-from tests.support.rdma_guest import ADDRESS
 
-MASTER, KEYS = f"{ADDRESS}:50051", KeySpace(namespace="rdma")
+MASTER, KEYS = f"{os.environ['GUEST_ADDRESS']}:50051", KeySpace(namespace="rdma")
 SOURCES, TARGETS = range(8), range(8, 16)
 PACKETS = Path("/sys/class/infiniband/rxe0/ports/1/hw_counters/sent_pkts")
 LIMIT_S = 800.0

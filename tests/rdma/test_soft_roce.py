@@ -8,7 +8,7 @@ import pytest
 
 from scripts.mooncake_release import search_paths
 from scripts.selection import MOONCAKE
-from tests.support.rdma_guest import ROOT, run_in_guest
+from tests.support.rdma_guest import ADDRESS, ROOT, run_in_guest
 
 TIMEOUT_S = 2400
 MODES = ("staged", "direct")
@@ -28,6 +28,7 @@ def test_transfers_over_soft_roce(tmp_path):
     build = [sys.executable, "-m", "tests.support.cuda.build"]
     device = subprocess.check_output(build, cwd=ROOT, env=os.environ | variables, text=True, timeout=900).strip()
     variables |= {"LD_LIBRARY_PATH": f"{device}:{variables['LD_LIBRARY_PATH']}", "SIMULATED_NO_DMA_BUF": "1"}
+    variables["GUEST_ADDRESS"] = ADDRESS
     print(f"progress: tail -f {tmp_path / 'console'}", flush=True)
 
     run_in_guest([sys.executable, "-m", "tests.rdma.in_guest"], variables, tmp_path / "console", TIMEOUT_S)

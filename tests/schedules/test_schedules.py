@@ -132,7 +132,7 @@ def test_the_model_follows_the_right_code_and_refuses_wrong_versions(tmp_path):
     events = refused([*right.values(), *wrong.values()], tmp_path)
     assert_followed(right, events)
     found = {name: event and event[0] for name, event in zip(wrong, events[len(right) :], strict=True)}
-    assert found == {name: WRONG[name]["refused"] for name in wrong}
+    assert {name: action for name, action in found.items() if action not in WRONG[name]["refused"].split(" or ")} == {}
 
 
 def test_every_action_of_the_model_is_recorded():
