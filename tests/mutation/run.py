@@ -33,13 +33,15 @@ ALIVE = WORK.parent / "alive.txt"
 SURVIVORS = HERE / "survivors.toml"
 GETTER = "_property_"
 LOAD_STEPS = ("loads", "batch", "head_ranges", "shared", "store", "codec", "into_blocks")
-"""These modules are tested together, by whole loads."""
+"""These modules are tested together, by whole loads, saves and copies between tiers."""
+LOAD_TESTS = ("loads", "load_paths", "batch", "sealed_transfers", "mixtures", "upgrade")
+SAVE_TESTS = ("staged_save", "sealers", "tier_copies")
 FURTHER_TESTS = {
     "send_queue": ("staged_save",),
     "staged": ("staged_save", "sealed_transfers"),
     "other_writers": ("mixtures",),
     "hits": ("mixtures",),
-    **dict.fromkeys(LOAD_STEPS, ("loads", "load_paths", "sealed_transfers", "mixtures", "upgrade", "sealers")),
+    **dict.fromkeys(LOAD_STEPS, LOAD_TESTS + SAVE_TESTS),
 }
 """Test files beside a module's own file that state its rules."""
 

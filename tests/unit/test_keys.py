@@ -13,9 +13,11 @@ from kvledger.keys import (
     Form,
     Heads,
     KeySpace,
+    Note,
     Piece,
     by_form,
     fingerprint,
+    is_note,
     mark,
     old_key,
     parse_key,
@@ -41,6 +43,15 @@ def test_names_stay_what_they_are():
     assert keys.object_keys(shard=1, names=[b"\x07"]) == ["kvl2@n@r1@g2@07"]
     assert keys.group_of(b"\x07") == 2
     assert old_key("kvl2@kvl2@n@r1@g2@07") == "kvl1@kvl2@n@r1@g2@07"
+
+
+@pytest.mark.parametrize("note", Note)
+@pytest.mark.parametrize("fields", [{}, {"heads": Heads(4, 2), "group": None, "copies": ((0, 2),)}])
+def test_a_note_has_the_same_key_in_engines_of_all_sizes_and_is_told_from_a_block(note, fields):
+    keys = KeySpace(namespace="n", **fields)
+    (key,) = keys.note_keys(note, [b"\x07"], "e")
+    assert (key, is_note(key)) == (f"kvl2@n.e@r0@g{note.value}@07", True)
+    assert not is_note(keys.object_key(shard=0, name=b"\x07" + mark(255)))
 
 
 @pytest.mark.parametrize("prefix", ["", "team", "team@prod"])

@@ -149,6 +149,16 @@ class TestRows:
         area.lose(3)
         assert area.quarantined() == 3
 
+    @pytest.mark.parametrize(("begun", "ended", "quarantined"), [(0, 0, 0), (1, 0, 2), (2, 1, 2), (2, 2, 0)])
+    def test_are_released_into_quarantine_unless_each_call_on_them_has_ended(self, begun, ended, quarantined):
+        area = make_area()
+        slot = area.get(2)
+        motion = slot.subslot(1, 1).motion
+        for step in [motion.begin] * begun + [motion.end] * ended:
+            step()
+        area.release(slot)
+        assert (area.quarantined(), area.get(1).first) == (quarantined, quarantined)
+
     def test_of_a_slot_can_be_picked(self):
         slot = make_area().get(3)
         slot.rows[:, 0] = torch.tensor([5, 6, 7])
@@ -223,7 +233,7 @@ class TestMemory:
 
     def test_is_not_shared_if_cuda_cannot_page_lock_it(self, monkeypatch):
         cuda = Cuda(monkeypatch, 1)
-        assert not self.make(bytearray(128), pin_memory=True).buffer.any()
+        assert self.make(bytearray(128), pin_memory=True).buffer.numpy().tobytes() == bytes(128)
         assert cuda.calls[1:] == [("kernel", True, "cuda"), ("allocate", True)]
 
     @pytest.mark.parametrize(

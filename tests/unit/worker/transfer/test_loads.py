@@ -3,6 +3,7 @@
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -155,3 +156,11 @@ def test_an_abandoned_load_is_reported_when_its_call_returns_and_begins_no_furth
     before(rank.store, "get", lambda: rank.ledger.abandon(1))
     DirectLoad(rank.context, rank.breaker, rank.staging).run(rank.start(Kind.LOAD, (1, 2, 3)), PASSED)
     assert (rank.calls(), rank.reports()) == ([("get", [1, 2])], [(Result.FAILED, (0, 1, 2))])
+
+
+def test_a_removal_that_raises_is_counted_and_does_not_spoil_the_load(monkeypatch):
+    rank = Loader(direct=False)
+    rank.store.answers["get", 7] = Code.CHECKSUM_MISMATCH
+    monkeypatch.setattr(rank.store, "remove", Mock(side_effect=OSError))
+    assert rank.load() == [(Result.FAILED, (2,))]
+    assert rank.faults.counts()["remove OSError"] == 1

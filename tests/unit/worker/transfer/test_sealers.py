@@ -1,5 +1,7 @@
 import random
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -51,3 +53,34 @@ def test_an_error_is_raised_only_when_the_other_threads_have_left_the_rows(monke
     has_returned.set()
     pool.close()
     assert order == ["other thread", "caller"]
+
+
+@pytest.mark.parametrize(
+    ("threads", "count", "size", "parts"),
+    [(1, 2, 8, [2]), (2, 5, 8, [2, 3]), (8, 5, 8, [1, 1, 1, 2]), (4, 1, 16, [1]), (4, 5, 4, [2, 3]), (4, 2, 1, [2])],
+)
+def test_each_thread_that_takes_part_gets_an_object_and_enough_bytes(monkeypatch, threads, count, size, parts):
+    monkeypatch.setattr(codec, "LEAST_BYTES", 8)
+    pool, seen, row = Sealers(threads, compress=False), [], np.zeros(size, np.uint8)
+    monkeypatch.setattr(pool, "_seal_each", lambda _secret, part: seen.append(len(part)) or [])
+    pool.seal(SECRET, [("key", row, row)] * count)
+    pool.close()
+    assert sorted(seen) == parts
+
+
+@pytest.mark.parametrize(("threads", "others"), [(2, 1), (3, 2), (8, 3)])
+def test_the_caller_counts_as_one_of_the_threads(monkeypatch, threads, others):
+    monkeypatch.setattr(codec, "ThreadPoolExecutor", executor := Mock())
+    Sealers(threads, compress=False)
+    executor.assert_called_once_with(others, "kvledger-seal")
+
+
+def test_closing_does_not_wait_for_a_thread_that_seals(monkeypatch):
+    pool, has_begun, is_closed = Sealers(2, compress=False), threading.Barrier(3, timeout=30), threading.Event()
+    monkeypatch.setattr(codec, "seal", lambda *_: (has_begun.wait(), is_closed.wait(30))[1])
+    with ThreadPoolExecutor(1) as caller:
+        saw_it_closed = caller.submit(pool.seal, SECRET, objects(2))
+        has_begun.wait()
+        pool.close()
+        is_closed.set()
+    assert saw_it_closed.result() == [True, True]

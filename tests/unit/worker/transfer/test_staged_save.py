@@ -36,6 +36,16 @@ class Storer(Rank):
         self.save.send(self.queue.drain())
         return self.reports()
 
+    def add_folder(self, *, is_well: bool = True) -> None:
+        folder: Any = SimpleNamespace(is_well=lambda: is_well)
+        self.save.context = replace(self.context, folder=folder, slot_timeout_s=10.0)
+
+    def note_waits(self) -> list[float]:
+        """From now on the list gets the longest wait for each slot."""
+        take, waits = self.staging.take, []
+        self.staging.take = lambda most, timeout_s: waits.append(timeout_s) or take(most, timeout_s)
+        return waits
+
 
 def test_blocks_are_free_after_the_last_slot_and_the_copies_are_stored():
     rank = Storer()
@@ -210,8 +220,7 @@ def test_after_a_failed_call_blocks_wait_only_briefly_for_staging_memory(answer)
     rank = Storer()
     rank.save.context = replace(rank.context, slot_timeout_s=10.0)
     rank.save.breaker = Breaker(threshold=9, initial_s=1.0)
-    take, waits = rank.staging.take, []
-    rank.staging.take = lambda most, timeout_s: waits.append(timeout_s) or take(most, timeout_s)
+    waits = rank.note_waits()
     for job_id, answers in enumerate([{("exists", 5): answer}, {}, {}], 1):
         rank.store.answers = answers
         refused_for_s(rank, job_id)
@@ -245,6 +254,40 @@ def test_a_slot_that_the_folder_takes_over_is_not_given_back():
     rank.save.lend = lambda batch: len(batch.keys) == 1
     rank.gather()
     assert (rank.send(), len(rank.given_back)) == ([(Result.DONE, ())], 1)
+
+
+@pytest.mark.parametrize("answer", [Code.RPC_FAIL, OSError()])
+def test_while_the_store_is_away_the_folder_alone_ends_a_save_and_blocks_may_wait_long_for_slots(answer):
+    """The first job meets the failed call, and the second job meets the open breaker."""
+    rank, lent = Storer(), []
+    rank.add_folder()
+    rank.save.lend_instead = lambda batch: lent.append(batch) or True
+    rank.store.answers["exists", 5] = answer
+    waits = rank.note_waits()
+    for job_id in (1, 2):
+        rank.gather(job_id=job_id)
+        assert rank.send() == [(Result.DONE, ())]
+    rank.save.lost(lent)  # these batches are over, and their slots are the folder's
+    assert (len(lent), rank.given_back, waits, rank.calls()) == (4, [], [10.0] * 4, [("exists", [5, 2, 7])])
+
+
+@pytest.mark.parametrize("is_well", [False, True], ids=["the folder is not well", "nobody takes the slots"])
+def test_while_the_store_is_away_a_save_fails_if_the_folder_cannot_take_it(is_well):
+    rank = Storer()
+    rank.add_folder(is_well=is_well)
+    if not is_well:
+        rank.save.lend_instead = lambda _batch: True
+    rank.store.answers["exists", 5] = OSError()
+    rank.gather()
+    assert (rank.send(), len(rank.given_back)) == ([(Result.UNAVAILABLE, ALL)], 2)
+
+
+def test_with_a_folder_a_store_that_answers_still_gets_the_objects():
+    rank = Storer()
+    rank.add_folder()
+    rank.backend.objects = objects(7)
+    rank.gather()
+    assert (rank.send(), rank.backend.objects) == ([(Result.DONE, ())], objects(*BLOCKS))
 
 
 def test_batches_that_nobody_will_send_fail():

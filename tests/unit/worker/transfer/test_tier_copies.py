@@ -1,0 +1,79 @@
+"""Copies between tiers: only what a load would take reaches the other tier, and it arrives as a tier stores it."""
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvledger.keys import COMPRESSED, Form
+from kvledger.mooncake.client import UNREACHABLE
+from kvledger.mooncake.codes import Code
+from kvledger.protocol import Kind
+from kvledger.worker.transfer.batch import Batch, JobRun, Staged
+from kvledger.worker.transfer.codec import Sealers
+from kvledger.worker.transfer.keeper.copies import copy
+from tests.unit.worker.ranks import PASSED, Rank
+from tests.unit.worker.transfer.test_load_paths import Loader
+from tests.unit.worker.transfer.test_sealed_transfers import SealedRank, flipped
+from tests.unit.worker.two_layers import OWN, stored
+
+
+def copied(rank: Rank, source: str, blocks: tuple[int, ...], **fields: Any) -> dict[str, bytes]:
+    """What another tier gets of these blocks from the rank's tier `source`."""
+    written, objects = {}, rank.context.objects
+
+    def write(staged: list[Staged], **_: Any) -> list[int]:
+        written.update({one.key: bytes(one.slot.memory(one.row)[: one.size]) for one in staged})
+        return [0] * len(staged)
+
+    target: Any = SimpleNamespace(write=write)
+    job = rank.start(Kind.LOAD, blocks, job_id=2, **fields)
+    run = JobRun(job, PASSED, objects.object_keys(job), objects.object_groups(job))
+    slot = rank.staging.take(len(blocks), 0.0)
+    assert slot is not None
+    copy(objects, [getattr(rank.context, source)], target, (), Batch(run, run.groups[0], range(len(blocks)), slot))
+    return written
+
+
+@pytest.mark.parametrize(
+    ("source", "form", "fates", "right"),
+    [
+        ("store", OWN, {5: "wrong", 1: "missing", 2: "shared", 3: "without sums"}, (2, 3)),
+        ("shared", OWN, {5: "overwritten", 1: "elsewhere", 2: "shared", 3: "without sums"}, (2,)),
+        ("shared", OWN, {1: "elsewhere"}, ()),
+        ("shared", Form(COMPRESSED), {4: "cut off", 6: "overwritten", 2: "shared", 3: "shared"}, (2, 3)),
+    ],
+)
+def test_only_right_objects_are_copied_and_each_copy_has_its_sums(source, form, fates, right):
+    """Shared memory may change during a read, so there an object without sums proves nothing."""
+    rank = Loader("loop", form, fates)
+    wanted = dict(stored(block, form).popitem() for block in right)
+    assert copied(rank, source, tuple(fates), forms=(form,) * len(fates)) == wanted
+
+
+def test_only_authentic_objects_are_copied_and_they_stay_sealed():
+    rank = SealedRank(sealers=Sealers(1, compress=True))
+    rank.save()
+    objects, keys = rank.backend.objects, rank.keys
+    objects[keys[0]], objects[keys[1]] = flipped(objects[keys[0]]), objects[keys[7]]
+    assert copied(rank, "store", (0, 1, 2, 3)) == {keys[block]: objects[keys[block]] for block in (2, 3)}
+
+
+@pytest.mark.parametrize(("health", "is_well"), [(0, True), (UNREACHABLE, False)])
+def test_the_store_is_well_unless_it_is_unreachable(health, is_well):
+    rank = Rank()
+    rank.store.health = lambda: health
+    assert rank.context.store.is_well() == is_well
+
+
+def test_a_copy_into_the_store_may_be_evicted():
+    rank = Rank()
+    slot = rank.staging.take(1, 0.0)
+    assert (rank.context.store.write([Staged("key01", slot, 0, 8)]), rank.backend.kept) == ([0], set())
+
+
+def test_only_a_failed_question_to_the_store_is_a_fault():
+    rank = Rank()
+    rank.store.answers = {("exists", 1): 1, ("exists", 2): Code.RPC_FAIL}
+    assert rank.context.store.has(["key00", "key01", "key02"]) == [0, 1, Code.RPC_FAIL]
+    assert rank.faults.counts() == {"exists RPC_FAIL": 1}
