@@ -300,3 +300,22 @@ def test_only_a_group_that_reads_the_last_window_depends_on_the_request():
     plan = plans.make_plan(*usual.groups, replace(plans.sliding(2), only_last_window=True))
     assert usual.for_request(100) is usual
     assert [group.first_seen(16) for group in plan.for_request(100).groups] == [0, 2, 23]
+
+
+@pytest.mark.parametrize(
+    ("group", "tail_unit", "tokens"),
+    [
+        (plans.full(1), 0, 0),
+        (plans.sliding(window=7), 0, 8),
+        (plans.sliding(window=8), 0, 8),
+        (replace(plans.full(1), chunk=12), 0, 12),
+        (plans.sliding(window=1), 2, 1),
+    ],
+)
+def test_a_state_reaches_back_in_whole_blocks_unless_hits_may_end_within_a_block(group, tail_unit, tokens):
+    assert replace(plans.make_plan(plans.full(), group), tail_unit=tail_unit).looks_back == tokens
+
+
+@pytest.mark.parametrize(("group", "needed"), [(plans.full(1), range(8)), (plans.sliding(), (0, 2, 4, 5, 6, 7))])
+def test_a_hit_reads_all_blocks_of_full_attention_and_only_the_last_window(group, needed):
+    assert plans.make_plan(plans.full(), group).needed(HASHES) == [HASHES[i] for i in needed]

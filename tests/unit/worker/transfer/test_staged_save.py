@@ -269,6 +269,7 @@ def test_while_the_store_is_away_the_folder_alone_ends_a_save_and_blocks_may_wai
         assert rank.send() == [(Result.DONE, ())]
     rank.save.lost(lent)  # these batches are over, and their slots are the folder's
     assert (len(lent), rank.given_back, waits, rank.calls()) == (4, [], [10.0] * 4, [("exists", [5, 2, 7])])
+    assert "store not tried" not in rank.faults.counts()
 
 
 @pytest.mark.parametrize("is_well", [False, True], ids=["the folder is not well", "nobody takes the slots"])

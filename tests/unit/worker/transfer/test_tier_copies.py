@@ -3,12 +3,14 @@
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
 from kvledger.keys import COMPRESSED, Form
 from kvledger.mooncake.client import UNREACHABLE
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind
+from kvledger.worker.transfer import codec
 from kvledger.worker.transfer.batch import Batch, JobRun, Staged
 from kvledger.worker.transfer.codec import Sealers
 from kvledger.worker.transfer.keeper.copies import copy
@@ -51,12 +53,26 @@ def test_only_right_objects_are_copied_and_each_copy_has_its_sums(source, form, 
     assert copied(rank, source, tuple(fates), forms=(form,) * len(fates)) == wanted
 
 
+def test_a_cut_object_is_not_copied_even_if_new_memory_still_holds_its_end(monkeypatch):
+    form = Form(COMPRESSED)
+    rank, earlier = Loader("loop", form, {3: "cut off"}), np.frombuffer(stored(3, form).popitem()[1], np.uint8)
+    monkeypatch.setattr(codec, "np", SimpleNamespace(empty=lambda *_: earlier.copy(), uint8=np.uint8))
+    assert copied(rank, "shared", (3,), forms=(form,)) == {}
+
+
 def test_only_authentic_objects_are_copied_and_they_stay_sealed():
     rank = SealedRank(sealers=Sealers(1, compress=True))
     rank.save()
     objects, keys = rank.backend.objects, rank.keys
     objects[keys[0]], objects[keys[1]] = flipped(objects[keys[0]]), objects[keys[7]]
     assert copied(rank, "store", (0, 1, 2, 3)) == {keys[block]: objects[keys[block]] for block in (2, 3)}
+
+
+def test_an_object_that_the_cipher_refuses_is_not_copied_even_if_the_cipher_leaves_right_bytes(monkeypatch):
+    rank, unseal = SealedRank(), codec.unseal
+    rank.save()
+    monkeypatch.setattr(codec, "unseal", lambda *arguments: 0 * unseal(*arguments))
+    assert copied(rank, "store", (3,)) == {}
 
 
 @pytest.mark.parametrize(("health", "is_well"), [(0, True), (UNREACHABLE, False)])
