@@ -216,7 +216,9 @@ def test_only_an_object_that_has_changed_comes_over_tcp(local, monkeypatch, lost
 def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no_memory(alone, accident):
     writer, reader = alone(seed=1), alone()
     writer.move(Kind.STORE)
-    before, locate, once = mapped("store"), reader.client.locate, threading.Lock()
+    before = mapped("store") & mapped("store", writer.attachment.pid)  # earlier tests may have left other stores
+    assert before
+    locate, once = reader.client.locate, threading.Lock()
 
     def locate_and_strike(keys):
         found = locate(keys)

@@ -177,7 +177,8 @@ class Recorder:
         if slot.address not in self._private_rows:
             self._private_slots.append(slot)
             for row in range(len(slot.rows)):
-                self._private_rows[slot.pointer(row)[0]] = 1 + 2 * ROWS_PER_AREA + len(self._private_rows)
+                address = slot.address + row * slot.pitch  # a call of the rank's code could let another thread run
+                self._private_rows[address] = 1 + 2 * ROWS_PER_AREA + len(self._private_rows)
         return slot
 
     def _use(self, address, block):
