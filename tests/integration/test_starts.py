@@ -58,6 +58,7 @@ def test_a_thousand_starts_and_stops_leave_nothing(tmp_path: Path) -> None:
             child.wait()
     assert processes_with(f"{MARK}={mark}", "environ") == []
     assert os.listdir(temporary) == []
-    assert set(os.listdir("/dev/shm")) <= shared
+    new = set(os.listdir("/dev/shm")) - shared
+    assert [name for name in new if not name.startswith("sem.mp-")] == []  # other tests use multiprocessing meanwhile
     kept = {path.name for folder in tmp_path.glob("[0-9]*") for path in folder.iterdir()}
     assert kept <= {"lock", "daemon.log"}, "the log of the last start, and the lock's file, stay"
