@@ -59,6 +59,7 @@ def test_a_thousand_starts_and_stops_leave_nothing(tmp_path: Path) -> None:
     assert processes_with(f"{MARK}={mark}", "environ") == []
     assert os.listdir(temporary) == []
     new = set(os.listdir("/dev/shm")) - shared
-    assert [name for name in new if not name.startswith("sem.mp-")] == []  # other tests use multiprocessing meanwhile
+    of_multiprocessing = ("sem.mp-", "psm_")  # kvledger does not use that module, but other tests may run meanwhile
+    assert [name for name in new if not name.startswith(of_multiprocessing)] == []
     kept = {path.name for folder in tmp_path.glob("[0-9]*") for path in folder.iterdir()}
     assert kept <= {"lock", "daemon.log"}, "the log of the last start, and the lock's file, stay"
