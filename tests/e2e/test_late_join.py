@@ -36,6 +36,7 @@ def test_a_server_starts_without_its_store_and_joins_it(tmp_path):
             "KVLEDGER_START_WITHOUT_STORE": "true",
             "VLLM_HOST_IP": "127.0.0.1",
             "HF_HUB_OFFLINE": "1",
+            "VLLM_LOGGING_LEVEL": "INFO",  # the test engine of other tests sets CRITICAL when it is imported
         }
         with running(command, port, tmp_path / "server.log", **environment) as served:
             answer = served.complete(prompt)
