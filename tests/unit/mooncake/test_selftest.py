@@ -54,7 +54,7 @@ def test_a_store_that_works_passes_and_nothing_is_left_behind(full_for, monkeypa
         ("get", {"code": -800}, "get", -800, "local_hostname"),
         ("get", {"code": 17}, "get", None, r"answered \[17\]"),
         ("get", {"code": selftest.OBJECT_BYTES}, "compare", None, "do not use this store"),
-        ("remove", {"code": -706, "transfer": True}, "remove", -706, "a removal met a reader"),
+        ("remove", {"code": -706, "transfer": True}, "remove", -706, "so remove it later"),
     ],
 )
 def test_a_store_that_does_not_is_named_with_step_code_and_remedy(monkeypatch, *, operation, fault, step, code, says):
