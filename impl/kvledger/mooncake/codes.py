@@ -42,8 +42,10 @@ class Code(IntEnum):
     OBJECT_ALREADY_EXISTS = -705, "the object is in the store already"
     OBJECT_HAS_LEASE = (
         -706,
-        "a read from an owner's disk took too long (5 s by default), so check that disk; "
-        "or a reader still holds the object, so remove it later",
+        (
+            "a read from an owner's disk took too long (5 s by default), so check that disk; "
+            "or a reader still holds the object, so remove it later"
+        ),
     )
     LEASE_EXPIRED = -707, "the read took longer than the key lease; the bytes are not proven"
     OBJECT_HAS_REPLICATION_TASK = -708, "the object is being copied"
