@@ -116,7 +116,8 @@ def speed_table() -> str:
     for title, name in HEADLINES.items():
         one = published("measures", name)
         unit = "requests/s" if one["unit"] == "1/s" else one["unit"]
-        figures = [f"{one[side]:,.{0 if unit == 'ms' else 1}f} {unit}" for side in ("in_tree", "kvledger")]
+        decimals = {"ms": 0, "requests/s": 1}.get(unit, 2)
+        figures = [f"{one[side]:,.{decimals}f} {unit}" for side in ("in_tree", "kvledger")]
         lines.append(f"| {title} | {' | '.join(figures)} | {one['ratio']:.2f} | {one['spread'][0]:.2f} |")
     return "\n".join(lines) + "\n"
 
