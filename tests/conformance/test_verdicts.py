@@ -1,6 +1,7 @@
 """The suite says only what it checked, accuses no right connector, and finds bugs in a store that it does not know."""
 
 import dataclasses
+import gc
 import json
 import sys
 import time
@@ -182,7 +183,11 @@ def test_the_watch_for_hangs_reads_no_frames_of_a_running_thread(monkeypatch):
 
 def test_a_hang_names_the_line_of_the_connector(monkeypatch):
     monkeypatch.setattr(driver, "HANG_S", 5.0)  # on a busy host, a healthy step may take more than a second
-    violation = verdicts.control(strangers.of(strangers.Hangs)).verdict.violation
+    gc.disable()  # otherwise the suite may interrupt a finalizer of an earlier test, which pytest counts as a failure
+    try:
+        violation = verdicts.control(strangers.of(strangers.Hangs)).verdict.violation
+    finally:
+        gc.enable()
     assert violation is not None
     line = int(violation.what.partition("strangers.py:")[2].split()[0])
     assert "the line of the hang" in Path(strangers.__file__).read_text().splitlines()[line - 1]

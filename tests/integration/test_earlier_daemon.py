@@ -75,7 +75,7 @@ SLOW_DAEMON = "import os, time; os.register_at_fork(after_in_child=lambda: time.
 def test_a_running_engine_of_0_3_starts_the_daemon_that_an_upgrade_has_installed(tmp_path_factory) -> None:
     code, folder = tmp_path_factory.mktemp("old"), tmp_path_factory.mktemp("s")
     unpack("a9fd6cd", code)
-    (code / "impl/sitecustomize.py").write_text(SLOW_DAEMON)
+    (code / "impl" / "sitecustomize.py").write_text(SLOW_DAEMON)
     command = [
         sys.executable,
         "-c",
