@@ -147,7 +147,10 @@ def _elsewhere(arguments: argparse.Namespace, argv: list[str]) -> int:
         own.add_argument(option)
     _, rest = own.parse_known_args(argv)
     root = (arguments.venvs or venvs.default_root()).resolve()
-    python = overlay.python_for(arguments.vllm, root, tuple(arguments.requirements))
+    requirements = tuple(arguments.requirements)
+    if arguments.target.startswith("kvledger"):
+        requirements += venvs.dependencies_of("kvledger")
+    python = overlay.python_for(arguments.vllm, root, requirements)
     connector = [] if arguments.requirements else [arguments.target.partition(":")[0].partition(".")[0]]
     return venvs.run_in(python, rest, tuple(sorted({"kvledger", *connector} - {"vllm"})))
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from unittest.mock import Mock, call
 
 import pytest
+from packaging.requirements import Requirement
 
 import kvledger_conformance
 from kvledger_conformance import __main__ as cli
@@ -342,11 +343,22 @@ def test_requirements_go_into_the_environment_without_their_dependencies(tmp_pat
         venvs.python_for("0.28.0", tmp_path, ("wrong",))
 
 
+@pytest.mark.parametrize("target", ["kvledger", "kvledger-direct"])
+def test_kvledger_gets_its_dependencies_in_another_environment(target, tmp_path):
+    """vLLM brings neither xxhash nor zstandard."""
+    told = tmp_path / "told"
+    ready(tmp_path, "0.32.0", python=f'echo "$@" >>{told}')
+    cli.main(["--vllm", "0.32.0", "--venvs", str(tmp_path), "--target", target, "--with", "msgpack"])
+    installed = told.read_text().splitlines()[0].partition("install --no-deps")[2].split()
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    assert set(installed) == {"msgpack", *(Requirement(line).name for line in declared)}
+
+
 def test_pip_that_never_ends_is_stopped_and_told(tmp_path, monkeypatch, capfd):
     """An index that stops answering must not hold a run, and the lock on all environments, for ever."""
     ready(tmp_path, "0.28.0", python="echo Looking in indexes: http://silent.example\nexec sleep 20")
     monkeypatch.setattr(venvs, "PIP_TIMEOUT_S", 0.5)
-    call = ["--vllm", "0.28.0", "--venvs", str(tmp_path), "--with", "msgpack"]
+    call = ["--target", "vllm", "--vllm", "0.28.0", "--venvs", str(tmp_path), "--with", "msgpack"]
     assert cli.main(call) == cli.EXIT_USAGE
     said = capfd.readouterr().err
     assert "silent.example" in said

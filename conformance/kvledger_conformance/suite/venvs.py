@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import importlib.metadata
 import importlib.util
 import os
 import re
@@ -93,6 +94,18 @@ def python_for(release: str, root: Path, requirements: tuple[str, ...] = ()) -> 
         if requirements and not pip(python, "install", "--no-deps", *requirements):
             raise UsageError(f"pip could not install {' '.join(requirements)}", "see what pip says above")
     return python
+
+
+def dependencies_of(distribution: str) -> tuple[str, ...]:
+    """The packages that a distribution of this interpreter always needs.
+
+    The names have no bounds, so that pip keeps the versions that vLLM has chosen.
+    """
+    try:
+        declared = importlib.metadata.requires(distribution) or []
+    except importlib.metadata.PackageNotFoundError:
+        return ()
+    return tuple(re.split(r"[^\w.-]", line)[0] for line in declared if ";" not in line)
 
 
 def _check_room(root: Path) -> None:
