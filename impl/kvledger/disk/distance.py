@@ -16,6 +16,8 @@ from kvledger.disk import place
 DISTANT_S = 100e-6
 """A local file system answers within a few microseconds, and there more threads would only cost time."""
 MEASURE_EVERY_S = 1.0
+TRIES_IF_NEAR, TRIES_IF_FAR = 32, 3
+"""So many calls in a row must be slow. Beside a busy thread, three calls in a row often wait for the interpreter lock."""
 MOST_IN_FLIGHT = 32
 """More threads would mostly wait for Python's interpreter lock."""
 IDLE_S = 60.0
@@ -25,7 +27,7 @@ Item = TypeVar("Item")
 Answer = TypeVar("Answer")
 
 
-def round_trip_s(directory: Path, enough_s: float = 0.0, tries: int = 3) -> float:
+def round_trip_s(directory: Path, tries: int, enough_s: float = 0.0) -> float:
     """The shortest time to ask for a name that no cache can know. A time below `enough_s` ends the tries."""
     shortest = math.inf
     for _ in range(tries):
@@ -79,7 +81,8 @@ class Distance:
         if self._is_networked is None:
             self._is_networked = place.is_networked(self._root)
         if not self._is_networked and time.monotonic() >= self._measured_at + MEASURE_EVERY_S:
-            self._is_far = round_trip_s(self._root, DISTANT_S) >= DISTANT_S
+            tries = TRIES_IF_FAR if self._is_far else TRIES_IF_NEAR
+            self._is_far = round_trip_s(self._root, tries, DISTANT_S) >= DISTANT_S
             self._measured_at = time.monotonic()
         return self._is_networked or self._is_far
 

@@ -117,7 +117,7 @@ class Limit:
         self._access = access
         self._size = size
         self._distance = distance
-        self._share = TRIMMED_SHARE
+        self._share_if_far = TRIMMED_SHARE
         self._trimmed_at = -math.inf
         self._quota = 0
         self._quota_until = -math.inf
@@ -238,13 +238,13 @@ class Limit:
                 return False
             return True
 
-        oldest = sorted(seen)[: max(1, int(self._share * len(seen)))]
+        share = self._share_if_far if self._distance.is_far() else TRIMMED_SHARE
+        oldest = sorted(seen)[: max(1, int(share * len(seen)))]
         chosen = [file for file in oldest if file.used_ns == SUPERSEDED_NS] or oldest
         gone = {file for file, is_gone in zip(chosen, self._distance.each(delete, chosen), strict=True) if is_gone}
         now = time.monotonic()
-        if self._distance.is_far():
-            wanted = self._share * (now - begun) / (now - self._trimmed_at) / LOOKING_SHARE
-            self._share = min(max(TRIMMED_SHARE, wanted), MOST_TRIMMED_SHARE)
+        wanted = share * (now - begun) / (now - self._trimmed_at) / LOOKING_SHARE
+        self._share_if_far = min(max(TRIMMED_SHARE, wanted), MOST_TRIMMED_SHARE)
         self._trimmed_at = now
         return gone
 
