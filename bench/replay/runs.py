@@ -70,20 +70,20 @@ def _replay_all(runs: Sequence[Run], trace: Trace, options: Options) -> list[dic
     """A replay counts hits and measures no time, so each core runs one."""
     arrivals = [(one.at_s, list(one.blocks)) for one in trace.arrivals]
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        if options.against:
+        if options.against:  # with its own harness, which imports modules that later commits may have moved
             archive = subprocess.run(
-                ["git", "archive", options.against, "impl"], cwd=ROOT, capture_output=True, check=True
+                ["git", "archive", options.against, "impl", "harness"], cwd=ROOT, capture_output=True, check=True
             )
             subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
 
         def replay(number: int, one: Run) -> dict[str, Any]:
             title = f"  {number + 1} of {len(runs)}, {one.case.model}, {one.gib} GiB, {one.column}"
-            paths = [*([f"{folder}/impl"] if one.commit else []), str(ROOT), str(ROOT / "conformance")]
+            paths = [*([f"{folder}/impl", folder] if one.commit else []), str(ROOT), str(ROOT / "conformance")]
             tally = run_module(
                 "bench.replay.fleet",
                 {"case": asdict(one.case), "arrivals": arrivals},
                 Path(folder, f"replay{number}"),
-                {**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
+                {**os.environ, "PYTHONPATH": os.pathsep.join(paths), "PYTHONSAFEPATH": "1"},
                 lambda event: options.say(f"{title}: {event['requests']:,} of {len(arrivals):,} requests"),
             )
             failed = f"; loads of {tally['failed_blocks']:,} blocks failed" if tally["failed_blocks"] else ""

@@ -70,7 +70,7 @@ def test_a_store_holds_as_many_hybrid_prompts_for_both_connectors(side, model):
 
 @pytest.mark.deep
 def test_a_store_with_room_for_all_blocks_reaches_all_possible_hits():
-    found = runs.run(Trace("three", ARRIVALS), replace(QUIET, models=("llama",), against="HEAD"))
+    found = runs.run(Trace("three", ARRIVALS), replace(QUIET, models=("llama",), against="e2db1c6"))
     assert [one["hits"] for one in found.notes["replays"]] == [LONG + 3] * 6
     assert {round(share) for (share,) in found.curves[0].series.values()} == {50}
     assert all(None not in (one.in_tree, one.kvledger) for one in found.measures)
