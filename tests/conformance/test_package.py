@@ -152,7 +152,7 @@ def test_the_tutorials_connector_breaks_as_its_page_says(monkeypatch):
         sys.modules.pop("naive", None)
     assert violation is not None
     page = (SUITE / "README.md").read_text()
-    # The put goes on after the step that shows the breach, and may get further before the suite describes it.
+    # On a busy machine the put may go on after the breach, before the suite describes the put.
     story = re.sub(r"(blocks \[1\]) (runs|is over)", r"\1 held before", violation.story)
     assert [line for line in story.splitlines() if line.strip() not in page] == []
 
