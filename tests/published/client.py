@@ -35,12 +35,18 @@ class Trials:
         return self.ask("run_trial", DEPLOYMENTS[deployment], fault, **settings)
 
     def ask(
-        self, function: str, deployment: Deployment, fault: dict[str, Any] | None = None, **settings: str
+        self,
+        function: str,
+        deployment: Deployment,
+        fault: dict[str, Any] | None = None,
+        arguments: dict[str, Any] | None = None,
+        **settings: str,
     ) -> dict[str, Any]:
-        """What this function of `trial` returns."""
+        """What `function(deployment, **arguments)` returns. The function is in `trial`, or is named as `module:name`."""
         question = {
             "function": function,
             "deployment": dataclasses.asdict(deployment),
+            "arguments": arguments or {},
             "fault": fault,
             "settings": settings,
         }

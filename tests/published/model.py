@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import json
 import mmap
 import os
 from collections.abc import Iterator
@@ -27,6 +28,7 @@ from vllm.v1.worker.worker_base import WorkerBase
 
 from tests.published.catalog import Deployment
 from tests.published.device import CudaAsMeta, become, install_flashinfer
+from tests.published.smaller import with_few_layers
 
 META = torch.device("meta")
 CACHE_BYTES = 16 << 30
@@ -78,14 +80,14 @@ class Model:
         return memory, caches
 
 
-def build_model(deployment: Deployment, folder: Path) -> Model:
-    """Changes the process for good."""
+def build_model(deployment: Deployment, folder: Path, *, few_layers: bool = False, **engine_arguments: object) -> Model:
+    """Changes the process for good. `engine_arguments` override the defaults and the deployment's arguments."""
     become(deployment.device)
     if deployment.has_flashinfer:
         install_flashinfer()
     if deployment.layout:
         os.environ["VLLM_KV_CACHE_LAYOUT"] = deployment.layout
-    config = engine_config(deployment, folder)
+    config = engine_config(deployment, folder, few_layers=few_layers, **engine_arguments)
     if deployment.state_type:
         config.cache_config.mamba_ssm_cache_dtype = deployment.state_type
     with as_rank(config, 0):
@@ -120,13 +122,13 @@ def as_rank(config: VllmConfig, rank: int) -> Iterator[None]:
         yield
 
 
-def engine_config(deployment: Deployment, folder: Path, **more: object) -> VllmConfig:
-    arguments = AsyncEngineArgs(
-        **ENGINE_ARGUMENTS,
-        **deployment.engine_arguments(folder),
-        **more,
-        kv_transfer_config=KVTransferConfig(kv_connector="MooncakeLedgerConnector", kv_role="kv_both"),
-    )
+def engine_config(deployment: Deployment, folder: Path, *, few_layers: bool = False, **more: object) -> VllmConfig:
+    connector = KVTransferConfig(kv_connector="MooncakeLedgerConnector", kv_role="kv_both")
+    defaults = ENGINE_ARGUMENTS | {"kv_transfer_config": connector} | deployment.engine_arguments(folder)
+    if few_layers:
+        file = Path(defaults["model"], "config.json")
+        file.write_text(json.dumps(with_few_layers(json.loads(file.read_text()))))
+    arguments = AsyncEngineArgs(**defaults | more)
     with (
         mock.patch("vllm.config.vllm.HAS_TRITON", True, create=True),
         # vLLM inspects a model's class in a new process, which would lack the simulated device.

@@ -59,17 +59,20 @@ def _import_model(deployment: Deployment) -> None:
 
 
 def _report(
-    deployment: Deployment, function: str, fault: dict[str, Any] | None, settings: dict[str, str]
+    deployment: Deployment,
+    function: str,
+    arguments: dict[str, Any],
+    fault: dict[str, Any] | None,
+    settings: dict[str, str],
 ) -> dict[str, Any]:
-    from tests.published import trial
-
+    module, _, name = function.rpartition(":")
     os.environ.update({f"KVLEDGER_{name.upper()}": value for name, value in settings.items()})
     with contextlib.ExitStack() as stack:
         if fault is not None:
             from tests.twins.shares_as_copies import put_back
 
             stack.enter_context(put_back(**fault))
-        return getattr(trial, function)(deployment)
+        return getattr(importlib.import_module(module or "tests.published.trial"), name)(deployment, **arguments)
 
 
 if __name__ == "__main__":

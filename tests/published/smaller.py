@@ -1,0 +1,34 @@
+"""Cuts a published model down to its first layers. Each layer keeps its shape, so a block has as many tokens as before."""
+
+from typing import Any
+
+FEW_LAYERS = 8
+"""Published models repeat their kinds of layer within so many layers."""
+
+
+def with_few_layers(config: dict[str, Any]) -> dict[str, Any]:
+    """The content of a config.json, for the model's first layers."""
+    if "text_config" in config:
+        return config | {"text_config": with_few_layers(config["text_config"])}
+    layers = config["num_hidden_layers"]
+    # A layer that the configuration names by itself stays, and so does a layer that reads from it.
+    named = [number + 2 for key, number in config.items() if key.endswith("_layer_id")]
+    kept = max([FEW_LAYERS, *named])
+    if kept >= layers:
+        return config
+    return _cut("", config, layers, kept) | {"num_hidden_layers": kept}
+
+
+def _cut(key: str, value: Any, layers: int, kept: int) -> Any:
+    if isinstance(value, dict):
+        return {name: _cut(name, part, layers, kept) for name, part in value.items()}
+    is_list = isinstance(value, list)
+    if (is_list or key.endswith("pattern")) and not isinstance(value, int) and len(value) >= layers:
+        return value[:kept] + value[layers:]  # an entry for each layer, and then the entries of the draft
+    if is_list and key.endswith("target_layer_ids"):
+        return list(range(kept - len(value), kept))
+    if is_list and key.endswith("_ids") and "layer" in key:
+        return [number for number in value if number < kept]
+    if is_list and key.endswith("_layers"):
+        return [number for number in value if number <= kept]  # Kimi counts from 1
+    return value
