@@ -99,8 +99,10 @@ class Hits:
         self._memory_cost, self._disk_cost = LoadCost(token_s), LoadCost(token_s, SLOW_DISK)
         self._open: dict[int, tuple[AcceptedLoad, float]] = {}
         """By job: its load, and the seconds of the slowest rank so far."""
+        self._unused: list[PendingLookup] = []
+        """The lookups of the requests that this step admits without a load of kvledger."""
         self.declined = 0
-        """The number of requests that loaded nothing although the store had blocks for them."""
+        """The number of requests that loaded nothing from the store, and computed blocks that the store had."""
 
     def arrived(self, request: "Request") -> None:
         if self._asked is not None:
@@ -113,6 +115,20 @@ class Hits:
         if self._asked is not None:
             self._asked.new_step()
             self._hear_rechecks(self._asked)
+        while self._unused:
+            self._count_unused(self._unused.pop())
+
+    def _count_unused(self, asked: PendingLookup) -> None:
+        """Count the stored tokens that the request computes. Another connector may deliver these tokens instead.
+
+        `num_computed_tokens` includes that connector's hit only after `accept`, so this waits for the step's end.
+        """
+        stored = max(asked.tokens(self._plan), asked.tokens_with_folder)
+        stored_end = self._plan.end(asked.local) + stored
+        computed = min(stored, stored_end - asked.request.num_computed_tokens)
+        if computed > 0:
+            self.declined += 1
+            self._meter.add(metrics.LOOKUP_TOKENS, min(computed, asked.declined_tokens(self._plan)), "declined")
 
     def _hear_rechecks(self, lookups: RequestLookups) -> None:
         while gone := lookups.rechecks.gone(self._ledger.epoch):
@@ -221,9 +237,11 @@ class Hits:
         asked = self._asked.take(request_id) if self._asked is not None else None
         if asked is not None and asked.noted:
             self._meter.add(metrics.LOOKUP_TOKENS, tokens, "hit")
-            self._meter.add(metrics.LOOKUP_TOKENS, asked.declined_tokens(self._plan), "declined")
+            if tokens > 0:
+                self._meter.add(metrics.LOOKUP_TOKENS, asked.declined_tokens(self._plan), "declined")
+            else:
+                self._unused.append(asked)
         if tokens <= 0:
-            self.declined += asked is not None and asked.noted and len(asked.found()) > 0
             return None
         if asked is None or not (names := asked.found()[: self._plan.begun(tokens)]):
             raise ProtocolError(

@@ -69,8 +69,12 @@ class Engine:
         tokens = self.hits.match(request, local, 0).tokens
         return tokens, bool(tokens)
 
-    def accept(self, request: Request, tokens: int, table: tuple[int, ...] = TABLE) -> Any:
-        return self.hits.accept(request, tokens, {request.request_id: table}.__getitem__)
+    def accept(self, request: Request, tokens: int, table: tuple[int, ...] = TABLE, *, of_sibling: int = 0) -> Any:
+        accepted = self.hits.accept(request, tokens, {request.request_id: table}.__getitem__)
+        if accepted is None:
+            request.num_computed_tokens = of_sibling
+            self.hits.new_step()
+        return accepted
 
     def await_answers(self) -> None:
         """The thread answers short lookups in their order."""
@@ -240,6 +244,17 @@ def test_short_hits_are_not_offered_and_unused_hits_are_counted(make, found, lea
     for request in (e.a, e.b):
         assert (e.match(request), e.accept(request, 0)) == (answer, None)
     assert e.hits.declined == 2 * found
+
+
+@pytest.mark.parametrize(
+    ("least", "of_sibling", "requests", "tokens"), [(0, 20, 0, 0), (99, 23, 0, 0), (99, 19, 1, 1), (0, 8, 1, 0)]
+)
+def test_tokens_that_another_connector_delivers_do_not_count_as_declined(make, least, of_sibling, requests, tokens):
+    e = make(min_load_tokens=least)
+    e.match(e.a)
+    e.accept(e.a, 0, of_sibling=of_sibling)
+    assert e.hits.declined == requests
+    assert e.meter.take({}).get(metrics.LOOKUP_TOKENS.series("declined"), 0) == tokens
 
 
 def test_the_limit_counts_open_loads_and_the_loads_of_this_step(make):
