@@ -394,6 +394,12 @@ class Settings:
         "`off`. `auto` finds the local store, and assumes 9003 for a master on port 50051. Set it for every other "
         "master, or superseded states stay in memory.",
     )
+    metrics_address: str = _setting(
+        "auto",
+        config_values.metrics_address,
+        "With vLLM's Rust front end, kvledger serves its metrics at this `host:port`, unless it is `off`. `auto` takes "
+        "the server's `--host`, and its `--port` plus 20000. Set it if that port is taken, or to choose who can reach it.",
+    )
     log_requests: bool = _setting(
         False,
         config_values.flag,

@@ -234,12 +234,20 @@ def _is_host_port(text: str) -> bool:
 
 
 def master_http(raw: object) -> object:
+    return _auto_off_or_address(raw, "host:port of the master's --metrics_port, for example '10.0.0.7:9003'")
+
+
+def metrics_address(raw: object) -> object:
+    return _auto_off_or_address(raw, "a free host:port of this host, for example '127.0.0.1:28000'")
+
+
+def _auto_off_or_address(raw: object, address: str) -> str:
     word = str(raw).strip().lower()
     if word in _FLAGS:
         return "auto" if _FLAGS[word] else "off"
     if word == "auto" or _is_host_port(word):
         return word
-    raise UnusableError("use 'auto', 'off', or host:port of the master's --metrics_port, for example '10.0.0.7:9003'")
+    raise UnusableError(f"use 'auto', 'off', or {address}")
 
 
 def metadata_server(raw: object) -> object:
