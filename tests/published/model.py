@@ -5,10 +5,12 @@ import copy
 import json
 import mmap
 import os
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest import mock
 
 import torch
@@ -20,15 +22,16 @@ from vllm.model_executor.models import registry
 from vllm.platforms import current_platform
 from vllm.usage.usage_lib import UsageContext
 from vllm.utils.torch_utils import set_default_torch_dtype
+from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes
 from vllm.v1.engine.core import EngineCore
-from vllm.v1.kv_cache_interface import KVCacheConfig
+from vllm.v1.kv_cache_interface import KVCacheConfig, MambaSpec
 from vllm.v1.worker.gpu import attn_utils
 from vllm.v1.worker.utils import allocate_kv_cache
 from vllm.v1.worker.worker_base import WorkerBase
 
 from tests.published.catalog import Deployment
 from tests.published.device import CudaAsMeta, become, install_flashinfer
-from tests.published.smaller import with_few_layers
+from tests.published.smaller import with_few_layers, with_fewer_heads
 
 META = torch.device("meta")
 CACHE_BYTES = 16 << 30
@@ -48,7 +51,7 @@ ENGINE_ARGUMENTS = {
 
 @dataclass(frozen=True)
 class Model:
-    """What vLLM knows when it has loaded a model and planned its cache."""
+    """What vLLM knows when it has loaded a model and planned its cache. With a pipeline, this is the first stage."""
 
     config: VllmConfig
     modules: list[torch.nn.Module]
@@ -56,6 +59,41 @@ class Model:
     scheduler_cache: KVCacheConfig
     rank_cache: KVCacheConfig
     kernel_block_sizes: list[int]
+    common_block_tokens: int
+    """The blocks of all groups end at the multiples of this number."""
+    hash_tokens: int
+    later_stages: tuple["Model", ...] = ()
+
+    @property
+    def stages(self) -> tuple["Model", ...]:
+        return (self, *self.later_stages)
+
+    @cached_property
+    def block_tokens(self) -> dict[int, int]:
+        """For each group that vLLM reuses for a hit: the tokens in a block, on all ranks together."""
+        context_ranks = self.config.parallel_config.decode_context_parallel_size
+        return {
+            number: group.block_size * (context_ranks if group.dcp_sharded else 1)
+            for number, group in enumerate(self.scheduler_cache.kv_cache_groups)
+            if group.prefix_cacheable
+        }
+
+    @cached_property
+    def state_groups(self) -> set[int]:
+        """The groups with recurrent state."""
+        return {
+            number
+            for stage in self.stages
+            for number, group in enumerate(stage.rank_cache.kv_cache_groups)
+            if any(isinstance(spec, MambaSpec) for spec in group.kv_cache_specs.values())
+        }
+
+    def with_connector(self, connector: KVTransferConfig | None) -> "Model":
+        """The same model and cache, for an engine with another connector."""
+        config = copy.copy(self.config)
+        config.kv_transfer_config = connector
+        later_stages = tuple(stage.with_connector(connector) for stage in self.later_stages)
+        return replace(self, config=config, later_stages=later_stages)
 
     @property
     def ranks(self) -> int:
@@ -80,54 +118,86 @@ class Model:
         return memory, caches
 
 
-def build_model(deployment: Deployment, folder: Path, *, few_layers: bool = False, **engine_arguments: object) -> Model:
-    """Changes the process for good. `engine_arguments` override the defaults and the deployment's arguments."""
+def build_model(deployment: Deployment, folder: Path, **engine_arguments: Any) -> Model:
+    """Changes the process for good. `engine_config` explains the arguments."""
     become(deployment.device)
     if deployment.has_flashinfer:
         install_flashinfer()
     if deployment.layout:
         os.environ["VLLM_KV_CACHE_LAYOUT"] = deployment.layout
-    config = engine_config(deployment, folder, few_layers=few_layers, **engine_arguments)
+    config = engine_config(deployment, folder, **engine_arguments)
     if deployment.state_type:
         config.cache_config.mamba_ssm_cache_dtype = deployment.state_type
+    configs = [config, *(without_layers(config) for _ in range(1, config.parallel_config.pipeline_parallel_size))]
+    modules = _on_each_stage(configs, _build_modules)
+    _on_each_stage(configs, current_platform.update_block_size_for_backend)
     with as_rank(config, 0):
-        modules = _build_modules(config)
-        current_platform.update_block_size_for_backend(config)
-        scheduler_cache, rank_cache = _plan_cache(config)
-        return Model(config, modules, scheduler_cache, rank_cache, _kernel_block_sizes(config, rank_cache))
+        scheduler_cache, rank_caches = _plan_cache(configs)
+    sizes = resolve_kv_cache_block_sizes(scheduler_cache, config)
+    kernel_sizes = _on_each_stage(configs, _kernel_block_sizes, rank_caches)
+    first, *later = (
+        Model(configs[stage], modules[stage], scheduler_cache, rank_caches[stage], kernel_sizes[stage], *sizes)
+        for stage in range(len(configs))
+    )
+    return replace(first, later_stages=tuple(later))
+
+
+def without_layers(config: VllmConfig) -> VllmConfig:
+    """The configuration in another process, which has not built these layers."""
+    other = copy.copy(config)
+    other.compilation_config = copy.copy(config.compilation_config)
+    other.compilation_config.static_forward_context = {}
+    return other
+
+
+def _on_each_stage(configs: list[VllmConfig], function: Callable[..., Any], *more: list[Any]) -> list[Any]:
+    """Like `map`, but each call runs as the first rank of its pipeline stage."""
+    results = []
+    for stage, (config, *arguments) in enumerate(zip(configs, *more, strict=True)):
+        with as_rank(config, stage * config.parallel_config.tensor_parallel_size):
+            results.append(function(config, *arguments))
+    return results
 
 
 @contextlib.contextmanager
 def as_rank(config: VllmConfig, rank: int) -> Iterator[None]:
     """Inside the block, vLLM takes this process for one of the engine's ranks."""
 
-    def group(size: int) -> mock.MagicMock:
+    def group(size: int, stride: int = 1) -> mock.MagicMock:
+        place = rank // stride % size
         return mock.MagicMock(
             world_size=size,
             ranks=list(range(size)),
             rank=rank,
             local_rank=rank,
-            rank_in_group=rank % size,
-            is_first_rank=rank % size == 0,
-            is_last_rank=rank % size == size - 1,
+            rank_in_group=place,
+            is_first_rank=place == 0,
+            is_last_rank=place == size - 1,
             device=META,
             device_communicator=mock.MagicMock(ca_comm=None),
         )
 
     parallel = config.parallel_config
     groups = dict.fromkeys(("_WORLD", "_TP", "_EP", "_ETP"), group(parallel.tensor_parallel_size))
-    groups |= dict.fromkeys(("_PP", "_DP", "_PCP", "_EPLB"), group(1))
+    groups |= dict.fromkeys(("_DP", "_PCP", "_EPLB"), group(1))
+    groups["_PP"] = group(parallel.pipeline_parallel_size, stride=parallel.tensor_parallel_size)
     groups["_DCP"] = group(parallel.decode_context_parallel_size)
     with mock.patch.multiple(parallel_state, **groups), set_current_vllm_config(config):
         yield
 
 
-def engine_config(deployment: Deployment, folder: Path, *, few_layers: bool = False, **more: object) -> VllmConfig:
+def engine_config(
+    deployment: Deployment, folder: Path, *, few_layers: bool = False, heads_divisor: int = 1, **more: Any
+) -> VllmConfig:
+    """`more` overrides the defaults and the deployment's arguments. `smaller` explains the other two options."""
     connector = KVTransferConfig(kv_connector="MooncakeLedgerConnector", kv_role="kv_both")
     defaults = ENGINE_ARGUMENTS | {"kv_transfer_config": connector} | deployment.engine_arguments(folder)
     if few_layers:
-        file = Path(defaults["model"], "config.json")
-        file.write_text(json.dumps(with_few_layers(json.loads(file.read_text()))))
+        stages = (defaults | more).get("pipeline_parallel_size", 1)
+        _rewrite(Path(defaults["model"], "config.json"), partial(with_few_layers, stages=stages))
+    if heads_divisor > 1:
+        for file in folder.glob("*/config.json"):
+            _rewrite(file, partial(with_fewer_heads, divisor=heads_divisor))
     arguments = AsyncEngineArgs(**defaults | more)
     with (
         mock.patch("vllm.config.vllm.HAS_TRITON", True, create=True),
@@ -143,13 +213,19 @@ def engine_config(deployment: Deployment, folder: Path, *, few_layers: bool = Fa
     return config
 
 
+def _rewrite(file: Path, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    config = json.loads(file.read_text())
+    file.write_text(json.dumps(change(config)))
+
+
 def _build_modules(config: VllmConfig) -> list[torch.nn.Module]:
     layers = config.compilation_config.static_forward_context
     # Nobody loads weights again here, and vLLM's record for that takes up to half of the time.
     no_record = mock.patch("vllm.model_executor.model_loader.utils.record_metadata_for_reloading")
     with set_default_torch_dtype(config.model_config.dtype), META, CudaAsMeta(), no_record:
         modules = [initialize_model(config)]
-        if config.speculative_config:
+        has_draft_model = config.speculative_config and config.speculative_config.method not in ("ngram", "ngram_gpu")
+        if has_draft_model and parallel_state.get_pp_group().is_last_rank:
             target_layers = set(layers)
             modules.append(initialize_model(config, model_config=config.speculative_config.draft_model_config))
             for name in layers.keys() - target_layers:
@@ -157,16 +233,19 @@ def _build_modules(config: VllmConfig) -> list[torch.nn.Module]:
     return modules
 
 
-def _plan_cache(config: VllmConfig) -> tuple[KVCacheConfig, KVCacheConfig]:
-    """Runs the engine core's own planning. Returns the plans for the scheduler and for a rank."""
-    worker = SimpleNamespace(vllm_config=config)
+def _plan_cache(configs: list[VllmConfig]) -> tuple[KVCacheConfig, list[KVCacheConfig]]:
+    """Runs the engine core's own planning. Returns the plans for the scheduler and for a rank of each stage."""
+
+    def layouts(config: VllmConfig) -> Any:
+        return WorkerBase.get_supported_kv_cache_layouts(SimpleNamespace(vllm_config=config))
+
+    cache_bytes = configs[0].cache_config.kv_cache_memory_bytes or CACHE_BYTES
     executor = mock.MagicMock()
-    executor.get_kv_cache_layer_configs = lambda: [attn_utils.get_kv_cache_layer_configs(config)]
-    executor.get_supported_kv_cache_layouts = lambda: [WorkerBase.get_supported_kv_cache_layouts(worker)]
-    executor.determine_available_memory = lambda: [CACHE_BYTES]
-    scheduler_cache = EngineCore._initialize_kv_caches(mock.MagicMock(model_executor=executor), config)
-    [rank_cache] = executor.initialize_from_config.call_args.args[0]
-    return scheduler_cache, rank_cache
+    executor.get_kv_cache_layer_configs = lambda: _on_each_stage(configs, attn_utils.get_kv_cache_layer_configs)
+    executor.get_supported_kv_cache_layouts = lambda: _on_each_stage(configs, layouts)
+    executor.determine_available_memory = lambda: [cache_bytes] * len(configs)
+    scheduler_cache = EngineCore._initialize_kv_caches(mock.MagicMock(model_executor=executor), configs[0])
+    return scheduler_cache, executor.initialize_from_config.call_args.args[0]
 
 
 def _kernel_block_sizes(config: VllmConfig, rank_cache: KVCacheConfig) -> list[int]:

@@ -44,7 +44,7 @@ def _ranks_with_equal_weights(layer: torch.nn.Module, parent: torch.nn.Module, s
         # A state has the channels of its convolution, and vLLM divides these among the ranks.
         slices = layer.conv1d.output_size // layer.conv1d.output_size_per_partition
         return ranks // slices
-    for projection in parent.children():
+    for projection in (*layer.children(), *parent.children()):
         if isinstance(projection, QKVParallelLinear):
             # The weight loader gives rank r the slice `r // num_kv_head_replicas` of the keys and values.
             return projection.num_kv_head_replicas

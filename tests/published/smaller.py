@@ -1,4 +1,4 @@
-"""Cuts a published model down to its first layers. Each layer keeps its shape, so a block has as many tokens as before."""
+"""Makes a published model smaller. Each rank keeps the shapes of its layers, so a block has as many tokens as before."""
 
 from typing import Any
 
@@ -6,17 +6,30 @@ FEW_LAYERS = 8
 """Published models repeat their kinds of layer within so many layers."""
 
 
-def with_few_layers(config: dict[str, Any]) -> dict[str, Any]:
-    """The content of a config.json, for the model's first layers."""
+def with_few_layers(config: dict[str, Any], stages: int = 1) -> dict[str, Any]:
+    """The content of a config.json, for the model's first layers. Each pipeline stage gets every kind of layer."""
     if "text_config" in config:
-        return config | {"text_config": with_few_layers(config["text_config"])}
+        return config | {"text_config": with_few_layers(config["text_config"], stages)}
     layers = config["num_hidden_layers"]
     # A layer that the configuration names by itself stays, and so does a layer that reads from it.
     named = [number + 2 for key, number in config.items() if key.endswith("_layer_id")]
-    kept = max([FEW_LAYERS, *named])
+    kept = max([FEW_LAYERS * stages, *named])
     if kept >= layers:
         return config
     return _cut("", config, layers, kept) | {"num_hidden_layers": kept}
+
+
+def with_fewer_heads(config: dict[str, Any], divisor: int) -> dict[str, Any]:
+    """The content of a config.json. One rank of this model has the heads of one among `divisor` ranks of the whole model."""
+    narrow = dict(config)
+    if "num_attention_heads" in config and "kv_lora_rank" not in config:
+        narrow.setdefault("head_dim", config["hidden_size"] // config["num_attention_heads"])
+    for key, value in config.items():
+        if isinstance(value, dict):
+            narrow[key] = with_fewer_heads(value, divisor)
+        elif key.endswith(("_heads", "_groups")) and not key.startswith("index_"):  # each rank has the whole indexer
+            narrow[key] = max(1, value // divisor)
+    return narrow
 
 
 def _cut(key: str, value: Any, layers: int, kept: int) -> Any:
