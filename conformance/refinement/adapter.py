@@ -43,7 +43,6 @@ class LedgerAdapter(Adapter):
         super().__init__(state, bounds)
         self._settings = bounds.settings()
         self._plan = world.plan(blocks=self.blocks, ranks=self.ranks, slides=bounds.slides)
-        self._may_load = build.may_load(consumer=bounds.defer_free, steps_in_flight=bounds.depth)
         self.reset()
 
     def _build_kvledger(self) -> None:
@@ -55,7 +54,7 @@ class LedgerAdapter(Adapter):
             plan=self._plan,
             keys=KEYS,
             ledger=self.ledger,
-            lookups=self.objects if self._may_load else None,  # type: ignore[arg-type]
+            lookups=self.objects,  # type: ignore[arg-type]
             may_save=True,
             recorder=None,
             clock=lambda: self.now,

@@ -42,7 +42,6 @@ class Bounds:
     max_attempts: int
     max_job: int
     depth: int
-    defer_free: bool
     staged: bool
     slides: bool
 
@@ -55,7 +54,6 @@ class Bounds:
             max_attempts=int(found["MaxAttempts"]),
             max_job=int(found["MaxJob"]),
             depth=int(found["Depth"]),
-            defer_free=found["DeferFree"] == "TRUE",
             staged="Staged" in found,
             slides="Sliding" in found,
         )

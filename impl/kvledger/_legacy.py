@@ -76,3 +76,8 @@ def called_by_multi_connector() -> bool:
         frame.f_globals.get("__name__", "").endswith(".multi_connector")
         for frame, _ in traceback.walk_stack(inspect.currentframe())
     )
+
+
+def may_load(*, consumer: bool, steps_in_flight: int) -> bool:
+    """Whether a load would be safe without its fence."""
+    return consumer or steps_in_flight == 1

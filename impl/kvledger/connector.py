@@ -116,6 +116,19 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         """vLLM may ask for finished loads between steps, so a hit does not wait for one more step."""
         return True
 
+    @property
+    def supports_divergent_local_hybrid_hits(self) -> bool:
+        """If true, vLLM's own hit may lack its recurrent state, and NIXL sends only that state and the new tokens.
+
+        vLLM would then ask for hits behind its attention blocks only, so a stored state within them could not be loaded.
+        """
+        return not self._sides.settings.enable_lookup
+
+    @classmethod
+    def only_restores_canonical_kv(cls, kv_transfer_config: "KVTransferConfig") -> bool:
+        """If true, some kernels assume that a block's unused slots hold no NaN. Another engine's block may hold any bytes there."""
+        return not settings_here(kv_transfer_config.kv_connector_extra_config, os.environ).enable_lookup
+
     @classmethod
     def supports_lookahead_block_hashes(cls, kv_transfer_config: "KVTransferConfig") -> bool:
         return True
@@ -187,6 +200,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         return LedgerMetadata(side.build_step(scheduler_output), stats=side.meter.on)
 
     def update_connector_output(self, connector_output: "KVConnectorOutput") -> None:
+        self._sides.exporter.add(connector_output.kv_connector_stats)
         meta = connector_output.kv_connector_worker_meta
         if isinstance(meta, LedgerWorkerMetadata):
             self.scheduler_side.compare_copies(meta.samples)
@@ -314,7 +328,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def get_kv_connector_stats(self) -> KVConnectorStats | None:
         side = self._sides.scheduler or self._sides.rank
         figures = side.telemetry() if side is not None else None
-        return LedgerStats(figures) if figures else None
+        stats = LedgerStats(figures) if figures else None
+        self._sides.exporter.add(stats)
+        return stats
 
     @classmethod
     def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> KVConnectorStats | None:

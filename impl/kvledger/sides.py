@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
+import vllm
 from vllm.config import get_current_vllm_config_or_none
 
 from kvledger.assembly import Parts
@@ -23,12 +24,14 @@ from kvledger.identity.namespace import build_keys, facts_of_worker
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import LocalStore, ensure_local_store
 from kvledger.local_store.rejoin import rejoining
+from kvledger.observe.export.exporter import Exporter
 from kvledger.observe.store_size import capacities
-from kvledger.scheduler.build import bind_engine, bind_manager, make_scheduler_side, recompute_failed_loads
+from kvledger.scheduler.build import bind_engine, bind_manager, make_scheduler_side
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
 from kvledger.settings.place import HostId, Joined, settings_here
 from kvledger.settings.secret_file import read_secrets, secret_warnings
+from kvledger.settings.transfer_config import check_transfer_config
 from kvledger.vllm_glue import compat, reach
 from kvledger.worker.build import check_sleep_mode, make_rank_side, register_caches
 from kvledger.worker.selftest import batch_bytes, check_round_trip
@@ -66,13 +69,14 @@ class Sides:
         self.settings = settings = without_unsafe_loads(settings, vllm_config)
         make_plan = plan_nothing if idle else plan_groups
         self._plan = make_plan(vllm_config, kv_cache_config)
-        self.is_child = self._check_failure_policy()
+        self.is_child = self._check_outer_config()
         self._self_test_bytes = batch_bytes(settings, self._plan.num_ranks)
         if is_scheduler:
             for line in settings.given():
                 logger.info("kvledger: %s", line)
             for line in secret_warnings(settings.secret_file):
                 logger.warning("kvledger: %s", line)
+        self.exporter = Exporter(vllm_config, settings)
         try:
             if settings.uses_local_store:  # no store address: the local store, started if nobody has yet
                 self.attachment = ensure_local_store(settings)
@@ -93,17 +97,18 @@ class Sides:
             self.close()
             raise
 
-    def _check_failure_policy(self) -> bool:
+    def _check_outer_config(self) -> bool:
         """Whether this is a rank's child of MultiConnector. vLLM's scheduler then reads the outer configuration.
 
         Only a rank builds its connectors under that configuration. The ranks start first, so they refuse what is wrong.
         """
         current, own = get_current_vllm_config_or_none(), self._vllm_config.kv_transfer_config
         outer = None if current is None else current.kv_transfer_config
-        is_child = outer is not None and outer is not own
-        if self.settings.enable_lookup and is_child:
-            recompute_failed_loads(own, outer)
-        return is_child
+        if outer is None or outer is own:
+            return False
+        for warning in check_transfer_config(vars(outer), self.settings, vllm.__version__):
+            logger.warning("kvledger: %s", warning)
+        return True
 
     def _build_keys(self, kv_cache_config: "KVCacheConfig", engine_core: object) -> KeySpace:
         if not self.settings.store_copies_once:
@@ -155,6 +160,8 @@ class Sides:
 
     def bind_manager(self, side: SchedulerSide, manager: "KVCacheManager") -> None:
         bind_manager(side, manager, self.settings, self._plan, self.attachment)
+        if side.meter.on:
+            self.exporter.start(side.observer.faults)
 
     def register(self, side: RankSide, kv_caches: dict[str, torch.Tensor]) -> None:
         try:
@@ -171,6 +178,7 @@ class Sides:
 
     def close(self) -> None:
         """End threads and clients, within a time limit. Safe on a half-built object, and when called twice."""
+        self.exporter.close()
         if self.rank is not None:
             self.rank.close()
         if self.scheduler is not None:

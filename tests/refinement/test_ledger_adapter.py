@@ -8,7 +8,7 @@ from conformance.refinement.adapter import LedgerAdapter
 from conformance.refinement.world import Bounds, Divergence, Objects, Pool
 from conformance.tla.value import Fun
 
-BOUNDS = Bounds(max_pinned=2, max_attempts=1, max_job=1, depth=1, defer_free=False, staged=False, slides=False)
+BOUNDS = Bounds(max_pinned=2, max_attempts=1, max_job=1, depth=1, staged=False, slides=False)
 NO_STEP = {
     "on": False,
     "req": 0,

@@ -13,7 +13,6 @@ from kvledger.protocol.ledger import OpenJob
 from kvledger.protocol.pins import PinTable
 from kvledger.protocol.selection import Selection
 from kvledger.protocol.tracker import Tracker
-from kvledger.scheduler import build
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.lookup.rechecks import Rechecks
@@ -500,12 +499,10 @@ def waits_for_nothing() -> Iterator[Swap]:
 
 @named_patch(SCHEDULER_PATCHES, "load-under-running-step")
 def load_under_running_step() -> Iterator[Swap]:
-    """A producer loads under asynchronous scheduling, and no load waits for the steps before it: the target may be a
-    block that one of them still writes. (Either guard alone is enough.)"""
+    """No load waits for the steps before it. In a producer, such a step may still write the load's target."""
     run = Transfer.run
 
     def unordered(self: Transfer, job: Job, fence: Fence) -> None:
         run(self, job, fence if job.kind is Kind.STORE else Fence(None))
 
-    yield build, "may_load", lambda **_start: True
     yield Transfer, "run", unordered

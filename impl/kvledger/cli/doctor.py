@@ -45,6 +45,7 @@ from kvledger.settings.loading import load_settings
 from kvledger.settings.releases import check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.secret_text import without_secrets
+from kvledger.settings.transfer_config import check_transfer_config, children_of
 
 SERVER = "vllm.entrypoints.cli.serve"
 """The module of `vllm serve`."""
@@ -133,6 +134,7 @@ def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str 
             return  # the settings are another connector's
     settings = settings_in(config, environ)
     yield Finding(True, "every setting can be used")
+    yield from _beside_others(config, settings)
     yield from secret(settings)
     hashes = hash_seed.describe("sha256", environ)
     yield Finding(
@@ -237,13 +239,7 @@ def read_config(text: str) -> dict[str, Any]:
 
 def ours(config: dict[str, Any]) -> dict[str, Any]:
     """The part of kvledger: under MultiConnector one of its children."""
-    return next((child for child in _children(config) if child.get("kv_connector") == NAME), config)
-
-
-def _children(config: dict[str, Any]) -> list[dict[str, Any]]:
-    extra = config.get("kv_connector_extra_config")
-    children = extra.get("connectors") if isinstance(extra, dict) else None
-    return [child for child in children if isinstance(child, dict)] if isinstance(children, list) else []
+    return next((child for child in children_of(config) if child.get("kv_connector") == NAME), config)
 
 
 def settings_in(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
@@ -259,16 +255,17 @@ def settings_in(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
     return load_settings(extra, environ)
 
 
+@_check
+def _beside_others(config: dict[str, Any], settings: Settings) -> Findings:
+    for warning in check_transfer_config(config, settings, vllm_version()):
+        yield Finding(True, f"but {warning}")
+
+
 def _problem(outer: dict[str, Any], own: dict[str, Any], plugins: str | None) -> str:
     """What vLLM would refuse later, or in words that do not help."""
     name = own.get("kv_connector")
     if name != NAME:
-        return _not_named(name, [child.get("kv_connector") for child in _children(outer)])
-    if outer is not own and outer.get("kv_load_failure_policy") != "recompute":
-        return (
-            f"under {outer.get('kv_connector')}, a lost object would end its request; add "
-            f'"kv_load_failure_policy": "recompute" beside "kv_connector": "{outer.get("kv_connector")}"'
-        )
+        return _not_named(name, [child.get("kv_connector") for child in children_of(outer)])
     if not own.get("kv_role"):
         return 'kv_role is missing; add "kv_role": "kv_both"'
     if plugins is not None and "kvledger" not in plugins.split(","):

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.mapped import Mapped
-from kvledger.errors import ConfigError
 from kvledger.identity import hash_seed
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
@@ -60,9 +59,6 @@ def make_scheduler_side(
     say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
     if settings.trace_dir is not None:
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
-    loads = settings.enable_lookup and may_load(consumer=config.is_kv_consumer, steps_in_flight=steps_in_flight)
-    if settings.enable_lookup and not loads:
-        logger.warning("kvledger: kv_role kv_producer does not load with asynchronous scheduling; use kv_both")
     meter = Meter(clock)
     writes_back = config.kv_role == "kv_consumer" and settings.save_decode_cache
     # A program's own scheduler side may require arguments that only earlier releases gave.
@@ -74,7 +70,7 @@ def make_scheduler_side(
         plan=plan,
         keys=keys,
         ledger=make_ledger(settings, plan),
-        lookups=make_lookups(connect, settings, plan, keys, meter, clock) if loads else None,
+        lookups=make_lookups(connect, settings, plan, keys, meter, clock) if settings.enable_lookup else None,
         may_save=settings.saves_as(config.kv_role),
         decoded_only=writes_back,
         recorder=make_recorder(settings, plan),
@@ -177,29 +173,11 @@ def make_recorder(settings: Settings, plan: GroupPlan) -> TraceRecorder | None:
     )
 
 
-def may_load(*, consumer: bool, steps_in_flight: int) -> bool:
-    """A producer with steps in flight must not load: vLLM does not defer block frees for it (contract G10)."""
-    return consumer or steps_in_flight == 1
-
-
-def recompute_failed_loads(config: "KVTransferConfig", outer: "KVTransferConfig | None" = None) -> None:
+def recompute_failed_loads(config: "KVTransferConfig") -> None:
     """A lost key must cost a recomputation, never a request. vLLM reads the policy after the connector is built.
 
-    `outer` is the configuration that vLLM's scheduler reads, if that is not this connector's `config`: MultiConnector gives each
-    child a copy, from which the outer one cannot be reached in the scheduler.
-
-    Raises:
-        ConfigError: `outer` lets a failed load end the request.
+    Under MultiConnector, vLLM reads the outer policy instead, and `check_transfer_config` has checked that policy.
     """
-    if outer is not None and outer is not config and outer.kv_load_failure_policy != "recompute":
-        raise ConfigError(
-            field="kv_load_failure_policy",
-            value=outer.kv_load_failure_policy,
-            source=f"the configuration of {outer.kv_connector}",
-            remedy="as a child of another connector kvledger cannot change it, and a lost object would end its request; "
-            f'add "kv_load_failure_policy": "recompute" beside "kv_connector": "{outer.kv_connector}" in '
-            "--kv-transfer-config",
-        )
     if config.kv_load_failure_policy != "recompute":
         logger.info("kvledger: kv_load_failure_policy set to 'recompute' (was %r)", config.kv_load_failure_policy)
         config.kv_load_failure_policy = "recompute"

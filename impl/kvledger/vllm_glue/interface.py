@@ -31,6 +31,8 @@ NEEDED: Mapping[str, str] = {
     "vllm.config.model_arch:ModelArchitectureConfig": "per_layer_overrides total_num_attention_heads __getitem__/2",
     "vllm.config:MultiModalConfig": "mm_processor_kwargs video_pruning_rate video_pruning_method mm_encoder_attn_dtype",
     "vllm.config:LoRAConfig": "lora_dtype target_modules enable_mixed_moe_lora_format",
+    "vllm.config:ParallelConfig": "data_parallel_index",
+    "vllm.envs": "VLLM_USE_RUST_FRONTEND VLLM_LOG_STATS_INTERVAL",
     "vllm.device_allocator.alloc_conf": "expandable_segments_enabled_from_env/0",
     "vllm.distributed.parallel_state": "get_pcp_group/0 get_pp_group/0 get_tensor_model_parallel_rank/0",
     "vllm.distributed.kv_events": "MEDIUM_CPU",
@@ -57,7 +59,7 @@ NEEDED: Mapping[str, str] = {
         num_blocks kv_cache_groups kv_cache_tensors kv_cache_layout hash_block_size cache_hit_alignment_tokens kv_tp_replicas""",
     "vllm.v1.metrics.cache_hit_source:CacheHitSource": "HOST DISK",
     "vllm.v1.metrics.stats:PrefixCacheStats": "hits preempted_hits",
-    "vllm.v1.outputs:KVConnectorOutput": "kv_connector_worker_meta",
+    "vllm.v1.outputs:KVConnectorOutput": "kv_connector_worker_meta kv_connector_stats",
     "vllm.v1.request:Request": """
         request_id block_hashes all_token_ids num_tokens num_prompt_tokens num_computed_tokens num_output_tokens num_preemptions
         max_tokens resumable kv_transfer_params lora_request mm_features prompt_embeds trace_headers __weakref__
