@@ -1,0 +1,9 @@
+"""The generated test: drawn conversations on drawn deployments of published models. `./dev generate --help` explains it.
+
+- `story` defines a set-up, a story and a finding. `draws` has Hypothesis's strategies for set-ups and stories.
+- `fleet` plays a story on two engines of `tests.published`. A `client` sends each request, and may disturb it.
+- `sibling` is a second connector, and `pool` watches and reuses an engine's free blocks.
+- `reference` says what each request must hit, and `audit` reads each stored object back.
+- `search` builds a set-up and plays its stories. `shrink` makes a failed story short.
+- `found.toml` has stories that once failed, and `test_generated` replays them.
+"""

@@ -1,0 +1,254 @@
+"""Hypothesis's strategies. The weights favour hybrid models, and lengths near the ends of blocks."""
+
+import dataclasses
+from dataclasses import dataclass
+from typing import Any
+
+import hypothesis
+from hypothesis import strategies as st
+
+from tests.generated.story import Setup, Story, Turn
+from tests.published.catalog import MODELS, RECIPES, Deployment, config_of
+
+MOST_RANKS = 8
+"""However many ranks are drawn, each has the heads that it has among so many ranks."""
+MOST_TURNS = 8
+LONG_ANSWER = 1000
+SETTINGS = {
+    "disk_dir": (0.25, ["disk"]),
+    "secret_file": (0.15, ["secret"]),
+    "compression": (0.1, ["zstd"]),
+    "transfer_mode": (0.2, ["direct"]),
+    "integrity": (0.1, ["off"]),
+    "shared_memory": (0.1, [False]),
+    "store_copies_once": (0.1, [False]),
+    "share_tp": (0.1, ["off"]),
+    "lookup_async": (0.1, [False]),
+    "lookup_wait_s": (0.15, [0]),
+    "lookup_chunk_blocks": (0.15, [1, 3]),
+    "shared_load_wait_s": (0.1, [0]),
+    "read_format_1": (0.1, [False]),
+    "min_load_tokens": (0.1, [40, 500]),
+    "cache_prefix": (0.1, ["team"]),
+    "log_requests": (0.2, [True]),
+    "save_decode_cache": (0.6, [True]),
+}
+"""How often a setting leaves its default, and its other values."""
+
+
+@dataclass(frozen=True)
+class Sizes:
+    """What vLLM has made of a set-up, in tokens."""
+
+    units: list[int]
+    """The sizes of blocks and hashes, ascending."""
+    longest_prompt: int
+    draft_tokens: int
+
+
+def example(strategy: st.SearchStrategy, seed: str) -> Any:
+    """One independent example. Hypothesis's own series has many similar examples, and here each example is costly."""
+    drawn = []
+
+    @hypothesis.seed(seed)
+    @hypothesis.settings(
+        max_examples=2,  # the first is always the simplest
+        phases=[hypothesis.Phase.generate],
+        database=None,
+        deadline=None,
+        suppress_health_check=list(hypothesis.HealthCheck),
+    )
+    @hypothesis.given(strategy)
+    def collect(value: Any) -> None:
+        drawn.append(value)
+
+    collect()
+    return drawn[-1]
+
+
+def weighted(weights: dict[Any, int]) -> st.SearchStrategy:
+    return st.sampled_from([value for value, weight in weights.items() for _ in range(weight)])
+
+
+def chance(share: float) -> st.SearchStrategy[bool]:
+    return st.sampled_from(range(100)).map(lambda number: number >= 100 * (1 - share))
+
+
+def between(least: int, most: int) -> st.SearchStrategy[int]:
+    """`st.integers` prefers small numbers, and constants of the source code. An edit would then change a seed's stories."""
+    digits = st.sampled_from(range(100))
+    fractions = st.builds(lambda high, low: (100 * high + low) / 10_000, digits, digits)
+    return fractions.map(lambda fraction: least + int(fraction * (most - least + 1)))
+
+
+@st.composite
+def some_of(draw: st.DrawFn, choices: dict[str, tuple[float, list[Any]]]) -> dict[str, Any]:
+    return {name: draw(st.sampled_from(values)) for name, (share, values) in choices.items() if draw(chance(share))}
+
+
+def _text_config(model: str) -> dict[str, Any]:
+    config = config_of(model)
+    return config.get("text_config", config)
+
+
+def family_of(model: str) -> str:
+    config = _text_config(model)
+    if any(key.startswith(("linear_", "mamba_")) for key in config):
+        return "recurrent state"
+    return "sliding windows" if "sliding_window" in config else "full attention"
+
+
+@st.composite
+def deployments(draw: st.DrawFn, model: str | None) -> Deployment:
+    if model is None:
+        family = draw(weighted({"full attention": 1, "sliding windows": 3, "recurrent state": 4}))
+        model = draw(st.sampled_from([name for name in MODELS if family_of(name) == family]))
+    config = _text_config(model)
+    recipes = [recipe for recipe in RECIPES if recipe.model == model and not recipe.state_type]
+    recipe = draw(st.sampled_from(recipes or [Deployment(model, 1)]))
+
+    ranks = draw(weighted({1: 4, 2: 10, 4: 3, MOST_RANKS: 1}))
+    # vLLM divides a block's tokens only among ranks that have the same heads.
+    heads = 1 if "kv_lora_rank" in config else max(1, config["num_key_value_heads"] * ranks // MOST_RANKS)
+    splits = [count for count in (2, 4, 8) if count * heads <= ranks]
+    choices = {}
+    if splits and family_of(model) != "sliding windows":
+        choices["context_ranks"] = (0.6, splits)
+    if recipe.kv_type == "auto":
+        choices["kv_type"] = (0.2, ["fp8"])
+    if recipe.block_size is None:
+        choices["block_size"] = (0.25, [64] if "index_topk" in config else [32, 64, 128])
+    changes = {"ranks": ranks, "context_ranks": 1} | draw(some_of(choices))
+
+    own_draft = recipe.draft or ("mtp" if config.get("num_nextn_predict_layers") == 1 else None)
+    if own_draft and draw(chance(0.6)):
+        counts = [recipe.draft_tokens] if own_draft == "dspark" else [1, 2, 3]
+        changes |= {"draft": own_draft, "draft_tokens": draw(st.sampled_from(counts))}
+    else:
+        changes |= {"draft": None, "draft_tokens": 0, "draft_model": None}
+    return dataclasses.replace(recipe, **changes)
+
+
+def flags(deployment: Deployment) -> st.SearchStrategy[dict[str, Any]]:
+    choices = {
+        "max_num_batched_tokens": (0.6, [256, 1000, 2048, 4096, 16384]),
+        "async_scheduling": (0.35, [False]),
+        "max_num_seqs": (0.1, [1, 2]),
+        "scheduling_policy": (0.1, ["priority"]),
+    }
+    if deployment.ranks <= 2:
+        choices["pipeline_parallel_size"] = (0.15, [2])
+    if deployment.context_ranks > 1:
+        choices["cp_kv_cache_interleave_size"] = (0.2, [16])
+    match family_of(deployment.model):
+        case "recurrent state":
+            choices["prefix_match_unit"] = (0.6, [16, 128] if deployment.model.startswith("Kimi") else [16])
+            choices["prefix_cache_retention_interval"] = (0.2, [None])
+        case "sliding windows":
+            choices["prefix_match_unit"] = (0.1, [4])
+            choices["prefix_cache_retention_interval"] = (0.3, [None, 256, 512])
+    return some_of(choices)
+
+
+@st.composite
+def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
+    deployment = draw(deployments(model))
+    settings = draw(some_of(SETTINGS))
+    if settings.keys() & {"secret_file", "compression", "disk_dir"}:  # these need staging memory and checksums
+        settings.pop("transfer_mode", None)
+        settings.pop("integrity", None)
+    roles = draw(weighted({"kv_both": 5, "kv_producer": 1})), draw(weighted({"kv_both": 4, "kv_consumer": 1}))
+    return Setup(
+        deployment=deployment,
+        flags=draw(flags(deployment)),
+        settings=settings,
+        roles=roles,
+        second_looks_up=not draw(chance(0.4 if roles[1] == "kv_consumer" else 0.05)),
+        sibling=draw(weighted({None: 3, "first": 3, "last": 1})),
+    )
+
+
+@st.composite
+def positions(draw: st.DrawFn, sizes: Sizes, least: int, most: int) -> int:
+    """Often at or near the end of a block. A short answer crosses that end if its prompt ends a little earlier."""
+    position = draw(between(least, most))
+    if draw(chance(0.6)):
+        unit = draw(st.sampled_from(sizes.units))
+        offset = draw(st.sampled_from([0, 0, 1, 1, 2, -1, -2, -5, -12, -20]))
+        position = -(-position // unit) * unit + offset
+    return max(least, min(position, most))
+
+
+@st.composite
+def lengths(draw: st.DrawFn, sizes: Sizes, earlier: Story) -> dict[str, Any]:
+    """Where a turn leaves an earlier turn, and how long its prompt and its answer are."""
+    parent, keeps, is_retry = None, 0, False
+    if earlier and draw(chance(0.9)):
+        parent = len(earlier) - 1 if draw(chance(0.6)) else draw(between(0, len(earlier) - 1))
+        old = earlier[parent]
+        kind = draw(weighted({"next": 8, "without answer": 1, "retry": 2, "edit": 2, "fork": 2}))
+        is_retry = kind == "retry"
+        if kind == "next":
+            keeps = old.prompt + old.answer
+        elif kind == "edit":
+            keeps = old.keeps or draw(positions(sizes, 1, old.prompt))
+        elif kind == "fork":
+            keeps = draw(positions(sizes, 1, old.prompt + old.answer))
+        else:
+            keeps = old.prompt
+        keeps = min(keeps, sizes.longest_prompt - 1)
+    most = keeps + sizes.longest_prompt // (draw(st.sampled_from([4, 4, 30])) if keeps else 2)
+    prompt = keeps if is_retry else draw(positions(sizes, keeps + 1, min(most, sizes.longest_prompt)))
+    longest_answer = draw(weighted({1: 20, 8: 15, 40: 55, 300: 9, LONG_ANSWER: 1}))
+    answer = draw(positions(sizes, prompt + 1, prompt + longest_answer)) - prompt
+    return {"parent": parent, "keeps": keeps, "adds": prompt - keeps, "answer": answer}
+
+
+@st.composite
+def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[str, Any]:
+    changes = draw(some_of({"starts": (0.5, ["beside", "beside", "behind"])}))
+    if changes:
+        changes["empties"] = None
+    if changes.get("starts") == "beside":
+        changes["delay"] = draw(st.sampled_from([0, 0, 1, 2, 4, 10]))
+    moments = ["queued", "looked up", "loading", "loaded", "prefill", "decoding", "last token"]
+    if draw(chance(0.4)):
+        changes["preempted_after"] = draw(st.just(max(0, turn.answer - 4)) | between(0, turn.answer - 1))
+    if setup.sibling and draw(chance(0.6)):
+        changes["sibling"] = draw(weighted({"early": 12, "late": 16, "in vain": 12, "within the step": 1}))
+        changes["sibling_has"] = draw(weighted({"blocks": 2, "tokens": 2, "half": 1}))
+        moments += ["loading"] * 6
+    if draw(chance(0.4)):
+        changes["aborted"] = draw(st.sampled_from(moments))
+    position = draw(positions(sizes, 0, turn.prompt + turn.answer))
+    options = {
+        "load": (0.05, [False]),
+        "store": (0.05, [False]),
+        "max_store_tokens": (0.08, [position]),
+        "shared_prefix_tokens": (0.1, [position]),
+        "keep": (0.08, [True, 1]),
+    }
+    return changes | {"options": draw(some_of(options))}
+
+
+@st.composite
+def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
+    """Some stories have no trouble at all, because the most is known about the hits of such stories."""
+    share_of_trouble = draw(st.sampled_from([0, 0.4, 0.9]))
+    choices = {
+        "engine": (0.5, [1]),
+        "empties": (0.3, ["vllm", "memory"] if "disk_dir" in setup.settings else ["vllm"]),
+        "stop_token": (0.4, [True]),
+        "reuses_id": (0.2, [True]),
+        "crowded": (0.25, [True]),
+    }
+    story: Story = []
+    for _ in range(draw(between(2, MOST_TURNS))):
+        turn = Turn(**draw(lengths(sizes, story)), **draw(some_of(choices)))
+        if sizes.draft_tokens:
+            accepts = draw(st.lists(between(0, sizes.draft_tokens), min_size=1, max_size=3))
+            turn = dataclasses.replace(turn, accepts=tuple(accepts))
+        if draw(chance(share_of_trouble)):
+            turn = dataclasses.replace(turn, **draw(troubles(setup, sizes, turn)))
+        story.append(turn)
+    return story

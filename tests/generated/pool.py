@@ -1,0 +1,49 @@
+"""Watches vLLM's block pool, and acts as the other work that makes a real engine short of blocks."""
+
+from vllm.v1.core.kv_cache_utils import KVCacheBlock
+from vllm.v1.request import Request, RequestStatus
+
+from tests.published.engine import Engine
+
+
+class Pool:
+    def __init__(self, engine: Engine) -> None:
+        self.released: dict[int, KVCacheBlock] = {}
+        """The blocks that were in use since the last `overwrite_free_blocks`."""
+        self.cached: set[bytes] = set()
+        """Each hash, with its group, that a block had when a holder released it."""
+        self.starved: set[Request] = set()
+        """These requests find no room until vLLM has preempted them."""
+        self._engine = engine
+        manager = engine.scheduler.kv_cache_manager
+        self._pool = manager.block_pool
+        self._free, self._allocate = self._pool.free_blocks, manager.allocate_slots
+        self._pool.free_blocks, manager.allocate_slots = self._note_and_free, self._allocate_unless_starved
+
+    @property
+    def held_blocks(self) -> int:
+        return self._pool.num_gpu_blocks - self._pool.get_num_free_blocks() - 1  # the null block is never free
+
+    def evict(self, block_ids: list[int]) -> None:
+        self._pool.evict_blocks(set(block_ids))
+
+    def overwrite_free_blocks(self) -> None:
+        free = [number for number, block in self.released.items() if block.ref_cnt == 0]
+        self.released.clear()
+        if free:
+            self.evict(free)
+            for rank in self._engine.ranks:
+                rank.cache.spoil(free)
+
+    def _note_and_free(self, blocks, *arguments, **options):
+        blocks = list(blocks)
+        for block in blocks:
+            if not block.is_null:
+                self.released[block.block_id] = block
+                self.cached.add(block.block_hash)
+        self._free(blocks, *arguments, **options)
+
+    def _allocate_unless_starved(self, request, *arguments, **options):
+        if request in self.starved and request.status is RequestStatus.RUNNING and not request.num_preemptions:
+            return None
+        return self._allocate(request, *arguments, **options)

@@ -1,0 +1,122 @@
+"""What a request must hit. One engine without a connector, and with a large cache, gets the fleet's requests.
+
+That engine also checks the marks of its own hits, which is the control for the marks. All exceptions are in this file.
+"""
+
+import dataclasses
+import math
+
+from vllm import SamplingParams
+from vllm.v1.core.kv_cache_utils import KVCacheBlock, get_group_id
+from vllm.v1.request import Request
+
+from tests.generated.client import Client
+from tests.generated.pool import Pool
+from tests.generated.story import Finding, Setup, Text, Turn
+from tests.published.engine import SAMPLED_TOKEN, Engine
+from tests.published.model import Model
+
+
+class Reference:
+    def __init__(self, model: Model, setup: Setup) -> None:
+        self._model, self._setup = model, setup
+        self._engine = Engine(model.with_connector(None))
+        self._pool = Pool(self._engine)
+        self._saves_answers = setup.settings.get("save_decode_cache", False)
+        groups = model.scheduler_cache.kv_cache_groups
+        self._sparse_groups = model.state_groups | {at for at in model.block_tokens if groups[at].sliding_window_reach}
+        self._kept: set[bytes] = set()
+        self._answers: list[tuple[list[int], int]] = []
+
+    def forget(self) -> None:
+        self._engine.forget()
+        self._pool.cached.clear()
+        self._kept.clear()
+        self._answers.clear()
+
+    def least_hit(self, client: Client) -> int:
+        """Ask before `learn` of any request that ran at the same time, because no request waits for an open save."""
+        turn, prompt = client.turn, client.text.prompt
+        if not self._setup.looks_up(turn.engine) or turn.options.get("load") is False:
+            return 0
+        if 0 in client.sibling_loads:  # MultiConnector takes the first offer, and not the longest
+            return 0
+        scheduler = self._engine.scheduler
+        most = len(prompt) - (2 if scheduler.prefill_chunk_alignment > 1 else 1)
+        probe = Request("probe", prompt, SamplingParams(), None, block_hasher=self._engine.hasher)
+        _, own_hit, _ = scheduler.kv_cache_manager.get_computed_blocks(probe, max(0, most))
+        hit = max([own_hit, *(end for text, end in self._answers if prompt[: len(text)] == text and end <= most)])
+        if hit <= scheduler.prefix_replay_tokens:  # vLLM drops such a hit
+            return 0
+        return hit - max(0, self._setup.settings.get("min_load_tokens", 0) - 1)
+
+    def learn(self, client: Client, *, was_alone: bool) -> None:
+        """Serves a request that the fleet has served, and keeps the blocks that the store must have now."""
+        if client.aborted_in:  # how far it came depends on timing
+            return
+        twin = self._serve(client)
+        first, last = self._saved_tokens(client.turn)
+        # Where vLLM records a state depends on the request's hit, and on how steps divide its prompt.
+        took_same_steps = (
+            was_alone
+            and not client.request.num_preemptions
+            and not client.sibling_loads
+            and client.answer.hit_tokens == twin.answer.hit_tokens
+            and self._could_find_fork(client, twin)
+        )
+
+        def is_owed(block: KVCacheBlock) -> bool:
+            if not first < block.block_hash_num_tokens <= last:
+                return False
+            if took_same_steps or get_group_id(block.block_hash) not in self._sparse_groups:
+                return True
+            is_computed = block.block_hash_num_tokens > client.answer.hit_tokens and not any(client.sibling_loads)
+            return is_computed and block.block_hash in client.pool.cached
+
+        for number, block in self._pool.released.items():
+            if block.block_hash is None or block.block_hash in self._kept:
+                continue
+            if is_owed(block):
+                self._kept.add(block.block_hash)
+            else:
+                self._pool.evict([number])
+        self._pool.released.clear()
+        if self._saves_answers and (first, last) == (0, math.inf):
+            self._note_answer(client)
+
+    def _serve(self, client: Client) -> Client:
+        turn, text = client.turn, client.text
+        plain = Turn(answer=turn.answer, stop_token=turn.stop_token, accepts=turn.accepts)
+        if not self._saves_answers:
+            plain, text = dataclasses.replace(plain, answer=1, stop_token=False), Text(text.prompt, [SAMPLED_TOKEN])
+        twin = Client(plain, text, self._engine, self._pool)
+        self._engine.run()
+        if twin.answer.wrong:
+            raise Finding("the control fails", f"vLLM without a connector hit wrong marks: {twin.answer.wrong[0]}")
+        return twin
+
+    def _saved_tokens(self, turn: Turn) -> tuple[int, float]:
+        """Between which positions the role and the request's options let blocks end that are saved."""
+        first = turn.prompt if self._setup.roles[turn.engine] == "kv_consumer" else 0
+        if turn.options.get("store") is False:
+            return first, 0
+        if (most := turn.options.get("max_store_tokens")) is not None:
+            return first, most - most % self._model.common_block_tokens
+        return first, math.inf
+
+    def _could_find_fork(self, client: Client, twin: Client) -> bool:
+        """vLLM records one fork for each request. The fleet needs a lookup for that, and may know of a later fork."""
+        options = client.turn.options
+        looks_up = self._setup.looks_up(client.turn.engine) and options.get("load") is not False
+        knows_more = client.request.shared_prefix_boundary > twin.request.shared_prefix_boundary
+        return looks_up and not knows_more and "shared_prefix_tokens" not in options
+
+    def _note_answer(self, client: Client) -> None:
+        """vLLM keeps no sliding window at an answer's last whole block, but `save_decode_cache` promises that hit."""
+        if self._model.state_groups or client.request.num_preemptions:
+            return
+        text = client.text.prompt + client.text.reply
+        end = len(text) - 1  # no step computes the last token
+        end -= end % self._model.common_block_tokens
+        if end > client.turn.prompt:
+            self._answers.append((text, end))

@@ -1,0 +1,136 @@
+"""Set-ups, stories and findings as plain values. Their JSON leaves out defaults, so a short story has a short command."""
+
+import dataclasses
+import random
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from tests.published.catalog import Deployment
+
+WORDS = range(100, 9000)
+STOP_TOKEN = 7
+
+
+@dataclass(frozen=True)
+class Setup:
+    """Two engines of one model on one store."""
+
+    deployment: Deployment
+    flags: dict[str, Any] = field(default_factory=dict)
+    """Further arguments of vLLM."""
+    settings: dict[str, Any] = field(default_factory=dict)
+    """Settings of kvledger. `disk_dir` and `secret_file` are relative to a temporary folder."""
+    roles: tuple[str, str] = ("kv_both", "kv_both")
+    second_looks_up: bool = True
+    sibling: str | None = None
+    """Where a second connector stands under MultiConnector: "first" or "last"."""
+
+    @classmethod
+    def parse(cls, values: dict[str, Any]) -> "Setup":
+        return cls(**values | {"deployment": Deployment(**values["deployment"])})
+
+    def looks_up(self, engine: int) -> bool:
+        return engine == 0 or self.second_looks_up
+
+
+@dataclass(frozen=True)
+class Turn:
+    """A request. All lengths count tokens."""
+
+    parent: int | None = None
+    keeps: int = 0
+    """The prompt begins with so much of the prompt and answer of the turn `parent`."""
+    adds: int = 0
+    answer: int = 1
+    engine: int = 0
+    starts: str = "idle"
+    """When the engines are "idle", "beside" the previous turn, or right "behind" its end, while its saves are open."""
+    delay: int = 0
+    """Steps before a start beside the previous turn."""
+    empties: str | None = None
+    """Before a start on idle engines: "vllm" empties their caches, and "memory" also leaves only the store's folder."""
+    stop_token: bool = False
+    """The answer ends with a stop token, so vLLM cannot foresee its end."""
+    accepts: tuple[int, ...] = (0,)
+    """How many draft tokens the steps accept, in turn."""
+    options: dict[str, Any] = field(default_factory=dict)
+    reuses_id: bool = False
+    crowded: bool = False
+    """While the request lives, other work overwrites each block as soon as the block is free."""
+    preempted_after: int | None = None
+    """Tokens of the answer."""
+    aborted: str | None = None
+    """One of `client.MOMENTS`. With a preemption, the abort comes after it."""
+    sibling: str | None = None
+    """How the second connector loads: "early", "late", "in vain" or "within the step"."""
+    sibling_has: str = "blocks"
+    """"blocks" are all whole blocks, "half" is half of them, and "tokens" are all tokens but the last."""
+
+    @property
+    def prompt(self) -> int:
+        return self.keeps + self.adds
+
+    def __str__(self) -> str:
+        rest = as_json(self)
+        for name in ("parent", "keeps", "adds", "answer", "engine"):
+            rest.pop(name, None)
+        old = f"{self.keeps} tokens of turn {self.parent} and " if self.keeps else ""
+        details = "".join(f"; {name}: {value}" for name, value in rest.items())
+        return f"engine {self.engine} gets {old}{self.adds} new tokens, and answers {self.answer}{details}"
+
+
+Story = list[Turn]
+
+
+class Text(NamedTuple):
+    prompt: list[int]
+    reply: list[int]
+
+
+class Finding(Exception):  # noqa: N818 - a result of the test, and not always an error of the code
+    """A story broke a rule. Stories that break the same `rule` count as the same failure while shrinking."""
+
+    def __init__(self, rule: str, details: str) -> None:
+        super().__init__(rule, details)
+        self.rule, self.details = rule, details
+
+
+def defaults(kind: type) -> dict[str, Any]:
+    return {
+        one.name: one.default if one.default_factory is dataclasses.MISSING else one.default_factory()
+        for one in dataclasses.fields(kind)
+    }
+
+
+def as_json(value: Any) -> Any:
+    if isinstance(value, list | tuple):
+        return [as_json(part) for part in value]
+    if not dataclasses.is_dataclass(value):
+        return value
+    usual = defaults(type(value))
+    return {name: as_json(part) for name, part in vars(value).items() if as_json(part) != as_json(usual[name])}
+
+
+def texts_of(story: Story, seed: int) -> list[Text]:
+    """Stories with different seeds share no block. A retry with an answer of the same length gets the same answer."""
+    choose = random.Random(seed)
+    texts: list[Text] = []
+    for turn in story:
+        earlier = [] if turn.parent is None else texts[turn.parent].prompt + texts[turn.parent].reply
+        prompt = earlier[: turn.keeps] + choose.choices(WORDS, k=turn.adds)
+        reply = random.Random(hash((*prompt, turn.answer))).choices(WORDS, k=turn.answer)
+        if turn.stop_token:
+            reply[-1] = STOP_TOKEN
+        texts.append(Text(prompt, reply))
+    return texts
+
+
+def kind_of(turn: Turn, story: Story) -> str:
+    if not turn.keeps:
+        return "new conversation"
+    parent = story[turn.parent]
+    if turn.keeps > parent.prompt:
+        return "next turn"
+    if turn.keeps == parent.prompt:
+        return "turn without the answer" if turn.adds else "retry"
+    return "edit" if turn.keeps >= parent.keeps else "fork"
