@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from vllm import SamplingParams
 from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
-from vllm.v1.request import Request
+from vllm.v1.request import Request, RequestStatus
 
 from harness.cluster import running_master
 from harness.faults import Fault
@@ -80,9 +80,11 @@ def hints(*actions: tuple[str, dict[str, object]], version: str = "1.0", protoco
     return KvHintsEnvelope(protocol, str(next(NUMBERS)), made)
 
 
-def submit(engine: LiveEngine, prompt: list[int], keep: object = False, kv_hints=None, session_id=None) -> None:
-    extra = {"kv_transfer_params": {"kvledger": {"keep": keep}}} if keep else None
-    params = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, extra_args=extra)
+def submit(
+    engine: LiveEngine, prompt: list[int], keep: object = False, kv_hints=None, session_id=None, answer=2, **options
+) -> None:
+    extra = {"kv_transfer_params": {"kvledger": {"keep": keep, **options}}} if keep or options else None
+    params = SamplingParams(temperature=0, max_tokens=answer, ignore_eos=True, extra_args=extra)
     named = {"block_hasher": engine.hasher, "kv_hints": kv_hints, "session_id": session_id}
     engine.submit(Request(str(next(NUMBERS)), prompt, params, None, **named))
 
@@ -177,6 +179,36 @@ def test_a_turn_keeps_only_the_states_that_it_has_read_or_written(engines, evict
     evict(unkept)
     assert [turn for turn, key in enumerate(states) if key in stored(engine)] == kept
     assert sum("@g0@" in key for key in stored(engine)) == 8
+
+
+@pytest.mark.parametrize("kind", [STATE, 4], ids=["state", "window"])
+@pytest.mark.parametrize("mishap", ["abort", "failed save"])
+def test_a_turn_that_stores_no_state_leaves_the_earlier_state_kept(engines, evict, kind, mishap):
+    engine, retain = engines(windows=(None, kind)), hints((RETAIN, {"lease_id": "agent"}))
+    serve(engine, [*PROMPT, 0], kv_hints=retain)
+    if mishap == "failed save":  # the turn also misses the earlier state, so the turn itself does not keep that state
+        assert engine.scheduler.reset_prefix_cache()
+        engine.clients["rank0"].add(Fault(operation="put", code=Code.NO_AVAILABLE_HANDLE))
+    submit(engine, [*LONGER, 0], kv_hints=retain, load=False)
+    if mishap == "abort":
+        engine.scheduler.finish_requests(list(engine.scheduler.requests), RequestStatus.FINISHED_ABORTED)
+    engine.run_to_idle()
+    evict()
+    assert engines(windows=(None, kind)).serve("again", [*LONGER, 0]) == len(PROMPT)
+
+
+def test_the_state_of_a_prompt_is_kept_while_the_answer_runs(engines, evict):
+    engine = engines(windows=(None, STATE))
+    submit(engine, [*PROMPT, 0], "10m", answer=40)
+
+    def step_and_see_it_saved() -> bool:
+        engine.step()
+        return any("@g1@" in key for key in stored(engine)) and not engine.connector.has_pending_push_work()
+
+    wait_until(step_and_see_it_saved)
+    saved = stored(engine)
+    evict()
+    assert (stored(engine), len(engine.scheduler.running)) == (saved, 1)
 
 
 def test_the_oldest_prefix_gives_way_at_max_kept_bytes(engines, evict):

@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 
 MAX_HOLDS = 4096
@@ -21,6 +21,10 @@ class Hold:
     """The id in vLLM's hint. It is empty for the option `keep`, and None while the request runs."""
     path: Sequence[bytes] = ()
     """All blocks of the prefix, also the states that are not kept. `Holds.add` forgets them."""
+    last_hit: Sequence[bytes] = ()
+    """The blocks that a hit on the request's last new state needs. Empty if the request has written no state."""
+    last_state: int = 0
+    """After how many tokens the last kept state lies."""
 
 
 class Holds:
@@ -31,6 +35,8 @@ class Holds:
         self._give_way = give_way
         self._holds: dict[Hold, None] = {}  # the oldest first
         self._names = 0
+        self._successors: dict[Hold, Hold] = {}
+        """For an earlier turn of a lease, the later turn that replaces it as soon as the later state is stored."""
         self.blocks: Counter[bytes] = Counter()
         """How many holds have each kept block."""
 
@@ -42,7 +48,7 @@ class Holds:
         most = self._max_blocks - taken
         if len(hold.names) > most:
             hold.names = hold.names[:most]
-            hold.path = ()
+            hold.path = hold.last_hit = ()
             self._give_way()
         if not hold.names:
             return
@@ -64,7 +70,18 @@ class Holds:
         for old in earlier:
             if old.until <= hold.until and old.names[-1] in path and path.issuperset(old.names):
                 # Without a lease id the earlier turn may be another client's, so its states stay for their own time.
-                self._reduce(old, [] if hold.lease_id else [name for name in old.names if name not in names])
+                if hold.lease_id and hold.last_hit and hold.last_state >= old.last_state:
+                    self._successors[old] = hold
+                self._reduce(old, [name for name in old.names if name not in names])
+
+    def drop_replaced(self, stored: Container[bytes]) -> None:
+        """End each earlier turn whose successor can be hit. Until then the earlier state may be the only one that exists."""
+        later = set(self._successors.values())
+        # The state is the last block, and the most likely one to be missing.
+        complete = {hold for hold in later if hold.last_hit and all(name in stored for name in reversed(hold.last_hit))}
+        for old, successor in list(self._successors.items()):
+            if successor in complete:
+                self.drop(old)
 
     def _reduce(self, hold: Hold, names: Sequence[bytes]) -> None:
         if not names:
@@ -74,6 +91,7 @@ class Holds:
         self._names += len(names)
         self._uncount(hold.names)
         hold.names = names
+        hold.last_hit = ()  # `MAX_NAMES` would no longer limit its memory
 
     def shrink(self, blocks: int) -> None:
         while len(self.blocks) > blocks or len(self._holds) > MAX_HOLDS or self._names > MAX_NAMES:
@@ -84,6 +102,7 @@ class Holds:
         if hold not in self._holds:
             return
         del self._holds[hold]
+        self._successors.pop(hold, None)
         self._uncount(hold.names)
 
     def _uncount(self, names: Sequence[bytes]) -> None:

@@ -113,6 +113,7 @@ class LeaseRenewer:
                     leases.renew(self._still_kept())
                     self._give_way_if_starved(leases)
                 leases.search(names)
+                self._drop_replaced(leases)
             except Exception as error:  # noqa: BLE001 - no failure of the store may end the thread
                 if not self._closed.is_set():
                     self._faults.record("keep not renewed", f"{error!s:.300}")
@@ -120,6 +121,11 @@ class LeaseRenewer:
                 with self._changed:
                     self._search(names)
                 self._closed.wait(due - time.monotonic())
+
+    def _drop_replaced(self, leases: Leases) -> None:
+        with self._changed:
+            if leases is self._leases:  # after a reset, the old objects prove nothing
+                self._holds.drop_replaced(leases.found)
 
     def _give_way_if_starved(self, leases: Leases) -> None:
         """The thread asks for room itself, because an engine whose agents all wait saves nothing."""

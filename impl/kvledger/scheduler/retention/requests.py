@@ -10,7 +10,7 @@ from kvledger.faults import Faults
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.protocol import Job, Kind, Settled
-from kvledger.scheduler.conversations.turns import Turns
+from kvledger.scheduler.conversations.turns import Turn, Turns
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.hints import Hints, read_hints
 from kvledger.scheduler.retention.holds import Hold
@@ -23,6 +23,20 @@ if TYPE_CHECKING:
 
 MAX_OBJECTS = 1 << 18
 """Limits the time of one renewal."""
+
+
+@dataclass(slots=True)
+class _Running:
+    """A request that keeps its prefix, and has not ended. `hold` has its states at the positions `states`."""
+
+    request: "Request"
+    hints: Hints
+    hold: Hold
+    states: set[int]
+
+
+def _states(turn: Turn | None) -> set[int]:
+    return set() if turn is None else {turn.resumed, *turn.ends, *turn.forks}
 
 
 @dataclass(kw_only=True)
@@ -40,7 +54,7 @@ class Retention:
     clock: Callable[[], float]
 
     def __post_init__(self) -> None:
-        self._running: dict[str, tuple[Hints, Hold]] = {}
+        self._running: dict[str, _Running] = {}
         self._soft_pins = SoftPins()
         shards = self.plan.num_shards
         self._max_blocks = min(self.settings.kept_bytes // max(1, self.plan.stored_bytes), MAX_OBJECTS // shards)
@@ -81,40 +95,61 @@ class Retention:
             hints.retain.clear()
         if self._renewer is None:
             if hints.retain:
-                self.faults.record("keep refused", "a duration needs lookups; use enable_lookup and kv_role kv_both")
+                self.faults.record("keep refused", "a duration needs lookups; set enable_lookup to true")
             return ()
         if hints.release:
             self._cancel_retains(hints)
             self._renewer.release(hints.release)
         if not hints.retain:
             return ()
-        hold, earlier = self._hold(request), self._running.get(request.request_id)
-        self._running[request.request_id] = hints, hold
-        soft_pins = self._soft_pins.count(self.clock())
-        self._renewer.hold([hold], instead_of=earlier[1] if earlier else None, soft_pins=soft_pins)
+        hold = self._hold_while_running(self._renewer, request, hints)
         return self._renewer.without_lease(hold.names)
 
+    def _hold_while_running(self, renewer: LeaseRenewer, request: "Request", hints: Hints) -> Hold:
+        turn = self._turn(request)
+        hold, earlier = self._hold(turn), self._running.get(request.request_id)
+        self._running[request.request_id] = _Running(request, hints, hold, _states(turn))
+        soft_pins = self._soft_pins.count(self.clock())
+        renewer.hold([hold], instead_of=earlier.hold if earlier else None, soft_pins=soft_pins)
+        return hold
+
     def _cancel_retains(self, hints: Hints) -> None:
-        for other, _ in self._running.values():
+        for other in (running.hints for running in self._running.values()):
             if other.message_id != hints.message_id:  # the samples of a request with n > 1 share their hints
                 for lease_id in hints.release:
                     other.retain.pop(lease_id, None)
 
     def finished(self, request: "Request") -> None:
         if self._renewer is not None and request.request_id in self._running:
-            hints, running = self._running.pop(request.request_id)
-            hold, now = self._hold(request), self.clock()
-            holds = [replace(hold, until=now + keep_s, lease_id=lease_id) for lease_id, keep_s in hints.retain.items()]
-            self._renewer.hold(holds, instead_of=running, soft_pins=self._soft_pins.count(now))
+            running = self._running.pop(request.request_id)
+            hold, now = self._hold(self._turn(request)), self.clock()
+            retains = running.hints.retain.items()
+            holds = [replace(hold, until=now + keep_s, lease_id=lease_id) for lease_id, keep_s in retains]
+            self._renewer.hold(holds, instead_of=running.hold, soft_pins=self._soft_pins.count(now))
 
-    def _hold(self, request: "Request") -> Hold:
-        """The blocks that the request's next turn needs, as far as the request may store them."""
-        turn = self.turns.of(request, self.options.of(request).most_stored)
-        return Hold([]) if turn is None else Hold(turn.used(), path=turn.names[: self.plan.hit(turn.tokens)])
+    def _turn(self, request: "Request") -> Turn | None:
+        """As far as the request may store it."""
+        return self.turns.of(request, self.options.of(request).most_stored)
+
+    def _hold(self, turn: Turn | None) -> Hold:
+        """The blocks that the next turn needs."""
+        if turn is None:
+            return Hold([])
+        hold = Hold(turn.used(), path=turn.names[: self.plan.hit(turn.tokens)])
+        hold.last_state = max(_states(turn))
+        if hold.last_state in turn.ends:
+            only_last = replace(turn, tokens=hold.last_state, resumed=0, ends=(hold.last_state,), forks=())
+            hold.last_hit = only_last.used()
+        return hold
 
     def settled(self, settled: Settled) -> None:
-        if self._renewer is not None and settled.job.kind is Kind.STORE:
-            self._renewer.saved(settled.job.hashes)
+        if self._renewer is None or settled.job.kind is not Kind.STORE:
+            return
+        running = self._running.get(settled.request_id)
+        # A long answer must not leave the prompt's state without a lease, and its position was unknown at the arrival.
+        if running is not None and self.plan.slides and _states(self._turn(running.request)) != running.states:
+            self._hold_while_running(self._renewer, running.request, running.hints)
+        self._renewer.saved(settled.job.hashes)
 
     def reset(self, epoch: str) -> None:
         if self._renewer is not None:

@@ -38,3 +38,21 @@ def test_memory_has_a_limit_and_a_turn_replaces_the_turn_before(monkeypatch, lim
     monkeypatch.setattr(module, limit, value)
     assert kept(("ab", 5, ""), ("ac", 5, ""), ("ad", 5, "")) == ("acd", 1)
     assert kept(("ab", 5, ""), ("ac", 5, ""), ("acd", 6, "")) == ("abcd", 0)
+
+
+@pytest.mark.parametrize(
+    ("state", "hit", "stored", "left"),
+    [(3, "abcC", "abcC", "Cabc"), (3, "abcC", "abc", "BCabc"), (3, "abcC", "abC", "BCabc"), (1, "aA", "aA", "ABabc")],
+    ids=["stored", "state missing", "attention missing", "state before the earlier state"],
+)
+def test_an_earlier_state_stays_until_a_later_state_can_be_hit(state, hit, stored, left):
+    """A capital letter is the state after that block."""
+
+    def names(letters):
+        return [letter.encode() for letter in letters]
+
+    holds = Holds(100, lambda: None)
+    holds.add(Hold(names("abB"), 5, "x", last_state=2))
+    holds.add(Hold(names("abc" + hit[-1]), 5, "x", path=names("aAbBcC"), last_hit=names(hit), last_state=state))
+    holds.drop_replaced(names(stored))
+    assert sorted(holds.blocks) == names(left)
