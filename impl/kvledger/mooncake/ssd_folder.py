@@ -85,13 +85,22 @@ def named_root(environ: Mapping[str, str]) -> Path:
     return Path(environ.get(VARIABLE) or MOONCAKE_DEFAULT).resolve()
 
 
-def claim_ssd_folder(environ: Mapping[str, str]) -> SsdFolder:
+def claim_ssd_folder(environ: Mapping[str, str]) -> SsdFolder | None:
     """A free folder within the folder that Mooncake's variable names.
+
+    None if nobody has named or made a folder. For the in-tree connector, `enable_offload` only means that others may have a disk.
 
     Raises:
         StoreError: that folder is missing, cannot be written, or has no file locks.
     """
     root = named_root(environ)
+    if not environ.get(VARIABLE) and not os.path.exists(root):
+        logger.warning(
+            "kvledger: enable_offload is set, but %s does not exist, so this process gives memory without a disk; to give a "
+            "disk, name a folder in %s",
+            root, VARIABLE,
+        )  # fmt: skip
+        return None
     try:
         return claim_in(root)
     except OSError as error:
