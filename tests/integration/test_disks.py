@@ -83,6 +83,18 @@ def test_a_rank_has_the_buffer_that_reads_from_disk_need(tmp_path, disk, flag, s
         assert_loads_everything(warm)
 
 
+@pytest.mark.parametrize(("writers", "readers"), [(1, 2), (2, 1)])
+def test_an_engine_that_starts_before_the_ssd_tier_reads_other_sizes_from_it(tmp_path, disk, writers, readers):
+    with (
+        disk_store(tmp_path, "--enable_offload=true") as store,
+        live_engine(store, heads=2, ranks=readers, start_without_store=True) as early,
+        live_engine(store, heads=2, ranks=writers, enable_offload=True, **OWNER) as owner,
+    ):
+        owner.serve("cold", PROMPT)
+        store.await_eviction(keys_of_blocks(owner))
+        assert_loads_everything(early)
+
+
 @pytest.mark.parametrize(
     ("flag", "settings"),
     [

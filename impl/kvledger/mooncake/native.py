@@ -27,7 +27,8 @@ from kvledger.mooncake.host.addresses import master_answers
 from kvledger.mooncake.host.transport import PEERMEM_REMEDY
 from kvledger.mooncake.native_setup import CONNECT_TIMEOUT_S, Handle, close_handle, prepare, set_up
 from kvledger.mooncake.ssd_folder import NOBODY, SsdFolder
-from kvledger.mooncake.ssd_reads import cut_parts, get_again
+from kvledger.mooncake.ssd_parts import REFUSED, Part, PartReader
+from kvledger.mooncake.ssd_reads import get_again
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
 from kvledger.times import EXIT_TIMEOUT_S
@@ -50,7 +51,8 @@ class MooncakeClient(StoreClient):
         self._preferred_segment = settings.preferred_segment
         self._master = str(settings.master_server_address)
         self._segment_bytes = segment_bytes
-        self._cuts_parts = buffer_bytes > 0 and not settings.is_direct  # a direct target may be device memory
+        self._cuts_parts = not settings.is_direct  # a direct target may be device memory
+        self._part_reader = PartReader(buffer_bytes or settings.local_buffer_size, settings.quarantine_s)
         self._can_probe = hasattr(handle.native, "batch_probe_key")
         self._in_flight = 0
         self._changed = threading.Condition()
@@ -212,13 +214,16 @@ class MooncakeClient(StoreClient):
     def get_parts(self, keys: list[str], ptrs: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
         ranges = [[key] for key in keys], [[[0]]] * len(keys), [[[o]] for o in offsets], [[[s]] for s in sizes]
         read = self._call("get", keys, lambda native: _flat(native.get_into_ranges(ptrs, *ranges)))
-        if self._cuts_parts and (refused := [i for i, code in enumerate(read) if code == Code.INVALID_PARAMS]):
-            parts = [(keys[i], ptrs[i], sizes[i], offsets[i]) for i in refused]
-            again = self._call("get", [keys[i] for i in refused], lambda native: cut_parts(native, parts))
+        self._remove_bad_files(keys, read)
+        if self._cuts_parts and (refused := [i for i, code in enumerate(read) if code in REFUSED]):
+            parts = [Part(keys[i], ptrs[i], sizes[i], offsets[i]) for i in refused]
+            again = self._part_reader.read(self, self._size_of, parts)
             for i, code in zip(refused, again, strict=True):
                 read[i] = code
-        self._remove_bad_files(keys, read)
         return read
+
+    def _size_of(self, key: str) -> int:
+        return self._call("get", [key], lambda native: [native.get_size(key)])[0]
 
     def try_room(self, key: str, size: int) -> int:
         def reserve(native: Any) -> Any:

@@ -1,9 +1,7 @@
 """Reads again what Mooncake's SSD tier has refused. There one object can fail the other objects of its call."""
 
-import ctypes
 import time
 from collections.abc import Callable
-from typing import Any
 
 from kvledger.mooncake.codes import BAD_FILE, Code
 
@@ -44,17 +42,3 @@ def _get_in_smaller_calls(get: Get, codes: list[int]) -> None:
             per_call //= 2
         else:
             time.sleep(FULL_BUFFER_PAUSE_S)
-
-
-def cut_parts(native: Any, parts: list[tuple[str, int, int, int]]) -> list[int]:
-    """`get_parts` into host memory through the client's buffer: the SSD tier returns only whole objects (contract S-20)."""
-    read, held, whole = [], None, None
-    for key, ptr, size, offset in parts:
-        if key != held:
-            held, whole = key, native.get_buffer(key)
-        if whole is None or offset + size > whole.size():
-            read.append(int(Code.INVALID_PARAMS))
-        else:
-            ctypes.memmove(ptr, whole.ptr() + offset, size)
-            read.append(size)
-    return read

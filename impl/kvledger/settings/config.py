@@ -98,8 +98,8 @@ class Settings:
     local_buffer_size: int = _setting(
         512 * _MIB,
         config_values.size(),
-        "A rank reads from Mooncake's SSD tier through a buffer of this size. Without that tier, the buffer exists "
-        "only if you set a size. Set it if the master has `--root_fs_dir`.",
+        "A rank reads from Mooncake's SSD tier through a buffer of this size. If the engine finds no such tier at its "
+        "start, the rank takes this memory only as reads need it. Set it if the master has `--root_fs_dir`.",
     )
     disk_dir: str | None = _setting(
         None,
