@@ -125,6 +125,19 @@ def test_a_hash_that_comes_from_outside_is_a_name(front, engines):
     assert engine.stored_keys() == []
 
 
+def test_a_picture_from_another_front_end_is_neither_stored_nor_loaded(front, engines, caplog):
+    """The Rust front end sends no mark."""
+    serve(engines(), sent(front, prompt("navy")))
+    engine = engines()
+    before = engine.stored_keys()
+    for color in ("navy", "teal"):
+        unmarked = sent(front, prompt(color))
+        unmarked.trace_headers = None
+        assert serve(engine, unmarked) == 0
+    assert engine.stored_keys() == before != []
+    assert "VLLM_USE_RUST_FRONTEND=0" in caplog.text
+
+
 def test_embeddings_beside_media_are_named_by_content(front, engines):
     (rendered,) = front.renderer.render_cmpl([prompt("red")])
     rendered["mm_hashes"] = {"image": [MultiModalHasher.hash_kwargs("blake3", prompt_embeds=torch.ones(16, 64))]}

@@ -195,6 +195,35 @@ def test_each_selector_finds_its_own_pods_and_their_ports(everything):
         assert all(endpoint["port"] in ports for endpoint in spec.get("podMetricsEndpoints", []))
 
 
+RUST = {"engines.env": [{"name": "VLLM_USE_RUST_FRONTEND", "value": "1"}]}
+MONITORED = {"monitoring.podMonitors": True, "networkPolicy.enabled": True}
+
+
+@pytest.mark.parametrize(
+    ("values", "port", "options"),
+    [
+        ({}, 28000, []),
+        ({"engines.port": 50000}, 30000, []),
+        ({"engines.settings": {"metrics_address": "0.0.0.0:9400"}}, 9400, ["--metrics-port=9400"]),
+    ],
+)
+def test_prometheus_reaches_the_metrics_port_of_the_rust_front_end(values, port, options):
+    manifests = render(RUST | MONITORED | values)
+    validate(manifests)
+    engine = container(manifests, "engines")
+    assert engine["ports"][1] == {"name": "metrics", "containerPort": port}
+    assert manifests["PodMonitor/kv-engines"]["spec"]["podMetricsEndpoints"][1]["port"] == "metrics"
+    assert manifests["NetworkPolicy/kv-engines"]["spec"]["ingress"][-1]["ports"] == [{"port": port}]
+    # An earlier image refuses both the option and the setting.
+    assert engine["livenessProbe"]["exec"]["command"][4:] == options
+    assert ("METRICS_ADDRESS" in str(engine["env"])) == bool(options)
+
+
+@pytest.mark.parametrize("values", [{}, RUST | {"settings": {"metrics_address": False}}])
+def test_no_metrics_port_is_scraped_where_none_is_open(values):
+    assert len(render(MONITORED | values)["PodMonitor/kv-engines"]["spec"]["podMetricsEndpoints"]) == 1
+
+
 def test_rdma_is_for_engines_and_owners(everything):
     for role, gpus in (("engines", {"nvidia.com/gpu": 2}), ("owners", {})):
         assert settings(everything, role).protocol == "rdma"

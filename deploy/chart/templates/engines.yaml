@@ -15,6 +15,12 @@
 {{- end }}
 {{- $model := required "engines.model is empty; name a model, or set engines.replicas to 0" $own.model }}
 {{- $port := int $own.port }}
+{{- $metricsPort := include "kvledger.metricsPort" . }}
+{{- $probe := list "kvledger" "probe" "engine" (printf "--port=%d" $port) }}
+{{- /* Only a chosen port is named, because an earlier image lacks this option. */}}
+{{- if and $metricsPort (ne $metricsPort (include "kvledger.portBeside" $port)) }}
+  {{- $probe = append $probe (print "--metrics-port=" $metricsPort) }}
+{{- end }}
 {{- $args := list "kvledger" "serve" $model (printf "--port=%d" $port) (printf "--shutdown-timeout=%d" (int $own.drainSeconds)) }}
 {{- $part = dict "top" . "role" "engines" "args" (concat $args $ownArgs) "stopSeconds" (add $drainSeconds 30) }}
 {{- $_ := set $part "settings" (dict "mode" "standalone-store" "start_without_store" true) }}
@@ -35,6 +41,9 @@ spec:
   {{- include "kvledger.pod" $part | nindent 2 }}
           ports:
             - {name: http, containerPort: {{ $port }}}
+            {{- with $metricsPort }}
+            - {name: metrics, containerPort: {{ . }}}
+            {{- end }}
           {{- /* No probe asks the store, because an engine answers without its store. */}}
           startupProbe:
             httpGet: {path: /health, port: http}
@@ -45,7 +54,7 @@ spec:
             httpGet: {path: /health, port: http}
             timeoutSeconds: 5
           livenessProbe:
-            exec: {command: [kvledger, probe, engine, --port={{ $port }}]}
+            exec: {command: {{ toJson $probe }}}
             timeoutSeconds: 15
             periodSeconds: 30
             failureThreshold: 4

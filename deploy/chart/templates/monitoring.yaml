@@ -13,6 +13,14 @@ spec:
   podMetricsEndpoints:
     {{- /* Keeps kvledger's label `namespace`, which would otherwise become `exported_namespace`. */}}
     - {port: http, path: /metrics, honorLabels: true}
+    {{- if and (eq . "engines") (include "kvledger.metricsPort" $) }}
+    - port: metrics
+      path: /metrics
+      honorLabels: true
+      {{- /* The dashboard selects vLLM's and kvledger's series by one `instance`. */}}
+      relabelings:
+        - {sourceLabels: [__address__], regex: '(.*):\d+', targetLabel: instance, replacement: '${1}:{{ int $.Values.engines.port }}'}
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- if $own.alerts }}

@@ -42,6 +42,10 @@ spec:
       ports: [{port: 9003}]
     {{- else if eq $role "engines" }}
     - ports: [{port: {{ int $.Values.engines.port }}}]
+    {{- with include "kvledger.metricsPort" $ }}
+    - from: {{ toJson $admins }}
+      ports: [{port: {{ . }}}]
+    {{- end }}
     {{- end }}
 {{- end }}
 {{- end }}

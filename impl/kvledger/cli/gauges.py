@@ -1,5 +1,6 @@
 """`kvledger watch`: the metrics of a running server as a table that renews itself."""
 
+import contextlib
 import time
 import urllib.parse
 import urllib.request
@@ -11,7 +12,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from rich.table import Table
 
 from kvledger.errors import KvledgerError
+from kvledger.mooncake.master_http import join_address
 from kvledger.observe import metrics
+from kvledger.observe.export.address import port_beside
 from kvledger.observe.metrics import Metric
 from kvledger.settings.place import is_loopback
 
@@ -24,7 +27,8 @@ Samples = dict[str, dict[str, float]]
 
 WAITING = (
     "The server has no metric of kvledger yet. The figures come with its first request. If they do not, the server runs "
-    "without kvledger, or with --disable-log-stats."
+    "without kvledger, or with --disable-log-stats. With vLLM's Rust front end, name the address of the metrics that the "
+    "server's log shows."
 )
 MIB, GIB = 1 << 20, 1 << 30
 
@@ -155,15 +159,28 @@ def models(url: str) -> set[tuple[str, str]]:
 
 def _families(url: str) -> list[MetricFamily]:
     page = _page(url)
+    if "vllm:" in page and metrics.PREFIX not in page:  # the Rust front end, or a server without kvledger
+        with contextlib.suppress(KvledgerError):
+            page = _page(_metrics_port_of(url))
     try:
         return list(text_string_to_metric_families(page))
     except ValueError as error:
         raise KvledgerError(f"{url} answers, but not with Prometheus metrics; name vLLM's address") from error
 
 
+def _with_scheme(server: str) -> str:
+    return server if "://" in server else f"http://{server}"
+
+
+def _metrics_port_of(server: str) -> str:
+    url = urllib.parse.urlsplit(_with_scheme(server))
+    api_port = url.port or (443 if url.scheme == "https" else 80)
+    return join_address(url.hostname or "", port_beside(api_port))
+
+
 def _page(server: str) -> str:
     """The server's metrics as text. A proxy reaches another loopback than ours, so this host is asked directly."""
-    url = ("" if "://" in server else "http://") + server.rstrip("/") + "/metrics"
+    url = _with_scheme(server).rstrip("/") + "/metrics"
     proxy = None
     try:
         proxy = _proxy_for(urllib.parse.urlsplit(url))

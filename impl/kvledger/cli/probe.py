@@ -14,8 +14,11 @@ from typing import Annotated
 import typer
 
 from kvledger.cli.common import fail, told
+from kvledger.errors import StoreError
 from kvledger.mooncake.host.addresses import check_master
-from kvledger.observe.metrics import LANE_UP
+from kvledger.mooncake.master_http import read_page
+from kvledger.observe.export.address import port_beside
+from kvledger.observe.metrics import LANE_UP, PREFIX
 from kvledger.times import STATUS_STALE_S
 
 HOST = "127.0.0.1"
@@ -56,13 +59,23 @@ def owner(
 
 
 @probe.command()
-def engine(port: Annotated[int, typer.Option(min=1, max=65535, help="The port of vLLM's server.")] = 8000) -> None:
+def engine(
+    port: Annotated[int, typer.Option(min=1, max=65535, help="The port of vLLM's server.")] = 8000,
+    metrics_port: Annotated[
+        int | None, typer.Option(min=1, max=65535, help="The port of metrics_address, if you have set that.")
+    ] = None,
+) -> None:
     """Check an engine. vLLM must be healthy, and no thread of kvledger may have died. The store's state does not count."""
     status, _ = _get(port, "/health")
     if status != http.client.OK:
         fail(f"/health at port {port} answers {status}; restart the engine")
+    _, page = _get(port, "/metrics")
+    if PREFIX not in page:  # the Rust front end
+        with contextlib.suppress(StoreError):
+            address = f"{HOST}:{metrics_port or port_beside(port)}"
+            page = read_page(address, "metrics", timeout_s=TIMEOUT_S).decode(errors="replace")
     # An engine has no such series before its first request, or with --disable-log-stats.
-    for line in _get(port, "/metrics")[1].splitlines():
+    for line in page.splitlines():
         series, _, value = line.rpartition(" ")
         if series.startswith(LANE_UP.full_name + "{") and float(value) == 0:
             fail(f"a thread of kvledger has died: {series}; restart the engine")

@@ -52,16 +52,18 @@ class Media:
 
     def note(self, request: "Request") -> None:
         """Remember the names that the request's caller chose. Call this before vLLM computes anything of the request."""
+        mark = (request.trace_headers or {}).get(HEADER, "")
+        remedy = "send the item without a uuid" if mark else "use vLLM's Python front end (VLLM_USE_RUST_FRONTEND=0)"
         for index, item in enumerate(request.mm_features):
-            hashed = (request.trace_headers or {}).get(HEADER, "")[index : index + 1] == "1"
+            hashed = mark[index : index + 1] == "1"
             name = item.mm_hash or item.identifier
             if not hashed and name not in self._chosen:
                 self._chosen.add(name)
                 self._chosen.add(item.identifier)
                 self._faults.record(
                     "media not named by content",
-                    f"requests with the {item.modality!r:.20} item {name!r:.80} are neither stored nor loaded; send the item "
-                    "without a uuid, or set trust_media_names if a name never stands for two items",
+                    f"requests with the {item.modality!r:.20} item {name!r:.80} are neither stored nor loaded; {remedy}, "
+                    "or set trust_media_names if a name never stands for two items",
                 )
 
     def named_by_content(self, request: "Request") -> bool:

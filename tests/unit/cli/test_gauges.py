@@ -82,7 +82,9 @@ def test_a_failure_through_a_proxy_names_the_proxy_but_not_its_password(site_pro
 
 
 @pytest.mark.parametrize(("updates", "shown"), [(1, "no metric of kvledger yet"), (2, "75.0%")])
-def test_watch_waits_for_the_first_request_of_a_new_server(monkeypatch, port, updates, shown):
+def test_watch_waits_for_the_first_request_of_a_new_server(monkeypatch, port, site_proxy, updates, shown):
+    closed_port = int(site_proxy.rpartition(":")[2])
+    monkeypatch.setattr(gauges, "port_beside", lambda _: closed_port)  # the real port may be another program's
     new = "vllm:num_requests_running 0\n"
     pages = iter([new, new, PAGE])
     monkeypatch.setattr(Metrics, "page", lambda _self: next(pages))

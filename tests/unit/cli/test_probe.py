@@ -1,5 +1,6 @@
 """What `kvledger probe` makes of states that a real process reaches only through a bug. test_fleet.py has real processes."""
 
+import contextlib
 import threading
 import time
 from wsgiref.simple_server import make_server
@@ -41,6 +42,14 @@ def test_an_engine_needs_vllm_and_the_threads_of_every_rank(health, lanes, code)
     for rank, up in enumerate(lanes):
         gauge.labels("my model", rank, "send").set(up)
 
+    with serving(health, registry) as port:
+        assert exit_code("engine", "--port", port) == code
+        with serving(health, CollectorRegistry()) as of_rust_front_end:
+            assert exit_code("engine", "--port", of_rust_front_end, "--metrics-port", port) == code
+
+
+@contextlib.contextmanager
+def serving(health, registry):
     def answer(request, start):
         start(health if request["PATH_INFO"] == "/health" else "200 OK", [])
         return [generate_latest(registry)]
@@ -48,7 +57,7 @@ def test_an_engine_needs_vllm_and_the_threads_of_every_rank(health, lanes, code)
     with make_server("127.0.0.1", 0, answer) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
-            assert exit_code("engine", "--port", server.server_port) == code
+            yield server.server_port
         finally:
             server.shutdown()
 

@@ -10,6 +10,7 @@ import os
 import socket
 import socketserver
 import struct
+import sys
 import threading
 from functools import partial
 from http import HTTPStatus
@@ -46,8 +47,8 @@ class _Server(socketserver.ThreadingTCPServer):
         self.address_family = family
         super().__init__(address, handler)
 
-    def handle_error(self, request: Any, client_address: Any) -> None:
-        logger.debug("kvledger: a connection to the metrics port has failed", exc_info=True)
+    def handle_error(self, *_: Any) -> None:
+        logger.debug("kvledger: a connection to the metrics port has failed: %r", sys.exception())
 
 
 class _Scrape(BaseHTTPRequestHandler):
