@@ -56,6 +56,11 @@ def plain_tests(*choice: str) -> Stage:
     return Stage("unit, integration and conformance tests", command)
 
 
+def generated(release: str) -> Stage:
+    command = ("./dev", "generate", "--vllm", release, "--minutes", "5", "--seed", str(selection.seed()))
+    return Stage("the generated test", command)
+
+
 def quick() -> list[Stage]:
     return [
         LINT,
@@ -86,6 +91,7 @@ def everything(choice: str) -> list[Stage]:
         plain_tests(choice),
         long_stage("the CUDA code", ("scripts/cuda.sh",), "on_cuda"),
         Stage(f"vLLM {newest}", pytest("--vllm", newest, *IN_ORDER, choice, "-m", on_newest, processes=2)),
+        *([] if choice == "--due" else [generated(newest)]),
         *(
             long_stage(f"vLLM {release}", pytest("--vllm", release, "-m", on_older, processes=0), "on_vllm")
             for release in older

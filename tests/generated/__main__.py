@@ -8,6 +8,7 @@ import itertools
 import json
 import random
 import shlex
+import shutil
 import sys
 import tempfile
 import textwrap
@@ -35,6 +36,7 @@ def parse(argv: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--replay", type=json.loads, metavar="JSON")
     parser.add_argument("--twin")
     parser.add_argument("--json", type=Path, metavar="FILE")
+    parser.add_argument("--log", type=Path, metavar="FILE")
     parser.add_argument("--sum", type=Path, nargs="+", metavar="FILE")
     options = parser.parse_args(argv)
     if options.shrink is None:
@@ -97,7 +99,7 @@ def run(trials: Trials, options: argparse.Namespace) -> dict[str, Any]:
         try:
             report = ask(trials, setup, shrink_s=options.shrink, twin=options.twin, **arguments)
         except TrialError as error:
-            finding = {"rule": "no start", "details": str(error), "story": [], "blocks": None, "shrink_s": 0}
+            finding = {"rule": "no start", "details": str(error)[-1500:], "story": [], "blocks": None, "shrink_s": 0}
             report = {"refusal": None, "counts": {}, "finding": finding}
         if report["refusal"]:
             counts["total: set-ups that vLLM refuses"] += 1
@@ -140,6 +142,8 @@ def main(argv: list[str] | None = None) -> int:
     else:
         with tempfile.TemporaryDirectory() as folder, running_trials(Path(folder)) as trials:
             result = run(trials, options)
+            if options.log:
+                shutil.copy(Path(folder, "trials.log"), options.log)
     if options.json:
         options.json.write_text(json.dumps(result, indent=1, sort_keys=True))
     if not options.replay:

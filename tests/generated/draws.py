@@ -1,6 +1,7 @@
 """Hypothesis's strategies. The weights favour hybrid models, and lengths near the ends of blocks."""
 
 import dataclasses
+import functools
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,6 +15,8 @@ MOST_RANKS = 8
 """However many ranks are drawn, each has the heads that it has among so many ranks."""
 MOST_TURNS = 8
 LONG_ANSWER = 1000
+PERCENT = st.sampled_from(range(100))
+FRACTIONS = st.builds(lambda high, low: (100 * high + low) / 10_000, PERCENT, PERCENT)
 SETTINGS = {
     "disk_dir": (0.25, ["disk"]),
     "secret_file": (0.15, ["secret"]),
@@ -70,15 +73,14 @@ def weighted(weights: dict[Any, int]) -> st.SearchStrategy:
     return st.sampled_from([value for value, weight in weights.items() for _ in range(weight)])
 
 
+@functools.cache
 def chance(share: float) -> st.SearchStrategy[bool]:
-    return st.sampled_from(range(100)).map(lambda number: number >= 100 * (1 - share))
+    return PERCENT.map(lambda number: number >= 100 * (1 - share))
 
 
 def between(least: int, most: int) -> st.SearchStrategy[int]:
     """`st.integers` prefers small numbers, and constants of the source code. An edit would then change a seed's stories."""
-    digits = st.sampled_from(range(100))
-    fractions = st.builds(lambda high, low: (100 * high + low) / 10_000, digits, digits)
-    return fractions.map(lambda fraction: least + int(fraction * (most - least + 1)))
+    return FRACTIONS.map(lambda fraction: least + int(fraction * (most - least + 1)))
 
 
 @st.composite
@@ -107,7 +109,7 @@ def deployments(draw: st.DrawFn, model: str | None) -> Deployment:
     recipes = [recipe for recipe in RECIPES if recipe.model == model and not recipe.state_type]
     recipe = draw(st.sampled_from(recipes or [Deployment(model, 1)]))
 
-    ranks = draw(weighted({1: 4, 2: 10, 4: 3, MOST_RANKS: 1}))
+    ranks = draw(weighted({1: 8, 2: 16, 4: 3, MOST_RANKS: 1}))
     # vLLM divides a block's tokens only among ranks that have the same heads.
     heads = 1 if "kv_lora_rank" in config else max(1, config["num_key_value_heads"] * ranks // MOST_RANKS)
     splits = [count for count in (2, 4, 8) if count * heads <= ranks]
@@ -124,6 +126,8 @@ def deployments(draw: st.DrawFn, model: str | None) -> Deployment:
     if own_draft and draw(chance(0.6)):
         counts = [recipe.draft_tokens] if own_draft == "dspark" else [1, 2, 3]
         changes |= {"draft": own_draft, "draft_tokens": draw(st.sampled_from(counts))}
+    elif draw(chance(0.1)):
+        changes |= {"draft": "ngram", "draft_tokens": 3, "draft_model": None}
     else:
         changes |= {"draft": None, "draft_tokens": 0, "draft_model": None}
     return dataclasses.replace(recipe, **changes)
@@ -133,6 +137,7 @@ def flags(deployment: Deployment) -> st.SearchStrategy[dict[str, Any]]:
     choices = {
         "max_num_batched_tokens": (0.6, [256, 1000, 2048, 4096, 16384]),
         "async_scheduling": (0.35, [False]),
+        "long_prefill_token_threshold": (0.1, [200, 1024]),
         "max_num_seqs": (0.1, [1, 2]),
         "scheduling_policy": (0.1, ["priority"]),
     }
@@ -144,6 +149,7 @@ def flags(deployment: Deployment) -> st.SearchStrategy[dict[str, Any]]:
         case "recurrent state":
             choices["prefix_match_unit"] = (0.6, [16, 128] if deployment.model.startswith("Kimi") else [16])
             choices["prefix_cache_retention_interval"] = (0.2, [None])
+            choices["enable_mamba_shared_prefix_checkpoint"] = (0.15, [True])
         case "sliding windows":
             choices["prefix_match_unit"] = (0.1, [4])
             choices["prefix_cache_retention_interval"] = (0.3, [None, 256, 512])
@@ -199,7 +205,7 @@ def lengths(draw: st.DrawFn, sizes: Sizes, earlier: Story) -> dict[str, Any]:
         keeps = min(keeps, sizes.longest_prompt - 1)
     most = keeps + sizes.longest_prompt // (draw(st.sampled_from([4, 4, 30])) if keeps else 2)
     prompt = keeps if is_retry else draw(positions(sizes, keeps + 1, min(most, sizes.longest_prompt)))
-    longest_answer = draw(weighted({1: 20, 8: 15, 40: 55, 300: 9, LONG_ANSWER: 1}))
+    longest_answer = draw(weighted({1: 20, 8: 24, 30: 50, 150: 5, LONG_ANSWER: 1}))
     answer = draw(positions(sizes, prompt + 1, prompt + longest_answer)) - prompt
     return {"parent": parent, "keeps": keeps, "adds": prompt - keeps, "answer": answer}
 
@@ -226,7 +232,7 @@ def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[st
         "store": (0.05, [False]),
         "max_store_tokens": (0.08, [position]),
         "shared_prefix_tokens": (0.1, [position]),
-        "keep": (0.08, [True, 1]),
+        "keep": (0.08, [True, 1] if setup.looks_up(turn.engine) else [True]),  # a duration needs lookups
     }
     return changes | {"options": draw(some_of(options))}
 

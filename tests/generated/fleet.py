@@ -8,6 +8,8 @@ from pathlib import Path
 
 from vllm.config import KVTransferConfig
 
+from kvledger.assembly import Parts
+from kvledger.connector import MooncakeLedgerConnector
 from tests.generated.audit import Audit
 from tests.generated.client import Client
 from tests.generated.pool import Pool
@@ -50,7 +52,10 @@ def connector_config(setup: Setup, folder: Path, engine: int | None) -> KVTransf
 
 
 class Fleet:
+    """It needs a process of its own."""
+
     def __init__(self, model: Model, setup: Setup, folder: Path) -> None:
+        MooncakeLedgerConnector.parts = Parts(self_tests=False)
         self.is_muted = False
         self._model, self._setup = model, setup
         self._engines = [self._start(connector_config(setup, folder, number)) for number in range(2)]
@@ -71,6 +76,10 @@ class Fleet:
             for rank in engine.ranks:
                 child_of(rank.connector, Sibling).cache = rank.cache
         return engine
+
+    @property
+    def begun_turns(self) -> int:
+        return len(self._clients)
 
     def play(self, story: Story, seed: int) -> Counter[str]:
         """Returns how often each event happened. Raises Finding. Each call needs another seed."""
@@ -114,9 +123,8 @@ class Fleet:
         self._clients.append(Client(turn, text, engine, self._pools[turn.engine], request_id))
 
     def _empty(self, what: str) -> None:
-        for engine, pool in zip(self._engines, self._pools, strict=True):
-            engine.forget()
-            pool.released.clear()
+        for pool in self._pools:
+            pool.overwrite_free_blocks()
         if what == "memory":
             self._objects.remove("kvl")
 

@@ -28,12 +28,16 @@ class Pool:
         self._pool.evict_blocks(set(block_ids))
 
     def overwrite_free_blocks(self) -> None:
-        free = [number for number, block in self.released.items() if block.ref_cnt == 0]
+        """vLLM will hand these blocks out first, so the cache needs little memory."""
+        free = {number: block for number, block in self.released.items() if block.ref_cnt == 0}
         self.released.clear()
-        if free:
-            self.evict(free)
-            for rank in self._engine.ranks:
-                rank.cache.spoil(free)
+        if not free:
+            return
+        self._pool.touch(list(free.values()))
+        self.evict(list(free))
+        for rank in self._engine.ranks:
+            rank.cache.spoil(list(free))
+        self._free(free.values())
 
     def _note_and_free(self, blocks, *arguments, **options):
         blocks = list(blocks)

@@ -5,6 +5,7 @@ That engine also checks the marks of its own hits, which is the control for the 
 
 import dataclasses
 import math
+import os
 
 from vllm import SamplingParams
 from vllm.v1.core.kv_cache_utils import KVCacheBlock, get_group_id
@@ -26,12 +27,14 @@ class Reference:
         groups = model.scheduler_cache.kv_cache_groups
         self._sparse_groups = model.state_groups | {at for at in model.block_tokens if groups[at].sliding_window_reach}
         self._kept: set[bytes] = set()
+        self._texts: list[list[int]] = []
         self._answers: list[tuple[list[int], int]] = []
 
     def forget(self) -> None:
-        self._engine.forget()
+        self._pool.overwrite_free_blocks()
         self._pool.cached.clear()
         self._kept.clear()
+        self._texts.clear()
         self._answers.clear()
 
     def least_hit(self, client: Client) -> int:
@@ -43,6 +46,7 @@ class Reference:
             return 0
         scheduler = self._engine.scheduler
         most = len(prompt) - (2 if scheduler.prefill_chunk_alignment > 1 else 1)
+        most = min(most, self._named_tokens(prompt))
         probe = Request("probe", prompt, SamplingParams(), None, block_hasher=self._engine.hasher)
         _, own_hit, _ = scheduler.kv_cache_manager.get_computed_blocks(probe, max(0, most))
         hit = max([own_hit, *(end for text, end in self._answers if prompt[: len(text)] == text and end <= most)])
@@ -50,11 +54,20 @@ class Reference:
             return 0
         return hit - max(0, self._setup.settings.get("min_load_tokens", 0) - 1)
 
+    def _named_tokens(self, prompt: list[int]) -> int:
+        """With DSpark, kvledger's names cover the token behind a block, although vLLM's hashes do not."""
+        config = self._model.config
+        if config.num_prefill_lookahead_tokens == config.num_hash_lookahead_tokens:
+            return len(prompt)
+        shared = max((len(os.path.commonprefix([prompt, text])) for text in self._texts), default=0)
+        return shared - config.num_prefill_lookahead_tokens
+
     def learn(self, client: Client, *, was_alone: bool) -> None:
         """Serves a request that the fleet has served, and keeps the blocks that the store must have now."""
         if client.aborted_in:  # how far it came depends on timing
             return
         twin = self._serve(client)
+        self._texts.append(twin.text.prompt + twin.text.reply)
         first, last = self._saved_tokens(client.turn)
         # Where vLLM records a state depends on the request's hit, and on how steps divide its prompt.
         took_same_steps = (
@@ -80,7 +93,6 @@ class Reference:
                 self._kept.add(block.block_hash)
             else:
                 self._pool.evict([number])
-        self._pool.released.clear()
         if self._saves_answers and (first, last) == (0, math.inf):
             self._note_answer(client)
 

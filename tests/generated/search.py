@@ -21,11 +21,14 @@ from tests.published.engine import REQUEST_LIMIT_S, Engine
 from tests.published.model import Model, build_model
 from tests.support.secret_files import FIRST, write_secrets
 
-STORIES_PER_SETUP = 20
+STORIES_PER_SETUP = 10
 STORY_LIMIT_S = 2 * REQUEST_LIMIT_S
 CACHE_BYTES = 2 << 30
 """No story fills a rank's cache of this size."""
 LONGEST_PROMPT = 30_000
+
+# Hypothesis's first example searches all imported modules, which takes a second. The server's forks inherit the result.
+draws.example(draws.setups(), "first")
 
 
 class Player:
@@ -72,6 +75,7 @@ class Player:
                 seen = fleet.play(story, seed)
                 pipe.send((seen, not fleet.is_muted))
             except Finding as finding:
+                finding.turns = fleet.begun_turns
                 pipe.send((finding, finding.rule == "short hit" and not fleet.is_muted))
             except Exception as error:  # noqa: BLE001 - it would have ended a real engine
                 pipe.send((Finding(type(error).__name__, traceback.format_exc(limit=-6)), False))
@@ -167,5 +171,5 @@ def _shrunk(player: Player, story: Story, finding: Finding, limit_s: float) -> d
         finding = found
         return True
 
-    short = as_json(shrink(story, fails, limit_s))
+    short = as_json(shrink(story[: finding.turns], fails, limit_s))
     return {"rule": finding.rule, "details": finding.details, "story": short, "shrink_s": time.monotonic() - began}

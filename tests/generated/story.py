@@ -87,12 +87,14 @@ class Text(NamedTuple):
     reply: list[int]
 
 
-class Finding(Exception):  # noqa: N818 - a result of the test, and not always an error of the code
+class Finding(Exception):
     """A story broke a rule. Stories that break the same `rule` count as the same failure while shrinking."""
 
     def __init__(self, rule: str, details: str) -> None:
         super().__init__(rule, details)
         self.rule, self.details = rule, details
+        self.turns: int | None = None
+        """So many turns had begun."""
 
 
 def defaults(kind: type) -> dict[str, Any]:

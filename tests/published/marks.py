@@ -6,7 +6,7 @@ token has its own mark. The mark of a recurrent state fills its block.
 
 import mmap
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy
@@ -23,6 +23,7 @@ NOISE = numpy.frombuffer(numpy.random.default_rng(0).bytes(NOISE_BYTES), dtype=n
 SPOILED = 0x40
 """No mark has this byte."""
 SPOILED_BYTES = 64
+FEW_TOKENS = 8
 ODD_FACTOR = numpy.uint64(0x9E3779B97F4A7C15)
 NULL_BLOCK = 0
 """In a block table: a window has moved on, or no state is kept here."""
@@ -63,7 +64,7 @@ class Layer:
         self._block_tokens = block_tokens
         self._salt = zlib.crc32(f"{name} {share}".encode())
 
-    def spoil(self, blocks: Sequence[int] | int) -> None:
+    def spoil(self, blocks: numpy.ndarray | int) -> None:
         self._pages[blocks, 0, 0, 0, :SPOILED_BYTES] = SPOILED
 
 
@@ -110,8 +111,8 @@ class AttentionLayer(Layer):
         self._row_of_token[(among_all_ranks + 1) * row_tokens - 1] = rows
 
     def write(self, span: Span) -> None:
-        tokens, places = self._rows(span)
-        self._pages[places] = SPOILED if span.digests is None else self._marks_of(span, tokens)
+        for tokens, places in self._single_rows(span) if span.stop - span.start <= FEW_TOKENS else [self._rows(span)]:
+            self._pages[places] = SPOILED if span.digests is None else self._marks_of(span, tokens)
 
     def first_wrong_token(self, span: Span) -> int | None:
         tokens, places = self._rows(span)
@@ -127,7 +128,16 @@ class AttentionLayer(Layer):
         kernel_blocks, kernel_rows = numpy.divmod(rows[here], self._kernel_rows)
         return tokens[here], (blocks[here], kernel_blocks, slice(None), kernel_rows)
 
-    def _marks_of(self, span: Span, tokens: numpy.ndarray) -> numpy.ndarray:
+    def _single_rows(self, span: Span) -> Iterator[tuple[int, tuple]]:
+        """Like `_rows`, but token by token. For a decode step that is several times faster."""
+        for token in range(span.start, span.stop):
+            position, offset = divmod(token, self._block_tokens)
+            block, row = span.table.item(position), self._row_of_token.item(offset)
+            if block != NULL_BLOCK and row >= 0:
+                kernel_block, kernel_row = divmod(row, self._kernel_rows)
+                yield token, (block, kernel_block, slice(None), kernel_row)
+
+    def _marks_of(self, span: Span, tokens: numpy.ndarray | int) -> numpy.ndarray:
         starts = (span.digests[tokens + self._next_tokens] + self._salt) % len(self._marks)
         return self._marks[starts].reshape(self._row_shape)
 
@@ -160,9 +170,10 @@ class MarkedCache:
 
     def spoil(self, blocks: Sequence[int]) -> None:
         """Overwrites the beginning of these blocks. That is enough for each check, and much faster than whole blocks."""
+        numbers = numpy.array(blocks)
         for layers in self._groups.values():
             for layer in layers:
-                layer.spoil(blocks)
+                layer.spoil(numbers)
 
     def erase(self) -> None:
         """Sets all bytes to 0, so that no mark of an earlier request can pass for a loaded one."""

@@ -7,6 +7,7 @@ import json
 import os
 import sys
 import traceback
+from collections.abc import Callable
 from typing import Any
 
 from harness.progress import Progress
@@ -39,6 +40,8 @@ def main() -> None:
         question = json.loads(line)
         deployment = Deployment(**question.pop("deployment"))
         _import_model(deployment)
+        with contextlib.suppress(Exception):  # the forks share this import, and each trial shows its own errors
+            _function(question["function"])
         child = os.fork()
         if child == 0:
             try:
@@ -58,6 +61,11 @@ def _import_model(deployment: Deployment) -> None:
         ModelRegistry._try_load_model_cls(config_of(deployment.model)["architectures"][0])
 
 
+def _function(path: str) -> Callable[..., dict[str, Any]]:
+    module, _, name = path.rpartition(":")
+    return getattr(importlib.import_module(module or "tests.published.trial"), name)
+
+
 def _report(
     deployment: Deployment,
     function: str,
@@ -65,14 +73,13 @@ def _report(
     fault: dict[str, Any] | None,
     settings: dict[str, str],
 ) -> dict[str, Any]:
-    module, _, name = function.rpartition(":")
     os.environ.update({f"KVLEDGER_{name.upper()}": value for name, value in settings.items()})
     with contextlib.ExitStack() as stack:
         if fault is not None:
             from tests.twins.shares_as_copies import put_back
 
             stack.enter_context(put_back(**fault))
-        return getattr(importlib.import_module(module or "tests.published.trial"), name)(deployment, **arguments)
+        return _function(function)(deployment, **arguments)
 
 
 if __name__ == "__main__":

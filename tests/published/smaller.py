@@ -22,7 +22,7 @@ def with_few_layers(config: dict[str, Any], stages: int = 1) -> dict[str, Any]:
 def with_fewer_heads(config: dict[str, Any], divisor: int) -> dict[str, Any]:
     """The content of a config.json. One rank of this model has the heads of one among `divisor` ranks of the whole model."""
     narrow = dict(config)
-    if "num_attention_heads" in config and "kv_lora_rank" not in config:
+    if "num_attention_heads" in config:
         narrow.setdefault("head_dim", config["hidden_size"] // config["num_attention_heads"])
     for key, value in config.items():
         if isinstance(value, dict):
