@@ -341,7 +341,7 @@ AdmitLoad(r, n) ==
 
 (* ACTION  SiblingLoads(r, n, good)       WHO core, then kvledger's scheduler side
    CODE    under MultiConnector: get_num_new_matched_tokens and update_state_after_alloc(.., 0) as in AdmitCompute, while a
-           connector beside kvledger loads; build_connector_meta -> other_connectors.load_in_step, ledger.sibling_loads
+           connector beside kvledger loads; build_connector_meta -> has_sync_kv_loads, ledger.sibling_loads
    Another connector loads n blocks of r, and r computes its next block behind them in the same step.  All of them are in the
    prefix cache at once; whether they arrived (good) is said with the step's output.
    SIMPLIFIED a load fails as a whole; core goes on with what it did not bring, as it may after an abort (finding K2).  *)

@@ -96,7 +96,7 @@ HasPendingPushWork == Live # {}
    a whole: whatever the layers of any group will look at must be there, and nothing else need be.                         *)
 LocalHit(p) == MaxOr({n \in 1..(Len(p) - 1) : \A i \in 1..n : Seen(p, i, n) => \E b \in Blocks : cached[b] = p[i]}, 0)
 InStore(h) == \A k \in Ranks : There(k, KeyOf(h, epoch)) # {}
-LoadsAllowed == DeferFree \/ Depth = 1           \* W-03: a producer under async scheduling must not load
+LoadsAllowed == DeferFree \/ Depth = 1           \* W-03: otherwise a load needs its fence, which models/MCProducer.tla adds
 MayLoad(r) == ~nohit[r] /\ LoadsAllowed
 StoreHit(p, l) ==
   MaxOr({n \in 1..(Len(p) - 1 - l) : \A i \in (l + 1)..(l + n) : Seen(p, i, l + n) => InStore(p[i])}, 0)
