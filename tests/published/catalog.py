@@ -28,6 +28,7 @@ class Deployment:
     draft_tokens: int = 0
     draft_model: str | None = None
     """One of the catalog's `drafts`. Without it, the draft is a part of the model."""
+    draft_backend: str | None = None
     state_type: str | None = None
     """The type of Mamba2's state. vLLM takes 8 bits only without a KV connector, so the tests set it behind that check."""
     backend: str | None = None
@@ -38,7 +39,7 @@ class Deployment:
     @property
     def has_flashinfer(self) -> bool:
         """Only these engines find FlashInfer installed. It would change the choices of vLLM for the others."""
-        return self.backend == "FLASHINFER" or self.kv_type == "nvfp4"
+        return (self.backend or "").startswith(("FLASHINFER", "TOKENSPEED")) or self.kv_type == "nvfp4"
 
     @property
     def name(self) -> str:
@@ -60,6 +61,8 @@ class Deployment:
             arguments["block_size"] = self.block_size
         if self.draft:
             draft = {"method": self.draft, "num_speculative_tokens": self.draft_tokens}
+            if self.draft_backend:
+                draft["attention_backend"] = self.draft_backend
             if self.draft_model:
                 draft["model"] = _write_model(folder / "draft", CATALOG["drafts"][self.draft_model])
             arguments["speculative_config"] = draft
@@ -70,13 +73,14 @@ def config_of(model: str) -> dict[str, Any]:
     """The content of the model's config.json."""
     entry = MODELS[model]
     base = config_of(entry["like"]) if "like" in entry else {}
-    return _merged(base, entry["config"])
+    return merge(base, entry["config"])
 
 
-def _merged(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
+def merge(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
+    """Changes nested tables key by key."""
     merged = dict(base)
     for key, value in changes.items():
-        merged[key] = _merged(base.get(key, {}), value) if isinstance(value, dict) else value
+        merged[key] = merge(base.get(key, {}), value) if isinstance(value, dict) else value
     return merged
 
 

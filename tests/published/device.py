@@ -20,12 +20,14 @@ KERNEL_PACKAGES = [
     "deep_gemm",
     "quack",
     "tilelang",
+    "tokenspeed_mla",
     "torchvision",
     "vllm._C_stable_libtorch",
     "vllm._flashkda_C",
     "vllm._flashmla_C",
     "vllm._flashmla_extension_C",
     "vllm._moe_C_stable_libtorch",
+    "vllm.models.kimi_k3.nvidia.ops.latent_moe_tail",
     "vllm.third_party.deep_gemm",
     "vllm.third_party.flashmla",
     "vllm.vllm_flash_attn._vllm_fa2_C",
@@ -136,7 +138,7 @@ def _platform():
         dist_backend = "gloo"
         device_type = "meta"
         current_device = staticmethod(_returning("meta"))
-        device_count = staticmethod(_returning(8))
+        device_count = staticmethod(_returning(16))
         get_device_capability = staticmethod(_capability)
         get_device_name = staticmethod(lambda *_, **__: PROPERTIES.name)
         get_device_total_memory = staticmethod(_returning(MEMORY_BYTES))

@@ -13,12 +13,11 @@ from tests.published.catalog import CATALOG, DEPLOYMENTS, MODELS, RECIPES, Deplo
 from tests.published.client import running_trials
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "models.md"
-BEGIN, END = "<!-- models: begin -->\n", "<!-- models: end -->"
 HEAD = [
     ["model", "served with", "supported", "how it was tested", "stored for a token", "and for a prompt's end"],
     ["---", "---", "---", "---", "---:", "---:"],
 ]
-DRAFTS = {"mtp": "MTP", "dspark": "DSpark"}
+DRAFTS = {"mtp": "MTP", "dspark": "DSpark", "eagle3": "EAGLE-3"}
 Report = dict[str, Any]
 
 
@@ -28,10 +27,16 @@ def renewed_page(report_of: Callable[[str], Report]) -> str:
     for family, layers in CATALOG["only_tiny"].items():
         rows.append([family, "", "yes", f"tiny real engine ({layers})", "", ""])
     rows.sort(key=lambda row: row[0].lower().removesuffix("\\*"))
-    table = "".join(f"| {' | '.join(row)} |\n" for row in HEAD + rows)
-    before, rest = PAGE.read_text(encoding="utf-8").split(BEGIN)
-    _, after = rest.split(END)
-    return before + BEGIN + table + END + after
+    return with_table(PAGE, HEAD + rows)
+
+
+def with_table(page: Path, rows: list[list[str]]) -> str:
+    """The page's text with these rows between its two marks."""
+    begin, end = f"<!-- {page.stem}: begin -->\n", f"<!-- {page.stem}: end -->"
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    before, rest = page.read_text(encoding="utf-8").split(begin)
+    _, after = rest.split(end)
+    return before + begin + table + end + after
 
 
 def _row(recipe: Deployment, report: Report, one_rank: Report) -> list[str]:
