@@ -5,6 +5,7 @@ from typing import Any
 from unittest import mock
 
 from vllm.platforms.cpu import CpuPlatform
+from vllm.version import __version_tuple__
 
 
 class NoTritonCpuPlatform(CpuPlatform):  # type: ignore[misc]  # mypy does not follow vLLM
@@ -21,3 +22,10 @@ class NoTritonCpuPlatform(CpuPlatform):  # type: ignore[misc]  # mypy does not f
     def import_kernels(cls) -> None:
         super().import_kernels()
         importlib.import_module(f"{__package__}.operators")
+
+    @classmethod
+    def register_triton_kernel_overrides(cls) -> None:
+        super().register_triton_kernel_overrides()
+        if __version_tuple__[:2] >= (0, 36):
+            cls.import_kernels()
+            importlib.import_module(f"{__package__}.mamba")
