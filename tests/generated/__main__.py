@@ -146,8 +146,7 @@ def main(argv: list[str] | None = None) -> int:
                 shutil.copy(Path(folder, "trials.log"), options.log)
     if options.json:
         options.json.write_text(json.dumps(result, indent=1, sort_keys=True))
-    if not options.replay:
-        print_counts(result["counts"])
+    print_counts(result["counts"])
     stories = result["counts"]["total: stories"]
     print(f"stories: {stories}, findings: {len(result['findings'])}")
     return int(bool(result["findings"]) or not stories)

@@ -176,11 +176,11 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
 
 @st.composite
 def positions(draw: st.DrawFn, sizes: Sizes, least: int, most: int) -> int:
-    """Often at or near the end of a block. A short answer crosses that end if its prompt ends a little earlier."""
+    """Often at or near the end of a block."""
     position = draw(between(least, most))
     if draw(chance(0.6)):
         unit = draw(st.sampled_from(sizes.units))
-        offset = draw(st.sampled_from([0, 0, 1, 1, 2, -1, -2, -5, -12, -20]))
+        offset = draw(st.sampled_from([0, 0, 1, 1, 2, -1, -2, -5]))
         position = -(-position // unit) * unit + offset
     return max(least, min(position, most))
 
@@ -204,9 +204,14 @@ def lengths(draw: st.DrawFn, sizes: Sizes, earlier: Story) -> dict[str, Any]:
             keeps = old.prompt
         keeps = min(keeps, sizes.longest_prompt - 1)
     most = keeps + sizes.longest_prompt // (draw(st.sampled_from([4, 4, 30])) if keeps else 2)
-    prompt = keeps if is_retry else draw(positions(sizes, keeps + 1, min(most, sizes.longest_prompt)))
-    longest_answer = draw(weighted({1: 20, 8: 24, 30: 50, 150: 5, LONG_ANSWER: 1}))
+    least = most // 3 if not keeps and draw(chance(0.85)) else keeps + 1  # a very short prompt can give no hit
+    prompt = keeps if is_retry else draw(positions(sizes, least, min(most, sizes.longest_prompt)))
+    longest_answer = draw(weighted({1: 30, 8: 34, 30: 30, 150: 5, LONG_ANSWER: 1}))
     answer = draw(positions(sizes, prompt + 1, prompt + longest_answer)) - prompt
+    block_end = prompt + -prompt % sizes.units[-1]
+    if not is_retry and block_end <= sizes.longest_prompt and draw(chance(0.3)):  # a short answer fills a block
+        prompt = max(keeps + 1, block_end - draw(between(1, 10)))
+        answer = max(0, block_end - prompt) + draw(between(1, 20))
     return {"parent": parent, "keeps": keeps, "adds": prompt - keeps, "answer": answer}
 
 
@@ -224,8 +229,13 @@ def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[st
         changes["sibling"] = draw(weighted({"early": 12, "late": 16, "in vain": 12, "within the step": 1}))
         changes["sibling_has"] = draw(weighted({"blocks": 2, "tokens": 2, "half": 1}))
         moments += ["loading"] * 6
-    if draw(chance(0.4)):
+    if draw(chance(0.3)):
         changes["aborted"] = draw(st.sampled_from(moments))
+    if turn.answer > 4 and draw(
+        chance(0.25)
+    ):  # by chance alone, few answers would lose their blocks and load them again
+        changes |= {"preempted_after": turn.answer - 4, "crowded": True}
+        changes["aborted"] = draw(st.sampled_from([None, "loading", "loading", "loaded"]))
     position = draw(positions(sizes, 0, turn.prompt + turn.answer))
     options = {
         "load": (0.05, [False]),
@@ -240,7 +250,7 @@ def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[st
 @st.composite
 def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     """Some stories have no trouble at all, because the most is known about the hits of such stories."""
-    share_of_trouble = draw(st.sampled_from([0, 0.4, 0.9]))
+    share_of_trouble = draw(st.sampled_from([0, 0.3, 0.7]))
     choices = {
         "engine": (0.5, [1]),
         "empties": (0.3, ["vllm", "memory"] if "disk_dir" in setup.settings else ["vllm"]),
@@ -249,7 +259,7 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         "crowded": (0.25, [True]),
     }
     story: Story = []
-    for _ in range(draw(between(2, MOST_TURNS))):
+    for _ in range(draw(between(3, MOST_TURNS))):
         turn = Turn(**draw(lengths(sizes, story)), **draw(some_of(choices)))
         if sizes.draft_tokens:
             accepts = draw(st.lists(between(0, sizes.draft_tokens), min_size=1, max_size=3))

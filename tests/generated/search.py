@@ -21,7 +21,8 @@ from tests.published.engine import REQUEST_LIMIT_S, Engine
 from tests.published.model import Model, build_model
 from tests.support.secret_files import FIRST, write_secrets
 
-STORIES_PER_SETUP = 10
+STORIES_BY_RANKS = {1: 10, 2: 10, 4: 6, 8: 3}
+"""The time of a story grows with its ranks."""
 STORY_LIMIT_S = 2 * REQUEST_LIMIT_S
 CACHE_BYTES = 2 << 30
 """No story fills a rank's cache of this size."""
@@ -98,6 +99,8 @@ def search(
         if twin:
             from tests.twins.put_back import TWINS
 
+            if twin not in TWINS:
+                raise ValueError(f"--twin {twin} is unknown; use one of {', '.join(TWINS)}")
             stack.enter_context(TWINS[twin]())
         try:
             model = _build(deployment, chosen, folder)
@@ -108,7 +111,7 @@ def search(
             return {"refusal": " ".join(f"{type(error).__name__}: {error}".split()), "finding": None, "counts": {}}
         if story is None:
             strategy = draws.stories(chosen, _sizes(model))
-            stories = (draws.example(strategy, f"{seed} {number}") for number in range(STORIES_PER_SETUP))
+            stories = (draws.example(strategy, f"{seed} {number}") for number in range(STORIES_BY_RANKS[model.ranks]))
         else:
             stories = [[Turn(**turn) for turn in story]]
         player = stack.enter_context(contextlib.closing(Player(model, chosen, folder)))

@@ -1,0 +1,36 @@
+"""The parts of the generated test that need no engine."""
+
+import json
+
+from tests.generated import draws
+from tests.generated.shrink import shrink
+from tests.generated.story import Setup, Turn, as_json, texts_of
+
+SIZES = draws.Sizes(units=[16, 64], longest_prompt=600, draft_tokens=2)
+
+
+def drawn(seed):
+    setup = draws.example(draws.setups(), seed)
+    return setup, draws.example(draws.stories(setup, SIZES), seed)
+
+
+def test_a_seed_decides_the_case():
+    assert drawn("a") == drawn("a") != drawn("b")
+
+
+def test_a_replay_gets_the_same_case():
+    setup, story = drawn("a")
+    setup_json, story_json = json.loads(json.dumps(as_json([setup, story])))
+    again = [Turn(**turn) for turn in story_json]
+    assert Setup.parse(setup_json).deployment == setup.deployment
+    assert texts_of(again, 0) == texts_of(story, 0)
+
+
+def test_a_story_shrinks_to_what_its_failure_needs():
+    story = [
+        Turn(adds=50, crowded=True),
+        Turn(parent=0, keeps=51, adds=90, answer=30, engine=1, aborted="loading", reuses_id=True),
+        Turn(parent=1, keeps=100, adds=9),
+    ]
+    short = shrink(story, lambda candidate: any(turn.aborted for turn in candidate), limit_s=60)
+    assert short == [Turn(adds=1, aborted="loading")]

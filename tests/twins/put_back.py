@@ -1,0 +1,92 @@
+"""Faults that `./dev generate --twin NAME` must find by itself. Release 0.5.0 had the first four."""
+
+import contextlib
+import dataclasses
+from unittest import mock
+
+from kvledger.scheduler.answer_windows import AnswerWindows
+from kvledger.scheduler.end_saves import EndSaves
+
+from kvledger import sides
+from kvledger.protocol import NO_BLOCK
+from kvledger.scheduler.side import SchedulerSide
+from kvledger.vllm_glue import reach
+
+
+@contextlib.contextmanager
+def aborted_load():
+    """A request's end trusts `num_computed_tokens`, which also counts the tokens that another connector still loads."""
+
+    def note_finish(self, request):
+        if self._ledger.open_load(request.request_id) is None:
+            self._saves._evidence.note_step(request, 0)
+        finished(self, request)
+
+    finished = SchedulerSide.finished
+    with mock.patch.object(SchedulerSide, "finished", note_finish), mock.patch.object(reach, "uncount_loaded_answer"):
+        yield
+
+
+def freed_window():
+    """Nothing keeps the window at an answer's last whole block, so vLLM frees it before the answer ends."""
+    return mock.patch.object(AnswerWindows, "follow", lambda *_: None)
+
+
+def own_hit_as_foreign():
+    """A hit beyond vLLM's whole blocks counts as another connector's load, unless vLLM has copied the next block."""
+    match, build_step = SchedulerSide.match, SchedulerSide.build_step
+    asked = {}
+
+    def note_match(self, request, local):
+        asked[request] = local
+        return match(self, request, local)
+
+    def guess_load(self, output):
+        copied = {copy.dst_block_id for copy in output.kv_cache_block_copies or ()}
+        while asked and self._plan.groups:
+            request, local = asked.popitem()
+            if request.request_id in output.num_scheduled_tokens and request.num_computed_tokens > local:
+                behind = self.blocks.table(request.request_id)[self._plan.count(local) :]
+                if next((block for block in behind if block != NO_BLOCK), NO_BLOCK) not in copied:
+                    output = dataclasses.replace(output, has_sync_kv_loads=True)
+        asked.clear()
+        return build_step(self, output)
+
+    return mock.patch.multiple(SchedulerSide, match=note_match, build_step=guess_load)
+
+
+def no_tails():
+    """With a draft or unequal blocks, a state is saved only where a block of each group ends."""
+    plan_groups = sides.plan_groups
+
+    def without_tails(*arguments):
+        plan = plan_groups(*arguments)
+        has_tails = not plan.ahead and len({group.block_size for group in plan.groups}) == 1
+        return plan if has_tails else dataclasses.replace(plan, tail_unit=0)
+
+    return mock.patch.object(sides, "plan_groups", without_tails)
+
+
+def wrong_tail():
+    """A partly filled block of attention is saved from the request's first block."""
+    sources = EndSaves._sources
+
+    def with_first_block(self, request, pieces, states):
+        found = sources(self, request, pieces, states)
+        tables = self.tables(request.request_id)
+        for number, source in enumerate(found):
+            if not source.piece.is_whole and not source.piece.group.slides:
+                found[number] = source._replace(block_id=tables[source.piece.group.index][0])
+        return found
+
+    return mock.patch.object(EndSaves, "_sources", with_first_block)
+
+
+def kept_window():
+    """The window of an answer is never given back."""
+    return mock.patch.object(AnswerWindows, "release", lambda *_: None)
+
+
+TWINS = {
+    twin.__name__: twin for twin in (aborted_load, freed_window, own_hit_as_foreign, no_tails, wrong_tail, kept_window)
+}
