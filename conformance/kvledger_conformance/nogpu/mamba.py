@@ -63,5 +63,5 @@ def export(
             recurrent_state[block] = recurrent_checkpoint[recurrent_rows[row]]
 
 
-_OPERATORS.mamba_chunk_scan_fwd_cpu = scan  # type: ignore[attr-defined]
+_OPERATORS.mamba_chunk_scan_fwd_cpu = scan
 MambaPrefillCheckpointExporter.export = export
