@@ -34,7 +34,7 @@ SETTINGS = {
     "min_load_tokens": (0.1, [40, 500]),
     "cache_prefix": (0.1, ["team"]),
     "log_requests": (0.2, [True]),
-    "save_decode_cache": (0.6, [True]),
+    "save_decode_cache": (0.7, [True]),
 }
 """How often a setting leaves its default, and its other values."""
 
@@ -115,7 +115,7 @@ def deployments(draw: st.DrawFn, model: str | None) -> Deployment:
     splits = [count for count in (2, 4, 8) if count * heads <= ranks]
     choices = {}
     if splits and family_of(model) != "sliding windows":
-        choices["context_ranks"] = (0.6, splits)
+        choices["context_ranks"] = (0.75, splits)
     if recipe.kv_type == "auto":
         choices["kv_type"] = (0.2, ["fp8"])
     if recipe.block_size is None:
@@ -170,7 +170,7 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
         settings=settings,
         roles=roles,
         second_looks_up=not draw(chance(0.4 if roles[1] == "kv_consumer" else 0.05)),
-        sibling=draw(weighted({None: 3, "first": 3, "last": 1})),
+        sibling=draw(weighted({None: 2, "first": 3, "last": 1})),
     )
 
 
@@ -231,10 +231,12 @@ def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[st
         moments += ["loading"] * 6
     if draw(chance(0.3)):
         changes["aborted"] = draw(st.sampled_from(moments))
-    if turn.answer > 4 and draw(
-        chance(0.25)
-    ):  # by chance alone, few answers would lose their blocks and load them again
-        changes |= {"preempted_after": turn.answer - 4, "crowded": True}
+    # By chance alone, few answers would fill a block, lose it, and load it again.
+    late = turn.answer - 4
+    if turn.prompt % sizes.units[-1] + late > sizes.units[-1] and draw(chance(0.6)):
+        changes |= {"preempted_after": late, "crowded": True}
+        if setup.sibling:
+            changes.setdefault("sibling", "late")
         changes["aborted"] = draw(st.sampled_from([None, "loading", "loading", "loaded"]))
     position = draw(positions(sizes, 0, turn.prompt + turn.answer))
     options = {

@@ -5,7 +5,6 @@ That engine also checks the marks of its own hits, which is the control for the 
 
 import dataclasses
 import math
-import os
 
 from vllm import SamplingParams
 from vllm.v1.core.kv_cache_utils import KVCacheBlock, get_group_id
@@ -16,6 +15,11 @@ from tests.generated.pool import Pool
 from tests.generated.story import Finding, Setup, Text, Turn
 from tests.published.engine import SAMPLED_TOKEN, Engine
 from tests.published.model import Model
+
+
+def _shared_tokens(first: list[int], second: list[int]) -> int:
+    shorter = min(len(first), len(second))
+    return next((position for position in range(shorter) if first[position] != second[position]), shorter)
 
 
 class Reference:
@@ -59,7 +63,7 @@ class Reference:
         config = self._model.config
         if config.num_prefill_lookahead_tokens == config.num_hash_lookahead_tokens:
             return len(prompt)
-        shared = max((len(os.path.commonprefix([prompt, text])) for text in self._texts), default=0)
+        shared = max((_shared_tokens(prompt, text) for text in self._texts), default=0)
         return shared - config.num_prefill_lookahead_tokens
 
     def learn(self, client: Client, *, was_alone: bool) -> None:

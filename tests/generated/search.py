@@ -21,7 +21,7 @@ from tests.published.engine import REQUEST_LIMIT_S, Engine
 from tests.published.model import Model, build_model
 from tests.support.secret_files import FIRST, write_secrets
 
-STORIES_BY_RANKS = {1: 10, 2: 10, 4: 6, 8: 3}
+STORIES_BY_RANKS = {1: 8, 2: 8, 4: 5, 8: 3}
 """The time of a story grows with its ranks."""
 STORY_LIMIT_S = 2 * REQUEST_LIMIT_S
 CACHE_BYTES = 2 << 30

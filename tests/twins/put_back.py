@@ -29,7 +29,7 @@ def aborted_load():
 
 def freed_window():
     """Nothing keeps the window at an answer's last whole block, so vLLM frees it before the answer ends."""
-    return mock.patch.object(AnswerWindows, "follow", lambda *_: None)
+    return mock.patch.object(AnswerWindows, "follow")
 
 
 def own_hit_as_foreign():
@@ -84,7 +84,7 @@ def wrong_tail():
 
 def kept_window():
     """The window of an answer is never given back."""
-    return mock.patch.object(AnswerWindows, "release", lambda *_: None)
+    return mock.patch.object(AnswerWindows, "release")
 
 
 TWINS = {
