@@ -15,10 +15,11 @@ from kvledger.vllm_glue import reach
 
 @contextlib.contextmanager
 def aborted_load():
-    """A request's end trusts `num_computed_tokens`, which also counts the tokens that another connector still loads."""
+    """The save of an answer trusts `num_computed_tokens`, which also counts the tokens that another connector still loads."""
 
     def note_finish(self, request):
-        if self._ledger.open_load(request.request_id) is None:
+        has_answer = self._plan.slides and self._plan.floor(request.num_computed_tokens) > request.num_prompt_tokens
+        if has_answer and self._ledger.open_load(request.request_id) is None:
             self._saves._evidence.note_step(request, 0)
         finished(self, request)
 
