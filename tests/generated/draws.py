@@ -61,8 +61,8 @@ def example(strategy: st.SearchStrategy, seed: str) -> Any:
         deadline=None,
         suppress_health_check=list(hypothesis.HealthCheck),
     )
-    @hypothesis.given(strategy)
-    def collect(value: Any) -> None:
+    @hypothesis.given(st.booleans(), strategy)  # the second example never repeats the first example's first choice
+    def collect(_spare: bool, value: Any) -> None:
         drawn.append(value)
 
     collect()

@@ -18,6 +18,11 @@ def test_a_seed_decides_the_case():
     assert drawn("a") == drawn("a") != drawn("b")
 
 
+def test_examples_also_have_the_first_value_of_a_choice():
+    choice = draws.weighted({"first": 1, "second": 1})
+    assert {draws.example(choice, str(seed)) for seed in range(20)} == {"first", "second"}
+
+
 def test_a_replay_gets_the_same_case():
     setup, story = drawn("a")
     setup_json, story_json = json.loads(json.dumps(as_json([setup, story])))

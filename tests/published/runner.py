@@ -147,9 +147,21 @@ class Runner:
             yield Span(group, table, 0, boundary, request.script.digests)
 
     def _checkpoints(self, output: SchedulerOutput) -> Iterator[Span]:
-        """From vLLM 0.36 on, a step writes a state from within its tokens to a block that is in no block table."""
-        for group, by_request in (getattr(output, "mamba_prefill_checkpoints", None) or {}).items():
+        """A step may write a state from within its tokens. From vLLM 0.36 on, that block is in no block table."""
+        if not hasattr(output, "mamba_prefill_checkpoints"):
+            yield from self._checkpoints_in_tables(output)
+            return
+        for group, by_request in (output.mamba_prefill_checkpoints or {}).items():
             for request_id, (offset, block) in by_request.items():
                 request = self._running[request_id]
                 tokens = request.computed_tokens + offset
                 yield Span.in_block(group, block, self._model.block_tokens[group], tokens, request.script.digests)
+
+    def _checkpoints_in_tables(self, output: SchedulerOutput) -> Iterator[Span]:
+        for request_id, count in output.num_scheduled_tokens.items():
+            request = self._running[request_id]
+            for group in self._model.state_groups:
+                size, table = self._model.block_tokens[group], request.tables[group]
+                boundary = (request.computed_tokens + count - 1) // size * size
+                if request.computed_tokens < boundary < request.prefill_tokens:
+                    yield Span(group, table, 0, boundary, request.script.digests)
