@@ -5,5 +5,7 @@ EXTENDS Answer
 PinNever == {}
 PinWhenTold == {"told"}
 Always == TRUE
-WithStepsInFlight == Scheduled
+WithStepsInFlight == reached
+AsVllmCounts == processed
+AsBefore == reached
 =============================================================================

@@ -2,11 +2,12 @@
 
 import pytest
 from vllm import SamplingParams
-from vllm.v1.request import Request
+from vllm.v1.request import Request, RequestStatus
 
 from harness.faults import Fault, Gate
 from kvledger.scheduler.blocks import Blocks
 from kvledger_conformance.engine.compat import STATE
+from tests.support.late_sibling import BESIDE_LATE_SIBLING, LateSibling
 from tests.support.releases import since, until
 
 PROMPT = list(range(100, 106))
@@ -83,7 +84,7 @@ def test_the_state_outlives_its_request_while_others_take_all_blocks(engines, mo
 def test_a_state_that_vllm_does_not_vouch_for_is_dropped(engines, monkeypatch):
     monkeypatch.setattr(Blocks, "is_cached_as", lambda *_: False)
     first, second = (engines(**RECURRENT, save_decode_cache=True) for _ in range(2))
-    assert second.serve("second", next_turn(first, 16)) == 4
+    assert second.serve("second", next_turn(first, 16)) == 0
     first.assert_idle()
 
 
@@ -91,3 +92,44 @@ def test_max_store_tokens_limits_the_answer_too(engines):
     engine = engines(**WINDOW, save_decode_cache=True)
     engine.serve_with("first", [*PROMPT, 1], options={"max_store_tokens": 7})
     assert len(engine.stored_keys()) == 2
+
+
+def preempt_until_it_loads(engine, request):
+    """The request has lost its windows and states, and waits for a load. vLLM still caches its blocks of attention."""
+    engine.run(lambda: request.num_output_tokens >= 16)
+    engine.starve = 1000
+    engine.run(lambda: request.num_preemptions > 0)
+    engine.starve = 0
+    second_group = {block.block_id for block in engine.pool.blocks if block.block_hash and block.block_hash[-1] == 1}
+    engine.pool.evict_blocks(second_group)
+    engine.run(lambda: request.status is RequestStatus.WAITING_FOR_REMOTE_KVS)
+
+
+@pytest.mark.parametrize("model", [WINDOW, RECURRENT], ids=["window", "state"])
+def test_an_abort_during_a_siblings_load_leaves_no_wrong_kv(engines, model):
+    """`answer-counts-a-load` poisons the store, and `aborted-load-stays-counted` poisons vLLM's own cache."""
+    engine = engines(**model, **BESIDE_LATE_SIBLING, save_decode_cache=True, num_blocks=100)
+    request = engine.add("first", PROMPT, 40)
+    preempt_until_it_loads(engine, request)
+    engine.abort("first")
+    LateSibling.given_up.add("first")
+    engine.assert_right()
+    engine.serve("next", [*request.all_token_ids, 7, 8, 9])
+    engine.assert_right()
+
+
+@since(35)
+def test_an_abort_during_our_own_failing_load_leaves_no_wrong_state_in_vllms_cache(engines):
+    other, engine = (engines(**RECURRENT, save_decode_cache=True, num_blocks=100) for _ in range(2))
+    for answer in (16, 20):
+        other.serve(str(answer), PROMPT, answer)
+    request = engine.add("first", PROMPT, 40)
+    engine.run(lambda: request.num_output_tokens > 0)
+    engine.clients["rank0"].add(Fault(operation="get", gate=(gate := Gate())))
+    preempt_until_it_loads(engine, request)
+    engine.abort("first")
+    engine.forget_objects()
+    gate.open()
+    engine.run_to_idle()
+    engine.serve("next", [*request.all_token_ids, 7, 8, 9])
+    engine.assert_right()

@@ -5,6 +5,7 @@ lists the id as preempted only after it may have re-admitted the request in the 
 identity plus that count tells generations apart without a set of our own that could drift.
 """
 
+from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -25,6 +26,20 @@ class Admissions:
 
     def __init__(self) -> None:
         self._current: dict[str, Admission] = {}
+        self._loading: set[str] = set()
+
+    def allocated(self, request: "Request") -> None:
+        """vLLM has given blocks to a waiting request."""
+        self._loading.add(request.request_id)
+
+    def stepped(self, request_ids: AbstractSet[str]) -> None:
+        """vLLM schedules a step for these requests."""
+        if self._loading:
+            self._loading = {request_id for request_id in self._loading if request_id not in request_ids}
+
+    def is_loading(self, request: "Request") -> bool:
+        """Whether the request has got blocks but no step. It then waits for the load of some connector."""
+        return request.request_id in self._loading
 
     def is_current(self, request: "Request") -> bool:
         """Whether this very admission of the request is already known."""
@@ -50,6 +65,7 @@ class Admissions:
 
     def end(self, request: "Request") -> bool:
         """End the admission of this very request object."""
+        self._loading.discard(request.request_id)
         known = self._current.get(request.request_id)
         if known is None or known.request is not request:
             return False

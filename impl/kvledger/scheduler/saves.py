@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from kvledger.cache.groups import GroupPlan
+from kvledger.cache.groups import Group, GroupPlan
 from kvledger.identity.names import BlockNames
 from kvledger.observe.observer import Observer
 from kvledger.protocol import NO_BLOCK, Emission, Job, Ledger, Released, Settled
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
+from kvledger.scheduler.evidence import Evidence
 from kvledger.scheduler.placement_hints import PlacementHints
 from kvledger.scheduler.provenance import BlockProvenance
 from kvledger.scheduler.request_options import Options
@@ -52,9 +53,10 @@ class Saves:
             BlockProvenance(self.blocks.cached_as) if any(g.reads_ahead for g in self.plan.groups) else None
         )
         self._placement_hints = PlacementHints(self.plan)
+        self._evidence = Evidence(self.plan, self.blocks)
         self._tails: list[Job] = []
-        self._awaited: dict[int, tuple[list[int], bytes]] = {}
-        """By job: the blocks with an answer's recurrent state, and the hash under which vLLM must cache them."""
+        self._awaited: dict[int, list[tuple[Request, Group, int, int]]] = {}
+        """By job: the blocks with an answer's recurrent state, which vLLM has yet to cache."""
         self._suspect: set[int] = set()
         self.discard: list[Job] = []
         """Jobs for the next `StepPlan.discard`."""
@@ -71,12 +73,14 @@ class Saves:
 
     def end(self, request_id: str) -> None:
         """The request has lost its blocks."""
+        self._evidence.forget(request_id)
         self._placement_hints.end(request_id)
         if self._provenance is not None:
             self._provenance.end(request_id)
 
     def finished(self, request: "Request") -> None:
         """Other requests may hit the blocks that this request leaves in vLLM's cache, and store them."""
+        self._evidence.note_finish(request)
         if self._provenance is not None and (names := self.names.of(request)) is not None:
             frontier, _ = self.ledger.progress(request.request_id)
             table = self.blocks.table(request.request_id)
@@ -127,15 +131,14 @@ class Saves:
         return emission.job
 
     def _storable(self, request: "Request", num_scheduled: int, most: int) -> int:
-        """`Storable`: leading blocks, within `most` tokens, whose KV is right once this step has run.
+        """`Storable`: leading blocks, within `most` tokens, whose KV is right once this step has run."""
+        self._evidence.note_step(request, num_scheduled)
+        return self.plan.hit(min(self._evidence.tokens(request), most))
 
-        Draft tokens lie beyond `num_tokens` and never count. A block without a hash cannot be named. If a draft model reads
-        ahead, those tokens must be known, and a draft model with several modules may compute the last tokens again.
-        """
-        plan = self.plan
-        computed = request.num_computed_tokens + num_scheduled - (plan.ahead - 1 if plan.ahead else 0)
-        tokens = min(computed, request.num_tokens - plan.ahead, most, len(request.block_hashes) * plan.hash_block_size)
-        return plan.hit(tokens) if tokens > 0 else 0
+    def _proven(self, request: "Request", states: Handed) -> Handed:
+        """vLLM may have given a block away since it noted the block for the hand-over."""
+        groups = {group.index: group for group in self.plan.groups}
+        return [state for state in states if self._evidence.allows(request, groups[state[0]], state[1], state[2])]
 
     def _read(
         self, output: "SchedulerOutput", request: "Request", storable: int, frontier: int
@@ -147,7 +150,7 @@ class Saves:
         tables = self.blocks.tables(request_id)
         if self.plan.recurrent:
             handed = output.kv_connector_block_state.boundary_state_offloads
-            tables = self.plan.with_states(tables, handed.get(request_id, ()))
+            tables = self.plan.with_states(tables, self._proven(request, handed.get(request_id, ())))
         # Of a sliding window vLLM caches only the blocks that a later hit can need. We store the same blocks.
         table = self.plan.table(tables, self.blocks.has_hash)
         if not self.prompts:
@@ -163,17 +166,19 @@ class Saves:
 
         The states are safe to read after the next step. So the job is pinned at once, and goes to the ranks with that step.
         """
+        states = self._proven(request, states)
         tail = self.plan.tail(self.blocks.tables(request.request_id), states) if self.prompts else None
         if tail is None or tail[0] > self.options.of(request).most_stored:
             return
         self._emit_end(request.request_id, tail[1], self.names.of_tail(request, tail[0]), now)
 
-    def emit_answer(self, request: "Request", end: int, now: float) -> Job | None:
-        """`Finish` of the model `Answer`: the state after `end` tokens, and the blocks before it that no step has offered.
+    def emit_answer(self, request: "Request", now: float) -> Job | None:
+        """`Finish` of the model `Answer`: the state at the last whole block, and the blocks before it that no step has offered.
 
         vLLM frees the blocks right after this call. So the job is pinned at once, and goes to the ranks with the next step.
         """
         plan, request_id, names = self.plan, request.request_id, self.names.of(request)
+        end = plan.end(plan.hit(self._evidence.tokens(request)))
         if names is None or not request.num_prompt_tokens < end <= self.options.of(request).most_stored:
             return None
         table, blocks = self.blocks.table(request_id), plan.hit(end)
@@ -193,8 +198,8 @@ class Saves:
         if job is not None:
             indices = [index_of[name] for name in job.hashes]
             self.observer.emit_store(request, blocks, Emission(through=True, job=job, indices=indices))
-            recurrent = [table[i] for i in indices if plan.place(i)[0].recurrent]
-            self._awaited[job.job_id] = recurrent, request.block_hashes[end // plan.hash_block_size - 1]
+            recurrent = [i for i in indices if plan.place(i)[0].recurrent]
+            self._awaited[job.job_id] = [(request, plan.place(i)[0], table[i], end) for i in recurrent]
         return job
 
     def _emit_end(self, request_id: str, blocks: Sequence[int], names: Sequence[bytes], now: float) -> Job | None:
@@ -213,8 +218,7 @@ class Saves:
         told: list[Job] = []
         dropped: list[Job] = []
         for job in self._tails:
-            blocks, block_hash = self._awaited.pop(job.job_id, ([], b""))
-            is_right = all(self.blocks.is_cached_as(block, block_hash) for block in blocks)
+            is_right = all(self._evidence.allows(*state) for state in self._awaited.pop(job.job_id, ()))
             (told if is_right else dropped).append(job)
         self._tails = []
         return told, dropped

@@ -45,6 +45,7 @@ from kvledger.scheduler.retention.requests import Retention
 from kvledger.scheduler.saves import Handed, Saves
 from kvledger.scheduler.uses import Uses
 from kvledger.settings.config import Settings
+from kvledger.vllm_glue import reach
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
@@ -236,6 +237,7 @@ class SchedulerSide(OldSchedulerCalls):
             self._ledger.begin_generation(request.request_id)
             self._saves.begin(request.request_id)
             self.observer.begin_generation(request, self.blocks.table, num_external_tokens)
+        self._admissions.allocated(request)
         self._other_connectors.admitted(request, ours=load is not None)
         if load is not None:
             self._saves.owns_from(request.request_id, load.first)
@@ -255,6 +257,7 @@ class SchedulerSide(OldSchedulerCalls):
         """
         now = self._clock()
         self._follow_weights(admitting=False)
+        self._admissions.stepped(output.num_scheduled_tokens.keys())
         with self._contained("lookups"):
             self._hits.new_step()
         for request_id in output.preempted_req_ids or ():
@@ -418,10 +421,12 @@ class SchedulerSide(OldSchedulerCalls):
 
     def finished(self, request: "Request") -> None:
         """`Finish` and `Abort`. The request's jobs run on and keep their pins; only a queued load is cancelled."""
+        if self._admissions.is_loading(request):
+            reach.uncount_loaded_answer(request)
         self._saves.finished(request)
         answer = None
         if self._saves_answers and Kind.STORE not in self._never and self._admissions.is_current(request):
-            answer = self._saves.emit_answer(request, self._turns.answer_end(request), self._clock())
+            answer = self._saves.emit_answer(request, self._clock())
         if self._uses is not None:
             with self._contained("noting a use"):
                 turn = self._turns.of(request, request.num_computed_tokens)
@@ -434,6 +439,7 @@ class SchedulerSide(OldSchedulerCalls):
                 self._cancelled.append(load)
             self._end_generation(request.request_id, "finished")
         else:
+            self._saves.end(request.request_id)  # a reset may have ended the generation
             self.observer.end_request(request.request_id)
         self._hits.ended(request)
         if self._request_log is not None:

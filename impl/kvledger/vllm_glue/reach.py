@@ -116,3 +116,11 @@ def count_only_loaded_tokens(request: "Request") -> None:
     if arrived and stats is not None and arrived < min(stats.num_cached_tokens, stats.num_prompt_tokens - 1):
         local = min(stats.num_local_cached_tokens, arrived)
         stats.set(stats.num_prompt_tokens, local, arrived - local)
+
+
+def uncount_loaded_answer(request: "Request") -> None:
+    """A preempted request ends while a connector loads its answer's KV. Those tokens must not count as computed.
+
+    Otherwise vLLM caches the load's target as the answer's recurrent state, even if the load never fills it (contract G33).
+    """
+    request.num_computed_tokens = min(request.num_computed_tokens, request.num_prompt_tokens)
