@@ -158,18 +158,20 @@ class Adapter(abc.ABC):
         request = self.requests[name]
         self.side.match(request, _local_prefix(before, after, name) * BLOCK_SIZE)
         self.side.admitted(request, 0)
-        self._compute(before, after, name, after["full"][int(name) - 1] - 1)
+        self._compute(before, after, name, after["full"][int(name) - 1] - 1, sync_load=True)
 
-    def _compute(self, before: State, after: State, name: str, done: int) -> None:
+    def _compute(self, before: State, after: State, name: str, done: int, *, sync_load: bool = False) -> None:
         """A block of a request is computed, or half of one, behind those that are done."""
         self.requests[name].num_computed_tokens = done * BLOCK_SIZE
-        self._build(before, after, name, max(1, int(after["full"][int(name) - 1] - done) * BLOCK_SIZE))
+        self._build(
+            before, after, name, max(1, int(after["full"][int(name) - 1] - done) * BLOCK_SIZE), sync_load=sync_load
+        )
 
-    def _build(self, before: State, after: State, name: str, tokens: int) -> None:
+    def _build(self, before: State, after: State, name: str, tokens: int, *, sync_load: bool = False) -> None:
         if before["nextJob"] > self.bounds.max_job:  # the model's only bound on time: as if the budget were used up
             self.pins.closed = True
         scheduled = {name: tokens} if tokens else {}
-        self._send(world.StepOutput({str(x) for x in before["preempted"]}, scheduled), before, after)
+        self._send(world.StepOutput({str(x) for x in before["preempted"]}, scheduled, sync_load), before, after)
         self.requests[name].num_computed_tokens += tokens
 
     def _send(self, output: world.StepOutput, before: State, after: State) -> None:

@@ -129,7 +129,7 @@ class StepOutput:
 
     preempted_req_ids: set[str] = field(default_factory=set)
     num_scheduled_tokens: dict[str, int] = field(default_factory=dict)
-    kv_cache_block_copies: None = None
+    has_sync_kv_loads: bool = False
     scheduled_new_reqs: tuple[()] = ()
 
 

@@ -46,6 +46,7 @@ Counted == Min(reached, processed)  \* tokens that count as computed when the re
 Inherited == 0                      \* what a new generation has reached
 LeftCounted == 0                    \* the answer's tokens that vLLM still counts when a loading request has ended
 Held == {"due", "told"}             \* when the job holds a reference on the block
+Kept == TRUE                        \* whether a reference keeps the window's block while the request goes on
 Vouched == Recurrent => cached      \* whether the job goes to the ranks
 
 Init ==
@@ -94,8 +95,10 @@ Tell ==
   /\ job = "due" /\ job' = IF Vouched THEN "told" ELSE "dropped"
   /\ UNCHANGED <<steps, processed, loading, reached, running, block, cached, object>>
 
+(* vLLM also frees a block that the window of the last token has left.     *)
 GiveAway ==
-  /\ ~running /\ steps = <<>> /\ job \notin Held
+  /\ IF running THEN ~Recurrent /\ processed > End /\ ~Kept ELSE steps = <<>>
+  /\ job \notin Held
   /\ block' = Foreign /\ cached' = FALSE
   /\ UNCHANGED <<steps, processed, loading, reached, running, job, object>>
 

@@ -30,36 +30,38 @@ VARIABLES scheduled,      \* units that core has scheduled
           kv,             \* units of Kv that hold the request's KV
           state,          \* of State and Copy: after how many units the state is
           job,            \* "none", "due" (emitted, to be told with the next step), "told", "over"
+          early,          \* whether the job has found the state in the prefix cache before any copy
           object          \* what the job has read: units of KV, state, and which blocks
 
-vars == <<scheduled, computed, running, kv, state, job, object>>
+vars == <<scheduled, computed, running, kv, state, job, early, object>>
 
 (***************************************************************************)
 (* Decisions of kvledger.                                                  *)
 (***************************************************************************)
-Source == IF scheduled > End THEN Copy ELSE State   \* where the state is read: a request that ends there leaves its own
+Source == IF scheduled > End /\ ~early THEN Copy ELSE State   \* where the state is read: a request that ends there leaves its own
 Pins == {Kv, Source}      \* references that the job holds
 Held == {"due", "told"}   \* and when it holds them
 Fence == End + 1          \* the step that a running request's job is told with has run: with it the copy is made
+Settled == ~running       \* whether a state that another request has hit may be read in place
 Hit == End                \* units that a request counts as computed when it has loaded the object
 
 Init ==
   /\ scheduled = 0 /\ computed = 0 /\ running = TRUE
   /\ kv = {} /\ state = [b \in {State, Copy} |-> 0]
-  /\ job = "none" /\ object = [kv |-> {}, state |-> 0, read |-> {}]
+  /\ job = "none" /\ early = FALSE /\ object = [kv |-> {}, state |-> 0, read |-> {}]
 
 (* Core schedules the next unit.  With the first one behind the prompt's   *)
 (* end it hands over the state, and kvledger emits the job.                *)
 Schedule ==
   /\ running /\ scheduled < Units /\ scheduled - computed < Depth
   /\ scheduled' = scheduled + 1
-  /\ job' = IF scheduled' = End + 1 THEN "told" ELSE job
-  /\ UNCHANGED <<computed, running, kv, state, object>>
+  /\ job' = IF scheduled' = End + 1 /\ job = "none" THEN "told" ELSE job
+  /\ UNCHANGED <<early, computed, running, kv, state, object>>
 
 (* A step of others, or an empty one.                                      *)
 Tell ==
   /\ job = "due" /\ job' = "told"
-  /\ UNCHANGED <<scheduled, computed, running, kv, state, object>>
+  /\ UNCHANGED <<early, scheduled, computed, running, kv, state, object>>
 
 (* The GPU runs the oldest step: first the copy, if it has one.            *)
 Forward ==
@@ -67,18 +69,25 @@ Forward ==
   /\ computed' = computed + 1
   /\ kv' = kv \cup {computed'}
   /\ state' = [state EXCEPT ![State] = computed', ![Copy] = IF computed' = End + 1 THEN state[State] ELSE @]
-  /\ UNCHANGED <<scheduled, running, job, object>>
+  /\ UNCHANGED <<early, scheduled, running, job, object>>
 
 (* The request is preempted, or ends: its blocks are free.  If it is       *)
 (* aborted just at the prompt's end, core hands over the state before that.*)
 Preempt ==
   /\ running /\ computed = scheduled /\ running' = FALSE
-  /\ UNCHANGED <<scheduled, computed, kv, state, job, object>>
+  /\ UNCHANGED <<early, scheduled, computed, kv, state, job, object>>
 
 Finish ==
   /\ running /\ computed = scheduled /\ running' = FALSE
-  /\ job' = IF scheduled = End THEN "due" ELSE job
-  /\ UNCHANGED <<scheduled, computed, kv, state, object>>
+  /\ job' = IF scheduled = End /\ job = "none" THEN "due" ELSE job
+  /\ UNCHANGED <<early, scheduled, computed, kv, state, object>>
+
+(* A request hits the end in the prefix cache, which nobody has handed     *)
+(* over: the same request after its preemption, or another request.        *)
+Resume ==
+  /\ job = "none" /\ scheduled = End /\ state[State] = End /\ 1..End \subseteq kv /\ Settled
+  /\ job' = "told" /\ early' = TRUE
+  /\ UNCHANGED <<scheduled, computed, running, kv, state, object>>
 
 (* Somebody else gets a free block and writes there.  The copy belongs to  *)
 (* nobody but the prefix cache once it is made.                            *)
@@ -87,7 +96,7 @@ GiveAway(b) ==
   /\ b # Copy => ~running
   /\ ~(job \in Held /\ b \in Pins)
   /\ IF b = Kv THEN kv' = {} /\ UNCHANGED state ELSE state' = [state EXCEPT ![b] = Foreign] /\ UNCHANGED kv
-  /\ UNCHANGED <<scheduled, computed, running, job, object>>
+  /\ UNCHANGED <<early, scheduled, computed, running, job, object>>
 
 (* The rank reads a block, behind its fence.                               *)
 Read(b) ==
@@ -95,20 +104,20 @@ Read(b) ==
   /\ object' = [kv |-> IF b = Kv THEN kv ELSE object.kv,
                 state |-> IF b = Source THEN state[b] ELSE object.state,
                 read |-> object.read \cup {b}]
-  /\ UNCHANGED <<scheduled, computed, running, kv, state, job>>
+  /\ UNCHANGED <<early, scheduled, computed, running, kv, state, job>>
 
 Report ==
   /\ job = "told" /\ object.read = {Kv, Source} /\ job' = "over"
-  /\ UNCHANGED <<scheduled, computed, running, kv, state, object>>
+  /\ UNCHANGED <<early, scheduled, computed, running, kv, state, object>>
 
 Next ==
-  \/ Schedule \/ Tell \/ Forward \/ Preempt \/ Finish \/ Report
+  \/ Schedule \/ Tell \/ Forward \/ Preempt \/ Resume \/ Finish \/ Report
   \/ \E b \in Blocks : GiveAway(b)
   \/ \E b \in {Kv, Source} : Read(b)
 Spec == Init /\ [][Next]_vars
 
 TypeOK ==
-  /\ scheduled \in 0..Units /\ computed \in 0..scheduled /\ running \in BOOLEAN
+  /\ scheduled \in 0..Units /\ computed \in 0..scheduled /\ running \in BOOLEAN /\ early \in BOOLEAN
   /\ kv \subseteq 1..Units /\ state \in [{State, Copy} -> 0..Foreign]
   /\ job \in {"none", "due", "told", "over"}
   /\ object \in [kv : SUBSET (1..Units), state : 0..Foreign, read : SUBSET Blocks]

@@ -5,6 +5,7 @@ EXTENDS Answer
 PinNever == {}
 PinWhenTold == {"told"}
 Always == TRUE
+Never == FALSE
 WithStepsInFlight == reached
 AsVllmCounts == processed
 AsBefore == reached

@@ -5,6 +5,7 @@ EXTENDS Tail
 PinNothing == {}
 PinWhenTold == {"told"}
 StateOfTheTable == State
+Always == TRUE
 AtOnce == End
 WholeBlock == Units
 =============================================================================

@@ -95,10 +95,11 @@ def test_a_machine_finds_an_answers_state_that_is_not_pinned(monkeypatch):
     emit_answer, release, unpinned = Saves.emit_answer, Blocks.release, set()
 
     def without_pins(saves, *arguments):
-        if job := emit_answer(saves, *arguments):
+        jobs = emit_answer(saves, *arguments)
+        for job in jobs:
             release(saves.blocks, [job])
             unpinned.add((saves.blocks, job.job_id))
-        return job
+        return jobs
 
     def release_others(blocks, released):
         release(blocks, [one for one in released if (blocks, one.job_id) not in unpinned])

@@ -2,6 +2,7 @@
 
 import pytest
 from vllm import SamplingParams
+from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import Request, RequestStatus
 
 from harness.faults import Fault, Gate
@@ -132,4 +133,29 @@ def test_an_abort_during_our_own_failing_load_leaves_no_wrong_state_in_vllms_cac
     gate.open()
     engine.run_to_idle()
     engine.serve("next", [*request.all_token_ids, 7, 8, 9])
+    engine.assert_right()
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+@pytest.mark.parametrize("window", [None, 2, 6, 8])
+def test_an_answer_of_any_length_hits(engines, window, depth):
+    """vLLM frees the blocks behind the last token's window. With two steps in flight, the last hash comes after the last step."""
+    model = {"windows": (None, window), "save_decode_cache": True, "num_blocks": 100}
+    first, second = (engines(**model, depth=depth) for _ in range(2))
+    for answer in range(15, 19):
+        name = str(answer)
+        first.serve(name, [answer, *PROMPT[1:]], answer)
+        assert second.serve(name, [*first.requests[name].all_token_ids, 7]) == 20
+    first.assert_idle()
+    second.assert_outputs()
+
+
+def test_a_kept_window_does_not_stop_a_reset_of_running_requests(engines):
+    engine = engines(windows=(None, 2), save_decode_cache=True)
+    request = engine.add("first", PROMPT, 30)
+    engine.run(lambda: request.num_output_tokens >= 17)
+    engine.scheduler.set_pause_state(PauseState.PAUSED_ALL)
+    engine.run(lambda: not engine.connector.has_pending_push_work())
+    assert engine.scheduler.reset_prefix_cache(reset_running_requests=True)
+    engine.scheduler.set_pause_state(PauseState.UNPAUSED)
     engine.assert_right()

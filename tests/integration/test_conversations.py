@@ -175,6 +175,28 @@ def test_a_shared_beginning_hits_from_the_second_prompt_if_the_client_names_its_
     chat.last.assert_outputs()
 
 
+@pytest.mark.parametrize("model", [RECURRENT, {"windows": (None, BLOCK)}], ids=["state", "window"])
+def test_a_shared_beginning_still_hits_if_the_client_counts_too_many_tokens(fleet, model):
+    chat = fleet(**model)
+    prompts = [[*range(100, 114), *prompt(3, first)] for first in (200, 300, 400, 500)]
+    assert [chat.ask(one, options={"shared_prefix_tokens": 17}) for one in prompts] == [0, 0, 12, 12]
+
+
+def test_the_states_of_prefill_and_decode_engines_are_superseded(fleet, crowd):
+    """Each turn resumes at the answer's window, which the decode engine has stored."""
+    model = {"windows": (None, BLOCK), "disk_dir": None}
+    chat = fleet(1, **model)
+    (decode,) = fleet(1, **model, role="kv_consumer", enable_lookup=False, save_decode_cache=True).engines
+    tokens, hits = prompt(1), []
+    for turn in "abcd":
+        hits.append(chat.ask(tokens))
+        decode.serve(turn, tokens, BLOCK)
+        tokens = [*decode.requests[turn].all_token_ids, *[7] * BLOCK]
+    assert (hits, chat.in_memory()) == ([0, 8, 16, 24], [1, 2, 3, 4, 5, 6, 7])
+    crowd()
+    wait_until(lambda: chat.in_memory() == [6, 7])
+
+
 def test_a_position_beyond_the_prompt_does_no_harm(fleet):
     chat = fleet(**RECURRENT)
     assert chat.chat([2, 3], options={"shared_prefix_tokens": 10**18}) == [0, 8]
@@ -248,7 +270,7 @@ def test_a_full_folder_keeps_an_idle_chat_beside_a_long_one(fleet, owner):
     size = MEMORY_BYTES - OWN_BYTES - 25 * cost(1)
     chat.folder.write(ballast, memoryview(bytes(size)), size)
     os.utime(chat.folder.path(ballast), (2**32, 2**32))
-    chat.chat(range(1, 15))
+    chat.chat(range(1, 15), answer=2)
     owner.remove_by_prefix("kvl", force=True)
     assert (chat.ask(prompt(2, 500)), chat.ask(prompt(14))) == (8, 56)
     assert len(chat.files()) < 15
@@ -256,7 +278,7 @@ def test_a_full_folder_keeps_an_idle_chat_beside_a_long_one(fleet, owner):
 
 def test_notes_are_no_blocks_to_the_commands_and_show_nothing_with_a_secret(fleet, store, tmp_path):
     chat = fleet(**RECURRENT, secret_file=write_secrets(tmp_path / "secret", FIRST))
-    chat.chat([1, 2, 3])
+    chat.chat([1, 2, 3], answer=2)
     (space,) = stored.by_namespace(entry.key for entry in chat.folder.entries())[0].values()
     assert (len(space.keys), space.whole, len(space.notes)) == (6, 6, 2)
     assert set(space.notes) <= set(list_keys(store.metrics_port))

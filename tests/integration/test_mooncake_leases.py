@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from kvledger.identity.names import group_names
+from kvledger.identity.names import group_names, piece_names
 from kvledger.keys import Heads, KeySpace, old_key
 from kvledger.local_store.rejoin import RejoiningClient
 from kvledger.mooncake.codes import Code
@@ -90,7 +90,13 @@ def test_a_hit_that_a_window_shortens_leases_only_what_it_loads(make_world):
     whole, window = names[::2], names[1::2]
     hit, behind = world.put([*whole[:3], window[2]]), world.put(whole[3:])
     world.put(window[:2])  # the scan for the hit's end stops before these older windows
-    assert world.find(names, partial(WholeLookup, plan=plan, first=0)) == 6
+    assert (
+        world.find(
+            names,
+            partial(WholeLookup, plan=plan, first=0, most=plan.end(len(names)), name_of=piece_names(plan, HASHES)),
+        )
+        == 6
+    )
     assert world.leased() == (hit if PROBES else hit | behind)
 
 

@@ -39,10 +39,9 @@ def computed(engine, prompt):
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_each_request_computes_as_much_as_on_one_engine(engines, family):
+def test_each_request_computes_no_more_than_on_one_engine(engines, family):
     shape = {"num_blocks": 400, "lookup_wait_s": 5.0, "lookup_timeout_s": 20.0, **FAMILIES[family]}
     alone, fleet = engines(**shape, role="kv_consumer", enable_lookup=False), engines(**shape)
-    may_lack = fleet.shape.block_size - 1 if "unit" in shape else 0  # see the exceptions
 
     @seed(38)
     @settings(max_examples=25, deadline=None, database=None)
@@ -53,6 +52,6 @@ def test_each_request_computes_as_much_as_on_one_engine(engines, family):
         for prompt, (*_, forgets) in zip(prompts_of(turns), turns, strict=True):
             if forgets:
                 assert fleet.scheduler.reset_prefix_cache()
-            assert 0 <= computed(fleet, prompt) - computed(alone, prompt) <= may_lack
+            assert computed(fleet, prompt) <= computed(alone, prompt)
 
     check()

@@ -1,13 +1,15 @@
 """Recurrent state beside attention, under vLLM's scheduler: whole blocks, and hits that end within one."""
 
 import random
+from unittest import mock
 
 import pytest
 
-from kvledger.cache.groups import GroupPlan
-from kvledger.scheduler.lookup.request_lookups import PendingLookup
+from kvledger.scheduler.end_saves import EndSaves
+from kvledger.scheduler.side import SchedulerSide
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.suite.properties import Violation
+from tests.support.releases import until
 
 PROMPT = list(range(100, 123))
 """Five blocks, and three tokens: with a hash for each, a hit ends behind two of them."""
@@ -51,25 +53,79 @@ def test_what_core_has_itself_within_a_block_is_no_load_of_a_sibling(hybrid):
     engine.assert_right()
 
 
-def state_of_the_table(plan, tables, handed):
+def test_a_tail_is_found_before_later_blocks_of_attention(hybrid):
+    first, second = hybrid(unit=1), hybrid(unit=1)
+    longer = [*PROMPT, *range(200, 220)]
+    first.serve("a", PROMPT)
+    first.serve("b", longer)
+    assert second.serve("edit", [*longer[:33], 7]) == 22
+    second.assert_outputs()
+
+
+def test_a_tail_that_the_store_has_lost_is_saved_when_it_is_computed_again(hybrid):
+    first, second = hybrid(unit=1), hybrid(unit=1)
+    first.serve("a", PROMPT)
+    first.forget_objects()
+    assert first.scheduler.reset_prefix_cache()
+    first.serve("again", PROMPT)
+    assert second.serve("b", [*PROMPT, 7]) == 22
+
+
+@pytest.mark.parametrize(("unit", "hit"), [(0, 20), (1, 22)])
+def test_a_state_that_only_vllm_has_is_saved_when_a_request_hits_it(hybrid, unit, hit):
+    first, second = hybrid(unit=unit), hybrid(unit=unit)
+    first.serve_with("unsaved", PROMPT[: hit + 1], options={"store": False}, answer=1)
+    first.serve("again", PROMPT)
+    assert second.serve("b", [*PROMPT, 7]) == hit
+    second.assert_right()
+
+
+def test_a_tail_is_saved_before_ranks_that_are_copies_have_filled_a_block(hybrid):
+    first, second = (hybrid(unit=1, ranks=2, heads=1) for _ in range(2))
+    first.serve("a", PROMPT[:3], 1)
+    assert second.serve("b", PROMPT) == 2
+    second.assert_outputs()
+
+
+@until(33)
+def test_tails_with_a_draft_whose_next_token_vllm_does_not_hash(engines):
+    first, second = (engines(windows=(STATE, None), unit=1, draft=True) for _ in range(2))
+    longer = [*PROMPT, *range(200, 208)]
+    first.serve("a", PROMPT, 1)
+    first.serve("b", longer, 1)
+    assert second.serve("c", [*longer, 7]) > 28
+    second.assert_outputs()
+
+
+def state_of_the_table(ends, request, end, states, now):
     """`end-state-of-the-table`."""
-    found = RIGHT_TAIL(plan, tables, handed)
-    return found and (found[0], [table[found[0] // 4] for table in tables])
+    in_table = {1: ends.tables(request.request_id)[1][end // 4]}
+    with mock.patch.object(ends.evidence, "allows", return_value=True):
+        RIGHT_SAVE(ends, request, end, in_table, now)
 
 
-def hit_as_a_block(asked, plan):
-    """`end-hit-as-a-block`."""
-    return plan.end(plan.begun(RIGHT_TOKENS(asked, plan)))
+def hit_as_a_block(side, request, local):
+    """`end-hit-as-a-block`. vLLM takes the longer hit, and `shorter_load` loads the tail for it."""
+    tokens, waits = RIGHT_MATCH(side, request, local)
+    return tokens and 24, waits
 
 
-RIGHT_TAIL, RIGHT_TOKENS = GroupPlan.tail, PendingLookup.tokens
-WRONG = [(GroupPlan, "tail", state_of_the_table), (PendingLookup, "tokens", hit_as_a_block)]
+def shorter_load(side, request, tokens):
+    return RIGHT_ADMITTED(side, request, tokens and 22)
 
 
-@pytest.mark.parametrize("wrong", WRONG, ids=lambda wrong: wrong[2].__name__)
+RIGHT_SAVE, RIGHT_MATCH, RIGHT_ADMITTED = EndSaves.save_handed, SchedulerSide.match, SchedulerSide.admitted
+WRONG = [
+    [(EndSaves, "save_handed", state_of_the_table)],
+    [(SchedulerSide, "match", hit_as_a_block), (SchedulerSide, "admitted", shorter_load)],
+]
+
+
+@pytest.mark.parametrize("wrong", WRONG, ids=lambda wrong: wrong[0][2].__name__)
 def test_wrong_versions_of_the_model_are_found(hybrid, monkeypatch, wrong):
     """See `spec/mutants/registry.toml`."""
-    monkeypatch.setattr(*wrong)
+    for patch in wrong:
+        monkeypatch.setattr(*patch)
     first, second = hybrid(unit=1), hybrid(unit=1)
     first.serve("a", PROMPT)
     second.add("b", [*PROMPT, 7, 8, 9])

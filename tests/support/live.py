@@ -79,12 +79,12 @@ class LiveEngine(Engine):
         return self.run_to_idle()
 
     def serve_with(
-        self, request_id: str, prompt: list[int], *, adapter: Path | None = None, options: Any = None
+        self, request_id: str, prompt: list[int], *, adapter: Path | None = None, options: Any = None, answer: int = 2
     ) -> int:
         """The same with an adapter called "style", or with options for kvledger beside another connector's."""
         lora = adapter and LoRARequest("style", 1, str(adapter))
         extra = {"kv_transfer_params": {} if options is None else {"do_remote_decode": False, "kvledger": options}}
-        params: Any = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, extra_args=extra)
+        params: Any = SamplingParams(temperature=0, max_tokens=answer, ignore_eos=True, extra_args=extra)
         request = Request(request_id, list(prompt), params, None, lora_request=lora, block_hasher=self.hasher)
         self.submit(request)
         return self.run_to_idle()

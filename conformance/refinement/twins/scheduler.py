@@ -318,8 +318,9 @@ def sibling_noticed_late() -> Iterator[Swap]:
     build = SchedulerSide.build_step
 
     def build_step(self: SchedulerSide, output: Any) -> Any:
-        seen = self._other_connectors.load_in_step(output, self.blocks.table)
+        seen, output.has_sync_kv_loads = output.has_sync_kv_loads, False
         step = build(self, output)
+        output.has_sync_kv_loads = seen
         if seen:
             self._ledger.sibling_loads()
         return step

@@ -21,6 +21,7 @@ class Order:
         blocks = sorted((end, g) for g, size in enumerate(sizes) for end in range(size, self.tokens + 1, size))
         self._ends = [end for end, _ in blocks]
         self._places = [(g, end // sizes[g] - 1) for end, g in blocks]
+        self._columns = {place: column for column, place in enumerate(self._places)}
         self.width = len(blocks)
         """Blocks of all groups within `tokens` tokens."""
         self._per_round = [self.tokens // size for size in sizes]
@@ -40,6 +41,11 @@ class Order:
         rounds, rest = divmod(index, self.width)
         group, i = self._places[rest]
         return group, rounds * self._per_round[group] + i
+
+    def index(self, group: int, number: int) -> int:
+        """The opposite of `place`."""
+        rounds, rest = divmod(number, self._per_round[group])
+        return rounds * self.width + self._columns[group, rest]
 
     def weave(self, wanted: range, run: Callable[[int, int, int], Sequence[T]]) -> list[T]:
         """These members, from the groups' own lists: whole slices at a time, for there may be 100,000."""

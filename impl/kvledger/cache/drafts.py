@@ -2,7 +2,8 @@
 
 So what a block holds of them depends on tokens behind it, of which its hash says nothing. vLLM's own cache drops the last
 block of each hit for that. kvledger makes these tokens part of the block's name, and nothing has to be dropped.
-From vLLM 0.34 on, vLLM's own hash covers these tokens, and kvledger adds nothing.
+From vLLM 0.34 on, vLLM's own hash covers these tokens, and kvledger adds nothing. vLLM knows there that DFlash and DSpark
+read no such token. Their names still have the next token, because stored objects have those names.
 """
 
 from collections.abc import Sequence
@@ -22,6 +23,11 @@ def drafting_groups(groups: Sequence[CacheGroup]) -> frozenset[int]:
     marked = frozenset(i for i, group in enumerate(groups) if group.has_draft)
     elsewhere = frozenset(i for i, group in enumerate(groups) if not group.layer_names)
     return marked | elsewhere if marked else frozenset(range(len(groups)))
+
+
+def hashes_what_drafts_read(vllm_config: "VllmConfig") -> bool:
+    """Whether blocks with the same hash of vLLM also have the same KV of the draft model."""
+    return hasattr(vllm_config, "num_hash_lookahead_tokens")
 
 
 def heads_differ(vllm_config: "VllmConfig") -> bool:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvledger.cache.block_order import Order, Woven
 from kvledger.protocol import NO_BLOCK
@@ -47,6 +47,22 @@ class Group:
         return self.window is not None or self.chunk is not None
 
 
+class Piece(NamedTuple):
+    """What one object holds: a group's block up to the request's token `end`. The block may be only partly filled."""
+
+    group: Group
+    end: int
+
+    @property
+    def number(self) -> int:
+        """The block's index in its group's table."""
+        return (self.end - 1) // self.group.block_size
+
+    @property
+    def is_whole(self) -> bool:
+        return self.end % self.group.block_size == 0
+
+
 @dataclass(frozen=True, kw_only=True)
 class GroupPlan:
     """The groups that are stored. Blocks of a request are counted over all of them, in the order in which they become full.
@@ -74,6 +90,8 @@ class GroupPlan:
     """To make these groups anew, vLLM runs so many tokens at the end of a hit through the model again."""
     ahead: int = 0
     """How many tokens behind a block its content depends on, in groups that read ahead."""
+    mixes_drafts: bool = False
+    """Whether vLLM's cache may give a request a block that was computed with other next tokens (contract G18)."""
     core_unit: int = 0
     """Hits of vLLM's own may end within a block, after a multiple of so many tokens; 0: only behind whole blocks."""
     tail_unit: int = 0
@@ -140,7 +158,7 @@ class GroupPlan:
     def looks_back(self) -> int:
         """The states of two hits share no block if the hits' ends are at least so many tokens apart."""
         spans = (group.chunk or group.window or 0 for group in self.groups)
-        return max(span + -span % self.order.tokens for span in spans) if not self.tail_unit else 1
+        return max(span + -span % self.hit_unit for span in spans)
 
     @cached_property
     def steadiest(self) -> Group:
@@ -152,6 +170,25 @@ class GroupPlan:
         group, i = self.order.place(index)
         return self.groups[group], i
 
+    def piece(self, index: int) -> Piece:
+        """The request's whole block at `index`."""
+        group, number = self.place(index)
+        return Piece(group, (number + 1) * group.block_size)
+
+    def index_of(self, piece: Piece) -> int:
+        """The index of the request's block that holds the piece."""
+        position = next(n for n, group in enumerate(self.groups) if group.index == piece.group.index)
+        return self.order.index(position, piece.number)
+
+    @property
+    def hit_unit(self) -> int:
+        """A hit of the store ends after a multiple of so many tokens."""
+        return self.tail_unit or self.order.tokens
+
+    def floor(self, tokens: int) -> int:
+        """The last position within so many tokens at which a block of each group ends."""
+        return max(0, tokens - tokens % self.order.tokens)
+
     def hit(self, tokens: int) -> int:
         """Blocks of the longest hit within so many tokens: it ends where a block of each group does."""
         order = self.order
@@ -159,12 +196,16 @@ class GroupPlan:
 
     def longest_hit(self, tokens: int) -> int:
         """Tokens of the longest hit within so many."""
-        return tokens - tokens % (self.tail_unit or self.order.tokens)
+        return tokens - tokens % self.hit_unit
 
-    def hit_before(self, index: int) -> int:
-        """Blocks of the longest hit that does not need the block at `index`, nor any behind it."""
-        group, i = self.place(index)
-        return self.hit(i * group.block_size)
+    def end_pieces(self, tokens: int) -> list[Piece]:
+        """What a hit of so many tokens needs, beside the blocks of full attention up to `floor(tokens)`. The last come first."""
+        pieces = []
+        for group in self.groups:
+            size = group.block_size
+            begin = group.first_seen(tokens) * size if group.slides else self.floor(tokens)
+            pieces += [Piece(group, min(start + size, tokens)) for start in range(begin, tokens, size)]
+        return sorted(pieces, key=lambda piece: (piece.end, piece.group.index), reverse=True)
 
     def always_seen(self, blocks: int) -> Sequence[int]:
         """Of the first so many blocks those that every hit needs."""
@@ -174,11 +215,7 @@ class GroupPlan:
 
     def seen_back(self, blocks: int) -> list[int]:
         """What layers that look back only so far will look at behind a hit of so many blocks, the last one first."""
-        tokens = self.end(blocks)
-        first = {group.index: group.first_seen(tokens) for group in self.groups if group.slides}
-        begin = min((first[g.index] * g.block_size for g in self.groups if g.slides), default=tokens)
-        places = ((i, *self.place(i)) for i in range(blocks - 1, self.count(begin) - 1, -1))
-        return [i for i, group, at in places if group.slides and at >= first[group.index]]
+        return [self.index_of(piece) for piece in self.end_pieces(self.end(blocks))]
 
     def needed(self, names: Sequence[bytes]) -> Sequence[bytes]:
         """Of a prompt's first blocks, those that a hit of all these blocks reads."""
@@ -221,34 +258,18 @@ class GroupPlan:
         return Woven(self.order, self.count(length), run)
 
     def with_states(
-        self, tables: Sequence[Sequence[int]], handed: Sequence[tuple[int, int, int]]
+        self, tables: Sequence[Sequence[int]], states: Mapping[int, Mapping[int, int]]
     ) -> Sequence[Sequence[int]]:
-        """vLLM's tables of a request, of recurrent groups only the states that vLLM hands over in this step.
+        """vLLM's tables of a request, with only these states in the recurrent groups: by position, each group's block id.
 
-        `handed` are (group, block id, tokens). A table says where a state lies, not which: the last block is written again
-        with each token, and may hold the state of any (contract G9). States within a block have no name here.
+        A table says where a state lies, not which: the last block is written again with each token (contract G9).
+        A state is left out unless a block of each group ends with it, because a hit there needs a tail, too.
         """
         mine = list(tables)
         for group in self.groups:
             if group.recurrent:
-                ends = {tokens: block_id for index, block_id, tokens in handed if index == group.index}
-                size = group.block_size
-                mine[group.index] = [ends.get((i + 1) * size, NO_BLOCK) for i in range(len(tables[group.index]))]
+                mine[group.index] = table = [NO_BLOCK] * len(tables[group.index])
+                for end, block_ids in states.items():
+                    if end == self.floor(end):
+                        table[Piece(group, end).number] = block_ids.get(group.index, NO_BLOCK)
         return mine
-
-    def tail(
-        self, tables: Sequence[Sequence[int]], handed: Sequence[tuple[int, int, int]]
-    ) -> tuple[int, Sequence[int]] | None:
-        """Where a prompt has ended within a block, if vLLM hands over the states there (see `with_states`): after how many
-        tokens, and the blocks that hold the begin of each group's."""
-        size = self.order.tokens
-        ends = {tokens for _, _, tokens in handed if tokens % size}
-        if not self.tail_unit or len(ends) != 1:
-            return None
-        (end,) = ends
-        states = {index: block_id for index, block_id, tokens in handed if tokens == end}
-        blocks = [
-            states.get(group.index, NO_BLOCK) if group.recurrent else tables[group.index][end // size]
-            for group in self.groups
-        ]
-        return None if NO_BLOCK in blocks else (end, blocks)

@@ -1,9 +1,8 @@
 """Reads vLLM's configuration into a `GroupPlan`. An engine that kvledger cannot serve correctly is refused at start."""
 
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from kvledger.cache.drafts import drafting_groups
+from kvledger.cache.drafts import drafting_groups, hashes_what_drafts_read
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.ranks import check_launcher, num_ranks
 from kvledger.cache.replicas import replicas_of_all, replicas_of_group
@@ -112,15 +111,11 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
         other_groups=len(theirs) - len(groups),
         replay_tokens=max(group.replay_tokens for group in theirs),
         ahead=ahead,
+        mixes_drafts=bool(drafting) and not hashes_what_drafts_read(vllm_config),
         core_unit=core_unit,
-        tail_unit=core_unit if not ahead and _have_tails(groups) else 0,
+        tail_unit=core_unit if any(group.recurrent for group in groups) else 0,
         states={name: parts for _, group in numbered for name, parts in group.states.items()},
     )
-
-
-def _have_tails(groups: Sequence[Group]) -> bool:
-    """Whether a request can go on within a block of each group: all are as long, and look at everything or at the last state."""
-    return len({group.block_size for group in groups}) == 1 and all(g.recurrent or not g.slides for g in groups)
 
 
 def plan_nothing(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> GroupPlan:

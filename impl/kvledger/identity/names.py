@@ -5,11 +5,11 @@ reads them, and the number of the cache group if the model has several groups.
 """
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from kvledger.cache.block_order import Woven
-from kvledger.cache.groups import GroupPlan
+from kvledger.cache.groups import GroupPlan, Piece
 from kvledger.cache.mapped import Mapped
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.media import Media
@@ -18,6 +18,8 @@ from kvledger.keys import mark
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
+
+NameOf = Callable[[Piece], bytes]
 
 
 def with_next_tokens(hashes: Sequence[bytes], request: "Request", step: int, ahead: int) -> Sequence[bytes]:
@@ -55,9 +57,15 @@ def group_names(plan: GroupPlan, hashes: Sequence[bytes], ahead: Sequence[bytes]
     return Woven(plan.order, plan.count(min(map(len, sources)) * plan.hash_block_size), run)
 
 
-def tail_names(plan: GroupPlan, hashes: Sequence[bytes], tokens: int) -> list[bytes]:
-    """Names of the partly filled block of each group, for a prompt that ends after so many tokens."""
-    return [hashes[tokens // plan.hash_block_size - 1] + mark(group.index) for group in plan.groups]
+def piece_names(plan: GroupPlan, hashes: Sequence[bytes], ahead: Sequence[bytes] | None = None) -> NameOf:
+    """Like `group_names`, for single pieces. A partly filled block is named by the last hash that it covers."""
+
+    def name_of(piece: Piece) -> bytes:
+        source = ahead if ahead is not None and piece.group.reads_ahead else hashes
+        block_hash = source[piece.end // plan.hash_block_size - 1]
+        return block_hash + mark(piece.group.index) if len(plan.groups) > 1 else block_hash
+
+    return name_of
 
 
 class BlockNames:
@@ -84,18 +92,24 @@ class BlockNames:
         hashes: Sequence[bytes] = request.block_hashes
         return Mapped(lambda block_hash: hashlib.sha256(salt + block_hash).digest(), hashes) if salt else hashes
 
-    def of_tail(self, request: "Request", tokens: int) -> Sequence[bytes]:
-        """Those of the blocks that so many tokens begin; none if they must not be shared."""
+    def of_pieces(self, request: "Request") -> NameOf | None:
+        """Names the request's pieces; None if the request's blocks must not be shared."""
         hashes = self.hashes(request)
-        return () if hashes is None else tail_names(self._plan, hashes, tokens)
+        return None if hashes is None else piece_names(self._plan, hashes, self._ahead(request, hashes))
 
     def of(self, request: "Request") -> Sequence[bytes] | None:
         """One name per complete block that has a hash; None if the request's blocks must not be shared."""
         hashes = self.hashes(request)
         if hashes is None or self._hashes_are_names:
             return hashes
-        if not self._plan.ahead:
-            return group_names(self._plan, hashes)
-        return group_names(
-            self._plan, hashes, with_next_tokens(hashes, request, self._plan.hash_block_size, self._plan.ahead)
-        )
+        return group_names(self._plan, hashes, self._ahead(request, hashes))
+
+    def _ahead(self, request: "Request", hashes: Sequence[bytes]) -> Sequence[bytes] | None:
+        plan = self._plan
+        return with_next_tokens(hashes, request, plan.hash_block_size, plan.ahead) if plan.ahead else None
+
+
+def named_tokens(plan: GroupPlan, request: "Request") -> int:
+    """How many of the request's tokens have names. A name needs a hash, and the next tokens that a draft model reads."""
+    hashed = len(request.block_hashes) * plan.hash_block_size
+    return max(0, min(hashed, int(request.num_tokens) - plan.ahead))

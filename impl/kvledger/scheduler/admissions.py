@@ -5,6 +5,7 @@ lists the id as preempted only after it may have re-admitted the request in the 
 identity plus that count tells generations apart without a set of our own that could drift.
 """
 
+from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING
 
@@ -75,6 +76,9 @@ class Admissions:
     def keep_only(self, request_ids: set[str]) -> None:
         """End all others (cache reset)."""
         self._current = {r: a for r, a in self._current.items() if r in request_ids}
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._current)
 
     def __len__(self) -> int:
         return len(self._current)

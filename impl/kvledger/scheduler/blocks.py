@@ -1,11 +1,12 @@
 """vLLM's block pool and block tables, as the scheduler side uses them."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.errors import ProtocolError
-from kvledger.protocol import Job, Released
+from kvledger.protocol import NO_BLOCK, Job, Released
+from kvledger.vllm_glue.reach import on_reset
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -21,10 +22,14 @@ class Blocks:
         self._hashes: dict[int, tuple[Sequence[Any], list[object]]] = {}  # job -> its blocks and their hashes
         self.tables: Callable[[str], Sequence[Sequence[int]]] = lambda _: ()
         """The block tables of a request id, one per cache group."""
+        self.before_reset: Callable[[], None] | None = None
+        """Gives back the references of `hold`. Set this before `bind`."""
         self.free_before_last_window: Callable[[int, Request], None] = lambda _group, _request: None
 
     def bind(self, pool: "BlockPool") -> None:
         self._pool = pool
+        if self.before_reset is not None:
+            on_reset(pool, before=self.before_reset)
 
     @property
     def pool(self) -> "BlockPool":
@@ -50,10 +55,14 @@ class Blocks:
     def has_hash(self, block_id: int) -> bool:
         return self.cached_as(block_id) is not None
 
-    def is_cached_as(self, block_id: int, block_hash: bytes) -> bool:
+    def is_cached_as(self, block_id: int, block_hash: bytes, group: int) -> bool:
         """Whether vLLM's prefix cache has this very block under this hash of a request. vLLM appends the group's number."""
-        cached_as = self.cached_as(block_id)
-        return isinstance(cached_as, bytes) and cached_as.startswith(block_hash)
+        return self.cached_as(block_id) == block_hash + group.to_bytes(4, "big")
+
+    def find(self, block_hash: bytes, group: int) -> int:
+        """The block that vLLM's prefix cache has under this hash, or `NO_BLOCK`."""
+        found = self.pool.get_cached_block(block_hash, [group])
+        return int(found[0].block_id) if found else NO_BLOCK
 
     def is_cached(self, block_hash: bytes) -> bool:
         return self.pool.get_cached_block(block_hash, [self._plan.steadiest.index]) is not None
@@ -76,6 +85,14 @@ class Blocks:
             touch(blocks)
             if whole:
                 self._hashes[job.job_id] = blocks, [block.block_hash for block in blocks]
+
+    def hold(self, block_ids: Collection[int]) -> None:
+        """Take references that belong to no job."""
+        self.pool.touch([self.pool.blocks[b] for b in block_ids])
+
+    def give_back(self, block_ids: Collection[int]) -> None:
+        if block_ids:
+            self.pool.free_blocks([self.pool.blocks[b] for b in block_ids])
 
     def changed(self, job_id: int) -> bool:
         """Whether a block of the job has lost the hash that it had when it was pinned. Ask once, before the release."""

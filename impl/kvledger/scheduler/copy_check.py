@@ -21,6 +21,8 @@ NOT_COPIES = "ranks are not copies"
 BLANK_SAMPLES = 3
 """Zeros prove nothing, so the group is asked again. If so many computed blocks have only zeros, the model writes nothing else:
 dummy weights with an FP8 cache do that."""
+TAIL_SHARE = 16
+"""A tail may be saved before any block is full. So a step that writes a 16th of a block is sampled, too: about 64 values."""
 
 
 class CopyCheck:
@@ -60,9 +62,14 @@ class CopyCheck:
         chosen = []
         for group in list(self._open.values()):
             index = (end - 1) // group.block_size if group.recurrent else end // group.block_size - 1
-            if (index + 1) * group.block_size > begin and (block_id := tables[group.index][index]) != NO_BLOCK:
+            fills_block = (index + 1) * group.block_size > begin
+            if not fills_block:
+                if not self._plan.tail_unit or (end - begin) * TAIL_SHARE < group.block_size:
+                    continue
+                index += 1
+            if (block_id := tables[group.index][index]) != NO_BLOCK:
                 self.ask(group.index)
-                if not group.recurrent and index * group.block_size < begin:
+                if fills_block and not group.recurrent and index * group.block_size < begin:
                     self._begun_earlier.add(group.index)
                 chosen.append((group.index, block_id))
         return chosen

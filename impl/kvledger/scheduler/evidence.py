@@ -12,7 +12,8 @@ Spec: `Storable`, and `Counted` and `Vouched` of the model `Answer`.
 
 from typing import TYPE_CHECKING
 
-from kvledger.cache.groups import Group, GroupPlan
+from kvledger.cache.groups import GroupPlan, Piece
+from kvledger.identity.names import named_tokens
 from kvledger.protocol import NO_BLOCK
 from kvledger.scheduler.blocks import Blocks
 
@@ -28,10 +29,16 @@ class Evidence:
         self._blocks = blocks
         self._reached: dict[str, int] = {}
         """By request id: the tokens that are computed when the last noted step has run."""
+        self._resumed: dict[str, int] = {}
 
     def note_step(self, request: "Request", num_scheduled: int) -> None:
         """vLLM schedules a step for the request. vLLM does that only after the request's load has arrived."""
         self._reached[request.request_id] = request.num_computed_tokens + num_scheduled
+        self._resumed.setdefault(request.request_id, request.num_computed_tokens)
+
+    def resumed(self, request_id: str) -> int | None:
+        """Where the generation's first step has begun. None before that step."""
+        return self._resumed.get(request_id)
 
     def note_finish(self, request: "Request") -> None:
         """The request has ended. Its steps in flight no longer count, because vLLM does not check their draft tokens."""
@@ -42,6 +49,7 @@ class Evidence:
     def forget(self, request_id: str) -> None:
         """The request has lost its blocks."""
         self._reached.pop(request_id, None)
+        self._resumed.pop(request_id, None)
 
     def tokens(self, request: "Request") -> int:
         """Grounds 1 and 2: the leading tokens whose KV is right and has a name.
@@ -49,16 +57,16 @@ class Evidence:
         Draft tokens lie beyond `num_tokens` and never count. If a draft model reads ahead, those tokens must be known.
         A draft model with several modules may compute the last tokens again.
         """
-        plan = self._plan
-        final = self._reached.get(request.request_id, 0) - max(0, plan.ahead - 1)
-        hashed = len(request.block_hashes) * plan.hash_block_size
-        return max(0, min(final, request.num_tokens - plan.ahead, hashed))
+        final = self._reached.get(request.request_id, 0) - max(0, self._plan.ahead - 1)
+        return max(0, min(final, named_tokens(self._plan, request)))
 
-    def allows(self, request: "Request", group: Group, block_id: int, end: int) -> bool:
-        """Whether this block of the request may be saved as the group's block that ends after `end` tokens."""
-        if block_id == NO_BLOCK:
+    def allows(self, request: "Request", piece: Piece, block_id: int) -> bool:
+        """Whether this block may be saved as that piece of the request."""
+        hashes, count = request.block_hashes, piece.end // self._plan.hash_block_size
+        if block_id == NO_BLOCK or count > len(hashes):
             return False
-        if not group.recurrent and end <= self.tokens(request):
+        group = piece.group
+        is_unread = group.only_last_window and piece.number < group.first_seen(request.num_tokens)  # contract G28
+        if not group.recurrent and not is_unread and piece.end <= self.tokens(request):
             return True
-        hashes, count = request.block_hashes, end // self._plan.hash_block_size
-        return count <= len(hashes) and self._blocks.is_cached_as(block_id, hashes[count - 1])
+        return self._blocks.is_cached_as(block_id, hashes[count - 1], group.index)

@@ -47,6 +47,10 @@ class BlockProvenance:
         hit = zip(table[first:own], names[first:own], strict=True)
         return [*table[:first], *(b if self._holds(b, name) else NO_BLOCK for b, name in hit), *table[own:]]
 
+    def fits(self, request_id: str, index: int, block_id: int, name: bytes) -> bool:
+        """`own_bytes` for the request's single block at `index`."""
+        return index >= self._first_own.get(request_id, index + 1) or self._holds(block_id, name)
+
     def _holds(self, block_id: int, name: bytes) -> bool:
         cached_as, made_as = self._made.get(block_id, (None, b""))
         return cached_as is not None and cached_as is self._cached_as(block_id) and made_as == name

@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from kvledger.cache.groups import Group, GroupPlan
-from kvledger.identity.names import BlockNames
+from kvledger.cache.groups import GroupPlan, Piece
+from kvledger.identity.names import BlockNames, named_tokens
 from kvledger.observe.observer import Observer
-from kvledger.protocol import NO_BLOCK, Emission, Job, Ledger, Released, Settled
+from kvledger.protocol import NO_BLOCK, Job, Ledger, Released, Settled
 from kvledger.scheduler.admissions import Admissions
+from kvledger.scheduler.answer_windows import AnswerWindows
 from kvledger.scheduler.blocks import Blocks
+from kvledger.scheduler.end_saves import EndSaves
 from kvledger.scheduler.evidence import Evidence
 from kvledger.scheduler.placement_hints import PlacementHints
 from kvledger.scheduler.provenance import BlockProvenance
@@ -42,6 +44,10 @@ class Saves:
     decoded: bool
     soft_pin: Callable[[Job], bool]
     """See `Retention.soft_pin`."""
+    saves_ends: bool
+    """Whether the engine makes the jobs of `EndSaves`."""
+    note_state: Callable[[str, int], None]
+    """See `Turns.note_state`."""
 
     def __post_init__(self) -> None:
         self.pending: dict[str, float | None] = {}
@@ -49,14 +55,29 @@ class Saves:
 
         A request that only waits for a retry has the retry's time. In a burst with a common prefix, nearly all requests wait.
         """
-        self._provenance = (
-            BlockProvenance(self.blocks.cached_as) if any(g.reads_ahead for g in self.plan.groups) else None
-        )
+        self._provenance = BlockProvenance(self.blocks.cached_as) if self.plan.mixes_drafts else None
         self._placement_hints = PlacementHints(self.plan)
         self._evidence = Evidence(self.plan, self.blocks)
-        self._tails: list[Job] = []
-        self._awaited: dict[int, list[tuple[Request, Group, int, int]]] = {}
-        """By job: the blocks with an answer's recurrent state, which vLLM has yet to cache."""
+        self._windows = AnswerWindows(self.plan, self.blocks)
+        self._keeps_windows = self.decoded and self.saves_ends and bool(self._windows.groups)
+        if self._keeps_windows:
+            self.blocks.before_reset = self._windows.release_all
+        self.ends = EndSaves(
+            plan=self.plan,
+            ledger=self.ledger,
+            blocks=self.blocks,
+            names=self.names,
+            admissions=self.admissions,
+            evidence=self._evidence,
+            provenance=self._provenance,
+            observer=self.observer,
+            tables=self._windows.tables,
+            with_hints=self._with_hints,
+        )
+        self._offered: dict[str, int] = {}
+        """By request id: how many blocks its last step could store."""
+        self._in_cache: dict[str, set[int]] = {}
+        """By request id: the positions of recurrent states to save from vLLM's cache, as soon as they have names."""
         self._suspect: set[int] = set()
         self.discard: list[Job] = []
         """Jobs for the next `StepPlan.discard`."""
@@ -74,6 +95,9 @@ class Saves:
     def end(self, request_id: str) -> None:
         """The request has lost its blocks."""
         self._evidence.forget(request_id)
+        self._windows.release(request_id)
+        self._offered.pop(request_id, None)
+        self._in_cache.pop(request_id, None)
         self._placement_hints.end(request_id)
         if self._provenance is not None:
             self._provenance.end(request_id)
@@ -93,27 +117,106 @@ class Saves:
             request = self.admissions.request(request_id)
             if request is None:
                 del self.pending[request_id]
+                self.end(request_id)
             elif idle_until is not None and now < idle_until:
                 continue
             elif request_id in output.num_scheduled_tokens and (job := self._offer(output, request, now)):
                 jobs.append(job)
         self.blocks.pin(jobs)
-        if self.plan.tail_unit:
-            for request_id, states in output.kv_connector_block_state.boundary_state_offloads.items():
-                if (request := self.admissions.request(request_id)) is not None:
-                    self.emit_tail(request, states, now)
+        if self.plan.recurrent:
+            self._emit_states(output, jobs, now)
         return jobs
 
+    def _emit_states(self, output: "SchedulerOutput", jobs: Sequence[Job], now: float) -> None:
+        """Save each state that vLLM hands over or that a request resumes at, unless the step's `jobs` have the state."""
+        for request_id, handed in output.kv_connector_block_state.boundary_state_offloads.items():
+            if (request := self.admissions.request(request_id)) is not None:
+                self._note_step(output, request)
+                self.emit_handed(request, handed, now, jobs)
+        for request_id in self._in_cache.keys() & output.num_scheduled_tokens.keys():
+            if (request := self.admissions.request(request_id)) is not None:
+                self._note_step(output, request)
+                self._emit_cached(request, now)
+
+    def _note_step(self, output: "SchedulerOutput", request: "Request") -> None:
+        if request.request_id in output.num_scheduled_tokens:
+            self._evidence.note_step(request, output.num_scheduled_tokens[request.request_id])
+
+    def _emit_cached(self, request: "Request", now: float) -> None:
+        request_id = request.request_id
+        for end in sorted(self._in_cache.pop(request_id)):
+            if end > named_tokens(self.plan, request):
+                self._in_cache.setdefault(request_id, set()).add(end)
+            elif self._wants_end(request, end):
+                self.ends.save_cached(request, end, now)
+
+    def emit_handed(self, request: "Request", handed: Handed, now: float, jobs: Sequence[Job] = ()) -> None:
+        """Save these states at vLLM's positions (contract G23), but not a second time beside `jobs`."""
+        generation = self.ledger.generation(request.request_id)
+        saved = {block_id for job in jobs if job.generation == generation for block_id in job.block_ids}
+        for end, states in self._proven(request, handed).items():
+            self.note_state(request.request_id, end)
+            if end > named_tokens(self.plan, request):
+                self._in_cache.setdefault(request.request_id, set()).add(end)
+            elif self._wants_end(request, end) and not saved.issuperset(states.values()):
+                self.ends.save_handed(request, end, states, now)
+
+    def emit_answer(self, request: "Request", now: float) -> list[Job]:
+        """The request ends. Save the state at its answer's last whole block, and the blocks that its last tokens have named."""
+        end = self.plan.floor(min(self._evidence.tokens(request), self._most(request)))
+        has_state = self.plan.slides and end > request.num_prompt_tokens
+        has_new_blocks = self.plan.hit(end) > self._offered.get(request.request_id, 0)
+        if not ((has_state or has_new_blocks) and self._wants_end(request, end)):
+            return []
+        self.note_state(request.request_id, end)
+        return self.ends.save_last(request, end, self._first(request), now)
+
+    def _wants_end(self, request: "Request", end: int) -> bool:
+        if not self.saves_ends or end % self.plan.hit_unit:
+            return False
+        return self._left_to_prefill(request) < end <= self._most(request)
+
+    def _most(self, request: "Request") -> int:
+        """How many of the request's tokens this engine may store."""
+        tokens: int = request.num_prompt_tokens + (request.max_tokens if self.decoded else 0)
+        return min(tokens, self.options.of(request).most_stored)
+
+    def _left_to_prefill(self, request: "Request") -> int:
+        """The leading tokens that a decode engine does not store, because the prefill engine can.
+
+        That engine lacks the tokens that a draft reads ahead. With recurrent state, it leaves out the prompt's last token.
+        """
+        if self.prompts:
+            return 0
+        return max(0, int(request.num_prompt_tokens) - self.plan.ahead - self.plan.recurrent)
+
+    def _first(self, request: "Request") -> int:
+        """The index of the first block that this engine stores."""
+        return self.plan.hit(self._left_to_prefill(request))
+
+    def _with_hints(self, request: "Request", job: Job) -> Job:
+        with self.observer.faults.contained("placing a save"):
+            home, beside = self._placement_hints.of(request.request_id)
+            return replace(job, keep=self.options.of(request).keep and self.soft_pin(job), home=home, beside=beside)
+        return job
+
     def _offer(self, output: "SchedulerOutput", request: "Request", now: float) -> Job | None:
-        request_id, options = request.request_id, self.options.of(request)
+        request_id = request.request_id
+        num_scheduled = output.num_scheduled_tokens[request_id]
+        if self.plan.recurrent and self._evidence.resumed(request_id) is None:
+            self._in_cache.setdefault(request_id, set()).add(request.num_computed_tokens)
         if self._provenance is not None:
-            self._provenance.begin(request_id, self.plan.begun(request.num_computed_tokens))
-        most = min(request.num_prompt_tokens + (request.max_tokens if self.decoded else 0), options.most_stored)
-        storable = self._storable(request, output.num_scheduled_tokens[request_id], most)
+            # A hit that ends within a block goes on in a copy, and that block has the hit's next tokens, too.
+            count = self.plan.count if self.plan.tail_unit else self.plan.begun
+            self._provenance.begin(request_id, count(request.num_computed_tokens))
+        most = self._most(request)
+        storable = self._offered[request_id] = self._storable(request, num_scheduled, most)
         read = partial(self._read, output, request, storable)
         limit = self.plan.hit(most)
         emission = self.ledger.offer(request_id, storable, limit, read, now=now)
         self.observer.emit_store(request, storable, emission)
+        if self._keeps_windows:
+            self._windows.follow(request, min(most, request.num_computed_tokens + num_scheduled))
         if not request.resumable:  # the prompt of a streaming-input session may grow
             if emission.through:
                 del self.pending[request_id]
@@ -124,21 +227,25 @@ class Saves:
         # The ledger has emitted the job, so the job must reach the ranks, with or without its hints.
         with self.observer.faults.contained("placing a save"):
             names = self.names.of(request) or ()
+            named = self.plan.hit(named_tokens(self.plan, request))
             # With windows or states a request may compute blocks that the store has, up to the end of the shared prefix.
-            shared = min(self.plan.hit(request.shared_prefix_boundary), limit - 1, len(names) - 1)
-            home, beside = self._placement_hints.choose(request_id, names, max(emission.indices[0], shared))
-            return replace(emission.job, keep=options.keep and self.soft_pin(emission.job), home=home, beside=beside)
-        return emission.job
+            shared = min(self.plan.hit(request.shared_prefix_boundary), limit - 1, named - 1)
+            self._placement_hints.choose(request_id, names, max(emission.indices[0], shared))
+        return self._with_hints(request, emission.job)
 
     def _storable(self, request: "Request", num_scheduled: int, most: int) -> int:
         """`Storable`: leading blocks, within `most` tokens, whose KV is right once this step has run."""
         self._evidence.note_step(request, num_scheduled)
         return self.plan.hit(min(self._evidence.tokens(request), most))
 
-    def _proven(self, request: "Request", states: Handed) -> Handed:
-        """vLLM may have given a block away since it noted the block for the hand-over."""
+    def _proven(self, request: "Request", handed: Handed) -> dict[int, dict[int, int]]:
+        """By position, each group's block. vLLM may have given a block away since it noted the block for the hand-over."""
         groups = {group.index: group for group in self.plan.groups}
-        return [state for state in states if self._evidence.allows(request, groups[state[0]], state[1], state[2])]
+        states: dict[int, dict[int, int]] = {}
+        for group, block_id, end in handed:
+            if self._evidence.allows(request, Piece(groups[group], end), block_id):
+                states.setdefault(end, {})[group] = block_id
+        return states
 
     def _read(
         self, output: "SchedulerOutput", request: "Request", storable: int, frontier: int
@@ -147,81 +254,18 @@ class Saves:
         request_id, names = request.request_id, self.names.of(request)
         if names is None:
             return None
-        tables = self.blocks.tables(request_id)
+        tables = self._windows.tables(request_id)
         if self.plan.recurrent:
             handed = output.kv_connector_block_state.boundary_state_offloads
             tables = self.plan.with_states(tables, self._proven(request, handed.get(request_id, ())))
         # Of a sliding window vLLM caches only the blocks that a later hit can need. We store the same blocks.
         table = self.plan.table(tables, self.blocks.has_hash)
-        if not self.prompts:
-            prompt = self.plan.count(request.num_prompt_tokens)
-            table = [*[NO_BLOCK] * prompt, *table[prompt:]]
+        if first := self._first(request):
+            table = [*[NO_BLOCK] * first, *table[first:]]
         if self._provenance is not None:
             self._provenance.note(request_id, table, names, frontier, storable)
             table = self._provenance.own_bytes(request_id, table, names, frontier, storable)
         return table, names
-
-    def emit_tail(self, request: "Request", states: Handed, now: float) -> None:
-        """`Schedule` and `Finish` of the model `Tail`: a prompt has ended within a block (contract G23).
-
-        The states are safe to read after the next step. So the job is pinned at once, and goes to the ranks with that step.
-        """
-        states = self._proven(request, states)
-        tail = self.plan.tail(self.blocks.tables(request.request_id), states) if self.prompts else None
-        if tail is None or tail[0] > self.options.of(request).most_stored:
-            return
-        self._emit_end(request.request_id, tail[1], self.names.of_tail(request, tail[0]), now)
-
-    def emit_answer(self, request: "Request", now: float) -> Job | None:
-        """`Finish` of the model `Answer`: the state at the last whole block, and the blocks before it that no step has offered.
-
-        vLLM frees the blocks right after this call. So the job is pinned at once, and goes to the ranks with the next step.
-        """
-        plan, request_id, names = self.plan, request.request_id, self.names.of(request)
-        end = plan.end(plan.hit(self._evidence.tokens(request)))
-        if names is None or not request.num_prompt_tokens < end <= self.options.of(request).most_stored:
-            return None
-        table, blocks = self.blocks.table(request_id), plan.hit(end)
-        if blocks > min(len(table), len(names)):
-            return None
-        state = plan.seen_back(blocks)
-        frontier = min(self.ledger.progress(request_id)[0], blocks)
-        indices = sorted([*state, *(i for i in range(frontier, blocks) if not plan.place(i)[0].slides)])
-        if not indices or any(table[i] == NO_BLOCK for i in state):
-            return None
-        if self._provenance is not None:
-            self._provenance.note(request_id, table, names, indices[0], blocks)
-            table = self._provenance.own_bytes(request_id, table, names, indices[0], blocks)
-        first = 0 if self.prompts else plan.count(request.num_prompt_tokens)
-        index_of = {names[i]: i for i in indices if i >= first}
-        job = self._emit_end(request_id, [table[i] for i in index_of.values()], list(index_of), now)
-        if job is not None:
-            indices = [index_of[name] for name in job.hashes]
-            self.observer.emit_store(request, blocks, Emission(through=True, job=job, indices=indices))
-            recurrent = [i for i in indices if plan.place(i)[0].recurrent]
-            self._awaited[job.job_id] = [(request, plan.place(i)[0], table[i], end) for i in recurrent]
-        return job
-
-    def _emit_end(self, request_id: str, blocks: Sequence[int], names: Sequence[bytes], now: float) -> Job | None:
-        job = self.ledger.emit_tail(request_id, blocks, names, now=now) if names else None
-        if job is not None:
-            self.blocks.pin([job], whole=False)
-            home, beside = self._placement_hints.of(request_id)
-            self._tails.append(replace(job, home=home, beside=beside))
-        return job
-
-    def take_tails(self) -> tuple[list[Job], list[Job]]:
-        """`Tell` of the models `Tail` and `Answer`: the jobs for the ranks, and the jobs to drop.
-
-        A table says where a state lies, not which. Only vLLM knows that, and it shows it by caching the block (contract G32).
-        """
-        told: list[Job] = []
-        dropped: list[Job] = []
-        for job in self._tails:
-            is_right = all(self._evidence.allows(*state) for state in self._awaited.pop(job.job_id, ()))
-            (told if is_right else dropped).append(job)
-        self._tails = []
-        return told, dropped
 
     def check_release(self, released: Sequence[Released]) -> None:
         """Checks `PinnedNotFreed` in production: a block that vLLM has given away has lost its hash."""

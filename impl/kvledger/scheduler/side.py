@@ -38,7 +38,6 @@ from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
-from kvledger.scheduler.other_connectors import SIBLING_LOADS, OtherConnectors
 from kvledger.scheduler.request_log import Line, RequestLog
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.requests import Retention
@@ -52,6 +51,11 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 __all__ = ["SchedulerSide"]
+
+SIBLING_LOADS = (
+    "a connector beside kvledger loads KV within a step, and vLLM may keep what did not arrive; nothing is stored "
+    "until vLLM's prefix cache has been reset. Give this engine a connector that loads while requests wait"
+)
 
 
 class SchedulerSide(OldSchedulerCalls):
@@ -97,7 +101,6 @@ class SchedulerSide(OldSchedulerCalls):
         self.sharing = Sharing(keys)
         self._admissions = Admissions()
         self._copy_check = CopyCheck(plan, keys.group_of)
-        self._other_connectors = OtherConnectors(plan)
         self._turns = Turns(plan, names, options, decoded=settings.save_decode_cache)
         self._retention = Retention(
             settings=settings,
@@ -120,11 +123,11 @@ class SchedulerSide(OldSchedulerCalls):
             prompts=not decoded_only,
             decoded=settings.save_decode_cache,
             soft_pin=self._retention.soft_pin,
+            saves_ends=recorder is None,  # a recording, like the main model, knows only the jobs of steps
+            note_state=self._turns.note_state,
         )
-        # A recording, like the main model, knows no job that begins at a request's end.
-        self._saves_answers = settings.save_decode_cache and plan.slides and recorder is None
         self.superseder = None
-        if plan.slides and may_save:
+        if plan.slides and may_save and not decoded_only:  # the prefill engine sees each turn of a decode engine
             self.superseder = Superseder(plan, keys, settings.folder(), self.meter, self.observer.faults)
         has_files = bool(settings.disk_dir and plan.groups)
         self._uses = (
@@ -200,7 +203,6 @@ class SchedulerSide(OldSchedulerCalls):
 
     def _match(self, request: "Request", num_computed_tokens: int) -> Offer:
         self._follow_weights(admitting=True)
-        self._other_connectors.asked(request.request_id, num_computed_tokens)
         reserved = self._ledger.reserved
         if (reserved and self._waits_for_reserved(request)) or self._waits_for_more_urgent(request):
             return LATER
@@ -230,7 +232,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._names.note(request)  # a streaming-input session may have new media
         if num_external_tokens > 0:
             self.blocks.free_unread(request)
-        load = self._hits.accept(request, num_external_tokens, self.blocks.table)
+        load = self._hits.accept(request, num_external_tokens, self.blocks.tables)
         # Nothing computed: a first admission, or one after a load of which nothing arrived (vLLM has freed its blocks).
         if request.num_computed_tokens == 0 or not self._admissions.is_current(request):
             self._admissions.begin(request)
@@ -238,7 +240,6 @@ class SchedulerSide(OldSchedulerCalls):
             self._saves.begin(request.request_id)
             self.observer.begin_generation(request, self.blocks.table, num_external_tokens)
         self._admissions.allocated(request)
-        self._other_connectors.admitted(request, ours=load is not None)
         if load is not None:
             self._saves.owns_from(request.request_id, load.first)
             self._accepted.append(load)
@@ -263,7 +264,7 @@ class SchedulerSide(OldSchedulerCalls):
         for request_id in output.preempted_req_ids or ():
             if self._admissions.end_if_preempted(request_id):
                 self._end_generation(request_id, "preempted")
-        if self._other_connectors.load_in_step(output, self.blocks.table):
+        if output.has_sync_kv_loads:  # kvledger itself never loads within a step
             if Kind.STORE not in self._never and not self._ledger.mute:
                 self.observer.faults.record("another connector loads", SIBLING_LOADS)
             self._ledger.sibling_loads()
@@ -273,7 +274,7 @@ class SchedulerSide(OldSchedulerCalls):
             stores = []
         else:
             stores = self._saves.emit(output, now)
-        tails, unproven = self._saves.take_tails()
+        tails, unproven = self._saves.ends.take()
         stores += tails
         self._turns.begin_step(output)
         if loads or stores or unproven:
@@ -417,20 +418,20 @@ class SchedulerSide(OldSchedulerCalls):
     def ended_within_block(self, request: "Request", states: Handed) -> None:
         """vLLM aborts a request whose prompt has ended within a block. vLLM frees the blocks right after this call."""
         if Kind.STORE not in self._never and self._admissions.is_current(request):
-            self._saves.emit_tail(request, states, self._clock())
+            self._saves.emit_handed(request, states, self._clock())
 
     def finished(self, request: "Request") -> None:
         """`Finish` and `Abort`. The request's jobs run on and keep their pins; only a queued load is cancelled."""
         if self._admissions.is_loading(request):
             reach.uncount_loaded_answer(request)
         self._saves.finished(request)
-        answer = None
-        if self._saves_answers and Kind.STORE not in self._never and self._admissions.is_current(request):
-            answer = self._saves.emit_answer(request, self._clock())
+        last_saves = []
+        if Kind.STORE not in self._never and self._admissions.is_current(request):
+            last_saves = self._saves.emit_answer(request, self._clock())
         if self._uses is not None:
             with self._contained("noting a use"):
                 turn = self._turns.of(request, request.num_computed_tokens)
-                self._uses.finished(request.request_id, turn, [answer] if answer else [])
+                self._uses.finished(request.request_id, turn, last_saves)
         with self._contained("retention"):
             self._retention.finished(request)
         self._turns.ended(request.request_id)
@@ -444,7 +445,6 @@ class SchedulerSide(OldSchedulerCalls):
         self._hits.ended(request)
         if self._request_log is not None:
             self._request_log.ended(request.request_id)
-        self._other_connectors.ended(request.request_id)
         self._ledger.end_request(request.request_id)
         self.changes.finished(request)
 

@@ -68,7 +68,8 @@ class Uses:
         turn = ended.turn
         states = {end: turn.state_at(end) for end in turn.ends if end > turn.resumed}
         written = [end for end, names in states.items() if self._ledger.known_among(names) == names]
-        if turn.forks or len(written) > 1 or (written and turn.resumed):
+        states_on_path = len(written) + bool(turn.resumed) + turn.is_prefill
+        if turn.forks or states_on_path > 1:
             superseder.add(turn, written, ended.epoch)
 
     def _use(self, ended: _Ended, names: list[bytes]) -> Use:

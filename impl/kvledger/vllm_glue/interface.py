@@ -50,10 +50,9 @@ NEEDED: Mapping[str, str] = {
     "vllm.v1.core.kv_cache_manager:KVCacheBlocks": "blocks",
     "vllm.v1.core.kv_cache_utils": "generate_block_hash_extra_keys/4 maybe_convert_block_hash/1 to_event_extra_keys/1",
     "vllm.v1.core.kv_cache_utils:KVCacheBlock": "block_id block_hash ref_cnt",
-    "vllm.v1.core.kv_cache_utils:KVCacheBlockCopy": "dst_block_id",
     "vllm.v1.core.sched.output:KVConnectorBlockState": "boundary_state_offloads",
     "vllm.v1.core.sched.output:SchedulerOutput": """
-        num_scheduled_tokens preempted_req_ids kv_connector_block_state kv_cache_block_copies total_num_scheduled_tokens
+        num_scheduled_tokens preempted_req_ids kv_connector_block_state has_sync_kv_loads total_num_scheduled_tokens
         scheduled_spec_decode_tokens""",
     "vllm.v1.kv_cache_interface:KVCacheConfig": """
         num_blocks kv_cache_groups kv_cache_tensors kv_cache_layout hash_block_size cache_hit_alignment_tokens kv_tp_replicas""",

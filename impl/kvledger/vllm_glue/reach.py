@@ -76,14 +76,17 @@ def on_rank_call(core: Any, callback: Callable[[Any, tuple[Any, ...], bool], Non
 # -- the scheduler's objects -----------------------------------------------
 
 
-def on_reset(pool: "BlockPool", callback: Callable[[], None]) -> None:
-    """Call back whenever vLLM has emptied its prefix cache.
+def on_reset(
+    pool: "BlockPool", callback: Callable[[], None] = lambda: None, *, before: Callable[[], None] = lambda: None
+) -> None:
+    """Call back whenever vLLM has emptied its prefix cache, and call `before` whenever vLLM tries that.
 
     No hook tells of a reset that spares the connector, and from 0.34 on such a reset leaves no trace (contract O-03).
     """
     reset = pool.reset_prefix_cache
 
     def reset_and_tell(*args: Any, **kwargs: Any) -> Any:
+        before()
         if done := reset(*args, **kwargs):
             callback()
         return done

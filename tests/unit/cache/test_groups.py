@@ -11,7 +11,7 @@ from vllm.config import ParallelConfig
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.layers import PLACE_BYTES, stored_layers
 from kvledger.cache.plan import plan_groups
-from kvledger.identity.names import group_names, tail_names
+from kvledger.identity.names import group_names, piece_names
 from kvledger.worker.memory.layout import CacheLayout
 from tests.support import plans
 from tests.support.releases import Layer, cache_of, model_config, since, state
@@ -102,13 +102,13 @@ def test_a_state_is_stored_where_vllm_hands_it_over_and_loaded_where_its_table_h
     plan = make_plan(specs=[FULL, STATE])
     tables = [[1, 2, 3], [0, 5, 6]]
     assert list(plan.table(tables)) == [1, 0, 2, 5, 3, 6]
-    handed = [(1, 5, 32)]
+    handed = {32: {1: 5}}
     assert list(plan.table(plan.with_states(tables, handed), lambda _: True)) == [1, 0, 2, 5, 3, 0]
 
 
 def test_a_state_within_a_block_is_not_taken_for_that_at_its_end():
     plan = make_plan(specs=[FULL, STATE], hash_block_size=8)
-    assert list(plan.with_states([[1, 2], [0, 5]], [(1, 5, 24)])[1]) == [0, 0]
+    assert list(plan.with_states([[1, 2], [0, 5]], {24: {1: 5}})[1]) == [0, 0]
 
 
 @pytest.mark.parametrize(
@@ -116,9 +116,9 @@ def test_a_state_within_a_block_is_not_taken_for_that_at_its_end():
     [
         ([FULL, STATE], 8, 8),
         ([FULL, STATE], 16, 0),  # core goes on behind whole blocks only
-        ([FULL, SLIDING, STATE], 8, 0),
+        ([FULL, replace(SLIDING, block_size=8), STATE], 8, 8),
         ([FULL, SLIDING], 8, 0),
-        ([replace(FULL, block_size=32), STATE], 8, 0),
+        ([replace(FULL, block_size=32), STATE], 8, 8),
     ],
 )
 def test_hits_may_end_within_a_block_where_core_can_go_on_there(specs, hit_unit, tail_unit):
@@ -128,16 +128,13 @@ def test_hits_may_end_within_a_block_where_core_can_go_on_there(specs, hit_unit,
 
 
 def test_a_prompt_that_ends_within_a_block_leaves_its_begin():
-    """Of attention the block of the request, of recurrent layers the state that vLLM hands over."""
-    plan = make_plan(specs=[FULL, STATE, STATE], hash_block_size=8, hit_unit=8)
-    tables = [[1, 2, 3], [0, 5, 6], [0, 7, 8]]
-    assert plan.tail(tables, [(1, 9, 24), (2, 10, 24)]) == (24, [2, 9, 10])
-    assert plan.tail(tables, [(1, 5, 32), (2, 7, 32)]) is None
-    assert plan.tail(tables, [(1, 9, 24)]) is None
-    assert plan.tail(tables, [(1, 9, 24), (2, 10, 40)]) is None
-    assert plan.tail(tables, [(1, 9, 24), (2, 10, 24), (1, 5, 16)]) == (24, [2, 9, 10])
-    assert replace(plan, tail_unit=0).tail(tables, [(1, 9, 24), (2, 10, 24)]) is None
-    assert tail_names(plan, HASHES, 24) == [HASHES[2] + bytes([group]) for group in range(3)]
+    """Each group's piece has the hash of the prompt's end. Smaller blocks of attention may be whole before that."""
+    plan = make_plan(specs=[replace(FULL, block_size=32), FULL, STATE], hash_block_size=8, hit_unit=8)
+    pieces = plan.end_pieces(56)
+    assert [(p.group.index, p.number, p.end) for p in pieces] == [(2, 3, 56), (1, 3, 56), (0, 1, 56), (1, 2, 48)]
+    assert [piece.is_whole for piece in pieces] == [False, False, False, True]
+    name_of = piece_names(plan, HASHES)
+    assert [name_of(p) for p in plan.end_pieces(8)] == [HASHES[0] + bytes([group]) for group in (2, 1, 0)]
 
 
 def test_a_hit_needs_the_state_at_its_end_and_no_other():
@@ -260,7 +257,8 @@ def test_a_hit_needs_the_blocks_of_the_tokens_that_the_next_token_sees(groups):
         assert plan.seen_back(len(hit)) == [i for i in reversed(needed) if i not in always]
         assert plan.not_seen(1, len(hit)) == [i for i in range(1, len(hit)) if i not in needed]
         assert plan.hit(tokens + 3) == plan.begun(tokens - 3) == plan.begun(tokens) == len(hit)
-    assert [plan.hit_before(i) for i in range(len(ends))] == [plan.hit(end - 1) for end, _ in ends]
+    assert [plan.piece(i).end for i in range(len(ends))] == [end for end, _ in ends]
+    assert all(plan.index_of(plan.piece(i)) == i for i in range(len(ends)))
 
 
 def test_what_follows_from_the_kinds_of_the_groups():
@@ -309,7 +307,7 @@ def test_only_a_group_that_reads_the_last_window_depends_on_the_request():
         (plans.sliding(window=7), 0, 8),
         (plans.sliding(window=8), 0, 8),
         (replace(plans.full(1), chunk=12), 0, 12),
-        (plans.sliding(window=1), 2, 1),
+        (plans.sliding(window=1), 2, 2),
     ],
 )
 def test_a_state_reaches_back_in_whole_blocks_unless_hits_may_end_within_a_block(group, tail_unit, tokens):

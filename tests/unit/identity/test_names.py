@@ -191,7 +191,7 @@ def test_usual_requests_have_the_names_of_earlier_releases_and_others_have_none(
     request, hashes = engine.add(asked), list(request_of(asked).block_hashes)
     names = engine.names.of(request)
     if asked.shift or Part("embedding", 0) in asked.parts or (asked.has("named") and not trusts_names):
-        assert (names, engine.names.of_tail(request, STEP)) == (None, ())
+        assert (names, engine.names.of_pieces(request)) == (None, None)
         return
     if asked.adapter:
         hashes = [sha256(Adapters().salt(request.lora_request) + h).digest() for h in hashes]
@@ -211,8 +211,8 @@ def test_usual_requests_have_the_names_of_earlier_releases_and_others_have_none(
     ]
     part = slice(part.start, part.stop)
     assert (len(names), list(names), list(names[part])) == (len(expected), expected, expected[part])
-    for count, block_hash in enumerate(hashes, start=1):
-        assert engine.names.of_tail(request, count * STEP) == [block_hash + mark(g.index) for g in plan.groups]
+    name_of = engine.names.of_pieces(request)
+    assert [name_of(plan.piece(index)) for index in range(len(names))] == expected
 
 
 def test_a_hash_that_was_used_as_a_name_under_any_adapter_is_shared_no_more():

@@ -3,6 +3,7 @@
 A turn notes the state at which it has resumed as `CONTINUED`. The note before that one, on the same prompt, shows where the
 previous turn has resumed, whichever engine served it. That state is the third newest now, and is superseded. A state that is
 continued twice is a `FORK`, and stays. A turn with several states notes all but its last state as `PASSED`.
+A prefill notes its last state, too, because the next turn may resume at the state of a decode engine.
 """
 
 import math
@@ -49,7 +50,7 @@ class Superseder:
         self._faults = faults
         self._notes = Notes(None, folder, keys)
         self._removals: Removals | None = None
-        self._unit = plan.tail_unit or plan.order.tokens
+        self._unit = plan.hit_unit
         self._turns: deque[_Ended] = deque(maxlen=MOST_TURNS)
         self._changed = threading.Condition()
         self._is_busy = self._closed = False
@@ -115,7 +116,8 @@ class Superseder:
         turn, written, _ = ended
         for position in turn.forks:
             self._write(Note.FORK, ended, position)
-        for position in written[:-1]:
+        own = written or [turn.resumed]
+        for position in filter(None, own if turn.is_prefill else own[:-1]):
             self._write(Note.PASSED, ended, position)
         if not turn.resumed or not written:
             return

@@ -1,11 +1,11 @@
 """Which states a request has read and written. Positions count tokens from the prompt's beginning."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.identity.names import BlockNames, tail_names
+from kvledger.identity.names import BlockNames, NameOf, named_tokens
 from kvledger.scheduler.request_options import Options
 
 if TYPE_CHECKING:
@@ -15,43 +15,44 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Turn:
-    """The first `tokens` tokens of a request. `hashes` and `names` are those of `BlockNames`."""
+    """The first `tokens` tokens of a request. `hashes`, `names` and `name_of` are those of `BlockNames`."""
 
     plan: GroupPlan
     hashes: Sequence[bytes]
     names: Sequence[bytes]
+    name_of: NameOf
     tokens: int
     resumed: int = 0
     """Where the request's hit ended, whichever cache gave the hit."""
     ends: tuple[int, ...] = ()
-    """Where vLLM may have recorded a state of the prompt's end or of the answer's end, ascending."""
+    """Where the prompt's end and the answer's end have their states, ascending."""
     forks: tuple[int, ...] = ()
     """Where other requests are known to resume, too."""
+    is_prefill: bool = False
+    """Whether a decode engine may go on with the request, and store a later state."""
 
     def hash_at(self, position: int) -> bytes:
         return self.hashes[position // self.plan.hash_block_size - 1]
 
     def state_at(self, position: int) -> list[bytes]:
-        """The blocks that only a hit with this end needs. Within a block, these are the tails of all groups."""
-        if position % self.plan.order.tokens:
-            return tail_names(self.plan, self.hashes, position) if self.plan.tail_unit else []
-        return [self.names[index] for index in self._indices_at(position)]
-
-    def _indices_at(self, position: int) -> list[int]:
-        return [index for index in self.plan.seen_back(self.plan.hit(position)) if index < len(self.names)]
+        """The blocks that only a hit with this end needs: windows, recurrent states, and partly filled blocks."""
+        pieces = self.plan.end_pieces(position)
+        return [self.name_of(piece) for piece in pieces if piece.group.slides or not piece.is_whole]
 
     def used(self) -> list[bytes]:
         """The blocks of full attention, and the states that the request has read or written, in the prompt's order."""
-        names = self.names[: self.plan.hit(self.tokens)]
-        if not self.plan.slides:
+        plan = self.plan
+        names = self.names[: plan.hit(self.tokens)]
+        if not plan.slides:
             return list(names)
-        indices, tails = set(self.plan.always_seen(len(names))), []
+        by_index, tails = {index: names[index] for index in plan.always_seen(len(names))}, []
         for position in sorted({self.resumed, *self.ends, *self.forks}):
-            if position % self.plan.order.tokens:
-                tails += self.state_at(position)
-            else:
-                indices.update(self._indices_at(position))
-        return [*(names[index] for index in sorted(indices)), *tails]
+            for piece in reversed(plan.end_pieces(position)):
+                if piece.is_whole:
+                    by_index[plan.index_of(piece)] = self.name_of(piece)
+                else:
+                    tails.append(self.name_of(piece))
+        return [*(by_index[index] for index in sorted(by_index)), *tails]
 
 
 class Turns:
@@ -63,59 +64,69 @@ class Turns:
         self._options = options
         self._decoded = decoded
         self._resumed: dict[str, int] = {}
+        self._states: dict[str, set[int]] = {}
 
     def begin_step(self, output: "SchedulerOutput") -> None:
         if self._plan.slides:
             for new in output.scheduled_new_reqs:
                 self._resumed.setdefault(new.req_id, new.num_computed_tokens)
 
+    def note_state(self, request_id: str, position: int) -> None:
+        """vLLM has handed over a state of the request, or the request has ended with a state there."""
+        self._states.setdefault(request_id, set()).add(position)
+
     def ended(self, request_id: str) -> None:
+        self._states.pop(request_id, None)
         self._resumed.pop(request_id, None)
 
     def ask_for_shared_state(self, request: "Request", hit_tokens: int) -> None:
-        """Let vLLM record a state where the client says that a shared prefix ends. vLLM takes one such position."""
-        if self._plan.slides and (position := self._shared(request)) > hit_tokens:
+        """Let vLLM record a state where the client says that a shared prefix ends. vLLM takes one such position.
+
+        A client may count a few tokens too many, and no other request could use that state. So a fork that a lookup has
+        proved goes first, and a hit that ends one block earlier is good enough.
+        """
+        if not self._plan.slides or (position := self._shared(request)) <= hit_tokens:
+            return
+        has_proved_fork = hit_tokens < self._plan.floor(request.shared_prefix_boundary) < position
+        is_nearly_hit = 0 < hit_tokens == position - self._plan.order.tokens
+        if not has_proved_fork and not is_nearly_hit:
             request.shared_prefix_boundary = position
 
     def _shared(self, request: "Request") -> int:
         """The last block's end that depends only on shared tokens. A draft model reads tokens behind a block."""
         tokens = min(self._options.of(request).shared_prefix_tokens, request.num_prompt_tokens)
-        return self._floor(tokens - self._plan.ahead)
-
-    def _floor(self, tokens: int) -> int:
-        return self._plan.end(self._plan.hit(max(0, tokens)))
-
-    def answer_end(self, request: "Request") -> int:
-        """Where the last state of an answer may lie. Steps in flight do not count, and a draft must know its next tokens."""
-        plan = self._plan
-        computed = request.num_computed_tokens - request.num_in_flight_tokens - max(0, plan.ahead - 1)
-        hashed = len(request.block_hashes) * plan.hash_block_size
-        return self._floor(min(computed, request.num_tokens - plan.ahead, hashed))
+        return self._plan.floor(tokens - self._plan.ahead)
 
     def of(self, request: "Request", tokens: int) -> Turn | None:
         """The request's first `tokens` tokens, as far as this engine stores such tokens. None if they have no names."""
-        plan, hashes, names = self._plan, self._names.hashes(request), self._names.of(request)
-        if hashes is None or names is None:
+        plan = self._plan
+        hashes, names, name_of = self._names.hashes(request), self._names.of(request), self._names.of_pieces(request)
+        if hashes is None or names is None or name_of is None:
             return None
         stored = request.num_tokens if self._decoded else request.num_prompt_tokens
-        tokens = min(tokens, stored, len(hashes) * plan.hash_block_size)
+        tokens = min(tokens, stored, named_tokens(plan, request))
+        turn = Turn(plan=plan, hashes=hashes, names=names, name_of=name_of, tokens=tokens)
         if not plan.slides:
-            return Turn(plan=plan, hashes=hashes, names=names, tokens=tokens)
+            return turn
 
         def within(*positions: int) -> tuple[int, ...]:
             return tuple(sorted({position for position in positions if 0 < position <= tokens}))
 
         resumed = plan.longest_hit(self._resumed.get(request.request_id, 0))
-        ends = within(*self._prompt_ends(request), self.answer_end(request) if self._decoded else 0)
-        junction = self._floor(request.shared_prefix_boundary)
+        ends = within(*self._ends(request)) or within(resumed)
+        junction = plan.floor(request.shared_prefix_boundary)
         kept = ends if self._options.of(request).keep else ()  # a soft pin does not stop a removal
         forks = within(junction if junction > resumed else 0, self._shared(request), *kept)
         resumed = resumed if resumed <= tokens else 0
-        return Turn(plan=plan, hashes=hashes, names=names, tokens=tokens, resumed=resumed, ends=ends, forks=forks)
+        return replace(turn, resumed=resumed, ends=ends, forks=forks, is_prefill=request.max_tokens == 1)
 
-    def _prompt_ends(self, request: "Request") -> list[int]:
-        """vLLM's releases differ in where they record a prompt's state, so these are all that any release chooses."""
+    def _ends(self, request: "Request") -> list[int]:
+        """The prompt's last states and the answer's last state. States before these are checkpoints that an operator wants."""
         plan, prompt = self._plan, request.num_prompt_tokens
-        last = self._floor(prompt - max(1, plan.ahead))
-        before_a_draft = last - plan.order.tokens if plan.ahead else 0
-        return [before_a_draft, last, self._floor(prompt), plan.longest_hit(prompt - 1), plan.longest_hit(prompt)]
+        noted = sorted(end for end in self._states.get(request.request_id, ()) if end % plan.hit_unit == 0)
+        of_answer = [end for end in noted if end > prompt][-1:]
+        last = plan.floor(prompt - max(1, plan.ahead))
+        first = last - plan.order.tokens if plan.ahead else last  # up to 0.33, vLLM drops a block before a draft
+        if plan.recurrent:
+            return [*(end for end in noted if first <= end <= prompt), *of_answer]
+        return [first, last, plan.floor(prompt), *of_answer]  # vLLM hands over no windows, so `Uses` checks these

@@ -14,7 +14,7 @@ from kvledger.observe.meter import Meter
 from kvledger.protocol import NO_BLOCK, Job, Ledger, Settled
 from kvledger.scheduler.lookup.load_cost import SLOW_DISK, LoadCost
 from kvledger.scheduler.lookup.loads_in_flight import LoadsInFlight
-from kvledger.scheduler.lookup.questions import Place, TailLookup
+from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import PendingLookup, RequestLookups
 from kvledger.scheduler.lookup.stored_again import StoredAgain
@@ -207,8 +207,6 @@ class Hits:
             end = asked.first + lookup.found
             not_asked = [names[i] for i in self._plan.not_seen(asked.first, end)]
             self._forget([*names[end:], *not_asked], lookup.asked_at, [lookup.missed])
-        if isinstance(lookup, TailLookup) and lookup.gone:
-            self._forget(lookup.gone, lookup.asked_at, ())
         if lookup.asks_folder:  # otherwise this is the request's second lookup, and the first has counted the rest
             rest = "no_answer" if lookup.missed is None else "miss"
             self._meter.add(metrics.LOOKUP_TOKENS, self._plan.end(len(lookup.hashes) - lookup.found), rest)
@@ -227,10 +225,12 @@ class Hits:
             return False
         return not self._settings.decline_slow_loads or self._cost(from_disk=from_disk).pays(tokens, self._clock())
 
-    def accept(self, request: "Request", tokens: int, table: Callable[[str], Sequence[int]]) -> AcceptedLoad | None:
+    def accept(
+        self, request: "Request", tokens: int, tables: Callable[[str], Sequence[Sequence[int]]]
+    ) -> AcceptedLoad | None:
         """vLLM has admitted the request, and wants `tokens` tokens loaded. Returns the load, or None for 0 tokens.
 
-        `table` gives the block ids of a request. Raises ProtocolError if vLLM accepts tokens although none were offered.
+        `tables` gives the block tables of a request. Raises ProtocolError if vLLM accepts tokens although none were offered.
         """
         request_id = request.request_id
         self._in_flight.forget(request_id)
@@ -243,19 +243,24 @@ class Hits:
                 self._unused.append(asked)
         if tokens <= 0:
             return None
-        if asked is None or not (names := asked.found()[: self._plan.begun(tokens)]):
+        if asked is None or not asked.tokens(self._plan):
             raise ProtocolError(
                 f"vLLM accepted {tokens} tokens for {request_id!r}, none were offered", action="EmitLoad"
             )
+        first, tail = asked.local, asked.tail(tokens)
+        count = self._plan.hit(tokens) if tail else self._plan.begun(tokens)
+        names = [*asked.found()[:count], *tail.values()]
         self._in_flight.begin(request_id, names, request.priority)
-        first = asked.local
+        of_groups = tables(request_id)
+        targets = list(self._plan.table(of_groups)[first : first + len(names) - len(tail)])
+        targets += [of_groups[piece.group.index][piece.number] for piece in tail]
         # vLLM allocates no block that lies before a sliding window, and such blocks are not loaded.
-        numbered = enumerate(zip(table(request_id)[first : first + len(names)], names, strict=True), first)
-        indices, blocks, names = zip(*[(i, b, name) for i, (b, name) in numbered if b != NO_BLOCK], strict=True)
-        places = list(map(asked.lookup.place, names)) if asked.lookup.places else []
+        numbered = enumerate(zip(targets, names, strict=True), first)
+        indices, blocks, loaded = zip(*[(i, b, name) for i, (b, name) in numbered if b != NO_BLOCK], strict=True)
+        places = list(map(asked.lookup.place, loaded)) if asked.lookup.places else []
         forms = tuple(place.form or self._form for place in places) if any(place.form for place in places) else ()
-        whole = first + self._plan.count(tokens)
-        load = AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, names, forms, places)
+        whole = first + min(count, self._plan.count(tokens))
+        load = AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, loaded, forms, places)
         self._cost(from_disk=bool(load.from_disk)).begin(tokens, self._clock())
         return load
 

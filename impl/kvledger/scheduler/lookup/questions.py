@@ -1,8 +1,8 @@
 """The state of one lookup: which blocks to ask the store for next, and where the hit ends.
 
 The lookup thread calls `next` for the names to ask, and `on_answer` with the store's answers, until `on_answer` returns True.
-The model decides the class: `Lookup` for full attention, `WholeLookup` for sliding windows, chunked attention or recurrent
-state, and `TailLookup` if a hit may also end within a block.
+The model decides the class: `Lookup` for full attention, and `WholeLookup` for sliding windows, chunked attention or recurrent
+state.
 
 Spec: `ExternalHit` and `Missed`.
 """
@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
 
-from kvledger.cache.groups import GroupPlan
+from kvledger.cache.groups import GroupPlan, Piece
+from kvledger.identity.names import NameOf
 from kvledger.keys import Form
 
 SCAN_SHARE = 4
@@ -53,6 +54,8 @@ class Lookup:
     asked_at: float
     found: int = 0
     """How many of `hashes` the hit covers. This is final only when the lookup is `done`."""
+    tail_tokens: int = 0
+    """The hit's tokens behind these blocks, if the hit ends within a block."""
     missed: bytes | None = None
     """The first name for which the store answered "not there". An error or a timeout does not set this."""
     failed: bool = False
@@ -133,167 +136,116 @@ class WholeLookup(Lookup):
 
     The hit has 48 tokens, and `found` is 6. The load reads F0, F1, F2, W1 and W2.
 
-    `first` is the number of the request's block with which `hashes` begins.
+    If vLLM can resume within a block, each multiple of `plan.tail_unit` is an end, too. Such an end also needs the partly filled
+    blocks of full attention, its *tail*. Between steps 1 and 2 the lookup then scans the ends within the missing block.
+
+    `first` is the number of the request's block with which `hashes` begins. A hit has at most `most` tokens of the request.
     """
 
     plan: GroupPlan
     first: int
+    most: int
+    name_of: NameOf
+    _attention: Sequence[int] = field(init=False)
+    """The positions in `hashes` of the full-attention blocks that the lookup must still ask for."""
     _end: int = field(init=False)
-    """What `found` will be if the store has all blocks in `_left`."""
-    _left: Sequence[int] = field(init=False)
-    """The positions in `hashes` that the lookup must still ask for."""
-    _back: bool = False
-    """Whether the full-attention groups are done, so that `_left` has blocks of the sliding groups."""
+    """The request's token at which the hit ends if the store has all that is left to ask for."""
+    _pieces: Sequence[Piece] = ()
+    """What the lookup must still ask for at `_end`."""
     _scanned: int = 0
 
     def __post_init__(self) -> None:
-        self._end = len(self.hashes)
-        self._left = self.plan.always_seen(self._end)
-        if not self._left:
-            self._look_back()
+        self._attention = self.plan.always_seen(len(self.hashes))
+        if not self._attention:
+            self._reached(len(self.hashes))
+
+    @property
+    def _begin(self) -> int:
+        return self.plan.end(self.first)
+
+    @property
+    def _reach_end(self) -> int:
+        return self.plan.end(self.first + self.reach)
+
+    def _pieces_at(self, end: int) -> list[Piece]:
+        begin = self._begin
+        return [piece for piece in self.plan.end_pieces(end) if piece.end > begin]
 
     def needed(self) -> Sequence[bytes]:
         """See `Lookup.needed`."""
-        skipped = set(self.plan.not_seen(self.first, self.first + self.found))
-        return [name for i, name in enumerate(self.hashes[: self.found], self.first) if i not in skipped]
+        pieces = self._pieces_at(self.plan.end(self.first + self.found) + self.tail_tokens)
+        attention = [self.hashes[i] for i in self.plan.always_seen(self.found)]
+        return [*attention, *map(self.name_of, reversed(pieces))]
 
-    def _scan(self, most: int) -> list[int]:
-        """The positions for a scan: the last sliding block of a hit that ends at `_end`, and of each earlier end.
+    def _reached(self, reach: int) -> None:
+        """The store has the full-attention blocks among the first `reach` hashes."""
+        self.reach, self._attention = reach, ()
+        self._end_before(min(self.most + 1, self._reach_end + self.plan.order.tokens))
 
-        The list stops at an end that needs no such block, for example the end of a chunk.
+    def _end_before(self, tokens: int) -> None:
+        """Shorten the hit. The end of the full-attention blocks is so likely that it is checked without a scan."""
+        self._end = max(self._begin, self.plan.longest_hit(tokens - 1))
+        self.scanning = self._end != self._reach_end and bool(self._scan(1))
+        self._pieces = () if self.scanning else self._pieces_at(self._end)
+
+    def _scan(self, count: int) -> list[Piece]:
+        """One sliding piece of a hit that ends at `_end`, and of each earlier end.
+
+        The list stops at an end that needs no such piece, for example the end of a chunk.
         """
-        plan, width = self.plan, self.plan.order.width
-        sliding = [i for i in reversed(range(width)) if plan.place(i)[0].slides]
         # Most ends need no block of a group that has only its last window, so such a group cannot tell them apart.
-        last = min(sliding, key=lambda i: plan.place(i)[0].only_last_window)
-        group = plan.place(last)[0]
-
-        def needs_it(end: int) -> bool:
-            tokens = plan.end(self.first + end)
-            return group.first_seen(tokens) * group.block_size < tokens
-
-        return [end - width + last for end in takewhile(needs_it, range(self._end, 0, -width)[:most])]
-
-    def _end_at(self, end: int, *, scan: bool) -> None:
-        """Shorten the hit to at most `end` blocks. Then scan for an end, or check the sliding groups at this end."""
-        self._end = end
-        self.scanning = scan and bool(self._scan(1))
-        if not self.scanning:
-            self._look_back()
-
-    def _look_back(self) -> None:
-        """Ask next for the blocks that the sliding groups need if the hit ends at `_end`."""
-        self._back = True
-        self._left = [i - self.first for i in self.plan.seen_back(self.first + self._end) if i >= self.first]
+        sliding = [group for group in reversed(self.plan.groups) if group.slides]
+        group = min(sliding, key=lambda group: (group.only_last_window, not group.recurrent))
+        stop = self._reach_end if self._end > self._reach_end else self._begin
+        ends = range(self._end, stop, -self.plan.hit_unit)[:count]
+        needing = takewhile(lambda end: group.first_seen(end) * group.block_size < end, ends)
+        return [Piece(group, end) for end in needing]
 
     def next(self, most: int) -> Sequence[bytes]:
         """See `Lookup.next`."""
-        positions = self._scan(min(most, 1 + self._scanned // SCAN_SHARE)) if self.scanning else self._left[:most]
-        return [self.hashes[i] for i in positions]
+        if self._attention:
+            return [self.hashes[i] for i in self._attention[:most]]
+        ends_in_block = self.plan.order.tokens // self.plan.hit_unit
+        count = min(most, ends_in_block + self._scanned // SCAN_SHARE)
+        pieces = self._scan(count) if self.scanning else self._pieces[:most]
+        return [self.name_of(piece) for piece in pieces]
 
     def on_answer(self, asked: Sequence[bytes], found: Sequence[int]) -> bool:
         """See `Lookup.on_answer`."""
         passed = next((i for i, one in enumerate(found) if one != 0), len(found)) if self.scanning else leading(found)
-        if passed < len(found) and found[passed] < 0:
+        has_stopped = passed < len(asked)
+        if has_stopped and found[passed] < 0:
             self.failed = True
             return True
         if self.scanning:
-            self._scanned += passed
-            self._end_at(self._end - passed * self.plan.order.width, scan=passed == len(asked))
-        elif passed < len(asked):
+            self._pass_ends(passed, has_found=has_stopped)
+        elif has_stopped:
             self.missed = self.missed or asked[passed]
-            end = max(0, self.plan.hit_before(self.first + self._left[passed]) - self.first)
-            self.reach = self.reach if self._back else end
-            self._end_at(end, scan=self._back)
+            self._miss(passed)
+        elif self._attention:
+            self._attention = self._attention[passed:]
+            if not self._attention:
+                self._reached(len(self.hashes))
         else:
-            self._left = self._left[passed:]
-            if not self._left and not self._back:
-                self.reach = self._end
-                self._look_back()
-        if self._left or self.scanning:
+            self._pieces = self._pieces[passed:]
+        if self._attention or self._pieces or self.scanning:
             return False
-        self.found = self._end
+        self.found = self.plan.hit(self._end) - self.first
+        self.tail_tokens = self._end - self.plan.floor(self._end)
         return True
 
+    def _pass_ends(self, count: int, *, has_found: bool) -> None:
+        self._scanned += count
+        self._end -= count * self.plan.hit_unit
+        if has_found:
+            self.scanning, self._pieces = False, self._pieces_at(self._end)
+        else:
+            self._end_before(self._end + 1)
 
-@dataclass(frozen=True, slots=True)
-class Tail:
-    """The partly filled last blocks of an earlier prompt, one block for each cache group.
-
-    `tokens` is the number of tokens behind the last full block. `names` are the names of these blocks in the store.
-    """
-
-    tokens: int
-    names: Sequence[bytes]
-
-
-@dataclass(slots=True, eq=False, kw_only=True)
-class TailLookup(WholeLookup):
-    """Finds the longest hit for a model with recurrent state, if vLLM can continue within a block.
-
-    After the full-attention blocks, this lookup first tries the tails that could follow them. A tail contains the recurrent
-    state at its end, so a hit with a tail needs no earlier state. Without a tail, the lookup continues as a `WholeLookup`.
-
-    Example: blocks have 64 tokens, and a hit may end at each multiple of 16. Group F has full attention, and group S has the
-    state. The prompt has 180 tokens, so `hashes` is F0 S0 F1 S1. An earlier prompt has stored F0, F1, and a tail at token 160.
-
-    1. The lookup asks for F0 and F1. Both are there, which makes 128 tokens.
-    2. A tail could end at token 176, 160 or 144. The lookup asks for one name of each tail, and finds the tail at 160.
-    3. It asks for both names of that tail. They are there. After a miss it would try the next shorter tail that it has found.
-
-    The hit has 160 tokens: `found` is 4, and `tail.tokens` is 32. The load reads F0, F1 and the two blocks of the tail.
-    """
-
-    tails: Callable[[int], Sequence[Tail]]
-    """Takes a number of the request's blocks. Returns the tails that could follow these blocks, the longest first."""
-    tail: Tail | None = None
-    """The tail with which the hit ends. None if the hit ends with a full block."""
-    gone: list[bytes] = field(default_factory=list)
-    """Names of tails that the store does not have."""
-    _candidates: Sequence[Tail] | None = None
-
-    def needed(self) -> Sequence[bytes]:
-        """See `Lookup.needed`."""
-        if self.tail is None:
-            return super(TailLookup, self).needed()
-        return [*(self.hashes[i] for i in self.plan.always_seen(self.found)), *self.tail.names]
-
-    def _look_back(self) -> None:
-        if self._candidates is None:
-            self._candidates = self.tails(self.first + self._end)
-            self.scanning = bool(self._candidates)  # one name of each tail shows which tails exist
-        if not self._candidates:
-            super(TailLookup, self)._look_back()
-
-    def next(self, most: int) -> Sequence[bytes]:
-        """See `Lookup.next`."""
-        if not self._candidates:
-            return super(TailLookup, self).next(most)
-        if self.scanning:
-            return [tail.names[-1] for tail in self._candidates]
-        return self._candidates[0].names
-
-    def on_answer(self, asked: Sequence[bytes], found: Sequence[int]) -> bool:
-        """See `Lookup.on_answer`."""
-        if not self._candidates:
-            over = super(TailLookup, self).on_answer(asked, found)
-            if not self._candidates:
-                return over
-            self.found = 0  # the hit is unknown until the store has answered for the tails
-            return False
-        if min(found) < 0:
-            self.failed = True
-            return True
-        if not self.scanning and leading(found) == len(found):
-            self.found, self.tail = self._end, self._candidates[0]
-            return True
-        there = [1 if one == 1 else 0 for one in found] if self.scanning else [0, *[1] * (len(self._candidates) - 1)]
-        self.scanning = False
-        self.gone += [name for tail, one in zip(self._candidates, there, strict=True) if not one for name in tail.names]
-        self._candidates = [tail for tail, one in zip(self._candidates, there, strict=True) if one]
-        if self._candidates:
-            return False
-        self._look_back()
-        if not self._left:
-            self.found = self._end
-        return not self._left
+    def _miss(self, position: int) -> None:
+        """The store lacks the name at this position of the last question."""
+        if self._attention:
+            index = self._attention[position]
+            self._reached(index - index % self.plan.order.width)
+        else:
+            self._end_before(self._pieces[position].end)

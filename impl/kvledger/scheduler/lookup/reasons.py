@@ -23,5 +23,5 @@ class Reason(Enum):
     UNKNOWN_INPUT = "kvledger cannot identify the request's adapter or media"
     WITHIN_BLOCK = "vLLM's own hit ends within a block, and a load cannot begin there"
     NOT_TAKEN = "vLLM has not taken the whole hit; another connector may have loaded it"
-    LOADS_OFF = "this engine does not load, because of enable_lookup or kv_role"
+    LOADS_OFF = "this engine does not load, because enable_lookup is false"
     LOADS_STOPPED = "this engine has stopped loading; an earlier error in the log says why"

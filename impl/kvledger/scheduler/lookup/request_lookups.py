@@ -13,10 +13,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvledger.cache.groups import GroupPlan
+from kvledger.cache.groups import GroupPlan, Piece
+from kvledger.errors import ProtocolError
 from kvledger.identity.names import BlockNames
 from kvledger.protocol import Ledger
-from kvledger.scheduler.lookup.questions import Lookup, Tail, TailLookup, WholeLookup
+from kvledger.scheduler.lookup.questions import Lookup, WholeLookup
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import LookupService
@@ -62,12 +63,19 @@ class PendingLookup:
     def found(self) -> Sequence[bytes]:
         """The names of the blocks that the store adds to vLLM's own hit. The blocks of a tail come last."""
         whole = self.lookup.hashes[self.local - self.first : self.lookup.found]
-        return whole if self.tail is None else [*whole, *self.tail.names]
+        return [*whole, *self.tail().values()] if self.lookup.tail_tokens else whole
 
-    @property
-    def tail(self) -> Tail | None:
-        """The partly filled blocks with which the hit ends, if it has any."""
-        return self.lookup.tail if isinstance(self.lookup, TailLookup) else None
+    def tail(self, tokens: int | None = None) -> dict[Piece, bytes]:
+        """The pieces behind the whole blocks of the hit, or of its first `tokens` tokens, with their names."""
+        lookup = self.lookup
+        if not isinstance(lookup, WholeLookup) or not lookup.plan.tail_unit:
+            return {}
+        plan = lookup.plan
+        end = plan.end(self.local) + (self.tokens(plan) if tokens is None else tokens)
+        if end % plan.tail_unit:
+            raise ProtocolError(f"vLLM resumes after {end} tokens, where no state can lie", action="EmitLoad")
+        pieces = [piece for piece in reversed(plan.end_pieces(end)) if piece.end > plan.floor(end)]
+        return {piece: lookup.name_of(piece) for piece in pieces}
 
     def needs_folder(self) -> bool:
         """Whether a load of the hit reads files."""
@@ -76,7 +84,7 @@ class PendingLookup:
     def tokens(self, plan: GroupPlan) -> int:
         """The number of tokens that the store adds to vLLM's own hit."""
         whole = plan.end(self.first + self.lookup.found - self.local)
-        return whole if self.tail is None else whole + self.tail.tokens
+        return whole + self.lookup.tail_tokens
 
     def declined_tokens(self, plan: GroupPlan) -> int:
         """The number of tokens that are stored, but that vLLM was not offered."""
@@ -183,10 +191,9 @@ class RequestLookups:
 
     def _ask(self, request: "Request", names: Sequence[bytes], first: int, most: int) -> PendingLookup:
         make: Callable[..., Lookup] = Lookup
-        if self._plan.tail_unit:
-            make = partial(TailLookup, plan=self._plan, first=first, tails=partial(self._tails, request, most))
-        elif self._plan.slides:
-            make = partial(WholeLookup, plan=self._plan.for_request(request.num_tokens), first=first)
+        if self._plan.slides and (name_of := self._names.of_pieces(request)):
+            plan = self._plan.for_request(request.num_tokens)
+            make = partial(WholeLookup, plan=plan, first=first, most=most, name_of=name_of)
         if request.request_id in self._without_folder:
             make = partial(make, asks_folder=False)
         self._end(self._asked.get(request.request_id))
@@ -195,13 +202,6 @@ class RequestLookups:
         asked.tokens_with_folder = self._without_folder.get(request.request_id, 0)
         self._asked[request.request_id] = asked
         return asked
-
-    def _tails(self, request: "Request", most: int, blocks: int) -> list[Tail]:
-        """The tails that could follow the request's first `blocks` blocks within `most` tokens, the longest first."""
-        begin = self._plan.end(blocks)
-        unit, end = self._plan.tail_unit, min(most, begin + self._plan.order.tokens - 1)
-        ends = range(self._plan.longest_hit(end), begin, -unit)
-        return [Tail(tokens - begin, names) for tokens in ends if (names := self._names.of_tail(request, tokens))]
 
     def _ask_ahead(self) -> None:
         """Start the lookup of every new request, so that the answer is ready when vLLM asks for its hit."""

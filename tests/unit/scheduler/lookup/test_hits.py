@@ -55,7 +55,7 @@ class Engine:
         lookups = RequestLookups(
             **shared, names=names, options=options, lookups=self.service, is_cached=lambda _: False
         )
-        self.lookups = lookups
+        self.lookups, self.groups = lookups, len(plan.groups)
         self.hits = Hits(
             **shared,
             lookups=lookups if asks else None,
@@ -70,7 +70,8 @@ class Engine:
         return tokens, bool(tokens)
 
     def accept(self, request: Request, tokens: int, table: tuple[int, ...] = TABLE, *, of_sibling: int = 0) -> Any:
-        accepted = self.hits.accept(request, tokens, {request.request_id: table}.__getitem__)
+        tables = [table[group :: self.groups] for group in range(self.groups)]
+        accepted = self.hits.accept(request, tokens, {request.request_id: tables}.__getitem__)
         if accepted is None:
             request.num_computed_tokens = of_sibling
             self.hits.new_step()
@@ -310,11 +311,11 @@ def test_a_tail_is_loaded_and_is_no_whole_block(make):
     assert (accepted.indices, accepted.blocks, e.forgotten) == ([0, 1, 2, 3], TABLE, [])
 
 
-def test_a_missing_tail_is_forgotten(make):
+def test_a_missing_tail_is_no_hit(make):
     e, tail = make(WITH_TAILS), [HASHES[4] + bytes([group]) for group in (0, 1)]
     e.store.answers[tail[1], 0] = 0
     del e.a.block_hashes[5:]  # the prompt ends within its third block
-    assert (e.match(e.a, 16), e.forgotten) == (NO_HIT, [(tail, 100.0, ())])
+    assert (e.match(e.a, 16), e.forgotten) == (NO_HIT, [])
     assert e.reason(e.a, 16) == Reason.NOT_STORED
 
 

@@ -3,13 +3,14 @@
 import itertools
 import math
 from collections.abc import Collection
+from dataclasses import replace
 
 import pytest
 
 from kvledger.cache.groups import Group, GroupPlan
-from kvledger.identity.names import group_names
+from kvledger.identity.names import group_names, piece_names
 from kvledger.keys import KeySpace
-from kvledger.scheduler.lookup.questions import Tail, TailLookup, WholeLookup
+from kvledger.scheduler.lookup.questions import WholeLookup
 from tests.support.plans import full, make_plan, sliding
 
 ROUNDS = 5
@@ -22,6 +23,12 @@ WINDOWS = [
 ]
 CHUNKS = (full(), Group(index=1, block_size=4, layer_names=("chunked",), chunk=8))
 SIZES = (full(block_size=8), sliding(block_size=4, window=5))
+
+
+def lookup_of(plan: GroupPlan, hashes: list[bytes], first: int = 0) -> WholeLookup:
+    most = len(hashes) * plan.hash_block_size
+    names = group_names(plan, hashes)[first : plan.hit(most)]
+    return WholeLookup(names, "", 0.0, plan=plan, first=first, most=most, name_of=piece_names(plan, hashes))
 
 
 def blocks_of(plan: GroupPlan, name: bytes) -> tuple[int, int]:
@@ -47,11 +54,12 @@ def test_the_longest_hit_that_is_usable_as_a_whole(groups, most, rounds_here):
     """Whatever two blocks are missing, and however many are asked for at a time."""
     plan = make_plan(*groups)
     size = plan.order.tokens
-    names = list(group_names(plan, HASHES[: ROUNDS * size // plan.hash_block_size]))
+    hashes = HASHES[: ROUNDS * size // plan.hash_block_size]
+    names = list(group_names(plan, hashes))
     first = plan.count(rounds_here * size)
     for gone in itertools.combinations(names, 2):
         stored = set(names) - set(gone)
-        lookup, over = WholeLookup(names[first:], "", 0.0, plan=plan, first=first), False
+        lookup, over = lookup_of(plan, hashes, first), False
         while not over:
             asked = lookup.next(most)
             assert asked, "there is something to ask until the lookup is over"
@@ -63,7 +71,7 @@ def test_the_longest_hit_that_is_usable_as_a_whole(groups, most, rounds_here):
         )
         assert first + lookup.found == plan.count(longest * size)
         hit = plan, longest * size, rounds_here * size
-        assert lookup.needed() == [name for name in names if not usable(*hit, set(names) - {name}, names)]
+        assert sorted(lookup.needed()) == [name for name in names if not usable(*hit, set(names) - {name}, names)]
         assert (lookup.missed is None) or lookup.missed in gone
         assert (lookup.missed is not None) >= (longest < ROUNDS)
 
@@ -71,9 +79,10 @@ def test_the_longest_hit_that_is_usable_as_a_whole(groups, most, rounds_here):
 def test_a_long_document_without_windows_costs_a_few_calls_and_its_end_is_known():
     """The scan passes 1,990 ends, and each of its questions is a quarter longer than the last."""
     plan, calls = make_plan(full(), sliding(window=7)), 0
-    names = list(group_names(plan, [i.to_bytes(4, "big") for i in range(2048)]))
+    hashes = [i.to_bytes(4, "big") for i in range(2048)]
+    names = list(group_names(plan, hashes))
     stored = {*names[:4000:2], *names[:20]}
-    lookup, over = WholeLookup(names, "", 0.0, plan=plan, first=0), False
+    lookup, over = lookup_of(plan, hashes), False
     while not over:
         asked, calls = lookup.next(512), calls + 1
         over = lookup.on_answer(asked, [int(name in stored) for name in asked])
@@ -83,39 +92,43 @@ def test_a_long_document_without_windows_costs_a_few_calls_and_its_end_is_known(
 
 def test_a_store_that_fails_has_no_hit():
     plan = make_plan(full(), sliding())
-    lookup = WholeLookup(list(group_names(plan, HASHES)), "", 0.0, plan=plan, first=0)
+    lookup = lookup_of(plan, HASHES)
     assert lookup.on_answer(lookup.next(3), [1, 1, -900])
     assert (lookup.found, lookup.missed, lookup.failed) == (0, None, True)
 
 
-STATES = (full(), Group(index=1, block_size=4, layer_names=("state",), window=1, recurrent=True))
+STATE = Group(index=1, block_size=2, layer_names=("state",), window=1, recurrent=True)
+TAILS = replace(make_plan(full(), STATE, hash_block_size=1), tail_unit=1)
 
 
-@pytest.mark.parametrize("rounds_here", [0, 1, 3])
-def test_the_longest_tail_behind_the_blocks_that_are_there(rounds_here):
-    """Or the longest hit of whole blocks; whatever is missing, the lookup says which tails are."""
-    plan = make_plan(*STATES)
-    names, first = list(group_names(plan, HASHES[:3])), plan.count(rounds_here * 4)
-    ends = {2 * r: [Tail(t, [b"%d.%d.%d" % (r, t, g) for g in (0, 1)]) for t in (3, 2, 1)] for r in range(4)}
-    tails = [tail for r in range(4) for tail in ends[2 * r]]
-    for stored_tail, gone in itertools.product([None, *tails], [None, *names[::2]]):
-        stored = {*names, *(stored_tail.names if stored_tail else ()), *(tail.names[1] for tail in tails)} - {gone}
-        lookup, over = TailLookup(names[first:], "", 0.0, plan=plan, first=first, tails=ends.__getitem__), False
-        while not over:
-            asked = lookup.next(100)
-            assert asked, "there is something to ask until the lookup is over"
-            over = lookup.on_answer(asked, [int(name in stored) for name in asked])
-        run = names.index(gone) if gone in names[first:] else len(names)
-        assert first + lookup.found == run
-        assert lookup.tail == (stored_tail if stored_tail in ends[run] else None)
-        state = lookup.tail.names if lookup.tail else names[first:run][-1:]
-        assert lookup.needed() == [*names[first:run:2], *state]
-        longer = ends[run][: ends[run].index(lookup.tail)] if lookup.tail else ends[run]
-        assert lookup.gone == [name for tail in longer for name in tail.names]
+def name(group, tokens):
+    return HASHES[tokens - 1] + bytes([group])
+
+
+@pytest.mark.parametrize("local", [0, 4, 12])
+@pytest.mark.parametrize("most", [1, 100])
+def test_the_longest_tail_is_found_behind_any_block(local, most):
+    """Two earlier prompts have ended anywhere within these 15 tokens, and one object is lost."""
+
+    def needs(end):
+        attention = {name(0, min(start + 4, end)) for start in range(local, end, 4)}
+        return attention | {name(1, end)} if end > local else set()
+
+    for ends in itertools.combinations(range(1, 16), 2):
+        written = needs(ends[0]) | needs(ends[1])
+        for lost in [None, *sorted(written)]:
+            stored = written - {lost}
+            lookup, over = lookup_of(TAILS, HASHES[:15], TAILS.count(local)), False
+            while not over:
+                asked = lookup.next(most)
+                assert asked, "there is something to ask until the lookup is over"
+                over = lookup.on_answer(asked, [int(one in stored) for one in asked])
+            longest = max(end for end in range(local, 16) if needs(end) <= stored)
+            assert local + TAILS.end(lookup.found) + lookup.tail_tokens == longest
+            assert set(lookup.needed()) == needs(longest)
 
 
 def test_a_store_that_fails_has_no_tail():
-    plan = make_plan(*STATES)
-    lookup = TailLookup([], "", 0.0, plan=plan, first=0, tails=lambda _: [Tail(1, [b"a", b"b"])])
+    lookup = lookup_of(TAILS, HASHES[:1])
     assert lookup.on_answer(lookup.next(3), [-900])
-    assert (lookup.found, lookup.tail, lookup.failed) == (0, None, True)
+    assert (lookup.found, lookup.tail_tokens, lookup.failed) == (0, 0, True)
