@@ -208,7 +208,8 @@ def admit(world: World, hits: Hits, number: int):
     tokens, _ = hits.match(request, 0, 0)
     assert tokens is not None
     needed = world.needed(number, tokens // BLOCK)
-    load = hits.accept(request, tokens, lambda _: [int(name in needed) for name in world.names[number]])
+    table, groups = [int(name in needed) for name in world.names[number]], len(hits._plan.groups)
+    load = hits.accept(request, tokens, lambda _: [table[group::groups] for group in range(groups)])
     if load is None:
         return 0, None, {}
     forms = [(number, of or 2) for number, of in load.forms or [(2, 0)] * len(needed)]
