@@ -4,11 +4,10 @@ import contextlib
 import dataclasses
 from unittest import mock
 
-from kvledger.scheduler.answer_windows import AnswerWindows
-from kvledger.scheduler.end_saves import EndSaves
-
 from kvledger import sides
 from kvledger.protocol import NO_BLOCK
+from kvledger.scheduler.answer_windows import AnswerWindows
+from kvledger.scheduler.end_saves import EndSaves
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.vllm_glue import reach
 
