@@ -178,3 +178,41 @@ def test_0_4_and_today_hit_each_others_objects_and_files(store, folder, tmp_path
             engine.forget_objects()
         with live_engine(store, **facts("0.4", name)) as engine:
             assert serve_all(engine) == ALL_HIT, name
+
+
+OF_0_5: dict[str, dict[str, Any]] = {
+    "plain": {},
+    "window": {"windows": (None, 8)},
+    "state": {"windows": (None, STATE)},
+    "tail": {"windows": (None, STATE), "unit": 1},
+    "tail beside a window": {"windows": (None, 8, STATE), "unit": 2},
+    "tail on two ranks": {"windows": (None, STATE), "unit": 1, "ranks": 2, "heads": 4},
+    "draft": {"draft": True},
+    "draft and state": {"windows": (STATE, None), "draft": True},
+    "draft and match unit": {"windows": (STATE, None), "draft": True, "unit": 1},
+}
+ENGINES_OF_0_5 = """
+import ast, json, pathlib, sys, types
+from tests.support.live import live_engine
+store, hits = types.SimpleNamespace(master_address=sys.argv[1]), {}
+for name, facts in ast.literal_eval(sys.argv[2]).items():
+    with live_engine(store, cache_prefix=f"0.5 {name}", **facts) as engine:
+        engine.serve("a", range(100, 123))
+        assert engine.scheduler.reset_prefix_cache()
+        hits[name] = engine.serve_with("b", list(range(100, 130)), options={"store": False})
+pathlib.Path("hits.json").write_text(json.dumps(hits))
+"""
+
+
+@until(32)  # the suite's engine has a draft only there
+def test_objects_of_0_5_hit_as_many_tokens_as_they_did_with_0_5(store, tmp_path):
+    run_with("707c5a6", tmp_path, "-c", ENGINES_OF_0_5, store.master_address, repr(OF_0_5))
+    earlier = json.loads((tmp_path / "hits.json").read_text())
+    assert earlier["tail"] > earlier["state"] > 0
+
+    today = {}
+    for name, facts in OF_0_5.items():
+        with live_engine(store, cache_prefix=f"0.5 {name}", **facts) as engine:
+            today[name] = engine.serve("b", range(100, 130))
+            engine.assert_outputs()
+    assert today == earlier

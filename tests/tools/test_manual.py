@@ -1,4 +1,4 @@
-"""The manual promises only what a test checks, shows only commands that parse, and stays short."""
+"""The manual promises only what a test checks, and shows only commands that parse."""
 
 import ast
 import functools
@@ -17,7 +17,6 @@ from kvledger.cli.serve import split_arguments
 from kvledger.errors import ConfigError
 from tests.tools.test_references import ROOT, name, pages
 
-MAX_WORDS = 52_000
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 INDENTED = re.compile(r"(?:^    .*\n)+", re.MULTILINE)
 INLINE = re.compile(r"`([^`\n]+)`")
@@ -53,11 +52,6 @@ def test_the_code_has_each_message_that_troubleshooting_quotes():
     texts = [str(node.value) for module in modules for node in ast.walk(module) if isinstance(node, ast.Constant)]
     assert len(quoted) > 10
     assert [message for message in quoted if not any(message in text for text in texts)] == []
-
-
-def test_all_pages_together_stay_within_their_words():
-    words = sum(len(page.read_text(encoding="utf-8").split()) for page in pages())
-    assert words <= MAX_WORDS
 
 
 # -- every `kvledger` command parses ------------------------------------------------

@@ -27,7 +27,7 @@ def drafting_groups(groups: Sequence[CacheGroup]) -> frozenset[int]:
 
 def hashes_what_drafts_read(vllm_config: "VllmConfig") -> bool:
     """Whether blocks with the same hash of vLLM also have the same KV of the draft model."""
-    may_keep_old_hashes = hasattr(vllm_config.speculative_config, "disable_lookahead_block_hashes")  # vLLM 0.34
+    may_keep_old_hashes = hasattr(vllm_config.speculative_config, "disable_lookahead_block_hashes")  # 0.33 and 0.34
     return hasattr(vllm_config, "num_hash_lookahead_tokens") and not may_keep_old_hashes
 
 
