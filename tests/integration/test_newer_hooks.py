@@ -6,16 +6,17 @@ from typing import Any
 
 import pytest
 from vllm import SamplingParams
-from vllm.config import VllmConfig
+from vllm.config import SpeculativeConfig, VllmConfig
 from vllm.distributed.kv_transfer import kv_transfer_state
 from vllm.utils.hashing import sha256
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher
 from vllm.v1.request import Request
 
+from kvledger.cache.drafts import hashes_what_drafts_read
 from kvledger.keys import parse_key
 from kvledger.mooncake.codes import Code
 from kvledger_conformance.engine import compat, hooks
-from tests.support.live import PROMPT, LiveEngine
+from tests.support.live import PROMPT, SHAPE, LiveEngine
 from tests.support.ranks import hold
 from tests.support.releases import since
 from tests.unit.refusals import refuses
@@ -132,6 +133,12 @@ def drafting(engines, monkeypatch) -> Callable[[], LiveEngine]:
         return engine
 
     return make
+
+
+def test_a_drafts_cached_block_is_trusted_only_where_vllm_cannot_turn_its_lookahead_hashes_off():
+    config = copy.copy(compat._base_config(SHAPE))
+    config.speculative_config = object.__new__(SpeculativeConfig)
+    assert hashes_what_drafts_read(config) == (compat.RELEASE >= (0, 35))
 
 
 @since(34)

@@ -193,7 +193,16 @@ OF_0_5: dict[str, dict[str, Any]] = {
 }
 ENGINES_OF_0_5 = """
 import ast, json, pathlib, sys, types
+from kvledger_conformance.engine import compat
 from tests.support.live import live_engine
+
+def without_the_drafts_folder(shape, make=compat._base_config):  # as today's suite does
+    config = make(shape)
+    if shape.draft:
+        config.speculative_config.draft_model_config.hf_config.model.name_or_path = "tiny-draft"
+    return config
+
+compat._base_config = without_the_drafts_folder
 store, hits = types.SimpleNamespace(master_address=sys.argv[1]), {}
 for name, facts in ast.literal_eval(sys.argv[2]).items():
     with live_engine(store, cache_prefix=f"0.5 {name}", **facts) as engine:

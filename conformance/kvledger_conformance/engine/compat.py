@@ -274,7 +274,10 @@ def _base_config(shape: Shape) -> VllmConfig:
         ).create_engine_config()
     config.model_config.model = "tiny"  # connectors name objects after it: engines of several shapes share a store
     if shape.draft:
-        config.speculative_config.draft_model_config.model = "tiny-draft"
+        of_draft = config.speculative_config.draft_model_config
+        of_draft.model = "tiny-draft"
+        if inner := getattr(of_draft.hf_config, "model", None):  # EAGLE's configuration names the temporary folder
+            inner.name_or_path = of_draft.model
     if shape.latent:
         _make_latent(config)
     config.parallel_config.tensor_parallel_size = shape.tp
