@@ -1,0 +1,72 @@
+"""A pytest plugin. It runs each test that a twin names a second time, with the twin's mistake in the code."""
+
+from collections.abc import Generator, Iterator
+from typing import Any
+
+import pytest
+
+from tests.twins.edits import put_in
+from tests.twins.tables import ENTRIES
+
+MISFITS = ("AttributeError", "NameError", "TypeError", "UnboundLocalError")
+"""An edit that no longer fits the code causes these errors. kvledger may catch and log them, and the test then fails, too."""
+
+
+class TwinTest(pytest.Function):
+    """An ordinary test that must fail by an assertion."""
+
+    twin: str
+
+    def runtest(self) -> None:
+        try:
+            super().runtest()
+        except (AssertionError, pytest.fail.Exception) as failure:
+            print(f"The test rejects the twin: {failure}")
+            told = f"{failure}\n{self._request.getfixturevalue('caplog').text}"
+        else:
+            pytest.fail(f"{self.originalname} passes with the twin {self.twin}; make the test stricter", pytrace=False)
+        if any(error in told for error in MISFITS):
+            pytest.fail(f"the twin {self.twin} crashes, which shows nothing; update the twin:\n{told}", pytrace=False)
+
+
+def with_twin(test: pytest.Function, twin: str) -> TwinTest:
+    copy = TwinTest.from_parent(
+        test.parent,
+        name=f"{test.name}[twin-{twin}]",
+        originalname=test.originalname,
+        callspec=getattr(test, "callspec", None),
+        fixtureinfo=test._fixtureinfo,
+    )
+    copy.twin = twin
+    copy.add_marker("twin")
+    return copy
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "twin: an ordinary test that must reject a twin of tests/twins/")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(collector: pytest.Collector, name: str) -> Generator[None, Any, Any]:
+    made = yield
+    if not isinstance(made, list):
+        return made
+    cases = {test.nodeid: test for test in made}
+    for twin, entry in ENTRIES.items():
+        wanted = entry.get("test", "")
+        if wanted.partition("[")[0] != f"{collector.nodeid}::{name}":
+            continue
+        if wanted not in cases:
+            raise collector.CollectError(f"the twin {twin} names the test {wanted}; name one of {list(cases)}")
+        made.append(with_twin(cases[wanted], twin))
+    return made
+
+
+@pytest.fixture(autouse=True)
+def _twin(request: pytest.FixtureRequest) -> Iterator[None]:
+    """The test's own fixtures have the mistake. Fixtures that other tests share are built before this fixture."""
+    if isinstance(request.node, TwinTest):
+        with put_in(ENTRIES[request.node.twin]):
+            yield
+    else:
+        yield
