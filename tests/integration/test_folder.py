@@ -144,20 +144,6 @@ class TestUse:
         serve(engine, chat)
         assert len(keys_in(folder)) == 100, "fresh marks hide no missing files"
 
-    def test_a_damaged_object_in_memory_gets_no_file(self, with_folder, folder):
-        engine = with_folder()
-        serve(engine, PROMPT)
-        damaged, *others = sorted(keys_in(folder))
-        client, row = engine.clients["rank0"]._inner, engine.ranks[0].connector.rank_side.threads.save.staging
-        slot = row.take(1, 1.0)
-        size = folder.read_into(others[0], slot.memory(0))
-        assert client.remove_by_prefix(damaged, force=True) == 1
-        assert client.put([damaged], [slot.pointer(0)], [[size]]) == [0]
-        row.give_back(slot)
-        folder.clear("")
-        serve(engine, PROMPT)
-        assert keys_in(folder) == set(others)
-
 
 class TestRemoval:
     @pytest.mark.parametrize("damage", ["zeros", "cut", "longer", "swapped"])
@@ -199,19 +185,6 @@ class TestRemoval:
         side = engine.ranks[0].connector.rank_side
         side.bind(StepPlan(namespace=engine.connector.snapshot()["namespace"], discard=(suspect,)))
         assert side.keeper.wait_idle(30.0)
-        assert (keys_in(folder), engine.stored_keys()) == (set(), [])
-
-    def test_a_save_that_waits_for_the_disk_does_not_outlive_a_clear(self, with_folder, folder, monkeypatch):
-        engine = with_folder()
-        serve(engine, random_prompt(1))
-        with hanging(monkeypatch, "tidy") as reached:
-            engine.serve("holds the writer", random_prompt(2))
-            assert reached.wait(30)
-            engine.serve("a", PROMPT)
-            with folder.clearing():
-                engine.forget_objects()
-                folder.clear("")
-        engine.await_files()
         assert (keys_in(folder), engine.stored_keys()) == (set(), [])
 
 

@@ -183,6 +183,20 @@ def test_a_small_folder_keeps_the_youngest_objects(root):
     assert len(objects_in(root)) < 12
 
 
+def test_no_clear_begins_while_the_migration_writes_a_file(root, monkeypatch):
+    monkeypatch.setattr("kvledger.disk.folder.CLEAR_WAIT_S", 0.0)
+    write_all = Folder.write_all
+
+    def write_beside_a_clear(*arguments, **options):
+        with pytest.raises(TimeoutError), Folder(root).clearing():
+            pass
+        write_all(*arguments, **options)
+
+    monkeypatch.setattr(Folder, "write_all", write_beside_a_clear)
+    migrate(Folder(root))
+    assert len(objects_in(root)) == 12
+
+
 def test_the_migration_waits_for_a_clear(root):
     folder = Folder(root)
     folder.open()

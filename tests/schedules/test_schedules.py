@@ -1,10 +1,6 @@
 """A rank's real threads under seeded schedules: the right code passes, TLC follows it, and each wrong version is found."""
 
-import contextlib
 import functools
-import importlib
-import inspect
-import textwrap
 import tomllib
 from collections import Counter
 from pathlib import Path
@@ -16,6 +12,7 @@ from scripts.selection import SEED_VARIABLE, seed
 from tests.schedules.recordings import refused
 from tests.schedules.run import Run
 from tests.schedules.sealed_run import SealedRun
+from tests.twins.edits import put_in
 
 SCHEDULES, RECORDED, DEEP_SCHEDULES = {Run: 250, SealedRun: 60}, {Run: 40, SealedRun: 15}, 1500
 KINDS = pytest.mark.parametrize("kind", SCHEDULES, ids=["unsealed", "sealed"])
@@ -71,33 +68,11 @@ def first(count, recordings):
     return dict(list(recordings.items())[:count])
 
 
-@contextlib.contextmanager
-def changed(function, old, new, **_):
-    """Puts the function in with one change of its source. Its lines keep their file, so they are still traced."""
-    module_name, _, path = function.partition(":")
-    module = importlib.import_module(f"kvledger.{module_name}")
-    real = inspect.unwrap(functools.reduce(getattr, path.split("."), module))
-    lines, first_line = inspect.getsourcelines(real)
-    source = "".join(lines)
-    assert source.count(old) == 1, f"{function} has changed: update wrong.toml"
-    made = {}
-    code = compile("\n" * (first_line - 1) + textwrap.dedent(source.replace(old, new)), module.__file__, "exec")
-    exec(code, vars(module), made)
-    # The function itself changes, because other modules may have imported it by name.
-    right_code, real.__code__ = real.__code__, inspect.unwrap(made[real.__name__]).__code__
-    try:
-        yield
-    finally:
-        real.__code__ = right_code
-
-
 @functools.cache
 def finders(name):
     """The first `FINDS` schedules that find the wrong version, always from seed 0 on."""
     wrong, found = WRONG[name], []
-    with contextlib.ExitStack() as patches:
-        for change in (wrong, *filter(None, [wrong.get("also")])):
-            patches.enter_context(changed(**change))
+    with put_in(wrong):
         for number in range(MOST_TRIES):
             run = SealedRun(number) if wrong.get("sealed") else Run(number)
             is_recorded = not (run.seen["shutdown"] or run.has_folder)  # a recording ends at the shutdown

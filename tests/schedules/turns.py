@@ -31,6 +31,7 @@ class Task:
 
     number: int
     stalls: bool = True
+    name: str = "world"
     ready: Callable[[], object] = lambda: True
     until: float = float("inf")
     turn: threading.Lock = field(default_factory=threading.Lock)
@@ -108,8 +109,8 @@ class Turns:
             return None
         return self._trace
 
-    def spawn(self, target, *, stalls=True) -> Task:
-        task = Task(next(self._task_numbers), stalls)
+    def spawn(self, target, *, stalls=True, name="world") -> Task:
+        task = Task(next(self._task_numbers), stalls, name)
         task.real = threading.Thread(target=self._run, args=(task, target), daemon=True)
         self._tasks.append(task)
         task.real.start()
@@ -130,6 +131,11 @@ class Turns:
             if not self.over:
                 self._tasks.remove(task)
                 self._pass_turn()
+
+    def calm(self):
+        """From now on no thread stalls."""
+        for task in self._tasks:
+            task.stalls = False
 
     def runs(self, task) -> bool:
         return task in self._tasks
@@ -201,7 +207,7 @@ class Condition:
         lock.owner, lock.depth = self.turns.current, depth
         return woken
 
-    def wait_for(self, predicate, timeout):
+    def wait_for(self, predicate, timeout=float("inf")):
         deadline = self.turns.now + timeout
         while not (result := predicate()) and self.turns.now < deadline:
             self.wait(deadline - self.turns.now)
@@ -227,11 +233,11 @@ class Thread:
 
     native_id = ident = task = None
 
-    def __init__(self, turns, target, args=(), **_):
-        self.turns, self.target = turns, partial(target, *args)
+    def __init__(self, turns, target, args=(), name="thread", **_):
+        self.turns, self.target, self.name = turns, partial(target, *args), name
 
     def start(self):
-        self.task = self.turns.spawn(self.target, stalls=self.turns.current.stalls)
+        self.task = self.turns.spawn(self.target, stalls=self.turns.current.stalls, name=self.name)
         self.ident = self.task.number
 
     def is_alive(self):

@@ -1,5 +1,7 @@
 """A sealed object opens only unchanged, with its own secret and under its own key."""
 
+import os
+import signal
 import subprocess
 import sys
 import threading
@@ -116,6 +118,22 @@ os.fork()
 os.fork()
 print_some()
 """
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_this_process_and_its_fork_seal_the_same_bytes_differently(tmp_path):
+    """Unlike the next test, this test sees a twin, because a twin changes only this process."""
+    plain = content(16)
+    sealed(plain)  # the child then needs no import
+    if (child := os.fork()) == 0:
+        try:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(60)
+            (tmp_path / "object").write_bytes(sealed(plain))
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    assert (tmp_path / "object").read_bytes() != sealed(plain).tobytes()
 
 
 def test_no_salt_and_no_nonce_repeats_after_a_fork_or_a_restart():

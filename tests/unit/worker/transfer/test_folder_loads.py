@@ -199,30 +199,6 @@ def test_a_disk_that_hangs_costs_only_its_own_hits(make_rank):
     assert rank.load(6) == DONE
 
 
-def test_a_read_that_returns_late_has_kept_its_row_and_writes_no_block(make_rank):
-    rank, may_return, rows = make_rank(), threading.Event(), []
-    slow, read_into = rank.write(1), rank.folder.read_into
-    rank.write(2)
-
-    def read_late(key, row):
-        rows.append(row.obj.ctypes.data)
-        if key == slow:
-            may_return.wait(LONGEST_WAIT_S)
-        return read_into(key, row)
-
-    rank.folder.read_into = read_late
-    rank.submit(1)
-    wait_until(lambda: rows)
-    rank.give_up_silent_loads()
-    assert rank.reports() == [(Result.INDETERMINATE, (0,))]
-    rank.now += 100 * SETTINGS.quarantine_s
-    assert rank.load(2) == DONE
-    assert rows[0] != rows[1]
-    may_return.set()
-    wait_until(lambda: not rank.threads.running())
-    assert (rank.loaded(), rank.reports(), rank.folder.has(slow)) == ({2}, [], True)
-
-
 def test_all_threads_of_the_folder_serve_one_job(make_rank):
     rank = make_rank()
     for block in range(8):

@@ -58,6 +58,13 @@ def test_blocks_are_free_after_the_last_slot_and_the_copies_are_stored():
     assert (rank.backend.kept, rank.store.calls("put")) == (objects(*BLOCKS).keys(), 1)
 
 
+def test_no_slot_can_be_sent_before_its_copy_has_ended():
+    rank = Storer()
+    waiting = before(rank.layout, "gather", lambda: len(rank.queue.waiting()))
+    rank.gather()
+    assert waiting == [0, 1]
+
+
 def test_one_call_asks_for_all_objects_of_a_job_and_only_the_missing_objects_are_sent():
     rank = Storer()
     rank.backend.objects = objects(7)

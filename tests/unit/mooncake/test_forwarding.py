@@ -1,0 +1,93 @@
+"""No wrapper of a store client makes an unfinished transfer look finished, whatever happens to the master meanwhile."""
+
+import contextlib
+import functools
+import itertools
+from types import SimpleNamespace
+
+import pytest
+
+from harness.memory_store import MemoryStore
+from kvledger.errors import StoreError
+from kvledger.local_store.rejoin import RejoiningClient
+from kvledger.mooncake.codes import Code, is_indeterminate
+from kvledger.mooncake.two_stores import TwoStores
+from kvledger.mooncake.watched import WatchedClient
+from tests.support.two_stores import old_store
+
+ROW = 4096
+TRANSFERS = {
+    "put": lambda client: client.put(["a"], [[ROW]], [[8]]),
+    "put_near": lambda client: client.put_near(["owner"], ["a"], [[ROW]], [[8]], keep=False),
+    "get": lambda client: client.get(["a"], [[ROW]], [[8]]),
+    "get_parts": lambda client: client.get_parts(["a"], [ROW], [8], [0]),
+}
+CODES = (Code.TRANSFER_FAIL, Code.RPC_TIMEOUT, Code.UNAVAILABLE_IN_CURRENT_STATUS, Code.REPLICA_IS_GONE, -4711)
+ERRORS = (RuntimeError(), TimeoutError(), ConnectionError(), StoreError("transfer", None, "the test says so"))
+
+
+class Unsure(MemoryStore):
+    """Each transfer of `ROW` ends with `end`, after `meanwhile` has run."""
+
+    def __init__(self, end):
+        super().__init__()
+        self.end, self.up, self.transfers, self.meanwhile = end, True, 0, lambda: None
+
+    def exists(self, keys):
+        return [0 if self.up else int(Code.RPC_FAIL)] * len(keys)
+
+    def put(self, _keys, pointers, *_, **__):
+        if pointers not in ([ROW], [[ROW]]):  # the trial read of an old store
+            return [1]
+        self.transfers += 1
+        self.meanwhile()
+        if isinstance(self.end, Exception):
+            raise self.end
+        return [int(self.end)]
+
+    get = get_parts = put
+
+
+def watched(store):
+    return WatchedClient(store, join=None, test=None, answers=lambda: True, silence_s=30.0, name="rank0")
+
+
+def rejoining(store):
+    attachment = SimpleNamespace(master_address="local", alive=lambda: store.up, renew=lambda _: None)
+    return RejoiningClient(attachment, None, lambda _: store, "rank0")
+
+
+def as_new_store(store):
+    return TwoStores(watched(store), old_store(Unsure(8)))
+
+
+def as_old_store(store):
+    return TwoStores(watched(MemoryStore()), old_store(store))
+
+
+def lose_master(store, client):
+    store.up = False
+    if isinstance(watch := getattr(client, "new", client), WatchedClient):
+        watch.check()
+
+
+EVENTS = {"nothing": lambda *_: None, "outage": lose_master, "close": lambda _, client: client.close(0.0)}
+
+
+@pytest.mark.parametrize(
+    ("wrap", "transfer"),
+    [
+        *itertools.product([watched, rejoining, as_new_store], TRANSFERS),
+        (as_old_store, "get"),
+        (as_old_store, "get_parts"),
+    ],
+)
+def test_an_unfinished_transfer_gets_no_final_answer_and_no_second_try(wrap, transfer):
+    for end, event in itertools.product([*CODES, *ERRORS], EVENTS):
+        store = Unsure(end)
+        client = wrap(store)
+        store.meanwhile = functools.partial(EVENTS[event], store, client)
+        with contextlib.suppress(*map(type, ERRORS)):  # an exception is no final answer either
+            (code,) = TRANSFERS[transfer](client)
+            assert is_indeterminate(code), (end, event)
+        assert store.transfers == 1, (end, event)

@@ -1,0 +1,131 @@
+"""The keeper of a real folder, beside damaged objects, a disk that hangs, and a master that is away."""
+
+import os
+
+import pytest
+
+from harness.faults import Fault
+from kvledger.disk import folder as folder_module
+from kvledger.disk.folder import Folder
+from kvledger.mooncake.codes import Code
+from kvledger.protocol import Kind, Result
+from kvledger.worker.transfer.keeper import errands
+from tests.support.processes import wait_until
+from tests.support.tiers import ROWS, damaged, key, stored
+from tests.unit.worker.kept_rank import LIMIT_S, OTHER_TIER, kept_rank
+
+SOURCES = pytest.mark.parametrize("source", OTHER_TIER)
+
+
+@pytest.fixture
+def rank(tmp_path):
+    with kept_rank(tmp_path / "disk") as made:
+        yield made
+
+
+def lose_master(rank):
+    for operation in ("exists", "remove"):
+        rank.store.add(Fault(operation=operation, code=int(Code.RPC_FAIL)))
+    rank.client.check()
+
+
+@SOURCES
+def test_a_damaged_object_is_removed_and_never_reaches_the_other_tier(rank, source):
+    rank.tiers.place(source, 1, damaged(1, source))
+    rank.tiers.place(source, 2)
+    rank.use(1, 2)
+    rank.settle()
+    assert rank.tiers.held("memory") == rank.tiers.held("folder") == {2: stored(2)}
+
+
+def test_a_file_appears_whole_also_while_a_second_writer_has_begun(rank):
+    first = rank.hold(os, "rename")
+    seen = []
+
+    def look(*_):
+        seen.append(rank.tiers.held("folder"))
+
+    def let_the_first_writer_end(*_):
+        first.open()
+        rank.settle()
+
+    rank.watch(folder_module, "fill_file", before=look)
+    rank.save(1)
+    assert first.reached.wait(LIMIT_S)
+    assert seen == [{}]
+    rank.watch(folder_module, "fill_file", before=let_the_first_writer_end)
+    try:
+        rank.tiers.folder.write(key(1), memoryview(stored(1)), len(stored(1)))
+    finally:
+        assert seen == [{}, {1: stored(1)}]
+
+
+@pytest.mark.parametrize("has_master", [True, False], ids=["with a master", "without a master"])
+def test_a_write_that_hangs_keeps_its_row_and_no_block(rank, has_master):
+    if not has_master:
+        lose_master(rank)
+    all_rows, gate = rank.free_rows(), rank.hold(Folder, "write_all")
+    rank.save(1)
+    assert gate.reached.wait(LIMIT_S)
+    (copier,), _ = rank.threads.stages[Kind.STORE]
+    wait_until(lambda: copier.running is None)
+    told = rank.collect()
+    assert told.copied or told.reports
+    wait_until(lambda: not rank.threads.running())
+    assert len(all_rows - rank.free_rows()) == 1
+    gate.open()
+    rank.settle()
+    assert (rank.tiers.held("folder"), rank.free_rows()) == ({1: stored(1)}, all_rows)
+
+
+def test_writes_that_hang_leave_rows_for_saves_and_all_files_come_later(rank):
+    all_rows, gate = rank.free_rows(), rank.hold(Folder, "write_all")
+    names = range(1, ROWS + 2)
+    for name in names:
+        rank.save(name)
+        assert rank.report().result is Result.DONE
+        assert len(all_rows - rank.free_rows()) < ROWS
+    gate.open()
+    rank.settle()
+    assert rank.tiers.held("folder") == {name: stored(name) for name in names}
+
+
+def test_a_save_needs_no_master(rank):
+    lose_master(rank)
+    rank.save(1)
+    rank.settle()
+    assert (rank.report().result, rank.tiers.held("folder"), rank.store.addresses) == (Result.DONE, {1: stored(1)}, [])
+
+
+@SOURCES
+def test_a_discard_also_removes_what_a_running_copy_brings(rank, monkeypatch, source):
+    monkeypatch.setattr(errands, "MOST_WAITING_BLOCKS", 1)
+    rank.tiers.place(source, 1)
+    gate = rank.hold(os, "rename") if source == "memory" else rank.hold(rank.store, "put")
+    removals = []
+    for owner in (rank.store, Folder):
+        rank.watch(owner, "remove", after=lambda *_: removals.append(1))
+    rank.use(1)
+    assert gate.reached.wait(LIMIT_S)
+    rank.discard(1)
+    rank.use(2, 3)  # a keeper that is behind drops errands, but no removal
+    wait_until(lambda: len(removals) == 2)
+    gate.open()
+    rank.settle()
+    assert rank.tiers.held("memory") == rank.tiers.held("folder") == {}
+
+
+def test_an_object_that_is_discarded_in_an_outage_does_not_come_back_with_the_master(rank):
+    for tier in OTHER_TIER:
+        rank.tiers.place(tier, 1)
+    lose_master(rank)
+    removals = []
+    rank.watch(rank.client, "remove", after=removals.append)
+    rank.discard(1)
+    wait_until(lambda: len(removals) == 2)  # by the keeper, and by the discard's own thread
+    rank.store.clear()
+    for _ in range(2):
+        rank.use(1)
+        rank.settle()
+        rank.client.check()
+    assert rank.tiers.held("memory") == rank.tiers.held("folder") == {}
