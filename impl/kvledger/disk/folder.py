@@ -24,6 +24,7 @@ from kvledger.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP
 from kvledger.disk.limit import PAGE, SUPERSEDED_NS, Figures, Limit
 from kvledger.disk.locks import locked
 from kvledger.disk.space import FULL
+from kvledger.errors import ConfigError
 
 CLEAR_WAIT_S = 30.0
 TIDY_EVERY_S = 60.0
@@ -288,8 +289,11 @@ class Folder:
 
         The first lock keeps new copies from starting. Without it, a busy fleet would never let go of the second lock.
         """
-        if not os.path.isdir(self._top):
+        if not os.path.isdir(self._top):  # the root may be the mount point of an absent volume, so it gets no lock file
             yield
+            if os.path.isdir(self._top):
+                remedy = "an engine began to use this folder during the clear, so objects may be back; clear once more"
+                raise ConfigError("disk_dir", str(self.root), remedy)
             return
         with (
             locked(f"{self._top}/clear.lock", self._access, CLEAR_WAIT_S) as lock,
