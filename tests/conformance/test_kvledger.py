@@ -6,10 +6,7 @@ import random
 import pytest
 
 from conformance.refinement.targets import find
-from kvledger.cache.groups import GroupPlan
 from kvledger.protocol import RankLedger
-from kvledger.scheduler.blocks import Blocks
-from kvledger.scheduler.saves import Saves
 from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger_conformance.suite import machines, targets
 from kvledger_conformance.suite.driver import replay
@@ -88,37 +85,6 @@ def test_machine_finds_nothing_with_sliding_windows(mode, name, depth):
     violation = machines.run_machine(machine, "dev", max_examples=12)
     assert violation is None, violation.story
     assert {"preemption", "store"} <= set(machine.tally.seen)
-
-
-def test_a_machine_finds_an_answers_state_that_is_not_pinned(monkeypatch):
-    """`answer-not-pinned`: the job's blocks go back to the pool with the request's."""
-    emit_answer, release, unpinned = Saves.emit_answer, Blocks.release, set()
-
-    def without_pins(saves, *arguments):
-        jobs = emit_answer(saves, *arguments)
-        for job in jobs:
-            release(saves.blocks, [job])
-            unpinned.add((saves.blocks, job.job_id))
-        return jobs
-
-    def release_others(blocks, released):
-        release(blocks, [one for one in released if (blocks, one.job_id) not in unpinned])
-
-    monkeypatch.setattr(Saves, "emit_answer", without_pins)
-    monkeypatch.setattr(Blocks, "release", release_others)
-    machine = machines.machine_for("stores", find("kvledger-decode"), shapes=machines.shapes_of(1, windows=True))
-    violation = machines.run_machine(machine, "ci", max_examples=40)
-    assert violation is not None
-    assert unpinned
-
-
-def test_a_load_that_fails_in_part_is_taken_back_whole(monkeypatch):
-    """Told by block, as for one group that looks at everything, it ends vLLM 0.32, or a request uses the failed load."""
-    monkeypatch.setattr(GroupPlan, "whole_loads", False)
-    machine = machines.machine_for("loads", find("kvledger"), shapes=machines.shapes_of(1, windows=True))
-    violation = machines.run_machine(machine, "ci", max_examples=40)
-    assert violation is not None
-    assert "block-level load failures" in violation.what or "computes on wrong KV" in violation.what
 
 
 def test_blocks_that_are_released_with_the_first_slot_are_found(monkeypatch):

@@ -6,7 +6,6 @@ from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import Request, RequestStatus
 
 from harness.faults import Fault, Gate
-from kvledger.scheduler.blocks import Blocks
 from kvledger_conformance.engine.compat import STATE
 from tests.support.late_sibling import BESIDE_LATE_SIBLING, LateSibling
 from tests.support.releases import since, until
@@ -79,14 +78,6 @@ def test_the_state_outlives_its_request_while_others_take_all_blocks(engines, mo
     second = engines(**model, transfer_mode="direct")
     assert second.serve("second", [*request.all_token_ids, 7]) == 20
     second.assert_outputs()
-
-
-@since(35)
-def test_a_state_that_vllm_does_not_vouch_for_is_dropped(engines, monkeypatch):
-    monkeypatch.setattr(Blocks, "is_cached_as", lambda *_: False)
-    first, second = (engines(**RECURRENT, save_decode_cache=True) for _ in range(2))
-    assert second.serve("second", next_turn(first, 16)) == 0
-    first.assert_idle()
 
 
 def test_max_store_tokens_limits_the_answer_too(engines):

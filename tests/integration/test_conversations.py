@@ -3,6 +3,7 @@
 import itertools
 import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -204,11 +205,22 @@ def test_a_position_beyond_the_prompt_does_no_harm(fleet):
 
 def test_windows_of_neighbouring_turns_keep_the_blocks_that_they_share(fleet, crowd):
     chat = fleet(**WINDOW)
-    chat.chat([4, 5, 6, 7, 8])
+    # A turn also renews the files that it has used, which could hide a wrong mark.
+    with mock.patch.object(Folder, "supersede", autospec=True, side_effect=Folder.supersede) as supersede:
+        chat.chat([4, 5, 6, 7, 8])
+    assert chat._states(call.args[1] for call in supersede.call_args_list) == [2, 3, 4]
     assert (chat.first_to_go(), chat.files()) == ([2, 3, 4], [2, 3, 4, 5, 6, 7, 8])
     crowd()
     wait_until(lambda: chat.in_memory() == [5, 6, 7, 8])
     assert chat.chat([7, 8]) == [28, 32]
+
+
+def test_a_state_that_two_engines_have_continued_stays(fleet):
+    chat = fleet(**RECURRENT)
+    chat.chat([1, 2, 3])
+    assert chat.ask([*prompt(2), *prompt(6, 900)]) == 2 * BLOCK
+    chat.chat([4])
+    assert chat.first_to_go() == [1]
 
 
 def test_a_fork_keeps_its_whole_window(fleet):

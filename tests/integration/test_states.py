@@ -1,14 +1,10 @@
 """Recurrent state beside attention, under vLLM's scheduler: whole blocks, and hits that end within one."""
 
 import random
-from unittest import mock
 
 import pytest
 
-from kvledger.scheduler.end_saves import EndSaves
-from kvledger.scheduler.side import SchedulerSide
 from kvledger_conformance.engine.compat import STATE
-from kvledger_conformance.suite.properties import Violation
 from tests.support.releases import until
 
 PROMPT = list(range(100, 123))
@@ -97,40 +93,16 @@ def test_tails_with_a_draft_whose_next_token_vllm_does_not_hash(engines):
     second.assert_outputs()
 
 
-def state_of_the_table(ends, request, end, states, now):
-    """`end-state-of-the-table`."""
-    in_table = {1: ends.tables(request.request_id)[1][end // 4]}
-    with mock.patch.object(ends.evidence, "allows", return_value=True):
-        RIGHT_SAVE(ends, request, end, in_table, now)
-
-
-def hit_as_a_block(side, request, local):
-    """`end-hit-as-a-block`. vLLM takes the longer hit, and `shorter_load` loads the tail for it."""
-    tokens, waits = RIGHT_MATCH(side, request, local)
-    return tokens and 24, waits
-
-
-def shorter_load(side, request, tokens):
-    return RIGHT_ADMITTED(side, request, tokens and 22)
-
-
-RIGHT_SAVE, RIGHT_MATCH, RIGHT_ADMITTED = EndSaves.save_handed, SchedulerSide.match, SchedulerSide.admitted
-WRONG = [
-    [(EndSaves, "save_handed", state_of_the_table)],
-    [(SchedulerSide, "match", hit_as_a_block), (SchedulerSide, "admitted", shorter_load)],
-]
-
-
-@pytest.mark.parametrize("wrong", WRONG, ids=lambda wrong: wrong[0][2].__name__)
-def test_wrong_versions_of_the_model_are_found(hybrid, monkeypatch, wrong):
-    """See `spec/mutants/registry.toml`."""
-    for patch in wrong:
-        monkeypatch.setattr(*patch)
-    first, second = hybrid(unit=1), hybrid(unit=1)
+@pytest.mark.parametrize("windows", [(8, 8), (None, STATE)], ids=["window", "state"])
+def test_a_load_that_fails_in_part_is_taken_back_whole(engines, windows):
+    """The blocks before the failure lack their own window or state."""
+    first, second = (engines(windows=windows) for _ in range(2))
     first.serve("a", PROMPT)
-    second.add("b", [*PROMPT, 7, 8, 9])
-    with pytest.raises(Violation, match="computes on wrong KV"):
-        second.run_to_idle()
+    last = max(first.stored_keys(), key=lambda key: len(first.names[first.hash_in(key)]))
+    second.before_load = lambda: first.clients["rank0"].remove([last])
+    second.serve("b", PROMPT, 1)
+    assert (second.loaded["b"], second.computed["b"]) == (20, len(PROMPT))
+    second.assert_outputs()
 
 
 @pytest.mark.parametrize("facts", [{}, {"ranks": 2}, {"transfer_mode": "direct"}], ids=["one", "two ranks", "direct"])

@@ -11,7 +11,6 @@ from conformance.tla import graph, tlc
 from kvledger.cache.samples import LayerSample, Sample
 from kvledger.keys import KeySpace, mark, parse_key
 from kvledger.protocol import Job, Kind
-from kvledger.scheduler import copy_check
 from kvledger.scheduler.copy_check import CopyCheck
 from tests.support import plans
 
@@ -104,17 +103,3 @@ def differences(model):
 def test_the_code_takes_each_step_as_the_model_does(model):
     assert {"Ask", "Answer", "Emit", "Tell", "Drop", "Put", "Load"} <= set(model.summary()["actions"])
     assert next(differences(model), None) is None
-
-
-WRONG = {
-    "stored-before-compared": (CopyCheck, "sort", lambda self, stores: (stores, [])),
-    "no-sample-passes": (CopyCheck, "_prove_nothing", lambda self, group, samples: False),
-    "copies-counted-anew": (KeySpace, "shard_of", lambda self, group, shard: shard // self.copies_in(group)),
-    "nothing-differs": (copy_check, "differing_layer", lambda first, second: None),
-}
-
-
-@pytest.mark.parametrize("mutant", WRONG)
-def test_the_same_mistake_in_the_code_is_found(model, monkeypatch, mutant):
-    monkeypatch.setattr(*WRONG[mutant])
-    assert next(differences(model), None)

@@ -83,16 +83,3 @@ def differences(model: graph.Graph) -> Iterator[tuple[dict[str, Any], str]]:
 def test_the_code_takes_each_step_as_the_model_does(model):
     assert {"Reset", "ResetRefused", "Request", "Write", "OwnCode", "SiblingLoads"} < set(model.summary()["actions"])
     assert next(differences(model), None) is None
-
-
-WRONG = {
-    "reload-is-harmless": ("weights_written", lambda self, call: None),
-    "own-code-is-harmless": ("unknown_call", lambda self, call: None),
-    "version-before-write": ("_may_be_written", lambda self, cause: setattr(self, "_written", True)),
-}
-
-
-@pytest.mark.parametrize("mutant", WRONG)
-def test_the_same_mistake_in_the_code_is_found(model, monkeypatch, mutant):
-    monkeypatch.setattr(Epochs, *WRONG[mutant])
-    assert next(differences(model), None)

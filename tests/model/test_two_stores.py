@@ -9,9 +9,7 @@ from typing import Any
 import pytest
 
 from conformance.tla import graph, tlc
-from kvledger.mooncake import two_stores
 from kvledger.mooncake.codes import IN_OLD_STORE, Code, is_indeterminate, is_missing
-from kvledger.mooncake.old_store import OldStore
 from kvledger.mooncake.two_stores import TwoStoreLookups, TwoStores
 from tests.support.two_stores import KEYS, SIZE, TARGET, OneKey, old_store
 
@@ -77,25 +75,4 @@ def differences(calls: list[Call]) -> Iterator[Call]:
 
 def test_the_code_takes_each_step_as_the_model_does(calls):
     assert {step for _, step, _ in calls} == STEPS
-    assert list(differences(calls)) == []
-
-
-WRONG = {
-    "second-get-after-timeout": (two_stores, "is_final", lambda code: code != Code.RPC_TIMEOUT),
-    "old-timeout-as-miss": (OldStore, "read", lambda self, keys, get: self.ask(get)),
-    "removed-only-in-new": (TwoStores, "remove", lambda self, keys: self.new.remove(keys)),
-    "removal-forgotten": (OldStore, "remove", lambda self, keys: self.ask(lambda store: store.remove(keys)) or [0]),
-    "read-before-removal": (OldStore, "ask", OldStore._ask),
-    "put-skipped-for-old": (
-        TwoStores, "exists", lambda self, keys: TwoStoreLookups(self.new, self.old).exists(keys)
-    ),
-    "old-outage-fails-lookup": (
-        TwoStoreLookups, "_add_old", lambda self, keys, new: new if new == [1] else self.old._client.exists(keys)
-    ),
-}  # fmt: skip
-
-
-@pytest.mark.parametrize("mutant", WRONG)
-def test_the_same_mistake_in_the_code_is_found(calls, monkeypatch, mutant):
-    monkeypatch.setattr(*WRONG[mutant])
-    assert next(differences(calls), None)
+    assert next(differences(calls), None) is None

@@ -1,7 +1,6 @@
-"""`Poll` on the real rank side, and the twins of the model's wrong polls. A rank without layers fails each job at once."""
+"""`Poll` on the real rank side. A rank without layers fails each job at once."""
 
 from collections.abc import Iterator
-from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
@@ -12,12 +11,10 @@ from conformance.refinement.world import KEYS
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.metadata import LedgerWorkerMetadata
 from kvledger.protocol import Kind
-from kvledger.worker.side import RankSide, StepResults
+from kvledger.worker.side import RankSide
 from tests.integration.conftest import store  # noqa: F401 - a fixture
 from tests.support.ranks import Rank, job
 
-COLLECT = RankSide.collect
-GET_FINISHED = MooncakeLedgerConnector.get_finished
 RIGHT = {"finished": {"a", "b"}, "bad blocks": {2, 3}, "reported": [1, 2, 3]}
 
 
@@ -54,26 +51,3 @@ def output_of_polls(rank: Rank) -> dict[str, object]:
 
 def test_polls_tell_each_job_once_and_each_load_with_its_failure(rank):
     assert output_of_polls(rank) == RIGHT
-
-
-def collect_without_failures(side: RankSide) -> StepResults:
-    return replace(COLLECT(side), bad_blocks=set())
-
-
-def finished_afresh(connector: MooncakeLedgerConnector, request_ids: set[str]):
-    connector.build_connector_worker_meta()
-    return GET_FINISHED(connector, request_ids)
-
-
-@pytest.mark.parametrize(
-    ("swap", "wrong"),
-    [
-        ((RankSide, "collect", collect_without_failures), {"bad blocks": set()}),
-        ((MooncakeLedgerConnector, "get_finished", finished_afresh), {"reported": [2, 3]}),
-        ((LedgerWorkerMetadata, "aggregate", lambda _self, other: other), {"reported": [3]}),
-    ],
-    ids=["poll-without-failure", "poll-loses-stores", "poll-replaces-reports"],
-)
-def test_a_wrong_poll_is_seen(rank, swap, wrong):
-    with mock.patch.object(*swap):
-        assert output_of_polls(rank) == RIGHT | wrong

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-import kvledger
+_parsed = functools.cache(ast.parse)
 
 
 @dataclass(frozen=True)
@@ -23,11 +23,12 @@ class Edit:
     new: str
 
     def compiled(self) -> CodeType:
-        """The wrong function's code. This imports nothing, and raises if the edit no longer fits the source."""
+        """The wrong function's code. Raises LookupError if the edit no longer fits the source."""
         module, _, name = self.function.partition(":")
-        file = Path(kvledger.__file__).parent / f"{module.replace('.', '/')}.py"
+        package = Path(inspect.getfile(importlib.import_module("kvledger"))).parent
+        file = package / f"{module.replace('.', '/')}.py"
         source = file.read_text(encoding="utf-8")
-        definition = self._definition(ast.parse(source), name)
+        definition = self._definition(_parsed(source), name)
         lines = source.splitlines(keepends=True)
         place = slice(definition.lineno - 1, definition.end_lineno)
         right = "".join(lines[place])

@@ -12,31 +12,45 @@ MISFITS = ("AttributeError", "NameError", "TypeError", "UnboundLocalError")
 """An edit that no longer fits the code causes these errors. kvledger may catch and log them, and the test then fails, too."""
 
 
+def objection(failure: str | None, log: str, finding: str) -> str | None:
+    """Why this run of a test does not reject its twin. `failure` is the text of the failed assertion."""
+    if failure is None:
+        return "the test passes; make the test stricter"
+    if any(error in failure or error in log for error in MISFITS):
+        return f"the edit crashes, which shows nothing; update the twin:\n{failure}\n{log}"
+    if finding not in failure:
+        return f"the test fails without {finding!r}; update the twin:\n{failure}"
+    return None
+
+
 class TwinTest(pytest.Function):
     """An ordinary test that must fail by an assertion."""
 
     twin: str
 
     def runtest(self) -> None:
+        failure = None
         try:
             super().runtest()
-        except (AssertionError, pytest.fail.Exception) as failure:
-            print(f"The test rejects the twin: {failure}")
-            told = f"{failure}\n{self._request.getfixturevalue('caplog').text}"
-        else:
-            pytest.fail(f"{self.originalname} passes with the twin {self.twin}; make the test stricter", pytrace=False)
-        if any(error in told for error in MISFITS):
-            pytest.fail(f"the twin {self.twin} crashes, which shows nothing; update the twin:\n{told}", pytrace=False)
+        except (AssertionError, pytest.fail.Exception) as error:
+            failure = str(error)
+        log = self._request.getfixturevalue("caplog").text
+        if why := objection(failure, log, ENTRIES[self.twin].get("finding", "")):
+            pytest.fail(f"twin {self.twin}: {why}", pytrace=False)
+        print(f"The test rejects the twin {self.twin}: {failure}")
 
 
 def with_twin(test: pytest.Function, twin: str) -> TwinTest:
+    callspec = getattr(test, "callspec", None)
+    case = f"twin-{twin}" if callspec is None else f"{callspec.id}-twin-{twin}"
     copy = TwinTest.from_parent(
         test.parent,
-        name=f"{test.name}[twin-{twin}]",
+        name=f"{test.originalname}[{case}]",
         originalname=test.originalname,
-        callspec=getattr(test, "callspec", None),
+        callspec=callspec,
         fixtureinfo=test._fixtureinfo,
     )
+    copy._id = test.id.with_params(case)  # pytest makes the id of the parameters alone, which both tests share
     copy.twin = twin
     copy.add_marker("twin")
     return copy

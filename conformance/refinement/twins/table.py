@@ -43,8 +43,6 @@ class Twin:
 TWINS = tuple(Twin(id=name, **{"mutant": [name], **told}) for name, told in TOLD["twin"].items())
 BY_TOUR: dict[str, str] = TOLD["by_tour"]
 """By mutant: the slice whose tour or refusal sweep must kill its twin at the level of the ledgers (`in_adapter`)."""
-NOT_TWINNED: dict[str, str] = TOLD["not_twinned"]
-"""Mutants of the model without a twin, and why."""
 
 
 def run_all(say: Callable[[str], None]) -> list[dict[str, Any]]:

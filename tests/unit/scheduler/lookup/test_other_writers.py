@@ -41,6 +41,13 @@ def test_an_odd_answer_is_no_hit():
     assert find(stored(0, answer=7))[0].found == [0] * 4
 
 
+@pytest.mark.parametrize("shard", [0, 1])
+def test_a_block_that_one_rank_lacks_is_no_hit(shard):
+    store = stored(0, 1)
+    del store[f"kvl2@n.e@r{shard}of2@g0@01"]
+    assert find(store)[0].found == [1, 0, 0, 0]
+
+
 def test_a_miss_costs_one_key_for_each_other_writer():
     calls = find(stored(0), replace(KEYS, reads_old=False))[1]
     assert [call for call in calls if call] == [["kvl2@n.e@r0of1@g0@01", "kvl2@n.e@r3of4@g0@01"]]

@@ -1,0 +1,75 @@
+"""The three grounds on which a block may be saved, each without the other two."""
+
+import pytest
+
+from kvledger.cache.groups import Piece
+from kvledger.protocol import NO_BLOCK
+from kvledger.scheduler.evidence import Evidence
+from tests.unit.scheduler.core import FULL, LAST_WINDOW, STATE, WINDOW, Core
+
+
+def after_a_step(tokens, group=WINDOW, **facts):
+    """A prompt of 17 tokens, of which a step computes so many."""
+    core = Core(group, **facts)
+    request, evidence = core.add(prompt=17), Evidence(core.plan, core.side.blocks)
+    if tokens:
+        evidence.note_step(request, tokens)
+    return core, request, evidence
+
+
+@pytest.mark.parametrize(
+    ("scheduled", "ahead", "right"),
+    [(0, 0, 0), (9, 0, 9), (9, 1, 9), (9, 3, 7), (1, 3, 0), (21, 0, 16), (21, 2, 15)],
+    ids=["no step", "a step", "a draft", "three modules", "too short", "draft tokens", "next tokens unknown"],
+)
+def test_tokens_count_if_they_are_final_and_have_names(scheduled, ahead, right):
+    _, request, evidence = after_a_step(scheduled, ahead=ahead)
+    request.num_computed_tokens = 17
+    assert evidence.tokens(request) == right
+
+
+@pytest.mark.parametrize(
+    ("noted", "computed", "in_flight", "right"),
+    [(12, 12, 0, 12), (12, 12, 3, 9), (12, 10, 0, 10), (8, 12, 0, 8), (0, 12, 0, 0)],
+    ids=["finished", "in flight", "rejected drafts", "not noted", "a load"],
+)
+def test_after_the_end_only_finished_steps_count(noted, computed, in_flight, right):
+    _, request, evidence = after_a_step(noted)
+    request.num_computed_tokens, request.num_in_flight_tokens = computed, in_flight
+    evidence.note_finish(request)
+    assert evidence.tokens(request) == right
+
+
+def test_a_step_after_rejected_drafts_lowers_the_count():
+    _, request, evidence = after_a_step(12)
+    request.num_computed_tokens = 9
+    evidence.note_step(request, 1)
+    assert (evidence.tokens(request), evidence.resumed("r")) == (10, 0)
+    evidence.forget("r")
+    assert (evidence.tokens(request), evidence.resumed("r")) == (0, None)
+
+
+@pytest.mark.parametrize(
+    ("group", "scheduled", "ends"),
+    [(FULL, 12, [4, 8, 12]), (FULL, 11, [4, 8]), (WINDOW, 12, [4, 8, 12]), (STATE, 16, []), (LAST_WINDOW, 16, [16])],
+    ids=["full", "a token short", "window", "state", "last window"],
+)
+def test_a_step_vouches_only_for_attention_that_it_reads(group, scheduled, ends):
+    _, request, evidence = after_a_step(scheduled)
+    pieces = [Piece(group, end) for end in range(4, 24, 4)]
+    assert [piece.end for piece in pieces if evidence.allows(request, piece, 1)] == ends
+    assert not any(evidence.allows(request, piece, NO_BLOCK) for piece in pieces)
+
+
+@pytest.mark.parametrize("group", [WINDOW, STATE, LAST_WINDOW], ids=["window", "state", "last window"])
+@pytest.mark.parametrize("end", [8, 16])
+def test_vllms_cache_vouches_only_for_this_block_hash_and_group(group, end):
+    core, request, evidence = after_a_step(0, group)
+    blocks = {
+        "right": core.cached_copy(1, end),
+        "earlier": core.cached_copy(1, end - 4),
+        "later": core.cached_copy(1, end + 4),
+        "other group": core.cached_copy(0, end),
+        "not cached": core.block(request, 1, end),
+    }
+    assert [name for name, block in blocks.items() if evidence.allows(request, Piece(group, end), block)] == ["right"]
