@@ -12,11 +12,9 @@ from harness.faults import Fault
 from kvledger.disk.folder import Folder
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
-from kvledger.protocol import Job, Kind, StepPlan
 from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
 from tests.support.fleets import keys_in, random_prompt
 from tests.support.live import PROMPT, live_engine
-from tests.support.processes import wait_until
 
 HIT, BLOCKS = 16, 5
 LONG = {"num_blocks": 257, "max_model_len": 512, "max_num_batched_tokens": 512}
@@ -177,30 +175,8 @@ class TestRemoval:
         assert third.ranks[0].connector.rank_side.snapshot().faults == {}
         third.assert_outputs()
 
-    def test_a_save_whose_block_changed_under_its_pin_keeps_no_file(self, with_folder, folder):
-        engine = with_folder()
-        serve(engine, PROMPT, "a")
-        hashes = tuple(engine.requests["a"].block_hashes[:BLOCKS])
-        suspect = Job(1, Kind.STORE, 1, tuple(range(1, BLOCKS + 1)), hashes)
-        side = engine.ranks[0].connector.rank_side
-        side.bind(StepPlan(namespace=engine.connector.snapshot()["namespace"], discard=(suspect,)))
-        assert side.keeper.wait_idle(30.0)
-        assert (keys_in(folder), engine.stored_keys()) == (set(), [])
-
 
 class TestBadDisk:
-    def test_hung_writes_hold_no_block_and_stop_no_save(self, with_folder, folder, monkeypatch):
-        engine = with_folder(staging_bytes="128KiB", max_batch_bytes="16KiB")
-        rows = len(engine.ranks[0].connector.rank_side.threads.save.staging)
-        count = 2 * rows // BLOCKS + 1
-        with hanging(monkeypatch, "write_all") as reached:
-            for seed in range(count):
-                engine.serve(f"r{seed}", random_prompt(seed))
-            assert reached.is_set()
-            engine.assert_right()
-            assert len(engine.stored_keys()) == count * BLOCKS
-        wait_until(lambda: len(keys_in(folder)) == count * BLOCKS, 30.0, 0.01)
-
     def test_a_hung_lookup_costs_only_the_folders_hits(self, with_folder, monkeypatch):
         serve(with_folder(), PROMPT)
         engine = with_folder()

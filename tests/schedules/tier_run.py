@@ -152,7 +152,7 @@ class TierRun:
     def _move_file(self, real, file, row, *size):
         self.rows_in_use.append(row.obj.ctypes.data)
         try:
-            if self.rng.random() < self.odds / 4:
+            if self.rng.random() < self.odds:
                 raise OSError(errno.EIO, "the seed says so")
             return self._disk_call(real, file, row, *size)
         finally:
