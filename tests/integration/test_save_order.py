@@ -4,6 +4,7 @@ The stream is simulated. It runs a forward only when the rank's threads can do n
 """
 
 import itertools
+import threading
 
 import pytest
 
@@ -24,8 +25,11 @@ class WatchedEvent:
 
     def __init__(self, rank):
         self._rank, self._mark = rank, rank.stream.launched
+        self._hook_thread = threading.current_thread()
 
     def query(self):
+        if threading.current_thread() is self._hook_thread:  # nobody else would run the stream while a hook waits
+            self._rank.stream.run_to(self._mark)
         self._rank.awaited.add(self._mark)
         return self._rank.stream.done >= self._mark
 
@@ -39,7 +43,7 @@ class LateRank(BareRank):
         client, caches = connect(settings, name="late"), make_caches("cpu", None, 1, SHAPE)
         super().__init__(settings, keys, client, caches, BLOCKS, record_fence=lambda _: Fence(WatchedEvent(self)))
 
-    def play(self, hooks, *, blocks=(), saves=(), load=False):
+    def play(self, hooks, *, blocks=(), saves=(), load=False, samples=()):
         """One step, with a job for each block of `saves`."""
         jobs = [job(next(self._job_ids), Kind.STORE, [block], [block]) for block in saves]
         if load:
@@ -51,7 +55,9 @@ class LateRank(BareRank):
             "fails": lambda: self.side.submit_stores(forward_failed=True),
             "poll": lambda: self.heard.extend(self.collect().reports),
         }
-        self.side.bind(StepPlan(namespace=self.keys.agreement, jobs=tuple(jobs), forward="forward" in hooks))
+        self.side.bind(
+            StepPlan(namespace=self.keys.agreement, jobs=tuple(jobs), forward="forward" in hooks, samples=samples)
+        )
         for hook in hooks.split():
             self._rest()
             actions[hook]()
@@ -132,6 +138,14 @@ def test_a_step_that_does_not_end_well_saves_nothing_also_later(rank, kind, foll
     rank.run_forwards()
     assert [rank.stored(1), rank.stored(2)] == [[1], None]
     assert sorted((report.job_id, report.result) for report in rank.heard) == [(1, Result.DONE), (2, Result.DROPPED)]
+
+
+@pytest.mark.parametrize("end", ["saves", "fails", "loads"], ids=["usual", "failed forward", "hook skipped"])
+def test_only_a_finished_forward_gives_the_sample_that_lets_held_jobs_go(rank, end):
+    rank.play(f"forward {end}", blocks=[1], samples=((0, 1),))
+    rank.play("loads saves")
+    (sample,) = rank.collect().samples
+    assert [set(layer.values) for layer in sample.layers] == ([{1}] if end == "saves" else [])
 
 
 @pytest.mark.parametrize(

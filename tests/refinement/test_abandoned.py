@@ -168,6 +168,8 @@ def one_of_two_ranks_abandons_behind_a_local_hit(**options: Any) -> None:
         late_load(driver)
         if steps_until_it_runs(driver, "b") > AT_ONCE or driver.engine.computed["b"] != 10:
             raise Violation("refines-the-model", "the request does not compute at once")
+        if "b" not in driver.engine.connector.scheduler_side.view().ledger.nohit:
+            raise Violation("refines-the-model", "the request may be offered its failed hit again")
 
 
 def test_one_rank_is_enough_to_abandon_a_load():

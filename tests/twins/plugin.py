@@ -50,7 +50,8 @@ def with_twin(test: pytest.Function, twin: str) -> TwinTest:
         callspec=callspec,
         fixtureinfo=test._fixtureinfo,
     )
-    copy._id = test.id.with_params(case)  # pytest makes the id of the parameters alone, which both tests share
+    # pytest makes the id from the parameters, which both runs share.
+    copy._id = test.parent.id.child(test.originalname).with_params(case)
     copy.twin = twin
     copy.add_marker("twin")
     return copy

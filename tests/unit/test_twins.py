@@ -64,9 +64,10 @@ def test_the_test_of_each_twin_exists(pytestconfig):
         assert f"\ndef {function}(" in (ROOT / file).read_text(encoding="utf-8"), name
 
 
-def test_the_run_with_a_twin_has_its_own_id(request):
+@pytest.mark.parametrize("case", ["case"])
+def test_the_run_with_a_twin_has_its_own_id(request, case):
     """Reports and the record of long tests go by the id."""
-    assert with_twin(request.node, "name").nodeid == f"{request.node.nodeid}[twin-name]"
+    assert with_twin(request.node, "name").nodeid.endswith(f"_own_id[{case}-twin-name]")
 
 
 def test_an_edit_reaches_an_imported_name_and_ends_with_its_block():

@@ -7,7 +7,3 @@ LEDGER_PATCHES: dict[str, Patch] = {
     mutant: PATCHES[patch]
     for mutant, patch in ({name: name for name in TOLD["replayed"]["own"]} | TOLD["replayed"]["by"]).items()
 }
-OUT_OF_REACH: dict[str, str] = {
-    mutant: reason["why"] for reason in TOLD["out_of_reach"] for mutant in reason["mutants"]
-}
-"""Mutants whose counterexample cannot be replayed at this level, and why."""

@@ -34,10 +34,10 @@ def hash_at(end):
 class Core:
     """Group 0 has full attention, and `groups` follow. `facts` are fields of the plan."""
 
-    def __init__(self, *groups, decoded=True, may_save=True, decoded_only=False, most_pins=100, **facts):
+    def __init__(self, *groups, decoded=True, may_save=True, decoded_only=False, most_pins=100, recorder=None, **facts):
         plan = plans.make_plan(FULL, *groups, hash_block_size=facts.get("tail_unit"))
         self.plan = replace(plan, num_blocks=POOL_BLOCKS, **facts)
-        self.pool = BlockPool(POOL_BLOCKS, enable_caching=True, hash_block_size=plan.hash_block_size)
+        self.pool = BlockPool(POOL_BLOCKS, enable_caching=True, hash_block_size=self.plan.hash_block_size)
         self.tables = {}
         self.side = SchedulerSide(
             settings=load_settings({"save_decode_cache": decoded}, {}),
@@ -47,7 +47,7 @@ class Core:
             lookups=None,
             may_save=may_save,
             decoded_only=decoded_only,
-            recorder=None,
+            recorder=recorder,
             clock=lambda: 0.0,
         )
         self.side.blocks.bind(self.pool)

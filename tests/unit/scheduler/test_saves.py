@@ -4,6 +4,7 @@ A saved piece is named by its group and its end. Unless a test says otherwise, t
 """
 
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from tests.support.ledgers import done
 from tests.unit.scheduler.core import LAST_WINDOW, SECOND_STATE, STATE, WINDOW, Core
 
 DRAFT_WINDOW = replace(WINDOW, reads_ahead=True)
+DRAFT_FULL = replace(DRAFT_WINDOW, window=None)
 MIXES_DRAFTS = {"ahead": 1, "mixes_drafts": True}
 
 
@@ -20,6 +22,12 @@ def answered(core, end=13, **how):
     request = core.add(**how)
     core.compute(request, end)
     return request
+
+
+def keeps_blocks(core):
+    """Whether a block has a reference that belongs to no table."""
+    in_tables = sum(len(table) for tables in core.tables.values() for table in tables)
+    return sum(core.pool.blocks[block].ref_cnt for block in core.held()) > in_tables
 
 
 def saved_at_the_end(core, request):
@@ -121,9 +129,21 @@ def test_only_accepted_draft_tokens_fill_the_last_block(accepted, saved):
     assert set(saved_at_the_end(core, request)) == saved
 
 
-def test_a_block_that_only_the_last_token_names_is_saved_at_the_end():
-    core = Core(replace(DRAFT_WINDOW, window=None), ahead=1)
-    assert set(saved_at_the_end(core, answered(core, 12))) == {(0, 12), (1, 12)}
+@pytest.mark.parametrize(
+    ("group", "saved"), [(DRAFT_FULL, {(0, 12), (1, 12)}), (STATE, {(0, 12)})], ids=["full", "no state"]
+)
+def test_a_block_that_only_the_last_token_names_is_saved_at_the_end(group, saved):
+    core = Core(group, **MIXES_DRAFTS)
+    assert set(saved_at_the_end(core, answered(core, 12, prompt=9, hit=8))) == saved
+
+
+def test_an_end_needs_no_block_whose_object_the_store_has():
+    core = Core(WINDOW)
+    saved_at_the_end(core, answered(core, 8, name="shorter"))
+    request = core.add()
+    core.put(request, 1, 8, NO_BLOCK)
+    core.compute(request, 13)
+    assert set(saved_at_the_end(core, request)) == {(1, 12)}
 
 
 @pytest.mark.parametrize("before", ["nothing", "preemption", "unlisted preemption", "reset"])
@@ -196,6 +216,30 @@ def test_a_request_saves_only_what_its_engine_and_its_options_allow(facts, optio
     assert {*in_steps, *saved_at_the_end(core, request)} == saved
 
 
+@pytest.mark.parametrize("limit", [0, 8])
+def test_the_end_saves_nothing_beyond_the_token_limit_that_a_step_has_passed(limit):
+    core = Core(WINDOW)
+    request = core.add(max_store_tokens=limit)
+    request.append_output_token_ids([1] * 7)
+    core.compute(request, 13)
+    assert set(saved_at_the_end(core, request)) == {(1, end) for end in range(4, limit + 1, 4)}
+
+
+def test_an_engine_that_records_neither_keeps_nor_saves_a_window():
+    core = Core(WINDOW, recorder=mock.Mock())
+    request = answered(core)
+    assert not keeps_blocks(core)
+    assert saved_at_the_end(core, request) == {}
+
+
+def test_the_end_of_an_answer_also_waits_for_the_check_of_copies():
+    core = Core(replace(WINDOW, replicas=2), num_ranks=2)
+    request = answered(core)
+    window = core.blocks(request, (1, 8), (1, 12))
+    core.finish(request)
+    assert (core.step(), core.held()) == ({}, set(window.values()))
+
+
 def test_a_drafts_last_window_is_saved_only_where_the_request_has_read_it():
     core = Core(LAST_WINDOW)
     assert set(saved_at_the_end(core, answered(core))) == {(1, 12)}
@@ -222,26 +266,40 @@ def test_a_window_that_vllm_frees_stays_until_the_answer_cannot_end_there(ahead)
         assert saved_at_the_end(core, request).items() >= window.items()
 
 
-def test_a_preempted_request_neither_keeps_nor_saves_its_old_window():
+def test_a_step_with_draft_tokens_keeps_each_window_that_it_passes():
+    core = Core(WINDOW)
+    request = answered(core, 9)
+    window = core.blocks(request, (1, 12), (1, 16))
+    core.step(request, 8)
+    request.append_output_token_ids([1] * 8)
+    core.put(request, 1, 12, NO_BLOCK)
+    core.step(request, 1)
+    assert saved_at_the_end(core, request) == window
+
+
+@pytest.mark.parametrize("is_listed", [True, False], ids=["listed", "admitted in the same step"])
+def test_a_preempted_request_neither_keeps_nor_saves_its_old_window(is_listed):
     core = Core(WINDOW)
     request = answered(core)
     core.preempt(request)
-    core.step(preempted_req_ids={"r"})
-    assert core.held() == set()
+    if is_listed:
+        core.step(preempted_req_ids={"r"})
+        assert core.is_idle()
     core.admit(request, hit=0)
+    assert not keeps_blocks(core)
     core.compute(request, 14)
     window = core.blocks(request, (1, 8), (1, 12))
     assert saved_at_the_end(core, request) == window
 
 
 @pytest.mark.parametrize(
-    ("group", "decoded", "computed"),
-    [(WINDOW, False, 13), (WINDOW, True, 7), (STATE, True, 13), (LAST_WINDOW, True, 13)],
+    ("group", "decoded", "prompt"),
+    [(WINDOW, False, 6), (WINDOW, True, 12), (STATE, True, 6), (LAST_WINDOW, True, 6)],
 )
-def test_only_the_window_of_a_stored_answer_is_kept(group, decoded, computed):
+def test_only_the_window_of_a_stored_answer_is_kept(group, decoded, prompt):
     core = Core(group, decoded=decoded)
-    answered(core, computed)
-    assert max(block.ref_cnt for block in core.pool.blocks) == 1
+    answered(core, prompt=prompt)
+    assert not keeps_blocks(core)
 
 
 def test_a_reset_takes_the_kept_windows():
@@ -276,9 +334,19 @@ def test_a_tail_needs_the_state_of_each_group():
     assert core.step(request, 1, [(1, core.cached_copy(1, 6), 6)]) == {}
 
 
-def test_a_tail_needs_a_step_that_computes_its_attention():
+@pytest.mark.parametrize(("tail_unit", "saved"), [(2, {(0, 6), (1, 6)}), (0, set())], ids=["tails", "no tails"])
+def test_a_state_behind_the_last_whole_block_is_saved_only_where_a_hit_can_end(tail_unit, saved):
+    core = Core(STATE, decoded=False, tail_unit=tail_unit, hash_block_size=2)
+    request = answered(core, 4, prompt=7)
+    assert set(core.step(request, 3, [(1, core.cached_copy(1, 6), 6)])) == saved
+
+
+@pytest.mark.parametrize("computed_before", [0, 7])
+def test_a_tail_needs_a_step_of_this_admission_that_computes_its_attention(computed_before):
     core = Core(STATE, tail_unit=2)
-    request = core.add(prompt=7, hit=6)
+    request = answered(core, computed_before, prompt=7)
+    core.preempt(request)
+    core.admit(request, hit=6)
     handed = [(1, core.cached_copy(1, 6), 6)]
     assert core.step(request, 0, handed) == {}
     core.side.ended_within_block(request, handed)
@@ -363,6 +431,29 @@ def test_a_hit_block_is_saved_only_with_the_next_token_that_it_was_computed_with
         assert ((1, 4) in saved) == (next_token == 1)
     else:
         assert bool(saved_at_the_end(core, request)) == (next_token == 1)
+
+
+def test_a_preempted_request_does_not_own_the_blocks_that_it_hits_afterwards():
+    core = Core(DRAFT_FULL, **MIXES_DRAFTS)
+    request = answered(core, 1, prompt=9)
+    core.preempt(request)
+    core.admit(request, hit=4)
+    assert set(core.compute(request, 9)) == {(0, 8), (1, 8)}
+
+
+@pytest.mark.parametrize(("tail_unit", "saved"), [(0, set()), (2, {(0, 8), (1, 8)})], ids=["no tails", "tails"])
+def test_a_block_in_which_a_hit_has_ended_is_the_requests_own_only_with_tails(tail_unit, saved):
+    core = Core(DRAFT_FULL, **MIXES_DRAFTS, tail_unit=tail_unit, hash_block_size=2)
+    assert set(core.compute(core.add(prompt=9, hit=6), 9)) == saved
+
+
+def test_a_hit_state_does_not_depend_on_the_next_token():
+    core = Core(STATE, **MIXES_DRAFTS)
+    state = core.cached_copy(1, 4)
+    assert core.compute(core.add(hit=4), 6) == {(1, 4): state}
+
+
+# -- reports -------------------------------------------------------------------
 
 
 def test_a_report_counts_also_with_the_output_of_an_earlier_step():
