@@ -47,6 +47,7 @@ def long_stage(name: str, command: tuple[str, ...], inputs: str) -> Stage:
 
 LINT = Stage("lint, format, types", ("scripts/lint.sh",))
 PROGRAMS = Stage("programs that tests need", ("scripts/programs.sh",))
+CUDA_PATH = "tests/gpu/test_connector.py"
 MUTATION = long_stage("mutation tests", ("scripts/mutation.sh",), "mutated")
 
 
@@ -89,7 +90,8 @@ def everything(choice: str) -> list[Stage]:
         *([] if choice == "--due" else [LINT]),
         Stage("the models (TLC)", models(choice)),
         plain_tests(choice),
-        long_stage("the CUDA code", ("scripts/cuda.sh",), "on_cuda"),
+        *([] if choice == "--due" else [Stage("the connector from CUDA to Mooncake", ("scripts/cuda.sh", CUDA_PATH))]),
+        long_stage("the CUDA code", ("scripts/cuda.sh", f"--ignore={CUDA_PATH}"), "on_cuda"),
         Stage(f"vLLM {newest}", pytest("--vllm", newest, *IN_ORDER, choice, "-m", on_newest, processes=2)),
         *([] if choice == "--due" else [generated(newest)]),
         *(

@@ -1,13 +1,12 @@
 --------------------------------- MODULE MC ---------------------------------
 (***************************************************************************)
 (* Everything that is about checking and not about the protocol: small     *)
-(* constants, what a narrow model leaves out, fairness.  MC.cfg and its    *)
-(* sisters choose from here.                                               *)
+(* constants, what a narrow model leaves out, fairness.  The files in      *)
+(* models/ choose from here.                                               *)
 (***************************************************************************)
-EXTENDS MooncakeStoreProps
+EXTENDS MooncakeStore
 
 (* Prompts.  Hashes chain, so two prompts share exactly their common prefix.  The last block of a prompt is never a hit. *)
-ShortPrompts == {<<"a">>, <<"c">>}               \* one block each, nothing shared, nothing to hit
 ShortPrompt == {<<"a">>}
 SharedPrompts == {<<"a", "b">>, <<"a", "c">>}    \* share their first block
 OnePrompt == {<<"a", "b">>}
@@ -50,25 +49,24 @@ Away == TRUE                                     \* outages
 Beside == TRUE                                   \* loads of another connector
 Anything == TRUE                                 \* what a get may return
 AnyTime == TRUE                                  \* arrivals, aborts, polls and abandoned loads
-FullSteps == {FALSE}
 AnySteps == {TRUE, FALSE}
 
 (* Dimensions that a narrow model switches off, each with what it costs.  An action is switched off by `Action <- FALSE`. *)
-LowestFree(B) == IF B = {} THEN {} ELSE {Min(B)}   \* blocks are alike: core takes the lowest free one
 FromAbove(S, T) ==                                 \* blocks are alike: a load takes the highest ones, in order
   IF Cardinality(S) > Cardinality(T) THEN {}
   ELSE {[x \in S |-> CHOOSE t \in T : Cardinality({u \in T : u > t}) = Cardinality({y \in S : y < x})]}
-PollLate(k, s) == fwd[k] >= s                      \* results are collected after the forward, never before the saves
-NoRefusal(k, j) == {{}}                            \* the store has room
 ForeignPutHit(k, x) ==                             \* other engines put only what some admission can hit
   /\ HashOf(x) \in Hittable /\ store[k][x] = NoObj /\ ~calm /\ EpochOf(x) = epoch
   /\ store' = [store EXCEPT ![k][x] = x]
   /\ UNCHANGED <<coreVars, schedVars, rankVars>>
+ArriveTwice(r, p) ==                    \* an id that is used for one prompt, then for another
+  /\ rst[r] = "none" /\ CoreIdle
+  /\ (nextJob = 1 /\ p = <<"a">>) \/ (nextJob = 2 /\ p = <<"c">>)
+  /\ rst' = [rst EXCEPT ![r] = "waiting"] /\ rp' = [rp EXCEPT ![r] = p]
+  /\ UNCHANGED <<rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch, schedVars, rankVars, store>>
+HasNews == NothingToDo /\ \E k \in Ranks : JobsIn(k, "ready") \cup JobsIn(k, "copied") # {}     \* no empty step without a report
 WholePrompt(t, n, beside) ==                       \* one job stores all blocks of a prompt, as after one long chunk
   IF t.gen = 0 \/ n < Max(Idx) THEN 0 ELSE n
-NothingToDo ==                                     \* an empty step only if nobody can be given work
-  \A r \in Reqs : /\ rst[r] = "waiting" => FreeBlocks \ Hits(rp[r], LocalHit(rp[r]), LocalHit(rp[r])) = {}
-                  /\ rst[r] = "running" /\ full[r] < Len(rp[r]) => tbl[r][full[r] + 1] = 0 /\ FreeBlocks = {}
 
 -----------------------------------------------------------------------------
 (* Fairness: what keeps moving.  Weak: if it can go on for ever, it does.  Strong, for a request's turn: if it can be
@@ -168,6 +166,11 @@ Never_SentFromReusedBlock ==    \* what is still sent out of a slot lay in a blo
   \A t \in dma \ TouchesBlock : \A x \in job[t.job].items : x.idx = t.idx =>
     \A r \in Reqs : rst[r] = "running" /\ x.block \in Range(tbl[r]) => \E i \in Idx : tbl[r][i] = x.block /\ rp[r][i] = x.hash
 Never_CopiedOnOneRank == ~\E j \in Live, k1, k2 \in Ranks : rk[k1][j].st = "sending" /\ rk[k2][j].st = "queued"
+Never_AllHazards ==             \* an id's second prompt is preempted under its copy, and one rank still sends the block's former bytes
+  ~\E old \in dma, new \in TouchesBlock, k \in Ranks :
+     /\ job[old.job].req = job[new.job].req /\ job[new.job].req \in preempted
+     /\ ItemOf(old).block = ItemOf(new).block /\ ItemOf(old).hash # ItemOf(new).hash
+     /\ k \in led[old.job].rep
 Never_StoredBeforeCopied ==     \* a job's first block is in the store, and its second block is not copied yet
   \A t \in TouchesBlock : \A x \in job[t.job].items : store[t.rank][Key(t.job, x)] = NoObj
 Never_OtherObjectArrived ==     \* a get has brought the bytes of another key; no forward has written them

@@ -27,11 +27,11 @@
 (*                                                                         *)
 (* MooncakeStoreTypes declares the variables, MooncakeStoreLedger has what *)
 (* the scheduler decides, and MooncakeStoreProps the other properties.     *)
-(* To check the main case, from the repository's root:                     *)
+(* To check the main case, in this folder:                                 *)
 (*                                                                         *)
-(*   java -cp tla2tools.jar tlc2.TLC -config spec/MC.cfg spec/MC.tla       *)
+(*   java -cp tla2tools.jar tlc2.TLC -config MC.cfg MooncakeStore.tla      *)
 (***************************************************************************)
-EXTENDS MooncakeStoreLedger
+EXTENDS MooncakeStoreProps
 
 Numbered(S) == S # {} /\ S = 1..Cardinality(S)            \* 0 stands for "none"
 ASSUME Numbered(Reqs) /\ Numbered(Blocks) /\ Numbered(Ranks)
@@ -253,10 +253,6 @@ Failing(r) == \E j \in LoadsOf(r) : BadOf(j) # {}
 NewFull(r) == IF Loaded(r) THEN Arrived(r) ELSE full[r]
 Restart(r) == Loaded(r) /\ Arrived(r) = 0                  \* nothing arrived and no local prefix: look up again
 Released(r) == Restart(r) \/ (rst[r] = "zombie" /\ LoadsOf(r) # {})
-StoredBy(j) == {x.hash : x \in {x \in job[j].items : x.idx \notin BadOf(j) /\ job[j].epoch = epoch}}
-LostBy(j) ==                           \* an abandoned load forgets at once: by its report the blocks may be stored again
-  IF IsAbandoned(j) THEN {x.hash : x \in {x \in job[j].items : ApplyAbandoned(j)}}
-  ELSE IF job[j].kind = "load" THEN {x.hash : x \in {x \in job[j].items : x.idx \in BadOf(j)}} ELSE {}
 Completed == {j \in JobIds : Complete(j)}
 Releases(j) == Complete(j) \/ SourcesFree(j)   \* a job gives its pins back whatever its result, and when it is copied
 Told(k, j) == Word(k, j) \in pipe[1].rep
@@ -298,7 +294,6 @@ UpdateFromOutput ==
    look at, whose blocks become shared, then new blocks f.                                                            *)
 HitBlock(h) == Min({b \in Blocks : cached[b] = h})
 Hits(p, l, n) == {HitBlock(p[i]) : i \in {i \in 1..l : Seen(p, i, n)}}
-Targets(p, l, n) == {i \in (l + 1)..n : Seen(p, i, n)}
 NewTable(p, l, n, f) ==
   [i \in Idx |-> IF i <= l /\ Seen(p, i, n) THEN HitBlock(p[i]) ELSE IF i \in DOMAIN f THEN f[i] ELSE 0]
 CanAdmit(r) == Room /\ owed = 0 /\ rst[r] = "waiting"
@@ -628,6 +623,17 @@ DmaNext(k) == \E j \in JobIds, i \in Idx : DmaMove(k, j, i) \/ DmaFail(k, j, i) 
 
 Next == SchedulerNext \/ EnvironmentNext \/ \E k \in Ranks : RankNext(k) \/ DmaNext(k)
 Spec == Init /\ [][Next]_vars
+
+-----------------------------------------------------------------------------
+(* The choices of MC.cfg, which keep the main case small.  MC.tla has those of the other models. *)
+ShortPrompts == {<<"a">>, <<"c">>}                 \* one block each, nothing shared, nothing to hit
+FullSteps == {FALSE}                               \* each step fills its block
+LowestFree(B) == IF B = {} THEN {} ELSE {Min(B)}   \* blocks are alike: core takes the lowest free one
+PollLate(k, s) == fwd[k] >= s                      \* results are collected after the forward, never before the saves
+NoRefusal(k, j) == {{}}                            \* the store has room
+NothingToDo ==                                     \* an empty step only if nobody can be given work
+  \A r \in Reqs : /\ rst[r] = "waiting" => FreeBlocks \ Hits(rp[r], LocalHit(rp[r]), LocalHit(rp[r])) = {}
+                  /\ rst[r] = "running" /\ full[r] < Len(rp[r]) => tbl[r][full[r] + 1] = 0 /\ FreeBlocks = {}
 
 -----------------------------------------------------------------------------
 (* TLC checks this theorem within the bounds of MC.cfg and its sisters.  It also checks that Spec refines MooncakeStoreInd,

@@ -43,6 +43,7 @@ AfterEmit(t, T, p, n, K) ==
   [t EXCEPT !.front = NewFront(t, T, p, n, K), !.retry = NewRetry(t, T, p, n, K)]
 
 (* EmitLoad: one job on exactly the target blocks.  Their owner is the request; nothing is pinned. *)
+Targets(p, l, n) == {i \in (l + 1)..n : Seen(p, i, n)}      \* of a hit of n blocks, l of which core has itself
 EmitLoad(r, t, items) ==
   IF t.load # "pending" THEN NoJob
   ELSE [kind |-> "load", req |-> r, gen |-> t.gen, epoch |-> epoch, items |-> items]
@@ -83,6 +84,12 @@ Failed(t) == UNION {BadOf(j) : j \in Ended(t)} \ {NoStore}
 Untried(t) == UNION {BadOf(j) : j \in {j \in Ended(t) : NoStore \in BadOf(j)}} \ {NoStore}
 Again(t) == {i \in Failed(t) : i \in Untried(t) \/ t.att[i] < MaxAttempts}
 AfterReports(t) == [t EXCEPT !.retry = @ \cup Again(t), !.att = [i \in Idx |-> t.att[i] + Bit(i \in Again(t) \ Untried(t))]]
+
+(* What a job that is over tells about the store. *)
+StoredBy(j) == {x.hash : x \in {x \in job[j].items : x.idx \notin BadOf(j) /\ job[j].epoch = epoch}}
+LostBy(j) ==                           \* an abandoned load forgets at once: by its report the blocks may be stored again
+  IF IsAbandoned(j) THEN {x.hash : x \in {x \in job[j].items : ApplyAbandoned(j)}}
+  ELSE IF job[j].kind = "load" THEN {x.hash : x \in {x \in job[j].items : x.idx \in BadOf(j)}} ELSE {}
 
 (* LoadFinished: the load job of generation t is over, g says whether all of it arrived. *)
 LoadFinished(t, g) == [t EXCEPT !.load = IF g THEN "none" ELSE "failed"]

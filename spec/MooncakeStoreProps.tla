@@ -3,7 +3,7 @@
 (* What must hold.  Safety first (a bad thing never happens), then sanity  *)
 (* (the model's own bookkeeping), then liveness (a good thing happens).    *)
 (***************************************************************************)
-EXTENDS MooncakeStore
+EXTENDS MooncakeStoreLedger
 
 -----------------------------------------------------------------------------
 (* SAFETY.  The first property, PinnedNotFreed, is in MooncakeStore.tla. *)

@@ -58,7 +58,7 @@ EndRules ==
 LoadRules ==
   LET t == trk[Ev.req]
       T == tbl[Ev.req]
-      Targets == SeqSet(Ev.blocks)
+      Filling == SeqSet(Ev.blocks)
       Holds(r, b, h) == \E i \in Idx : tbl[r][i] = b /\ ~(Ev.sync = 1 /\ rp[r][i] = h)
   IN
   [OwedFirst |-> OwedFirst,
@@ -66,8 +66,8 @@ LoadRules ==
    JobIdIsNext |-> Ev.job = nextJob,
    LoadWasAccepted |-> t.load = "pending" /\ LoadsOf(Ev.gen) = {},
    TargetsInTable |-> \A k \in DOMAIN Ev.blocks : \E i \in Idx : T[i] = Ev.blocks[k] /\ rp[Ev.req][i] = Ev.names[k],
-   TargetsNotPinned |-> Targets \cap Pinned = {},
-   TargetsNotLoading |-> \A j \in Live : job[j].kind = "load" => BlocksOf(job[j].items) \cap Targets = {},
+   TargetsNotPinned |-> Filling \cap Pinned = {},
+   TargetsNotLoading |-> \A j \in Live : job[j].kind = "load" => BlocksOf(job[j].items) \cap Filling = {},
    TargetsNotShared |-> \A r \in Reqs \ {Ev.req} : trk[r].gen # 0 =>
                           \A k \in DOMAIN Ev.blocks : ~Holds(r, Ev.blocks[k], Ev.names[k])]
 

@@ -2,7 +2,6 @@
 
 import argparse
 import concurrent.futures
-import functools
 import json
 import resource
 import sys
@@ -18,7 +17,7 @@ from scripts.passed import Record, hash_texts
 JOBS = 2
 TIMEOUT_S, DEEP_TIMEOUT_S = 420.0, 5400.0
 SHORT_STATES = 30_000
-CORE = ("MC", "MCStaged", "Canary")
+CORE = ("MC", "MCHazards", "MCStaged", "Canary")
 """CI runs these models every time, with their mutants and reachability checks."""
 EXPECTED = {
     "pass": ({"pass"}, "no error"),
@@ -97,25 +96,10 @@ def due_checks(checks: Iterable[Check], passed: dict[str, str]) -> list[Check]:
 
 
 def inputs(check: Check, expected: dict[str, int]) -> str:
-    """A hash of all that decides a check: the modules without their comments, the configuration, and what must come out."""
-    modules = [meaning(module_text(name)) for name in sorted(module.built_on(check.module))]
+    """A hash of all that decides a check: TLC, the modules without comments, the configuration, and what must come out."""
+    modules = [module.meaning(module.text_of(name)) for name in sorted(module.built_on(check.module))]
     outcome = json.dumps([check.expected, check.property, check.traces, expected], sort_keys=True)
-    return hash_texts([*modules, check.cfg_text(), outcome])
-
-
-def module_text(name: str) -> str:
-    """Empty for a module of TLA+ itself."""
-    try:
-        return tlc.find(f"{name}.tla").read_text(encoding="utf-8")
-    except FileNotFoundError:
-        return ""
-
-
-@functools.cache
-def meaning(text: str) -> str:
-    """A module without comments and empty lines. The columns stay, because TLA+ reads them."""
-    lines = [line.rstrip() for line in module.without_comments(text).splitlines()]
-    return "\n".join(line for line in lines if line)
+    return hash_texts([*modules, check.cfg_text(), outcome, java.digest_of(java.jar())])
 
 
 def figures(check: Check, run: tlc.Run) -> dict[str, int]:
@@ -224,7 +208,14 @@ def write(file: Path | None, values: dict[str, object]) -> None:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the checks; 0 if everything is as expected, 1 if not, 2 if it could not run."""
-    options, checks = read(argv)
+    try:
+        return run_command(*read(argv))
+    except java.Missing as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
+
+
+def run_command(options: argparse.Namespace, checks: list[Check]) -> int:
     if options.generated:
         print("--generated does nothing any more: ./dev spec runs the mutants of spec/mutants/registry.toml")
         return 0
@@ -236,12 +227,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     if options.cfg:
         print(checks[0].cfg_text(), end="")
         return 0
-    try:
-        jar = java.describe(java.jar())
-        print(f"java: {java.java()}\njar:  {java.jar()}\n      {jar}")
-    except java.Missing as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 2
+    jar = java.describe(java.jar())
+    print(f"java: {java.java()}\njar:  {java.jar()}\n      {jar}")
     return run_all(checks, options, jar)
 
 

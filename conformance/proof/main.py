@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from conformance.proof import check, obligations, report, sany
+from conformance.proof import check, obligations, report, sany, tlaps
 from conformance.proof.check import Options
 from conformance.proof.obligations import Proof
 from conformance.proof.sany import ParseError
@@ -22,6 +22,7 @@ EXAMPLE = """examples:
   ./dev prove                         what CI runs: every proof, by both solvers
   ./dev prove --solver z3             by one of them
   ./dev prove --finite 2 --finite 3   besides, with exactly 2 and 3 members per set, everything counted
+  ./dev prove --tlaps                 the second proof instead, by your own tlapm
 """
 
 
@@ -36,9 +37,12 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Proof]]:
     p.add_argument(
         "--finite", action="append", type=int, default=[], metavar="N", help="also check instances of N members per set"
     )
+    p.add_argument("--tlaps", action="store_true", help="check the second proof instead, with tlapm of PATH or $TLAPM")
     p.add_argument("--json", type=Path, metavar="FILE", help="write the results there")
     p.add_argument("--jobs", type=int, default=JOBS, metavar="N", help=f"processes (default {JOBS})")
     options = p.parse_args(argv)
+    if options.tlaps and (options.solver or options.finite):
+        p.error("--tlaps uses the solvers of TLAPS: leave out --solver and --finite")
     proofs = obligations.load()
     unknown = set(options.modules) - {proof.module for proof in proofs}
     if unknown:
@@ -56,14 +60,23 @@ def prove(proof: Proof, options: Options, jobs: int) -> list[check.Report]:
     return reports
 
 
+def prove_by_tlaps(proof: Proof) -> list[tlaps.Verdict]:
+    verdict = tlaps.check(proof.module)
+    if verdict.ok:
+        print(f"{proof.module}: TLAPS has proved all {verdict.obligations} obligations, for the text {verdict.text}")
+    else:
+        print(f"{verdict.output}\n{proof.module}: NOT proved by TLAPS")
+    return [verdict]
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Exit status 0: everything proved; 1: not; 2: wrong usage, or a module that is not understood."""
     options, proofs = read(argv)
     chosen = Options(tuple(options.solver or SOLVERS), tuple(options.finite))
-    reports: list[check.Report] = []
+    reports: list[check.Report | tlaps.Verdict] = []
     for proof in proofs:
         try:
-            reports += prove(proof, chosen, options.jobs)
+            reports += prove_by_tlaps(proof) if options.tlaps else prove(proof, chosen, options.jobs)
         except (Refused, ParseError, Missing) as problem:
             print(f"{proof.module}: refused: {problem}", file=sys.stderr)
             return 2

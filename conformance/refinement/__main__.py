@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from conformance.refinement import commands, targets
+from conformance.refinement import commands, targets, tour
 from conformance.tla import java
 from kvledger_conformance import __main__ as suite
 
@@ -25,6 +25,9 @@ def add_commands(known: Any) -> None:
         machine = suite.add_command(known, name, command, about)
         machine.add_argument("--profile", default="dev", choices=suite.PROFILES, help="how many traces are tried")
         machine.add_argument("--lock", action="store_true", help="let TLC make stale counterexamples anew")
+        machine.add_argument(
+            "--slice", action="append", choices=(*tour.SLICES, *tour.NIGHTLY), help="only this slice; default: all"
+        )
         if name == "two-sided":
             machine.add_argument("--twins", type=Path, help="has no effect any more")
         suite.add_outputs(machine)

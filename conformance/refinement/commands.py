@@ -26,7 +26,7 @@ def tours(arguments: argparse.Namespace) -> int:
         row = tour.tour(one).row()
         rows.append(row)
         _say(
-            f"slice {row['name']:8} {row['states']:>7} states {row['edges']:>7} edges {row['edges_covered']:>7} covered "
+            f"slice {row['name']:11} {row['states']:>7} states {row['edges']:>7} edges {row['edges_covered']:>7} covered "
             f"{row['steps']:>8} steps {row['refusals']:>8} refusals  {row['failure'] or 'no divergence'}"
         )
     for line in wrong:
@@ -47,11 +47,12 @@ def traces(arguments: argparse.Namespace) -> int:
     for line in stale:
         _say(f"stale: {line} (machine --lock makes it anew)")
     slices = []
-    for name in (*tour.SLICES, *tour.NIGHTLY):
+    for name in arguments.slice or (*tour.SLICES, *tour.NIGHTLY):
         slices.append(row := machine.run(graph.export(name), arguments.profile))
-        _say(f"slice {row['name']:8} {row['steps']:>7} actions  {row['failure'] or 'no divergence'}")
+        _say(f"slice {row['name']:11} {row['steps']:>7} actions  {row['failure'] or 'no divergence'}")
     examples = []
-    for name, example in counterexamples.load().items():
+    of_mutants = {} if arguments.slice else counterexamples.load()
+    for name, example in of_mutants.items():
         good, twin = machine.both(example)
         examples.append({"mutant": name, "good": good, "twin": twin, "ok": bool(good) and not twin})
         _say(f"mutant {name:32} {good or 'NOT REFUSED'}{twin and f'; ITS TWIN REFUSES IT, TOO: {twin}'}")

@@ -116,6 +116,10 @@ SLICES = (
     "reserved",
     "budget",
     "staged",
+    "stagedreuse",
+    "stagedload",
+    "hazards",
+    "requests",
     "window",
     "outage",
 )

@@ -132,6 +132,10 @@ class StepOutput:
     has_sync_kv_loads: bool = False
     scheduled_new_reqs: tuple[()] = ()
 
+    @property
+    def total_num_scheduled_tokens(self) -> int:
+        return sum(self.num_scheduled_tokens.values())
+
 
 class Objects:
     """The store: what lies under kvledger's own keys. Answers its lookups at once."""

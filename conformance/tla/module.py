@@ -19,6 +19,13 @@ def without_comments(text: str) -> str:
     return "".join(kept)
 
 
+@functools.cache
+def meaning(text: str) -> str:
+    """A module without comments and empty lines. The columns stay, because TLA+ reads them."""
+    lines = [line.rstrip() for line in without_comments(text).splitlines()]
+    return "\n".join(line for line in lines if line)
+
+
 def definitions(text: str) -> Iterator[tuple[str, int, str]]:
     """Name, position and text, comments blanked, of each definition at the left margin; declarations go by their keyword."""
     plain = without_comments(text)
@@ -28,7 +35,7 @@ def definitions(text: str) -> Iterator[tuple[str, int, str]]:
             yield head[1] or head[2], head.start(), plain[head.start() : end]
 
 
-def _text(module: str) -> str:
+def text_of(module: str) -> str:
     """Empty for a module of TLA+ itself."""
     try:
         return tlc.find(f"{module}.tla").read_text(encoding="utf-8")
@@ -45,13 +52,13 @@ def _imports(text: str) -> list[str]:
 @functools.cache
 def built_on(module: str) -> frozenset[str]:
     """The module, and all modules that it extends or instantiates, directly or not."""
-    return frozenset({module}.union(*map(built_on, _imports(_text(module)))))
+    return frozenset({module}.union(*map(built_on, _imports(text_of(module)))))
 
 
 @functools.cache
 def known(module: str) -> dict[str, str]:
     """Definitions and declarations of a module and of those it builds on, by name, without any white space."""
-    text, found = _text(module), dict[str, str]()
+    text, found = text_of(module), dict[str, str]()
     for other in _imports(text):
         found |= known(other)
     for name, _, part in definitions(text):

@@ -31,12 +31,14 @@ After(k) ==
   CASE Ahead(k) = {} -> mem[k] [] Ahead(k) = {1} -> Forwarded(1, mem[k]) [] Ahead(k) = {2} -> Forwarded(2, mem[k])
     [] Ahead(k) = {1, 2} -> Forwarded(2, Forwarded(1, mem[k]))
 
-(* A state of MooncakeStore, as one of MooncakeStoreInd. *)
+(* A state of MooncakeStore, as one of MooncakeStoreInd.  With a draft, core may give a request a block that was computed before
+   another token.  That block counts as computed with the bytes that it has (HeldAs).                                        *)
 Mapped == [
   own |-> [r \in Reqs |-> Range(tbl[r])],
   ref |-> ref, reserved |-> Reserved,
   full |-> IF mute THEN {}          \* nobody vouches for what core has in its prefix cache
-           ELSE UNION {{<<tbl[r][i], Right(rp[r][i])>> : i \in {i \in 1..full[r] : tbl[r][i] # 0}} : r \in Reqs}
+           ELSE UNION {{<<tbl[r][i], Right(HeldAs(tbl[r][i], rp[r][i]))>> :
+                         i \in {i \in 1..full[r] : tbl[r][i] # 0}} : r \in Reqs}
                 \cup {<<b, Right(cached[b])>> : b \in {b \in Blocks : cached[b] # NoHash}},
   reads |-> Items("store"), fills |-> Items("load"),
   bad |-> [j \in JobIds |-> IF job[j].kind = "load" THEN {x.block : x \in {x \in job[j].items : x.idx \in BadAt(j)}} ELSE {}],

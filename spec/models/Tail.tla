@@ -99,8 +99,9 @@ GiveAway(b) ==
   /\ UNCHANGED <<early, scheduled, computed, running, job, object>>
 
 (* The rank reads a block, behind its fence.                               *)
+MayRead == job = "told" /\ (scheduled > End => computed >= Fence)
 Read(b) ==
-  /\ job = "told" /\ (scheduled > End => computed >= Fence) /\ b \notin object.read
+  /\ MayRead /\ b \notin object.read
   /\ object' = [kv |-> IF b = Kv THEN kv ELSE object.kv,
                 state |-> IF b = Source THEN state[b] ELSE object.state,
                 read |-> object.read \cup {b}]

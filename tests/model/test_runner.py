@@ -1,6 +1,8 @@
 """The runner's own parts: value parser, configuration files, reading TLC's output, the story."""
 
 import json
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -164,15 +166,10 @@ def test_every_check_has_figures_and_an_own_name() -> None:
 
 
 def test_every_safety_model_is_tied_to_the_proof() -> None:
-    """But for a draft model's: `NoWrongBytesUsed`, which is proved, does not hold there (`ReadAsHeld`)."""
     checks = manifest.load()
-    own = [c for c in checks if c.kind == "model" and c.module in {"MC", "MCRefineInd"}]
+    own = [c for c in checks if c.kind == "model" and c.module in {"MooncakeStore", "MC", "MCRefineInd"}]
     configs = {c.base: cfg.read(tlc.find(f"{c.base}.cfg")) for c in own}
-    safety = {
-        name
-        for name, of in configs.items()
-        if of.single["SPECIFICATION"] in {"Spec", "WeightedSpec"} and of.constants.get("Rd") != "<- ReadAsHeld"
-    }
+    safety = {name for name, of in configs.items() if of.single["SPECIFICATION"] in {"Spec", "WeightedSpec"}}
     tied = {
         c.base for c in checks if c.kind in {"model", "refinement"} and c.property == "RefinesInd" and not c.constants
     }
@@ -246,3 +243,18 @@ def test_one_real_run_with_json(tmp_path: Path) -> None:
 
 def test_the_readme_shows_the_recorded_figures() -> None:
     assert readme.current() == readme.table()
+
+
+@pytest.mark.parametrize("root", ["MooncakeStore.tla", "MC.tla"])
+def test_plain_tlc_takes_the_main_configuration_with_either_module(tmp_path: Path, root: str) -> None:
+    """Without the runner's flags and library path. One job keeps the run short; the check `MC` has the real bounds."""
+    for file in SPEC.glob("*.tla"):
+        shutil.copy(file, tmp_path)
+    (tmp_path / "MC.cfg").write_text(cfg.read(SPEC / "MC.cfg").changed({"MaxJob": "= 1"}).text())
+    (tmp_path / ".tlaplus").mkdir()
+    (tmp_path / ".tlaplus/esc.txt").write_text("NO_STATISTICS\n")  # a newer TLC calls home
+    folders = [f"-Djava.io.tmpdir={tmp_path}", f"-Duser.home={tmp_path}"]
+    command = [java.java(), *folders, "-cp", java.jar(), "tlc2.TLC", "-config", "MC.cfg", root]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
+    assert ended.returncode == 0, ended.stdout
+    assert "No error has been found" in ended.stdout

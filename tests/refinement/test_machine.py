@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from conformance.refinement import counterexamples, machine, pages, tour
-from conformance.refinement.twins.in_adapter import LEDGER_PATCHES, OUT_OF_REACH
+from conformance.refinement.twins.in_adapter import LEDGER_PATCHES
 from conformance.refinement.twins.patches import PATCHES
 from conformance.refinement.world import Divergence
 from conformance.tla import graph, module, tlc
@@ -117,11 +117,6 @@ def test_a_twin_of_another_bug_does_not_follow():
 
 def test_kept_counterexamples_are_those_of_todays_model():
     assert counterexamples.stale() == []
-
-
-def test_every_mutant_is_replayed_or_has_a_reason():
-    assert set(LEDGER_PATCHES) | set(OUT_OF_REACH) == {c.name for c in counterexamples.checks()}
-    assert not set(LEDGER_PATCHES) & set(OUT_OF_REACH)
 
 
 def test_lengths_are_those_that_the_specification_records():

@@ -12,6 +12,7 @@ import hypothesis.core
 import pytest
 
 from conformance.model import main, manifest
+from conformance.tla import java, module
 from kvledger.settings import releases
 from scripts import selection, stages
 from scripts.passed import Record, hash_files, is_among
@@ -112,13 +113,13 @@ def run(tmp_path):
 
 def test_a_process_that_replaces_a_crashed_process_goes_on_with_the_due_tests(run, tmp_path):
     tests = "import os\ndef test_before(): pass\ndef test_crash(): os._exit(1)\ndef test_after(): pass\n"
-    write(tmp_path, "tests/proof/test_prove.py", tests)
+    write(tmp_path, "tests/proof/test_wrong.py", tests)
     run("--due", "-p", "xdist.plugin", "-n", "1")
     assert {name.partition("::")[2] for name in Record(tmp_path / ".ci/passed").read()} == {"test_before", "test_after"}
 
 
 def test_a_long_test_is_due_until_it_has_passed_with_todays_inputs(run, tmp_path):
-    write(tmp_path, "tests/proof/test_prove.py", LONG_TESTS)
+    write(tmp_path, "tests/proof/test_wrong.py", LONG_TESTS)
     assert run("-k", "passes") == {"passes"}
     assert run("--due", FAIL="1") == {"skips", "may_fail", "edits_its_input"}
     write(tmp_path, "spec/README.md", "prose")
@@ -203,17 +204,27 @@ def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):
 
 
 def test_a_model_is_due_when_its_meaning_has_changed(monkeypatch):
-    checks, counts, text_of = manifest.load(), manifest.counts(), main.module_text
+    checks, counts, text_of = manifest.load(), manifest.counts(), module.text_of
     passed = {f"TLC {check.name}": main.inputs(check, counts.get(check.counted(), {})) for check in checks}
 
     def due_after(edited, added):
-        monkeypatch.setattr(main, "module_text", lambda name: text_of(name) + added * (name == edited))
+        monkeypatch.setattr(module, "text_of", lambda name: text_of(name) + added * (name == edited))
         return {check.name for check in main.due_checks(checks, passed)}
 
     assert due_after("MooncakeStoreTypes", "\n(* only prose *)\n") == set()
-    assert due_after("Tail", "\nNew == 1\n") == {check.name for check in checks if check.base == "Tail"}
+    assert due_after("Tail", "\nNew == 1\n") == {check.name for check in checks if check.base.startswith("Tail")}
     assert {check.name for check in checks if check.deep} & due_after("MooncakeStoreTypes", "\nNew == 1\n")
     assert {"MC", "no-pins"} <= {check.name for check in checks if main.is_core(check)}
+    monkeypatch.setattr(java, "digest_of", lambda _: "another TLC")
+    assert len(due_after("", "")) == len(checks)
+
+
+def test_ci_runs_each_link_of_the_chain_whatever_the_record_says():
+    assert {"MC", "MCHazards"} <= {check.name for check in manifest.load() if main.is_core(check)}
+    for file in ("proof/test_prove.py", "refinement/test_single_slices.py", "gpu/test_connector.py"):
+        assert not selection.is_long(f"tests/{file}::test_x", deep=False)
+    always = [stage.command for stage in stages.everything("--ci") if not stage.inputs]
+    assert ("scripts/cuda.sh", "tests/gpu/test_connector.py") in always
 
 
 def test_every_supported_release_has_a_stage_and_the_newest_vllm_always_runs():
