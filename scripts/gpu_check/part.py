@@ -14,6 +14,7 @@ from scripts.gpu_check.ranks import why_not
 from scripts.gpu_check.run import NO_DEVICE
 
 TESTS = ("tests/gpu", "tests/unit/worker/memory/test_layout.py", "tests/integration/test_rank_side.py")
+NEEDS_VLLM = "tests/gpu/test_connector.py"
 
 
 class Outcomes:
@@ -34,7 +35,7 @@ def run_tests(device: torch.device, arguments: list[str]) -> None:
     choice = ["-k", "not ((cuda or gpu) and direct)"] if why_not("direct", device) else []
     outcomes = Outcomes()
     with contextlib.redirect_stdout(sys.stderr):
-        code = pytest.main(["-q", "--timeout=120", *TESTS, *choice, *arguments], [outcomes])
+        code = pytest.main(["-q", "--timeout=120", *TESTS, f"--ignore={NEEDS_VLLM}", *choice, *arguments], [outcomes])
     emit("tests", "failed" if code else "ok", **outcomes.fields)
 
 

@@ -1,5 +1,7 @@
 """What a rank must get right on a CUDA device. test_order.py runs this on kvledger, test_wrong_versions.py on wrong versions."""
 
+import itertools
+
 import torch
 
 from kvledger.protocol import Job, Kind, Result, StepPlan
@@ -10,6 +12,7 @@ SOURCES, TARGETS, OTHERS = range(4), range(4, 8), range(8, BLOCKS)
 SLOW_CYCLES = 300_000_000  # about 0.2 s on a GPU
 ROUNDS = 3
 """On a GPU, a lane's first job loads kernels and allocates memory. Both can wait for the whole device, as a fence would."""
+_job_ids = itertools.count(1)
 
 
 def forward(rank: Rank, blocks: range, value: int) -> None:
@@ -19,27 +22,45 @@ def forward(rank: Rank, blocks: range, value: int) -> None:
         cache[blocks.start : blocks.stop].fill_(value)
 
 
-def step(rank: Rank, work: Job, blocks: range, value: int) -> list[Result]:
-    """vLLM's hooks and a forward, in vLLM's order. Returns when the job has ended."""
-    rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=(work,)))
+def results(rank: Rank) -> list[Result]:
+    """Returns when all jobs have ended."""
+    return [report.result for report in rank.reports()]
+
+
+def step(rank: Rank, jobs: tuple[Job, ...], blocks: range, value: int) -> list[Result]:
+    """vLLM's hooks and a forward, in vLLM's order."""
+    rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=jobs))
     forward(rank, blocks, value)
     rank.side.start_loads()
     rank.side.submit_stores(forward_failed=False)
-    return [report.result for report in rank.reports()]
+    return results(rank)
+
+
+def store_job(value: int) -> Job:
+    return job(next(_job_ids), Kind.STORE, list(SOURCES), [100 * value + b for b in SOURCES])
+
+
+def load_job(value: int) -> Job:
+    return job(next(_job_ids), Kind.LOAD, list(TARGETS), [100 * value + b for b in SOURCES])
 
 
 def store(rank: Rank, value: int) -> list[Result]:
     """The step's forward fills the blocks that the step stores."""
-    return step(rank, job(2 * value, Kind.STORE, list(SOURCES), [100 * value + b for b in SOURCES]), SOURCES, value)
+    return step(rank, (store_job(value),), SOURCES, value)
 
 
 def load(rank: Rank, value: int) -> list[Result]:
     """The step's forward writes other blocks."""
-    return step(rank, job(2 * value + 1, Kind.LOAD, list(TARGETS), [100 * value + b for b in SOURCES]), OTHERS, -1)
+    return step(rank, (load_job(value),), OTHERS, -1)
 
 
 def holds(rank: Rank, blocks: range, value: int) -> bool:
     return all(bool((cache[blocks.start : blocks.stop] == value).all()) for cache in rank.caches.values())
+
+
+def assert_stored(rank: Rank, value: int) -> None:
+    assert load(rank, value) == [Result.DONE], "the load failed"
+    assert holds(rank, TARGETS, value), "wrong bytes"
 
 
 def jobs_between_forwards(rank: Rank) -> None:
@@ -47,8 +68,34 @@ def jobs_between_forwards(rank: Rank) -> None:
     for value in range(1, ROUNDS + 1):
         assert store(rank, value) == [Result.DONE], "the store failed"
         forward(rank, range(TARGETS.stop), -1)
-        assert load(rank, value) == [Result.DONE], "the load failed"
-        assert holds(rank, TARGETS, value), "wrong bytes"
+        assert_stored(rank, value)
+
+
+def store_without_a_forward(rank: Rank) -> None:
+    """A step may compute nothing, and store blocks that an earlier step's forward has yet to fill."""
+    forward(rank, SOURCES, 1)
+    rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=(store_job(1),), forward=False))
+    rank.side.start_loads()
+    rank.side.submit_stores(forward_failed=False)
+    assert results(rank) == [Result.DONE], "the store failed"
+    assert_stored(rank, 1)
+
+
+def store_beside_a_load(rank: Rank) -> None:
+    """Such a step has two fences, and the store needs the later fence."""
+    assert store(rank, 1) == [Result.DONE], "the store failed"
+    assert step(rank, (load_job(1), store_job(2)), SOURCES, 2) == [Result.DONE] * 2, "a job failed"
+    assert_stored(rank, 2)
+
+
+def store_after_a_failed_forward(rank: Rank) -> None:
+    """The forward has launched only some of its kernels. The store never replaces an object, so it must get none."""
+    rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=(store_job(1),)))
+    forward(rank, SOURCES[:1], 1)
+    rank.side.submit_stores(forward_failed=True)
+    results(rank)
+    assert store(rank, 1) == [Result.DONE], "the second store failed"
+    assert_stored(rank, 1)
 
 
 def self_test(rank: Rank) -> None:

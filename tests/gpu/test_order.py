@@ -20,8 +20,12 @@ def copies_of_several_pieces(monkeypatch):
 
 
 @MODES
-def test_jobs_wait_for_the_forwards_before_them_and_have_arrived_when_they_are_reported(make_rank, mode):
-    scenarios.jobs_between_forwards(make_rank(device="cuda", transfer_mode=mode))
+@pytest.mark.parametrize(
+    "scenario",
+    [scenarios.store_without_a_forward, scenarios.store_beside_a_load, scenarios.store_after_a_failed_forward],
+)
+def test_an_unusual_step_stores_only_computed_bytes(make_rank, mode, scenario):
+    scenario(make_rank(device="cuda", transfer_mode=mode))
 
 
 @MODES

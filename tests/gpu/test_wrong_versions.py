@@ -25,6 +25,7 @@ from kvledger.worker.side import RankSide
 from tests.gpu import scenarios
 from tests.support.cuda.streams import Event, Stream, take_races
 from tests.support.ranks import Rank
+from tests.twins.edits import Edit
 
 pytestmark = pytest.mark.usefixtures("simulated")
 
@@ -103,10 +104,6 @@ def copies_wait_for_the_default_stream(patch):
     patch(CacheLayout, "_synchronize", lambda layout: torch.cuda.default_stream(layout.device).synchronize())
 
 
-def no_fence(patch):
-    patch(Event, "record", lambda *_: None)
-
-
 def fence_on_the_default_stream(patch):
     record = Event.record
     patch(Event, "record", lambda event, _stream: record(event, torch.cuda.default_stream()))
@@ -114,17 +111,6 @@ def fence_on_the_default_stream(patch):
 
 def fence_asks_only_once(patch):
     patch(Fence, "wait", lambda fence, _timeout_s: fence._event.query())
-
-
-def a_store_has_the_fence_of_the_loads(patch):
-    bind, before_forward = RankSide.bind, Event()
-
-    def record_and_bind(side, plan):
-        vars(before_forward).update(_stream=torch.cuda.current_stream(), _launched=torch.cuda.current_stream().launched)
-        bind(side, plan)
-
-    patch(RankSide, "bind", record_and_bind)
-    patch(Event, "record", lambda event, _stream: vars(event).update(vars(before_forward)))
 
 
 def a_load_waits_for_the_forward_of_its_step(patch):
@@ -157,10 +143,8 @@ def staging_is_not_page_locked(patch):
         (gather_does_not_wait, scenarios.jobs_between_forwards, RACE),
         (scatter_does_not_wait, scenarios.jobs_between_forwards, RACE),
         (copies_wait_for_the_default_stream, scenarios.jobs_between_forwards, RACE),
-        (no_fence, scenarios.jobs_between_forwards, RACE),
         (fence_on_the_default_stream, scenarios.jobs_between_forwards, RACE),
         (fence_asks_only_once, scenarios.jobs_between_forwards, RACE),
-        (a_store_has_the_fence_of_the_loads, scenarios.jobs_between_forwards, RACE),
         (kernels_get_host_memory, scenarios.jobs_between_forwards, "the store failed"),
         (block_ids_stay_on_the_host, scenarios.jobs_between_forwards, "the store failed"),
         (a_load_waits_for_the_forward_of_its_step, scenarios.copies_beside_the_forward, "its own step"),
@@ -172,3 +156,17 @@ def staging_is_not_page_locked(patch):
 def test_a_wrong_version_is_found(store, monkeypatch, change, scenario, symptom):
     change(monkeypatch.setattr)
     assert symptom in fault(store, scenario)
+
+
+@pytest.mark.parametrize(
+    ("method", "condition", "only_if", "scenario"),
+    [
+        ("_accept", "and not obstacle", "self._forward", scenarios.store_without_a_forward),
+        ("_accept", "and not obstacle", "not self._loads", scenarios.store_beside_a_load),
+        ("submit_stores", "if forward_failed", "False", scenarios.store_after_a_failed_forward),
+    ],
+    ids=["no fence without a forward", "the fence of the step's loads", "a failed forward counts"],
+)
+def test_a_mistake_in_an_unusual_step_stores_wrong_bytes(store, method, condition, only_if, scenario):
+    with Edit(f"worker.side:RankSide.{method}", condition, f"{condition} and {only_if}").applied():
+        assert "wrong bytes" in fault(store, scenario)
