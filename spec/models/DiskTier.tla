@@ -16,6 +16,7 @@
 (* ASSUMED  the checksum is ideal, and a rename is atomic.                 *)
 (*          Saves bring right bytes: the engine at fault has ended.        *)
 (*          The clear reaches the memory of every engine of the folder.    *)
+(*          A put that has ended without an answer makes no object later.  *)
 (***************************************************************************)
 EXTENDS Naturals, FiniteSets
 
