@@ -48,7 +48,12 @@ def long_stage(name: str, command: tuple[str, ...], *parts: str) -> Stage:
 LINT = Stage("lint, format, types", ("scripts/lint.sh",))
 PROGRAMS = Stage("programs that tests need", ("scripts/programs.sh",))
 CUDA_PATH = "tests/gpu/test_connector.py"
-CUDA_TESTS = ("tests/gpu/", "tests/support/cuda/", "tests/integration/test_rank_side.py", "tests/unit/worker/memory/test_layout.py")
+CUDA_TESTS = (
+    "tests/gpu/",
+    "tests/support/cuda/",
+    "tests/integration/test_rank_side.py",
+    "tests/unit/worker/memory/test_layout.py",
+)
 
 
 def plain_tests(*choice: str) -> Stage:
@@ -95,7 +100,11 @@ def everything(choice: str) -> list[Stage]:
         Stage(f"vLLM {newest}", pytest("--vllm", newest, *IN_ORDER, choice, "-m", on_newest, processes=2)),
         *([] if choice == "--due" else [generated(newest)]),
         *(
-            long_stage(f"vLLM {release}", pytest("--vllm", release, "-m", on_older, processes=0), *selection.files_with("vllm_contract"))
+            long_stage(
+                f"vLLM {release}",
+                pytest("--vllm", release, "-m", on_older, processes=0),
+                *selection.files_with("vllm_contract"),
+            )
             for release in older
         ),
         long_stage(

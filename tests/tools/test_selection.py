@@ -95,7 +95,13 @@ def test_edits_its_input():
 @pytest.fixture
 def run(tmp_path):
     """Runs pytest in a project that has only this project's choice of tests. Returns the tests that have run."""
-    for file in ("tests/conftest.py", "tests/checks.toml", "scripts/selection.py", "scripts/passed.py", "scripts/inputs.py"):
+    for file in (
+        "tests/conftest.py",
+        "tests/checks.toml",
+        "scripts/selection.py",
+        "scripts/passed.py",
+        "scripts/inputs.py",
+    ):
         (tmp_path / file).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / file, tmp_path / file)
     write(tmp_path, "pytest.ini", "[pytest]\npythonpath = .\n")
@@ -202,8 +208,20 @@ def test_what_the_table_of_checks_names_exists():
     ],
 )
 def test_a_test_depends_on_what_it_imports_starts_and_reads(tmp_path, source, added):
-    files = {"harness/store.py": "import harness.deep", "harness/deep.py": "x = __file__", "demo/run.py": "import kvledger"}
-    for file in (*files, "harness/sizes.toml", "demo/__main__.py", "demo/x.toml", "impl/x.py", "docs/api.md", "tests/a/conftest.py"):
+    files = {
+        "harness/store.py": "import harness.deep",
+        "harness/deep.py": "x = __file__",
+        "demo/run.py": "import kvledger",
+    }
+    for file in (
+        *files,
+        "harness/sizes.toml",
+        "demo/__main__.py",
+        "demo/x.toml",
+        "impl/x.py",
+        "docs/api.md",
+        "tests/a/conftest.py",
+    ):
         write(tmp_path, file, files.get(file, ""))
     write(tmp_path, "tests/a/test_x.py", source)
     always = {"tests/a/test_x.py", "tests/a/conftest.py", *inputs.VERSIONS}
