@@ -57,7 +57,7 @@ class CopyCheck:
         """
         end = request.num_computed_tokens + scheduled
         # vLLM may run the last tokens of a hit through the model again, and does not write their blocks then.
-        hit_end = request.replay_start + self._plan.replay_tokens
+        hit_end = request.replay_start + self._plan.replay_tokens if request.replay_start else 0
         begin = max(request.num_computed_tokens, hit_end)
         chosen = []
         for group in list(self._open.values()):

@@ -52,7 +52,7 @@ class Evidence:
         self._resumed.pop(request_id, None)
 
     def tokens(self, request: "Request") -> int:
-        """Grounds 1 and 2: the leading tokens whose KV is right and has a name.
+        """`Storable`, on grounds 1 and 2: the leading tokens whose KV is right and has a name.
 
         Draft tokens lie beyond `num_tokens` and never count. If a draft model reads ahead, those tokens must be known.
         A draft model with several modules may compute the last tokens again.

@@ -41,6 +41,10 @@ def test_a_block_that_vllm_runs_through_the_model_again_is_still_a_loaded_block(
     assert choose(make_check(FULL, replay_tokens=2), 6, 6, replay_start=6) == [(0, 13)]
 
 
+def test_a_request_without_a_hit_replays_nothing():
+    assert choose(make_check(FULL, replay_tokens=8), 0, 5) == [(0, 11)]
+
+
 def test_a_state_is_sampled_where_the_step_writes_it():
     assert choose(make_check(plans.full(), replace(STATE, replicas=2)), 8, 2) == [(1, 23)]
 
