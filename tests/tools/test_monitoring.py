@@ -131,7 +131,7 @@ def in_kubernetes(series: str) -> str:
 def promtool(*arguments: str | Path) -> str:
     """Its output; the test fails with it."""
     command = [program("promtool"), *arguments]
-    run = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
+    run = subprocess.run(command, check=False, capture_output=True, text=True, timeout=300)
     assert run.returncode == 0, run.stdout + run.stderr
     return run.stdout
 

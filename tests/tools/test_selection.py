@@ -194,38 +194,37 @@ def test_what_the_table_of_checks_names_exists():
     assert [path for path in hashed if not (ROOT / path.removeprefix("!")).exists()] == []
 
 
+PROJECT = {
+    "harness/ranks.py": "import tests.published.catalog",
+    "tests/published/catalog.py": "HERE = __file__",
+    "tests/published/engine.py": "import kvledger",
+    "tests/published/models.toml": "",
+    "tests/integration/conftest.py": "",
+    "demo/__main__.py": "",
+    "impl/kvledger/connector.py": "",
+    "docs/api.md": "",
+}
+CATALOG = {"tests/published/catalog.py", "tests/published/models.toml"}
+
+
 @pytest.mark.parametrize(
     ("source", "added"),
     [
         ("import os", set()),
-        ('"""See harness.store."""', set()),
-        ("from harness import store", {"harness/store.py", "harness/deep.py", "harness/sizes.toml"}),
-        ("def later(): from harness.deep import x", {"harness/deep.py", "harness/sizes.toml"}),
-        ('PROGRAM = "from demo.run import x"', {"demo/run.py", "impl/"}),
+        ('"""See harness.ranks."""', set()),
+        ("from harness import ranks", {"harness/ranks.py", *CATALOG}),
+        ("def later(): from tests.published.catalog import x", CATALOG),
+        ('PROGRAM = "from tests.published.engine import x"', {"tests/published/engine.py", "impl/"}),
         ('run([python, "-m", "demo"])', {"demo/__main__.py"}),
         ('run(python, "-m", "kvledger")', {"impl/"}),
         ('PAGE = ROOT / "docs" / "api.md"', {"docs/api.md"}),
     ],
 )
 def test_a_test_depends_on_what_it_imports_starts_and_reads(tmp_path, source, added):
-    files = {
-        "harness/store.py": "import harness.deep",
-        "harness/deep.py": "x = __file__",
-        "demo/run.py": "import kvledger",
-    }
-    for file in (
-        *files,
-        "harness/sizes.toml",
-        "demo/__main__.py",
-        "demo/x.toml",
-        "impl/x.py",
-        "docs/api.md",
-        "tests/a/conftest.py",
-    ):
-        write(tmp_path, file, files.get(file, ""))
-    write(tmp_path, "tests/a/test_x.py", source)
-    always = {"tests/a/test_x.py", "tests/a/conftest.py", *inputs.VERSIONS}
-    assert set(inputs.of(["tests/a/test_x.py"], tmp_path)) == always | added
+    test = "tests/integration/test_hits.py"
+    for file, text in (PROJECT | {test: source}).items():
+        write(tmp_path, file, text)
+    assert set(inputs.of([test], tmp_path)) == {test, "tests/integration/conftest.py", *inputs.VERSIONS, *added}
 
 
 def test_each_long_check_but_the_proofs_watches_the_product_and_the_versions():
