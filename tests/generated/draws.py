@@ -114,7 +114,7 @@ def deployments(draw: st.DrawFn, model: str | None) -> Deployment:
     heads = 1 if "kv_lora_rank" in config else max(1, config["num_key_value_heads"] * ranks // MOST_RANKS)
     splits = [count for count in (2, 4, 8) if count * heads <= ranks]
     choices = {}
-    if splits and family_of(model) != "sliding windows":
+    if splits and family_of(model) != "sliding windows" and recipe.draft_model != "window":
         choices["context_ranks"] = (0.75, splits)
     if recipe.kv_type == "auto":
         choices["kv_type"] = (0.2, ["fp8"])
@@ -147,7 +147,8 @@ def flags(deployment: Deployment) -> st.SearchStrategy[dict[str, Any]]:
         choices["cp_kv_cache_interleave_size"] = (0.2, [16])
     match family_of(deployment.model):
         case "recurrent state":
-            choices["prefix_match_unit"] = (0.6, [16, 128] if deployment.model.startswith("Kimi") else [16])
+            if deployment.draft_model != "window":  # vLLM refuses a match unit there
+                choices["prefix_match_unit"] = (0.6, [16, 128] if deployment.model.startswith("Kimi") else [16])
             choices["prefix_cache_retention_interval"] = (0.2, [None])
             choices["enable_mamba_shared_prefix_checkpoint"] = (0.15, [True])
         case "sliding windows":

@@ -177,11 +177,13 @@ def _replace_kernels():
     triton.Config = tuning
 
     from vllm.model_executor.layers.attention import mla_attention
+    from vllm.v1.attention.ops import cp_common
     from vllm.v1.worker import workspace
 
     def buffers(*specs):
         return [torch.empty(shape, dtype=dtype, device="meta") for shape, dtype in specs]
 
     workspace._manager = mock.MagicMock(get_simultaneous=buffers)
+    cp_common.symm_mem_available = False  # the simulated ranks share no memory
     mla_attention.allocate_shardq_buffers = mock.MagicMock()
     sys.modules["vllm.models.deepseek_v41.nvidia.specialized_decode.ampere.mhc"] = mock.MagicMock(MAX_ROWS=mock.ANY)
