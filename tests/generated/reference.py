@@ -30,6 +30,8 @@ class Reference:
         self._saves_answers = setup.settings.get("save_decode_cache", False)
         groups = model.scheduler_cache.kv_cache_groups
         self._sparse_groups = model.state_groups | {at for at in model.block_tokens if groups[at].sliding_window_reach}
+        self._compared: set[int] = set()
+        """The engines that have computed a whole block, and so could compare their ranks."""
         self._kept: set[bytes] = set()
         self._texts: list[list[int]] = []
         self._answers: list[tuple[list[int], int]] = []
@@ -70,6 +72,8 @@ class Reference:
         """Serves a request that the fleet has served, and keeps the blocks that the store must have now."""
         if client.aborted_in:  # how far it came depends on timing
             return
+        if self._precedes_check_of_copies(client):
+            return
         twin = self._serve(client)
         self._texts.append(twin.text.prompt + twin.text.reply)
         first, last = self._saved_tokens(client.turn)
@@ -99,6 +103,13 @@ class Reference:
                 self._pool.evict([number])
         if self._saves_answers and (first, last) == (0, math.inf):
             self._note_answer(client)
+
+    def _precedes_check_of_copies(self, client: Client) -> bool:
+        """A new engine drops saves until it has compared its ranks on a block that they have computed themselves."""
+        turn, block = client.turn, self._model.common_block_tokens
+        if turn.prompt // block > client.answer.hit_tokens // block and not client.sibling_loads:
+            self._compared.add(turn.engine)
+        return self._setup.deployment.ranks > 1 and turn.engine not in self._compared
 
     def _serve(self, client: Client) -> Client:
         turn, text = client.turn, client.text
