@@ -72,7 +72,9 @@ class StateLayer(Layer):
     def write(self, span: Span) -> None:
         block = self._block(span)
         if span.digests is None:
-            self.spoil(block)
+            # No hit may use this state. It still differs between the ranks' shares, as the check of copies expects.
+            start = (span.stop + self._salt) % (NOISE_BYTES - SPOILED_BYTES)
+            self._pages[block, 0, 0, 0, :SPOILED_BYTES] = NOISE[start : start + SPOILED_BYTES]
         else:
             self._pages[block] = self._mark(span)
 
