@@ -91,6 +91,8 @@ class Reference:
                 return False
             if took_same_steps or get_group_id(block.block_hash) not in self._sparse_groups:
                 return True
+            if client.request.num_preemptions and block.block_hash_num_tokens > client.turn.prompt:
+                return False  # vLLM may have cached this state only while it gave the request's blocks away
             is_computed = block.block_hash_num_tokens > client.answer.hit_tokens and not any(client.sibling_loads)
             return is_computed and block.block_hash in client.pool.cached
 
