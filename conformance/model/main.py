@@ -11,7 +11,8 @@ from pathlib import Path
 
 from conformance.model import lint, manifest, readme, story, timeline
 from conformance.model.manifest import Check
-from conformance.tla import java, module, tlc, value
+from conformance.model.used import used_text
+from conformance.tla import java, tlc, value
 from scripts.passed import Record, hash_texts
 
 JOBS = 2
@@ -96,10 +97,9 @@ def due_checks(checks: Iterable[Check], passed: dict[str, str]) -> list[Check]:
 
 
 def inputs(check: Check, expected: dict[str, int]) -> str:
-    """A hash of all that decides a check: TLC, the modules without comments, the configuration, and what must come out."""
-    modules = [module.meaning(module.text_of(name)) for name in sorted(module.built_on(check.module))]
+    """A hash of all that decides a check: TLC, the definitions that it uses, the configuration, and what must come out."""
     outcome = json.dumps([check.expected, check.property, check.traces, expected], sort_keys=True)
-    return hash_texts([*modules, check.cfg_text(), outcome, java.digest_of(java.jar())])
+    return hash_texts([*used_text(check), check.cfg_text(), outcome, java.digest_of(java.jar())])
 
 
 def figures(check: Check, run: tlc.Run) -> dict[str, int]:

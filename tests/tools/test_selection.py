@@ -256,16 +256,22 @@ def test_a_model_is_due_when_its_meaning_has_changed(monkeypatch):
     checks, counts, text_of = manifest.load(), manifest.counts(), module.text_of
     passed = {f"TLC {check.name}": main.inputs(check, counts.get(check.counted(), {})) for check in checks}
 
-    def due_after(edited, added):
-        monkeypatch.setattr(module, "text_of", lambda name: text_of(name) + added * (name == edited))
+    def due_after(edited, old, new):
+        assert old in text_of(edited)
+        changed = text_of(edited).replace(old, new)
+        monkeypatch.setattr(module, "text_of", lambda name: changed if name == edited else text_of(name))
         return {check.name for check in main.due_checks(checks, passed)}
 
-    assert due_after("MooncakeStoreTypes", "\n(* only prose *)\n") == set()
-    assert due_after("Tail", "\nNew == 1\n") == {check.name for check in checks if check.base.startswith("Tail")}
-    assert {check.name for check in checks if check.deep} & due_after("MooncakeStoreTypes", "\nNew == 1\n")
+    of_tail = {check.name for check in checks if check.base.startswith("Tail")}
+    assert due_after("Tail", "\nInit ==", "\n(* prose *)\nUnused == 1\nInit ==") == set()
+    assert due_after("Tail", "\nInit ==", "\nASSUME End > 0\nInit ==") == of_tail
+    assert due_after("Tail", "Fence == End + 1", "Fence == End + 2") == of_tail
+    assert due_after("Tail", "Init ==\n  /", "Init ==\n   /") == of_tail, "TLA+ reads columns"
+    assert due_after("MCTailMutants", "Always == TRUE", "Always == FALSE") == {"end-of-a-running-request"}
+    assert {"MCDraft", "TailRefinesInd"} <= due_after("MooncakeStoreInd", "\nForget ==", "\nForget == FALSE /\\")
     assert {"MC", "no-pins"} <= {check.name for check in checks if main.is_core(check)}
     monkeypatch.setattr(java, "digest_of", lambda _: "another TLC")
-    assert len(due_after("", "")) == len(checks)
+    assert len(due_after("Tail", "", "")) == len(checks)
 
 
 def test_ci_runs_each_link_of_the_chain_whatever_the_record_says():
