@@ -70,9 +70,8 @@ class Reference:
 
     def learn(self, client: Client, *, was_alone: bool) -> None:
         """Serves a request that the fleet has served, and keeps the blocks that the store must have now."""
-        if client.aborted_in:  # how far it came depends on timing
-            return
-        if self._precedes_check_of_copies(client):
+        # How far an aborted request came depends on timing.
+        if client.aborted_in or self._precedes_check_of_copies(client):
             return
         twin = self._serve(client)
         self._texts.append(twin.text.prompt + twin.text.reply)
