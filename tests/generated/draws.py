@@ -187,7 +187,7 @@ def positions(draw: st.DrawFn, sizes: Sizes, least: int, most: int) -> int:
 
 
 @st.composite
-def lengths(draw: st.DrawFn, sizes: Sizes, earlier: Story) -> dict[str, Any]:
+def lengths(draw: st.DrawFn, setup: Setup, sizes: Sizes, earlier: Story) -> dict[str, Any]:
     """Where a turn leaves an earlier turn, and how long its prompt and its answer are."""
     parent, keeps, is_retry = None, 0, False
     if earlier and draw(chance(0.9)):
@@ -210,7 +210,8 @@ def lengths(draw: st.DrawFn, sizes: Sizes, earlier: Story) -> dict[str, Any]:
     longest_answer = draw(weighted({1: 30, 8: 34, 30: 30, 150: 5, LONG_ANSWER: 1}))
     answer = draw(positions(sizes, prompt + 1, prompt + longest_answer)) - prompt
     block_end = prompt + -prompt % sizes.units[-1]
-    if not is_retry and block_end <= sizes.longest_prompt and draw(chance(0.3)):  # a short answer fills a block
+    fills_block = draw(chance(0.5 if "save_decode_cache" in setup.settings else 0.2))  # with a short answer
+    if fills_block and not is_retry and block_end <= sizes.longest_prompt:
         prompt = max(keeps + 1, block_end - draw(between(1, 10)))
         answer = max(0, block_end - prompt) + draw(between(1, 20))
     return {"parent": parent, "keeps": keeps, "adds": prompt - keeps, "answer": answer}
@@ -237,7 +238,8 @@ def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[st
     if turn.prompt % sizes.units[-1] + late > sizes.units[-1] and draw(chance(0.6)):
         changes |= {"preempted_after": late, "crowded": True}
         if setup.sibling:
-            changes.setdefault("sibling", "late")
+            changes["sibling"] = draw(weighted({"late": 4, "in vain": 1, "early": 1}))
+            changes.pop("sibling_has", None)
         changes["aborted"] = draw(st.sampled_from([None, "loading", "loading", "loaded"]))
     position = draw(positions(sizes, 0, turn.prompt + turn.answer))
     options = {
@@ -253,7 +255,7 @@ def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[st
 @st.composite
 def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     """Some stories have no trouble at all, because the most is known about the hits of such stories."""
-    share_of_trouble = draw(st.sampled_from([0, 0.3, 0.7]))
+    share_of_trouble = draw(st.sampled_from([0, 0.4, 0.8]))
     choices = {
         "engine": (0.5, [1]),
         "empties": (0.3, ["vllm", "memory"] if "disk_dir" in setup.settings else ["vllm"]),
@@ -263,7 +265,7 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     }
     story: Story = []
     for _ in range(draw(between(3, MOST_TURNS))):
-        turn = Turn(**draw(lengths(sizes, story)), **draw(some_of(choices)))
+        turn = Turn(**draw(lengths(setup, sizes, story)), **draw(some_of(choices)))
         if sizes.draft_tokens:
             accepts = draw(st.lists(between(0, sizes.draft_tokens), min_size=1, max_size=3))
             turn = dataclasses.replace(turn, accepts=tuple(accepts))
