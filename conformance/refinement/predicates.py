@@ -22,11 +22,16 @@ def breaches(engine: Engine) -> list[str]:
 
 
 def _references(engine: Engine, view: LedgerView) -> list[str]:
-    """RefsExact: a block has exactly one reference per owner, per store job that reads it, and per abandoned load."""
+    """RefsExact: a block has exactly one reference per owner, per store job that reads it, and per abandoned load.
+
+    A running request has one more on each block that it keeps for its answer's window (`Kept` of the model `Answer`).
+    """
     owners: Counter[int] = Counter(block for table in engine.tables().values() for block in table)
     for _, blocks in getattr(engine.scheduler, "deferred_frees", ()):  # core gives these back when a step is over
         owners.update(block.block_id for block in blocks)
     owners.update(block for entry in view.led.values() if entry.job.kind is Kind.LOAD for block in entry.held)
+    windows = engine.connector.scheduler_side._saves._windows._kept  # noqa: SLF001 - no view has these blocks
+    owners.update(block for name in windows.keys() & view.trk.keys() for block in windows[name].block_ids.values())
     wrong = [
         f"block {b.block_id}: {b.ref_cnt} references, {owners[b.block_id]} owners, {view.pins.get(b.block_id, 0)} pins"
         for b in engine.pool.blocks
