@@ -263,7 +263,7 @@ def test_a_model_is_due_when_its_meaning_has_changed(monkeypatch):
         return {check.name for check in main.due_checks(checks, passed)}
 
     of_tail = {check.name for check in checks if check.base.startswith("Tail")}
-    assert due_after("Tail", "\nInit ==", "\n(* prose *)\nUnused == 1\nInit ==") == set()
+    assert due_after("Tail", "\nInit ==", "\n(* prose *)\nSpare == 1\nInit ==") == set()
     assert due_after("Tail", "\nInit ==", "\nASSUME End > 0\nInit ==") == of_tail
     assert due_after("Tail", "Fence == End + 1", "Fence == End + 2") == of_tail
     assert due_after("Tail", "Init ==\n  /", "Init ==\n   /") == of_tail, "TLA+ reads columns"
