@@ -104,9 +104,10 @@ def test_a_rank_does_not_use_the_store_while_its_test_runs(engines, network):
     joining = call_in_thread("watch", watch.check)
     wait_until(lambda: gate.reached.is_set() or joining.done())
     engine.serve("a", live.PROMPT)
-    assert (watch.has_joined(), blocks_asked(engine, "rank0")) == (False, [])
+    during_the_test = watch.has_joined(), blocks_asked(engine, "rank0")
     gate.open()
-    joining.result(60)
+    joining.result(60)  # before any assertion, or the thread would outlive the engine
+    assert during_the_test == (False, [])
     assert watch.has_joined()
 
 
