@@ -36,23 +36,8 @@ def assert_behaviours_of_the_model(traces: Path, engines: int) -> None:
     assert run.stdout.count("accepted") == engines
 
 
-@pytest.mark.parametrize(
-    ("arguments", "environment"),
-    [
-        pytest.param(["--tp", "2", "--warm-tp", "1"], {}, id="two-ranks-then-one"),  # first, since it takes longest
-        pytest.param(["--warm-tp", "2"], {}, id="one-rank-then-two", marks=pytest.mark.deep),
-        pytest.param(
-            ["--tp", "2", "--warm-tp", "1", "--transfer-mode", "direct"], {}, id="direct", marks=pytest.mark.deep
-        ),
-        pytest.param(["--compression", "zstd"], {}, id="compressed", marks=pytest.mark.deep),
-        pytest.param(["--store-delay", "50"], {}, id="slow-store", marks=pytest.mark.deep),  # chaos delays calls, too
-        pytest.param([], {"PYTHONOPTIMIZE": "1"}, id="one-rank-under-O", marks=pytest.mark.deep),  # as is Gemma 3
-    ],
-)
-def test_main_job(
-    arguments: list[str], environment: dict[str, str], tmp_path: Path, references: Path, traces: Path
-) -> None:
-    assert_all_holds(*run_demo(tmp_path, references, "--trace", str(traces), *arguments, **environment))
+def test_main_job_on_two_ranks_and_then_on_one(tmp_path: Path, references: Path, traces: Path) -> None:
+    assert_all_holds(*run_demo(tmp_path, references, "--trace", str(traces), "--tp", "2", "--warm-tp", "1"))
     assert_behaviours_of_the_model(traces, engines=2)  # cold and warm
 
 

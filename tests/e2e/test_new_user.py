@@ -50,6 +50,7 @@ class NewUser:
         self.home = home
         self.port = free_ports(1)[0]
         self.log = home / "server.log"
+        self.flags = ""
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("KVLEDGER_", "MOONCAKE_"))}
         for name in ("PYTHONPATH", "VIRTUAL_ENV", "XDG_RUNTIME_DIR", "VLLM_LOGGING_LEVEL"):
             kept.pop(name, None)
@@ -91,7 +92,7 @@ class NewUser:
 
         The user first waits for so many `files`, which the engine writes after the answer.
         """
-        serve = f"{command('kvledger serve')} --host 127.0.0.1 --port {self.port}"
+        serve = f"{command('kvledger serve')} --host 127.0.0.1 --port {self.port} {self.flags}"
         line = f"{self.activate} && {variables} exec {serve}"
         with self.log.open("wb") as log:
             server = subprocess.Popen(
@@ -173,6 +174,7 @@ def test_the_readme_in_its_order_and_then_a_clear_that_is_final(user: NewUser) -
 
 
 def test_with_a_secret_answers_come_from_the_store_and_then_from_the_disk(user: NewUser) -> None:
+    user.flags = "--enforce-eager"  # the test above compiles the model, which takes minutes
     made = user.run("kvledger secret new ~/kvledger.secret", 60.0)
     (fingerprint,) = re.findall(r"fingerprint of the secret: (\w+)", made)
     (with_secret,) = re.findall(r"KVLEDGER_SECRET_FILE=.*", made)

@@ -17,7 +17,7 @@ from harness.cluster import running_cluster
 from harness.model import default_model
 from kvledger.mooncake.master_http import list_keys
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, ROOT
-from tests.support.families import MODELS, make_draft, make_family
+from tests.support.families import make_draft, make_family
 from tests.support.processes import wait_until
 from tests.support.releases import until
 from tests.support.stores import Objects
@@ -103,8 +103,9 @@ def test_a_right_engine_passes_and_leaves_the_store_as_it_was(start, model, prod
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("family", MODELS)
+@pytest.mark.parametrize("family", ["gemma3n", "gemma4", "gpt_oss", "granite4", "llama4"])
 def test_each_family_passes(start, family, tmp_path):
+    """The other tests of this file run Llama and Qwen3-Next."""
     model = make_family(family, tmp_path / family, default_model(1))
     # vLLM's Mamba-2 for CPUs fails in a step that crosses the end of a block.
     steps = ["--max-num-batched-tokens=31"] if family == "granite4" else []
