@@ -69,7 +69,8 @@ class Buildah:
         if target == "serve" and VLLM not in known:
             self._build(BASES, "vllm", VLLM, ROOT)
         image = f"localhost/kvledger-{target}"
-        self._build(ROOT / "Dockerfile", target, image, ROOT, f"PYTHON_IMAGE={PYTHON}", f"VLLM_IMAGE={VLLM}")
+        arguments = f"PYTHON_IMAGE={PYTHON}", f"VLLM_IMAGE={VLLM}", "MODELS=MC no-pins"
+        self._build(ROOT / "Dockerfile", target, image, ROOT, *arguments)
         return image
 
     def command(self, image: str, *options: str, entrypoint: Sequence[str] | None = None) -> list[str]:
