@@ -102,7 +102,8 @@ def run(tmp_path):
 
     def run(*arguments, **variables):
         variables |= {"PYTHONPATH": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-        command = [sys.executable, "-m", "pytest", "-v", "tests", *arguments]
+        # In the usual place, pytest would first delete the folders of earlier runs, which can take minutes.
+        command = [sys.executable, "-m", "pytest", "-v", f"--basetemp={tmp_path / 'temporary'}", "tests", *arguments]
         ran = subprocess.run(
             command, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True, timeout=120, check=False
         )
