@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any
 
+from scripts import inputs as rule
 from scripts.passed import ROOT, is_among
 
 CHECKS: dict[str, Any] = tomllib.loads((ROOT / "tests" / "checks.toml").read_text(encoding="utf-8"))
@@ -56,19 +57,33 @@ def is_long(test: str, *, deep: bool) -> bool:
 
 def inputs(test: str) -> list[str]:
     """The files and folders whose change makes a long test due."""
-    return _inputs(test, CHECKS["due_after"])
+    parts = rule.of([_file(test), *_listed(test, CHECKS["also_reads"])])
+    if about := _listed(test, CHECKS["only_about"]):
+        return [part for part in parts if part != rule.PRODUCT] + [f"{rule.PRODUCT}kvledger/{name}" for name in about]
+    return parts
+
+
+def files_with(marker: str) -> list[str]:
+    """The files and folders that have tests with this marker of `checks.toml`."""
+    found = []
+    for start in map(_file, CHECKS["markers"][marker]):
+        matches = [ROOT / start] if start.endswith("/") else ROOT.glob(f"{start}*")
+        found += [path.relative_to(ROOT).as_posix() for path in matches]
+    return found
 
 
 def is_concerned(test: str, changed: Collection[str]) -> bool:
     """Whether `./dev test --changed` runs a short test."""
-    parts = _inputs(test, CHECKS["concerned_by"])
+    parts = [_file(test), *paths(_listed(test, CHECKS["concerned_by"]))]
     return any(is_among(file, parts) for file in changed)
 
 
-def _inputs(test: str, table: dict[str, list[str]]) -> list[str]:
-    own_file = test.partition("::")[0]
-    listed = [name for start, names in table.items() if is_in([start], test) for name in names]
-    return [own_file, *paths(listed)]
+def _file(test: str) -> str:
+    return test.partition("::")[0]
+
+
+def _listed(test: str, table: dict[str, list[str]]) -> list[str]:
+    return [name for start, names in table.items() if is_in([start], test) for name in names]
 
 
 def default_base(root: Path = ROOT) -> str:

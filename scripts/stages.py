@@ -10,7 +10,7 @@ import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from scripts import selection
+from scripts import inputs, selection
 from scripts.passed import ROOT, Record, hash_files
 from scripts.selection import MOONCAKE, SEED_VARIABLE, VLLM
 
@@ -40,15 +40,20 @@ def models(*arguments: str) -> tuple[str, ...]:
     return (sys.executable, "-m", "conformance.model", *arguments)
 
 
-def long_stage(name: str, command: tuple[str, ...], inputs: str) -> Stage:
-    """`inputs`: the name of a set in `tests/checks.toml`."""
-    return Stage(name, command, tuple(selection.paths([inputs])))
+def long_stage(name: str, command: tuple[str, ...], *parts: str) -> Stage:
+    """`parts`: the tests and scripts that the command runs."""
+    return Stage(name, command, tuple(inputs.of([command[0], *parts])))
 
 
 LINT = Stage("lint, format, types", ("scripts/lint.sh",))
 PROGRAMS = Stage("programs that tests need", ("scripts/programs.sh",))
 CUDA_PATH = "tests/gpu/test_connector.py"
-MUTATION = long_stage("mutation tests", ("scripts/mutation.sh",), "mutated")
+CUDA_TESTS = (
+    "tests/gpu/",
+    "tests/support/cuda/",
+    "tests/integration/test_rank_side.py",
+    "tests/unit/worker/memory/test_layout.py",
+)
 
 
 def plain_tests(*choice: str) -> Stage:
@@ -91,19 +96,23 @@ def everything(choice: str) -> list[Stage]:
         Stage("the models (TLC)", models(choice)),
         plain_tests(choice),
         *([] if choice == "--due" else [Stage("the connector from CUDA to Mooncake", ("scripts/cuda.sh", CUDA_PATH))]),
-        long_stage("the CUDA code", ("scripts/cuda.sh", f"--ignore={CUDA_PATH}"), "on_cuda"),
+        long_stage("the CUDA code", ("scripts/cuda.sh", f"--ignore={CUDA_PATH}"), *CUDA_TESTS),
         Stage(f"vLLM {newest}", pytest("--vllm", newest, *IN_ORDER, choice, "-m", on_newest, processes=2)),
         *([] if choice == "--due" else [generated(newest)]),
         *(
-            long_stage(f"vLLM {release}", pytest("--vllm", release, "-m", on_older, processes=0), "on_vllm")
+            long_stage(
+                f"vLLM {release}",
+                pytest("--vllm", release, "-m", on_older, processes=0),
+                *selection.files_with("vllm_contract"),
+            )
             for release in older
         ),
         long_stage(
             f"Mooncake {MOONCAKE}",
             pytest("--mooncake", MOONCAKE, *IN_ORDER, "-m", "mooncake_interface", processes=3),
-            "on_mooncake",
+            *selection.files_with("mooncake_interface"),
         ),
-        long_stage("lower bounds of the dependencies", ("scripts/lower_bounds.sh",), "on_dependencies"),
+        long_stage("lower bounds of the dependencies", ("scripts/lower_bounds.sh",), *inputs.PACKAGES["kvledger"]),
         # Two at a time, each with a thread per rank: an engine computes on one core, and starts on one.
         Stage("real engines", pytest("--dist", "worksteal", choice, "-m", engines, "tests/e2e", processes=2)),
     ]
@@ -164,7 +173,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if options.deep:
         os.environ.setdefault(SEED_VARIABLE, str(random.randrange(1, 1 << 30)))
         print(f"generated tests and simulations get a new seed; repeat them with {SEED_VARIABLE}={selection.seed()}")
-        stages = [*everything("--deep"), MUTATION]
+        stages = [*everything("--deep"), Stage("mutation tests", ("scripts/mutation.sh",))]
     elif options.all or options.due:
         stages = everything("--ci" if options.all else "--due")
     elif options.changed is not None:

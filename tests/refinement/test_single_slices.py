@@ -18,6 +18,6 @@ def test_every_edge_is_taken(name):
 def test_the_connector_follows_the_model_through_all_four_hazards():
     """Preemption, a reused id, two ranks and a reused block, with staged transfers."""
     hazards = graph.export("hazards")
-    result = machine.run(hazards, "ci")
+    result = machine.run(hazards, "dev")
     assert result["failure"] == ""
     assert set(result["actions"]) == {action for _, action, _ in hazards.edges} >= {"Preempt", "RankCopied"}

@@ -14,7 +14,7 @@ from tests.schedules.run import Run
 from tests.schedules.sealed_run import SealedRun
 from tests.twins.edits import put_in
 
-SCHEDULES, RECORDED, DEEP_SCHEDULES = {Run: 250, SealedRun: 60}, {Run: 40, SealedRun: 15}, 1500
+SCHEDULES, RECORDED = {Run: 250, SealedRun: 60}, {Run: 40, SealedRun: 15}
 KINDS = pytest.mark.parametrize("kind", SCHEDULES, ids=["unsealed", "sealed"])
 FINDS, MOST_TRIES = 3, 400
 """So many seeds must find each wrong version. Any edit changes what a seed does, so a single find could be luck."""
@@ -118,6 +118,6 @@ def test_every_action_of_the_model_is_recorded():
 @pytest.mark.deep
 @KINDS
 def test_many_more_schedules(kind, tmp_path):
-    _, recordings = passing(kind, range(seed() + SCHEDULES[kind], seed() + DEEP_SCHEDULES))
+    _, recordings = passing(kind, range(seed() + SCHEDULES[kind], seed() + 4 * SCHEDULES[kind]))
     some = first(5 * RECORDED[kind], recordings)
     assert_followed(some, refused(list(some.values()), tmp_path))

@@ -14,7 +14,7 @@ import pytest
 from conformance.model import main, manifest
 from conformance.tla import java, module
 from kvledger.settings import releases
-from scripts import selection, stages
+from scripts import inputs, selection, stages
 from scripts.passed import Record, hash_files, is_among
 from scripts.selection import CHECKS
 from tests import conftest
@@ -88,14 +88,20 @@ def test_skips(): pytest.skip("no")
 def test_may_fail(): assert "FAIL" not in os.environ
 def test_edits_its_input():
     if "EDIT" in os.environ:
-        pathlib.Path("spec/Util.tla").write_text("edited during the run")
+        (pathlib.Path() / "spec").joinpath("Util.tla").write_text("edited during the run")
 """
 
 
 @pytest.fixture
 def run(tmp_path):
     """Runs pytest in a project that has only this project's choice of tests. Returns the tests that have run."""
-    for file in ("tests/conftest.py", "tests/checks.toml", "scripts/selection.py", "scripts/passed.py"):
+    for file in (
+        "tests/conftest.py",
+        "tests/checks.toml",
+        "scripts/selection.py",
+        "scripts/passed.py",
+        "scripts/inputs.py",
+    ):
         (tmp_path / file).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / file, tmp_path / file)
     write(tmp_path, "pytest.ini", "[pytest]\npythonpath = .\n")
@@ -121,6 +127,7 @@ def test_a_process_that_replaces_a_crashed_process_goes_on_with_the_due_tests(ru
 
 def test_a_long_test_is_due_until_it_has_passed_with_todays_inputs(run, tmp_path):
     write(tmp_path, "tests/proof/test_wrong.py", LONG_TESTS)
+    write(tmp_path, "spec/MC.tla")
     assert run("-k", "passes") == {"passes"}
     assert run("--due", FAIL="1") == {"skips", "may_fail", "edits_its_input"}
     write(tmp_path, "spec/README.md", "prose")
@@ -176,21 +183,63 @@ def test_a_change_concerns_the_short_tests_of_its_part(file, concerned):
 
 
 def test_what_the_table_of_checks_names_exists():
-    tables = CHECKS["due_after"], CHECKS["concerned_by"]
-    starts = [*CHECKS["long"], *CHECKS["always"], *CHECKS["first"], *tables[0], *tables[1]]
+    tables = CHECKS["also_reads"], CHECKS["only_about"], CHECKS["concerned_by"]
+    starts = [*CHECKS["long"], *CHECKS["always"], *CHECKS["first"], *(key for table in tables for key in table)]
     starts += [start for of_marker in CHECKS["markers"].values() for start in of_marker]
-    for start in starts:
+    for start in (start for start in starts if start.startswith("tests/")):
         file, _, name = start.partition("::")
         assert list(ROOT.glob(f"{file}*")), start
         assert all(word in (ROOT / file).read_text() for word in re.findall(r"\w+", name)), start
     hashed = selection.paths([*CHECKS["sets"], *(name for names in tables[0].values() for name in names)])
+    hashed += [f"impl/kvledger/{name}" for names in tables[1].values() for name in names]
     assert [path for path in hashed if not (ROOT / path.removeprefix("!")).exists()] == []
 
 
-def test_no_exclusion_hides_an_input_that_is_named():
-    stage_inputs = [stage.inputs for stage in stages.everything("--ci")]
-    for parts in [*map(selection.inputs, CHECKS["due_after"]), *stage_inputs]:
-        assert [part for part in parts if not part.startswith("!") and not is_among(part, parts)] == []
+PROJECT = {
+    "harness/ranks.py": "import tests.published.catalog",
+    "tests/published/catalog.py": "HERE = __file__",
+    "tests/published/engine.py": "import kvledger",
+    "tests/published/models.toml": "",
+    "tests/integration/conftest.py": "",
+    "demo/__main__.py": "",
+    "impl/kvledger/connector.py": "",
+    "docs/api.md": "",
+}
+CATALOG = {"tests/published/catalog.py", "tests/published/models.toml"}
+
+
+@pytest.mark.parametrize(
+    ("source", "added"),
+    [
+        ("import os", set()),
+        ('"""See harness.ranks."""', set()),
+        ("from harness import ranks", {"harness/ranks.py", *CATALOG}),
+        ("def later(): from tests.published.catalog import x", CATALOG),
+        ('PROGRAM = "from tests.published.engine import x"', {"tests/published/engine.py", "impl/"}),
+        ('run([python, "-m", "demo"])', {"demo/__main__.py"}),
+        ('run(python, "-m", "kvledger")', {"impl/"}),
+        ('PAGE = ROOT / "docs" / "api.md"', {"docs/api.md"}),
+    ],
+)
+def test_a_test_depends_on_what_it_imports_starts_and_reads(tmp_path, source, added):
+    test = "tests/integration/test_hits.py"
+    for file, text in (PROJECT | {test: source}).items():
+        write(tmp_path, file, text)
+    assert set(inputs.of([test], tmp_path)) == {test, "tests/integration/conftest.py", *inputs.VERSIONS, *added}
+
+
+def test_each_long_check_but_the_proofs_watches_the_product_and_the_versions():
+    watched = {stage.name: stage.inputs for stage in stages.everything("--ci") if stage.inputs}
+    for path in ROOT.glob("tests/**/test_*.py"):
+        file = path.relative_to(ROOT).as_posix()
+        is_listed = any(start.startswith(file) for start in CHECKS["long"])
+        if is_listed or selection.is_long(file, deep="pytest.mark.deep" in path.read_text(encoding="utf-8")):
+            watched[file] = selection.inputs(file)
+    blind = [name for name, parts in watched.items() if not any(part.startswith("impl/") for part in parts)]
+    assert [name for name in blind if not name.startswith("tests/proof/")] == []
+    assert all("constraints.txt" in parts for parts in watched.values())
+    assert is_among("impl/kvledger/mooncake/native.py", watched["tests/rdma/test_soft_roce.py"])
+    assert is_among("Dockerfile", watched["tests/e2e/test_image.py"])
 
 
 def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):
@@ -239,7 +288,7 @@ def test_every_supported_release_has_a_stage_and_the_newest_vllm_always_runs():
     *older, newest = [f"vLLM 0.{minor}.0" for minor in range(installed + 1, beyond)]
     by_name = {stage.name: stage for stage in stages.everything("--ci")}
     assert by_name[newest].inputs == ()
-    assert all("impl/kvledger/vllm_glue/" in by_name[name].inputs for name in older)
+    assert all("impl/" in by_name[name].inputs for name in older)
     assert f"Mooncake {selection.MOONCAKE}" in by_name
 
 
