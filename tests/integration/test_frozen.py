@@ -105,9 +105,10 @@ def changed_objects(owner: Rank, keys: list[str]) -> set[int]:
 
 def wait_until_sockets_are_full(pid: int) -> None:
     """Mooncake has no event for "all transfers are queued". But by then its sockets have unsent bytes, and take no more."""
-    ports, seen = {one.laddr.port for one in psutil.Process(pid).net_connections("tcp")}, [0]
+    seen = [0]
 
     def are_full() -> bool:
+        ports = {one.laddr.port for one in psutil.Process(pid).net_connections("tcp")}  # the put opens new sockets
         lines = [
             line.split() for name in ("tcp", "tcp6") for line in Path("/proc/net", name).read_text().splitlines()[1:]
         ]
