@@ -17,7 +17,7 @@ services:
       - --metrics_port=9003
       - --enable_metric_reporting=false
       - --eviction_high_watermark_ratio=0.865  # with Mooncake's default, the store refuses puts before it starts to evict
-      - --eviction_ratio=0.003
+      - --eviction_ratio=0.03
       - --enable_offload=true  # owners may have a disk
       - --promotion_on_hit=true  # a hit from that disk returns to memory
       - --promotion_admission_threshold=1

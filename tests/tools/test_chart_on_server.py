@@ -104,7 +104,8 @@ def test_pod_securitys_level_baseline_admits_the_defaults_and_restricted_needs_i
 
 
 @pytest.mark.parametrize(
-    ("commit", "master_stays"), [("3b29f12", False), ("1a1d6a3", True), ("a9fd6cd", True), ("e2db1c6", True)]
+    ("commit", "master_stays"),
+    [("3b29f12", False), ("1a1d6a3", True), ("a9fd6cd", True), ("e2db1c6", True), ("707c5a6", True)],
 )
 def test_an_earlier_chart_can_be_upgraded(cluster, tmp_path, commit, master_stays):
     unpack(commit, tmp_path)

@@ -14,8 +14,11 @@ from kvledger.times import (
     MASTER_START_TIMEOUT_S,
 )
 
-EVICTION_FLAGS = ("--eviction_high_watermark_ratio=0.865", "--eviction_ratio=0.003")
-"""Objects with a trailer can fill the store at 89 %, below Mooncake's default watermark. Small evictions keep it nearly full."""
+WATERMARK = 0.865
+"""Objects with a trailer can fill the store at 89 %, below Mooncake's default watermark."""
+EVICTION_RATIO = 0.03
+"""Each eviction scans all keys, so small evictions cost CPU time. Large evictions leave memory unused."""
+EVICTION_FLAGS = (f"--eviction_high_watermark_ratio={WATERMARK}", f"--eviction_ratio={EVICTION_RATIO}")
 SSD_TIER_FLAGS = (
     "--enable_offload=true",
     "--offloading_queue_limit=1000000",  # an object that finds the queue full is never written
