@@ -54,6 +54,11 @@ class Note(enum.IntEnum):
     PASSED = 1002
 
 
+def group_in(key: str) -> int:
+    """The cache group in a key of kvledger."""
+    return int(key.rsplit("@", 2)[1].removeprefix("g"))
+
+
 def is_note(key: str) -> bool:
     """Whether this key of kvledger belongs to a note, and not to a block."""
     return parse_key(key).group >= min(Note)

@@ -67,7 +67,7 @@ Begin(end) ==
 (* The turn and its saves have ended.  The superseder reads and writes the notes. *)
 Finish(t, stored) ==
   LET counts == Counts(stored) /\ t.resumed # 0
-      old == Previous(t)
+      old == IF t.resumed \in continued THEN 0 ELSE Previous(t)     \* only the first turn from here searches
       known == Near(old, t) \cap forks
   IN /\ turns' = turns \ {t}
      /\ blocks' = IF stored THEN blocks \cup State(t.end) ELSE blocks

@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 from vllm.config import KVTransferConfig
 
@@ -58,7 +59,9 @@ class Fleet:
         MooncakeLedgerConnector.parts = Parts(self_tests=False)
         self.is_muted = False
         self._model, self._setup = model, setup
-        self._engines = [self._start(connector_config(setup, folder, number)) for number in range(2)]
+        with mock.patch("kvledger.worker.memory.layout.HOST_DEVICES", ()):  # this engine copies as if beside a GPU
+            first = self._start(connector_config(setup, folder, 0))
+        self._engines = [first, self._start(connector_config(setup, folder, 1))]
         self._pools = [Pool(engine) for engine in self._engines]
         self._reference = Reference(model, setup)
         keys = child_of(self._engines[0].scheduler.connector).scheduler_side.keys

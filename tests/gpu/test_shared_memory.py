@@ -12,13 +12,12 @@ from kvledger.observe.metrics import SHARED_BYTES
 from kvledger.protocol import Result
 from kvledger.secret import Secret
 from kvledger.worker.fence import Fence
-from kvledger.worker.memory.checksum import KeyedChecksum
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.transfer.load.into_blocks import BlockWriter
-from kvledger.worker.transfer.threads import staged as staged_threads
+from kvledger.worker.transfer.load.pieces import Pieces
 from tests.gpu import scenarios
-from tests.support.ranks import LAYERS, OBJECT_BYTES, SHAPE, make_caches
+from tests.support.ranks import LAYERS, SHAPE, make_caches
 from tests.support.secret_files import FIRST
 
 pytestmark = pytest.mark.skipif(not importlib.util.find_spec("vllm"), reason="a pack has only the rank side's packages")
@@ -28,7 +27,7 @@ pytestmark = pytest.mark.skipif(not importlib.util.find_spec("vllm"), reason="a 
 def rank(request, tmp_path, monkeypatch):
     from tests.integration.test_shared_memory import LocalRank
 
-    monkeypatch.setattr(staged_threads, "PIECE_BYTES", OBJECT_BYTES)
+    monkeypatch.setattr(Pieces, "_bounds", lambda _, group: range(len(group.positions) + 1))  # a piece for each object
     keys, caches = KeySpace(namespace="gpu", **request.param), make_caches("cuda", None, LAYERS, SHAPE)
     with contextlib.closing(LocalRank(tmp_path, keys=keys, caches=caches)) as made:
         yield made
@@ -56,11 +55,15 @@ def test_the_store_is_read_before_the_wait_for_the_previous_step(rank, simulated
     order = {}
 
     def noting(name, call):
-        return lambda *arguments: order.setdefault(threading.get_ident(), []).append(name) or call(*arguments)
+        def noted(*arguments, **options):
+            order.setdefault(threading.get_ident(), []).append(name)
+            return call(*arguments, **options)
+
+        return noted
 
     monkeypatch.setattr(Fence, "wait", noting("wait", Fence.wait))
     monkeypatch.setattr(OnePass, "load_rows", noting("check", OnePass.load_rows))
-    monkeypatch.setattr(KeyedChecksum, "proves", noting("check", KeyedChecksum.proves))
+    monkeypatch.setattr(OnePass, "check", noting("check", OnePass.check))
     assert scenarios.load(rank, 1) == [Result.DONE]
     assert scenarios.holds(rank, scenarios.TARGETS, 1)
     assert [event for lane in order.values() for event in lane] == ["check", "wait"] * len(scenarios.TARGETS)

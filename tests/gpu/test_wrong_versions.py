@@ -20,6 +20,7 @@ import kvledger
 from kvledger.errors import StoreError
 from kvledger.keys import KeySpace
 from kvledger.worker.fence import Fence
+from kvledger.worker.memory.crossing import cross
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.side import RankSide
 from tests.gpu import scenarios
@@ -125,6 +126,7 @@ def kernels_get_host_memory(patch):
 
 def block_ids_stay_on_the_host(patch):
     tensor = torch.tensor
+    patch("kvledger.worker.memory.layout.cross_without_lock", lambda: cross)  # TorchScript would not see the next patch
     patch(torch, "tensor", lambda data, **options: tensor(data, **options | {"device": "cpu"}))
 
 

@@ -23,6 +23,9 @@ class Folder:
         if (data := self.rng.choices([right, None, *wrong], weights=[16, 3, *[1] * len(wrong)])[0]) is not None:
             self.files[block] = data
 
+    def read_leading(self, _keys, _rows):
+        return []
+
     def read_into(self, key, row):
         block, odds = block_of(key), self.store.odds
         self.run.check_call()

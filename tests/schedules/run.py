@@ -215,6 +215,7 @@ class Run:
         yield around(Faults, "raised", self._raised)
         if self.mode == "as on a GPU":
             yield mock.patch.object(OnePass, "reaches_blocks", False)
+            yield mock.patch("kvledger.worker.transfer.load.loads.LONG_COPIES", 1)  # so that a few rows are long
         if self.mode == "without the loop":
             yield mock.patch.object(OnePass, "of", return_value=Unusable("the seed says so"))
 

@@ -157,6 +157,7 @@ class Turns:
                 Lock=lock,
                 RLock=lock,
                 Condition=partial(Condition, self),
+                Semaphore=partial(Semaphore, self),
                 Event=partial(Event, self),
                 Thread=partial(Thread, self),
                 get_ident=lambda: self.current.number,
@@ -164,6 +165,21 @@ class Turns:
             "time": SimpleNamespace(monotonic=lambda: self.now, sleep=self.sleep),
             "select": SimpleNamespace(poll=partial(Poll, self), POLLRDHUP=select.POLLRDHUP),
         }
+
+
+class Semaphore:
+    def __init__(self, turns, free):
+        self.turns, self.free = turns, free
+
+    def acquire(self, timeout):
+        self.turns.point()
+        if not self.free and not self.turns.wait(lambda: self.free > 0, timeout):
+            return False
+        self.free -= 1
+        return True
+
+    def release(self):
+        self.free += 1
 
 
 class Lock:

@@ -217,11 +217,14 @@ class GroupPlan:
         """What layers that look back only so far will look at behind a hit of so many blocks, the last one first."""
         return [self.index_of(piece) for piece in self.end_pieces(self.end(blocks))]
 
-    def needed(self, names: Sequence[bytes]) -> Sequence[bytes]:
-        """Of a prompt's first blocks, those that a hit of all these blocks reads."""
+    def needed(self, names: Sequence[bytes], first: int, blocks: int) -> Sequence[bytes]:
+        """What a hit of a prompt's first `blocks` reads, without the full attention of a hit of the `first` blocks."""
+        behind = names[first:blocks]
         if not self.slides:
-            return names
-        return [names[i] for i in sorted([*self.always_seen(len(names)), *self.seen_back(len(names))])]
+            return behind
+        by_index = {first + i: behind[i] for i in self.always_seen(len(behind))}
+        by_index |= {i: names[i] for i in self.seen_back(blocks)}
+        return [by_index[i] for i in sorted(by_index)]
 
     def not_seen(self, first: int, blocks: int) -> list[int]:
         """Of the blocks from `first` on those that a hit of so many blocks does not need."""

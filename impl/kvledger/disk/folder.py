@@ -23,6 +23,7 @@ from kvledger.disk.distance import Distance
 from kvledger.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP
 from kvledger.disk.limit import PAGE, SUPERSEDED_NS, Figures, Limit
 from kvledger.disk.locks import locked
+from kvledger.disk.read_loop import read_files
 from kvledger.disk.space import FULL
 from kvledger.errors import ConfigError
 
@@ -150,6 +151,11 @@ class Folder:
             return read_file(file, row)
         finally:
             os.close(file)
+
+    def read_leading(self, keys: Sequence[str], rows: range) -> list[int]:
+        """A faster `read_into` for many files, and for rows at these addresses. It returns the sizes of the leading files that
+        it could read. A distant folder gains more from many calls in flight, so there it reads none."""
+        return [] if self.distance.is_far() else read_files([self.path(key) for key in keys], rows)
 
     def read(self, key: str) -> bytes:
         with open(os.open(self.path(key), os.O_RDONLY | os.O_NOFOLLOW), "rb", buffering=0) as file:

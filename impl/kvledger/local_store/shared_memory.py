@@ -5,7 +5,6 @@ to another object meanwhile. So the caller must verify a checksum of its own cop
 A put names places in the rank's staging memory, and the daemon copies from there.
 """
 
-import bisect
 import contextlib
 import ctypes
 import json
@@ -15,7 +14,7 @@ import select
 import socket
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -42,19 +41,23 @@ class _View:
     spans: list[tuple[Span, Mapping]]
     endpoints: frozenset[str] = frozenset()
     """How the master names the daemon's memory owners. The daemon of an earlier release does not say."""
+    _stretches: list[tuple[int, int, int]] = field(default_factory=list, init=False)
+    """The mapped part of each span: its beginning and end in the daemon, and its distance to this process's addresses."""
+
+    def __post_init__(self) -> None:
+        for span, mapping in self.spans:
+            size = min(span.size, mapping.size - span.offset) if span.offset >= 0 else 0
+            self._stretches.append((span.address, span.address + size, mapping.address + span.offset - span.address))
 
     def has(self, owner: str) -> bool:
         return owner in self.endpoints or not self.endpoints
 
     def find(self, address: int, size: int) -> int:
         """Where this process sees these bytes of the daemon; 0 if it does not."""
-        index = bisect.bisect(self.spans, address, key=lambda entry: entry[0].address) - 1
-        if index < 0:
-            return 0
-        span, mapping = self.spans[index]
-        within = address - span.address
-        fits = within + size <= span.size and mapping.holds(span.offset + within, size)
-        return mapping.address + span.offset + within if fits else 0
+        for begin, end, shift in self._stretches:
+            if begin <= address <= address + size <= end:
+                return address + shift
+        return 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,10 +124,10 @@ class SharedMemory:
         if (view := self._view) is None:
             return None
         different, objects = list(dict.fromkeys(keys)), {}
-        for key, location in zip(different, self._client.locate(different), strict=True):
-            if view.has(location.endpoint) and (address := view.find(location.address, location.size)):
-                objects[key] = address, location.size
-            elif location.size:
+        for key, (there, size, endpoint) in zip(different, self._client.locate(different), strict=True):
+            if view.has(endpoint) and (address := view.find(there, size)):
+                objects[key] = address, size
+            elif size:
                 self.say_once("some objects lie outside this host's shared memory, and are read over TCP")
         return Located(view, objects) if objects else None
 

@@ -17,6 +17,7 @@ import logging
 import re
 import threading
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Any, TypeVar
 
 from kvledger.errors import StoreError
@@ -162,7 +163,10 @@ class MooncakeClient(StoreClient):
 
     def locate(self, keys: list[str]) -> list[Location]:
         copies: dict[str, Any] = self._use(lambda native: native.batch_get_replica_desc(keys), {}) if keys else {}
-        return [_in_memory(copies.get(key, ())) for key in keys]
+        try:
+            return _first_copies([copies[key][0] for key in keys])
+        except (LookupError, RuntimeError):  # an object is missing, or its first copy lies on a disk
+            return [_in_memory(copies.get(key, ())) for key in keys]
 
     def can_probe(self) -> bool:
         return self._can_probe
@@ -345,11 +349,19 @@ def prefix_pattern(prefix: str) -> str:
 # -- the native library ----------------------------------------------------
 
 
+_LOCATION = attrgetter("buffer_address", "size", "transport_endpoint")
+
+
+def _first_copies(copies: Sequence[Any]) -> list[Location]:
+    """This holds the interpreter lock during a hit, so it makes the fewest calls into Mooncake."""
+    return [Location._make(_LOCATION(copy.get_memory_descriptor().buffer_descriptor)) for copy in copies]
+
+
 def _in_memory(copies: Sequence[Any]) -> Location:
     for copy in copies:
         if copy.is_memory_replica():
             buffer = copy.get_memory_descriptor().buffer_descriptor
-            return Location(int(buffer.buffer_address), int(buffer.size), str(buffer.transport_endpoint))
+            return Location(buffer.buffer_address, buffer.size, buffer.transport_endpoint)
     return NOWHERE
 
 

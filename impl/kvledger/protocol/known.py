@@ -2,7 +2,7 @@
 
 What may live here: the set and its bound. Model: the variable `known`, properties `KnownIsStored` and `MissForgets`.
 A wrong entry costs a hit, never data: entries go when a lookup misses them, on reset, and the older half of them when
-the younger half is full.
+the younger half is full. An entry that is used becomes young again.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -35,7 +35,20 @@ class KnownHashes:
 
     def among(self, names: Collection[bytes]) -> set[bytes]:
         """The names that are believed stored."""
-        return self._young.intersection(names) | self._old.intersection(names)
+        found = self._young.intersection(names)
+        if self._old:
+            found |= self._old.intersection(names)
+        return found
+
+    def has_young(self, names: Iterable[bytes]) -> bool:
+        """Whether all these names are believed stored, and need no renewal."""
+        return self._young.issuperset(names)
+
+    def renew(self, names: Iterable[bytes]) -> None:
+        """A request uses these blocks, so those that are believed stored shall not be forgotten soon."""
+        if self._old and (aged := self._old.intersection(names)):
+            self._old -= aged
+            self.add(aged)
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._young | self._old)

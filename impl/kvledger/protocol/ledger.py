@@ -125,6 +125,7 @@ class Ledger(OldLedgerCalls):
         stall_timeout_s: float,
         retry_backoff_s: float,
         outage_pause_s: float,
+        cache_blocks: int = 0,
     ) -> None:
         self._ranks = frozenset(range(num_ranks))
         self._stall_timeout_s = stall_timeout_s
@@ -134,6 +135,7 @@ class Ledger(OldLedgerCalls):
             max_store_attempts=max_store_attempts,
             retry_backoff_s=retry_backoff_s,
             outage_pause_s=outage_pause_s,
+            cache_blocks=cache_blocks,
         )
         self._failed_hits: set[str] = set()  # the model's nohit: requests whose load failed; offered no hit again
         self._trackers: dict[str, Tracker] = {}
@@ -600,7 +602,8 @@ class Ledger(OldLedgerCalls):
 
     def known_among(self, hashes: Sequence[bytes]) -> list[bytes]:
         """Those of these hashes that this process believes stored."""
-        return [h for h in hashes if h in self._selection.known]
+        known = self._selection.known.among(hashes)
+        return [h for h in hashes if h in known]
 
     def forget_known(self, hashes: Sequence[bytes]) -> None:
         """`Relearned`: a lookup did not find these; store them again when they come by."""

@@ -18,6 +18,8 @@ from kvledger.protocol.pins import PinTable
 from kvledger.protocol.tracker import Tracker
 
 KNOWN_HASHES = 1 << 17
+"""At least. All blocks of vLLM's cache must fit into one half, or stored blocks are copied off the GPU again."""
+STRETCH = 256
 
 Chosen = tuple[Sequence[int], Sequence[int], Sequence[bytes]]
 """Blocks of a request: their indices, ids and names."""
@@ -42,13 +44,19 @@ class Selection:
     """What the store has, what is on its way there, and what is to be tried again. Part of the ledger."""
 
     def __init__(
-        self, pins: PinTable, *, max_store_attempts: int, retry_backoff_s: float, outage_pause_s: float
+        self,
+        pins: PinTable,
+        *,
+        max_store_attempts: int,
+        retry_backoff_s: float,
+        outage_pause_s: float,
+        cache_blocks: int = 0,
     ) -> None:
         self._pins = pins
         self._max_store_attempts = max_store_attempts
         self._retry_backoff_s = retry_backoff_s
         self._outage_pause_s = outage_pause_s
-        self.known = KnownHashes(KNOWN_HASHES)
+        self.known = KnownHashes(max(KNOWN_HASHES, 2 * cache_blocks))
         self.storing: set[bytes] = set()
         """Hashes that open store jobs write, each in one job only."""
         self.declined: Counter[Decline] = Counter()
@@ -58,13 +66,27 @@ class Selection:
     ) -> Chosen:
         """The blocks of `EmitStore` in table order. Advances the frontier."""
         first = tracker.frontier
-        if first < storable and not tracker.retry and self._pins.all_fit(storable - first):
-            tracker.frontier = storable
-            return self._choose_run(
-                tracker, range(first, storable), block_ids[first:storable], hashes[first:storable], now
-            )
+        if first < storable and not tracker.retry:
+            first = tracker.frontier = self._behind_known(first, storable, block_ids, hashes)
+            if self._pins.all_fit(storable - first):
+                tracker.frontier = storable
+                run = range(first, storable)
+                return self._choose_run(tracker, run, block_ids[first:storable], hashes[first:storable], now)
         chosen = self._choose_each(tracker, self._candidates(tracker, storable, now), block_ids, hashes, now)
         return chosen, [block_ids[i] for i in chosen], [hashes[i] for i in chosen]
+
+    def _behind_known(self, first: int, stop: int, block_ids: Sequence[int], hashes: Sequence[bytes]) -> int:
+        """Pass over the stretches from `first` on that have nothing to store. In a conversation, those are nearly all."""
+        while (end := first + STRETCH) <= stop:
+            names = hashes[first:end]
+            if not self.known.has_young(names):
+                names = list(compress(names, map(NO_BLOCK.__ne__, block_ids[first:end])))
+                if not self.known.has_young(names):
+                    break
+            self.declined[Decline.KNOWN] += len(names)
+            self.declined[Decline.GONE] += STRETCH - len(names)
+            first = end
+        return first
 
     def _choose_run(
         self, tracker: Tracker, run: range, blocks: Sequence[int], names: Sequence[bytes], now: float
@@ -74,6 +96,7 @@ class Selection:
         if NO_BLOCK in blocks:
             chosen = self._decline(Decline.GONE, chosen, [block != NO_BLOCK for block in blocks])
         if known := self.known.among(chosen[2]):
+            self.known.renew(known)
             chosen = self._decline(Decline.KNOWN, chosen, [name not in known for name in chosen[2]])
         if in_flight := self.storing.intersection(chosen[2]):
             stays = [name not in in_flight for name in chosen[2]]
@@ -120,6 +143,7 @@ class Selection:
         if block_id == NO_BLOCK:
             return Decline.GONE
         if h in self.known:
+            self.known.renew([h])
             return Decline.KNOWN
         return Decline.IN_FLIGHT if h in self.storing else None
 

@@ -133,6 +133,7 @@ def make_ledger(settings: Settings, plan: GroupPlan, *, pins: PinTable | None = 
         stall_timeout_s=settings.stall_timeout_s,
         retry_backoff_s=settings.retry_backoff_s,
         outage_pause_s=settings.breaker_open_s,
+        cache_blocks=plan.num_blocks,
     )
 
 

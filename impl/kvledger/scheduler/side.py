@@ -400,7 +400,9 @@ class SchedulerSide(OldSchedulerCalls):
             self._loaded(settled)
             if self._from_old_store is not None and (old := self._from_old_store(settled.job.hashes)):
                 self._forget(old, self._clock(), ())
-        elif not self._saves.settle(settled):
+            return
+        self._hits.saved(settled.job)
+        if not self._saves.settle(settled):
             self._forget(settled.job.hashes, self._clock(), settled.job.hashes)
 
     def _forget(self, hashes: Sequence[bytes], asked_at: float, gone: Sequence[bytes]) -> None:

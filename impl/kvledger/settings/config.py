@@ -241,13 +241,14 @@ class Settings:
         384 * _MIB,
         config_values.size(),
         "Each rank has this much staging memory, half for saves and half for loads. The default grows to hold 8 "
-        "blocks. A half that the engine's role does not use is not taken. Lower it if host memory is scarce.",
+        "blocks, and [beside a GPU](cuda.md#host-memory) to 1 GiB. A half that the engine's role does not use "
+        "is not taken. Lower it if host memory is scarce.",
     )
     max_batch_bytes: int = _setting(
         64 * _MIB,
         config_values.size(),
-        "One call to the store moves at most this many bytes. The default grows to hold one block. Lower it if loads "
-        "fail with `LEASE_EXPIRED`.",
+        "One call to the store moves at most this many bytes. The default grows to hold one block, and beside a GPU "
+        "to 128 MiB. Lower it if loads fail with `LEASE_EXPIRED`.",
     )
     max_segments_in_flight: int = _setting(
         1536,
@@ -487,8 +488,11 @@ class Settings:
         return kv_role != "kv_consumer" or self.save_decode_cache
 
     def fitted_to(self, object_bytes: int) -> "Settings":
-        """The settings of a rank whose largest object has this size. Defaults grow, and values that somebody gave stay."""
-        least = {"max_batch_bytes": object_bytes, "staging_bytes": _STAGED_BLOCKS * object_bytes}
+        """The settings of a rank whose largest object has this size."""
+        return self.grown_to(max_batch_bytes=object_bytes, staging_bytes=_STAGED_BLOCKS * object_bytes)
+
+    def grown_to(self, **least: int) -> "Settings":
+        """Defaults grow to these sizes, and values that somebody gave stay."""
         grown: dict[str, Any] = {
             name: max(size, getattr(self, name)) for name, size in least.items() if name not in self.sources
         }

@@ -33,6 +33,7 @@ from kvledger.vllm_glue.compat import StateParts
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 from kvledger.worker.clock import RunningClock
 from kvledger.worker.fence import Fence, record_fence
+from kvledger.worker.memory.budget import beside_gpu
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.copy_loop import Unusable
 from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
@@ -129,7 +130,9 @@ class RankSide:
         folder: Folder | None = None,
         state_groups: frozenset[int] = frozenset(),
         saves: bool = True,
+        ranks: int = 1,
     ) -> None:
+        self._ranks = ranks
         self._saves = saves
         self._state_groups = state_groups
         self._folder = folder
@@ -208,8 +211,11 @@ class RankSide:
         if self._direct:
             self._threads = DirectThreads(settings, context, self._take_fence)
         else:
+            folder_bytes = 0
+            if context.objects.largest.via_buffer:
+                settings, folder_bytes = beside_gpu(settings, self._ranks, has_folder=self._folder is not None)
             self._threads = threads = StagedThreads(
-                settings, context, self._take_fence, self._load_threads, saves=self._saves
+                settings, context, self._take_fence, self._load_threads, saves=self._saves, folder_bytes=folder_bytes
             )
             if context.folder is not None:
                 self.keeper = FolderKeeper(context, context.folder, threads.save.staging, self._is_loading)

@@ -316,4 +316,4 @@ def test_a_state_reaches_back_in_whole_blocks_unless_hits_may_end_within_a_block
 
 @pytest.mark.parametrize(("group", "needed"), [(plans.full(1), range(8)), (plans.sliding(), (0, 2, 4, 5, 6, 7))])
 def test_a_hit_reads_all_blocks_of_full_attention_and_only_the_last_window(group, needed):
-    assert plans.make_plan(plans.full(), group).needed(HASHES) == [HASHES[i] for i in needed]
+    assert plans.make_plan(plans.full(), group).needed(HASHES, 0, len(HASHES)) == [HASHES[i] for i in needed]

@@ -1,5 +1,6 @@
 """A real folder: its format, its limit, its permissions, and writers that share it or are killed."""
 
+import ctypes
 import errno
 import fcntl
 import itertools
@@ -16,6 +17,7 @@ import threading
 import time
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from kvledger.background import call_in_thread
@@ -25,6 +27,7 @@ from kvledger.disk import place
 from kvledger.disk.distance import MOST_IN_FLIGHT
 from kvledger.disk.folder import Folder, NewFile
 from kvledger.disk.limit import OWN_BYTES, cost
+from kvledger.disk.read_loop import read_files
 from kvledger.errors import ConfigError
 from kvledger.settings.loading import load_settings
 
@@ -409,3 +412,28 @@ class TestPlace:
         mounts.write_text(f"/dev/sda / ext4 rw 0 0\ntmpfs {tmp_path}/my\\040ram tmpfs rw 0 0\n")
         assert "lies in memory" in place.warnings(tmp_path / "my ram" / "kv", mounts)[0]
         assert place.warnings(tmp_path / "disk", mounts) == []
+
+
+@pytest.mark.parametrize("unusual", [None, "missing", "link", "empty", "whole pages", "too long"])
+def test_one_call_reads_all_files_before_the_first_unusual_file(folder, unusual):
+    pitch, paths = SIZE + -SIZE % 4096, [folder.path(key(number)) for number in range(4)]
+    for number in range(4):
+        folder.write(key(number), row(number), SIZE)
+    try:
+        os.close(os.open(paths[0], os.O_RDONLY | os.O_DIRECT))
+    except OSError:
+        pytest.skip("this file system has no O_DIRECT")
+    os.truncate(paths[2], {"empty": 0, "whole pages": 8192, "too long": pitch + 1}.get(unusual, SIZE))
+    if unusual in ("missing", "link"):
+        os.unlink(paths[2])
+    if unusual == "link":
+        os.symlink(paths[1], paths[2])
+    memory = mmap.mmap(-1, 4 * pitch)
+    begin = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+    sizes = read_files(paths, range(begin, begin + len(memory), pitch))
+
+    assert sizes == [SIZE] * (2 if unusual else 4)
+    assert all(memory[number * pitch :][:SIZE] == row(number)[:SIZE] for number in range(len(sizes)))
+    assert any(memory[3 * pitch :]) == (unusual is None)
+    assert not {file.path for file in psutil.Process().open_files()}.intersection(paths)

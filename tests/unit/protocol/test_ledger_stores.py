@@ -239,7 +239,7 @@ def test_what_became_of_one_block_holds_back_no_other(result):
 
 
 def test_blocks_that_are_forgotten_as_known_are_stored_again_and_nothing_else_changes():
-    """131,072 hashes are known at most: beyond that the older half cost a probe and a put that the store answers at once."""
+    """Beside a small cache, 131,072 hashes are known at most. Beyond that, the older half are copied again."""
     assert selection.KNOWN_HASHES == 131_072
     ledger = make_ledger("a", "b", "c")
     ledger._selection.known._half = 1
@@ -287,3 +287,13 @@ def test_only_stored_hashes_are_known():
     ledger = make_ledger("r")
     ledger.apply_report(done(store(ledger, "r", 2)), 0.0)
     assert ledger.known_among(HASHES[1:]) == [HASHES[1]]
+
+
+@pytest.mark.parametrize("lost", range(3))
+def test_a_lost_block_is_found_in_any_stretch_of_known_blocks(monkeypatch, lost):
+    monkeypatch.setattr(selection, "STRETCH", 2)
+    ledger = make_ledger("a", "b")
+    settle(ledger, done(store(ledger, "a", 3)))
+    ledger.forget_known([HASHES[lost]])
+    assert store(ledger, "b", 3).hashes == (HASHES[lost],)
+    assert ledger.snapshot().declined["known"] == 2

@@ -131,9 +131,9 @@ def before(owner: object, method: str, action: Callable[[], object]) -> list[obj
     """Run `action` before each call of the method, as another thread could. The list collects its results."""
     real, results = getattr(owner, method), []
 
-    def call(*arguments):
+    def call(*arguments, **options):
         results.append(action())
-        return real(*arguments)
+        return real(*arguments, **options)
 
     setattr(owner, method, call)
     return results

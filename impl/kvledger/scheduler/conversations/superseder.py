@@ -123,6 +123,7 @@ class Superseder:
             return
         if self._write(Note.CONTINUED, ended, turn.resumed):
             self._write(Note.FORK, ended, turn.resumed)
+            return  # the first turn that has resumed here has made the search
         previous = self._previous(ended)
         # A tail's turn also records the state of the block before the tail, and several turns may share that block.
         first = max(previous - previous % self._plan.order.tokens, turn.resumed - FARTHEST * self._unit)

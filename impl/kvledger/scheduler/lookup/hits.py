@@ -134,6 +134,11 @@ class Hits:
         while gone := lookups.rechecks.gone(self._ledger.epoch):
             self._forget(gone.names, gone.asked_at, gone.names[:1])
 
+    def saved(self, job: Job) -> None:
+        """A save has ended."""
+        if self._asked is not None:
+            self._asked.rechecks.saved(len(job.hashes))
+
     def waiting(self) -> frozenset[str]:
         """The ids of the requests that have a lookup and are not admitted yet."""
         return self._asked.waiting() if self._asked is not None else frozenset()

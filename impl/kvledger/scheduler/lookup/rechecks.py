@@ -3,37 +3,47 @@
 vLLM answers a popular prompt from its own cache, so nobody asks the store for it. The store may evict it meanwhile, or an
 operator may clear it. Without a *recheck*, this engine would never store the prompt again. A recheck also delays the eviction,
 because the store first evicts the objects that nobody has asked for.
+
+A block is rechecked once in a *period*. So a turn asks only for what the turn before it has added.
 """
 
+import math
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from kvledger.cache.groups import GroupPlan
 from kvledger.protocol import Ledger
 from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.scheduler.lookup.service import LookupService
 
 EVERY_S = 60.0
-"""The shortest time between two rechecks of one prompt."""
-MOST_PROMPTS = 4096
-"""How many prompts are remembered with the time of their question."""
+"""The longest period."""
+MOST_PROMPTS = 1 << 16
+"""So many different prompts end a period, which limits its memory."""
 MOST_OPEN = 64
-"""The most rechecks that may wait for an answer. More would only delay the lookups of requests."""
+"""The most rechecks that may wait for an answer. A prompt above this number is rechecked with its next request."""
 
 
 class Gone(NamedTuple):
-    """At the time `asked_at`, the store lacked the first block of `names`. The other names are the rest of that prompt."""
+    """At the time `asked_at`, the store lacked the first block of `names`. So it may lack the other blocks, too."""
 
     names: Sequence[bytes]
     asked_at: float
 
 
-class Rechecks:
-    """Starts the rechecks, and hands out their misses. `wait` waits for a lookup as long as the scheduler may in this step.
+class _Open(NamedTuple):
+    lookup: Lookup
+    names: Sequence[bytes]
+    skips_beginning: bool
 
-    The scheduler waits once for each recheck, so that the request which caused it can store the missing blocks. If the answer
-    comes later, the next request with this prompt stores them. `needed` is `GroupPlan.needed`.
+
+class Rechecks:
+    """Starts the rechecks, and hands out their misses. `wait` is called with each new recheck, and usually returns at once.
+
+    The first request that arrives after the answer stores the missing blocks. Without a `plan`, a hit needs all its blocks.
     """
 
     def __init__(
@@ -41,40 +51,67 @@ class Rechecks:
         lookups: LookupService,
         ledger: Ledger,
         clock: Callable[[], float],
-        wait: Callable[[Lookup], int | None],
+        wait: Callable[[Lookup], object],
         every_s: float = EVERY_S,
-        needed: Callable[[Sequence[bytes]], Sequence[bytes]] = list,
+        plan: GroupPlan | None = None,
     ) -> None:
         self._lookups = lookups
-        self._needed = needed
+        self._plan = plan
         self._ledger = ledger
         self._clock = clock
         self._wait = wait
         self._every_s = every_s
-        self._asked_at: dict[bytes, float] = {}
-        """The time of each prompt's last recheck, by the name of the prompt's last cached block. The oldest comes first."""
-        self._open: deque[tuple[Lookup, Sequence[bytes]]] = deque()
+        self._width = 1 if plan is None else plan.order.width
+        self._most_saved = math.inf if plan is None else plan.num_blocks // 2
+        self._open: deque[_Open] = deque()
+        self._begin_period()
+
+    def _begin_period(self) -> None:
+        self._ends_at = self._clock() + self._every_s
+        self._saved = 0
+        self._prompts: set[bytes] = set()
+        """The last cached block of each rechecked prompt."""
+        self._prefixes: set[bytes] = set()
+        """The last block of each prefix of these prompts."""
+
+    def saved(self, blocks: int) -> None:
+        """New blocks push old blocks towards eviction. So a period also ends when the engine has saved half of its cache."""
+        self._saved += blocks
 
     def ask(self, names: Sequence[bytes], local: int) -> None:
-        """Recheck what a hit of `local` blocks needs and what counts as stored, unless this prompt had a recheck lately."""
-        now = self._clock()
-        cached = names[:local]
-        if not cached or self._asked_at.get(cached[-1], now - self._every_s) > now - self._every_s:
+        """Recheck what a hit of `local` blocks needs and what counts as stored, unless this period has rechecked it."""
+        local = min(local, len(names))
+        if not local or len(self._open) >= MOST_OPEN:
             return
-        if len(self._open) >= MOST_OPEN or not (believed := self._ledger.known_among(self._needed(cached))):
+        if self._clock() >= self._ends_at or self._saved > self._most_saved or len(self._prompts) >= MOST_PROMPTS:
+            self._begin_period()
+        if names[local - 1] in self._prompts:
             return
-        self._asked_at.pop(cached[-1], None)
-        self._asked_at[cached[-1]] = now
-        if len(self._asked_at) > MOST_PROMPTS:
-            del self._asked_at[next(iter(self._asked_at))]
+        first = self._rechecked(names, local)
+        new = names[first:local]
+        needed = new if self._plan is None else self._plan.needed(names, first, local)
+        if not (believed := self._ledger.known_among(needed)):
+            return
+        self._prompts.add(names[local - 1])
+        self._prefixes.update(new[self._width - 1 :: self._width])
         lookup = self._lookups.ask(believed, self._ledger.epoch, partial(Lookup, keeps=True))
-        self._open.append((lookup, names))
+        self._open.append(_Open(lookup, names, skips_beginning=first > 0))
         self._wait(lookup)
+
+    def _rechecked(self, names: Sequence[bytes], local: int) -> int:
+        """How many of the prompt's first blocks this period has rechecked."""
+        ends = range(self._width - 1, local, self._width)
+        return self._width * bisect_left(ends, True, key=lambda end: names[end] not in self._prefixes)
 
     def gone(self, epoch: str) -> Gone | None:
         """The missing blocks of the next finished recheck that had a miss in this epoch, or None. Never waits."""
-        while self._open and self._lookups.result(self._open[0][0], 0.0) is not None:
-            lookup, names = self._open.popleft()
-            if lookup.missed is not None and lookup.epoch == epoch:
-                return Gone(names[names.index(lookup.missed) :], lookup.asked_at)
+        while self._open and self._lookups.result(self._open[0].lookup, 0.0) is not None:
+            lookup, names, skips_beginning = self._open.popleft()
+            if lookup.missed is None or lookup.epoch != epoch:
+                continue
+            names = names[:]
+            missed = names.index(lookup.missed)
+            # A store that has lost the first of the young blocks has probably lost the older blocks, too.
+            older = names[:missed] if skips_beginning and not lookup.found else ()
+            return Gone([*names[missed:], *older], lookup.asked_at)
         return None

@@ -29,6 +29,9 @@ from kvledger.vllm_glue.compat import skips_hits
 if TYPE_CHECKING:
     from vllm.v1.request import Request
 
+PATIENT_S = 1.0
+"""An engine whose steps may wait so long for lookups prefers complete answers to speed. It also waits for rechecks."""
+
 
 @dataclass(slots=True)
 class PendingLookup:
@@ -45,6 +48,8 @@ class PendingLookup:
     """How many of the request's blocks vLLM's own cache has. This is a guess until vLLM asks for the hit."""
     noted: bool = False
     """Whether `Hits` has told the ledger which blocks the lookup missed."""
+    was_awaited: bool = False
+    """Whether a step has waited for the answer."""
     declined: bool = False
     """Whether the hit was last judged not to be worth a load."""
     tokens_with_folder: int = 0
@@ -122,7 +127,9 @@ class RequestLookups:
         self._step_wait_s = settings.lookup_wait_s if settings.lookup_async else settings.lookup_timeout_s
         self._trial_wait_s = settings.lookup_wait_s
         self._wait_allowance_s = self._step_wait_s
-        self.rechecks = Rechecks(lookups, ledger, clock, self._wait, recheck_s, plan.needed)
+        self._is_patient = not settings.lookup_async or settings.lookup_wait_s >= PATIENT_S
+        wait = self._wait if self._is_patient else lambda _recheck: None
+        self.rechecks = Rechecks(lookups, ledger, clock, wait, recheck_s, plan)
         self._arrived: dict[str, Request] = {}  # requests whose lookup has not started
         self._asked: dict[str, PendingLookup] = {}
         self._without_folder: dict[str, int] = {}  # by request id, the tokens of its declined hit
@@ -170,7 +177,7 @@ class RequestLookups:
         if asked is None or not asked.fits(request, local, self._ledger.epoch, self._clock()):
             asked = self._ask(request, names, local, most)
         self._ask_ahead()
-        found = self._wait(asked.lookup)
+        found = self._answer(asked)
         if found is None:
             return None
         if asked.first + found < local:  # the miss lies within vLLM's own hit, so ask again behind that hit
@@ -178,6 +185,13 @@ class RequestLookups:
             return self.result(request, names, local, most)
         asked.local = local
         return asked
+
+    def _answer(self, asked: PendingLookup) -> int | None:
+        """Only one step waits for a lookup. The lookup of a long hit takes many steps, and must not slow them all down."""
+        if asked.was_awaited and not self._is_patient:
+            return self._lookups.result(asked.lookup, 0.0)
+        asked.was_awaited = self._wait_allowance_s > 0
+        return self._wait(asked.lookup)
 
     def _wait(self, lookup: Lookup) -> int | None:
         """The number of blocks found, or None if the lookup is still open when the step's allowance is used up."""

@@ -3,9 +3,11 @@
 The thread has its own store client, which gives the store no memory. One call carries the questions of many lookups, so a
 burst of requests costs only a few calls.
 
-The oldest lookup is finished first. `lookup_timeout_s` limits silence, and not work: the time in which the tiers keep answering
-does not count. A lookup that fails or runs out of time offers what it has found. While the store is left alone (`memory.py`), a
-lookup asks only the folder, or is a miss at once.
+The oldest lookup is finished first. Rechecks (`rechecks.py`) ask only while no lookup waits, and in short calls.
+
+`lookup_timeout_s` limits silence, and not work: the time in which the tiers keep answering does not count. A lookup that fails
+or runs out of time offers what it has found. While the store is left alone (`memory.py`), a lookup asks only the folder, or is a
+miss at once.
 """
 
 import logging
@@ -38,6 +40,8 @@ from kvledger.vllm_glue.shutdown import shutdown_budget_s
 
 BURST = 16
 """If more lookups wait, each lookup first asks for one block. Misses then end without a question for their other blocks."""
+RECHECK_KEYS = 256
+"""Of one call. A new lookup may have to wait for the end of that call."""
 
 LookupBatch = Sequence[tuple[Lookup, Sequence[bytes]]]
 """The lookups of one call, and the names that each lookup asks for."""
@@ -88,6 +92,7 @@ class LookupService:
         self._answered = threading.Condition()
         self._queue: queue.SimpleQueue[Lookup | None] = queue.SimpleQueue()
         self._open: deque[Lookup] = deque()  # lookups that wait for their next call; only the thread uses this
+        self._rechecks: deque[Lookup] = deque()  # the same for rechecks
         self._heard_at = -math.inf  # when the store last answered in time
         self.counters = LookupCounters()
         self._faults = Faults("lookups")
@@ -225,14 +230,17 @@ class LookupService:
     def _take(self, _stopped: Callable[[], bool]) -> LookupBatch | None:
         """Wait for open lookups, and return the questions for the next call. Returns None once the service is closed."""
         while True:
-            while not self._open or not self._queue.empty():
+            while not (self._open or self._rechecks) or not self._queue.empty():
                 lookup = self._queue.get()
                 if lookup is None:
                     return None
-                self._open.append(lookup)
+                self._line_of(lookup).append(lookup)
             if batch := self._next_batch():
                 return batch
             self._recent.forget()
+
+    def _line_of(self, lookup: Lookup) -> deque[Lookup]:
+        return self._rechecks if lookup.keeps else self._open
 
     def _lost(
         self, _thread: WorkerThread[LookupBatch], batch: LookupBatch | None, error: BaseException, over: bool
@@ -246,8 +254,9 @@ class LookupService:
         while not self._queue.empty():
             if (left := self._queue.get()) is not None:
                 self._open.append(left)
-        self._miss_of_the_dead([*(lookup for lookup, _ in batch or ()), *self._open])
+        self._miss_of_the_dead([*(lookup for lookup, _ in batch or ()), *self._open, *self._rechecks])
         self._open.clear()
+        self._rechecks.clear()
 
     def _serve(self, batch: LookupBatch) -> None:
         """Ask one round of questions. A lookup that has further questions keeps its place in the queue."""
@@ -269,7 +278,8 @@ class LookupService:
             for answer in answers if is_shared else ():
                 self._recent.note(answer, now)
             unfinished = [answer.lookup for answer in answers if not self._note(answer)]
-            self._open.extendleft(reversed(unfinished))
+            for lookup in reversed(unfinished):
+                self._line_of(lookup).appendleft(lookup)
             self._answered.notify_all()
         self._lease([lookup for lookup, _ in batch if lookup.done])
         if not self._open:
@@ -300,11 +310,13 @@ class LookupService:
     def _next_batch(self) -> LookupBatch:
         """The questions for one call: the next names of the oldest open lookups, up to `chunk_blocks` names together."""
         batch = []
-        room = self._chunk_blocks
+        line, room = self._open, self._chunk_blocks
+        if not line:
+            line, room = self._rechecks, min(room, max(1, RECHECK_KEYS // self._shards))
         burst = len(self._open) > BURST
         self._work_since = self._clock()
-        while room > 0 and self._open:
-            lookup = self._open.popleft()
+        while room > 0 and line:
+            lookup = line.popleft()
             if lookup.done and (lookup.begun or not lookup.is_trial):  # only an answer can close the breaker
                 continue
             if not lookup.done and self._answer_from_recent(lookup):

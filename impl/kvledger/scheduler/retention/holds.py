@@ -1,9 +1,10 @@
 """Which blocks are kept, until when, and which blocks give way at a limit. No clock, thread or store."""
 
 import math
-from collections import Counter
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
+
+from kvledger.scheduler.retention.kept_blocks import KeptBlocks
 
 MAX_HOLDS = 4096
 MAX_NAMES = 1 << 20
@@ -37,8 +38,8 @@ class Holds:
         self._names = 0
         self._successors: dict[Hold, Hold] = {}
         """For an earlier turn of a lease, the later turn that replaces it as soon as the later state is stored."""
-        self.blocks: Counter[bytes] = Counter()
-        """How many holds have each kept block."""
+        self._kept = KeptBlocks()
+        self.blocks = self._kept.blocks
 
     def add(self, hold: Hold, taken: int = 0) -> None:
         """The oldest holds make room. A prefix that is too long loses its end, because a hit needs the beginning.
@@ -52,12 +53,11 @@ class Holds:
             self._give_way()
         if not hold.names:
             return
+        self._count(hold.names)
         if hold.lease_id is not None:
             self._follow_earlier_turns(hold)
         hold.path = ()
         self._holds[hold] = None
-        self._names += len(hold.names)
-        self.blocks.update(hold.names)
         self.shrink(most)
 
     def _follow_earlier_turns(self, hold: Hold) -> None:
@@ -87,8 +87,7 @@ class Holds:
         if not names:
             self.drop(hold)
             return
-        self.blocks.update(names)
-        self._names += len(names)
+        self._count(names)
         self._uncount(hold.names)
         hold.names = names
         hold.last_hit = ()  # `MAX_NAMES` would no longer limit its memory
@@ -105,13 +104,13 @@ class Holds:
         self._successors.pop(hold, None)
         self._uncount(hold.names)
 
+    def _count(self, names: Sequence[bytes]) -> None:
+        self._names += len(names)
+        self._kept.add(names)
+
     def _uncount(self, names: Sequence[bytes]) -> None:
         self._names -= len(names)
-        for name in names:
-            if (count := self.blocks[name]) == 1:
-                self.blocks.pop(name)
-            else:
-                self.blocks[name] = count - 1
+        self._kept.remove(names)
 
     def drop_if(self, is_over: Callable[[Hold], bool]) -> None:
         for hold in list(filter(is_over, self._holds)):

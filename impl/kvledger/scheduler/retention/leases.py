@@ -28,7 +28,9 @@ class Leases:
 
         A block of the old secret is searched again: a save may have stored it under the new secret, and that object must stay.
         """
-        left = [name for name in names if name not in self.found or self._seen_as.get(name) == Form(OLD_SECRET)]
+        left = [name for name in names if name not in self.found]
+        if (old := Form(OLD_SECRET)) in self._forms:
+            left += [name for name in names if name in self.found and self._seen_as.get(name) == old]
         for form in self._forms:
             found = set(self._lease(left, form))
             left = [name for name in left if name not in found]

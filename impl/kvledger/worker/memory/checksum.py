@@ -11,7 +11,7 @@ import copy
 import importlib
 import struct
 from collections.abc import Callable, Sequence
-from itertools import chain, repeat
+from itertools import chain
 from typing import Any
 
 import torch
@@ -55,7 +55,11 @@ class Checksum:
 
     def tags(self, key: str) -> list[int]:
         """The tag of each part. Empty for a format without tags."""
-        del key
+        return self.all_tags([key])
+
+    def all_tags(self, keys: Sequence[str]) -> list[int]:
+        """The tags of one key after the other."""
+        del keys
         return []
 
     def proves(self, row: Row, key: str) -> bool:
@@ -98,8 +102,8 @@ class KeyedChecksum(Checksum):
         entries = list(self._entries.unpack_from(row.data, len(row) - self.trailer_bytes))
         return entries[0::2], entries[1::2]
 
-    def tags(self, key: str) -> list[int]:
-        return list(map(xxh3, repeat(key.encode()), self._parts))
+    def all_tags(self, keys: Sequence[str]) -> list[int]:
+        return [xxh3(key, part) for key in map(str.encode, keys) for part in self._parts]
 
     def _sums(self, kv: Row, tags: list[int]) -> list[int]:
         return list(map(xxh3, self.heads_of(kv) if self.heads_of else kv.reshape(len(tags), -1), tags))

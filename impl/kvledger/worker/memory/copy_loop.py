@@ -4,13 +4,12 @@ The loop reads 64 bytes (a *stripe*) into registers, writes the registers to the
 So the sum is of the very bytes that arrive, whatever another process does to the source meanwhile. And the sum costs no time,
 because the processor waits for memory anyway.
 
-The loop is written in LLVM's assembly language. llvmlite, which vLLM needs too, compiles it for this processor at the start, so
-kvledger needs no compiler and no binary wheel. A call releases the GIL. The steps and numbers are those of the XXH3 specification
+A call releases the GIL (`compiled.py`). The steps and numbers are those of the XXH3 specification
 for inputs above 240 bytes: https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md
 """
 
-import ctypes
 import functools
+import operator
 import platform
 import sys
 from collections.abc import Iterable
@@ -20,6 +19,8 @@ from string import Template
 import numpy as np
 from numpy.typing import NDArray
 from xxhash import xxh3_64_intdigest as xxh3
+
+from kvledger.compiled import Compiled
 
 Numbers = NDArray[np.int64]
 Sums = NDArray[np.uint64]
@@ -122,7 +123,7 @@ stripe:  ; Copy. `volatile` forbids the compiler to read the source a second tim
   %from = getelementptr i8, ptr %source, i64 %i
   %to = getelementptr i8, ptr %target, i64 %i
   %data = load volatile <8 x i64>, ptr %from, align 1
-  store <8 x i64> %data, ptr %to, align $alignment, !nontemporal !0
+  $write
   ; Choose the key. Sixteen stripes in turn use the secret from byte 0, 8, ... 120 on. The last stripe uses byte 121.
   %position = add i64 %before, %i
   %eighth = lshr i64 %position, 3
@@ -197,7 +198,7 @@ def _vector(numbers: Iterable[int]) -> str:
     return "<" + ", ".join(f"i64 u0x{int(number) % 2**64:016X}" for number in numbers) + ">"
 
 
-def source_text(machine: str) -> str:
+def source_text(machine: str, *, writes: bool = True) -> str:
     """The loop for a processor, named as `platform.machine` does. On x86 only `sfence` orders writes that bypass the cache."""
     is_x86 = machine == "x86_64"
     return _SOURCE.substitute(
@@ -209,7 +210,7 @@ def source_text(machine: str) -> str:
         by_47=_vector([47] * 8),
         prime=_vector([_P32[0]] * 8),
         length_prime=f"u0x{_P64[0]:X}",
-        alignment=ALIGNMENT,
+        write=f"store <8 x i64> %data, ptr %to, align {ALIGNMENT}, !nontemporal !0" if writes else "",
         fence="call void @llvm.x86.sse.sfence()" if is_x86 else "fence seq_cst",
         fence_declared="declare void @llvm.x86.sse.sfence()" if is_x86 else "",
     )
@@ -226,6 +227,7 @@ class Runs:
         self.shape: tuple[int, ...] = (*offsets.shape, run_bytes)
         later = np.roll(offsets, -max(1, PREFETCH_BYTES // run_bytes))
         self.table = np.stack([offsets, np.broadcast_to(scales, offsets.shape), later], axis=-1).astype(np.int64, "C")
+        self.address: int = self.table.ctypes.data
         self._offset_bits = int(np.bitwise_or.reduce(offsets, axis=None))
         self._scale_bits = int(np.bitwise_or.reduce(self.table[..., 1], axis=None))
 
@@ -237,7 +239,8 @@ class Runs:
     def are_aligned(self, bases: Numbers | int) -> bool:
         """Whether the loop can write to these runs."""
         lowest_scale_bit = self._scale_bits & -self._scale_bits
-        return (self._offset_bits | int(np.bitwise_or.reduce(bases, axis=None)) * lowest_scale_bit) % ALIGNMENT == 0
+        base_bits = bases if isinstance(bases, int) else functools.reduce(operator.or_, bases.ravel().tolist(), 0)
+        return (self._offset_bits | base_bits * lowest_scale_bit) % ALIGNMENT == 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,19 +254,8 @@ class CopyLoop:
     """The compiled loop. Several threads may use it at once."""
 
     def __init__(self, cpu_features: str | None = None) -> None:
-        from llvmlite import binding as llvm  # it takes a while, and it may be broken
-
-        llvm.check_jit_execution()  # where executable memory is forbidden, LLVM reports nothing and the first call crashes
-        llvm.initialize_native_target()
-        llvm.initialize_native_asmprinter()
-        features = llvm.get_host_cpu_features().flatten() if cpu_features is None else cpu_features
-        machine = llvm.Target.from_triple(llvm.get_process_triple()).create_target_machine(features=features, jit=True)
-        self._context = llvm.create_context()  # numba may use the global context in another thread
-        module = llvm.parse_assembly(source_text(platform.machine()), self._context)
-        self._code = llvm.create_mcjit_compiler(module, machine)
-        self._code.finalize_object()
-        signature = ctypes.CFUNCTYPE(None, *[ctypes.c_int64] * 4, *[ctypes.c_void_p] * 6)
-        self._copy_all = signature(self._code.get_function_address("copy_all"))
+        self._copy_all = Compiled(source_text(platform.machine()), "copy_all", 10, cpu_features)
+        self._sum_all = Compiled(source_text(platform.machine(), writes=False), "copy_all", 10, cpu_features)
 
     def copy(self, source: Runs, source_bases: Numbers, target: Runs, target_bases: Numbers, seeds: Sums) -> Sums:
         """Copy objects, and return their sums. Seeds and sums have a row for each object, and a column for each part.
@@ -273,19 +265,15 @@ class CopyLoop:
         Raises:
             ValueError: the runs of source and target differ, or the loop cannot copy them.
         """
-        parts, runs, run_bytes = source.shape
-        if target.shape != source.shape or seeds.shape[1:] != (parts,):
-            raise ValueError(f"runs {source.shape} and {target.shape} do not fit each other, or seeds {seeds.shape}")
-        if not (source.are_summable() and target.are_aligned(target_bases)):
-            raise ValueError(f"runs {target.shape} are too short, or not aligned to {ALIGNMENT} bytes")
-        numbers = np.empty((4, *seeds.shape), np.int64)
-        numbers[0], numbers[2], numbers[3] = seeds.view(np.int64), source_bases, target_bases
-        if seeds.size:
-            at = [numbers.ctypes.data + index * numbers.strides[0] for index in range(4)]
-            tables = source.table.ctypes.data, at[2], target.table.ctypes.data, at[3]
-            self._copy_all(seeds.size, parts, runs, run_bytes, at[0], at[1], *tables)
-        sums: Sums = numbers[1].view(np.uint64)
-        return sums
+        if target.shape != source.shape:
+            raise ValueError(f"runs {source.shape} and {target.shape} do not fit each other")
+        if not target.are_aligned(target_bases):
+            raise ValueError(f"runs {target.shape} are not aligned to {ALIGNMENT} bytes")
+        return _run(self._copy_all, (source, source_bases), (target, target_bases), seeds)
+
+    def sum(self, source: Runs, bases: Numbers, seeds: Sums) -> Sums:
+        """Like `copy`, but without a target."""
+        return _run(self._sum_all, (source, bases), (source, bases), seeds)
 
     def agrees_with_xxhash(self) -> bool:
         """Copies and sums bytes that end at, before and behind a scramble."""
@@ -296,9 +284,25 @@ class CopyLoop:
             rows = np.arange(len(seeds))[:, None] * source.strides[0]
             sums = self.copy(dense, source.ctypes.data + rows, dense, target.ctypes.data + rows, seeds)
             right = [[xxh3(row.data, int(seed))] for row, (seed,) in zip(source, seeds, strict=True)]
-            if sums.tolist() != right or not np.array_equal(source, target):
+            without_copy = self.sum(dense, source.ctypes.data + rows, seeds)
+            if not sums.tolist() == without_copy.tolist() == right or not np.array_equal(source, target):
                 return False
         return True
+
+
+def _run(loop: Compiled, sources: tuple[Runs, Numbers], targets: tuple[Runs, Numbers], seeds: Sums) -> Sums:
+    (source, source_bases), (target, target_bases) = sources, targets
+    parts, runs, run_bytes = source.shape
+    if seeds.shape[1:] != (parts,) or not source.are_summable():
+        raise ValueError(f"runs {source.shape} are too short, or do not fit the seeds {seeds.shape}")
+    numbers = np.empty((4, *seeds.shape), np.int64)
+    numbers[0], numbers[2], numbers[3] = seeds.view(np.int64), source_bases, target_bases
+    if seeds.size:
+        begin = numbers.ctypes.data
+        at = range(begin, begin + numbers.nbytes, numbers.strides[0])
+        loop(seeds.size, parts, runs, run_bytes, at[0], at[1], source.address, at[2], target.address, at[3])
+    sums: Sums = numbers[1].view(np.uint64)
+    return sums
 
 
 @functools.cache

@@ -13,16 +13,20 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from kvledger.errors import ConfigError
+from kvledger.worker.memory.crossing import cross_without_lock
 
 WORDS = (torch.complex128, torch.int64, torch.int32, torch.int16, torch.uint8)
 DEVICE_BYTES = 16 << 20
 """Most bytes of blocks that lie on a device a second time while they are copied. vLLM has planned with none of it."""
+HOST_DEVICES = ("cpu",)
+"""Their blocks need no such buffer."""
 _PLAIN_ADDRESSES = ("cpu", "cuda")
 """Devices on which a storage is only an address and a size, and which have kernels for every word."""
 
@@ -131,11 +135,6 @@ def _stack(series: Sequence[torch.Tensor], dim: int) -> torch.Tensor:
     return first.new_empty(0).set_(whole, first.storage_offset(), shape, strides)
 
 
-def _span(rows: torch.Tensor) -> torch.Tensor:
-    """The rows and the gaps between them. PyTorch would send rows with gaps through a second, pageable host buffer."""
-    return rows.as_strided(((len(rows) - 1) * rows.stride(0) + rows.shape[1],), (1,))
-
-
 def _block_dim(name: str, shape: tuple[int, ...], num_blocks: int) -> int:
     for dim in (0, 1):
         if dim < len(shape) and shape[dim] >= num_blocks and shape[dim] % num_blocks == 0:
@@ -202,8 +201,10 @@ class CacheLayout:
         self._sizes = [run.size for run in runs]
         self._word = _word(runs)
         self._views = stacked([run.view(self.num_blocks, self._word) for run in runs], dim=1)
-        self.via_buffer = self.device.type != "cpu"
+        self.via_buffer = self.device.type not in HOST_DEVICES
         """Whether objects are put together in a buffer on the device, and cross to the host in one copy."""
+        if self.via_buffer:
+            cross_without_lock()  # now, and not in several threads at once
 
     @classmethod
     def from_tensors(cls, kv_caches: Mapping[str, torch.Tensor], num_blocks: int) -> "CacheLayout":
@@ -255,21 +256,23 @@ class CacheLayout:
         """
         self.check(block_ids)
         with self._copying():
-            for ids, on_host, on_device in self._pieces(block_ids, out):
-                for view, column in zip(self._views, self._columns(on_device), strict=True):
-                    torch.index_select(view, 0, ids, out=column)
-                if self.via_buffer:
-                    _span(on_host).copy_(_span(on_device), non_blocking=True)
+            if self.via_buffer:
+                self._cross(block_ids, out, to_device=False)
+                return
+            ids = torch.tensor(block_ids, dtype=torch.int64, device=self.device)
+            for view, column in zip(self._views, self._columns(out), strict=True):
+                torch.index_select(view, 0, ids, out=column)
 
     def scatter(self, block_ids: Sequence[int], source: torch.Tensor) -> None:
         """Copy `source`, a uint8 host tensor of shape (blocks, object_bytes), into the blocks. Returns when the copy is done."""
         self.check(block_ids)
         with self._copying():
-            for ids, on_host, on_device in self._pieces(block_ids, source):
-                if self.via_buffer:
-                    _span(on_device).copy_(_span(on_host), non_blocking=True)
-                for view, column in zip(self._views, self._columns(on_device), strict=True):
-                    view.index_copy_(0, ids, column)
+            if self.via_buffer:
+                self._cross(block_ids, source, to_device=True)
+                return
+            ids = torch.tensor(block_ids, dtype=torch.int64, device=self.device)
+            for view, column in zip(self._views, self._columns(source), strict=True):
+                view.index_copy_(0, ids, column)
 
     def clear(self, block_ids: Sequence[int]) -> None:
         """Fill the blocks with zeros."""
@@ -288,17 +291,18 @@ class CacheLayout:
         finally:
             self._synchronize()
 
-    def _pieces(self, block_ids: Sequence[int], objects: torch.Tensor) -> Iterator[tuple[torch.Tensor, ...]]:
-        """Block ids, their objects on the host, and room for these objects on the device; `DEVICE_BYTES` at a time."""
-        ids = torch.tensor(block_ids, dtype=torch.int64, device=self.device)
-        if not self.via_buffer:
-            yield ids, objects, objects
-            return
-        most = max(1, min(len(ids), DEVICE_BYTES // objects.stride(0)))
-        # One buffer serves all pieces, because a stream runs its work in order.
-        buffer = torch.empty((most, objects.stride(0)), dtype=torch.uint8, device=self.device)
-        for some, on_host in zip(ids.split(most), objects.split(most), strict=True):
-            yield some, on_host, buffer[: len(some), : self.object_bytes]
+    def _cross(self, block_ids: Sequence[int], objects: torch.Tensor, *, to_device: bool) -> None:
+        count = len(block_ids)
+        if objects.shape != (count, self.object_bytes):
+            raise ValueError(f"rows of shape {tuple(objects.shape)} for {count} blocks of {self.object_bytes} bytes")
+        most = max(1, min(count, DEVICE_BYTES // objects.stride(0)))
+        cross = cross_without_lock()
+        cross(self._views, self._columns_of_row, list(block_ids), objects.view(self._word), most, to_device)
+
+    @cached_property
+    def _columns_of_row(self) -> list[torch.Tensor]:
+        """Nobody touches this row, so it takes no pages."""
+        return list(self._columns(torch.empty((1, self.object_bytes), dtype=torch.uint8, device="cpu")))
 
     def _columns(self, objects: torch.Tensor) -> Sequence[torch.Tensor]:
         """The part of each view in rows of object bytes, as words."""

@@ -31,8 +31,13 @@ class Objects:
     @classmethod
     def at(cls, addresses: Sequence[int], kv_bytes: int, trailer_bytes: int) -> "Objects":
         """Whole objects of this rank's own form."""
-        trailers = b"".join([ctypes.string_at(address + kv_bytes, trailer_bytes) for address in addresses])
+        trailer_at = (ctypes.c_char * trailer_bytes).from_address
+        trailers = b"".join([trailer_at(address + kv_bytes).raw for address in addresses])
         return cls(np.array(addresses, np.int64)[:, None], trailers)
+
+    def some(self, rows: slice) -> "Objects":
+        size = len(self.trailers) // len(self.bases)
+        return Objects(self.bases[rows], self.trailers[rows.start * size : rows.stop * size])
 
 
 class OnePass:
@@ -75,10 +80,19 @@ class OnePass:
         """Copy the blocks into the first rows of the slot, each with its trailer."""
         tags = self._tags(checksum, keys)
         sums = self._loop.copy(self._in_blocks, self._ids(block_ids), self._in_object, _rows(slot, len(keys)), tags)
+        self._write_trailers(slot, checksum, tags, sums)
+
+    def sign(self, slot: Slot, checksum: Checksum, keys: Sequence[str]) -> None:
+        """Write the trailers of the slot's first rows, which hold their KV already."""
+        if checksum.trailer_bytes:
+            tags = self._tags(checksum, keys)
+            self._write_trailers(slot, checksum, tags, self._loop.sum(self._in_object, _rows(slot, len(keys)), tags))
+
+    def _write_trailers(self, slot: Slot, checksum: Checksum, tags: Sums, sums: Sums) -> None:
         if checksum.trailer_bytes:
             begin = self._layout.object_bytes
-            trailers = np.stack([tags, sums], axis=2).view(np.uint8).reshape(len(keys), checksum.trailer_bytes)
-            slot.rows.numpy()[: len(keys), begin : begin + checksum.trailer_bytes] = trailers
+            entries = slot.rows.numpy()[: len(tags), begin : begin + checksum.trailer_bytes].view("<u8")
+            entries[:, 0::2], entries[:, 1::2] = tags, sums
 
     def load(
         self, objects: Objects, block_ids: Sequence[int], checksum: Checksum, keys: Sequence[str], *, settled: bool
@@ -99,6 +113,13 @@ class OnePass:
         """Copy the objects' KV into the first rows of the slot. Returns for each row whether its sums are right."""
         return self._copy(objects, self._in_object, _rows(slot, len(keys)), checksum, keys, settled=False)
 
+    def check(self, objects: Objects, checksum: Checksum, keys: Sequence[str], *, settled: bool) -> list[bool]:
+        """For each object, whether it is right. The objects must lie in the rank's own rows."""
+        if not checksum.trailer_bytes:
+            return [settled] * len(keys)
+        tags = self._tags(checksum, keys)
+        return _judge(objects, tags, self._loop.sum(self._in_object, objects.bases, tags), settled=settled)
+
     def _copy(
         self, objects: Objects, target: Runs, bases: Numbers, checksum: Checksum, keys: Sequence[str], *, settled: bool
     ) -> list[bool]:
@@ -106,18 +127,13 @@ class OnePass:
         sums = self._loop.copy(self._in_object, objects.bases, target, bases, tags)
         if not checksum.trailer_bytes:
             return [settled] * len(keys)
-        found = np.frombuffer(objects.trailers, "<u8").reshape(*tags.shape, ENTRY_BYTES // 8)
-        right_sums = found[..., 1] == sums
-        if settled:
-            right_sums |= found[..., 1] == tags ^ np.uint64(ALL_BITS)
-        right: list[bool] = ((found[..., 0] == tags) & right_sums).all(axis=1).tolist()
-        return right
+        return _judge(objects, tags, sums, settled=settled)
 
     def _tags(self, checksum: Checksum, keys: Sequence[str]) -> Sums:
         shape = len(keys), self._layout.parts
         if not checksum.trailer_bytes:
             return np.zeros(shape, np.uint64)
-        return np.array([checksum.tags(key) for key in keys], np.uint64).reshape(shape)
+        return np.array(checksum.all_tags(keys), np.uint64).reshape(shape)
 
     def _ids(self, block_ids: Sequence[int]) -> Numbers:
         """Raises IndexError or ValueError rather than let the loop touch other memory than the KV cache."""
@@ -127,7 +143,18 @@ class OnePass:
         return np.array(block_ids, np.int64)[:, None]
 
 
+def _judge(objects: Objects, tags: Sums, sums: Sums, *, settled: bool) -> list[bool]:
+    found = np.frombuffer(objects.trailers, "<u8").reshape(*tags.shape, ENTRY_BYTES // 8)
+    if found[..., 0].tobytes() == tags.tobytes() and found[..., 1].tobytes() == sums.tobytes():
+        return [True] * len(tags)  # the usual case, in a fraction of the time
+    right_sums = found[..., 1] == sums
+    if settled:
+        right_sums |= found[..., 1] == tags ^ np.uint64(ALL_BITS)
+    right: list[bool] = ((found[..., 0] == tags) & right_sums).all(axis=1).tolist()
+    return right
+
+
 def _rows(slot: Slot, count: int) -> Numbers:
-    if count > len(slot.rows):
+    if count > slot.rows.shape[0]:
         raise IndexError(f"{count} objects for a slot of {len(slot.rows)} rows")
-    return slot.address + np.arange(count)[:, None] * slot.pitch
+    return np.array(slot.addresses[:count], np.int64)[:, None]

@@ -21,6 +21,7 @@ import torch
 
 from kvledger.errors import ConfigError
 from kvledger.mooncake.host.memory import memory_available
+from kvledger.worker.memory.copy_loop import ALIGNMENT
 
 logger = logging.getLogger(__name__)
 
@@ -53,12 +54,19 @@ class Slot:
     pitch: int
     motion: Motion = field(default_factory=Motion)
 
+    @property
+    def addresses(self) -> range:
+        """Where each row begins."""
+        return range(self.address, self.address + self.rows.shape[0] * self.pitch, self.pitch)
+
     def some(self, rows: Sequence[int]) -> torch.Tensor:
         """These rows; all of them are not copied."""
-        return self.rows if len(rows) == len(self.rows) else self.rows[list(rows)]
+        return self.rows if len(rows) == self.rows.shape[0] else self.rows[list(rows)]
 
     def subslot(self, first: int, count: int) -> "Slot":
         """Some of the rows. Only the whole slot is given back."""
+        if (first, count) == (0, self.rows.shape[0]):
+            return self
         rows = self.rows[first : first + count]
         return Slot(self.first + first, self.address + first * self.pitch, rows, self.pitch, self.motion)
 
@@ -109,6 +117,8 @@ class StagingArea:
         with torch.inference_mode(mode=False):
             self.buffer = self._allocate(self._count * pitch, pin_memory, allocate_shared)
             self._rows = self.buffer.view(self._count, pitch)
+        self.is_aligned = (self.buffer.data_ptr() | pitch) % ALIGNMENT == 0
+        """Whether the copy loop can write these rows."""
         self._held: dict[int, tuple[int, float]] = {}  # first row -> row after the last, and when they are free again
         self._quarantine_s = quarantine_s
         self._clock = clock
@@ -133,12 +143,12 @@ class StagingArea:
     def __len__(self) -> int:
         return self._count
 
-    def take(self, most: int, timeout_s: float, *, alone: bool = False) -> Slot | None:
+    def take(self, most: int, timeout_s: float, *, alone: bool = False, may_hang: bool = True) -> Slot | None:
         """Rows for one transfer of `most` objects or fewer: as many as there are now, but not none.
 
         None if none comes free within `timeout_s`, and at once if all are in quarantine or the area is closed, or if somebody
         has waited in vain since a row came free: who waits here may hold KV blocks, and the store is not answering.
-        `alone`: no other transfer runs, as in the self-test.
+        `alone`: no other transfer runs, as in the self-test. Only a transfer that `may_hang` leaves rows to the others.
         """
         threads = 1 if alone else self._threads
         with self._changed:
@@ -147,7 +157,9 @@ class StagingArea:
                 stretches, usable = self._free()
                 # Of the free rows, because the rows of a call that hangs are not in quarantine yet.
                 share = usable if threads == 1 else sum(map(len, stretches))
-                count = min(most, max(map(len, stretches)), -(-share // (threads + 1)))
+                count = min(most, max(map(len, stretches)))
+                if may_hang:
+                    count = min(count, -(-share // (threads + 1)))
                 if count:  # the first rows that fit were used last, so the processor's cache may still have them
                     return self._take(next(one.start for one in stretches if len(one) >= count), count)
                 left = deadline - time.monotonic()

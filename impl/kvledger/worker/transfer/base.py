@@ -6,8 +6,9 @@ more, because its blocks may belong to someone else by then.
 """
 
 import abc
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import ClassVar
 
 from kvledger.protocol import Breaker, Job, Result
@@ -32,6 +33,8 @@ class Transfer(abc.ABC):
         """Rows for whole objects, or in direct mode for their trailers."""
         self.batch_objects = staging.batch_objects
         """Most objects in one call to the store."""
+        self.long_batch = staging.batch_objects
+        """Most objects in a batch of a long job for a GPU."""
 
     @abc.abstractmethod
     def _move_batch(self, run: JobRun, group: ObjectGroup, positions: Sequence[int], slot: Slot, /) -> None:
@@ -102,23 +105,27 @@ class Transfer(abc.ABC):
     def _move(self, run: JobRun) -> None:
         """Move the objects that are not proven yet, batch by batch. A failed batch ends the job."""
         for group in run.groups:
-            left = [p for p in group.positions if p in run.outcome.unproven]
-            while left and run.outcome.result is Result.DONE:
-                self.context.check_active(run.job)
-                with self._slot(run, min(len(left), self.batch_objects)) as slot:
-                    batch, left = left[: len(slot.rows)], left[len(slot.rows) :]
-                    self._move_batch(run, group, batch, slot)
-                if left:
-                    self._note_progress(run)
+            self._in_batches(run, group, partial(self._move_batch, run, group))
+
+    def _in_batches(self, run: JobRun, group: ObjectGroup, move: Callable[[Sequence[int], Slot], None]) -> None:
+        left = [p for p in group.positions if p in run.outcome.unproven]
+        while left and run.outcome.result is Result.DONE:
+            self.context.check_active(run.job)
+            with self._slot(run, min(len(left), self.batch_objects)) as slot:
+                count = len(slot.rows)
+                batch, left = left[:count], left[count:]
+                move(batch, slot)
+            if left:
+                self._note_progress(run)
 
     def _note_progress(self, run: JobRun) -> None:
         if run.outcome.result is Result.DONE:
             self.context.load_times.advanced(run.job.job_id)
 
     @contextmanager
-    def _slot(self, run: JobRun, count: int) -> Iterator[Slot]:
+    def _slot(self, run: JobRun, count: int, *, may_hang: bool = True) -> Iterator[Slot]:
         """A slot for the next objects. The slot goes to quarantine if its bytes may still move."""
-        slot = self.staging.take(count, self.context.slot_timeout_s)
+        slot = self.staging.take(count, self.context.slot_timeout_s, may_hang=may_hang)
         if slot is None:
             raise NoSlotError(self.context.slot_timeout_s)
         run.motion = slot.motion

@@ -2,11 +2,13 @@
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvledger.protocol import Job, Result
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.compression import Row
+from kvledger.worker.memory.one_pass import Objects
 from kvledger.worker.memory.staging import Motion, Slot
 from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.outcome import Outcome, says_store_down
@@ -15,7 +17,7 @@ Sizes = dict[int, int]
 """For each position of the job whose object was read: how many bytes the stored object has."""
 
 
-class Staged(NamedTuple):
+class Staged(Struct, frozen=True, gc=False):
     """An object that lies in a row of a slot, as a tier stores it."""
 
     key: str
@@ -31,12 +33,13 @@ class JobRun:
     job: Job
     fence: Fence
     """Passed before blocks are read or written."""
-    keys: list[str]
+    keys: Sequence[str]
     groups: Sequence[ObjectGroup]
     """What is to be moved."""
     outcome: Outcome = field(init=False)
     motion: Motion = field(default_factory=Motion)
     """Of the last slot. A batch whose bytes may still move has failed, so no other batch follows."""
+    has_passed_fence: bool = False
     store_down: bool = False
     given_up: bool = False
     without_file: set[int] = field(default_factory=set)
@@ -78,8 +81,16 @@ class Batch:
 
     def rows_of(self, positions: Collection[int]) -> list[int]:
         """The rows of these positions, in the order of the batch."""
+        if positions == self.positions:
+            return list(range(len(positions)))
         wanted = set(positions)
         return [row for row, position in enumerate(self.positions) if position in wanted]
+
+    def objects(self, positions: Collection[int]) -> Objects:
+        """The whole objects in the rows of these positions, for the copy loop."""
+        of_rows = self.slot.addresses
+        addresses = [of_rows[row] for row in self.rows_of(positions)]
+        return Objects.at(addresses, self.group.layout.object_bytes, self.group.checksum.trailer_bytes)
 
     def stored_bytes(self, arrived: Sizes) -> dict[int, Row]:
         """What has arrived in each row, unless no object can have that size."""

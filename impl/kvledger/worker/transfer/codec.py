@@ -33,8 +33,11 @@ def fill_rows(group: ObjectGroup, block_ids: Sequence[int], keys: Sequence[str],
     """Copy the blocks into the slot's rows, each with its trailer."""
     if group.one_pass is not None and group.one_pass.reaches_blocks and group.one_pass.reaches(slot):
         group.one_pass.save(block_ids, slot, group.checksum, keys)
+        return
+    group.layout.gather(block_ids, slot.rows[:, : group.layout.object_bytes])
+    if group.one_pass is not None:
+        group.one_pass.sign(slot, group.checksum, keys)
     else:
-        group.layout.gather(block_ids, slot.rows[:, : group.layout.object_bytes])
         group.checksum.write(slot.rows[:, : group.object_bytes], keys)
 
 
@@ -116,6 +119,9 @@ def open_object(secret: Secret, key: str, sealed: Row, row: Row) -> bool:
 def check_rows(objects: RankObjects, batch: Batch, positions: Sequence[int], *, settled: bool) -> list[int]:
     """`DmaAnything`: the positions whose rows have the right trailer."""
     checksum, keys = batch.group.checksum, objects.block_keys(batch.run.job, positions)
+    if batch.group.one_pass is not None:
+        right = batch.group.one_pass.check(batch.objects(positions), checksum, keys, settled=settled)
+        return list(compress(positions, right))
     if settled:
         wrong = checksum.wrong(batch.slot.some(batch.rows_of(positions))[:, : batch.group.object_bytes], keys)
         return [position for index, position in enumerate(positions) if index not in wrong]

@@ -3,7 +3,6 @@
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import starmap
 
 import torch
 
@@ -164,8 +163,11 @@ class RankObjects:
         """The job's object keys on this rank, one per position. For a block of another tensor parallel size see `sources`."""
         if not job.forms:
             return self.key_space.object_keys(shard=self.shard, names=job.hashes, epoch=job.epoch)
-        blocks = zip(starmap(Form, job.forms), job.hashes, strict=True)
-        return [form.keys(self.key_space, [name], shard=self.shard, epoch=job.epoch)[0] for form, name in blocks]
+        return [self.object_key(job, position) for position in range(len(job.hashes))]
+
+    def object_key(self, job: Job, position: int) -> str:
+        form, name = self.form_of(job, position), job.hashes[position]
+        return form.keys(self.key_space, [name], shard=self.shard, epoch=job.epoch)[0]
 
     def block_keys(self, job: Job, positions: Sequence[int]) -> list[str]:
         """The keys that the checksums start with. They are the same on every rank of every tensor parallel size."""

@@ -495,3 +495,17 @@ def test_only_a_finished_lookup_has_a_time(make):
     e.store.gate.open()
     e.await_answers()
     assert e.hits.lookup_seconds("a") == 0.25
+
+
+@pytest.mark.parametrize(("local", "answer", "waits"), [(20, NO_HIT, 0), (0, LATER, 1)], ids=["recheck", "lookup"])
+def test_no_step_waits_for_a_recheck_and_only_one_step_for_a_lookup(make, local, answer, waits):
+    e = make(lookup_wait_s=Settings().lookup_wait_s)
+    settle(e.ledger, done(store(e.ledger, "other", 5, hashes=HASHES)))
+    e.store.gate.close()
+    result, allowed = e.service.result, []
+    e.service.result = lambda lookup, wait_s: allowed.append(wait_s > 0) or result(lookup, wait_s)
+    for _ in range(3):
+        assert e.match(e.a, local) == answer
+        e.hits.new_step()
+    e.store.gate.open()
+    assert (e.service.counters.asked, sum(allowed)) == (1, waits)

@@ -1,12 +1,18 @@
-"""Does the store still have what this engine believes stored? Asked once a minute for each prompt."""
+"""Does the store still have what this engine believes stored? Asked once a minute for each block."""
 
+from contextlib import ExitStack
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
+from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
+from kvledger.scheduler.lookup.service import RECHECK_KEYS
 from tests.support.ledgers import make_ledger
 from tests.support.lookups import BOUND_S, HASHES, Store
+from tests.support.plans import make_plan
+from tests.support.processes import wait_until
 from tests.unit.scheduler.lookup.services import make_service
 
 
@@ -16,7 +22,8 @@ def asked():
     store, clock, ledger = Store(), SimpleNamespace(now=1000.0), make_ledger()
     ledger._selection.known.add(HASHES[:4])
     service = make_service(store, lambda: clock.now)
-    yield store, clock, Rechecks(service, ledger, lambda: clock.now, lambda lookup: service.result(lookup, BOUND_S))
+    wait = partial(service.result, wait_s=BOUND_S)
+    yield store, clock, Rechecks(service, ledger, lambda: clock.now, wait, plan=make_plan())
     service.close(BOUND_S)
 
 
@@ -37,3 +44,27 @@ def test_the_first_block_that_is_gone_is_named_with_the_rest_of_its_prompt(asked
     store, clock, rechecks = asked
     store.answers[HASHES[2], 0] = 0
     assert recheck(rechecks, HASHES) == (HASHES[2:], clock.now)
+
+
+@pytest.mark.parametrize(("seconds", "saved", "first"), [(EVERY_S - 1, 4, 2), (EVERY_S, 0, 0), (0, 5, 0)])
+def test_a_turn_asks_for_all_its_blocks_only_after_a_minute_or_half_a_cache_of_saves(asked, seconds, saved, first):
+    store, clock, rechecks = asked
+    rechecks.ask(HASHES, 2)
+    clock.now += seconds
+    rechecks.saved(saved)
+    rechecks.ask(HASHES, 4)
+    assert store.chunks() == [HASHES[:2], HASHES[first:4]]
+
+
+def test_a_lookup_passes_a_recheck_after_one_short_call():
+    store, names = Store(), [number.to_bytes(8) for number in range(1000)]
+    with ExitStack() as stack:
+        service = make_service(store, lambda: 0.0, shards=8, chunk_blocks=256)
+        stack.callback(service.close, BOUND_S)
+        store.gate.close()
+        long = service.ask(names, "", partial(Lookup, keeps=True))
+        wait_until(lambda: service.counters.calls)
+        service.ask(HASHES, "")
+        store.gate.open()
+        assert service.result(long, BOUND_S) == len(names)
+    assert store.chunks()[:2] == [names[: RECHECK_KEYS // 8], HASHES]

@@ -56,3 +56,15 @@ def test_an_earlier_state_stays_until_a_later_state_can_be_hit(state, hit, store
     holds.add(Hold(names("abc" + hit[-1]), 5, "x", path=names("aAbBcC"), last_hit=names(hit), last_state=state))
     holds.drop_replaced(names(stored))
     assert sorted(holds.blocks) == names(left)
+
+
+def test_a_turn_counts_only_the_blocks_of_its_last_stretches(monkeypatch):
+    names, counted = [number.to_bytes(4) for number in range(6500)], []
+    holds = Holds(10_000, lambda: None)
+    holds.add(Hold(names[:6410], 5, "x"))
+    update = holds.blocks.update
+    monkeypatch.setattr(holds.blocks, "update", lambda some: counted.extend(some) or update(some), raising=False)
+    holds.add(Hold(names, 6, "x"))
+    assert (counted, sorted(holds.blocks)) == (names[6400:], names)
+    holds.drop_if(lambda _: True)
+    assert not holds.blocks

@@ -8,7 +8,9 @@ from threading import Barrier
 
 import pytest
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
+from kvledger.worker.memory import crossing
 from kvledger.worker.memory.layout import CacheLayout
 from tests.unit.refusals import refuses
 
@@ -123,6 +125,18 @@ def test_threads_copy_different_blocks_at_once(device):
         assert all(pool.map(there_and_back, range(BLOCKS)))
 
 
+class Allocations(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.sizes = []
+
+    def __torch_dispatch__(self, operator, _types, arguments=(), options=None):
+        result = operator(*arguments, **options or {})
+        if "empty" in str(operator):
+            self.sizes.append(result.nbytes)
+        return result
+
+
 @pytest.mark.parametrize("form", FORMS)
 def test_copies_of_a_device_take_a_bounded_part_of_its_memory(form, monkeypatch):
     caches, target = make_caches(form), make_caches(form)
@@ -132,9 +146,10 @@ def test_copies_of_a_device_take_a_bounded_part_of_its_memory(form, monkeypatch)
     layout.via_buffer = loader.via_buffer = True
     out = torch.empty((5, layout.object_bytes + 16), dtype=torch.uint8)[:, :-16]
 
-    assert [len(on_device) for _, _, on_device in layout._pieces(wanted, out)] == [2, 2, 1]
-    layout.gather(wanted, out)
+    with Allocations() as allocations:
+        layout.gather(wanted, out)
 
+    assert max(allocations.sizes) == 2 * (layout.object_bytes + 16)
     assert all(torch.equal(row, expected_object(caches, b)) for row, b in zip(out, wanted, strict=True))
     loader.scatter([0, 1, 2, 3, 5], out)
     assert torch.equal(expected_object(target, 5), expected_object(caches, 2))
@@ -193,3 +208,16 @@ def test_other_accelerators_than_cuda_copy_no_complex_numbers():
     """Not every accelerator has kernels for complex128."""
     layout = CacheLayout.from_tensors({"layer": torch.zeros(4, 64, device="meta")}, 4)
     assert [view.dtype for view in layout._views] == [torch.int64]
+
+
+@pytest.mark.parametrize("has_script", [True, False])
+def test_copies_for_a_device_are_right_with_torchscript_and_without(monkeypatch, has_script):
+    if not has_script:
+        monkeypatch.delattr(torch.jit, "script")
+    cross = crossing.cross_without_lock.__wrapped__()
+    assert (cross is not crossing.cross) == has_script
+    blocks, rows = torch.arange(12).view(4, 3), torch.zeros(3, 5, dtype=torch.int64)[:, :3]
+    cross([blocks], [rows[:1]], [3, 0, 2], rows, 2, False)
+    assert rows.equal(blocks[[3, 0, 2]])
+    cross([blocks], [rows[:1]], [0, 1, 3], rows, 2, True)
+    assert rows.equal(blocks[[0, 1, 3]])

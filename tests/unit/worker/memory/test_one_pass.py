@@ -80,7 +80,7 @@ def test_the_loop_compiles_for_other_processors(machine, instruction):
 @pytest.mark.parametrize(("old", "new", "why"), [("%h0, 37", "%h0, 36", "differ"), ("ret void", "nonsense", "compile")])
 def test_a_loop_that_is_wrong_here_is_not_used(monkeypatch, old, new, why):
     text = copy_loop.source_text(platform.machine())
-    monkeypatch.setattr(copy_loop, "source_text", lambda _: text.replace(old, new))
+    monkeypatch.setattr(copy_loop, "source_text", lambda _, **_options: text.replace(old, new))
     monkeypatch.setattr(one_pass, "compiled_loop", compiled_loop.__wrapped__)
     assert why in OnePass.of(Cache(0).layout).why
 
@@ -152,11 +152,15 @@ def test_objects_and_blocks_are_those_of_the_other_path_and_a_wrong_block_is_cle
     slot, by_pytorch = writer.slot(3), writer.objects_by_pytorch(sources, KEYS)
     OnePass.of(writer.layout).save(sources, slot, writer.checksum, KEYS)
     assert slot.rows.equal(by_pytorch.rows)
+    slot.rows[:, writer.layout.object_bytes : writer.size] = 0
+    OnePass.of(writer.layout).sign(slot, writer.checksum, KEYS)
+    assert slot.rows.equal(by_pytorch.rows)
 
     bad, kv_bytes = draw.randrange(3), reader.layout.object_bytes
     slot.rows[bad, draw.choice([draw.randrange(kv_bytes), draw.randrange(kv_bytes, reader.size)])] ^= 1
     right, loop = [row != bad for row in range(3)], OnePass.of(reader.layout)
     assert loop.load(reader.objects_in(slot), targets, reader.checksum, KEYS, settled=bool(seed % 2)) == right
+    assert loop.check(reader.objects_in(slot), reader.checksum, KEYS, settled=bool(seed % 2)) == right
     by_pytorch.rows[bad] = 0
     wanted.layout.scatter(targets, by_pytorch.rows[:, :kv_bytes])
     assert reader.memory.equal(wanted.memory)

@@ -118,7 +118,7 @@ def test_reads_are_counted_and_use_rows_of_whole_pages(make_rank):
 
     rank.folder.read_into = watched
     assert rank.load(1, 2) == (Result.FAILED, (1,))
-    assert places == [(0, 0)] * 2
+    assert set(places) == {(0, 0)}
     figures = rank.context.store.calls.meter.take({})
     assert figures[metrics.BYTES.series("1", "read_file")] == size
     assert figures[metrics.OBJECTS.series("1", "read_file", "OK")] == 1

@@ -117,7 +117,7 @@ def test_the_loop_reads_shared_memory_itself_where_it_can(monkeypatch, way, form
     assert (not reads, bool(by_pytorch)) == (in_place, rank.layout.via_buffer)
 
 
-@pytest.mark.parametrize(("way", "slots"), [("loop", 0), ("loop as beside a GPU", 2), ("PyTorch", 2)])
+@pytest.mark.parametrize(("way", "slots"), [("loop", 0), ("loop as beside a GPU", 1), ("PyTorch", 2)])
 def test_a_hit_in_shared_memory_asks_the_master_once_and_needs_slots_only_without_the_loop(way, slots):
     rank = Loader(way, OWN, dict.fromkeys((1, 4, 2, 6, 3, 5), "shared"))
     calls, taken = before(rank, "locate", lambda: None), before(rank.staging, "take", lambda: None)

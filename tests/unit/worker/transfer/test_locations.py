@@ -43,9 +43,9 @@ def test_the_first_piece_asks_for_all_waiting_loads():
 
 def test_a_call_has_a_limit_and_each_piece_gets_one_answer_for_all_its_keys(monkeypatch):
     monkeypatch.setattr(locations, "KEYS_PER_CALL", 9)
-    rank = Rank(40)
+    rank = Rank(8, 8, 8, 8, 8)
     for first in range(0, 40, 2):
-        rank.piece(1, first, first + 1)
+        rank.piece(1 + first // 8, first % 8, first % 8 + 1)
     assert max(rank.calls) <= 9
     assert len(rank.calls) == 6
 
@@ -67,3 +67,10 @@ def test_a_load_of_other_forms_asks_for_each_piece():
     rank.piece(1, 0)
     rank.piece(1, 1)
     assert rank.calls == [1, 1]
+
+
+def test_a_long_load_asks_for_each_key_once():
+    rank = Rank(2000)
+    for first in range(0, 2000, 100):
+        rank.piece(1, *range(first, first + 100))
+    assert rank.calls == [100] * 20

@@ -9,9 +9,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from typing import Literal
 
+from kvledger.cache.mapped import Mapped
 from kvledger.protocol import Job, Kind, Use
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.staging import Slot, StagingArea
@@ -153,12 +154,13 @@ class FolderKeeper:
 
     def _work(self, errand: _Errand) -> None:
         job, objects = errand.job, self._context.objects
-        run = JobRun(job, Fence(None), objects.object_keys(job), objects.object_groups(job))
+        keys = Mapped(cache(partial(objects.object_key, job)), range(len(job.hashes)))  # a turn needs few of its keys
+        run = JobRun(job, Fence(None), keys, objects.object_groups(job))
         if errand.positions is not None:
             run.groups = [_only(group, [p for p in group.positions if p in errand.positions]) for group in run.groups]
         if errand.task == "remove":  # once more, because an earlier errand may have copied the objects
-            self._tier.remove(run.keys)
-            self._context.store.remove(run.keys)
+            self._tier.remove(keys[:])
+            self._context.store.remove(keys[:])
             return
         try:
             if self._tier.is_well():
@@ -178,6 +180,8 @@ class FolderKeeper:
         job, context = run.job, self._context
         self._writes.let_loads_pass()
         missing = self._marks.mark(job, run.keys, run.groups)
+        if not missing and not errand.from_disk:
+            return
         written = 0
         for group in (group for group in run.groups if group.form == context.objects.key_space.form):
             in_memory = self._with_answer(1, run, [p for p in group.positions if p in missing])

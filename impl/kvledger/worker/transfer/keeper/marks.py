@@ -6,6 +6,7 @@ A mark ages with the bytes that all engines write into the folder, because only 
 import math
 import time
 from collections.abc import Sequence
+from functools import partial
 
 from kvledger.disk.folder import Folder
 from kvledger.protocol import Job
@@ -18,6 +19,7 @@ AGED_S = 600.0
 FEW = 32
 """So few marks cost hardly more than the question for their age."""
 MOST_REMEMBERED = 1 << 17
+"""Or twice the blocks of vLLM's cache, if that is more."""
 
 
 class Marks:
@@ -27,7 +29,9 @@ class Marks:
         self._folder = folder
         self._objects = objects
         self._fresh: set[int] = set()
-        """Python's hashes of the keys, which take less memory. A collision costs one mark."""
+        """Python's hashes of the blocks' names, which take less memory. A collision costs one mark."""
+        self._most_fresh = max(MOST_REMEMBERED, 2 * objects.largest.num_blocks)
+        self._epoch = ""
         self._since_bytes = 0
         self._since = -math.inf
 
@@ -40,33 +44,40 @@ class Marks:
 
         A block is of no use without the blocks before it. So the first block gets the latest time, and is deleted last.
         """
-        files = sorted(
-            (position, key)
-            for group in groups
-            for position in group.positions
-            for key in self._objects.stored_keys(job, keys, group, [position])
-        )
-        now_ns = time.time_ns()
-
-        def touch(some: list[tuple[int, str]]) -> list[bool]:
-            return self._folder.distance.each(lambda file: self._folder.touch(file[1], now_ns - file[0]), some)
-
-        if len(files) > FEW:
-            self._age()
-            fresh = [file for file in files if hash(file[1]) in self._fresh]
-            # The two ends show whether the folder was cleared or emptied.
-            if len(fresh) > FEW and all(touch([fresh[0], fresh[-1]])):
-                files = [file for file in files if hash(file[1]) not in self._fresh]
-        found = touch(files)
-        for (position, key), is_there in zip(files, found, strict=True):
-            # Another engine may supersede a state at any time, and only a new mark undoes that.
-            if is_there and self._objects.key_space.group_of(job.hashes[position]) not in self._objects.state_groups:
-                self._fresh.add(hash(key))
-            else:
-                self._fresh.discard(hash(key))
-        if len(self._fresh) > MOST_REMEMBERED:
+        if job.epoch != self._epoch or len(self._fresh) > self._most_fresh:
             self.forget()
-        return {position for (position, _), is_there in zip(files, found, strict=True) if not is_there}
+            self._epoch = job.epoch
+        if sum(len(group.positions) for group in groups) > FEW:
+            self._age()
+        touch, missing = partial(self._touch, job, keys, time.time_ns()), set[int]()
+        for group in groups:
+            due = group.positions
+            if not self._may_skip(job, group):
+                missing |= touch(group, due)
+                continue
+            fresh = [position for position in due if hash(job.hashes[position]) in self._fresh]
+            # The two ends show whether the folder was cleared or emptied.
+            if len(fresh) > FEW and not touch(group, [fresh[0], fresh[-1]]):
+                due = sorted(set(due).difference(fresh))
+            missing |= touch(group, due)
+            self._fresh.update(hash(job.hashes[position]) for position in due)
+        self._fresh.difference_update(hash(job.hashes[position]) for position in missing)
+        return missing
+
+    def _may_skip(self, job: Job, group: ObjectGroup) -> bool:
+        """Another engine may supersede a state at any time, and only a new mark undoes that."""
+        space = self._objects.key_space
+        if not group.positions or group.form != space.form:
+            return False
+        return space.group_of(job.hashes[group.positions[0]]) not in self._objects.state_groups
+
+    def _touch(
+        self, job: Job, keys: Sequence[str], now_ns: int, group: ObjectGroup, positions: Sequence[int]
+    ) -> set[int]:
+        """Returns the positions without a file."""
+        files = [(key, p) for p in positions for key in self._objects.stored_keys(job, keys, group, [p])]
+        found = self._folder.distance.each(lambda file: self._folder.touch(file[0], now_ns - file[1]), files)
+        return {position for (_, position), is_there in zip(files, found, strict=True) if not is_there}
 
     def _age(self) -> None:
         figures = self._folder.figures()

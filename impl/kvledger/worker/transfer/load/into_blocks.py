@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from itertools import compress
 
 from kvledger.worker.memory.one_pass import Objects, OnePass
+from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Batch, JobRun
 from kvledger.worker.transfer.codec import check_rows
 from kvledger.worker.transfer.context import RankContext
@@ -17,8 +18,10 @@ from kvledger.worker.transfer.objects import ObjectGroup
 
 def await_blocks(context: RankContext, run: JobRun) -> None:
     """An earlier step may still write the target blocks. That wait is the GPU's time, not the load's."""
-    with context.load_times.counting(run.job.job_id, -1):
-        run.fence.wait(context.fence_timeout_s)
+    if not run.has_passed_fence:
+        with context.load_times.counting(run.job.job_id, -1):
+            run.fence.wait(context.fence_timeout_s)
+        run.has_passed_fence = True
 
 
 class BlockWriter:
@@ -31,8 +34,7 @@ class BlockWriter:
         """The objects lie in their staging rows."""
         group = batch.group
         if group.one_pass is not None and group.one_pass.reaches_blocks:
-            addresses = [batch.address(row) for row in batch.rows_of(positions)]
-            objects = Objects.at(addresses, group.layout.object_bytes, group.checksum.trailer_bytes)
+            objects = batch.objects(positions)
             return self.from_memory(batch.run, group, group.one_pass, positions, objects, settled=settled)
         right = check_rows(self.context.objects, batch, positions, settled=settled)
         self.fill(batch, right)
@@ -56,11 +58,19 @@ class BlockWriter:
             right = loop.load(objects, block_ids, group.checksum, keys, settled=settled)
         return list(compress(positions, right))
 
-    def from_memory_through_rows(self, batch: Batch, loop: OnePass, objects: Objects) -> list[int]:
-        """The same beside a GPU, whose blocks the loop cannot reach. The loop checks while it copies into the rows."""
-        keys = self.context.objects.block_keys(batch.run.job, batch.positions)
-        right = list(compress(batch.positions, loop.load_rows(objects, batch.slot, batch.group.checksum, keys)))
-        self.fill(batch, right)
+    def from_memory_through_rows(
+        self, run: JobRun, group: ObjectGroup, loop: OnePass, objects: Objects, slot: Slot
+    ) -> list[int]:
+        """The same beside a GPU, whose blocks the loop cannot reach. The loop checks while it fills the slot, batch by batch."""
+        keys, rows, right = self.context.objects.block_keys(run.job, group.positions), len(slot.rows), []
+        for first in range(0, len(keys), rows):
+            some = slice(first, first + rows)
+            positions = group.positions[some]
+            batch = Batch(run, group, positions, slot.subslot(0, len(positions)))
+            verdicts = loop.load_rows(objects.some(some), batch.slot, group.checksum, keys[some])
+            checked = list(compress(positions, verdicts))
+            self.fill(batch, checked)
+            right += checked
         return right
 
     def fill(self, batch: Batch, checked: Sequence[int]) -> None:

@@ -8,7 +8,11 @@
 A block counts as loaded only after its check.
 """
 
-from collections.abc import Callable, Container, Mapping, Sequence
+import threading
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
 
 from kvledger.protocol import Breaker
 from kvledger.secret import Secret
@@ -25,7 +29,15 @@ from kvledger.worker.transfer.load.into_blocks import BlockWriter, await_blocks
 from kvledger.worker.transfer.load.upgrade import store_again
 from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.tiers.interface import Tier
+from kvledger.worker.transfer.tiers.shared import SharedSource
 from kvledger.worker.transfer.tiers.store import StoreTier
+
+LONG_COPIES = 4
+"""So many threads copy large batches out of shared memory for a GPU. They outrun PCIe, and more would need smaller batches."""
+TURN_WAIT_S = 0.2
+"""A thread that has waited so long for its turn goes on with small batches."""
+MOST_ROWS = 512
+"""Of such a batch. Python holds its interpreter lock while it prepares a batch."""
 
 
 class StagedLoad(Transfer):
@@ -36,41 +48,51 @@ class StagedLoad(Transfer):
     def __init__(self, context: RankContext, breaker: Breaker, staging: StagingArea) -> None:
         super().__init__(context, breaker, staging)
         self._writer = BlockWriter(context)
+        self.long_batch = max(1, min(MOST_ROWS, len(staging) // (LONG_COPIES + 1)))  # short hits get the last share
+        self._long_copies = threading.Semaphore(LONG_COPIES)
 
     def _move(self, run: JobRun) -> None:
         for group in run.groups:
-            if (loop := _loop_without_rows(group)) is not None:
-                self._load_shared_without_rows(run, group, loop)
+            source = self.context.shared.locate(run, group, group.positions)
+            if source is None:
+                continue
+            loop = _loop_for_shared_memory(group)
+            if loop is not None and (loop.reaches_blocks or self.staging.is_aligned):
+                self._load_shared_by_loop(source, run, group, loop)
+            else:
+                self._in_batches(run, group, partial(self._load_shared, source, run, group))
         super()._move(run)
 
     def _move_batch(self, run: JobRun, group: ObjectGroup, positions: Sequence[int], slot: Slot) -> None:
-        batch = Batch(run, group, positions, slot)
-        if _loop_without_rows(group) is None:
-            self._load_shared(batch)
-        if left := [position for position in positions if position in run.outcome.unproven]:
-            self._load_by_get(batch.only(left))
+        self._load_by_get(Batch(run, group, positions, slot))
 
-    def _load_shared_without_rows(self, run: JobRun, group: ObjectGroup, loop: OnePass) -> None:
-        """The fastest way: nothing needs decoding, so one pass reads, checks and writes the blocks."""
-        source = self.context.shared.locate(run, group, group.positions)
-        if source is None:
-            return
+    def _load_shared_by_loop(self, source: SharedSource, run: JobRun, group: ObjectGroup, loop: OnePass) -> None:
+        """The fastest way: nothing needs decoding, so one pass reads, checks and writes. All objects are planned at once."""
         found, objects = source.find(run, group, group.positions)
-        right = self._writer.from_memory(run, group, loop, found, objects, settled=False)
+        if loop.reaches_blocks or not found:
+            right = self._writer.from_memory(run, group, loop, found, objects, settled=False)
+        else:
+            with self._turn(len(found)) as rows, self._slot(run, rows, may_hang=False) as slot:
+                right = self._writer.from_memory_through_rows(run, replace(group, positions=found), loop, objects, slot)
         source.count(dict.fromkeys(found, group.object_bytes), right)
         run.outcome.prove(right)
 
-    def _load_shared(self, batch: Batch) -> None:
-        run, group = batch.run, batch.group
-        source = self.context.shared.locate(run, group, batch.positions)
-        if source is None:
-            return
-        loop = _loop_for_shared_memory(group)
-        if loop is not None and loop.reaches(batch.slot):
-            found, objects = source.find(run, group, batch.positions)
-            whole = dict.fromkeys(found, group.object_bytes)
-            right = self._writer.from_memory_through_rows(batch.only(found), loop, objects) if found else []
-        elif group.secret is not None:
+    @contextmanager
+    def _turn(self, objects: int) -> Iterator[int]:
+        """How many rows this thread may take for so many objects."""
+        if min(objects, self.long_batch) > self.batch_objects and self._long_copies.acquire(timeout=TURN_WAIT_S):
+            try:
+                yield min(objects, self.long_batch)
+            finally:
+                self._long_copies.release()
+        else:
+            yield min(objects, self.batch_objects)
+
+    def _load_shared(
+        self, source: SharedSource, run: JobRun, group: ObjectGroup, positions: Sequence[int], slot: Slot
+    ) -> None:
+        batch = Batch(run, group, positions, slot)
+        if group.secret is not None:
             sealed = source.in_place(batch)
             whole = {position: len(stored) for position, stored in sealed.items()}
             right = _sealed_into_blocks(self._writer, batch, group.secret, sealed)
@@ -152,12 +174,6 @@ def _loop_for_shared_memory(group: ObjectGroup) -> OnePass | None:
     """The copy loop, unless the objects must be opened, decompressed or sorted first."""
     is_scattered = group.form.of and isinstance(group.layout, HeadsByLayer)
     return None if group.secret is not None or group.is_compressed or is_scattered else group.one_pass
-
-
-def _loop_without_rows(group: ObjectGroup) -> OnePass | None:
-    """The copy loop, if it can copy from shared memory straight into the blocks."""
-    loop = _loop_for_shared_memory(group)
-    return loop if loop is not None and loop.reaches_blocks else None
 
 
 def _others(arrived: Sizes, right: Container[int]) -> list[int]:

@@ -44,7 +44,7 @@ class LoadPiece:
 
 
 class Pieces:
-    """A piece is one batch, or a few in a long job. A batch has at most `batch_bytes` bytes, or one object."""
+    """A piece has at most `batch_bytes` bytes, or one object. In a long job, a piece is a few batches."""
 
     def __init__(self, load: Transfer, *, threads_per_job: int, batch_bytes: int) -> None:
         self.load = load
@@ -76,12 +76,20 @@ class Pieces:
         return LoadPiece(JobRun(whole.job, whole.fence, whole.keys, [group]), self, part)
 
     def _cut(self, group: ObjectGroup) -> Iterator[ObjectGroup]:
+        for first, end in itertools.pairwise(self._bounds(group)):
+            yield replace(group, positions=group.positions[first:end])
+
+    def _bounds(self, group: ObjectGroup) -> list[int]:
         most = max(1, min(self.load.batch_objects, self._batch_bytes // group.layout.object_bytes))
-        total = len(group.positions)
-        count, threads = -(-total // most), self._threads_per_job
+        total, threads = len(group.positions), self._threads_per_job
+        if group.layout.via_buffer and total > threads * most:
+            # Each batch for a GPU costs much interpreter time, so a long job has large and whole batches.
+            share, batch = -(-total // threads), max(most, self.load.long_batch)
+            size = min(MOST_BATCHES, share // batch) * batch or share
+            return [*range(0, total, size), total]
+        count = -(-total // most)
         if count > 2 * threads:
             count = max(2 * threads, -(-count // MOST_BATCHES))
         if count > 1:  # each thread gets as many equal pieces, so no thread ends long after the others
             count = min(total, count + -count % threads)
-        for first, end in itertools.pairwise(total * number // count for number in range(count + 1)):
-            yield replace(group, positions=group.positions[first:end])
+        return [total * number // count for number in range(count + 1)]

@@ -26,6 +26,8 @@ class SaveProgress:
     def __init__(self, job: Job, share: Sequence[int]) -> None:
         self.job = job
         self.share = share
+        self.keys: Sequence[str] = ()
+        """By position, from the first copy on."""
         self.stored: dict[int, int] = {}
         """By position: the store's answer to whether it has the object. The first batch asks for the whole job."""
         self._outcome = Outcome(set(share))
@@ -46,6 +48,11 @@ class SaveProgress:
         """One object's result."""
         with self._lock:
             self._outcome.note(position, result)
+
+    def prove(self, positions: Sequence[int]) -> None:
+        """These objects are stored."""
+        with self._lock:
+            self._outcome.prove(positions)
 
     def worsen(self, result: Result) -> None:
         """Something went wrong for the whole job."""
@@ -98,6 +105,11 @@ class SlotBatch:
         if row not in self.packed:
             self.packed[row] = pack_row(self.group, self.slot, row)
         return Staged(self.keys[row], self.slot, row, self.packed[row])
+
+    def prove(self, rows: set[int]) -> None:
+        """The objects of these rows are stored."""
+        self.rows = [row for row in self.rows if row not in rows]
+        self.progress.prove([self.positions[row] for row in rows])
 
     def note(self, row: int, result: Result) -> None:
         """The row's object has its result, and is not sent (again)."""

@@ -6,7 +6,9 @@ the store has no room for waits in its slot, not in a KV block.
 
 import logging
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 
 from kvledger.errors import ProtocolError
 from kvledger.mooncake.codes import is_indeterminate, is_no_space
@@ -29,6 +31,8 @@ CAREFUL_OBJECTS, CAREFUL_S = 32, 60.0
 starts to evict only 10 ms later. Small calls leave it the time to keep room free."""
 PIECE_BYTES = 32 << 20
 """Of one slot. The store takes one slot while the rank fills the next, so only the last slot adds to the time of a save."""
+SLOTS_BESIDE_GPU = 4
+"""There each slot costs much interpreter time, so the staging memory is cut into only so many slots."""
 SEALED_PIECE_BYTES = 16 << 20
 """A slot of sealed objects takes longer to fill, and the store waits for the first slot."""
 
@@ -104,7 +108,7 @@ class StagedSave:
         progress.worsen(Result.UNAVAILABLE)
 
     def _copy(self, progress: SaveProgress) -> None:
-        keys = self.context.objects.object_keys(progress.job)
+        keys = progress.keys = self.context.objects.object_keys(progress.job)
         for group in self.context.objects.object_groups(progress.job):
             left = group.positions
             while left and progress.goes_well:
@@ -116,8 +120,7 @@ class StagedSave:
         self.context.check_active(job)
         # The job holds KV blocks while it waits, so it waits long only for a store that works.
         timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if self._last_call_failed else math.inf)
-        piece_bytes = PIECE_BYTES if group.secret is None else SEALED_PIECE_BYTES
-        most = min(len(left), self.staging.batch_objects, max(1, piece_bytes // group.layout.object_bytes))
+        most = min(len(left), self.staging.batch_objects, self._slot_rows(group))
         slot = self.staging.take(most, timeout_s)
         if slot is None:
             raise NoSlotError(timeout_s)
@@ -131,9 +134,17 @@ class StagedSave:
         except BaseException:
             self.staging.give_back(slot)
             raise
+        if group.secret is None and not group.is_compressed:
+            batch.packed = dict.fromkeys(batch.rows, group.object_bytes)
         progress.begin_batch()
         self.send_queue.add(batch)
         return len(positions)
+
+    def _slot_rows(self, group: ObjectGroup) -> int:
+        if group.secret is not None:
+            return max(1, SEALED_PIECE_BYTES // group.layout.object_bytes)
+        least = len(self.staging) // SLOTS_BESIDE_GPU if group.layout.via_buffer else 0
+        return max(1, least, PIECE_BYTES // group.layout.object_bytes)
 
     def _copy_blocks(self, job: Job, group: ObjectGroup, positions: Sequence[int], slot: Slot) -> None:
         self.context.check_active(job)
@@ -181,7 +192,7 @@ class StagedSave:
             for batch in mine:
                 self._end_after_failed_call(batch)
             return
-        self._last_call_failed = any(says_store_down(c) for c in codes)
+        self._last_call_failed = any(map(says_store_down, set(codes)))
         if self._last_call_failed:
             faults.failed(NAME, self.breaker, self.context.clock())
         elif all(p.progress.goes_well for p in mine):
@@ -192,10 +203,10 @@ class StagedSave:
         self._settle(mine, makes_room=earned_s > 0)
 
     def _skip_and_put(self, mine: list[SlotBatch]) -> list[int]:
-        """All answers of the store."""
+        """The answers that the store has given."""
         codes = self._skip_stored(mine)
         for objects in self._calls(mine):
-            answers = self._put(objects)
+            answers = set(self._put(objects))
             codes += answers
             if any(map(is_no_space, answers)):
                 self._careful_until = self.context.clock() + CAREFUL_S
@@ -215,8 +226,7 @@ class StagedSave:
         if not (self._has_folder() and self.lend_instead(batch)):
             return False
         batch.over, self._last_call_failed = True, False
-        for row in list(batch.rows):
-            batch.note(row, Result.DONE)
+        batch.prove(set(batch.rows))
         self._end_batch(batch.progress)
         return True
 
@@ -229,18 +239,14 @@ class StagedSave:
 
     def _skip_stored(self, batches: list[SlotBatch]) -> list[int]:
         """Ask which objects the store holds already: those are not sent. The question moves no bytes."""
-        asked: list[tuple[SaveProgress, int, str]] = []
-        for progress in dict.fromkeys(batch.progress for batch in batches if not batch.progress.stored):
-            keys = self.context.objects.object_keys(progress.job)
-            asked += [(progress, position, keys[position]) for position in progress.share]
-        answers = self.context.store.has([key for _, _, key in asked]) if asked else []
-        if self._has_folder() and any(map(says_store_down, answers)):
+        new = dict.fromkeys(batch.progress for batch in batches if not batch.progress.stored)
+        keys = [progress.keys[position] for progress in new for position in progress.share]
+        answers = self.context.store.has(keys) if keys else []
+        if self._has_folder() and any(map(says_store_down, set(answers))):
             raise StoreCallError
-        by_job: dict[SaveProgress, dict[int, int]] = {}
-        for (progress, position, _), answer in zip(asked, answers, strict=True):
-            by_job.setdefault(progress, {})[position] = answer
-        for progress, stored in by_job.items():
-            progress.stored = stored  # all at once, because a spare thread may be sending another batch of this job
+        left = iter(answers)
+        for progress in new:  # all at once, because a spare thread may be sending another batch of this job
+            progress.stored = dict(zip(progress.share, islice(left, len(progress.share)), strict=True))
         for batch in batches:
             for row in list(batch.rows):
                 answer = batch.progress.stored[batch.positions[row]]
@@ -264,10 +270,14 @@ class StagedSave:
         first, _ = objects[0]
         staged = [batch.staged(row) for batch, row in objects]
         codes = self.context.store.write(staged, keep=first.job.keep, owners=first.owners)
+        stored: defaultdict[SlotBatch, set[int]] = defaultdict(set)
         for (batch, row), code in zip(objects, codes, strict=True):
-            result = classify_put(code)
-            if result is not Result.REFUSED:
+            if code == 0:
+                stored[batch].add(row)
+            elif (result := classify_put(code)) is not Result.REFUSED:
                 batch.note(row, result)
+        for batch, rows in stored.items():
+            batch.prove(rows)
         return codes
 
     def _settle(self, batches: list[SlotBatch], *, makes_room: bool) -> None:

@@ -8,6 +8,7 @@ import mmap
 from typing import Any
 
 from kvledger.background import WorkerThread
+from kvledger.disk.read_loop import compiled_reads
 from kvledger.protocol import Breaker
 from kvledger.settings.config import Settings
 from kvledger.worker.memory.staging import StagingArea
@@ -21,18 +22,21 @@ from kvledger.worker.transfer.tiers.folder import OPERATION, FolderTier
 FOLDER_THREADS = 4
 """They mostly wait for the disk, so their number does not depend on the cores."""
 BATCH_BYTES = 4 << 20
-"""Batches are small, so that one thread reads while another copies and checks."""
+"""Batches are small, so that one thread reads while another copies and checks. Beside a GPU, long hits have larger batches."""
 
 
 class FolderThreads:
     """`StagedThreads` makes the threads, and puts them into `threads`."""
 
-    def __init__(self, settings: Settings, context: RankContext, tier: FolderTier, breaker: Breaker) -> None:
+    def __init__(
+        self, settings: Settings, context: RankContext, tier: FolderTier, breaker: Breaker, total_bytes: int = 0
+    ) -> None:
         self._context = context
         self._timeout_s = settings.silence_timeout_s
         self._silence = tier.silence
         self.threads: Stage = []
-        self.staging = _staging(settings, context)
+        self.staging = _staging(settings, context, max(BATCH_BYTES, total_bytes // FOLDER_THREADS))
+        compiled_reads()  # now, so that the first hit need not wait for it
         load = FolderLoad(context, breaker, self.staging, tier)
         self.pieces = FolderPieces(Pieces(load, threads_per_job=FOLDER_THREADS, batch_bytes=BATCH_BYTES), self.is_stuck)
 
@@ -55,10 +59,10 @@ class FolderThreads:
         return [thread for thread in self.threads if thread.ident in silent]
 
 
-def _staging(settings: Settings, context: RankContext) -> StagingArea:
+def _staging(settings: Settings, context: RankContext, batch_bytes: int) -> StagingArea:
     """One batch for each thread, so that threads which hang leave rows to the others. The store never sees this memory."""
     object_bytes, trailer_bytes = context.objects.largest.object_bytes, context.objects.bytes_beside_kv
-    batch_rows = max(1, min(BATCH_BYTES, settings.max_batch_bytes) // max(object_bytes, mmap.PAGESIZE))
+    batch_rows = max(1, min(batch_bytes, settings.max_batch_bytes) // max(object_bytes, mmap.PAGESIZE))
     pages_per_row = -(-(object_bytes + trailer_bytes) // mmap.PAGESIZE)
     return StagingArea(
         total_bytes=FOLDER_THREADS * batch_rows * pages_per_row * mmap.PAGESIZE,

@@ -46,8 +46,9 @@ class StagedThreads(TransferThreads):
         load_threads: int,
         *,
         saves: bool = True,
+        folder_bytes: int = 0,
     ) -> None:
-        """`saves`: whether the engine's role lets it save."""
+        """`saves`: whether the engine's role lets it save. `folder_bytes`: memory for reads of the folder."""
         super().__init__(settings, context, fence_of)
         self._areas: list[StagingArea] = []
         self._replaced: dict[Kind, Stage] = {kind: [] for kind in Kind}
@@ -68,7 +69,9 @@ class StagedThreads(TransferThreads):
         ranges = ranges_in_flight(settings) // 3 // load_threads
         load.batch_objects = max(1, min(load.batch_objects, rows, ranges))
         self._folder = (
-            None if context.folder is None else FolderThreads(settings, context, context.folder, load.breaker)
+            None
+            if context.folder is None
+            else FolderThreads(settings, context, context.folder, load.breaker, folder_bytes)
         )
         self._load_queue = LoadQueue(
             load,

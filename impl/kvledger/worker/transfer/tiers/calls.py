@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvledger.faults import Faults
-from kvledger.keys import parse_key
+from kvledger.keys import group_in
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.answers import answer_name, count_bad_answers
 from kvledger.mooncake.client import NOWHERE, Location, StoreClient
@@ -36,7 +36,7 @@ def _moving(motions: Sequence[Motion], call: Callable[[], list[int]]) -> list[in
     for motion in marked:
         motion.begin()
     codes = call()
-    unsure = {motion for motion, code in zip(motions, codes, strict=True) if is_indeterminate(code)}
+    unsure = {motion for motion, code in zip(motions, codes, strict=True) if code < 0 and is_indeterminate(code)}
     for motion in marked - unsure:
         motion.end()
     return codes
@@ -85,9 +85,9 @@ class StoreCalls:
         return answers
 
     def _measure(self, operation: str, good: Container[int], answers: list[int], sizes: Sequence[list[int]]) -> None:
-        rank, codes = str(self.objects.rank), Counter("OK" if a in good else answer_name(a) for a in answers)
-        for code, count in codes.items():
-            self.meter.add(metrics.OBJECTS, count, rank, operation, code)
+        rank = str(self.objects.rank)
+        for answer, count in Counter(answers).items():
+            self.meter.add(metrics.OBJECTS, count, rank, operation, "OK" if answer in good else answer_name(answer))
         if sizes:
             moved = sum(answer or sum(size) for answer, size in zip(answers, sizes, strict=True) if answer in good)
             self.meter.add(metrics.BYTES, moved, rank, operation)
@@ -134,9 +134,9 @@ class StoreCalls:
         return codes
 
     def _count_saved(self, keys: list[str], sizes: Sequence[list[int]], codes: list[int]) -> None:
-        saved = Counter[str]()
+        saved, state_groups = defaultdict[str, int](int), self.objects.state_groups
         for key, size, code in zip(keys, sizes, codes, strict=True):
-            is_state = bool(self.objects.state_groups) and parse_key(key).group in self.objects.state_groups
+            is_state = state_groups and group_in(key) in state_groups
             saved["state" if is_state else "attention"] += sum(size) if code == 0 else 0
         for content, count in saved.items():
             self.meter.add(metrics.SAVED_BYTES, count, str(self.objects.rank), content)

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 from kvledger.disk.distance import MOST_IN_FLIGHT
 from kvledger.disk.folder import Folder, NewFile
+from kvledger.disk.limit import PAGE
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.protocol import Result
@@ -106,7 +107,9 @@ class FolderTier(Tier):
             for first in range(0, len(rows), MOST_IN_FLIGHT):
                 some = range(len(rows))[first : first + MOST_IN_FLIGHT]
                 with self.silence.call(len(some) * self._bytes_read(batch.group)):
-                    self.folder.distance.each(read_row, some)
+                    leading = self._read_leading(batch, some)
+                    answers.update(zip(batch.positions[first:], leading, strict=False))
+                    self.folder.distance.each(read_row, some[len(leading) :])
         for position, answer in sorted(answers.items()):
             if isinstance(answer, FileNotFoundError):
                 codes[Code.OBJECT_NOT_FOUND.name] += 1
@@ -121,6 +124,13 @@ class FolderTier(Tier):
                 sizes[position] = answer
         self._count(OPERATION, codes, sum(sizes.values()), begun)
         return sizes
+
+    def _read_leading(self, batch: Batch, rows: range) -> list[int]:
+        """The sizes of the files that one call could read. That call cannot tell where an object of whole pages ends."""
+        if len(rows) == 1 or batch.group.form.of or batch.group.most_stored_bytes % PAGE == 0:
+            return []
+        keys = [batch.run.keys[batch.positions[row]] for row in rows]
+        return self.folder.read_leading(keys, batch.slot.addresses[rows.start :])
 
     def reject(self, batch: Batch, positions: Sequence[int]) -> None:
         """These files have other bytes than were stored. The objects in the store's memory stay."""

@@ -33,11 +33,11 @@ class Locations:
         """The loads that have keys which no call has asked for, oldest first."""
 
     def open(self, job: Job) -> None:
-        """This load will come. If it reads other forms than the rank's own, each of its pieces asks alone.
+        """This load will come. If it is long, or reads other forms than the rank's own, each of its pieces asks alone.
 
         Nobody asks ahead for a load that only reads files.
         """
-        if not job.forms and len(job.from_disk) < len(job.hashes):
+        if not job.forms and len(job.from_disk) < len(job.hashes) <= KEYS_PER_CALL:
             with self._lock:
                 self._loads[job.job_id] = self._unasked[job.job_id] = _Load(job)
 

@@ -26,7 +26,7 @@ ABSENT = (0, 0)
 """The address and size of an object that is not in shared memory."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SharedSource:
     """Serves the positions for which `SharedTier.locate` has made it."""
 
@@ -61,10 +61,10 @@ class SharedSource:
         """For the copy loop, which reads the objects where they lie. It must never read an object of another size."""
         if group.form.of:
             return self._find_heads(run, group, positions)
-        found, addresses = [], []
+        found, addresses, right_size = [], [], group.object_bytes
         for position in positions:
             address, size = self.located.objects.get(run.keys[position], ABSENT)
-            if size == group.object_bytes:
+            if size == right_size:
                 found.append(position)
                 addresses.append(address)
         return found, Objects.at(addresses, group.layout.object_bytes, group.checksum.trailer_bytes)
@@ -89,8 +89,9 @@ class SharedSource:
 
     def count(self, checked: Sizes, right: Sequence[int]) -> None:
         """Count the objects that have proved themselves like a get."""
+        begun, self.begun = self.begun, self.calls.clock()
         if right:
-            self.calls.count_shared_get([checked[p] for p in right], self.calls.clock() - self.begun)
+            self.calls.count_shared_get([checked[p] for p in right], self.begun - begun)
         if len(right) < len(checked):
             self.shared.say_once(NO_PROOF)
 

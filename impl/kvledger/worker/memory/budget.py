@@ -1,0 +1,26 @@
+"""How much staging memory a rank takes by default beside a GPU.
+
+There each batch takes Python's interpreter lock many times, and the model's thread needs that lock. Large batches are the cure,
+and they need memory.
+"""
+
+from kvledger.mooncake.host.memory import memory_available
+from kvledger.settings.config import Settings
+
+RANK_BYTES = 1 << 30
+"""For saves, loads and the folder together."""
+FOLDER_SHARE = 4
+"""A folder gets a quarter of `RANK_BYTES`."""
+HOST_SHARE = 4
+"""All ranks together take at most a quarter of the memory that the host, or the container, has left."""
+
+
+def beside_gpu(settings: Settings, ranks: int, *, has_folder: bool) -> tuple[Settings, int]:
+    """The settings with larger defaults, and the bytes for the folder's reads. 0: the folder takes the least."""
+    if memory_available() < HOST_SHARE * ranks * RANK_BYTES:
+        return settings, 0
+    for_folder = RANK_BYTES // FOLDER_SHARE if has_folder else 0
+    for_others = RANK_BYTES - for_folder
+    if "staging_bytes" in settings.sources:  # an operator who gives less wants to save memory
+        return settings, for_folder if settings.staging_bytes >= for_others else 0
+    return settings.grown_to(staging_bytes=for_others, max_batch_bytes=RANK_BYTES // 8), for_folder
