@@ -16,6 +16,7 @@ from typing import Any
 
 from bench import report
 from bench.harness import Findings, Options
+from bench.node import cases
 from bench.replay.models import MODELS
 from bench.replay.trace import Trace, TraceError, read
 
@@ -34,12 +35,14 @@ BENCHMARKS = {
     "host_store": "the store of a host: shared memory in a cluster against TCP",
     "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector",
     "hung_owner": "one of two owners hangs for 200 s under traffic with hits: longest wait, hits of the other owner",
+    "node": "the counts of a GPU node: interpreter lock of hits and saves, turns of long conversations, a full master",
     "replay": "a request trace (--trace) with published models' shapes: tokens computed by store size; cost when nothing hits",
     "folder": "the folder on a disk: its hits against Mooncake's SSD tier, what writing costs, a start beside many files",
     "sealing": "kvledger with and without secret_file: hits, saves and a busy engine, over TCP and through shared memory",
     "peers": "real engines with kvledger, LMCache and vLLM's offloading: first token from memory and from the disk",
 }
 APART = {
+    "node": "bench.node.runs",
     "replay": "bench.replay.runs",
     "folder": "bench.folder.runs",
     "sealing": "bench.sealing",
@@ -47,6 +50,7 @@ APART = {
 }
 """These benchmarks run only if they are named, and alone. Each has this module, and its own subfolder for results."""
 PARTS = {
+    "node": cases.PARTS,
     "folder": ("hits", "writes", "busy", "start"),
     "peers": ("kvledger", "lmcache", "offloading"),
     "replay": ("memory", "folder", "compression", "cost"),
@@ -77,7 +81,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--engines", type=int, default=2, metavar="N", help="replay on N engines (default: 2)")
     parser.add_argument("--against", metavar="COMMIT", help="also replay with the kvledger of this commit")
     parser.add_argument("--rounds", type=int, metavar="N", help="repeat each measurement N times")
-    parser.add_argument("--only", metavar="A,B", help="these systems of peers, or these parts of folder or replay")
+    parser.add_argument(
+        "--only", metavar="A,B", help="these systems of peers, or these parts of node, folder or replay"
+    )
     parser.add_argument("--files", type=int, metavar="N", help="for folder: start beside N files (default: 1000000)")
     parser.add_argument("--list", action="store_true", help="name the benchmarks and do nothing")
     return parser

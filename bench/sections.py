@@ -129,6 +129,12 @@ SECTIONS = (
         reworded={"one of two owners hangs for 200 s, ": ""},
     ),
     Section(
+        heading="A GPU node",
+        sentence="`node` measures fixed costs with prompts of 131,072 tokens. The GPU is simulated.",
+        names="node, ",
+        reworded={"node, ": ""},
+    ),
+    Section(
         heading="A trace without hits",
         sentence="`replay` also measures the time for 500 blocks that are all different.",
         names=r"[\w ]+, no hits, ",

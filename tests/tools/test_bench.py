@@ -65,7 +65,7 @@ def test_each_published_ratio_lies_within_its_spread() -> None:
     assert [m.name for m in measures if m.ratio and m.spread and not m.spread[0] <= m.ratio <= m.spread[1]] == []
 
 
-@pytest.mark.parametrize("folder", [RESULTS, RESULTS / "replay"], ids=["main", "replay"])
+@pytest.mark.parametrize("folder", [RESULTS, RESULTS / "replay", RESULTS / "node"], ids=["main", "replay", "node"])
 def test_the_published_page_shows_each_published_measure_in_a_section(folder: Path) -> None:
     found = published(folder)
     text = (folder / "result.md").read_text()
@@ -174,3 +174,8 @@ def test_a_measure_runs_with_both_connectors(tmp_path: Path) -> None:
     assert all(m["in_tree"] > 0 and m["kvledger"] > 0 and m["ratio"] > 0 for m in values["measures"])
     assert (tmp_path / "result.md").read_text() == run.stdout
     assert re.findall("^## (.*)", run.stdout, re.MULTILINE) == ["Bursts of new requests"]
+
+
+def test_the_node_counts_the_tokens_that_a_turn_copies() -> None:
+    run = bench("node", "--quick", "--only", "copies", timeout_s=400)
+    assert "| copied off the GPU for a turn of 1,024, tokens | 1,024 |" in run.stdout, run.stderr

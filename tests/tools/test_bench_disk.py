@@ -42,7 +42,7 @@ def test_a_comparison_divides_the_folder_by_its_baseline():
     ("call", "message"),
     [
         ("peers --only hits", "give some of kvledger,lmcache,offloading"),
-        ("burst --only hits", "--only is for folder, peers, replay"),
+        ("burst --only hits", "--only is for node, folder, peers, replay"),
         ("burst folder", "folder runs alone"),
         ("folder --rounds 0", "--rounds is 0"),
         ("replay --models gpt", "--models is 'gpt'; give some of llama,"),

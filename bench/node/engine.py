@@ -1,0 +1,164 @@
+"""vLLM's asynchronous scheduler, ranks and a real store. The GPU is a timetable, and the ranks share this process."""
+
+import gc
+import importlib
+import random
+import tempfile
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any
+from unittest import mock
+
+from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.v1.outputs import KVConnectorOutput
+from vllm.v1.request import RequestStatus
+
+from bench.connectors import CONNECTORS, extra_config, new_cluster, on_store
+from bench.engine import BOUND_S, IDLE_STEP_S, kv_memory
+from bench.harness import IN_TREE, KVLEDGER, RAW
+from bench.node.models import Model
+from bench.scheduler import WithoutModel
+from kvledger.local_store.attachment import running_local_store
+from kvledger.protocol import Kind
+from kvledger_conformance.engine import compat, hooks
+
+STORE_BYTES = 256 << 20
+STEP_TOKENS = 8192
+_random = random.Random(0)
+
+
+def tokens(count: int) -> list[int]:
+    return _random.choices(range(3, 500), k=count)
+
+
+def shape_of(model: Model, *, ranks: int, block: int, longest: int, cached: int) -> compat.Shape:
+    """An engine whose cache has room for `cached` prompts of `longest` tokens."""
+    groups = 2 if model.window else 1
+    return compat.Shape(
+        ranks=ranks,
+        heads=ranks if ranks > 1 else 0,
+        latent=model.latent,
+        layers=tuple(f"layer{number}" for number in range(model.layers)),
+        windows=(model.window, None) * (model.layers // 2) if model.window else (),
+        block_size=block,
+        num_blocks=groups * cached * (longest + STEP_TOKENS) // block,
+        max_model_len=longest,
+        max_num_seqs=256,
+        max_num_batched_tokens=STEP_TOKENS,
+        depth=2,
+    )
+
+
+class Node(WithoutModel):
+    """Each side has its default deployment, which ends with `stack`. The connectors end with the process."""
+
+    def __init__(self, stack: ExitStack, side: str, shape: compat.Shape, **settings: Any) -> None:
+        self.side = side
+        self.step_s = self.token_s = 0.0
+        """The GPU's time for a step, and for each of its tokens."""
+        self.forward: Callable[[], None] = lambda: None
+        self.hit_tokens: dict[str, int] = {}
+        self.idle_s: list[float] = []
+        """How long the GPU has waited for each step."""
+        self.saved_blocks = 0
+        self.master_address = ""
+        self._in_flight: deque[tuple[float, Any, Any]] = deque()
+        self._gpu_free_at = 0.0
+        self._planned: Any = None
+        self._ranks: list[Any] = []
+        self._hooks: list[Any] = []
+        extra = extra_config(side, **self._start_store(stack, shape.ranks), **settings)
+        stack.enter_context(compat.cpu_worker())
+        stack.enter_context(mock.patch("kvledger.worker.memory.layout.HOST_DEVICES", ()))
+        self._memories = [self._add_rank(number, shape, extra) for number in range(0 if side == RAW else shape.ranks)]
+        stack.enter_context(compat.as_rank(0, shape))
+        super().__init__(side, shape, extra)
+        self._aggregator = self.connector and KVOutputAggregator.from_connector(self.connector, shape.ranks)
+        gc.freeze()  # as vLLM does
+
+    def _start_store(self, stack: ExitStack, ranks: int) -> dict[str, Any]:
+        if self.side == IN_TREE:
+            self.master_address = stack.enter_context(new_cluster(owners=0)).master_address
+            stack.enter_context(
+                on_store(self.master_address, mode="embedded", global_segment_size=STORE_BYTES // ranks)
+            )
+        if self.side != KVLEDGER:
+            return {}
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True))
+        self.master_address = stack.enter_context(running_local_store(folder, STORE_BYTES)).master_address
+        return {"embedded_dir": folder, "embedded_linger_s": 0}
+
+    def _add_rank(self, number: int, shape: compat.Shape, extra: dict[str, Any]) -> object:
+        """Returns the rank's KV cache, which the caller must keep alive."""
+        module, name = CONNECTORS[self.side]
+        connector_class = getattr(importlib.import_module(module), name)
+        # As in vLLM, the layers of different cache groups share their memory.
+        groups = len(shape.groups)
+        memory = kv_memory(replace(shape, heads=1, layers=shape.layers[::groups]))
+        memory.zero_()  # nothing is computed, and ranks that are copies pass their comparison only with zeros then
+        caches = {layer: memory[index // groups] for index, layer in enumerate(shape.layers)}
+        with compat.as_rank(number, shape):
+            config = compat.make_config(shape, name, module, extra, rank=number)
+            rank = connector_class(config, KVConnectorRole.WORKER, compat.make_cache_config(shape, number))
+            self._hooks.append(hooks.attach(rank, config, caches))
+        self._ranks.append(rank)
+        return memory
+
+    def step(self) -> None:
+        """One turn of vLLM's engine loop."""
+        output, self._planned = self._planned or self.scheduler.schedule(), None
+        for new in output.scheduled_new_reqs:
+            self.hit_tokens.setdefault(new.req_id, new.num_computed_tokens)
+        count, now = output.total_num_scheduled_tokens, time.perf_counter()
+        self.idle_s.append(max(0.0, now - self._gpu_free_at))
+        busy_s = self.step_s + count * self.token_s if count else IDLE_STEP_S
+        self._gpu_free_at = max(now, self._gpu_free_at) + busy_s
+        self._in_flight.append((self._gpu_free_at, output, self._run_ranks(output)))
+        while len(self._in_flight) >= (self.shape.depth if count else 1):
+            ends_at, earlier, answer = self._in_flight.popleft()
+            time.sleep(max(0.0, ends_at - time.perf_counter()))
+            self.scheduler.update_from_output(earlier, answer)
+
+    def _run_ranks(self, output: Any) -> Any:
+        metadata, sampled = output.kv_connector_metadata, self.sample(output)
+        if self.side == KVLEDGER:
+            self.saved_blocks += sum(len(job.hashes) for job in metadata.plan.jobs if job.kind is Kind.STORE)
+        told = [rank.step(output, metadata, self.forward, lambda: None)() for rank in self._hooks]
+        answers = [compat.runner_output(sampled, one) for one in told or [KVConnectorOutput()]]
+        return self._aggregator.aggregate(answers) if len(answers) > 1 else answers[0]
+
+    def run_until(self, is_done: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + BOUND_S
+        while not is_done():
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"{self.side}: still busy after {BOUND_S:g} s")
+            self.step()
+
+    def look_up(self, request: Any) -> None:
+        """Stop just before the step that begins the request's load."""
+
+        def is_admitted() -> bool:
+            self._planned = self.scheduler.schedule()
+            return bool(request.status != RequestStatus.WAITING)
+
+        self.run_until(is_admitted)
+
+    def forget(self) -> None:
+        if not self.scheduler.kv_cache_manager.reset_prefix_cache():
+            raise RuntimeError(f"{self.side}: vLLM does not reset its prefix cache: blocks are in use")
+
+    def drain(self) -> None:
+        """End all requests, transfers and work on the folder."""
+        self.run_until(lambda: not self.scheduler.has_requests() and not self._in_flight)
+        keepers = [rank.rank_side.keeper for rank in self._ranks if self.side == KVLEDGER]
+        if not all(keeper.wait_idle(BOUND_S) for keeper in keepers if keeper):
+            raise TimeoutError(f"{self.side}: still writes files after {BOUND_S:g} s")
+
+    def require_hit(self, request: Any, least: int) -> None:
+        """A figure of a miss would look fast."""
+        if (hit := self.hit_tokens[request.request_id]) < least:
+            raise RuntimeError(f"{self.side}: a request has hit {hit} tokens instead of {least}")
