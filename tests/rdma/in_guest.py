@@ -5,6 +5,7 @@ One process does everything, because the emulated import of PyTorch takes a minu
 
 import itertools
 import logging
+import multiprocessing
 import os
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from pathlib import Path
 import torch
 
 from harness.ranks import BareRank
+from kvledger.cli import app
 from kvledger.keys import KeySpace
 from kvledger.mooncake.host.installed import master_binary
 from kvledger.mooncake.native import MooncakeClient
@@ -28,7 +30,7 @@ MASTER, KEYS = f"{os.environ['GUEST_ADDRESS']}:50051", KeySpace(namespace="rdma"
 SOURCES, TARGETS = range(8), range(8, 16)
 PACKETS = Path("/sys/class/infiniband/rxe0/ports/1/hw_counters/sent_pkts")
 LIMIT_S = 800.0
-"""For one wait. Mooncake gives up a call to a dead owner after 60 s. On a busy host, an owner may need 400 s to start."""
+"""For one wait. Mooncake gives up a call to a dead owner after 60 s."""
 numbers, begun = itertools.count(1), time.monotonic()
 
 
@@ -43,15 +45,28 @@ def until(condition: Callable[[], object], pause_s: float) -> None:
         time.sleep(pause_s)
 
 
-def start_owner(protocol: str) -> subprocess.Popen[bytes]:
-    status = Path(f"/tmp/owner-{next(numbers)}")
-    settings = {"MOONCAKE_MASTER": MASTER, "KVLEDGER_PROTOCOL": protocol, "KVLEDGER_GLOBAL_SEGMENT_SIZE": "64MiB"}
-    owner = subprocess.Popen(
-        [sys.executable, "-m", "kvledger", "store", "--status-file", status], env=os.environ | settings
-    )
-    until(lambda: status.exists() or owner.poll() is not None, 0.5)
-    assert owner.poll() is None, "the owner has ended"
-    return owner
+class Owner:
+    """`kvledger store`, forked before the ranks exist. Beside Mooncake's polling threads, its imports would take minutes."""
+
+    def __init__(self, protocol: str) -> None:
+        self._status = Path(f"/tmp/owner-{next(numbers)}")
+        self._far, self._near = multiprocessing.Pipe(duplex=False)
+        self.process = multiprocessing.get_context("fork").Process(target=self._run, args=(protocol,))
+        self.process.start()
+
+    def _run(self, protocol: str) -> None:
+        os.environ.update(MOONCAKE_MASTER=MASTER, KVLEDGER_PROTOCOL=protocol, KVLEDGER_GLOBAL_SEGMENT_SIZE="64MiB")
+        if protocol == "tcp":  # this owner polls nothing, so it may run before the threads that do
+            os.nice(-19)
+        if self._far.poll(3 * LIMIT_S):
+            sys.argv[1:] = ["store", "--status-file", str(self._status)]
+            app.main()
+
+    def start(self) -> None:
+        self._near.send("start")
+        until(lambda: self._status.exists() or not self.process.is_alive(), 0.5)
+        assert self.process.is_alive(), "the owner has ended"
+        say("an owner has started")
 
 
 class Rank(BareRank):
@@ -101,7 +116,8 @@ def round_trip(writer: Rank, reader: Rank) -> None:
 def main() -> None:
     torch.manual_seed(0)
     subprocess.Popen([master_binary(), "--enable_metric_reporting=false"], stderr=subprocess.DEVNULL)
-    first = start_owner("rdma")
+    first, second, over_tcp = Owner("rdma"), Owner("rdma"), Owner("tcp")
+    first.start()
     torch.cuda.set_stream(torch.cuda.Stream(1))
     on_gpu, ranks = Rank("staged", "cuda:1"), {mode: Rank(mode) for mode in ("staged", "direct")}
     assert [rank.self_test() for rank in (on_gpu, *ranks.values())] == [TARGETS.stop] * 3
@@ -115,16 +131,16 @@ def main() -> None:
 
     stored = {mode: rank.store() for mode, rank in ranks.items()}
     assert all(stored.values())
-    start_owner("rdma")
-    first.kill()
-    first.wait(LIMIT_S)
+    second.start()
+    first.process.kill()
+    first.process.join(LIMIT_S)
     for mode, rank in ranks.items():
         assert not rank.load(rank, stored[mode])
     for mode, rank in ranks.items():
         until(lambda rank=rank: rank.load(rank, rank.store()), 2.0)  # type: ignore[misc]
         say(f"passed: {mode} with a killed owner")
 
-    start_owner("tcp")
+    over_tcp.start()
     logging.getLogger("kvledger.worker.selftest").addHandler(warnings := BufferingHandler(100))
     on_gpu.self_test()
     assert any("only some memory owners" in record.getMessage() for record in warnings.buffer)
