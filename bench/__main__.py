@@ -18,7 +18,9 @@ from bench import report
 from bench.harness import Findings, Options
 from bench.node import cases
 from bench.replay.models import MODELS
-from bench.replay.trace import Trace, TraceError, read
+from bench.replay.trace import Trace, read
+from bench.result_files import Results
+from kvledger.sizing.reading import TraceError
 
 BENCHMARKS = {
     "decode_steps": "scheduler CPU of an idle decode step, by number of requests",
@@ -38,6 +40,8 @@ BENCHMARKS = {
     "node": "the counts of a GPU node: interpreter lock of hits and saves, turns of long conversations, a full master",
     "replay": "a request trace (--trace) with published models' shapes: tokens computed by store size; cost when nothing hits",
     "folder": "the folder on a disk: its hits against Mooncake's SSD tier, what writing costs, a start beside many files",
+    "eviction": "a full folder, near and far: its room in whole prompts, and the calls and time of its evictions",
+    "record": "what record_dir adds to the CPU time of the scheduler",
     "sealing": "kvledger with and without secret_file: hits, saves and a busy engine, over TCP and through shared memory",
     "peers": "real engines with kvledger, LMCache and vLLM's offloading: first token from memory and from the disk",
 }
@@ -45,6 +49,8 @@ APART = {
     "node": "bench.node.runs",
     "replay": "bench.replay.runs",
     "folder": "bench.folder.runs",
+    "eviction": "bench.eviction",
+    "record": "bench.record",
     "sealing": "bench.sealing",
     "peers": "bench.peers.runs",
 }
@@ -78,7 +84,11 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--requests", type=int, metavar="N", help=f"replay the first N requests (default: {REQUESTS})")
     parser.add_argument("--models", metavar="A,B", help=f"replay only some of {','.join(MODELS)}")
     parser.add_argument("--sizes", metavar="A,B", help="replay with stores of so many GiB")
+    parser.add_argument("--largest", action="store_true", help="replay only with the largest store of each model")
     parser.add_argument("--engines", type=int, default=2, metavar="N", help="replay on N engines (default: 2)")
+    parser.add_argument(
+        "--warm-up", type=float, default=0.0, metavar="SHARE", help="count no hits in this part of a replay"
+    )
     parser.add_argument("--against", metavar="COMMIT", help="also replay with the kvledger of this commit")
     parser.add_argument("--rounds", type=int, metavar="N", help="repeat each measurement N times")
     parser.add_argument(
@@ -96,9 +106,7 @@ def main() -> int:
     if arguments.list:
         print(_listing())
         return 0
-    for option in ("requests", "rounds", "files", "engines"):
-        if (value := getattr(arguments, option)) is not None and value < 1:
-            parser.error(f"--{option} is {value}; give 1 or more")
+    _check_counts(parser, arguments)
     if arguments.names == ["folder_replay"]:  # its name in 0.4
         arguments.names, arguments.only, arguments.models = ["replay"], "folder", arguments.models or "llama"
     names = _names(parser, arguments)
@@ -110,19 +118,29 @@ def main() -> int:
     if arguments.results and names[0] in APART:
         arguments.results /= names[0]
 
+    results = Results(arguments.results) if arguments.results else None
+
     def keep(found: Findings) -> None:
         if arguments.json:
             report.write_json(arguments.json, found)
-        if arguments.results:
-            write_results(arguments.results, found)
+        if results:
+            results.keep(found)
 
     with logged(arguments.results) as say:
         options = Options(
             quick=arguments.quick, say=say, rounds=arguments.rounds, only=only, files=arguments.files, **of_replay
         )
         found = measure(names, options=options, keep=keep, trace=trace)
+        if results:
+            say(f"the figures are in {results.finish(found)}")
     print(report.page(found))
     return 1 if found.notes["failed"] else 0
+
+
+def _check_counts(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
+    for option in ("requests", "rounds", "files", "engines"):
+        if (value := getattr(arguments, option)) is not None and value < 1:
+            parser.error(f"--{option} is {value}; give 1 or more")
 
 
 def _names(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> list[str]:
@@ -166,8 +184,17 @@ def _replay_options(parser: argparse.ArgumentParser, arguments: argparse.Namespa
         check = ["git", "cat-file", "-e", "--end-of-options", f"{arguments.against}:impl"]
         if subprocess.run(check, cwd=Path(__file__).parent, capture_output=True, check=False).returncode:
             parser.error(f"--against is {arguments.against!r}; give a commit of this checkout")
+    if not 0 <= arguments.warm_up < 1:
+        parser.error(f"--warm-up is {arguments.warm_up}; give a share from 0 to below 1, such as 0.5")
     ascending = tuple(sorted(set(map(int, sizes))))
-    return {"models": models, "sizes": ascending, "engines": arguments.engines, "against": arguments.against}
+    return {
+        "models": models,
+        "sizes": ascending,
+        "engines": arguments.engines,
+        "against": arguments.against,
+        "warm_up": arguments.warm_up,
+        "largest": arguments.largest,
+    }
 
 
 def _trace(parser: argparse.ArgumentParser, arguments: argparse.Namespace, names: list[str]) -> Trace | None:
@@ -181,7 +208,7 @@ def _trace(parser: argparse.ArgumentParser, arguments: argparse.Namespace, names
     try:
         return read(arguments.trace, arguments.requests or (QUICK_REQUESTS if arguments.quick else REQUESTS))
     except TraceError as error:
-        parser.exit(2, f"{arguments.trace}: {error}\n")
+        parser.exit(2, f"{error}\n")
 
 
 def _listing() -> str:
@@ -250,16 +277,6 @@ def measure(
         seconds[name] = round(time.monotonic() - begin)
         keep(found)
     return found
-
-
-def write_results(folder: Path, found: Findings) -> None:
-    """result.json, result.md and one SVG per curve."""
-    from bench import plots
-
-    report.write_json(folder / "result.json", found)
-    (folder / "result.md").write_text(report.page(found) + "\n")
-    for curve in found.curves:
-        plots.write(curve, folder / f"{curve.name}.svg")
 
 
 if __name__ == "__main__":

@@ -84,7 +84,11 @@ class Options:
     """The models of a replay; all, if none is named."""
     sizes: tuple[int, ...] = ()
     """The stores of a replay in GiB; by default each model has its own sizes."""
+    largest: bool = False
+    """Whether a replay takes only the last of a model's own sizes."""
     engines: int = 2
+    warm_up: float = 0.0
+    """The share of a replay's requests whose hits do not count."""
     against: str | None = None
     """A commit whose kvledger a replay runs, too."""
 

@@ -9,8 +9,8 @@ import torch
 
 from bench.connectors import new_cluster, on_store
 from bench.harness import KVLEDGER, RAW, Findings, Options, Row, Samples
+from bench.replay.arrival import Arrival
 from bench.replay.engine import REAL_BLOCK_BYTES, Layout, ReplayEngine, sleeping
-from bench.replay.trace import Arrival
 from harness.audit import store_client
 from harness.cluster import Cluster
 

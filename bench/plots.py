@@ -9,7 +9,9 @@ from matplotlib.ticker import StrMethodFormatter
 
 from bench.harness import IN_TREE, KVLEDGER, RAW, Curve
 
-LABELS = {IN_TREE: "in-tree connector", KVLEDGER: "kvledger", RAW: "raw Mooncake call"}
+CALCULATED = {"plan, memory": "calculated by kvledger plan", "plan, endless store": "calculated for an endless store"}
+"""These series get a dotted line, which does not hide a measured line."""
+LABELS = {IN_TREE: "in-tree connector", KVLEDGER: "kvledger", RAW: "raw Mooncake call", **CALCULATED}
 COLOURS = {
     IN_TREE: "#b3541e",
     KVLEDGER: "#1f6f8b",
@@ -18,8 +20,8 @@ COLOURS = {
     "kvledger, memory": "#1f6f8b",
     "kvledger, folder": "#5aa469",
     "kvledger, compressed": "#8b5fbf",
-    "LRU cache, no states": "#aaaaaa",
-    "perfect cache, no states": "#444444",
+    "plan, memory": "#222222",
+    "plan, endless store": "#999999",
     "computed": "#444444",
     "in the local cache": "#aaaaaa",
 }
@@ -48,6 +50,8 @@ def _lines(curve: Curve, axes: Axes) -> None:
         # An earlier commit has a dashed line in the colour of today's kvledger.
         todays = name if name in COLOURS else f"{KVLEDGER}, {name.rpartition(', ')[2]}"
         style = "--" if todays != name and todays in COLOURS else "-"
+        if name in CALCULATED:
+            style, marker = ":", ""
         label = LABELS.get(name, name)
         axes.plot(curve.x, values, linestyle=style, label=label, color=COLOURS.get(todays), marker=marker, markersize=4)
     if curve.log_x:

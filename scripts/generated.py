@@ -36,7 +36,7 @@ def shown(default: object) -> str:
 
 GROUPS = {
     "common": "master_server_address global_segment_size disk_dir disk_size mode protocol compression "
-    "save_decode_cache cache_prefix log_requests",
+    "save_decode_cache cache_prefix log_requests record_dir",
     "store": "start_without_store metadata_server "
     "device_name device_name_per_gpu local_hostname tenant_id preferred_segment ssd_tier_dir "
     "enable_offload local_buffer_size master_http max_kept_bytes store_owners shared_memory embedded_linger_s embedded_dir",
@@ -75,10 +75,10 @@ HEADLINES = {
     "one long save": "defaults, blocks of 2,048 KiB: one long save into a used store",
     "one long hit from a store on TCP": "remote store, blocks of 2,048 KiB: one long hit",
 }
-"""The rows of the README's table, and the measures of `./dev bench` that they show."""
-CHAT_MODELS = ("llama", "kimi-k3")
+"""The rows of the comparison's table, and the measures of `./dev bench` that they show."""
+REPLAYED_MODELS = ("llama", "kimi-k3")
 """A model with full attention, and a model with recurrent state."""
-CHAT_COLUMNS = ("in-tree, memory", "kvledger, memory", "perfect cache, no states")
+REPLAY_COLUMNS = ("in-tree, memory", "kvledger, memory", "plan, endless store")
 
 
 def published(kind: str, name: str, benchmark: str = "") -> dict[str, Any]:
@@ -88,25 +88,39 @@ def published(kind: str, name: str, benchmark: str = "") -> dict[str, Any]:
     return by_name[name]
 
 
-def chats_table() -> str:
-    """The share of prompt tokens that the published replay has computed with its largest stores."""
-    lines = ["| model, size of the store | in-tree | kvledger | a perfect cache |", "| --- | ---: | ---: | ---: |"]
-    for name in CHAT_MODELS:
-        curve = published("curves", name, "replay")
+def hit_rates(curve: dict[str, Any]) -> list[list[float]]:
+    """For each size of a replay, the percentage of prompt tokens that each of `REPLAY_COLUMNS` has not computed."""
+    columns = [curve["series"][column] for column in REPLAY_COLUMNS]
+    return [[100 - computed for computed in row] for row in zip(*columns, strict=True)]
+
+
+def hit_rates_table(benchmark: str) -> str:
+    lines = ["| model, memory of the store | in-tree | kvledger | an endless store |", "| --- | ---: | ---: | ---: |"]
+    for name in REPLAYED_MODELS:
+        curve = published("curves", name, benchmark)
         model = curve["x_name"].partition(":")[0]
-        shares = [f"{curve['series'][column][-1]:.1f} %" for column in CHAT_COLUMNS]
-        lines.append(f"| {model}, {curve['x'][-1]:,.0f} GiB | {' | '.join(shares)} |")
+        for gib, rates in zip(curve["x"], hit_rates(curve), strict=True):
+            cells = [f"{rate:.1f} %" for rate in rates]
+            lines.append(f"| {model}, {gib:,.0f} GiB | {' | '.join(cells)} |")
     return "\n".join(lines) + "\n"
 
 
-def first_token_table() -> str:
-    """The published time to the first token of a stored prompt, beside the time to compute that prompt."""
-    measure = published("measures", "first token of a store hit, 8,192 tokens, TP 1")
-    times = [f"{measure[side]:,.0f} ms" for side in ("raw", "in_tree", "kvledger")]
+def lead_over_in_tree(model: str) -> str:
+    """kvledger's smallest and largest lead in the replay of coding agents, in points of the hit rate."""
+    leads = [kvledger - in_tree for in_tree, kvledger, _ in hit_rates(published("curves", model, "replay"))]
+    return f"{round(min(leads)):+} to {round(max(leads)):+} points"
+
+
+def gains() -> str:
+    """The README's headline figures."""
+    first_token = published("measures", "first token of a store hit, 8,192 tokens, TP 1")
     return (
-        "| | computed | hit, in-tree | hit, kvledger |\n"
-        "| --- | ---: | ---: | ---: |\n"
-        f"| first token of 8,192 prompt tokens | {' | '.join(times)} |\n"
+        "- **A short time to first token (TTFT).** "
+        f"A stored prompt of 8,192 tokens takes {first_token['kvledger']:,.0f} ms instead of {first_token['raw']:,.0f} ms "
+        "([a small model on a CPU](bench/results/result.md#real-engines)).\n"
+        "- **A higher hit rate with hybrid models.** Against vLLM's in-tree Mooncake connector, "
+        f"[replayed coding agents](docs/comparison.md#hit-rate) get {lead_over_in_tree('kimi-k3')} with Kimi K3, "
+        f"and {lead_over_in_tree('llama')} with Llama.\n"
     )
 
 
@@ -144,10 +158,11 @@ def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
 PARTS: list[tuple[str, str, Callable[[], str]]] = [
     *(("settings.md", group, functools.partial(settings_list, group)) for group in (*GROUPS, "tuning")),
     ("metrics.md", "metrics", metrics_table),
-    ("../README.md", "chats", chats_table),
-    ("../README.md", "first token", first_token_table),
-    ("../README.md", "speed", speed_table),
-    ("../README.md", "peers", functools.partial(result_tables, "peers")),
+    ("../README.md", "gains", gains),
+    ("comparison.md", "agents", functools.partial(hit_rates_table, "replay")),
+    ("comparison.md", "chats", functools.partial(hit_rates_table, "chats/replay")),
+    ("comparison.md", "speed", speed_table),
+    ("comparison.md", "peers", functools.partial(result_tables, "peers")),
     ("protocol.md", "RANK_LIFE", lambda: life_diagram(Life.QUEUED, RANK_LIFE)),
     ("protocol.md", "LOAD_LIFE", lambda: life_diagram(Load.NONE, LOAD_LIFE)),
 ]

@@ -1,4 +1,4 @@
-"""Makes the README's picture of vLLM #52360 out of the model's counterexample: `.venv/bin/python scripts/picture.py`.
+"""Makes the manual's picture of vLLM #52360 out of the model's counterexample: `.venv/bin/python scripts/picture.py`.
 
 Needs chromium, or Chrome. Run it again when the counterexample or the page that draws timelines has changed.
 """

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 from bench.connectors import new_cluster, on_store
 from bench.harness import EMPTY, RAW, SIDES, Measure, Options, Row, Samples
+from bench.replay.arrival import Arrival
 from bench.replay.engine import FORWARD_S, Layout, ReplayEngine, Tally, sleeping
 from bench.replay.fleet import groups
-from bench.replay.trace import Arrival
 from harness.audit import store_client
 
 LAYOUT = Layout(blocks_first=True)

@@ -9,8 +9,8 @@ import torch
 
 from bench import real_kv
 from bench.engine import BOUND_S, BenchEngine, kv_memory
+from bench.replay.arrival import BLOCK_TOKENS, Arrival
 from bench.replay.models import Model
-from bench.replay.trace import BLOCK_TOKENS, Arrival
 from kvledger_conformance.engine import compat
 
 BLOCK = 16

@@ -12,16 +12,18 @@ from typing import Any
 from bench.connectors import new_cluster, on_store
 from bench.engine import SCHEDULER_CLOCK
 from bench.harness import KVLEDGER
+from bench.replay.arrival import Arrival
 from bench.replay.engine import BLOCK, ReplayEngine, Scaled, Tally
 from bench.replay.models import MODELS
-from bench.replay.trace import Arrival
 from harness.audit import store_client
 from harness.progress import Progress, child_main
 from kvledger.disk.limit import OWN_BYTES, PAGE
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
 
-LEASE_S = 0.25
-"""A replay runs about 40 times as fast as its trace, so Mooncake's lease of 10 s is shortened, too."""
+SHORTEST_LEASE_S = 0.25
+"""A replay runs up to 40 times as fast as its trace, so Mooncake's lease of 10 s is shortened, too."""
+LEASE_PER_BLOCK_S = 0.0005
+"""A load that outlasts its lease fails, and the in-tree connector may then hang. So the longest prompt must fit into a lease."""
 MEMORY_BESIDE_FOLDER = 256 << 20
 BLOCK_S = 0.002
 """The scheduler's clock moves so far for each computed block. Without that time, computing would beat every load."""
@@ -38,6 +40,9 @@ class Case:
     engines: int
     folder: bool = False
     compression: bool = False
+    warm_up: float = 0.0
+    """The hits of this share of the requests do not count."""
+    record_dir: str | None = None
 
 
 def replay(case: Case, arrivals: Sequence[Arrival], show: Callable[[int], None] = lambda _: None) -> Tally:
@@ -45,7 +50,8 @@ def replay(case: Case, arrivals: Sequence[Arrival], show: Callable[[int], None] 
     layout = Scaled(MODELS[case.model], real_kv=case.compression, equal_groups=case.side != KVLEDGER)
     memory_bytes = MEMORY_BESIDE_FOLDER if case.folder else max(SMALLEST_SEGMENT, case.blocks * layout.object_bytes)
     check_segment(memory_bytes, source="the replay; choose smaller --sizes")
-    flags = [] if case.folder else [f"--default_kv_lease_ttl={round(LEASE_S * 1000)}"]
+    lease_s = max(SHORTEST_LEASE_S, LEASE_PER_BLOCK_S * max(len(one.blocks) for one in arrivals))
+    flags = [] if case.folder else [f"--default_kv_lease_ttl={round(lease_s * 1000)}"]
     with ExitStack() as stack:
         cluster = stack.enter_context(new_cluster(0, memory_bytes, flags))
         if case.side == KVLEDGER:
@@ -60,7 +66,10 @@ def replay(case: Case, arrivals: Sequence[Arrival], show: Callable[[int], None] 
             engine = ReplayEngine(case.side, arrivals, layout, _pass_time, **settings)
             engines.append(stack.enter_context(closing(engine)))
         tally, chance, done, shown_at = Tally(), random.Random(0), 0, time.monotonic()
-        for group in groups(arrivals):
+        cold = int(case.warm_up * len(arrivals))
+        for group in itertools.chain(groups(arrivals[:cold]), groups(arrivals[cold:])):
+            if done == cold:
+                tally = Tally()
             chosen = [chance.choice(engines) for _ in group]
             for engine in filter(chosen.__contains__, engines):
                 engine.serve([one for one, target in zip(group, chosen, strict=True) if target is engine], tally)
@@ -80,6 +89,8 @@ def _settings(case: Case, metrics_port: int, folder: str) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     if case.side == KVLEDGER:
         settings["master_http"] = f"127.0.0.1:{metrics_port}"
+    if case.record_dir:
+        settings["record_dir"] = case.record_dir
     if case.compression:
         settings["compression"] = "zstd"
     if case.folder:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from bench.replay.trace import BLOCK_TOKENS
+from bench.replay.arrival import BLOCK_TOKENS
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,20 +6,24 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.harness import IN_TREE, KVLEDGER, Curve, Findings, Options
-from bench.replay import caches, cost
+from bench.replay import cost
+from bench.replay.arrival import BLOCK_TOKENS
 from bench.replay.engine import Scaled, shape_for
 from bench.replay.fleet import Case
 from bench.replay.models import MODELS
-from bench.replay.trace import BLOCK_TOKENS, Trace
-from harness.children import run_module
+from bench.replay.trace import Trace
+from harness.children import ChildError, run_module
+from kvledger.sizing.fleet import Fleet
+from kvledger.sizing.format import Facts
 
 ROOT = Path(__file__).parents[2]
-IDEAL = {"LRU cache, no states": caches.lru_hits, "perfect cache, no states": caches.perfect_hits}
-"""They are as large as the store and the engines' own caches together."""
+PLANNED, ENDLESS = CALCULATED = "plan, memory", "plan, endless store"
+"""The columns that `kvledger plan` calculates."""
 
 
 class Run(NamedTuple):
@@ -35,7 +39,7 @@ def run(trace: Trace, options: Options) -> Findings:
     parts = options.only or ("memory", "folder", "compression", "cost")
     runs = list(_runs(options, parts))
     tallies = _replay_all(runs, trace, options)
-    found = Findings(notes={"trace": {"name": trace.name, "requests": len(trace.arrivals)}})
+    found = Findings(notes={"trace": {"name": trace.name, "requests": len(trace.arrivals), "warm_up": options.warm_up}})
     found.notes["replays"] = [
         one._asdict() | asdict(one.case) | tally for one, tally in zip(runs, tallies, strict=True)
     ]
@@ -43,7 +47,7 @@ def run(trace: Trace, options: Options) -> Findings:
         del replay["case"]
     for model in dict.fromkeys(one.case.model for one in runs):
         mine = [(one, tally["hits"]) for one, tally in zip(runs, tallies, strict=True) if one.case.model == model]
-        found.curves.append(_curve(model, mine, trace))
+        found.curves.append(_curve(model, mine, trace, options))
     if runs:
         found.tables.extend(_tables(found.curves, trace, options))
     if "cost" in parts:
@@ -54,8 +58,9 @@ def run(trace: Trace, options: Options) -> Findings:
 def _runs(options: Options, parts: Sequence[str]) -> Iterator[Run]:
     for name in options.models or MODELS:
         model = MODELS[name]
-        for gib in options.sizes or model.sizes_gib[-1 if options.quick else 0 :]:
-            case = Case(side=KVLEDGER, model=name, blocks=model.blocks_in(1024 * gib), engines=options.engines)
+        for gib in options.sizes or model.sizes_gib[-1 if options.quick or options.largest else 0 :]:
+            blocks = model.blocks_in(1024 * gib)
+            case = Case(side=KVLEDGER, model=name, blocks=blocks, engines=options.engines, warm_up=options.warm_up)
             if "memory" in parts:
                 yield Run(gib, "in-tree, memory", replace(case, side=IN_TREE))
             for tier in ("memory", "folder"):
@@ -79,41 +84,54 @@ def _replay_all(runs: Sequence[Run], trace: Trace, options: Options) -> list[dic
         def replay(number: int, one: Run) -> dict[str, Any]:
             title = f"  {number + 1} of {len(runs)}, {one.case.model}, {one.gib} GiB, {one.column}"
             paths = [*([f"{folder}/impl", folder] if one.commit else []), str(ROOT), str(ROOT / "conformance")]
-            tally = run_module(
+            start = partial(
+                run_module,
                 "bench.replay.fleet",
                 {"case": asdict(one.case), "arrivals": arrivals},
                 Path(folder, f"replay{number}"),
                 {**os.environ, "PYTHONPATH": os.pathsep.join(paths), "PYTHONSAFEPATH": "1"},
                 lambda event: options.say(f"{title}: {event['requests']:,} of {len(arrivals):,} requests"),
             )
+            try:
+                tally = start()
+            except ChildError:  # on a busy host a load can outlast the short lease
+                options.say(f"{title}: failed, and is repeated once")
+                tally = start()
             failed = f"; loads of {tally['failed_blocks']:,} blocks failed" if tally["failed_blocks"] else ""
-            options.say(f"{title}: {_computed(tally['hits'], trace):.1f} % computed{failed}")
+            options.say(f"{title}: {_computed(tally['hits'], trace, options):.1f} % computed{failed}")
             return tally
 
         with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
             return list(pool.map(replay, range(len(runs)), runs))
 
 
-def _computed(hit_blocks: int, trace: Trace) -> float:
+def _computed(hit_blocks: int, trace: Trace, options: Options) -> float:
     """The percentage of the prompts' tokens that did not hit."""
-    tokens = sum(len(one.blocks) * BLOCK_TOKENS + one.rest_tokens for one in trace.arrivals)
+    tokens = sum(one.tokens for one in trace.arrivals[int(options.warm_up * len(trace.arrivals)) :])
     return 100 * (1 - hit_blocks * BLOCK_TOKENS / tokens)
 
 
-def _curve(model: str, hits: Sequence[tuple[Run, int]], trace: Trace) -> Curve:
-    curve = Curve(model, f"{MODELS[model].title}: size of the store, GiB", "prompt tokens computed, %", log_x=True)
-    prompts = [one.blocks for one in trace.arrivals]
-    for gib, case in {one.gib: one.case for one, _ in hits}.items():
-        counts = {one.column: count for one, count in hits if one.gib == gib}
-        room = case.blocks + case.engines * shape_for(trace.arrivals, Scaled(MODELS[model])).num_blocks
-        counts |= {name: hits_of(prompts, room) for name, hits_of in IDEAL.items()}
-        curve.add(gib, {name: _computed(count, trace) for name, count in counts.items()})
+def _curve(name: str, hits: Sequence[tuple[Run, int]], trace: Trace, options: Options) -> Curve:
+    model = MODELS[name]
+    curve = Curve(name, f"{model.title}: size of the store, GiB", "prompt tokens computed, %", log_x=True)
+    facts = Facts(
+        token_bytes=model.token_kib * 2**10,
+        state_bytes=model.end_mib * 2**20,
+        cache_size=shape_for(trace.arrivals, Scaled(model)).num_blocks,
+        cache_per_token=1 / BLOCK_TOKENS,
+        cache_per_state=model.window // BLOCK_TOKENS or bool(model.end_mib),
+    )
+    fleet = Fleet(trace.sample(), lambda _: facts, options.engines, options.warm_up)
+    for gib in dict.fromkeys(one.gib for one, _ in hits):
+        measured = {one.column: _computed(count, trace, options) for one, count in hits if one.gib == gib}
+        hit_rates = {PLANNED: fleet.outcome("memory", gib << 30).hit_rate, ENDLESS: fleet.best_hit_rate}
+        curve.add(gib, measured | {column: 100 * (1 - rate) for column, rate in hit_rates.items()})
     return curve
 
 
 def _tables(curves: Sequence[Curve], trace: Trace, options: Options) -> list[str]:
-    measured = dict.fromkeys(name for curve in curves for name in curve.series if name not in IDEAL)
-    columns = [*measured, *IDEAL]
+    measured = dict.fromkeys(name for curve in curves for name in curve.series if name not in CALCULATED)
+    columns = [*measured, *CALCULATED]
     lines = [f"| model | store | {' | '.join(columns)} |", f"| --- |{' ---: |' * (1 + len(columns))}"]
     for curve in curves:
         for row, gib in enumerate(curve.x):
@@ -123,4 +141,6 @@ def _tables(curves: Sequence[Curve], trace: Trace, options: Options) -> list[str
         f"`replay` sends {len(trace.arrivals):,} requests of {trace.name} to {options.engines} engines. "
         "The figures are the percentage of prompt tokens that are computed, so less is better."
     )
+    if options.warm_up:
+        sentence += f" The first {100 * options.warm_up:g} % of the requests only warm the store up."
     return ["## Tokens computed for a trace", sentence, "\n".join(lines)]

@@ -27,18 +27,20 @@ VARIABLES blocks,         \* what the store has
           kept,           \* positions whose leases a client's `keep` renews
           continued,      \* the notes CONTINUED
           forks,          \* the notes FORK
-          waiting,        \* superseded states: their position, their blocks, and the forks that were known
-          crowded,        \* whether the memory is nearly full
+          passed,         \* the notes PASSED that hits have written
+          waiting,        \* superseded states: their position, their blocks, the notes that were known, and later hits
+          memory,         \* "room"; or nearly full, and superseded states are "young" or "old" beside the oldest object
           finished,       \* history: the turns that have stored their state
           harm            \* history: what a removal has taken
 
-vars == <<blocks, turns, begun, kept, continued, forks, waiting, crowded, finished, harm>>
+vars == <<blocks, turns, begun, kept, continued, forks, waiting, passed, memory, finished, harm>>
 
 Needs(positions) == UNION {State(p) : p \in positions}
 Leased == Needs({t.resumed : t \in turns} \cup kept)
 Children(p) == {t.end : t \in {u \in finished : u.resumed = p}}
 (* On its path, a state has two newer states.                              *)
 IsOld(p) == \E t \in finished : p \in Before(t.resumed)
+NotesAt(some) == ({"fork"} \X (some \cap forks)) \cup ({"passed"} \X (some \cap passed))
 Near(p, t) == {q \in Before(t.resumed) : State(q) \cap State(p) # {}}
 
 (***************************************************************************)
@@ -46,23 +48,39 @@ Near(p, t) == {q \in Before(t.resumed) : State(q) \cap State(p) # {}}
 (***************************************************************************)
 Counts(stored) == stored                                      \* whether a turn supersedes anything
 Previous(t) == Last(Before(t.resumed) \cap continued)         \* which state it supersedes
+Renewed(p) == {p} \cap continued                              \* the new forks of a hit
+Between(p) == IF Window > 1 THEN {p} \ continued ELSE {}      \* a hit that may have blocks of other states
 SecondTime(t) == {t.resumed} \cap continued                   \* the new forks
 Staying(t, known) == Needs({t.resumed, t.end} \cup known)     \* blocks that are not superseded
-NewForks(w) == (w.near \cap forks) \ w.known                  \* asked again just before a removal
+NewForks(w) == NotesAt(w.near) \ w.known                      \* asked again just before a removal
 Spared == Leased                                              \* no removal is forced
-MayRemove == crowded
+MayRemove == memory = "old"
 
 Init ==
   /\ blocks = {} /\ turns = {} /\ begun = 0 /\ kept = {} /\ continued = {} /\ forks = {}
-  /\ waiting = {} /\ crowded = FALSE /\ finished = {} /\ harm = {}
+  /\ waiting = {} /\ passed = {} /\ memory = "room" /\ finished = {} /\ harm = {}
+
+(* A request resumes at p, on any engine.                                  *)
+Hit(p) ==
+  LET counts(w) == p \in w.near /\ (p \in continued \/ <<"passed", p>> \notin w.known)
+  IN /\ forks' = forks \cup Renewed(p)
+     /\ passed' = (passed \cup Between(p)) \ {0}
+     /\ waiting' = {IF counts(w) THEN [w EXCEPT !.hit = @ \cup (State(p) \cap w.blocks)] ELSE w : w \in waiting}
+
+(* A request that writes no state: a short question, or a consumer's.      *)
+Ask(p) ==
+  /\ begun < MaxTurns /\ State(p) \subseteq blocks /\ begun' = begun + 1 /\ Hit(p)
+  /\ UNCHANGED <<blocks, turns, kept, continued, memory, finished, harm>>
 
 (* The lookup leases the hit.                                              *)
 Begin(end) ==
-  /\ begun < MaxTurns /\ Cardinality(turns) < 2 /\ ~(State(end) \subseteq blocks)
-  /\ \A t \in turns : t.end # end
-  /\ begun' = begun + 1
-  /\ turns' = turns \cup {[resumed |-> Last({p \in Before(end) : State(p) \subseteq blocks}), end |-> end]}
-  /\ UNCHANGED <<blocks, kept, continued, forks, waiting, crowded, finished, harm>>
+  LET resumed == Last({p \in Before(end) : State(p) \subseteq blocks})
+  IN /\ begun < MaxTurns /\ Cardinality(turns) < 2 /\ ~(State(end) \subseteq blocks)
+     /\ \A t \in turns : t.end # end
+     /\ begun' = begun + 1
+     /\ turns' = turns \cup {[resumed |-> resumed, end |-> end]}
+     /\ Hit(resumed)
+     /\ UNCHANGED <<blocks, kept, continued, memory, finished, harm>>
 
 (* The turn and its saves have ended.  The superseder reads and writes the notes. *)
 Finish(t, stored) ==
@@ -76,25 +94,28 @@ Finish(t, stored) ==
      /\ forks' = IF counts THEN forks \cup SecondTime(t) ELSE forks
      /\ waiting' = IF counts /\ old # 0
                    THEN waiting \cup {[at |-> old, blocks |-> State(old) \ Staying(t, known),
-                                       near |-> Near(old, t), known |-> known, turn |-> t]}
+                                       near |-> Near(old, t), known |-> NotesAt(Near(old, t)), hit |-> {}, turn |-> t]}
                    ELSE waiting
-     /\ UNCHANGED <<begun, kept, crowded, harm>>
+     /\ UNCHANGED <<begun, kept, passed, memory, harm>>
 
 Keep(p) ==
   /\ kept = {} /\ State(p) \subseteq blocks /\ kept' = {p}
-  /\ UNCHANGED <<blocks, turns, begun, continued, forks, waiting, crowded, finished, harm>>
+  /\ UNCHANGED <<blocks, turns, begun, continued, forks, waiting, passed, memory, finished, harm>>
 
-Fill == ~crowded /\ crowded' = TRUE /\ UNCHANGED <<blocks, turns, begun, kept, continued, forks, waiting, finished, harm>>
+Fill ==
+  /\ memory # "old" /\ memory' = IF memory = "room" THEN "young" ELSE "old"
+  /\ UNCHANGED <<blocks, turns, begun, kept, continued, forks, passed, waiting, finished, harm>>
 
 Harm(w, gone) ==
   LET takes(some) == gone \cap some # {}
       realForks == {p \in Before(w.turn.resumed) : Cardinality(Children(p)) > 1}
-  IN (IF gone # {} /\ ~crowded THEN {"room"} ELSE {})
+  IN (IF gone # {} /\ memory # "old" THEN {memory} ELSE {})
+     \cup (IF takes(w.hit) THEN {"hit"} ELSE {})
      \cup (IF takes(Leased) THEN {"leased"} ELSE {})
      \cup (IF takes(Needs(realForks)) THEN {"fork"} ELSE {})
      \cup (IF takes(Needs({w.turn.resumed, w.turn.end})) \/ (gone # {} /\ ~IsOld(w.at)) THEN {"newest"} ELSE {})
 
-(* The master refuses the blocks with a lease.  They are tried again.      *)
+(* The master refuses the blocks with a lease.  They may be tried again.   *)
 Remove(w) ==
   LET gone == IF NewForks(w) = {} THEN (w.blocks \cap blocks) \ Spared ELSE {}
       left == IF NewForks(w) = {} THEN (w.blocks \cap blocks) \ gone ELSE {}
@@ -102,19 +123,25 @@ Remove(w) ==
      /\ blocks' = blocks \ gone
      /\ waiting' = (waiting \ {w}) \cup (IF left = {} THEN {} ELSE {[w EXCEPT !.blocks = left]})
      /\ harm' = harm \cup Harm(w, gone)
-     /\ UNCHANGED <<turns, begun, kept, continued, forks, crowded, finished>>
+     /\ UNCHANGED <<turns, begun, kept, continued, forks, passed, memory, finished>>
 
 Next ==
-  \/ \E p \in Positions : Begin(p) \/ Keep(p)
+  \/ \E p \in Positions : Begin(p) \/ Ask(p) \/ Keep(p)
   \/ \E t \in turns, stored \in BOOLEAN : Finish(t, stored)
   \/ \E w \in waiting : Remove(w)
   \/ Fill
 Spec == Init /\ [][Next]_vars
 
-TypeOK == blocks \cup kept \cup continued \cup forks \subseteq Positions /\ begun \in 0..MaxTurns /\ crowded \in BOOLEAN
+TypeOK == blocks \cup kept \cup continued \cup forks \subseteq Positions /\ begun \in 0..MaxTurns
+          /\ memory \in {"room", "young", "old"}
 
 (* While there is room, nothing is removed.                                *)
 NothingGoesWithRoom == "room" \notin harm
+(* A superseded state outlives what nobody has used for long.              *)
+YoungStays == "young" \notin harm
+(* Any hit renews the blocks that it reads, unless an earlier hit has left *)
+(* the same note between two states.                                       *)
+HitStays == "hit" \notin harm
 (* No removal takes what a running turn loads, or what a client keeps.     *)
 LeasedStays == "leased" \notin harm
 (* A state stays that two turns have continued.                            *)

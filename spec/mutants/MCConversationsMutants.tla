@@ -3,6 +3,7 @@
 EXTENDS Conversations
 
 Always == TRUE
+WhenFull == memory # "room"
 Nothing == {}
 EvenUnstored(stored) == TRUE
 TheResumed(t) == t.resumed

@@ -31,9 +31,9 @@ pytestmark = [pytest.mark.deep, pytest.mark.timeout(5400)]
 
 
 def commands() -> list[str]:
-    """The indented lines of the README's sections "Start" and "Next steps"."""
+    """The indented lines of the README's section "Start"."""
     text = (ROOT / "README.md").read_text(encoding="utf-8")
-    section = text.partition("\n## Start\n")[2].partition("\n## What you can rely on")[0]
+    section = text.partition("\n## Start\n")[2].partition("\n## ")[0]
     return [line.strip() for line in section.splitlines() if line.startswith("    ")]
 
 
@@ -156,6 +156,9 @@ def test_the_readme_in_its_order_and_then_a_clear_that_is_final(user: NewUser) -
 
     with_disk = command("KVLEDGER_DISK_DIR=").split()[0]
     third, log = user.serve_and_ask(with_disk, files=PROMPT_BLOCKS)
+    user.run(command("kvledger store stop"), 60.0)
+    from_disk, log = user.serve_and_ask(with_disk)
+    assert "from_store_disk=320" in log, log[-6000:]
     (namespace,) = {name.split("@")[1] for name in user.files()}
     assert "PASS" in user.run(command("kvledger verify"), START_TIMEOUT_S)
 
@@ -166,7 +169,7 @@ def test_the_readme_in_its_order_and_then_a_clear_that_is_final(user: NewUser) -
     assert "KV Transfer metrics:" in log
     assert "hit_tokens=" not in log
 
-    assert first == second == third == fourth
+    assert first == second == third == from_disk == fourth
     user.run("kvledger store stop", 60.0)
     wait_until(lambda: not processes_with(str(user.home), "cmdline"), pause_s=0.2)
     user.run(f"pip install --force-reinstall --no-deps 'kvledger @ git+file://localhost{ROOT}'", INSTALL_TIMEOUT_S)
@@ -196,3 +199,10 @@ def test_with_a_secret_answers_come_from_the_store_and_then_from_the_disk(user: 
     assert secret not in made + first_log + second_log + third_log
     user.run("kvledger store stop", 60.0)
     wait_until(lambda: not processes_with(str(user.home), "cmdline"), pause_s=0.2)
+
+
+def test_the_manuals_program_hits_in_its_second_run(user: NewUser) -> None:
+    page = (ROOT / "docs/api.md").read_text(encoding="utf-8")
+    (user.home / "program.py").write_text(page.partition("```python\n")[2].partition("```")[0])
+    outputs = [user.run("python program.py", START_TIMEOUT_S) for _ in range(2)]
+    assert [re.findall(r"^cached tokens: (\d+)", output, re.MULTILINE) for output in outputs] == [["0"], ["352"]]

@@ -58,6 +58,8 @@ def features(setup: Setup) -> list[str]:
     names += [f"settings: {name}={value}" for name, value in setup.settings.items()]
     if not setup.second_looks_up:
         names.append("settings: no lookups on one engine")
+    if setup.full_store:
+        names.append("store: full of old objects")
     if setup.sibling:
         names.append(f"sibling: {setup.sibling}")
     return names

@@ -20,6 +20,7 @@ FRACTIONS = st.builds(lambda high, low: (100 * high + low) / 10_000, PERCENT, PE
 SETTINGS = {
     "disk_dir": (0.25, ["disk"]),
     "secret_file": (0.15, ["secret"]),
+    "record_dir": (0.3, ["records"]),
     "compression": (0.1, ["zstd"]),
     "transfer_mode": (0.2, ["direct"]),
     "integrity": (0.1, ["off"]),
@@ -172,6 +173,7 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
         roles=roles,
         second_looks_up=not draw(chance(0.4 if roles[1] == "kv_consumer" else 0.05)),
         sibling=draw(weighted({None: 2, "first": 3, "last": 1})),
+        full_store=draw(chance(0.5)),
     )
 
 

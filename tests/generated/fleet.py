@@ -12,6 +12,7 @@ from vllm.config import KVTransferConfig
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
 from tests.generated.audit import Audit
+from tests.generated.ballast import Ballast
 from tests.generated.client import Client
 from tests.generated.pool import Pool
 from tests.generated.reference import Reference
@@ -39,7 +40,7 @@ MUTED = "another connector loads"
 def connector_config(setup: Setup, folder: Path, engine: int | None) -> KVTransferConfig:
     """Without an engine's number, kvledger is alone and may do everything."""
     settings = FIXED_SETTINGS | setup.settings
-    for name in settings.keys() & {"disk_dir", "secret_file"}:
+    for name in settings.keys() & {"disk_dir", "record_dir", "secret_file"}:
         settings[name] = str(folder / settings[name])
     if engine is not None and not setup.looks_up(engine):
         settings["enable_lookup"] = False
@@ -59,6 +60,8 @@ class Fleet:
         MooncakeLedgerConnector.parts = Parts(self_tests=False)
         self.is_muted = False
         self._model, self._setup = model, setup
+        disk_dir = setup.settings.get("disk_dir")
+        self._ballast = Ballast(disk_dir and folder / disk_dir, wanted=setup.full_store)
         with mock.patch("kvledger.worker.memory.layout.HOST_DEVICES", ()):  # this engine copies as if beside a GPU
             first = self._start(connector_config(setup, folder, 0))
         self._engines = [first, self._start(connector_config(setup, folder, 1))]
@@ -88,6 +91,7 @@ class Fleet:
         """Returns how often each event happened. Raises Finding. Each call needs another seed."""
         self._clients, self._judged, self._seen = [], 0, Counter()
         self._empty("memory")
+        self._ballast.begin_story()
         self._reference.forget()
         # At the end, each engine that saves prompts must still do so.
         savers = [number for number, role in enumerate(self._setup.roles) if role != "kv_consumer"]
@@ -164,11 +168,14 @@ class Fleet:
             self.is_muted |= client.turn.sibling == "within the step" and bool(client.sibling_loads)
         self._seen["blocks: stored and read back"] += self._audit.check(self._clients)
         self._check_health()
-        for number, client in clients.items():
+        has_aged = self._ballast.states_may_be_old()
+        self._seen["hits: not judged, because states may be old"] += has_aged * len(clients)
+        for number, client in () if has_aged else clients.items():
             hit, least = client.answer.hit_tokens, self._reference.least_hit(client)
             if hit is not None and hit < least:
                 raise Finding("short hit", f"turn {number} hit {hit} tokens instead of {least}")
             self._seen["hits: demanded by the reference"] += hit is not None and least > 0
+            self._seen["hits: demanded of a full store"] += hit is not None and least > 0 and self._setup.full_store
         for client in () if self.is_muted else clients.values():
             self._reference.learn(client, was_alone=len(clients) == 1)
         for pool in self._pools:

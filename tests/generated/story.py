@@ -19,11 +19,13 @@ class Setup:
     flags: dict[str, Any] = field(default_factory=dict)
     """Further arguments of vLLM."""
     settings: dict[str, Any] = field(default_factory=dict)
-    """Settings of kvledger. `disk_dir` and `secret_file` are relative to a temporary folder."""
+    """Settings of kvledger. `disk_dir`, `record_dir` and `secret_file` are relative to a temporary folder."""
     roles: tuple[str, str] = ("kv_both", "kv_both")
     second_looks_up: bool = True
     sibling: str | None = None
     """Where a second connector stands under MultiConnector: "first" or "last"."""
+    full_store: bool = False
+    """The memory and the folder are full of old objects when a story begins."""
 
     @classmethod
     def parse(cls, values: dict[str, Any]) -> "Setup":

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -348,7 +349,8 @@ def test_serve_tells_a_mistake_before_it_loads_vllm(tmp_path, arguments, environ
 def bare(tmp_path_factory) -> dict[str, str]:
     """An environment in which kvledger was installed without an extra. Python's -S leaves out all other packages."""
     folder: Path = tmp_path_factory.mktemp("bare")
-    wanted = ["msgspec", "packaging", "prometheus-client", "rich", "typer"]  # and what they need
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    wanted = [Requirement(line).name for line in project["dependencies"]]  # and what they need
     for name in wanted:
         distribution = importlib.metadata.distribution(name)
         for top in {file.parts[0] for file in distribution.files or ()} - {"..", "__pycache__"}:

@@ -1,7 +1,6 @@
 """Chats on models with windows or recurrent state: which states a turn uses, and which states go first."""
 
 import itertools
-import os
 from pathlib import Path
 from unittest import mock
 
@@ -9,8 +8,9 @@ import pytest
 
 from harness.cluster import running_master
 from kvledger.cli import stored
+from kvledger.disk.candidates import Candidate
 from kvledger.disk.folder import Folder
-from kvledger.disk.limit import OWN_BYTES, SUPERSEDED_NS, cost
+from kvledger.disk.limit import OWN_BYTES, cost
 from kvledger.keys import parse_key
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.master_metrics import read_space
@@ -49,7 +49,7 @@ def owner(store):
 
 @pytest.fixture
 def crowd(store, owner):
-    """Fills the memory to just below the mark at which the master evicts."""
+    """Fills the memory to just below the mark at which the master evicts. These bytes also make the superseded states old."""
 
     def fill():
         while read_space(f"127.0.0.1:{store.metrics_port}").used["memory"] < 0.82 * MEMORY_BYTES:
@@ -107,7 +107,8 @@ class Fleet:
         return self._states(entry.key for entry in self.folder.entries() if used(entry.used_at))
 
     def first_to_go(self):
-        return self.files(lambda at: at == SUPERSEDED_NS / 1e9)
+        keys = [entry.key for entry in self.folder.entries()]
+        return self._states(key for key in keys if Candidate.at(self.folder.path(key), 0).is_superseded)
 
 
 def prompt(blocks, first=100):
@@ -223,6 +224,42 @@ def test_a_state_that_two_engines_have_continued_stays(fleet):
     assert chat.first_to_go() == [1]
 
 
+def test_a_state_that_two_requests_continue_at_once_stays(fleet):
+    chat = fleet(1, **RECURRENT)
+    chat.chat([1, 2])
+    chat.last.add("one", prompt(3), 4)
+    chat.ask([*prompt(2), *prompt(6, 900)], forget=False)
+    chat.chat([4])
+    assert chat.first_to_go() == [1]
+
+
+def wait_for_the_end_of_leases(owner):
+    key = f"other{next(NUMBERS)}"
+    assert (put_bytes(owner, [key], b"leased"), owner.exists([key])) == ([0], [1])
+    wait_until(lambda: owner.remove_unused([key]) == [0])
+
+
+@pytest.mark.parametrize("role", ["kv_both", "kv_consumer"])
+def test_a_hit_that_writes_no_state_renews_a_superseded_state(fleet, crowd, owner, role):
+    chat, other = fleet(1, **RECURRENT), fleet(1, **RECURRENT, role=role)
+    chat.chat([1, 2, 3, 4, 5], answer=2)
+    assert other.ask([*prompt(2), 7], answer=2) == 2 * BLOCK
+    wait_for_the_end_of_leases(owner)
+    crowd()
+    wait_until(lambda: 3 not in chat.in_memory())
+    assert (chat.in_memory(), chat.first_to_go()) == ([2, 4, 5], [1, 3])
+
+
+def test_a_hit_between_two_windows_renews_their_blocks(fleet, crowd, owner):
+    chat = fleet(1, **WINDOW, disk_dir=None)
+    chat.chat([3, 6, 9, 12, 15], answer=2)
+    assert chat.ask(prompt(4), answer=2) == 4 * BLOCK
+    wait_for_the_end_of_leases(owner)
+    crowd()
+    wait_until(lambda: 9 not in chat.in_memory())
+    assert chat.ask(prompt(4)) == 4 * BLOCK
+
+
 def test_a_fork_keeps_its_whole_window(fleet):
     chat = fleet(**WINDOW)
     chat.chat([4, 5, 6, 7, 8, 9, 10, 11], options={"shared_prefix_tokens": 4 * BLOCK})
@@ -241,6 +278,7 @@ def test_tails_are_superseded_too(fleet):
 @pytest.mark.parametrize("keep", [True, "10m"])
 def test_a_kept_prefix_stays(fleet, crowd, keep, monkeypatch):
     monkeypatch.setattr(renewer, "RENEW_S", 0.05)
+    monkeypatch.setattr(removals, "LEASE_S", 2.0)
     chat = fleet(**RECURRENT)
     chat.ask(prompt(1), options={"keep": keep})
     chat.chat([2, 3, 4, 5])
@@ -276,12 +314,9 @@ def test_the_folder_knows_the_turns_when_the_memory_has_lost_them(fleet, owner):
 
 def test_a_full_folder_keeps_an_idle_chat_beside_a_long_one(fleet, owner):
     """Both chats' blocks and newest states fit, but not all states. The idle chat's files are the oldest."""
-    chat = fleet(**RECURRENT, disk_size=MEMORY_BYTES)
+    chat = fleet(**RECURRENT)
+    Folder(chat.folder.root, OWN_BYTES + 25 * cost(1)).open()  # the setting allows no such small limit
     chat.ask(prompt(2, 500))
-    ballast = next(chat.folder.entries()).key[:-8] + 8 * "0"  # the smallest limit is far more than these chats need
-    size = MEMORY_BYTES - OWN_BYTES - 25 * cost(1)
-    chat.folder.write(ballast, memoryview(bytes(size)), size)
-    os.utime(chat.folder.path(ballast), (2**32, 2**32))
     chat.chat(range(1, 15), answer=2)
     owner.remove_by_prefix("kvl", force=True)
     assert (chat.ask(prompt(2, 500)), chat.ask(prompt(14))) == (8, 56)

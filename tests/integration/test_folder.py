@@ -134,7 +134,7 @@ class TestUse:
         serve(engine, chat[:361])
         monkeypatch.setattr(Folder, "touch", lambda self, key, *at: touched.append(key) or touch(self, key, *at))
         serve(engine, chat)
-        assert len(set(touched)) == 10 + 2, "the turn's new blocks, and the two ends of the earlier blocks"
+        assert len(set(touched)) == 10, "the turn's new blocks"
         folder.write("kvl2@other@r0@g0@00", memoryview(bytes(1 << 20)), 1 << 20)
         serve(engine, chat)
         assert len(set(touched)) == 100

@@ -28,7 +28,7 @@ PLAIN = KeySpace(namespace="plain").object_keys(shard=0, names=NAMES)
 PREFIXED = KeySpace(namespace="ns", cache_prefix="a/b@ü").object_keys(shard=0, names=NAMES)
 SELF_TEST = "kvl2@plain@selftest-0123456789abcdef"
 OLD_STORE = """
-import ctypes, json, os, sys
+import ctypes, json, os, sys, time
 from kvledger.local_store.lease import ensure_local_store
 from kvledger.mooncake.client import MooncakeClient
 from kvledger.settings.config import load_settings
@@ -40,7 +40,10 @@ try:
     client = MooncakeClient.connect(settings.attached_to(lease.master_address), segment_bytes=0, buffer_bytes=0, name="old")
     for key in keys:
         memory = ctypes.create_string_buffer((key.encode() * size)[:size], size)
-        assert client.put([key], [[ctypes.addressof(memory)]], [[size]]) == [0]
+        deadline = time.monotonic() + 60  # on a busy host, this store has refused a put for want of room
+        while (codes := client.put([key], [[ctypes.addressof(memory)]], [[size]])) != [0]:
+            assert time.monotonic() < deadline, codes
+            time.sleep(0.1)
 finally:
     lease.stop()
 os._exit(0)

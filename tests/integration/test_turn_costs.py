@@ -1,5 +1,6 @@
 """A turn's work grows with its new tokens, and not with its conversation. These tests count; `./dev bench node` times."""
 
+import os
 import random
 from collections import Counter
 
@@ -108,3 +109,23 @@ def test_a_conversation_that_the_store_has_lost_is_stored_again_as_a_whole(engin
             engine.forget_objects()
         serve(engine, chat[: SHORT + turn * TURN + 1])
     assert len(engine.stored_keys()) == (SHORT + 3 * TURN) // BLOCK
+
+
+def test_the_files_of_a_new_turn_are_not_younger_than_the_beginning_whose_marks_it_skips(engines, folder, counts):
+    engine = engines(**SIZE, disk_dir=str(folder.root))
+    fifth_turn(engine, counts, SHORT)
+    by_age = sorted(engine.stored_keys(), key=lambda key: os.stat(folder.path(key)).st_mtime_ns)
+    ends = [len(engine.names[engine.hash_in(key)]) for key in by_age]
+    assert ends == sorted(ends, reverse=True)
+
+
+def test_a_store_that_evicts_prompts_in_use_has_whole_conversations_renewed(engines, counts):
+    engine, evicted, chat = engines(**SIZE), text(SHORT + 1, seed=1), text(SHORT + 3 * TURN, seed=0)
+    serve(engine, evicted)
+    engine.forget_objects()
+    assert engine.scheduler.reset_prefix_cache()
+    for prompt in (chat[: SHORT + 1], chat[: SHORT + TURN + 1], evicted):
+        serve(engine, prompt)
+    counts.clear()
+    serve(engine, chat[: SHORT + 2 * TURN + 1])
+    assert counts.count("keys") > (SHORT + TURN) // BLOCK

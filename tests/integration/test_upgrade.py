@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from kvledger.disk.folder import Folder
 from kvledger.disk.limit import OWN_BYTES, cost
 from kvledger.keys import Heads, KeySpace
 from kvledger.protocol import Kind, Result
@@ -225,3 +226,35 @@ def test_objects_of_0_5_hit_as_many_tokens_as_they_did_with_0_5(store, tmp_path)
             today[name] = engine.serve("b", range(100, 130))
             engine.assert_outputs()
     assert today == earlier
+
+
+WRITER_OF_0_5 = """
+import pathlib, sys
+from kvledger.disk.folder import Folder
+(folder := Folder(pathlib.Path(sys.argv[1]))).open()
+key = "kvl2@ns@r0@g0@{:04x}".format
+assert folder.read(key(98)) == bytes(200_000) and folder.touch(key(98))
+for number in range(100, 120):
+    folder.write(key(number), memoryview(bytes(200_000)), 200_000)
+assert folder.supersede(key(119))
+"""
+
+
+def test_0_5_and_today_share_a_full_folder(tmp_path, tmp_path_factory):
+    (folder := Folder(tmp_path, 16 << 20)).open()
+    key = "kvl2@ns@r0@g0@{:04x}".format
+
+    def write(numbers):
+        for number in numbers:
+            folder.write(key(number), memoryview(bytes(200_000)), 200_000)
+
+    write(range(100))
+    assert (folder.supersede(key(98)), folder.supersede(key(99))) == (True, True)
+    before = folder.figures()
+    run_with("707c5a6", tmp_path_factory.mktemp("old"), "-c", WRITER_OF_0_5, str(tmp_path))
+    after = folder.figures()
+    assert after.written_bytes == before.written_bytes + 20 * cost(200_000)
+    assert after.evicted_after_s == before.evicted_after_s > 0
+    write(range(120, 160))
+    assert {number for number in range(90, 160) if not folder.has(key(number))} == {99, 119}
+    assert folder.usage()[0] == OWN_BYTES + sum(cost(entry.size) for entry in folder.entries()) <= 16 << 20

@@ -10,7 +10,7 @@ class Folder:
     """Has the methods of `kvledger.disk.folder.Folder` that a load calls."""
 
     root = "the simulated folder"
-    distance = SimpleNamespace(each=lambda call, items: [*map(call, items)])
+    distance = SimpleNamespace(each=lambda call, items, **_: [*map(call, items)])
 
     def __init__(self, run):
         self.run, self.store, self.rng = run, run.store, run.rng

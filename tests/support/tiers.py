@@ -72,7 +72,7 @@ class Tiers:
             "cli.clearing.list_keys": self._list_keys,
             "cli.clearing.capacities": lambda _: {},
             # On a busy host the folder would seem distant, and would get further threads.
-            "disk.distance.Distance.is_far": lambda _: False,
+            "disk.distance.Distance.in_flight": lambda *_: 1,
             # A search of all 256 subfolders would take most of a test's time.
             "disk.layout.SUBFOLDERS": 2,
             "disk.folder.SUBFOLDERS": 2,

@@ -9,10 +9,11 @@ import pytest
 
 from bench.connectors import new_cluster, on_store
 from bench.harness import IN_TREE, KVLEDGER, SIDES, Options
-from bench.replay import caches, cost, fleet, runs
+from bench.replay import cost, fleet, runs
+from bench.replay.arrival import Arrival
 from bench.replay.engine import POOL_BLOCKS, ReplayEngine, Scaled, Tally
 from bench.replay.models import MODELS
-from bench.replay.trace import Arrival, Trace
+from bench.replay.trace import Trace
 from bench.stores import installed
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
@@ -52,6 +53,15 @@ def test_a_prompt_that_is_longer_than_the_usual_cache_has_room_for_its_states(mo
     assert fleet.replay(case, arrivals).hits == POOL_BLOCKS
 
 
+def test_a_long_hit_over_tcp_ends_within_its_lease(monkeypatch):
+    """With the shortest lease alone, the load fails and the in-tree connector hangs."""
+    monkeypatch.setattr(fleet, "SHORTEST_LEASE_S", 0.001)
+    monkeypatch.setattr(fleet, "LEASE_PER_BLOCK_S", 0.01)  # other tests keep the host busy
+    arrivals = [Arrival(turn, range(500 + turn), 0) for turn in range(3)]
+    tally = fleet.replay(fleet.Case(side=IN_TREE, model="llama", blocks=4 * POOL_BLOCKS, engines=2), arrivals)
+    assert (tally.hits, tally.failed_blocks) == (500 + 501, 0)
+
+
 def test_the_in_tree_connector_starts_on_the_smallest_store():
     assert fleet.replay(fleet.Case(side=IN_TREE, model="llama", blocks=1, engines=2), ARRIVALS).hits == LONG + 3
 
@@ -79,4 +89,4 @@ def test_a_store_with_room_for_all_blocks_reaches_all_possible_hits():
 def test_runs_without_hits_share_no_block():
     numbers = itertools.count()
     prompts = [one.blocks for _ in range(2) for one in cost.unshared(9 * ARRIVALS, numbers)]
-    assert (caches.distinct(prompts), caches.possible_hits(prompts)) == (2 * cost.SAMPLE_BLOCKS, 0)
+    assert len(set().union(*prompts)) == sum(map(len, prompts)) == 2 * cost.SAMPLE_BLOCKS

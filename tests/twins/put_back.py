@@ -87,6 +87,12 @@ def kept_window():
     return mock.patch.object(AnswerWindows, "release")
 
 
+def superseded_first():
+    """A full folder deletes a superseded state before all other files."""
+    return mock.patch("kvledger.disk.candidates.goes_first", return_value=True)
+
+
 TWINS = {
-    twin.__name__: twin for twin in (aborted_load, freed_window, own_hit_as_foreign, no_tails, wrong_tail, kept_window)
+    twin.__name__: twin
+    for twin in (aborted_load, freed_window, own_hit_as_foreign, no_tails, wrong_tail, kept_window, superseded_first)
 }

@@ -11,6 +11,7 @@ from prometheus_client import Metric as MetricFamily
 from prometheus_client.parser import text_string_to_metric_families
 from rich.table import Table
 
+from kvledger.cli.units import duration
 from kvledger.errors import KvledgerError
 from kvledger.mooncake.master_http import join_address
 from kvledger.observe import metrics
@@ -105,7 +106,7 @@ def rows(look: Look) -> dict[str, str]:
         "MiB/s saved": look.per_second(metrics.BYTES, "put", unit=MIB),
         "states' share of the saved bytes": look.share(metrics.SAVED_BYTES, "state"),
         "old states' objects removed from memory": look.count(metrics.SUPERSEDED, "memory"),
-        "old states' files that go first": look.count(metrics.SUPERSEDED, "disk"),
+        "old states' files that age faster": look.count(metrics.SUPERSEDED, "disk"),
         "KV blocks held by saves": look.count(metrics.PINNED),
         "most that they may hold": look.count(metrics.PINNED_LIMIT),
         "open saves": look.count(metrics.OPEN_JOBS, "store"),
@@ -114,6 +115,8 @@ def rows(look: Look) -> dict[str, str]:
         "whole store: memory used": look.fullness("memory"),
         "whole store: disks used": look.fullness("disk"),
         "whole store: MiB/s evicted": look.if_known(metrics.STORE_EVICTS, lambda rate: f"{rate / MIB:,.1f}"),
+        "disk: age of evicted files": look.if_known(metrics.DISK_EVICTED_AGE, duration),
+        "disk: TB written a day": look.if_known(metrics.DISK_WRITES, lambda size: f"{size / 1e12:,.3f}"),
         "whole store: as of": look.if_known(metrics.STORE_READ_AT, lambda at: f"{max(0, time.time() - at):,.0f} s ago"),
     }
 

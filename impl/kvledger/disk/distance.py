@@ -1,6 +1,7 @@
-"""Makes as many calls to a file system at once as its round trip needs."""
+"""Makes as many calls to a file system at once as their own times need."""
 
 import contextlib
+import enum
 import math
 import os
 import queue
@@ -8,6 +9,8 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar, cast
 
@@ -15,8 +18,12 @@ from kvledger.disk import place
 
 DISTANT_S = 100e-6
 """A local file system answers within a few microseconds, and there more threads would only cost time."""
+DEVICE_S, DEVICE_BYTES_PER_S = 700e-6, 1 << 30
+"""A call that reaches a local SSD may wait so much longer."""
+CALL_CPU_S = 30e-6
+"""Calls cannot begin faster than this, so a call's wait has room for only so many other calls."""
 MEASURE_EVERY_S = 1.0
-TRIES_IF_NEAR, TRIES_IF_FAR = 32, 3
+SLOW_CALLS = 32
 """So many calls in a row must be slow. Beside a busy thread, three calls in a row often wait for the interpreter lock."""
 MOST_IN_FLIGHT = 32
 """More threads would mostly wait for Python's interpreter lock."""
@@ -27,16 +34,14 @@ Item = TypeVar("Item")
 Answer = TypeVar("Answer")
 
 
-def round_trip_s(directory: Path, tries: int, enough_s: float = 0.0) -> float:
-    """The shortest time to ask for a name that no cache can know. A time below `enough_s` ends the tries."""
+def round_trip_s(directory: Path, tries: int) -> float:
+    """The shortest time to ask for a name that no cache can know."""
     shortest = math.inf
     for _ in range(tries):
         path, begin = f"{directory}/{uuid.uuid4().hex}", time.perf_counter()
         with contextlib.suppress(OSError):
             os.stat(path)
         shortest = min(shortest, time.perf_counter() - begin)
-        if shortest < enough_s:
-            break
     return shortest
 
 
@@ -67,34 +72,88 @@ _OF_PROCESS = Helpers()
 os.register_at_fork(after_in_child=_OF_PROCESS.reset)
 
 
+class Call(enum.Enum):
+    """A disk may be slow for only one of these kinds. A call of the kind `NAME` reads or sets a file's attributes."""
+
+    NAME = enum.auto()
+    READ = enum.auto()
+    WRITE = enum.auto()
+    DELETE = enum.auto()
+
+
+@dataclass(slots=True)
+class _Pace:
+    slow_calls: int = 0
+    wait_s: float = 0.0
+    measured_at: float = -math.inf
+
+    @property
+    def in_flight(self) -> int:
+        return min(MOST_IN_FLIGHT, math.ceil(self.wait_s / CALL_CPU_S)) if self.slow_calls >= SLOW_CALLS else 1
+
+
 class Distance:
     """Thread-safe. Each method may hang as long as the file system does."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
         self._is_networked: bool | None = None
-        self._is_far = False
-        self._measured_at = -math.inf
+        self._paces = {kind: _Pace() for kind in Call}
 
     def is_far(self) -> bool:
-        """The type counts, too, because a client of CephFS may know a directory's names, but not its files' times."""
+        """Whether a question for a file costs a round trip."""
+        return self.in_flight(Call.NAME) > 1
+
+    def in_flight(self, kind: Call) -> int:
+        """The type counts, too, because a network's client answers some calls from its cache."""
         if self._is_networked is None:
             self._is_networked = place.is_networked(self._root)
-        if not self._is_networked and time.monotonic() >= self._measured_at + MEASURE_EVERY_S:
-            tries = TRIES_IF_FAR if self._is_far else TRIES_IF_NEAR
-            self._is_far = round_trip_s(self._root, tries, DISTANT_S) >= DISTANT_S
-            self._measured_at = time.monotonic()
-        return self._is_networked or self._is_far
+        if self._is_networked:
+            return MOST_IN_FLIGHT
+        return max(self._paces[kind].in_flight, self._paces[Call.NAME].in_flight)
 
     def each(
-        self, call: Callable[[Item], Answer], items: Sequence[Item], helpers: Helpers = _OF_PROCESS
+        self,
+        call: Callable[[Item], Answer],
+        items: Sequence[Item],
+        helpers: Helpers = _OF_PROCESS,
+        *,
+        kind: Call = Call.NAME,
+        size: int = 0,
     ) -> list[Answer]:
-        """The answers in the order of the items. After an error no call begins, and the error is raised when all have ended."""
-        if len(items) < 2 or not self.is_far():
-            return [call(item) for item in items]
-        calls = _Calls(call, items)
-        helpers.ask(calls.work, len(items) - 1)
-        return calls.finish()
+        """The answers in the order of the items. After an error no call begins, and the error is raised when all have ended.
+
+        Each call moves `size` bytes. A call is timed only if it runs alone, because threads wait for each other.
+        """
+        answers: list[Answer] = []
+        for item in items:
+            if (in_flight := self.in_flight(kind)) > 1 and not self._wants_time(kind):
+                left = items[len(answers) :]
+                calls = _Calls(call, left)
+                helpers.ask(calls.work, min(in_flight, len(left)) - 1)
+                return answers + calls.finish()
+            answers.append(self.timed(partial(call, item), kind, size))
+        return answers
+
+    def _wants_time(self, kind: Call) -> bool:
+        return not self._is_networked and time.monotonic() >= self._paces[kind].measured_at + MEASURE_EVERY_S
+
+    def timed(self, call: Callable[[], Answer], kind: Call, size: int, calls: int = 1) -> Answer:
+        """The answer of `call`, which makes so many `calls`. A fast answer without content proves little: the file was absent."""
+        begun, cpu_s = time.monotonic(), time.thread_time()
+        answer = call()
+        pace = self._paces[kind]
+        pace.measured_at = time.monotonic()
+        wait_s = (pace.measured_at - begun - (time.thread_time() - cpu_s)) / calls
+        near_s = DISTANT_S if kind is Call.NAME else DISTANT_S + DEVICE_S + size / DEVICE_BYTES_PER_S
+        if wait_s >= near_s:
+            pace.slow_calls = min(pace.slow_calls + min(calls, SLOW_CALLS // 4), 2 * SLOW_CALLS)
+            pace.wait_s = wait_s
+        elif answer or kind in (Call.READ, Call.WRITE):
+            pace.slow_calls = 0
+        else:
+            pace.slow_calls = max(0, pace.slow_calls - 1)
+        return answer
 
 
 class _Calls(Generic[Item, Answer]):

@@ -1,4 +1,4 @@
-"""Reads, writes and removes the files of a folder. `layout.py` says where they lie, and `limit.py` which files go first.
+"""Reads, writes and removes the files of a folder. `layout.py` says where they lie, and `candidates.py` which files go first.
 
 A file has exactly the bytes of its object, so the object's own checksum covers the file. The time of a file's last change is
 its last use.
@@ -19,9 +19,10 @@ from typing import NamedTuple
 
 from kvledger.disk import layout
 from kvledger.disk.access import Access
-from kvledger.disk.distance import Distance
+from kvledger.disk.candidates import SUPERSEDED_NS, Candidate
+from kvledger.disk.distance import Call, Distance
 from kvledger.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP
-from kvledger.disk.limit import PAGE, SUPERSEDED_NS, Figures, Limit
+from kvledger.disk.limit import PAGE, Figures, Limit
 from kvledger.disk.locks import locked
 from kvledger.disk.read_loop import read_files
 from kvledger.disk.space import FULL
@@ -131,15 +132,24 @@ class Folder:
         return True
 
     def supersede(self, key: str) -> bool:
-        """Let this file go before all others, unless it is used again. False if that has changed nothing."""
-        path = self.path(key)
+        """Let this file age faster, until it is used again. False if that has changed nothing."""
+        place = self.path(key), layout.subfolder_of(key)
+        file = Candidate.at(*place)
+        if file is None or file.is_superseded:
+            return False
         try:
-            if os.lstat(path).st_mtime_ns == SUPERSEDED_NS:
-                return False
-            os.utime(path, ns=(SUPERSEDED_NS, SUPERSEDED_NS))
+            os.utime(file.path, ns=(SUPERSEDED_NS, file.used_ns))
         except (FileNotFoundError, PermissionError):  # only a file's owner may name a time
             return False
+        file = Candidate.at(*place)  # the file system may keep no access time
+        if file is None or not file.is_superseded:
+            return False
+        self._limit.candidates.add_superseded([file])
         return True
+
+    def evict_superseded(self) -> None:
+        """Whoever supersedes files calls this now and then."""
+        self._limit.evict_superseded()
 
     def read_into(self, key: str, row: memoryview) -> int:
         """Read as much of the file as fits. Returns the file's size. Raises FileNotFoundError.
@@ -155,7 +165,10 @@ class Folder:
     def read_leading(self, keys: Sequence[str], rows: range) -> list[int]:
         """A faster `read_into` for many files, and for rows at these addresses. It returns the sizes of the leading files that
         it could read. A distant folder gains more from many calls in flight, so there it reads none."""
-        return [] if self.distance.is_far() else read_files([self.path(key) for key in keys], rows)
+        if self.distance.in_flight(Call.READ) > 1:
+            return []
+        paths = [self.path(key) for key in keys]
+        return self.distance.timed(lambda: read_files(paths, rows), Call.READ, rows.step, calls=len(paths))
 
     def read(self, key: str) -> bytes:
         with open(os.open(self.path(key), os.O_RDONLY | os.O_NOFOLLOW), "rb", buffering=0) as file:
@@ -213,7 +226,7 @@ class Folder:
                 self.touch(key)
 
         try:
-            self.distance.each(publish, reserved)
+            self.distance.each(publish, reserved, kind=Call.WRITE, size=max(size for _, size in places))
         except OSError as error:
             self._limit.release([places[index] for index in reserved if index not in written])
             if error.errno in FULL:
@@ -283,7 +296,7 @@ class Folder:
         for subfolder in range(SUBFOLDERS):
             files = layout.files_in(self._top, subfolder)
             paths = [file.path for file in files if layout.key_of(file.name, self._top, prefixes).startswith(prefix)]
-            self.distance.each(lambda path: Path(path).unlink(missing_ok=True), paths)
+            self.distance.each(lambda path: Path(path).unlink(missing_ok=True), paths, kind=Call.DELETE)
             if paths:
                 self._limit.correct([subfolder])
             removed += len(paths)

@@ -4,7 +4,7 @@
         00/ … ff/     the objects; the CRC-32 of the key chooses the subfolder
         new/          files that are being written
         prefixes/     the text of each `cache_prefix`, under its digest
-        usage         the limit and the counters (`limit.py`)
+        usage         the limit and the counters (`usage.py`)
         *.lock        see `Folder.clearing`
 
 A file's name is its key. Users' text must never become a path, so a digest stands in the place of `cache_prefix`.

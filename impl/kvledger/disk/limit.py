@@ -1,9 +1,8 @@
 """Keeps the folder within one limit for all its writers, without an index and without a scan at the start.
 
-The file `usage` has the limit, and for each subfolder two counters: bytes and files. A writer counts its files there first.
-If the folder is full, the writer looks at the next few subfolders and deletes their least recently used files. Keys are spread
-evenly, so these files are also among the oldest of the whole folder. Each look corrects the counters of its subfolders. So
-counters that are wrong after a kill, or after somebody has deleted files, become right again.
+A writer counts its files in `usage.py` first. If the folder is full, the writer deletes some of its candidates (`candidates.py`).
+It gets them from *looks* at the next few subfolders. Each look corrects the counters of its subfolders. So counters that are wrong
+after a kill, or after somebody has deleted files, become right again.
 
 The lock of `usage` covers only the counters. Other writers go on while one writer looks and deletes.
 """
@@ -12,101 +11,48 @@ import contextlib
 import errno
 import math
 import os
-import struct
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvledger.disk import layout
 from kvledger.disk.access import Access
-from kvledger.disk.distance import Distance
+from kvledger.disk.candidates import Candidate, Candidates
+from kvledger.disk.distance import Call, Distance
 from kvledger.disk.layout import SUBFOLDERS
 from kvledger.disk.locks import locked
 from kvledger.disk.space import Space
+from kvledger.disk.usage import OWN_BYTES, PAGE, Files, Usage, cost
 
-PAGE = 4096
-OWN_BYTES = (SUBFOLDERS + 8) * PAGE
-"""What the empty subfolders and the folder's own files take."""
-NAME_BYTES = 256
-"""What a file takes in its subfolder."""
+__all__ = ["OWN_BYTES", "PAGE", "Figures", "Limit", "cost"]
+
 SAMPLE_FILES = 1024
 """One look covers subfolders until they have so many files. A smaller folder is seen whole, so its order is exact."""
-TRIMMED_SHARE, MOST_TRIMMED_SHARE = 0.04, 0.4
-"""Of the files of one look. A larger share needs fewer calls for each file, but leaves more of the limit unused."""
-LOOKING_SHARE = 1 / 3
-"""Of a writer's time. In a distant folder, the trimmed share grows while looks take more."""
-MOST_LOOKS = SUBFOLDERS // 8
+SPARE_FILES, SPARE_SHARE = 256, 1 / 128
+"""An eviction also makes room for so many further files, but for at most this share of all files. That saves round trips."""
+FULL_FROM = 15 / 16
+"""Below this share of the limit, a superseded state stays at any age."""
+MOST_ROUNDS = SUBFOLDERS // 8
 """For one write. A folder that is far above its limit comes down a little with each write, so no writer waits for long."""
 QUOTA_SHARE, QUOTA_S = 0.9, 600.0
 """After the file system has refused a write, the limit is this share of the usage, for so long."""
-SUPERSEDED_NS = 946_684_800 * 10**9
-"""The last use of a superseded state's file is 1 January 2000. So earlier releases delete such a file first, too."""
 LOCK_WAIT_S = 10.0
-_RECORD = struct.Struct(f"<{3 + 2 * SUBFOLDERS}q")
-
-Files = Sequence[tuple[int, int]]
-"""The subfolder and the size of each file."""
-
-
-def cost(size: int) -> int:
-    """The room that a file of this size takes."""
-    return size + -size % PAGE + NAME_BYTES
-
-
-class _Seen(NamedTuple):
-    used_ns: int
-    path: str
-    subfolder: int
-    size: int
-
-
-@dataclass(slots=True)
-class _Usage:
-    given_limit: int
-    """The last `disk_size` that somebody has set; 0 if nobody has."""
-    next_look: int
-    sizes: list[int]
-    files: list[int]
-    written: int
-    """The bytes of all writes so far. Release 0.4.0 neither reads nor changes this number."""
-
-    @classmethod
-    def read(cls, file: int) -> "_Usage":
-        numbers = _RECORD.unpack(os.pread(file, _RECORD.size, 0).ljust(_RECORD.size, b"\0"))
-        if min(numbers) < 0 or numbers[1] >= SUBFOLDERS or max(numbers) > 1 << 62:  # the file is damaged
-            numbers = (0,) * len(numbers)
-        given_limit, next_look, *counters, written = numbers
-        return cls(given_limit, next_look, counters[:SUBFOLDERS], counters[SUBFOLDERS:], written)
-
-    def write(self, file: int) -> None:
-        os.pwrite(file, _RECORD.pack(self.given_limit, self.next_look, *self.sizes, *self.files, self.written), 0)
-
-    def count(self, files: Files, sign: int) -> None:
-        for subfolder, size in files:
-            self.sizes[subfolder] = max(0, self.sizes[subfolder] + sign * cost(size))
-            self.files[subfolder] = max(0, self.files[subfolder] + sign)
-
-    @property
-    def used(self) -> int:
-        return sum(self.sizes) + OWN_BYTES
-
-    def take_look(self) -> list[int]:
-        """The subfolders of the next look. The next writer looks at other subfolders."""
-        subfolders: list[int] = []
-        files = 0
-        while files < SAMPLE_FILES and len(subfolders) < SUBFOLDERS:
-            subfolders.append(self.next_look)
-            files += self.files[self.next_look]
-            self.next_look = (self.next_look + 1) % SUBFOLDERS
-        return subfolders
 
 
 class Figures(NamedTuple):
     used_bytes: int
     limit_bytes: int
     written_bytes: int
+    evicted_after_s: float
+    """How long the last evicted file was unused; 0 before the first eviction."""
+
+
+class _Look(NamedTuple):
+    files: list[Candidate]
+    is_whole_folder: bool
+    bytes_gone: int
+    """The counters were too high by so much, or other writers have made this room meanwhile."""
 
 
 class Limit:
@@ -117,22 +63,22 @@ class Limit:
         self._access = access
         self._size = size
         self._distance = distance
-        self._share_if_far = TRIMMED_SHARE
-        self._trimmed_at = -math.inf
+        self.candidates = Candidates()
         self._quota = 0
         self._quota_until = -math.inf
 
     @contextmanager
-    def _usage(self) -> Iterator[_Usage]:
+    def _usage(self) -> Iterator[Usage]:
         with locked(f"{self._top}/usage", self._access, LOCK_WAIT_S) as file:
-            usage = _Usage.read(file)
+            usage = Usage.read(file)
             usage.given_limit = usage.given_limit or self._size or 0
+            self.candidates.note_writes(time.time_ns(), usage.written, usage.used)
             try:
                 yield usage
             finally:
                 usage.write(file)
 
-    def _limit(self, usage: _Usage, space: Space) -> int:
+    def _limit(self, usage: Usage, space: Space) -> int:
         limit = usage.given_limit or space.default_limit(usage.used)
         return min(limit, self._quota) if time.monotonic() < self._quota_until else limit
 
@@ -144,18 +90,21 @@ class Limit:
     def figures(self) -> Figures:
         space = Space.of(self._top)
         with self._usage() as usage:
-            return Figures(usage.used, self._limit(usage, space), usage.written)
+            return Figures(usage.used, self._limit(usage, space), usage.written, usage.evicted_after_ms / 1000)
 
     def reserve(self, files: Files) -> int:
         """Make room for the first of these files, as many as a sixteenth of the limit holds. Returns their number."""
-        space, seen = Space.of(self._top), 1
-        if space.is_nearly_full(files[0][1]):  # other programs have filled it, so one look must be enough
-            self._look(math.inf)
+        space = Space.of(self._top)
+        if space.is_nearly_full(files[0][1]):  # other programs have filled it, so one round must be enough
+            lacking = space.left_free_bytes - space.free_bytes + sum(cost(size) for _, size in files)
+            self.release(_places(self._evict(2 * lacking)))
             if (space := Space.of(self._top)).is_nearly_full(files[0][1]):
                 raise OSError(errno.ENOSPC, "the file system is full; free some of it, or lower disk_size")
-        looks_left = MOST_LOOKS
+        rounds = 0
+        gone: list[Candidate] = []
         while True:
             with self._usage() as usage:
+                self._note_eviction(usage, gone)
                 limit = self._limit(usage, space)
                 taken = _first_within(files, limit // 16)
                 size = sum(cost(one) for _, one in taken)
@@ -163,18 +112,29 @@ class Limit:
                     raise OSError(
                         errno.ENOSPC, f"a block has {size} bytes, which is more than the limit; raise disk_size"
                     )
-                has_inodes = (
-                    sum(usage.files) + SUBFOLDERS < space.free_inodes
-                )  # half of the inodes that others have left
-                if not (has_inodes or seen):
+                count = sum(usage.files)
+                has_inodes = count + SUBFOLDERS < space.free_inodes  # half of the inodes that others have left
+                if rounds and not (has_inodes or count):
                     raise OSError(errno.ENOSPC, "the file system has too few free inodes; use another folder")
-                if (has_inodes and usage.used + size <= limit) or not looks_left:
+                if (has_inodes and usage.used + size <= limit) or rounds == MOST_ROUNDS:
                     usage.count(taken, 1)
                     usage.written += size
+                    self.candidates.note_writes(time.time_ns(), usage.written, usage.used)
                     return len(taken)
-                excess = usage.used + size - limit if has_inodes else math.inf
-            seen = self._look(excess)
-            space, looks_left = Space.of(self._top), looks_left - 1
+            excess = max(usage.used + size - limit, 0 if has_inodes else size)
+            spare_files = min(SPARE_FILES, int(SPARE_SHARE * count))
+            gone = self._evict(excess + spare_files * sum(usage.sizes) / max(1, count))
+            space = Space.of(self._top)
+            rounds += 1
+
+    def evict_superseded(self) -> None:
+        """A full folder loses the superseded candidates whose turn has come. Other writers' samples would find them late."""
+        space = Space.of(self._top)
+        with self._usage() as usage:
+            excess = usage.used - FULL_FROM * self._limit(usage, space)
+        due = self.candidates.take_superseded(excess, usage.oldest_ms * 10**6) if usage.oldest_ms else []
+        if due:
+            self.release(_places(self._delete(due)))
 
     def lower(self) -> bool:
         """The file system has refused a write, so the folder stays below its present size. False if it has no files."""
@@ -192,61 +152,63 @@ class Limit:
 
     def correct(self, subfolders: Sequence[int] | None = None) -> None:
         """Correct the counters of these subfolders, or of the next few. This also finds files that nobody has counted."""
-        self._look(0, subfolders)
+        self._look(subfolders)
 
-    def _look(self, excess: float, subfolders: Sequence[int] | None = None) -> int:
-        """Count files, and delete some unless `excess` bytes of the counters were an error. Returns how many were seen."""
+    def _evict(self, wanted_bytes: float) -> list[Candidate]:
+        """Delete candidates, after a look if none is due. Returns the deleted files, which the counters still have."""
+        chosen = self.candidates.take(wanted_bytes, has_new_sample=False)
+        if not chosen:
+            look = self._look()
+            self.candidates.add_sample(look.files, is_whole_folder=look.is_whole_folder)
+            chosen = self.candidates.take(wanted_bytes - look.bytes_gone, has_new_sample=True)
+        return self._delete(chosen)
+
+    def _delete(self, files: Sequence[Candidate]) -> list[Candidate]:
+        def delete_unless_used(file: Candidate) -> bool:
+            with contextlib.suppress(FileNotFoundError, PermissionError):
+                if Candidate.at(file.path, file.subfolder) == file:
+                    os.unlink(file.path)
+                    return True
+            return False
+
+        deleted = self._distance.each(delete_unless_used, files, kind=Call.DELETE)
+        return [file for file, is_gone in zip(files, deleted, strict=True) if is_gone]
+
+    def _note_eviction(self, usage: Usage, gone: Sequence[Candidate]) -> None:
+        if not gone:
+            return
+        usage.count(_places(gone), -1)
+        last = gone[-1]
+        oldest_ns = self.candidates.oldest_ns() if last.is_superseded else last.used_ns
+        usage.oldest_ms = max(0, oldest_ns // 10**6)
+        if not last.is_superseded:
+            usage.evicted_after_ms = max(1, time.time_ns() // 10**6 - usage.oldest_ms)
+
+    def _look(self, subfolders: Sequence[int] | None = None) -> _Look:
         with self._usage() as before:
-            subfolders = before.take_look() if subfolders is None else subfolders
-        begun = time.monotonic()
+            subfolders = before.take_look(SAMPLE_FILES) if subfolders is None else subfolders
         seen = self._see(subfolders)
-        counted_wrongly = sum(before.sizes[one] for one in subfolders) - sum(cost(file.size) for file in seen)
-        gone = self._trim(seen, begun) if excess > max(0, counted_wrongly) else set()
         with self._usage() as usage:
             for one in subfolders:  # keep only what other writers have added meanwhile
                 usage.sizes[one] = max(0, usage.sizes[one] - before.sizes[one])
                 usage.files[one] = max(0, usage.files[one] - before.files[one])
-            usage.count([(file.subfolder, file.size) for file in seen if file not in gone], 1)
-        return len(seen)
+            usage.count(_places(seen), 1)
+        return _Look(seen, len(subfolders) == SUBFOLDERS, max(0, before.used - usage.used))
 
-    def _see(self, subfolders: Sequence[int]) -> list[_Seen]:
-        """A subfolder that this user may not read counts as empty. Otherwise it would stop all trimming."""
+    def _see(self, subfolders: Sequence[int]) -> list[Candidate]:
+        """A subfolder that this user may not read counts as empty. Otherwise it would stop all eviction."""
 
         def paths_in(subfolder: int) -> list[tuple[str, int]]:
             with contextlib.suppress(PermissionError):
                 return [(file.path, subfolder) for file in layout.files_in(self._top, subfolder)]
             return []
 
-        def see(file: tuple[str, int]) -> _Seen | None:
-            with contextlib.suppress(FileNotFoundError, PermissionError):
-                facts = os.lstat(file[0])
-                return _Seen(facts.st_mtime_ns, *file, facts.st_size)
-            return None
+        paths = [path for some in self._distance.each(paths_in, subfolders) for path in some]
+        return [file for file in self._distance.each(lambda path: Candidate.at(*path), paths) if file is not None]
 
-        files = [file for some in self._distance.each(paths_in, subfolders) for file in some]
-        return [file for file in self._distance.each(see, files) if file is not None]
 
-    def _trim(self, seen: list[_Seen], begun: float) -> set[_Seen]:
-        """Ends a look that has `begun` at this time. Returns the files that are gone."""
-
-        def delete(file: _Seen) -> bool:
-            try:
-                os.unlink(file.path)
-            except FileNotFoundError:
-                pass
-            except PermissionError:
-                return False
-            return True
-
-        share = self._share_if_far if self._distance.is_far() else TRIMMED_SHARE
-        oldest = sorted(seen)[: max(1, int(share * len(seen)))]
-        chosen = [file for file in oldest if file.used_ns == SUPERSEDED_NS] or oldest
-        gone = {file for file, is_gone in zip(chosen, self._distance.each(delete, chosen), strict=True) if is_gone}
-        now = time.monotonic()
-        wanted = share * (now - begun) / (now - self._trimmed_at) / LOOKING_SHARE
-        self._share_if_far = min(max(TRIMMED_SHARE, wanted), MOST_TRIMMED_SHARE)
-        self._trimmed_at = now
-        return gone
+def _places(files: Sequence[Candidate]) -> Files:
+    return [(file.subfolder, file.size) for file in files]
 
 
 def _first_within(files: Files, most_bytes: int) -> Files:

@@ -23,6 +23,8 @@ class Space:
     capacity: dict[str, float]
     evicted: float
     """From memory, since the master's start."""
+    written: float = 0.0
+    """Into memory, since the master's start."""
 
 
 def http_address(settings: Settings) -> str | None:
@@ -48,4 +50,5 @@ def read_space(address: str, timeout_s: float = TIMEOUT_S) -> Space:
         capacity["disk"] = found["total_file_capacity_bytes"]
     if "disk" in capacity or found.get("allocated_file_size_bytes"):
         used["disk"] = found.get("allocated_file_size_bytes", 0.0)
-    return Space(used, capacity, found.get("evicted_size_bytes_mem", found.get("evicted_size_bytes", 0.0)))
+    evicted = found.get("evicted_size_bytes_mem", found.get("evicted_size_bytes", 0.0))
+    return Space(used, capacity, evicted, written=found.get("value_size_bytes_sum", 0.0))

@@ -1,16 +1,20 @@
-"""What the scheduler's process says of the folder: the lines at the start, and how full it is. No call waits long for the disk."""
+"""What the scheduler's process says of the folder: the lines at the start, and its metrics. No call waits long for the disk."""
 
 import logging
 from concurrent.futures import Future, wait
 
+from kvledger.ageing import WriteHistory
 from kvledger.background import call_in_thread
 from kvledger.disk import place
 from kvledger.disk.folder import Folder
+from kvledger.disk.limit import Figures
+from kvledger.observe import metrics
 from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)
 
 WAIT_S = 2.0
+DAY_S = 86_400.0
 _STAGED = (
     "kvledger: transfer_mode = 'direct' has no effect, because files are written from staging memory; "
     "for direct transfers remove disk_dir"
@@ -43,11 +47,23 @@ class FolderUsage:
 
     def __init__(self, folder: Folder) -> None:
         self._folder = folder
-        self._reading: Future[tuple[int, int]] | None = None
+        self._reading: Future[Figures] | None = None
+        self._history = WriteHistory()
 
-    def read(self) -> tuple[int, int] | None:
-        """The bytes that are used, and the limit. None if the disk does not say."""
+    def read(self, store: str, now: float) -> dict[str, float]:
+        """The folder's series. Empty if the disk does not say."""
         if self._reading is None or self._reading.done():
-            self._reading = call_in_thread("kvledger-folder", self._folder.usage)
-        done, _ = wait([self._reading], WAIT_S)
-        return self._reading.result() if done and self._reading.exception() is None else None
+            self._reading = call_in_thread("kvledger-folder", self._folder.figures)
+        if not wait([self._reading], WAIT_S).done or self._reading.exception() is not None:
+            return {}
+        figures = self._reading.result()
+        readings: dict[str, float] = {
+            metrics.STORE_USED.series(store, "disk"): figures.used_bytes,
+            metrics.STORE_CAPACITY.series(store, "disk"): figures.limit_bytes,
+        }
+        if figures.evicted_after_s:
+            readings[metrics.DISK_EVICTED_AGE.series(store)] = figures.evicted_after_s
+        self._history.add(now, figures.written_bytes)
+        if seconds := min(DAY_S, now - self._history.begins_at):
+            readings[metrics.DISK_WRITES.series(store)] = self._history.age(now - seconds) * DAY_S / seconds
+        return readings

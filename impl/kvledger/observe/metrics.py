@@ -127,7 +127,7 @@ COMPUTE_SAVED = _metric(
 SUPERSEDED = _metric(
     Type.COUNTER,
     "superseded_objects_total",
-    "Objects of superseded states: removed from memory, or put first in the eviction of the disk",
+    "Objects of superseded states: removed from memory, or marked to age faster on the disk",
     "tier",
 )
 
@@ -141,6 +141,18 @@ STORE_EVICTS = _metric(
     Type.GAUGE,
     "store_evicted_bytes_per_second",
     "Evictions from the whole store's memory, over the last minute",
+    "store",
+)
+DISK_EVICTED_AGE = _metric(
+    Type.GAUGE,
+    "disk_evicted_age_seconds",
+    "How long the folder's last evicted file was unused, without superseded states. Absent before the first eviction",
+    "store",
+)
+DISK_WRITES = _metric(
+    Type.GAUGE,
+    "disk_written_bytes_per_day",
+    "Writes of all engines into the folder, over the last day or since this engine's start",
     "store",
 )
 STORE_READ_AT = _metric(

@@ -35,7 +35,7 @@ class StoreWatch:
     def __init__(self, store: str, address: Callable[[], str | None], folder: Folder | None = None) -> None:
         self._folder = None if folder is None else FolderUsage(folder)
         self.readings: Mapping[str, float] = {}
-        """Empty while the master does not answer. Replaced as a whole, so readers need no lock."""
+        """Without the figures of a tier that does not answer. Replaced as a whole, so readers need no lock."""
         self.uses_disks = False
         self._store = store
         self._address = address
@@ -50,7 +50,12 @@ class StoreWatch:
             self._closed.wait(STORE_READ_EVERY_S)
 
     def poll(self, now: float) -> None:
-        """Renew `readings`. Logs one line for each outage."""
+        """Renew `readings`."""
+        of_folder = {} if self._folder is None else self._folder.read(self._store, now)
+        self.readings = self._read_master(now) | of_folder
+
+    def _read_master(self, now: float) -> dict[str, float]:
+        """Logs one line for each outage."""
         try:
             space = read_space(address) if (address := self._address()) else None
         except StoreError as error:
@@ -59,15 +64,11 @@ class StoreWatch:
             space = None
         self._failing = space is None
         if space is None:
-            self.readings = {}
             self._evicted.clear()
-            return
+            return {}
         readings = {metrics.STORE_READ_AT.series(self._store): time.time()}
         for metric, tiers in ((metrics.STORE_USED, space.used), (metrics.STORE_CAPACITY, space.capacity)):
             readings |= {metric.series(self._store, tier): size for tier, size in tiers.items()}
-        if self._folder is not None and (usage := self._folder.read()) is not None:
-            for metric, size in zip((metrics.STORE_USED, metrics.STORE_CAPACITY), usage, strict=True):
-                readings[metric.series(self._store, "disk")] = size
         if self._evicted and space.evicted < self._evicted[-1][1]:  # the master has restarted
             self._evicted.clear()
         self._evicted.append((now, space.evicted))
@@ -75,7 +76,7 @@ class StoreWatch:
         if now > since:
             readings[metrics.STORE_EVICTS.series(self._store)] = (space.evicted - before) / (now - since)
         self.uses_disks = bool(space.used.get("disk"))
-        self.readings = readings
+        return readings
 
     def close(self) -> None:
         """Does not wait: the thread holds nothing that others need."""
@@ -83,17 +84,18 @@ class StoreWatch:
 
 
 def watch_store(settings: Settings, attachment: LocalStore | None) -> StoreWatch | None:
-    """Start to watch the engine's store, if the address of its metrics is known."""
-    if settings.master_http == "off":
-        return None
+    """Start to watch the engine's store, if it has a folder or the address of its metrics is known."""
+    if not has_metrics(settings, attachment):
+        if settings.master_http != "off":
+            logger.info(_UNKNOWN, "the master is not at its default port, so the port of its metrics is unknown")
+        if settings.disk_dir is None:
+            return None
     if attachment is not None:
         name = f"{socket.gethostname()}:{attachment.directory}"
-    elif address := http_address(settings):
-        master = str(settings.master_server_address)
-        name = store_name(address if is_locator(master) else master)
+    elif is_locator(master := str(settings.master_server_address)):  # it may have a password
+        name = store_name(http_address(settings) or "unknown")
     else:
-        logger.info(_UNKNOWN, "the master is not at its default port, so the port of its metrics is unknown")
-        return None
+        name = store_name(master)
     watch = StoreWatch(name, partial(_metrics_address, settings, attachment), settings.folder())
     threading.Thread(target=watch.run, name="kvledger-store-watch", daemon=True).start()
     return watch
@@ -105,7 +107,7 @@ def has_metrics(settings: Settings, attachment: LocalStore | None) -> bool:
 
 
 def _metrics_address(settings: Settings, attachment: LocalStore | None) -> str | None:
-    if attachment is None:
+    if attachment is None or settings.master_http == "off":
         return http_address(settings)
     return f"127.0.0.1:{attachment.metrics_port}" if attachment.alive() else None
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.mapped import Mapped
+from kvledger.disk.place import folder_path
 from kvledger.identity import hash_seed
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
@@ -98,6 +99,8 @@ def bind_manager(
     meter, observer = side.meter, side.observer
     if has_metrics(settings, attachment) and not settings.has_disks:  # with the SSD tier, a full memory has room
         side.hear_of_space(partial(space_of, settings, attachment))
+    if settings.record_dir is not None and plan.groups:
+        side.record_requests(folder_path(settings.record_dir), partial(space_of, settings, attachment))
     meter.on = compat.collects_stats(manager)
     if meter.on and observer.store is None:
         observer.count_savings(manager, asks_for_disks=settings.has_disks)

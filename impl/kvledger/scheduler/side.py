@@ -7,6 +7,7 @@ Hook → action: `on_new_request`, `get_num_new_matched_tokens` → lookup; `upd
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -38,6 +39,8 @@ from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
+from kvledger.scheduler.record.facts import EngineFacts
+from kvledger.scheduler.record.requests import RequestRecord
 from kvledger.scheduler.request_log import Line, RequestLog
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.requests import Retention
@@ -127,12 +130,14 @@ class SchedulerSide(OldSchedulerCalls):
             note_state=self._turns.note_state,
         )
         self.superseder = None
-        if plan.slides and may_save and not decoded_only:  # the prefill engine sees each turn of a decode engine
+        saves_prompts = may_save and not decoded_only  # the prefill engine sees each turn of a decode engine
+        if plan.slides and (saves_prompts or lookups is not None):
             self.superseder = Superseder(plan, keys, settings.folder(), self.meter, self.observer.faults)
         has_files = bool(settings.disk_dir and plan.groups)
-        self._uses = (
-            Uses(ledger, keys.form, self.superseder, has_files=has_files) if has_files or self.superseder else None
-        )
+        self._uses = None
+        if has_files or self.superseder:
+            self._uses = Uses(ledger, keys.form, self.superseder if saves_prompts else None, has_files=has_files)
+        self._record: RequestRecord | None = None
         asked = None
         if lookups is not None:
             asked = RequestLookups(
@@ -167,6 +172,13 @@ class SchedulerSide(OldSchedulerCalls):
         """The master tells how full its memory is, so superseded states can leave that memory in time."""
         if self.superseder is not None and self._lookups is not None:
             self.superseder.use_memory(self._lookups.client, read_space)
+
+    def record_requests(self, directory: Path, read_space: Callable[[], Space | None]) -> None:
+        """For `kvledger plan`."""
+        client = None if self._lookups is None else self._lookups.client
+        facts = EngineFacts(self._settings, self._plan, self.keys, client, read_space)
+        if self._record is None:
+            self._record = RequestRecord(directory, self._plan, self.keys, self._turns, facts, self.observer.faults)
 
     def fit_to(self, steps_in_flight: int, places: int | None) -> None:
         """Facts of vLLM's scheduler. `places`: how many requests run at once; None unless it schedules by priority."""
@@ -276,7 +288,8 @@ class SchedulerSide(OldSchedulerCalls):
             stores = self._saves.emit(output, now)
         tails, unproven = self._saves.ends.take()
         stores += tails
-        self._turns.begin_step(output)
+        for request_id in self._turns.begin_step(output):
+            self._renew_state(request_id)
         if loads or stores or unproven:
             self.observer.step([*loads, *stores, *unproven], now)
             if self._uses is not None:
@@ -298,6 +311,15 @@ class SchedulerSide(OldSchedulerCalls):
             samples=samples,
             uses=() if self._uses is None else self._take_uses(self._uses),
         )
+
+    def _renew_state(self, request_id: str) -> None:
+        """This cannot wait for the request's end, because a long answer outlasts the lease of its hit."""
+        request = self._admissions.request(request_id)
+        if self.superseder is not None and request is not None:
+            with self._contained("noting a use"):
+                turn = self._turns.of(request, request.num_tokens)
+                if turn is not None and turn.resumed:
+                    self.superseder.hit(turn, self._ledger.epoch)
 
     def _take_uses(self, uses: Uses) -> tuple[Use, ...]:
         if uses.are_ready:
@@ -434,6 +456,9 @@ class SchedulerSide(OldSchedulerCalls):
             with self._contained("noting a use"):
                 turn = self._turns.of(request, request.num_computed_tokens)
                 self._uses.finished(request.request_id, turn, last_saves)
+        if self._record is not None:
+            with self._contained("the record of requests"):
+                self._record.add(request, self._names.hashes(request), self._ledger.epoch)
         with self._contained("retention"):
             self._retention.finished(request)
         self._turns.ended(request.request_id)
@@ -510,6 +535,8 @@ class SchedulerSide(OldSchedulerCalls):
     def close(self) -> None:
         """End the lookup thread and its client, within a time limit."""
         self._retention.close()
+        if self._record is not None:
+            self._record.close()
         if self.superseder is not None:
             self.superseder.close()
         if self._lookups is not None:

@@ -26,7 +26,7 @@ class _Ended(NamedTuple):
 
 
 class Uses:
-    """`form` is the form that this engine writes. An engine that stores no states has no `superseder`."""
+    """`form` is the form that this engine writes. An engine that saves no prompts with states has no `superseder`."""
 
     def __init__(self, ledger: Ledger, form: Form, superseder: Superseder | None, *, has_files: bool) -> None:
         self._ledger = ledger

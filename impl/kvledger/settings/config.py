@@ -407,6 +407,12 @@ class Settings:
         "The engine logs one line for each request, with its hits and the reason for its misses. Turn it on to learn "
         "why a request did not hit.",
     )
+    record_dir: str | None = _setting(
+        None,
+        config_values.optional(config_values.folder),
+        "The engine records its requests in this directory, without tokens or text, in at most 1 GiB. Set it to learn "
+        "from [`kvledger plan`](sizing.md) what more memory or disk would gain.",
+    )
     trace_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),

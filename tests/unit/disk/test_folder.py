@@ -3,7 +3,6 @@
 import ctypes
 import errno
 import fcntl
-import itertools
 import mmap
 import os
 import random
@@ -24,8 +23,7 @@ from kvledger.background import call_in_thread
 from kvledger.cli import disk_check
 from kvledger.disk import folder as module
 from kvledger.disk import place
-from kvledger.disk.distance import MOST_IN_FLIGHT
-from kvledger.disk.folder import Folder, NewFile
+from kvledger.disk.folder import Folder
 from kvledger.disk.limit import OWN_BYTES, cost
 from kvledger.disk.read_loop import read_files
 from kvledger.errors import ConfigError
@@ -246,49 +244,6 @@ class TestLimit:
         with pytest.raises(FileNotFoundError), folder.copying():
             pass
         assert list(folder.root.iterdir()) == []
-
-
-def test_a_distant_folder_gets_many_calls_at_once_and_a_near_folder_no_threads(folder, monkeypatch):
-    assert set(folder.distance.each(lambda _: threading.get_ident(), range(99))) == {threading.get_ident()}
-    real, everybody = os.stat, threading.Barrier(MOST_IN_FLIGHT, timeout=30)
-    monkeypatch.setattr(os, "stat", lambda *arguments, **named: (time.sleep(0.001), real(*arguments, **named))[1])
-    distance = Folder(folder.root).distance
-    items = range(2 * MOST_IN_FLIGHT)
-    assert distance.each(lambda item: (everybody.wait(), item)[1], items) == list(items)
-    with pytest.raises(ZeroDivisionError):
-        distance.each(lambda item: 1 / item, items)
-
-
-def test_some_slow_calls_do_not_make_a_folder_distant(folder, monkeypatch):
-    """Beside a busy thread, a call often waits 5 ms for the interpreter lock."""
-    real, waits = os.stat, [0.005] * 10
-
-    def stat_beside_a_busy_thread(*arguments, **named):
-        if waits:
-            time.sleep(waits.pop())
-        return real(*arguments, **named)
-
-    monkeypatch.setattr(place, "is_networked", lambda _: False)
-    monkeypatch.setattr(os, "stat", stat_beside_a_busy_thread)
-    assert not Folder(folder.root).distance.is_far()
-
-
-def test_a_folder_that_is_near_again_deletes_only_its_oldest_files(folder, monkeypatch):
-    page, numbers = row(0, 4096), itertools.count()
-
-    def most_deleted(writes, files_at_once):
-        most = 0
-        for _ in range(writes):
-            before = folder.usage()[0]
-            folder.write_all([NewFile(key(next(numbers)), page, 4096) for _ in range(files_at_once)])
-            most = max(most, files_at_once - (folder.usage()[0] - before) // cost(4096))
-        return most
-
-    most_deleted(18, 200)  # fills the folder
-    monkeypatch.setattr(folder.distance, "is_far", lambda: True)
-    assert any(most_deleted(1, 200) > 300 for _ in range(50))
-    monkeypatch.setattr(folder.distance, "is_far", lambda: False)
-    assert 0 < most_deleted(1000, 1) < 50  # 4 % of a sample
 
 
 WRITER = """

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 
 import pytest
 
+from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.master_metrics import http_address, read_space
 from kvledger.observe import metrics, store_watch
@@ -90,3 +91,19 @@ def test_the_eviction_rate_starts_again_after_a_restart_or_an_outage(caplog, mon
             rates.append(watch.readings.get(metrics.STORE_EVICTS.series("a")))
     assert rates == [None, 60, 30, None, 10, None, None, None, 1]
     assert len(caplog.records) == 1
+
+
+def test_a_folder_tells_its_wear_and_the_age_of_evicted_files_without_a_master(tmp_path):
+    (folder := Folder(tmp_path, 16 << 20)).open()
+    watch = store_watch.StoreWatch("a", lambda: None, Folder(tmp_path))
+    watch.poll(0)
+    assert metrics.DISK_EVICTED_AGE.series("a") not in watch.readings
+    for number in range(20):
+        key = f"kvl2@ns@r0@g0@{number:02x}"
+        folder.write(key, memoryview(bytes(10**6)), 10**6)
+        folder.touch(key, time.time_ns() - 7200 * 10**9)
+    watch.poll(3600)
+    assert watch.readings[metrics.DISK_EVICTED_AGE.series("a")] == pytest.approx(7200, abs=300)
+    assert watch.readings[metrics.DISK_WRITES.series("a")] == pytest.approx(24 * 20e6, rel=0.01)
+    watch.poll(3600 + 86_400)
+    assert watch.readings[metrics.DISK_WRITES.series("a")] == 0

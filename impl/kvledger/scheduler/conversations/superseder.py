@@ -1,8 +1,8 @@
 """The thread that finds the states which a turn has superseded. Nothing waits for it.
 
 A turn notes the state at which it has resumed as `CONTINUED`. The note before that one, on the same prompt, shows where the
-previous turn has resumed, whichever engine served it. That state is the third newest now, and is superseded. A state that is
-continued twice is a `FORK`, and stays. A turn with several states notes all but its last state as `PASSED`.
+previous turn has resumed, whichever engine served it. That state is the third newest now, and is superseded. Any hit on a continued
+state makes it a `FORK`, which ages like any block. A turn with several states notes all but its last state as `PASSED`.
 A prefill notes its last state, too, because the next turn may resume at the state of a decode engine.
 """
 
@@ -11,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from functools import partial
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.disk.folder import Folder
@@ -22,21 +22,16 @@ from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_metrics import Space
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
+from kvledger.scheduler.conversations.last_uses import LastUses
 from kvledger.scheduler.conversations.notes import Notes
-from kvledger.scheduler.conversations.removals import Removals, Superseded
+from kvledger.scheduler.conversations.removals import Removals
 from kvledger.scheduler.conversations.turns import Turn
 
-MOST_TURNS = 256
+MOST_TURNS = 512
 """While the store or the folder hangs, the oldest turns above this number are dropped."""
 FARTHEST = 2048
 """The previous turn is searched among so many positions. The state before a longer turn ages like any block."""
 FIRST_QUESTION = 8
-
-
-class _Ended(NamedTuple):
-    turn: Turn
-    written: Sequence[int]
-    epoch: str
 
 
 class Superseder:
@@ -50,8 +45,9 @@ class Superseder:
         self._faults = faults
         self._notes = Notes(None, folder, keys)
         self._removals: Removals | None = None
+        self._last_uses = LastUses()
         self._unit = plan.hit_unit
-        self._turns: deque[_Ended] = deque(maxlen=MOST_TURNS)
+        self._turns: deque[Callable[[], None]] = deque(maxlen=MOST_TURNS)
         self._changed = threading.Condition()
         self._is_busy = self._closed = False
         self._thread = threading.Thread(target=self._run, name="kvledger-superseder", daemon=True)
@@ -61,14 +57,21 @@ class Superseder:
     def use_memory(self, client: StoreClient, read_space: Callable[[], Space | None]) -> None:
         """Call this before the first turn."""
         self._notes = Notes(client, self._folder, self._keys)
-        self._removals = Removals(client, self._notes, read_space, self._plan.shard_bytes)
+        self._removals = Removals(client, self._keys, read_space, self._plan.shard_bytes)
+
+    def hit(self, turn: Turn, epoch: str) -> None:
+        """A request has resumed at a state."""
+        self._queue(partial(self._renew, turn, epoch))
 
     def add(self, turn: Turn, written: Sequence[int], epoch: str) -> None:
         """A request has ended, and so have its saves. The store has its states at the positions `written`."""
+        self._queue(partial(self._follow, turn, written, epoch))
+
+    def _queue(self, task: Callable[[], None]) -> None:
         if self._folder is None and self._removals is None:
             return
         with self._changed:
-            self._turns.append(_Ended(turn, written, epoch))
+            self._turns.append(task)
             self._changed.notify_all()
         if self._thread.ident is None:
             self._thread.start()
@@ -97,77 +100,88 @@ class Superseder:
                 if self._closed:
                     return
                 self._is_busy = True
-                ended = self._turns.popleft() if self._turns else None
+                task = self._turns.popleft() if self._turns else None
             with self._faults.contained("the search for superseded states"):
-                self._work(ended)
+                self._work(task)
 
-    def _work(self, ended: _Ended | None) -> None:
+    def _work(self, task: Callable[[], None] | None) -> None:
         try:
-            if ended is not None:
-                self._follow(ended)
+            if task is not None:
+                task()
             if self._removals is not None and time.monotonic() >= self._removals.due_at:
                 self._count(self._removals.make_room(time.monotonic()), "memory")
         except (StoreError, OSError) as error:
             if not self._closed:
                 self._faults.record("old states stay", f"{error!s:.300}")
 
-    def _follow(self, ended: _Ended) -> None:
+    def _renew(self, turn: Turn, epoch: str) -> None:
+        """`Hit` of the model. The ranks renew the state's files."""
+        if self._noted(Note.CONTINUED, turn, epoch, [turn.resumed]):
+            self._write(Note.FORK, turn, epoch, turn.resumed)
+        elif self._plan.looks_back > self._unit:  # a hit between two states has blocks of their windows
+            self._write(Note.PASSED, turn, epoch, turn.resumed)
+
+    def _follow(self, turn: Turn, written: Sequence[int], epoch: str) -> None:
         """`Finish` of the model."""
-        turn, written, _ = ended
         for position in turn.forks:
-            self._write(Note.FORK, ended, position)
+            self._write(Note.FORK, turn, epoch, position)
         own = written or [turn.resumed]
         for position in filter(None, own if turn.is_prefill else own[:-1]):
-            self._write(Note.PASSED, ended, position)
+            self._write(Note.PASSED, turn, epoch, position)
         if not turn.resumed or not written:
             return
-        if self._write(Note.CONTINUED, ended, turn.resumed):
-            self._write(Note.FORK, ended, turn.resumed)
+        if self._write(Note.CONTINUED, turn, epoch, turn.resumed):
+            self._write(Note.FORK, turn, epoch, turn.resumed)
             return  # the first turn that has resumed here has made the search
-        previous = self._previous(ended)
+        previous = self._previous(turn, epoch)
         # A tail's turn also records the state of the block before the tail, and several turns may share that block.
         first = max(previous - previous % self._plan.order.tokens, turn.resumed - FARTHEST * self._unit)
-        passed = self._noted(Note.PASSED, ended, self._positions(first, turn.resumed))
+        passed = self._noted(Note.PASSED, turn, epoch, self._positions(first, turn.resumed))
+        hashes = turn.hash_at(previous) if previous else None, turn.hash_at(turn.resumed)
+        used_at = self._last_uses.next_turn(*hashes, time.monotonic())
         for position in sorted({previous, *passed} - {0}):
-            self._supersede(ended, position)
+            if position != previous:
+                self._write(Note.CONTINUED, turn, epoch, position)
+            self._supersede(turn, epoch, position, used_at)
+        if self._folder is not None:
+            self._folder.evict_superseded()
 
-    def _previous(self, ended: _Ended) -> int:
+    def _previous(self, turn: Turn, epoch: str) -> int:
         """Where the previous turn has resumed, or 0."""
-        resumed = ended.turn.resumed
-        left, count = self._positions(resumed - FARTHEST * self._unit, resumed)[::-1], FIRST_QUESTION
+        left, count = self._positions(turn.resumed - FARTHEST * self._unit, turn.resumed)[::-1], FIRST_QUESTION
         while left:
-            if found := self._noted(Note.CONTINUED, ended, left[:count]):
+            if found := self._noted(Note.CONTINUED, turn, epoch, left[:count]):
                 return found[0]
             left, count = left[count:], 2 * count
         return 0
 
-    def _supersede(self, ended: _Ended, position: int) -> None:
+    def _supersede(self, turn: Turn, epoch: str, position: int, used_at: float) -> None:
         """Windows overlap, so each block stays that a newer state or a fork needs."""
-        turn, reach = ended.turn, self._plan.looks_back
+        reach = self._plan.looks_back
         near = self._positions(position - reach + 1, min(position + reach, turn.resumed))
-        forks = self._noted(Note.FORK, ended, near)
+        forks = self._noted(Note.FORK, turn, epoch, near)
         staying = {turn.resumed, *turn.ends, *turn.forks, *forks}
         needed = {name for one in staying for name in turn.state_at(one)}
         names = [name for name in turn.state_at(position) if name not in needed]
         shards = range(self._plan.num_shards)
-        by_shard = (self._keys.object_keys(shard=shard, names=names, epoch=ended.epoch) for shard in shards)
+        by_shard = (self._keys.object_keys(shard=shard, names=names, epoch=epoch) for shard in shards)
         keys = list(dict.fromkeys(key for of_shard in by_shard for key in of_shard))  # copies have one key
         if self._folder is not None:
             self._count(sum(self._folder.distance.each(self._folder.supersede, keys)), "disk")
         if self._removals is not None and keys:
-            not_yet = self._notes.keys(Note.FORK, turn, [one for one in near if one not in forks], ended.epoch)
-            self._removals.add(Superseded(keys, not_yet, since=time.monotonic()))
+            notes = [key for note in (Note.FORK, Note.PASSED) for key in self._notes.keys(note, turn, near, epoch)]
+            self._removals.add(keys, notes, used_at, time.monotonic())
 
     def _positions(self, first: int, stop: int) -> range:
         """Where a hit can end, from `first` on and before `stop`."""
         return range(max(self._unit, first + -first % self._unit), stop, self._unit)
 
-    def _write(self, note: Note, ended: _Ended, position: int) -> bool:
-        (key,) = self._notes.keys(note, ended.turn, [position], ended.epoch)
+    def _write(self, note: Note, turn: Turn, epoch: str, position: int) -> bool:
+        (key,) = self._notes.keys(note, turn, [position], epoch)
         return self._notes.write(key)
 
-    def _noted(self, note: Note, ended: _Ended, positions: Sequence[int]) -> list[int]:
-        found = self._notes.exist(self._notes.keys(note, ended.turn, positions, ended.epoch))
+    def _noted(self, note: Note, turn: Turn, epoch: str, positions: Sequence[int]) -> list[int]:
+        found = self._notes.exist(self._notes.keys(note, turn, positions, epoch))
         return [position for position, is_there in zip(positions, found, strict=True) if is_there]
 
     def _count(self, objects: int, tier: str) -> None:

@@ -62,14 +62,17 @@ class Turns:
         self._plan = plan
         self._names = names
         self._options = options
-        self._decoded = decoded
+        self.decoded = decoded
         self._resumed: dict[str, int] = {}
         self._states: dict[str, set[int]] = {}
 
-    def begin_step(self, output: "SchedulerOutput") -> None:
-        if self._plan.slides:
-            for new in output.scheduled_new_reqs:
-                self._resumed.setdefault(new.req_id, new.num_computed_tokens)
+    def begin_step(self, output: "SchedulerOutput") -> list[str]:
+        """Returns the requests that resume at a state in this step."""
+        if not self._plan.slides:
+            return []
+        begun = [new for new in output.scheduled_new_reqs if new.req_id not in self._resumed]
+        self._resumed.update((new.req_id, new.num_computed_tokens) for new in begun)
+        return [new.req_id for new in begun if new.num_computed_tokens]
 
     def note_state(self, request_id: str, position: int) -> None:
         """vLLM has handed over a state of the request, or the request has ended with a state there."""
@@ -103,7 +106,7 @@ class Turns:
         hashes, names, name_of = self._names.hashes(request), self._names.of(request), self._names.of_pieces(request)
         if hashes is None or names is None or name_of is None:
             return None
-        stored = request.num_tokens if self._decoded else request.num_prompt_tokens
+        stored = request.num_tokens if self.decoded else request.num_prompt_tokens
         tokens = min(tokens, stored, named_tokens(plan, request))
         turn = Turn(plan=plan, hashes=hashes, names=names, name_of=name_of, tokens=tokens)
         if not plan.slides:

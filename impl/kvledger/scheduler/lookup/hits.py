@@ -132,6 +132,7 @@ class Hits:
 
     def _hear_rechecks(self, lookups: RequestLookups) -> None:
         while gone := lookups.rechecks.gone(self._ledger.epoch):
+            lookups.rechecks.missed(gone.names[0])
             self._forget(gone.names, gone.asked_at, gone.names[:1])
 
     def saved(self, job: Job) -> None:
@@ -208,7 +209,8 @@ class Hits:
             return
         asked.noted = True
         lookup = asked.lookup
-        if lookup.missed is not None:
+        if lookup.missed is not None and self._asked is not None:
+            self._asked.rechecks.missed(lookup.missed)
             end = asked.first + lookup.found
             not_asked = [names[i] for i in self._plan.not_seen(asked.first, end)]
             self._forget([*names[end:], *not_asked], lookup.asked_at, [lookup.missed])

@@ -78,6 +78,14 @@ class Rechecks:
         """New blocks push old blocks towards eviction. So a period also ends when the engine has saved half of its cache."""
         self._saved += blocks
 
+    def missed(self, name: bytes) -> None:
+        """A lookup has not found this block. If this engine had stored it, the store evicts prompts that are still in use.
+
+        The period then ends. Otherwise the blocks that it skips would go next, and they are the beginnings of their prompts.
+        """
+        if self._ledger.known_among([name]):
+            self._ends_at = -math.inf
+
     def ask(self, names: Sequence[bytes], local: int) -> None:
         """Recheck what a hit of `local` blocks needs and what counts as stored, unless this period has rechecked it."""
         local = min(local, len(names))

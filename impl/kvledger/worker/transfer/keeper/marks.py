@@ -6,7 +6,6 @@ A mark ages with the bytes that all engines write into the folder, because only 
 import math
 import time
 from collections.abc import Sequence
-from functools import partial
 
 from kvledger.disk.folder import Folder
 from kvledger.protocol import Job
@@ -28,8 +27,8 @@ class Marks:
     def __init__(self, folder: Folder, objects: RankObjects) -> None:
         self._folder = folder
         self._objects = objects
-        self._fresh: set[int] = set()
-        """Python's hashes of the blocks' names, which take less memory. A collision costs one mark."""
+        self._fresh: dict[int, int] = {}
+        """The time of each mark, by Python's hash of the block's name, which takes less memory. A collision costs one mark."""
         self._most_fresh = max(MOST_REMEMBERED, 2 * objects.largest.num_blocks)
         self._epoch = ""
         self._since_bytes = 0
@@ -49,20 +48,27 @@ class Marks:
             self._epoch = job.epoch
         if sum(len(group.positions) for group in groups) > FEW:
             self._age()
-        touch, missing = partial(self._touch, job, keys, time.time_ns()), set[int]()
+        now_ns = time.time_ns()
+        missing: set[int] = set()
         for group in groups:
-            due = group.positions
-            if not self._may_skip(job, group):
-                missing |= touch(group, due)
-                continue
-            fresh = [position for position in due if hash(job.hashes[position]) in self._fresh]
-            # The two ends show whether the folder was cleared or emptied.
-            if len(fresh) > FEW and not touch(group, [fresh[0], fresh[-1]]):
-                due = sorted(set(due).difference(fresh))
-            missing |= touch(group, due)
-            self._fresh.update(hash(job.hashes[position]) for position in due)
-        self._fresh.difference_update(hash(job.hashes[position]) for position in missing)
+            if self._may_skip(job, group):
+                missing |= self._mark_aged(job, keys, now_ns, group)
+            else:
+                missing |= self._touch(job, keys, now_ns, group, group.positions)
+        for position in missing:
+            self._fresh.pop(hash(job.hashes[position]), None)
         return missing
+
+    def _mark_aged(self, job: Job, keys: Sequence[str], at_ns: int, group: ObjectGroup) -> set[int]:
+        """New blocks get the time of the fresh marks before them, so a prompt's end is never younger than its beginning."""
+        due = group.positions
+        fresh = [position for position in due if hash(job.hashes[position]) in self._fresh]
+        # The two ends show whether the folder was cleared or emptied.
+        if len(fresh) > FEW and self._folder.has(keys[fresh[0]]) and self._folder.has(keys[fresh[-1]]):
+            due = sorted(set(due).difference(fresh))
+            at_ns = self._fresh[hash(job.hashes[fresh[-1]])]
+        self._fresh.update((hash(job.hashes[position]), at_ns) for position in due)
+        return self._touch(job, keys, at_ns, group, due)
 
     def _may_skip(self, job: Job, group: ObjectGroup) -> bool:
         """Another engine may supersede a state at any time, and only a new mark undoes that."""

@@ -10,7 +10,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Sequence
 
-from kvledger.disk.distance import MOST_IN_FLIGHT
+from kvledger.disk.distance import MOST_IN_FLIGHT, Call
 from kvledger.disk.folder import Folder, NewFile
 from kvledger.disk.limit import PAGE
 from kvledger.mooncake.codes import Code
@@ -103,13 +103,14 @@ class FolderTier(Tier):
                 if not isinstance(error, FileNotFoundError):
                     raise
 
+        size = self._bytes_read(batch.group)
         with contextlib.suppress(OSError):
             for first in range(0, len(rows), MOST_IN_FLIGHT):
                 some = range(len(rows))[first : first + MOST_IN_FLIGHT]
-                with self.silence.call(len(some) * self._bytes_read(batch.group)):
+                with self.silence.call(len(some) * size):
                     leading = self._read_leading(batch, some)
                     answers.update(zip(batch.positions[first:], leading, strict=False))
-                    self.folder.distance.each(read_row, some[len(leading) :])
+                    self.folder.distance.each(read_row, some[len(leading) :], kind=Call.READ, size=size)
         for position, answer in sorted(answers.items()):
             if isinstance(answer, FileNotFoundError):
                 codes[Code.OBJECT_NOT_FOUND.name] += 1

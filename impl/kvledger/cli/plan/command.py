@@ -1,0 +1,139 @@
+"""The arguments of `kvledger plan`, and its progress."""
+
+import contextlib
+import dataclasses
+import functools
+import gc
+import importlib.util
+import json
+import math
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Annotated, Any, cast
+
+import typer
+from msgspec.structs import replace
+
+from kvledger.cli.common import AsJson, console, error_console, fail, told
+from kvledger.cli.plan.report import make_report
+from kvledger.cli.plan.show import draw, show
+from kvledger.settings import config_values
+from kvledger.sizing.fleet import Fleet
+from kvledger.sizing.format import MOST_TOKENS, Facts
+from kvledger.sizing.sample import Progress, Sample, read_sample
+
+PROGRESS_EVERY_S = 3.0
+PICTURES = (".svg", ".png", ".pdf")
+
+
+def _bytes(text: str) -> int:
+    try:
+        return cast("int", config_values.size(at_least=0)(text))
+    except config_values.UnusableError as error:
+        raise typer.BadParameter(f"{text!r} is no size; {error}") from error
+
+
+def _size(text: str) -> Any:
+    return typer.Option(metavar="SIZE", parser=_bytes, help=text)
+
+
+def plan(
+    files: Annotated[list[Path], typer.Argument(metavar="FILE...", help="Records, their directories, or traces.")],
+    token_size: Annotated[int | None, _size("What a token takes in the store, such as 320KiB.")] = None,
+    state_size: Annotated[int | None, _size("What a prompt's end adds with a hybrid model, such as 185MiB.")] = None,
+    memory: Annotated[int | None, _size("Today's memory of the store.")] = None,
+    disk: Annotated[int | None, _size("Today's disk_size.")] = None,
+    engines: Annotated[int, typer.Option(min=1, help="A trace's requests go to so many engines by chance.")] = 1,
+    engine_cache: Annotated[int | None, _size("vLLM's own KV cache in each engine, without copies.")] = None,
+    sizes: Annotated[
+        str | None, typer.Option(metavar="A,B", help="Calculate these sizes, such as 256GiB,1TiB.")
+    ] = None,
+    warm_up: Annotated[
+        float, typer.Option(min=0, max=0.9, help="This share of the requests only fills the store.")
+    ] = 0.0,
+    block_tokens: Annotated[
+        int | None, typer.Option(min=1, max=MOST_TOKENS, help="The tokens for each id of a trace, if not 512.")
+    ] = None,
+    plot: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Also draw an SVG, PNG or PDF. Needs matplotlib.")
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Calculate the hit rate for each size of the store's memory or disk.
+
+    Set record_dir on your engines, and name the records of all engines of a store. A record knows the sizes of its model and
+    its store, and the options replace them. A trace in Mooncake's format needs at least --token-size.
+    """
+    wanted = [_bytes(text) for text in sizes.split(",")] if sizes else []
+    if 0 in wanted:
+        raise typer.BadParameter(f"{sizes!r} has a size of 0; leave that size out", param_hint="--sizes")
+    if math.isnan(warm_up):
+        raise typer.BadParameter("nan is no share; give a number such as 0.3", param_hint="--warm-up")
+    if plot is not None:
+        _check_plot(plot)
+    given = {"token_bytes": token_size, "state_bytes": state_size, "memory_bytes": memory, "disk_bytes": disk}
+    with told(), _long_work() as progress:
+        sample = read_sample(_paths(files), block_tokens, progress)
+        facts_of = functools.cache(functools.partial(_facts, sample, given, engine_cache))
+        fleet = Fleet(sample, facts_of, engines, warm_up)
+        report = make_report(sample, fleet, facts_of(""), wanted, progress)
+    for warning in report.warnings:
+        error_console.print(f"warning: {warning}")
+    if as_json:
+        console.print(json.dumps(dataclasses.asdict(report)))
+    else:
+        show(report)
+    if plot is not None:
+        try:
+            draw(report, plot)
+        except OSError as error:
+            fail(f"--plot {plot} cannot be written ({error.strerror}); name another file")
+
+
+def _check_plot(path: Path) -> None:
+    if path.suffix.lower() not in PICTURES:
+        raise typer.BadParameter(f"{path} is no picture; use one of {', '.join(PICTURES)}", param_hint="--plot")
+    if importlib.util.find_spec("matplotlib") is None:
+        fail(f"--plot {path} needs matplotlib; run `pip install matplotlib`")
+
+
+def _paths(given: Sequence[Path]) -> list[Path]:
+    """A file that is named twice is read once. Otherwise each request would hit its own copy."""
+    paths: dict[Path, Path] = {}
+    for one in given:
+        found = sorted(one.rglob("requests-*.jsonl*")) if one.is_dir() else [one]
+        if not found:
+            fail(f"{one} has no file requests-*.jsonl; name the record_dir of an engine that has served requests")
+        paths |= {path.resolve(): path for path in found}
+    return list(paths.values())
+
+
+def _facts(sample: Sample, given: dict[str, int | None], cache_bytes: int | None, engine: str) -> Facts:
+    """An engine without its own facts gets the latest facts of any engine."""
+    facts = sample.facts.get(engine) or next(reversed(sample.facts.values()), Facts())
+    facts = replace(facts, **{name: size for name, size in given.items() if size is not None})
+    if not facts.token_bytes and not facts.state_bytes:
+        fail(
+            "the trace does not tell its model's sizes; add --token-size, such as 320KiB (docs/models.md lists the sizes)"
+        )
+    if cache_bytes is None:
+        return facts
+    return replace(facts, cache_size=cache_bytes, cache_per_token=facts.token_bytes, cache_per_state=facts.state_bytes)
+
+
+@contextlib.contextmanager
+def _long_work() -> Iterator[Progress]:
+    said_at = time.monotonic()
+
+    def say(step: str, done: float) -> None:
+        nonlocal said_at
+        if time.monotonic() >= said_at + PROGRESS_EVERY_S:
+            said_at = time.monotonic()
+            error_console.print(f"{step}: {done:.0%}")
+
+    gc.disable()  # the work makes millions of lasting objects, and no cycles
+    try:
+        yield say
+    finally:
+        gc.enable()

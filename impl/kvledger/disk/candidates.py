@@ -1,0 +1,116 @@
+"""Chooses the files that a full folder deletes, in the order of `ageing.py`.
+
+Keys are spread evenly, so a few subfolders are a sample of the whole folder. The older half of each sample stays here for later
+writes, as in Redis. A candidate may go only if it is as old as the oldest tenth of the latest sample. So all subfolders lose files
+of one age, and a prompt gets no holes.
+"""
+
+import heapq
+import math
+import os
+import threading
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from kvledger.ageing import WriteHistory, goes_first
+from kvledger.disk.usage import cost
+
+SUPERSEDED_NS = 946_684_800 * 10**9
+"""The access time of a superseded state's file: 1 January 2000. Each use replaces that time, also a use by an earlier release."""
+KEPT_SHARE, DUE_SHARE = 0.5, 0.1
+MOST_CANDIDATES = 1 << 16
+"""They take about 25 MiB. Above this number, a sample adds only the files that are due."""
+
+
+class Candidate(NamedTuple):
+    used_ns: int
+    path: str
+    subfolder: int
+    size: int
+    is_superseded: bool
+
+    @classmethod
+    def at(cls, path: str, subfolder: int) -> "Candidate | None":
+        try:
+            facts = os.lstat(path)
+        except (FileNotFoundError, PermissionError):
+            return None
+        return cls(facts.st_mtime_ns, path, subfolder, facts.st_size, facts.st_atime_ns == SUPERSEDED_NS)
+
+
+class Candidates:
+    """Thread-safe, and makes no call to the disk. A candidate may have been used or deleted since somebody saw it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._history = WriteHistory()
+        self._unseen_writes: int | None = None
+        """The bytes that the folder had at this process's start, until the history covers them."""
+        self._plain: list[Candidate] = []  # a heap
+        self._superseded: list[Candidate] = []  # a heap
+        self._known: set[Candidate] = set()
+        self._due_ns = -math.inf
+
+    def note_writes(self, now_ns: int, written_bytes: int, used_bytes: int) -> None:
+        with self._lock:
+            self._history.add(now_ns, written_bytes)
+            if self._unseen_writes is None:
+                self._unseen_writes = used_bytes
+
+    def add_sample(self, files: Sequence[Candidate], *, is_whole_folder: bool) -> None:
+        plain = sorted(file for file in files if not file.is_superseded)
+        kept = plain[: math.ceil(KEPT_SHARE * len(plain))]
+        due = kept if is_whole_folder else plain[: math.ceil(DUE_SHARE * len(plain))]
+        with self._lock:
+            if due:
+                self._due_ns = due[-1].used_ns
+            self._push(self._plain, kept if len(self._plain) < MOST_CANDIDATES else due)
+        self.add_superseded([file for file in files if file.is_superseded])
+
+    def add_superseded(self, files: Sequence[Candidate]) -> None:
+        """A later sample finds the files that get no place here."""
+        with self._lock:
+            if len(self._superseded) < MOST_CANDIDATES:
+                self._push(self._superseded, files)
+
+    def _push(self, heap: list[Candidate], files: Sequence[Candidate]) -> None:
+        for file in files:
+            if file not in self._known:
+                self._known.add(file)
+                heapq.heappush(heap, file)
+
+    def oldest_ns(self) -> int:
+        """The last use of the oldest file that is not superseded; 0 if it is unknown."""
+        with self._lock:
+            return self._plain[0].used_ns if self._plain else 0
+
+    def take(self, wanted_bytes: float, *, has_new_sample: bool) -> list[Candidate]:
+        """The next files to delete. They have fewer bytes if the choice needs another sample."""
+        oldest_ns = self.oldest_ns()
+        if not oldest_ns and not has_new_sample:
+            return []
+        taken = self.take_superseded(wanted_bytes, oldest_ns or math.inf)
+        wanted_bytes -= sum(cost(file.size) for file in taken)
+        with self._lock:
+            while wanted_bytes > 0 and self._plain and self._plain[0].used_ns <= self._due_ns:
+                taken.append(self._pop(self._plain))
+                wanted_bytes -= cost(taken[-1].size)
+        return taken
+
+    def take_superseded(self, wanted_bytes: float, oldest_ns: float) -> list[Candidate]:
+        """The superseded files that go before a file whose last use was at `oldest_ns`."""
+        taken = []
+        with self._lock:
+            heap, history = self._superseded, self._history
+            if self._unseen_writes and oldest_ns < history.begins_at:
+                history.reach_back(oldest_ns, self._unseen_writes)
+                self._unseen_writes = 0
+            while wanted_bytes > 0 and heap and goes_first(history.age(heap[0].used_ns), history.age(oldest_ns)):
+                taken.append(self._pop(heap))
+                wanted_bytes -= cost(taken[-1].size)
+        return taken
+
+    def _pop(self, heap: list[Candidate]) -> Candidate:
+        file = heapq.heappop(heap)
+        self._known.remove(file)
+        return file

@@ -1,0 +1,75 @@
+"""Measures the sizes that `kvledger plan` needs beside the requests. Only stored objects show padding, copies and compression."""
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable
+
+from kvledger.cache.groups import GroupPlan, Piece
+from kvledger.keys import KeySpace
+from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.master_metrics import Space
+from kvledger.scheduler.conversations.turns import Turn
+from kvledger.settings.config import Settings
+from kvledger.sizing.format import Facts
+
+
+class EngineFacts:
+    """For one thread, which may hang as long as a tier does."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        plan: GroupPlan,
+        keys: KeySpace,
+        client: StoreClient | None,
+        read_space: Callable[[], Space | None],
+    ) -> None:
+        self._plan = plan
+        self._keys = keys
+        self._client = client
+        self._read_space = read_space
+        self._folder = settings.folder()
+        self._is_compressed = settings.compression != "off"
+        self._block_bytes: dict[int, int] = {}  # by cache group
+
+    def measure(self, turn: Turn, epoch: str) -> Facts | None:
+        """None until the store has had a block of each cache group."""
+        plan = self._plan
+        end = turn.ends[-1] if turn.ends else plan.floor(turn.tokens)
+        for group in plan.groups if end else ():
+            piece = Piece(group, end if group.slides else plan.floor(end) or end)
+            if size := self._stored_bytes(turn.name_of(piece), epoch):
+                self._block_bytes[group.index] = size
+        return self._facts() if len(self._block_bytes) == len(plan.groups) else None
+
+    def _stored_bytes(self, name: bytes, epoch: str) -> int:
+        """Of all shards together; 0 if one is missing."""
+        shards = range(self._plan.num_shards)
+        keys = list({self._keys.object_key(shard=shard, name=name, epoch=epoch) for shard in shards})
+        sizes = [0] if self._client is None else [location.size for location in self._client.locate(keys)]
+        if not all(sizes) and self._folder is not None:
+            with contextlib.suppress(OSError):
+                sizes = [self._folder.size(key) or 0 for key in keys]
+        return sum(sizes) if all(sizes) else 0
+
+    def _facts(self) -> Facts:
+        plan = self._plan
+        full = [group for group in plan.groups if not group.slides]
+        # A prompt of this length has whole windows, and half of a chunk.
+        length = plan.floor(plan.looks_back * 3 // 2) + plan.order.tokens
+        state_blocks = Counter(piece.group.index for piece in plan.end_pieces(length))
+        space = self._read_space()
+        capacities = {} if space is None else dict(space.capacity)
+        if self._folder is not None:
+            with contextlib.suppress(OSError):
+                capacities["disk"] = self._folder.figures().limit_bytes
+        return Facts(
+            token_bytes=sum(self._block_bytes[group.index] / group.block_size for group in full),
+            state_bytes=sum(self._block_bytes[group] * count for group, count in state_blocks.items()),
+            cache_size=plan.num_blocks,
+            cache_per_token=sum(1 / group.block_size for group in full),
+            cache_per_state=state_blocks.total(),
+            memory_bytes=capacities.get("memory", 0),
+            disk_bytes=capacities.get("disk", 0),
+            compressed=self._is_compressed,
+        )

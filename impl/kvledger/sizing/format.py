@@ -1,0 +1,41 @@
+"""A line of a trace, as in Mooncake's FAST'25 release. Only kvledger's records have the fields with defaults."""
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+BLOCK_TOKENS = 512
+MOST_TOKENS = 1 << 24
+
+Tokens = Annotated[int, Meta(ge=0, le=MOST_TOKENS)]
+Amount = Annotated[float, Meta(ge=0, le=2.0**60)]
+
+
+class Facts(Struct, frozen=True, kw_only=True):
+    """The sizes of an engine and of its store. An unknown size is 0."""
+
+    token_bytes: Amount = 0
+    """What a token of full attention takes in the store."""
+    state_bytes: Amount = 0
+    """What a prompt's end adds: windows and recurrent states."""
+    cache_size: Amount = 0
+    """Of vLLM's own cache, in the unit of the next two fields."""
+    cache_per_token: Amount = 0
+    cache_per_state: Amount = 0
+    memory_bytes: Amount = 0
+    disk_bytes: Amount = 0
+    compressed: bool = False
+
+
+class Line(Struct, kw_only=True, omit_defaults=True, gc=False):
+    timestamp: Annotated[float, Meta(ge=-1e19, le=1e19)]
+    """Of the arrival, in milliseconds."""
+    input_length: Tokens
+    output_length: Tokens
+    hash_ids: list[int]
+    """One id for each block of the prompt. The last block may lack its id if it is not full."""
+    answer_ids: list[int] = []
+    """The further full blocks, if the engine has stored the answer."""
+    block_tokens: Annotated[int, Meta(ge=1, le=MOST_TOKENS)] = BLOCK_TOKENS
+    engine: str | int = ""
+    facts: Facts | None = None

@@ -1,0 +1,180 @@
+"""Reads a trace as people have it: JSON lines or an array, gzipped or not, in any usual encoding, and perhaps cut off."""
+
+import gzip
+import io
+import json
+import re
+import reprlib
+import zlib
+from collections.abc import Callable, Iterator
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import xxhash
+
+from kvledger.errors import KvledgerError
+from kvledger.sizing.format import MOST_TOKENS, Line
+
+LONGEST_LINE = 64 << 20
+_EXAMPLE = '{"timestamp": 0, "input_length": 600, "output_length": 20, "hash_ids": [0, 1]}'
+FORMAT = f"write one request on each line, such as {_EXAMPLE}"
+_REMEDIES = {
+    "timestamp": "give the arrival time as a number of milliseconds",
+    "input_length": f"give a whole number of tokens from 0 to {MOST_TOKENS}",
+    "output_length": f"give a whole number of tokens from 0 to {MOST_TOKENS}",
+    "hash_ids": "give a list with a number or a name for each block",
+}
+_BETWEEN = re.compile(r"(?:[\s,\[\]\ufeff\0\x1a]|(?:#|//).*)*+")
+"""What may stand between requests: the punctuation of a JSON array, comments, and the marks of joined files."""
+_NUMBER = re.compile(r"-?[0-9]{1,80}(\.[0-9]{1,80})?([eE][-+]?[0-9]{1,2})?")
+_DECODER = msgspec.json.Decoder(Line)
+
+
+class TraceError(KvledgerError, ValueError):
+    """`line` is 0 if the problem concerns the whole file."""
+
+    def __init__(self, path: Path, line: int, field: str, problem: str, remedy: str) -> None:
+        super().__init__(f"{path}{f', line {line}' if line else ''}: {field} {problem}; {remedy}")
+        self.line = line
+        self.field = field
+
+
+class Text(NamedTuple):
+    """One request, before it is parsed."""
+
+    path: Path
+    number: int
+    text: str
+
+    def parse(self, block_tokens: int | None = None) -> Line:
+        """`hash_ids` gets only the full blocks. `block_tokens` replaces the line's own value. Raises TraceError."""
+        try:
+            line = _DECODER.decode(self.text)
+        except (msgspec.DecodeError, RecursionError):
+            line = self._parse_leniently()
+        line.block_tokens = block_tokens or line.block_tokens
+        full, rest = divmod(line.input_length, line.block_tokens)
+        begun = full + bool(rest)
+        if len(line.hash_ids) not in (full, begun):
+            remedy = (
+                f"an input_length of {line.input_length} needs {begun}, one for each {line.block_tokens} tokens; "
+                "mend the line, or give `kvledger plan` the trace's --block-tokens"
+            )
+            raise TraceError(self.path, self.number, "hash_ids", f"has {len(line.hash_ids)} ids", remedy)
+        del line.hash_ids[full:]
+        return line
+
+    def _parse_leniently(self) -> Line:
+        try:
+            given = json.loads(self.text)
+        except (ValueError, RecursionError) as error:
+            raise self.not_json() from error
+        fields = dict(given)
+        for name in _REMEDIES:
+            if name not in given:
+                raise TraceError(self.path, self.number, name, "is missing", FORMAT)
+            value = given[name]
+            fields[name] = list(map(_id, value)) if isinstance(value, list) else _number(value)
+        try:
+            return msgspec.convert(fields, Line)
+        except msgspec.ValidationError as error:
+            name = next((name for name in Line.__struct_fields__ if f"`$.{name}" in str(error)), "request")
+            remedy = _REMEDIES.get(name, f"remove or mend this field ({error})")
+            raise TraceError(self.path, self.number, name, f"is {reprlib.repr(given.get(name))}", remedy) from error
+
+    def not_json(self) -> TraceError:
+        return TraceError(self.path, self.number, "request", f"{self.text[:40]!r} is no JSON object", FORMAT)
+
+
+def _number(value: Any) -> Any:
+    """5, 5.0 and "5" are read alike. Any other value stays as it is."""
+    if not isinstance(value, str | float) or not _NUMBER.fullmatch(str(value).strip()):
+        return value
+    number = Decimal(value)
+    return int(number) if number == int(number) else float(number)
+
+
+def _id(value: Any) -> Any:
+    value = _number(value)
+    is_name = isinstance(value, str | float) and value != ""
+    return xxhash.xxh3_64_intdigest(ascii(value).encode()) if is_name else value
+
+
+def texts(path: Path, warn: Callable[[str], None], advance: Callable[[int], None]) -> Iterator[Text]:
+    """The requests of a file. `advance` hears of the bytes that are read. Raises TraceError."""
+    pending: list[str] = []
+    first = length = depth = 0
+    for number, line in enumerate(_lines(path, warn, advance), 1):
+        if not pending and line.endswith("}\n") and line.rfind("{") == 0:
+            yield Text(path, number, line)
+            continue
+        if not pending:
+            line = line[_skip(line, 0) :]  # noqa: PLW2901
+            first, length, depth = number, 0, 0
+        elif line.startswith("{"):  # the next request begins, so the pending request has no end
+            raise Text(path, first, pending[0]).not_json()
+        pending.append(line)
+        length += len(line)
+        if length > LONGEST_LINE:
+            raise TraceError(path, first, "request", f"has more than {LONGEST_LINE >> 20} MiB", FORMAT)
+        depth += line.count("{") - line.count("}")
+        if depth <= 0 or len(pending) == 1:
+            whole, rest = _split(Text(path, first, "".join(pending)))
+            yield from whole
+            if rest.text and (depth <= 0 or not rest.text.startswith("{")):
+                raise rest.not_json()
+            pending = [rest.text] if rest.text else []
+    whole, rest = _split(Text(path, first, "".join(pending)))
+    yield from whole
+    if rest.text:
+        if not _is_cut_off(rest.text):
+            raise rest.not_json()
+        warn(f"{path}, line {rest.number}: the last request is cut off, and is left out")
+
+
+def _skip(text: str, position: int) -> int:
+    gap = _BETWEEN.match(text, position)
+    return gap.end() if gap else position
+
+
+def _split(several: Text) -> tuple[list[Text], Text]:
+    """The whole objects at the beginning of the text, and the rest."""
+    path, number, text = several
+    decoder = json.JSONDecoder()
+    whole = []
+    begin = 0
+    while text.startswith("{", begin):
+        try:
+            _, end = decoder.raw_decode(text, begin)
+        except (ValueError, RecursionError):
+            break
+        whole.append(Text(path, number, text[begin:end]))
+        end = _skip(text, end)
+        number += text.count("\n", begin, end)
+        begin = end
+    return whole, Text(path, number, text[begin:])
+
+
+def _is_cut_off(text: str) -> bool:
+    """A wrong request in the middle of a file has further requests behind it."""
+    return text.count('"input_length"') <= 1
+
+
+def _lines(path: Path, warn: Callable[[str], None], advance: Callable[[int], None]) -> Iterator[str]:
+    try:
+        with path.open("rb") as file:
+            source: Any = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
+            # The fields that matter are ASCII, so another code page in a further field does no harm.
+            text = io.TextIOWrapper(source, json.detect_encoding(source.peek(4)[:4]), "replace")
+            told = 0
+            for count, line in enumerate(iter(lambda: text.readline(LONGEST_LINE + 1), "")):
+                yield line
+                if count % 1024 == 0 and file.seekable():
+                    advance(file.tell() - told)
+                    told = file.tell()
+    except EOFError:
+        warn(f"{path}: the packed file is cut off, so its last requests are missing")
+    except (OSError, zlib.error) as error:
+        raise TraceError(path, 0, "file", f"cannot be read ({error})", "check its name, or copy it again") from error

@@ -1,0 +1,100 @@
+"""Which files a full folder deletes, and how many calls that takes."""
+
+import os
+import random
+import time
+
+import pytest
+
+from kvledger.disk import candidates, place
+from kvledger.disk.folder import Folder, NewFile
+from kvledger.disk.limit import OWN_BYTES, cost
+
+PROMPT = 40
+
+
+def keys(prompt, group=0, count=PROMPT):
+    chance = random.Random(prompt)
+    return [f"kvl2@ns@r0@g{group}@{chance.getrandbits(64):016x}" for _ in range(count)]
+
+
+def write(folder, new):
+    folder.write_all([NewFile(key, memoryview(b""), 0) for key in new])
+    now_ns = time.time_ns()
+    for position, key in enumerate(new):
+        folder.touch(key, now_ns - position)
+
+
+def full_folder(root, prompts):
+    (folder := Folder(root, OWN_BYTES + prompts * PROMPT * cost(0))).open()
+    for prompt in range(prompts):
+        write(folder, keys(prompt))
+    return folder
+
+
+@pytest.mark.parametrize("writer", ["the same", "another", "a new one"])
+def test_a_superseded_state_outlives_old_files_and_goes_before_young_files(tmp_path, writer):
+    """The folder holds 32 prompts, so the state's turn comes after four."""
+    folder, other = full_folder(tmp_path, 32), Folder(tmp_path)
+    state, used_again = keys(0, group=1, count=2)
+    write(other, [state, used_again])
+    assert [folder.supersede(key) for key in (state, used_again, state)] == [True, True, False]
+    other.touch(used_again)
+    writing = {"the same": folder, "another": other, "a new one": Folder(tmp_path)}[writer]
+    stays = []
+    for prompt in range(32, 38):
+        write(writing, keys(prompt))
+        folder.evict_superseded()
+        stays.append(folder.has(state))
+    assert (stays[:2], stays[-1]) == ([True, True], False)
+    assert (any(map(folder.has, keys(0))), all(map(folder.has, [*keys(10), used_again]))) == (False, True)
+
+
+def test_a_state_that_release_0_5_has_superseded_goes_first(tmp_path):
+    folder = full_folder(tmp_path, 8)
+    os.utime(folder.path(keys(7)[0]), (946_684_800, 946_684_800))
+    write(Folder(tmp_path), keys(8))
+    assert [folder.has(key) for key in keys(7)[:2]] == [False, True]
+
+
+def test_a_folder_with_only_superseded_states_takes_new_files(tmp_path):
+    folder = full_folder(tmp_path, 4)
+    for entry in folder.entries():
+        folder.supersede(entry.key)
+    write(Folder(tmp_path), keys(4))
+    assert all(map(folder.has, keys(4)))
+    assert len(list(folder.entries())) <= 4 * PROMPT
+
+
+def test_a_candidate_that_is_used_stays_and_a_prompt_loses_its_end_first(tmp_path):
+    folder = full_folder(tmp_path, 8)
+    write(folder, keys(8))
+    used = keys(2)
+    assert all(map(Folder(tmp_path).touch, used))
+    write(folder, keys(9, count=PROMPT * 3 // 2))
+    has = [folder.has(key) for key in keys(3)]
+    assert (all(map(folder.has, used)), has[0], has[-1], has) == (True, True, False, sorted(has, reverse=True))
+
+
+@pytest.mark.parametrize(
+    ("is_far", "writers", "pool"),
+    [(True, 1, 1 << 16), (False, 8, 1 << 16), (False, 1, 100)],
+    ids=["far", "8 writers", "full pool"],
+)
+def test_a_busy_folder_holds_whole_prompts_and_needs_few_calls(tmp_path, monkeypatch, is_far, writers, pool):
+    room = 120
+    monkeypatch.setattr(candidates, "MOST_CANDIDATES", pool)
+    first = full_folder(tmp_path, room)
+    monkeypatch.setattr(place, "is_networked", lambda _: is_far)
+    folders, calls, whole, lstat = [Folder(tmp_path) for _ in range(writers)], [], [], os.lstat
+    monkeypatch.setattr(os, "lstat", lambda path: (calls.append(path), lstat(path))[1])
+    for prompt in range(room, 2 * room):
+        folder = folders[prompt % writers]
+        write(folder, keys(prompt) + keys(prompt, group=1, count=4))
+        for key in keys(prompt - 2, group=1, count=4):
+            folder.supersede(key)
+        folder.evict_superseded()
+        if prompt % 10 == 9:
+            whole.append(sum(all(map(first.has, keys(one))) for one in range(prompt + 1)) / room)
+    assert sum(whole) / len(whole) >= 0.85
+    assert len(calls) <= 25 * room * PROMPT

@@ -1,0 +1,111 @@
+"""Traces as people have them."""
+
+import gzip
+import json
+
+import pytest
+
+from kvledger.sizing import reading
+from kvledger.sizing.reading import TraceError
+from kvledger.sizing.sample import read_sample
+
+RECORDS = [
+    {"timestamp": 0, "input_length": 1100, "output_length": 20, "hash_ids": [7, 8, 9]},
+    {"timestamp": 1500, "input_length": 1536, "output_length": 0, "hash_ids": [7, 5, 8]},
+]
+REQUESTS = [(0, 1100, 20, [7, 8]), (1500, 1536, 0, [7, 5, 8])]
+FIRST, SECOND = map(json.dumps, RECORDS)
+TEXT = f"{FIRST}\n{SECOND}\n"
+FORMS = {
+    "plain": TEXT.encode(),
+    "notepad": TEXT.replace("\n", "\r\n").encode("utf-8-sig"),
+    "powershell": TEXT.encode("utf-16"),
+    "gzip": gzip.compress(TEXT.encode()),
+    "array": json.dumps(RECORDS, indent=2).encode(),
+    "array on one line": json.dumps(RECORDS).encode(),
+    "one line": (FIRST + SECOND).encode(),
+    "unsorted": f"{SECOND}\n{FIRST}".encode(),
+    "braces in a text": TEXT.replace("{", '{"prompt": "{{", ').encode(),
+    "comment and gaps": f"# a trace\r\r{FIRST}\r  \r{SECOND}".encode(),
+    "other numbers": TEXT.replace("1100", "1.1e3").replace("1536", '"1536"').replace("[7, 5", "[7.0, 5").encode(),
+    "further field": TEXT.replace("{", '{"user": "Zoë", ').encode("cp1252"),
+}
+
+
+@pytest.fixture
+def file(tmp_path):
+    path = tmp_path / "trace.jsonl"
+    path.write_text(TEXT)
+    return path
+
+
+def read(file):
+    sample = read_sample([file])
+    requests = [
+        (one.at_ms, one.tokens, one.output_tokens, list(memoryview(one.ids).cast("Q"))) for one in sample.requests
+    ]
+    return requests, sample.warnings
+
+
+def refusal(file):
+    with pytest.raises(TraceError) as caught:
+        read(file)
+    return caught.value.line, caught.value.field
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_trace_is_read_as_people_save_it(file, form):
+    file.write_bytes(FORMS[form])
+    assert read(file) == (REQUESTS, [])
+
+
+@pytest.mark.parametrize("end", ["", "\r\n"])
+def test_a_last_line_may_be_cut_anywhere(file, end):
+    last = json.dumps(RECORDS[1] | {"facts": {"token_bytes": 5}})
+    for length in range(1, len(last)):
+        file.write_text(TEXT + last[:length] + end)
+        assert read(file) == (REQUESTS, [f"{file}, line 3: the last request is cut off, and is left out"])
+
+
+def test_a_cut_packed_file_gives_what_it_has(file):
+    file.write_bytes(FORMS["gzip"][:-4])
+    requests, (warning,) = read(file)
+    assert (requests, "cut off" in warning) == (REQUESTS, True)
+
+
+def test_ids_may_be_names_or_long_numbers(file):
+    file.write_text(TEXT.replace("[7", '["c0ffee"').replace("8]", f"{-(2**200) - 1}]"))
+    (*_, first), (*_, second) = read(file)[0]
+    assert (first[0] == second[0], len({*first, *second})) == (True, 4)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "field"),
+    [
+        ("1500", '"noon"', "timestamp"),
+        ("1500", "NaN", "timestamp"),
+        ("1536", "-1", "input_length"),
+        ("1536", "1.536", "input_length"),
+        ("1536", "true", "input_length"),
+        ("1536", "1e9", "input_length"),
+        ("output_length", "output", "output_length"),
+        ("1536", "48", "hash_ids"),
+        ("5, 8", "null, 8", "hash_ids"),
+        ("]}", "", "request"),
+        (SECOND, "0,1536,0", "request"),
+    ],
+)
+def test_a_wrong_request_is_refused_with_line_and_field(file, old, new, field):
+    file.write_text(f"{FIRST}\n\n{SECOND.replace(old, new)}\n{FIRST}")
+    assert refusal(file) == (3, field)
+
+
+@pytest.mark.parametrize(
+    ("data", "place"),
+    [(b"", (0, "file")), (b"\x1f\x8b" + bytes(99), (0, "file")), (b'{"a": "' + 999 * b"x", (1, "request"))],
+    ids=["empty", "damaged", "endless line"],
+)
+def test_an_unusable_file_is_refused(file, data, place, monkeypatch):
+    monkeypatch.setattr(reading, "LONGEST_LINE", 500)
+    file.write_bytes(data)
+    assert refusal(file) == place
