@@ -97,6 +97,7 @@ def test_a_right_engine_passes_and_leaves_the_store_as_it_was(start, model, prod
     for prompt in report["prompts"]:
         assert min(prompt["store_hit_s"], prompt["disk_hit_s"], prompt["compared_blocks"]) > 0
         assert prompt["same_tokens"]
+        assert isinstance(prompt["difference_of_other_prefix"], float)
     assert list_keys(cluster.metrics_port) == ["0", "1"]
     assert not list(temporary.glob("kvledger-verify-*"))
     assert not (temporary / "disk").exists()

@@ -15,7 +15,7 @@ from kvledger.cli.doctor import without_vllm
 from kvledger.cli.verify import engine as engines
 from kvledger.cli.verify import store as stores
 from kvledger.cli.verify.engine import Engine
-from kvledger.cli.verify.prompts import Shape, conversation, lengths, make_prompt
+from kvledger.cli.verify.prompts import Shape, conversation, lengths, make_prompt, with_other_prefix
 from kvledger.cli.verify.report import Report, say
 from kvledger.cli.verify.server import Role
 from kvledger.cli.verify.stopping import Interrupted, NotChecked, signals_held, stop_if_interrupted, stop_if_wrong
@@ -146,8 +146,15 @@ class _Trials:
         own = [self._ask(prompt, store_tokens=stored) for _ in range(OWN_HITS)]
         self.engine.wait_for_saves()
         loaded = {tier: self._load(prompt, tier, own[-1].from_own_cache) for tier in self.tiers}
+        other_prefix = self._ask(with_other_prefix(prompt, own[-1].from_own_cache, self.shape))
         return Trial(
-            name=name, engine=self.number, prompt_tokens=len(prompt), computed=computed, own=own, loaded=loaded
+            name=name,
+            engine=self.number,
+            prompt_tokens=len(prompt),
+            computed=computed,
+            own=own,
+            loaded=loaded,
+            other_prefix=other_prefix,
         )
 
     def _tokens_to_store(self, prompt: list[int]) -> int:

@@ -298,7 +298,7 @@ class Engine:
             raise NotChecked(str(error) or repr(error)) from error
 
     def _wait_until(self, is_done: Callable[[], bool], timeout_s: float, late: str, pause_s: float = PAUSE_S) -> None:
-        """During a long wait, the newest line of the engine's log shows progress."""
+        """During a long wait, the command says what it waits for. `late` says what has not happened."""
         began = said_at = time.monotonic()
         stop_if_interrupted()
         while not is_done():
@@ -309,8 +309,7 @@ class Engine:
                 raise NotChecked(f"{late} within {timeout_s:g} s")
             if now >= said_at + PROGRESS_EVERY_S:
                 said_at = now
-                newest = self.log_lines()[-1:] or ["loading vLLM"]
-                say(f"{now - self._started_at:5.0f} s  {newest[0]:.150}")
+                say(f"{now - self._started_at:5.0f} s  still waiting: {late}")
             time.sleep(pause_s)
 
     def _stop_if_ended(self) -> None:

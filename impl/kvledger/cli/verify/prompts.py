@@ -99,3 +99,9 @@ def make_prompt(length: int, shape: Shape, seed: int) -> list[int]:
     repeated = min(REPEATED_TOKENS, length // 4)
     tokens[length - repeated :] = tokens[1 : repeated + 1]
     return tokens
+
+
+def with_other_prefix(prompt: list[int], hit: int, shape: Shape) -> list[int]:
+    """The prompt with other tokens in place of its first `hit` tokens. Its answer shows what wrong KV would do."""
+    other = make_prompt(len(prompt), shape, seed=hash(tuple(prompt)))
+    return other[:hit] + prompt[hit:]

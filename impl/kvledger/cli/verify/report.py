@@ -101,9 +101,8 @@ class Report:
 
 
 def _as_json(result: Result, trial: Trial) -> dict[str, Any]:
-    # Programs for 0.4.0 need a number in the first field, also for a conversation, whose earlier turns are hits.
-    # The second field was the figure of a control, which the exact comparison does not need.
-    of_0_4_0 = {"computed_s": trial.computed.first_token_s, "difference_of_other_prefix": None}
+    # Programs for 0.4.0 need a number in this field, also for a conversation, whose earlier turns are hits.
+    of_0_4_0 = {"computed_s": trial.computed.first_token_s}
     return dataclasses.asdict(result) | {"verdict": result.verdict.value} | of_0_4_0
 
 

@@ -55,6 +55,8 @@ class Trial:
     own: list[Answer]
     loaded: dict[str, list[Answer]]
     """The answers that should have come from each tier."""
+    other_prefix: Answer
+    """The answer with other tokens in place of the hit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,6 +77,8 @@ class Result:
     wrong_blocks: list[WrongBlocks]
     same_tokens: bool | None
     difference: float | None
+    difference_of_other_prefix: float | None
+    """How much wrong KV would change the answer. This gives `difference` a scale, and has no part in the verdict."""
 
 
 def distance(one: Answer, other: Answer) -> float:
@@ -147,6 +151,7 @@ def judge(trial: Trial, allowed: float) -> Result:
         wrong_blocks=wrong,
         same_tokens=all(any(answer.tokens == hit.tokens for hit in own) for answer in loaded) if loaded else None,
         difference=max(differences, default=None),
+        difference_of_other_prefix=min((distance(trial.other_prefix, hit) for hit in own), default=None),
     )
 
 

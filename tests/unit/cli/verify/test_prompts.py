@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvledger.cli.verify.prompts import ANSWER_TOKENS, Shape, lengths, make_prompt
+from kvledger.cli.verify.prompts import ANSWER_TOKENS, Shape, lengths, make_prompt, with_other_prefix
 
 GIB = 1 << 30
 
@@ -84,3 +84,9 @@ def test_prompts_share_no_block_and_avoid_special_tokens():
     assert first[:16] != second[:16]
     assert len(first) == 99
     assert all(1000 < token < 128000 for token in first)
+
+
+def test_another_prefix_replaces_only_the_hit():
+    prompt = make_prompt(99, shape(), 0)
+    other = with_other_prefix(prompt, 96, shape())
+    assert [place for place in range(99) if other[place] == prompt[place]] == [96, 97, 98]

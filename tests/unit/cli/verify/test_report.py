@@ -53,6 +53,7 @@ def trial(*, rounding=0.0, wrong=0.0, seed=0, loaded=None, from_disk=None, **cha
         computed=answer(),
         own=[answer(own=HIT, error=rounding, chance=chance) for _ in range(3)],
         loaded={MEMORY: loaded} | ({DISK: from_disk} if from_disk else {}),
+        other_prefix=answer(error=2.0),
     )
     return dataclasses.replace(made, **changes)
 
@@ -126,8 +127,14 @@ def test_the_json_has_the_fields_of_0_4_0():
     shape = Shape(windows=[8], has_state=False, has_draft=False, replay_tokens=0, **sizes)
     trials = [trial(), trial(computed=answer(own=32))]
     report = Report(store="a store", shape=shape, trials=trials, warnings=["a warning"], log=Path("log"))
-    # 0.4.0 also gave null there if no hit came. The changelog says that it always is null now.
-    assert changed_fields("kvledger verify", report.as_json()) == {".prompts[].difference_of_other_prefix"}
+    assert changed_fields("kvledger verify", report.as_json()) == set()
+
+
+@pytest.mark.parametrize("error", [0.0, 2.0])
+def test_the_difference_of_another_prefix_is_measured_and_decides_nothing(error):
+    other = answer(error=error)
+    [prompt] = Report(trials=[trial(other_prefix=other)]).as_json()["prompts"]
+    assert (prompt["difference_of_other_prefix"], prompt["verdict"]) == (distance(other, answer()), "pass")
 
 
 PROVES_NOTHING = {
