@@ -153,7 +153,7 @@ def test_the_watch_command_shows_the_gauges(served: Served) -> None:
     shown = CliRunner().invoke(app, ["watch", served.url, "--every-s", "0.5", "--times", "2"])
     assert shown.exit_code == 0, shown.output
     assert "engine 0" in shown.output
-    assert re.search(r"most that they may hold\W+64\b", shown.output)
+    assert re.search(r"pinned by saves\W+\d+ of at most 64\b", shown.output)
     assert re.search(r"memory used\W+[\d.]+% of 1.00 GiB", shown.output)
 
 

@@ -28,7 +28,7 @@ from kvledger.mooncake.host import addresses
 
 # Typer's rich help keeps the line breaks of docstrings, and shows a type behind each flag. Its plain help does neither.
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
-traces = typer.Typer(help="Draw recordings (trace_dir) and the findings of checks.", no_args_is_help=True)
+traces = typer.Typer(help="Draw a timeline of KV blocks, for debugging.", no_args_is_help=True)
 
 MasterHttp = Annotated[
     str | None,
@@ -40,12 +40,13 @@ DiskDir = Annotated[
     list[str] | None,
     typer.Option(
         metavar="FOLDER",
-        help="Another folder of engines, beside the setting disk_dir and the folders of the local store. May be repeated.",
+        help="Also look in this directory of a disk tier. The command already knows disk_dir and the directories of "
+        "the local store. May be repeated.",
     ),
 ]
 SsdTierDir = Annotated[
     list[str] | None,
-    typer.Option(metavar="FOLDER", help="A directory of Mooncake's SSD tier, beside the setting ssd_tier_dir."),
+    typer.Option(metavar="FOLDER", help="Look in this directory of Mooncake's SSD tier, as well as in ssd_tier_dir."),
 ]
 _SERVE_OPTIONS = """\b
 Options:
@@ -71,7 +72,7 @@ def kvledger(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show kvledger's version and exit.")
     ] = False,
 ) -> None:
-    """Serve models with kvledger, and look after its store and its engines."""
+    """kvledger is a shared prefix cache for vLLM. These commands serve models, and manage the cache."""
 
 
 @app.command(add_help_option=False, epilog=_SERVE_OPTIONS, context_settings={"ignore_unknown_options": True})
@@ -104,15 +105,16 @@ def verify(
         bool, typer.Option("--private-store", help="Use a temporary store on this host, even if a master is set.")
     ] = False,
     allow_eviction: Annotated[
-        bool, typer.Option("--allow-eviction", help="Use the master even if other objects may have to make room.")
+        bool, typer.Option("--allow-eviction", help="Use the master even if the check may evict other KV.")
     ] = False,
     start_timeout_s: Annotated[float, typer.Option(min=1, help="Seconds that the engine may take to start.")] = 3600.0,
 ) -> None:
     """Check that hits from the store have the right bytes and give the right answers.
 
-    The command starts your engine on a free port of 127.0.0.1, and compares hits from the store with hits from vLLM's own
-    cache, block by block. It also measures the time to the first token. Without a master, it uses a temporary store. With a
-    master, it uses only free memory, and removes its objects. With disk_dir, it also checks files, in a subfolder of its own.
+    The command starts your engine on a free port of 127.0.0.1, and compares hits from the store with hits from vLLM's local
+    prefix cache, block by block. It also measures the time to first token (TTFT). Without a master, it uses a temporary store.
+    With a master, it uses only free memory, and removes its objects afterwards. With disk_dir, it also checks the disk tier,
+    in a subdirectory of its own.
 
     The exit code is 0 for a pass, 1 if bytes or answers are wrong or kvledger has stopped its saves and loads, and 3 if the
     command could not check.
@@ -177,7 +179,9 @@ def keys(
     disk_dir: DiskDir = None,
     ssd_tier_dir: SsdTierDir = None,
 ) -> None:
-    """List the namespaces in the store and in the folders, and their sizes.
+    """List the namespaces in memory and in the disk tier, and their sizes.
+
+    A namespace holds the KV of one model, with one set of weights and settings.
 
     With --sample, the command also reads objects back. The exit code is then 1 if an object does not arrive whole.
     """
@@ -279,13 +283,13 @@ def clear(
     disk_dir: DiskDir = None,
     ssd_tier_dir: SsdTierDir = None,
 ) -> None:
-    """Remove the objects of one namespace from the store and from the folders.
+    """Remove the objects of one namespace from memory and from the disk tier.
 
     Objects that clients read or keep stay in the store, unless you add --force. The exit code is 1 if objects stay, or if their
     files in Mooncake's SSD tier can bring them back.
 
-    The command knows each folder that an engine of the local store has used. With a master, name the folders yourself. A line
-    that begins with "not final" names each place that the command cannot check.
+    The command knows each disk tier that an engine of the local store has used. With a master, name them with --disk-dir. A
+    line that begins with "not final" names each place that the command cannot check.
     """
     choices = clearing.Choices(
         force=force,
@@ -305,7 +309,7 @@ def watch(
     every_s: Annotated[float, typer.Option(min=0.1, help="Seconds between two updates.")] = 2.0,
     times: Annotated[int, typer.Option(min=0, help="End after this many updates. 0 means never.")] = 0,
 ) -> None:
-    """Show a running server's metrics, until Ctrl-C."""
+    """Show a server's hit rate, throughput and cache usage, until Ctrl-C."""
     from kvledger.cli import gauges  # it needs what vLLM brings
 
     with told(), Live(console=console, auto_refresh=False) as live:
@@ -319,7 +323,7 @@ def watch(
 
 @traces.command()
 def show(
-    file: Annotated[Path, typer.Argument(help="A recording, or a .json with a timeline.", exists=True, dir_okay=False)],
+    file: Annotated[Path, typer.Argument(help="A file of trace_dir, or a JSON timeline.", exists=True, dir_okay=False)],
     output: Annotated[
         Path | None, typer.Option("--output", "-o", help="The page to write. Default: FILE.html in this folder.")
     ] = None,
@@ -330,7 +334,7 @@ def show(
     """Draw which request held which block, as an HTML page.
 
     The page shows owners, pins, each rank's copies, preemptions, and the event that broke a rule. FILE is a recording of an
-    engine, a finding of the conformance suite, or a counterexample of the model.
+    engine, a finding of the conformance suite, or a counterexample of the TLA+ model.
     """
     with told():
         line = timeline.read(file) if file.suffix == ".json" else recorded.read(file)

@@ -71,6 +71,16 @@ class Look:
         used, capacity = self.value(metrics.STORE_USED, tier), self.value(metrics.STORE_CAPACITY, tier)
         return f"{used / capacity:.1%} of {capacity / GIB:,.2f} GiB" if capacity else f"{used / GIB:,.2f} GiB"
 
+    def has_disk(self) -> bool:
+        """A master without disks reports zeros. A disk that hangs reports no size, but its earlier hits still count."""
+        size = self.value(metrics.STORE_CAPACITY, "disk") or self.value(metrics.STORE_USED, "disk")
+        return bool(size or self.value(metrics.HIT_TOKENS, metrics.DISK))
+
+    def has_states(self) -> bool:
+        """No metric names the kind of model, so a hybrid model shows only by what it has saved or superseded."""
+        superseded = self.value(metrics.SUPERSEDED, "memory") or self.value(metrics.SUPERSEDED, "disk")
+        return bool(superseded or self.value(metrics.SAVED_BYTES, "state"))
+
     def shares_with(self) -> str:
         if self.value(metrics.ALONE):
             return "nobody (the log says why)"
@@ -88,37 +98,43 @@ class Look:
         return next((name.removeprefix(start) for name, on in self.now.items() if on and name.startswith(start)), "")
 
 
-def rows(look: Look) -> dict[str, str]:
-    """One engine's column of the table."""
+def rows(look: Look) -> dict[str, str | None]:
+    """One engine's column of the table. A row is None if it does not apply to this engine."""
+    disk, states = look.has_disk(), look.has_states()
     return {
         "shares with": look.shares_with(),
         "secret's fingerprint": look.secret(),
-        "hit rate": look.share(metrics.LOOKUP_TOKENS, "hit"),
-        "tokens from vLLM's own cache": look.tokens_from(metrics.OWN_CACHE),
+        "hit rate of store lookups": look.share(metrics.LOOKUP_TOKENS, "hit"),
+        "tokens from the local prefix cache": look.tokens_from(metrics.OWN_CACHE),
         "tokens from the store's memory": look.tokens_from(metrics.MEMORY),
-        "tokens from the store's disks": look.tokens_from(metrics.DISK),
-        "computing saved by the store (estimate)": look.if_known(metrics.COMPUTE_SAVED, "{:,.1f} s".format),
-        "tokens/s found in the store": look.per_second(metrics.LOOKUP_TOKENS, "hit"),
-        "tokens/s stored, but declined": look.per_second(metrics.LOOKUP_TOKENS, "declined"),
-        "tokens/s not found": look.per_second(metrics.LOOKUP_TOKENS, "miss"),
-        "tokens/s without an answer": look.per_second(metrics.LOOKUP_TOKENS, "no_answer"),
+        "tokens from the disk tier": _only_if(disk, look.tokens_from(metrics.DISK)),
+        "prefill time saved (estimate)": look.if_known(metrics.COMPUTE_SAVED, "{:,.1f} s".format),
+        "tokens/s hit": look.per_second(metrics.LOOKUP_TOKENS, "hit"),
+        "tokens/s stored, but prefilled": look.per_second(metrics.LOOKUP_TOKENS, "declined"),
+        "tokens/s missed": look.per_second(metrics.LOOKUP_TOKENS, "miss"),
+        "tokens/s in unanswered lookups": look.per_second(metrics.LOOKUP_TOKENS, "no_answer"),
         "MiB/s loaded": look.per_second(metrics.BYTES, *metrics.LOADS, unit=MIB),
         "MiB/s saved": look.per_second(metrics.BYTES, "put", unit=MIB),
-        "states' share of the saved bytes": look.share(metrics.SAVED_BYTES, "state"),
-        "old states' objects removed from memory": look.count(metrics.SUPERSEDED, "memory"),
-        "old states' files that age faster": look.count(metrics.SUPERSEDED, "disk"),
-        "KV blocks held by saves": look.count(metrics.PINNED),
-        "most that they may hold": look.count(metrics.PINNED_LIMIT),
-        "open saves": look.count(metrics.OPEN_JOBS, "store"),
-        "open loads": look.count(metrics.OPEN_JOBS, "load"),
+        "Mamba/window state in saved bytes": _only_if(states, look.share(metrics.SAVED_BYTES, "state")),
+        "old state objects freed in memory": _only_if(states, look.count(metrics.SUPERSEDED, "memory")),
+        "old state files to evict early": _only_if(states and disk, look.count(metrics.SUPERSEDED, "disk")),
+        "KV blocks pinned by saves": f"{look.count(metrics.PINNED)} of at most {look.count(metrics.PINNED_LIMIT)}",
+        "saves in flight": look.count(metrics.OPEN_JOBS, "store"),
+        "loads in flight": look.count(metrics.OPEN_JOBS, "load"),
         "faults/s": look.per_second(metrics.FAULTS),
         "whole store: memory used": look.fullness("memory"),
-        "whole store: disks used": look.fullness("disk"),
         "whole store: MiB/s evicted": look.if_known(metrics.STORE_EVICTS, lambda rate: f"{rate / MIB:,.1f}"),
-        "disk: age of evicted files": look.if_known(metrics.DISK_EVICTED_AGE, duration),
-        "disk: TB written a day": look.if_known(metrics.DISK_WRITES, lambda size: f"{size / 1e12:,.3f}"),
         "whole store: as of": look.if_known(metrics.STORE_READ_AT, lambda at: f"{max(0, time.time() - at):,.0f} s ago"),
+        "disk tier: space used": _only_if(disk, look.fullness("disk")),
+        "disk tier: idle time until eviction": _only_if(disk, look.if_known(metrics.DISK_EVICTED_AGE, duration)),
+        "disk tier: TB written a day": _only_if(
+            disk, look.if_known(metrics.DISK_WRITES, lambda size: f"{size / 1e12:,.3f}")
+        ),
     }
+
+
+def _only_if(applies: bool, text: str) -> str | None:
+    return text if applies else None
 
 
 def scrape(url: str) -> Samples:
@@ -214,5 +230,7 @@ def table(now: Samples, before: Samples, seconds: float) -> Table:
     columns = {engine: rows(Look(now[engine], before.get(engine, {}), seconds)) for engine in sorted(now)}
     shown = Table("kvledger", *(f"engine {engine}" for engine in columns))
     for name in next(iter(columns.values())):
-        shown.add_row(name, *(column[name] for column in columns.values()))
+        cells = [column[name] for column in columns.values()]
+        if any(cells):
+            shown.add_row(name, *(cell or "-" for cell in cells))
     return shown

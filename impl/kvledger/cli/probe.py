@@ -46,7 +46,7 @@ def owner(
     file: Annotated[Path, typer.Argument(help="The --status-file of `kvledger store`.")],
     joined: Annotated[bool, typer.Option("--joined", help="The owner must also reach its master.")] = False,
 ) -> None:
-    """Check a memory owner. `kvledger store` must have given its memory, and must still run."""
+    """Check a memory owner. `kvledger store` must have registered its memory, and must still run."""
     try:
         status = json.loads(file.read_bytes())
         age_s, reaches_master = time.monotonic() - status["at"], status["joined"]

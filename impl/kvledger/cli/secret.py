@@ -20,7 +20,8 @@ from kvledger.settings.secret_file import permission_warnings, read_materials
 from kvledger.settings.secret_text import BadSecretError, shown_path
 
 secret = typer.Typer(
-    help="Make, change and identify the secret with which engines encrypt their KV (secret_file).", no_args_is_help=True
+    help="Create, rotate and identify the secret with which engines encrypt their KV (secret_file).",
+    no_args_is_help=True,
 )
 File = Annotated[str, typer.Argument(metavar="FILE", help="The file that the setting secret_file names.")]
 _SPREAD = "copy the file to every host, and restart the engines one after the other"
@@ -39,7 +40,7 @@ def new(file: File) -> None:
 
 @secret.command()
 def rotate(file: File) -> None:
-    """Begin a change: add a new secret, and keep the present secret for reading."""
+    """Begin a rotation: add a new secret, and keep the present secret for reading."""
     with _explained(file), _locked(file) as path:
         present = read_materials(str(path))
         if len(present) > 1:
@@ -54,7 +55,7 @@ def rotate(file: File) -> None:
 
 @secret.command()
 def retire(file: File) -> None:
-    """End a change: drop the old secret. Engines can then no longer read its objects."""
+    """End a rotation: drop the old secret. Engines can then no longer read its objects."""
     with _explained(file), _locked(file) as path:
         present, *old = read_materials(str(path))
         if old:

@@ -258,7 +258,7 @@ def _describe(folder: disk_check.State) -> str:
 
 @store.command()
 def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
-    """End the local store now. Only the objects on its disk stay. An engine that still runs will start a new store."""
+    """End the local store now. Only the disk tier keeps its KV. An engine that still runs will start a new store."""
     with told():
         settings = _local_settings(kv_transfer_config)
         attachment = find_local_store(settings)

@@ -70,16 +70,18 @@ INFO = _metric(
     "secret",
     "old_secret",
 )
-ALONE = _metric(Type.GAUGE, "alone", "1 while the engine shares with nobody; its log says why")
+ALONE = _metric(Type.GAUGE, "alone", "1 while the engine shares no KV with other engines; its log says why")
 PINNED = _metric(Type.GAUGE, "pinned_blocks", "KV blocks that vLLM cannot reuse until their saves end")
-PINNED_LIMIT = _metric(Type.GAUGE, "pinned_blocks_limit", "The limit for pinned blocks")
-OPEN_JOBS = _metric(Type.GAUGE, "open_jobs", "Unfinished saves (kind store) and loads", "kind")
-OLDEST_JOB = _metric(Type.GAUGE, "oldest_job_age_seconds", "Age of the oldest open job; 0 without one", "kind")
+PINNED_LIMIT = _metric(Type.GAUGE, "pinned_blocks_limit", "The most KV blocks that saves may pin")
+OPEN_JOBS = _metric(Type.GAUGE, "open_jobs", "Saves (kind store) and loads (kind load) in flight", "kind")
+OLDEST_JOB = _metric(
+    Type.GAUGE, "oldest_job_age_seconds", "Age of the oldest save or load in flight; 0 without one", "kind"
+)
 RETRY = _metric(Type.GAUGE, "retry_blocks", "KV blocks whose save will be tried again")
 MUTED = _metric(
     Type.GAUGE,
     "muted",
-    "1 while the engine saves nothing, because vLLM may hold wrong KV",
+    "1 while the engine saves nothing, because the local prefix cache may hold wrong KV",
 )
 JOBS = _metric(
     Type.COUNTER, "jobs_total", "Finished saves and loads, by the worst result among the ranks", "kind", "result"
@@ -87,7 +89,7 @@ JOBS = _metric(
 JOB_TIME = _metric(
     Type.HISTOGRAM, "job_seconds", "Time from the start of a save or load until its last rank has finished", "kind"
 )
-DECLINED = _metric(Type.COUNTER, "declined_total", "Blocks whose save was skipped or put off", "reason")
+DECLINED = _metric(Type.COUNTER, "declined_total", "Blocks whose save was skipped or deferred", "reason")
 LOOKUPS = _metric(
     Type.COUNTER, "lookups_total", "Lookups by their result. Every result except answered is a miss", "result"
 )
@@ -103,39 +105,39 @@ FORMAT_1_BLOCKS = _metric(
 OLD_SECRET_BLOCKS = _metric(
     Type.COUNTER, "old_secret_blocks_total", "Loaded blocks that only the old secret of secret_file could open"
 )
-LOOKUP_TIME = _metric(Type.HISTOGRAM, "lookup_seconds", "Time of a lookup, also if it has timed out")
+LOOKUP_TIME = _metric(Type.HISTOGRAM, "lookup_seconds", "Latency of lookups, including those that timed out")
 LOOKUP_TOKENS = _metric(
     Type.COUNTER,
     "lookup_tokens_total",
-    "Tokens that were looked up: hit, declined (stored, but computed), miss or no_answer",
+    "Tokens that were looked up: hit, declined (stored, but prefilled), miss or no_answer. The share of hit is the "
+    "store's hit rate",
     "result",
 )
 HITS_DECLINED = _metric(
-    Type.COUNTER, "hits_declined_total", "Requests that computed blocks although the store had them"
+    Type.COUNTER, "hits_declined_total", "Requests that prefilled blocks although the store had them"
 )
 HIT_TOKENS = _metric(
     Type.COUNTER,
     "hit_tokens_total",
-    "Tokens that were not computed: from own_cache, store_memory, store_disk or store_unknown",
+    "Tokens that skipped prefill: from own_cache (the local prefix cache), store_memory, store_disk or store_unknown",
     "source",
 )
 COMPUTE_SAVED = _metric(
     Type.COUNTER,
     "compute_saved_seconds_total",
-    "Estimate of the time that computing the loaded tokens would have taken",
+    "Estimate of the prefill time that hits from the store have saved",
 )
 SUPERSEDED = _metric(
     Type.COUNTER,
     "superseded_objects_total",
-    "Objects of superseded states: removed from memory, or marked to age faster on the disk",
+    "Objects with a conversation's old Mamba states or sliding windows that were removed from memory, or marked for "
+    "earlier eviction from the disk tier",
     "tier",
 )
 
 # -- the whole store: each of its engines reports the same figures -----------------
 
-STORE_USED = _metric(
-    Type.GAUGE, "store_used_bytes", "Bytes in the whole store's memory or on its disks", "store", "tier"
-)
+STORE_USED = _metric(Type.GAUGE, "store_used_bytes", "Bytes in the whole store's memory or disk tier", "store", "tier")
 STORE_CAPACITY = _metric(Type.GAUGE, "store_capacity_bytes", "Bytes that the whole store can hold", "store", "tier")
 STORE_EVICTS = _metric(
     Type.GAUGE,
@@ -146,13 +148,14 @@ STORE_EVICTS = _metric(
 DISK_EVICTED_AGE = _metric(
     Type.GAUGE,
     "disk_evicted_age_seconds",
-    "How long the folder's last evicted file was unused, without superseded states. Absent before the first eviction",
+    "Idle time of the file that the disk tier's LRU evicted last. Superseded states do not count. Absent before the "
+    "first eviction",
     "store",
 )
 DISK_WRITES = _metric(
     Type.GAUGE,
     "disk_written_bytes_per_day",
-    "Writes of all engines into the folder, over the last day or since this engine's start",
+    "Writes of all engines to the disk tier, over the last day or since this engine's start",
     "store",
 )
 STORE_READ_AT = _metric(
@@ -176,13 +179,15 @@ QUARANTINED = _metric(
     "rank",
     "memory",
 )
-CALL_TIME = _metric(Type.HISTOGRAM, "store_call_seconds", "Time of one call to the store", "rank", "operation")
-OBJECTS = _metric(Type.COUNTER, "objects_total", "Objects by what the store answered", "rank", "operation", "code")
-BYTES = _metric(Type.COUNTER, "bytes_total", "Bytes that the store took or gave", "rank", "operation")
+CALL_TIME = _metric(Type.HISTOGRAM, "store_call_seconds", "Latency of calls to the store", "rank", "operation")
+OBJECTS = _metric(
+    Type.COUNTER, "objects_total", "Objects in calls to the store, by result code", "rank", "operation", "code"
+)
+BYTES = _metric(Type.COUNTER, "bytes_total", "Bytes that were saved or loaded", "rank", "operation")
 SAVED_BYTES = _metric(
     Type.COUNTER,
     "saved_bytes_total",
-    "Bytes that the store took, by content: attention, or state (also windows)",
+    "Saved bytes by content: attention (full attention), or state (Mamba states and sliding windows)",
     "rank",
     "content",
 )
@@ -191,22 +196,30 @@ LOADS = ("get", "read_file")
 SHARED_BYTES = _metric(
     Type.COUNTER,
     "shared_memory_bytes_total",
-    "The part of the moved bytes that went through shared memory",
+    "Saved or loaded bytes that went through shared memory",
     "rank",
     "operation",
 )
 
 # -- both ---------------------------------------------------------------------------
 
-LANE_UP = _metric(Type.GAUGE, "lane_up", "1 while the thread works; 0: its jobs are dropped", "rank", "lane")
-BREAKER_OPEN = _metric(Type.GAUGE, "breaker_open", "1 while the store is left alone after failures", "rank", "breaker")
+LANE_UP = _metric(
+    Type.GAUGE,
+    "lane_up",
+    "1 while this thread for saves, loads or lookups works. At 0, its jobs are dropped",
+    "rank",
+    "lane",
+)
+BREAKER_OPEN = _metric(
+    Type.GAUGE, "breaker_open", "1 while the circuit breaker is open after failures", "rank", "breaker"
+)
 STORE_JOINED = _metric(
     Type.GAUGE, "store_joined", "0 until an engine that began without its store has joined it", "rank"
 )
 FAULTS = _metric(
     Type.COUNTER,
     "faults_total",
-    "Every failure, by the first words of its log line",
+    "Failures that the engine has survived, by the first words of their log line",
     "rank",
     "fault",
 )

@@ -103,7 +103,7 @@ def test_watch_says_when_another_program_has_the_port(monkeypatch, port):
 def test_the_hit_rate_counts_what_was_not_answered(port: int) -> None:
     found = gauges.scrape(f"127.0.0.1:{port}")
     rows = rows_of(found)
-    assert rows["hit rate"] == "75.0%"
+    assert rows["hit rate of store lookups"] == "75.0%"
 
 
 def test_loaded_bytes_are_those_from_the_store_and_from_the_folder() -> None:
@@ -112,16 +112,23 @@ def test_loaded_bytes_are_those_from_the_store_and_from_the_folder() -> None:
 
 
 def test_an_engine_that_has_looked_up_nothing_has_no_hit_rate() -> None:
-    assert rows_of({"0": {}})["hit rate"] == "-"
+    assert rows_of({"0": {}})["hit rate of store lookups"] == "-"
 
 
 def test_sources_and_the_store_are_shown_and_an_unknown_figure_is_not(port: int) -> None:
     found = gauges.scrape(f"127.0.0.1:{port}")
     rows = rows_of(found)
-    assert rows["tokens from the store's disks"] == "30 (25%)"
+    assert rows["tokens from the disk tier"] == "30 (25%)"
     assert rows["whole store: memory used"] == "25.0% of 4.00 GiB"
     assert rows["whole store: MiB/s evicted"] == "3.0"
-    assert rows["whole store: disks used"] == rows["computing saved by the store (estimate)"] == "-"
+    assert rows["disk tier: space used"] == rows["prefill time saved (estimate)"] == "-"
+
+
+@pytest.mark.parametrize(("disk", "states", "counts"), [(0, 0, [0, 0]), (1, 0, [4, 0]), (0, 1, [0, 2]), (1, 1, [4, 3])])
+def test_a_row_is_shown_only_if_it_applies_to_some_engine(disk: float, states: float, counts: list[int]) -> None:
+    second = {gauges.metrics.STORE_CAPACITY.series("disk"): disk, gauges.metrics.SAVED_BYTES.series("state"): states}
+    rows = rows_of({"0": {}, "1": second})
+    assert [sum(word in name for name in rows) for word in ("disk", "state")] == counts
 
 
 @pytest.mark.parametrize(

@@ -39,21 +39,33 @@ def _size(text: str) -> Any:
 
 
 def plan(
-    files: Annotated[list[Path], typer.Argument(metavar="FILE...", help="Records, their directories, or traces.")],
-    token_size: Annotated[int | None, _size("What a token takes in the store, such as 320KiB.")] = None,
-    state_size: Annotated[int | None, _size("What a prompt's end adds with a hybrid model, such as 185MiB.")] = None,
-    memory: Annotated[int | None, _size("Today's memory of the store.")] = None,
-    disk: Annotated[int | None, _size("Today's disk_size.")] = None,
-    engines: Annotated[int, typer.Option(min=1, help="A trace's requests go to so many engines by chance.")] = 1,
-    engine_cache: Annotated[int | None, _size("vLLM's own KV cache in each engine, without copies.")] = None,
+    files: Annotated[
+        list[Path],
+        typer.Argument(metavar="FILE...", help="Files or directories of record_dir, or traces in Mooncake's format."),
+    ],
+    token_size: Annotated[int | None, _size("The size of one token's KV in the store, such as 320KiB.")] = None,
+    state_size: Annotated[
+        int | None, _size("The size of the Mamba state and sliding windows of one prompt, such as 185MiB.")
+    ] = None,
+    memory: Annotated[int | None, _size("The current size of the store's memory.")] = None,
+    disk: Annotated[int | None, _size("The current size of the disk tier (disk_size).")] = None,
+    engines: Annotated[
+        int, typer.Option(min=1, help="Spread a trace's requests over this many engines, at random.")
+    ] = 1,
+    engine_cache: Annotated[
+        int | None, _size("The size of each engine's local prefix cache. Count KV that ranks replicate only once.")
+    ] = None,
     sizes: Annotated[
         str | None, typer.Option(metavar="A,B", help="Calculate these sizes, such as 256GiB,1TiB.")
     ] = None,
     warm_up: Annotated[
-        float, typer.Option(min=0, max=0.9, help="This share of the requests only fills the store.")
+        float,
+        typer.Option(
+            min=0, max=0.9, help="The first requests warm the cache, and do not count. Give their share, such as 0.3."
+        ),
     ] = 0.0,
     block_tokens: Annotated[
-        int | None, typer.Option(min=1, max=MOST_TOKENS, help="The tokens for each id of a trace, if not 512.")
+        int | None, typer.Option(min=1, max=MOST_TOKENS, help="The trace's block size in tokens. Default: 512.")
     ] = None,
     plot: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Also draw an SVG, PNG or PDF. Needs matplotlib.")
@@ -62,8 +74,9 @@ def plan(
 ) -> None:
     """Calculate the hit rate for each size of the store's memory or disk.
 
-    Set record_dir on your engines, and name the records of all engines of a store. A record knows the sizes of its model and
-    its store, and the options replace them. A trace in Mooncake's format needs at least --token-size.
+    Set record_dir on your engines, and name the records of all engines of a store. The command replays their requests
+    on simulated LRU caches. A record contains the sizes of its model and its store, and the options override them. A trace in
+    Mooncake's format needs at least --token-size.
     """
     wanted = [_bytes(text) for text in sizes.split(",")] if sizes else []
     if 0 in wanted:
