@@ -54,6 +54,12 @@ def test_engines_do_not_wait_for_the_store(default):
     assert settings(default, "engines").start_without_store
 
 
+@pytest.mark.parametrize("value", [False, None])
+@pytest.mark.parametrize("place", ["settings", "engines.settings"])
+def test_engines_can_be_told_to_wait_for_the_store(place, value):
+    assert not settings(render({place: {"start_without_store": value}}), "engines").start_without_store
+
+
 def test_every_setting_of_kvledger_can_be_given():
     given = {"master_server_address": "a:1", "protocol": "rdma", "device_name_per_gpu": ["a", "b,c"]}
     wanted = load_settings(given | {"lookup_async": False, "staging_bytes": 3 * GIB, "lookup_wait_s": 1e-7}, {})
@@ -255,7 +261,7 @@ def with_values(environment):
 @pytest.mark.parametrize(("size", "disk"), [("", (None, None)), ("9GiB", ("/var/cache/kvledger", 9 * GIB))])
 def test_compose_has_a_disk_if_it_has_a_size(size, disk):
     owner = load_settings({}, compose(DISK_SIZE=size)["owner"]["environment"])
-    assert (owner.ssd_tier_dir, owner.disk_size) == disk
+    assert (owner.tier_dir, owner.disk_size) == disk
 
 
 def test_compose_publishes_only_the_engine_and_only_on_loopback():

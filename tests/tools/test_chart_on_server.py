@@ -117,7 +117,28 @@ def test_an_earlier_chart_can_be_upgraded(cluster, tmp_path, commit, master_stay
     release.when("pods", lambda pods: "KVLEDGER_START_WITHOUT_STORE" in str(pods), "engines")
 
 
-def test_an_upgrade_can_leave_out_the_setting_that_an_earlier_image_refuses(cluster, tmp_path):
+@pytest.mark.parametrize(("commit", "prefix"), [("e2db1c6", "DEFAULT_"), ("707c5a6", "")])
+def test_only_an_image_that_runs_with_the_plain_variable_keeps_it(cluster, tmp_path, commit, prefix):
+    unpack(commit, tmp_path)
+    release = Release(cluster)
+    release.install({}, tmp_path / "deploy/chart")
+    for values, wanted in (({}, prefix), ({}, prefix), ({"engines.image": "other:2"}, "DEFAULT_")):
+        release.upgrade(values)
+        [engine] = release.seen("deployments", "engines")["spec"]["template"]["spec"]["containers"]
+        names = [one["name"] for one in engine["env"] if one["name"].endswith("START_WITHOUT_STORE")]
+        assert names == [f"{wanted}KVLEDGER_START_WITHOUT_STORE"]
+
+
+def test_an_upgrade_can_leave_the_owners_of_0_4_0_on_their_nodes(cluster, tmp_path):
+    unpack("e2db1c6", tmp_path)
+    release = Release(cluster)
+    release.install({"sharedMemory": True, "engines.nodeSelector": {"pool": "a"}}, tmp_path / "deploy/chart")
+    before = release.seen("daemonsets", "owners")["spec"]
+    release.upgrade({"owners.nodeSelector": {}, "owners.tolerations": []})
+    assert release.seen("daemonsets", "owners")["spec"] == before
+
+
+def test_an_upgrade_without_the_new_default_does_not_restart_the_engines(cluster, tmp_path):
     unpack("e2db1c6", tmp_path)
     release = Release(cluster)
     release.install({}, tmp_path / "deploy/chart")

@@ -67,6 +67,11 @@ spec:
 {{- range list $chart $values.settings $own.settings }}
   {{- range $name, $value := . }}{{ $_ := set $variables (print "KVLEDGER_" (upper $name)) $value }}{{ end }}
 {{- end }}
+{{- /* The image may be older than the chart. It would refuse a setting that it does not know, but it ignores such a default. */}}
+{{- range $name, $value := .defaults }}
+  {{- $variable := print "KVLEDGER_" (upper $name) }}
+  {{- if not (hasKey $variables $variable) }}{{ $_ := set $variables (print "DEFAULT_" $variable) $value }}{{ end }}
+{{- end }}
 {{- include "kvledger.fitDisk" (dict "top" .top "role" .role "variables" $variables) }}
 {{- include "kvledger.fitSecret" (dict "own" $own "variables" $variables "named" $named) }}
 {{- range $named }}{{ $_ := unset $variables . }}{{ end }}
@@ -93,7 +98,7 @@ spec:
 {{- toJson $fields }}
 {{- end }}
 
-{{/* The selector and the pod of a Deployment. It also takes `args`, `settings`, `resources` and `stopSeconds`.
+{{/* The selector and the pod of a Deployment. It also takes `args`, `settings`, `defaults`, `resources` and `stopSeconds`.
      It ends inside the container, so the caller adds ports and probes. */}}
 {{- define "kvledger.pod" -}}
 {{- $values := .top.Values }}

@@ -23,7 +23,16 @@
 {{- end }}
 {{- $args := list "kvledger" "serve" $model (printf "--port=%d" $port) (printf "--shutdown-timeout=%d" (int $own.drainSeconds)) }}
 {{- $part = dict "top" . "role" "engines" "args" (concat $args $ownArgs) "stopSeconds" (add $drainSeconds 30) }}
-{{- $_ := set $part "settings" (dict "mode" "standalone-store" "start_without_store" true) }}
+{{- $_ := set $part "settings" (dict "mode" "standalone-store") }}
+{{- $_ := set $part "defaults" (dict "start_without_store" true) }}
+{{- /* An image of 0.5.0 knows this setting, but reads no defaults. So an image that runs with the setting keeps it. */}}
+{{- with lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-engines" .Release.Name) }}
+  {{- $running := first .spec.template.spec.containers }}
+  {{- $hasSetting := has (dict "name" "KVLEDGER_START_WITHOUT_STORE" "value" "true") ($running.env | default list) }}
+  {{- if and $hasSetting (eq $running.image (include "kvledger.image" $part | fromYaml).image) }}
+    {{- $_ := set $part.settings "start_without_store" true }}
+  {{- end }}
+{{- end }}
 {{- with get (($own.resources).requests | default dict) "nvidia.com/gpu" | default $own.gpus }}
   {{- $_ := set $part "resources" (dict "limits" (dict "nvidia.com/gpu" .)) }}
 {{- end }}

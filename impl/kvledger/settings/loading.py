@@ -1,6 +1,7 @@
 """Reads the settings from their sources, and gives one clear error for each name or value that cannot be used.
 
-Later sources win: default, the JSON file that MOONCAKE_CONFIG_PATH names, environment, `kv_connector_extra_config`.
+Later sources win: default, DEFAULT_KVLEDGER_*, the JSON file that MOONCAKE_CONFIG_PATH names, environment,
+`kv_connector_extra_config`.
 The result is typed, in range and consistent. Nothing is ignored without a line in `Settings.ignored`.
 """
 
@@ -18,6 +19,8 @@ from kvledger.settings.secret_text import HIDDEN
 
 CONFIG_PATH_VARIABLE = "MOONCAKE_CONFIG_PATH"
 ENVIRONMENT_PREFIX = "KVLEDGER_"
+_DEFAULT_PREFIX = "DEFAULT_KVLEDGER_"
+"""For the chart and Compose, which may be newer than their image: no release refuses a default that it does not know."""
 
 # Variables of kvledger's own tests, demo and benchmarks, not settings of the product.
 _RESERVED_VARIABLES = ("KVLEDGER_TEST_", "KVLEDGER_DEMO_", "KVLEDGER_BENCH_", "KVLEDGER_DEV_")
@@ -116,6 +119,9 @@ def _service_variables(environ: Mapping[str, str]) -> list[str]:
 
 def _sources(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> Iterator[tuple[Mapping[str, object], str]]:
     """Every source as (values by field, name for messages), weakest first."""
+    for variable in sorted(environ):
+        if variable.startswith(_DEFAULT_PREFIX):
+            yield {variable.removeprefix(_DEFAULT_PREFIX).lower(): environ[variable]}, f"{FROM_VARIABLE}{variable}"
     path = environ.get(CONFIG_PATH_VARIABLE)
     if path is not None:
         yield _read_file(path), f"{FROM_FILE}{path}"
@@ -182,7 +188,7 @@ def _why_without_effect(name: str, raw: object, source: str) -> str | None:
         raise ConfigError(
             str(name), HIDDEN, "unknown setting; did you mean 'secret_file'? It takes a file's path", source
         )
-    if shared and not near:
+    if (shared and not near) or source.startswith(FROM_VARIABLE + _DEFAULT_PREFIX):
         return "kvledger has no setting of this name"
     hint = f"did you mean {near[0]!r}?" if near else "no setting has a name like it; remove it"
     raise ConfigError(str(name), HIDDEN, f"unknown setting; {hint}", source)  # the value may be a secret
