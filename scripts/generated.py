@@ -38,7 +38,7 @@ GROUPS = {
     "common": "master_server_address global_segment_size disk_dir disk_size mode protocol compression "
     "save_decode_cache cache_prefix log_requests record_dir",
     "store": "start_without_store metadata_server "
-    "device_name device_name_per_gpu local_hostname tenant_id preferred_segment ssd_tier_dir "
+    "device_name device_name_per_gpu local_hostname tenant_id preferred_segment inherit_disk_dir ssd_tier_dir "
     "enable_offload local_buffer_size master_http max_kept_bytes store_owners shared_memory embedded_linger_s embedded_dir",
     "sharing": "enable_lookup weights_version fixed_weights training_run weights_digest trust_media_names secret_file integrity "
     "read_format_1 share_tp",

@@ -189,11 +189,14 @@ class Sides:
 
 
 def with_disks(settings: Settings, attachment: LocalStore | None) -> Settings:
-    """Add what the store says of its disk. An engine without its own `disk_dir` uses the folder of `kvledger store`."""
+    """Add what the store says of its disk. An engine without its own `disk_dir` inherits the local store's folder."""
     if attachment is None:
         return dataclasses.replace(settings, found_disks="disk" in capacities(settings))
     info = attachment.info
-    is_same = settings.disk_dir is None or folder_path(settings.disk_dir).resolve() == Path(info.disk)
+    if settings.disk_dir is None:
+        is_same = settings.inherit_disk_dir
+    else:
+        is_same = folder_path(settings.disk_dir).resolve() == Path(info.disk)
     if not info.disk or not is_same:
         return dataclasses.replace(settings, found_disks=info.ssd_tier)
     if info.ssd_tier:

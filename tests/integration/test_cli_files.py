@@ -127,11 +127,30 @@ def test_clear_is_final_for_all_folders_of_later_engines(directory, tmp_path, st
             assert serve(store, disk_dir=str(folders[1].root), cache_prefix="team", weights_version="1") == 0
 
 
-def test_an_engine_uses_the_folder_of_the_store_command_but_not_that_of_another_engine(start_store, tmp_path):
+def test_an_engine_inherits_the_folder_of_the_stores_starter_and_clear_is_final(start_store, tmp_path, caplog):
+    caplog.set_level("INFO", "kvledger")
+    folder = Folder(tmp_path / "disk")
+    store = start_store(disk_dir=str(folder.root), disk_size="32MiB")
+    serve(store, weights_version="1")
+    assert (len(keys_in(folder)), folder.usage()[1]) == (5, 32 << 20)
+    assert f"inherits the local store's disk tier in {folder.root}" in caplog.text
+    shown = json.loads(kvledger("store", "show", "--json").stdout)
+    assert (shown["disk"], shown["disk_bytes"]) == (str(folder.root), 32 << 20)
+    store.stop()
+    store = start_store(disk_dir=str(folder.root))
+    assert serve(store, weights_version="1") > 0
+    store.stop()
+    (row,) = json.loads(kvledger("keys", "--json").stdout)["namespaces"]
+    result = kvledger("clear", row["namespace"], "--yes")
+    assert (result.exit_code, "not final" in result.output, keys_in(folder)) == (0, False, set())
+    assert serve(start_store(disk_dir=str(folder.root)), weights_version="1") == 0
+
+
+def test_an_engine_can_decline_a_folder_and_the_store_command_replaces_the_starters(start_store, tmp_path):
     of_engine, of_command = Folder(tmp_path / "engine"), Folder(tmp_path / "command")
     small = {"global_segment_size": "16MiB"}
     store = start_store(disk_dir=str(of_engine.root))
-    serve(store, cache_prefix="before")
+    serve(store, cache_prefix="before", inherit_disk_dir=False)
     assert not of_engine.root.exists()
     with store_service(tmp_path / "log", disk_dir=str(of_command.root), disk_size="32MiB", **small):
         serve(store, cache_prefix="after")

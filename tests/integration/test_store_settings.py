@@ -58,3 +58,18 @@ def test_stop_also_forgets_the_settings_of_a_store_that_has_crashed(start_store,
     assert lease.wait_ended(30)
     store_command("stop")
     assert start_store().info.disk == ""
+
+
+def test_neither_a_check_nor_a_later_engine_passes_its_folder_on(start_store, tmp_path, caplog):
+    caplog.set_level("INFO", "kvledger")
+    start_store("check", disk_dir=str(tmp_path / "check"))
+    start_store(disk_dir=str(tmp_path / "later"))
+    caplog.clear()
+    assert start_store().info.disk == ""
+    assert "disk none" in caplog.text
+
+
+def test_the_inherited_folder_has_the_last_limit_that_an_engine_gave_it(start_store, tmp_path):
+    for size in ("1GiB", "2GiB", None):
+        start_store(disk_dir=str(tmp_path / "disk"), disk_size=size)
+    assert start_store().info.disk_bytes == 2048 * MIB

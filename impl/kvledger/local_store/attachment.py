@@ -181,7 +181,7 @@ def ensure_local_store(settings: Settings, *, role: Role = "engine") -> LocalSto
             raise StoreError(
                 "local store", None, f"one after the other has ended for {JOIN_TIMEOUT_S:g} s; look into {directory}"
             )
-        with launched_daemon(directory, settings) as report:
+        with launched_daemon(directory, settings, request.disk_dir) as report:
             found = _ask(directory, request, deadline)
             if found is None and report is not None:
                 raise start_error(directory, report)
@@ -379,15 +379,31 @@ def differences(info: DaemonInfo, settings: Settings, role: Role = "engine") -> 
         yield f"the local store has the {info.inherited} of its first engine; to avoid that, run `kvledger store` first"
 
 
+def _with_engines_disk(info: DaemonInfo, settings: Settings) -> DaemonInfo:
+    """An engine's log must not name a folder that only other engines use."""
+    disk = _own_folder(settings) or (info.disk if settings.inherit_disk_dir else "")
+    limit = settings.disk_size or (info.disk_bytes if disk == info.disk else 0)
+    return dataclasses.replace(info, disk=disk, disk_bytes=limit, folders=())
+
+
 def _say_state(store: LocalStore, settings: Settings, role: Role) -> None:
     for line in differences(store.info, settings, role):
         logger.warning("kvledger: %s", line)
-    if role == "engine" and settings.disk_dir is None and not store.info.disk and store.info.folders:
-        logger.info("kvledger: other engines have a folder, but this engine uses no files; to use them, set disk_dir")
+    info = store.info
+    if role == "engine" and not info.ssd_tier:
+        info = _with_engines_disk(info, settings)
+        if settings.disk_dir is None and info.disk:
+            logger.info(
+                "kvledger: this engine has no disk_dir, so it inherits the local store's disk tier in %s; "
+                "to use no files, set inherit_disk_dir to false",
+                info.disk,
+            )
+        elif not info.disk and store.info.folders and settings.inherit_disk_dir:
+            logger.info("kvledger: other engines have a disk tier, but this engine has none; to use it, set disk_dir")
     logger.info(
         "kvledger: local store at %s, %s, daemon pid %d, log %s",
         store.master_address,
-        store.info.describe(),
+        info.describe(),
         store.pid,
         store.info.log or f"none ({store.directory} cannot be written)",
     )

@@ -115,7 +115,7 @@ class Request:
     engine has used yet, so a start that fails leaves no store behind.
 
     An attachment names its `disk_dir`, so that commands find that folder. Only `kvledger store` sets `shares_folder`, which
-    passes the folder on to engines that have none.
+    passes the folder on to engines that have none, in place of the folder that the store was started with.
     """
 
     ask: Literal["lease", "show", "stop", "resize"]

@@ -54,15 +54,17 @@ def _segment_bytes(settings: Settings) -> int:
 
 
 @contextlib.contextmanager
-def launched_daemon(directory: Path, settings: Settings) -> Iterator[socket.socket | None]:
+def launched_daemon(directory: Path, settings: Settings, disk_dir: str | None) -> Iterator[socket.socket | None]:
     """Start a daemon, which answers when it is ready. None if another daemon was faster.
 
+    The store passes `disk_dir` on to engines that have none.
     During the block, the launcher waits for the daemon. If the daemon ends, its status arrives on the yielded connection.
     """
+    store = _store_settings(directory, settings, disk_dir)
     report, launchers_end = socket.socketpair()
     with report:
         with launchers_end:
-            launcher = _start_launcher(directory, settings, launchers_end.fileno())
+            launcher = _start_launcher(directory, store, launchers_end.fileno())
         with launcher:
             try:
                 yield report if _await_launch(launcher, report, directory) else None
@@ -70,14 +72,10 @@ def launched_daemon(directory: Path, settings: Settings) -> Iterator[socket.sock
                 launcher.kill()
 
 
-def _store_settings(directory: Path, settings: Settings) -> restart.StoreSettings:
-    """What the next store starts with: the settings of a crashed store, and otherwise the starter's.
-
-    The starter's folder is not among them, or engines without a `disk_dir` would write files because of another engine.
-    """
+def _store_settings(directory: Path, settings: Settings, disk_dir: str | None) -> restart.StoreSettings:
+    """What the next store starts with: the settings of a crashed store, and otherwise the starter's."""
     tier = disk_root(settings, os.environ)
-    disk_dir: str | None = None
-    disk_size = settings.disk_size if tier else None
+    disk_size = settings.disk_size if tier or disk_dir else None
     ssd_tier_dir = str(tier) if tier else None
     crashed = restart.recall(directory)
     if crashed is not None:
@@ -110,8 +108,7 @@ def _fits_again(crashed: restart.StoreSettings) -> bool:
     return True
 
 
-def _start_launcher(directory: Path, settings: Settings, report: int) -> "subprocess.Popen[bytes]":
-    store = _store_settings(directory, settings)
+def _start_launcher(directory: Path, store: restart.StoreSettings, report: int) -> "subprocess.Popen[bytes]":
     disk = {"disk_dir": store.disk_dir, "disk_size": store.disk_size, "enable_offload": store.ssd_tier_dir is not None}
     environment = _daemon_environment()
     if store.ssd_tier_dir is not None:

@@ -141,7 +141,9 @@ class Store:
             self._folders.add(name)
             # Nobody waits for this thread: the disk may hang, and the migration may end at any point.
             threading.Thread(target=migrate, args=(Folder(Path(name), size),), name="migration", daemon=True).start()
-        if is_shared and self.disk is None:
+        # With an outdated limit, the next engine that inherits the folder could shrink it.
+        has_new_limit = name == self._settings.disk_dir and size is not None
+        if (is_shared or has_new_limit) and self.disk is None:
             self._settings = replace(self._settings, disk_dir=name, disk_size=size)
             self.remember_settings(self.owners.segment_bytes)
 

@@ -93,7 +93,7 @@ class Settings:
         4 * _GIB,
         config_values.size(at_least=0),
         "The local store takes this much memory. With a master, each `kvledger store` gives this much, and so does "
-        "each rank in the mode `embedded`. Raise it if blocks are evicted before their prompts come back.",
+        "each rank in the mode `embedded`. Raise it if evictions lower the hit rate.",
     )
     local_buffer_size: int = _setting(
         512 * _MIB,
@@ -104,8 +104,14 @@ class Settings:
     disk_dir: str | None = _setting(
         None,
         config_values.optional(config_values.folder),
-        "The engine also writes each block to a file in this folder. Set it for a cache that is larger than memory "
-        "and survives a reboot.",
+        "The engine keeps a disk tier in this directory, with one file for each block and LRU eviction. Set it for a "
+        "cache that is larger than memory and survives a reboot.",
+    )
+    inherit_disk_dir: bool = _setting(
+        True,
+        config_values.flag,
+        "An engine without `disk_dir` uses the disk tier of its local store: that of `kvledger store`, or else that "
+        "of the engine that started the store. Turn it off for an engine that must not use those files.",
     )
     ssd_tier_dir: str | None = _setting(
         None,
@@ -138,7 +144,8 @@ class Settings:
     lookup_async: bool = _setting(
         True,
         config_values.flag,
-        "Other requests run while a lookup is open. Turn it off to make the scheduler wait for each lookup.",
+        "Other requests run while a request waits for its lookup. Turn it off to make the scheduler wait for each "
+        "lookup.",
     )
     enable_lookup: bool = _setting(
         True,
@@ -169,14 +176,14 @@ class Settings:
     training_run: str = _setting(
         "",
         config_values.text,
-        "After an update of the weights, engines share if they have this name and the same weight version. Give each "
-        "training run its own name.",
+        "After an update of the weights, engines share KV if they have the same `training_run` and the same weight "
+        "version. Give each training run its own name.",
     )
     fixed_weights: bool = _setting(
         False,
         config_values.flag,
-        "The engine goes on sharing after a pause, a sleep or a reset. Turn it on only if nothing changes the weights "
-        "of a running engine.",
+        "The engine keeps sharing KV with other engines after a pause, a sleep or a reset of its local prefix cache. "
+        "Turn it on only if nothing changes the weights of a running engine.",
     )
     weights_digest: Literal["sampled", "full"] = _setting(
         "sampled",
@@ -187,14 +194,14 @@ class Settings:
     trust_media_names: bool = _setting(
         False,
         config_values.flag,
-        "The engine shares requests whose media the client has named with a `uuid`. Turn it on only if a name never "
-        "means two different items.",
+        "The engine also saves and loads multimodal requests whose media the client has named with a `uuid`. Turn it "
+        "on only if a `uuid` never means two different items.",
     )
     secret_file: str | None = _setting(
         None,
         config_values.secret_path,
-        "The engine encrypts its objects with the secret in this file, and uses only objects that this file can open. "
-        "Set it if others can reach the store or the disk.",
+        "The engine encrypts its KV with the secret in this file, and loads only objects that it can decrypt. Set it "
+        "if others can reach the store or the disk.",
     )
     integrity: Literal["on", "off", "crc32c"] = _setting(
         "on",
@@ -217,8 +224,8 @@ class Settings:
     share_tp: Literal["auto", "on", "off"] = _setting(
         "auto",
         config_values.choice("auto", "on", "off"),
-        "With `auto`, engines of different tensor parallel sizes share where that is possible. Choose `on` to refuse "
-        "the start where it is not. With `off`, only equal sizes share.",
+        "With `auto`, engines of different tensor parallel sizes share KV where that is possible. With `on`, an "
+        "engine refuses to start if it cannot share in this way. With `off`, only engines of the same size share KV.",
     )
     store_copies_once: bool = _setting(
         True,
@@ -240,9 +247,9 @@ class Settings:
     staging_bytes: int = _setting(
         384 * _MIB,
         config_values.size(),
-        "Each rank has this much staging memory, half for saves and half for loads. The default grows to hold 8 "
-        "blocks, and [beside a GPU](cuda.md#host-memory) to 1 GiB. A half that the engine's role does not use "
-        "is not taken. Lower it if host memory is scarce.",
+        "Each rank copies KV through a buffer of this size in host memory, half for saves and half for loads. The "
+        "default grows to hold 8 blocks, and [beside a GPU](cuda.md#host-memory) to 1 GiB. An engine that only saves "
+        "or only loads allocates only that half. Lower it if host memory is scarce.",
     )
     max_batch_bytes: int = _setting(
         64 * _MIB,
@@ -253,50 +260,55 @@ class Settings:
     max_segments_in_flight: int = _setting(
         1536,
         config_values.count(at_least=1),
-        "A rank's open calls have at most this many address ranges. Over TCP, larger values than 2048 act as 2048. "
-        "Raise it if direct transfers refuse your model.",
+        "A rank's transfers in flight cover at most this many address ranges. Over TCP, the limit is never above "
+        "2048. Raise it if direct transfers refuse your model.",
     )
     load_threads: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1, at_most=32)),
         "Each rank loads with this many threads, at most 32. The default is 2 to 8, depending on the cores. Raise it "
-        "if loads are slow and cores are idle. With a secret, a save seals with as many threads, but with at most 4.",
+        "if loads are slow and cores are idle. With `secret_file`, saves encrypt with the same number of threads, up "
+        "to 4.",
     )
     refused_retry_s: float = _setting(
         1.0,
         config_values.seconds(may_be_0=True),
-        "A rank retries for at most this long when a full store refuses its objects. All saves of the rank share this "
-        "time, and each saved object gives a part of it back. Raise it if the master evicts slowly.",
+        "A rank retries for at most this long when a full store refuses its objects. The time is one budget for all "
+        "saves of the rank, which successful saves refill. Raise it if the master evicts slowly.",
     )
     lookup_timeout_s: float = _setting(
         2.0,
         config_values.seconds(),
-        "A lookup ends with what it has found when its answers are late by so much. Raise it for a distant or "
-        "busy master.",
+        "A lookup times out when it has waited this long for answers. Time in which the tiers keep answering does not "
+        "count. The request then loads the prefix found so far, and prefills the rest. Raise it for a remote or busy "
+        "master.",
     )
     lookup_wait_s: float = _setting(
         0.01,
         config_values.seconds(may_be_0=True),
-        "The scheduler waits this long for lookups in a step. Raise it if answers just miss their step.",
+        "In each step, the scheduler waits at most this long for lookups. A request whose answer comes later waits "
+        "for the next step, which adds to its TTFT. Raise it if lookups usually take slightly longer.",
     )
     lookup_chunk_blocks: int = _setting(
         256,
         config_values.count(at_least=1),
-        "One call to the master asks for this many blocks. Raise it for a distant master.",
+        "One call to the master asks for this many blocks. Raise it if the round trip to the master is long.",
     )
     breaker_failures: int = _setting(
         3,
         config_values.count(at_least=1),
-        "The breaker opens after this many failures in a row, or after one lookup that times out. Raise it for a "
-        "lossy network.",
+        "The circuit breaker opens after this many failures in a row, or after one lookup that times out. While it is "
+        "open, the engine skips the store. Raise it for a lossy network.",
     )
     breaker_open_s: float = _setting(
-        5.0, config_values.seconds(), "The breaker first stays open this long. Lower it to try a failed store sooner."
+        5.0,
+        config_values.seconds(),
+        "The circuit breaker stays open this long before the first retry. Lower it to try a failed store sooner.",
     )
     max_pinned_fraction: float = _setting(
         0.5,
         config_values.number(at_most=1),
-        "Saves may pin this part of vLLM's KV cache. Lower it if saves cause preemptions.",
+        "Saves in flight may pin this fraction of vLLM's KV cache blocks. Lower it if saves cause preemptions.",
     )
     max_pinned_blocks: int | None = _setting(
         None,
@@ -322,7 +334,8 @@ class Settings:
     load_timeout_s: float = _setting(
         60.0,
         config_values.seconds(),
-        "If neither a load nor the loads before it make progress for so long, vLLM computes the tokens instead.",
+        "A load fails when neither it nor a load ahead of it in the queue has made progress for this long. vLLM then "
+        "prefills the tokens instead. Lower it to limit the TTFT of requests whose loads are stuck.",
     )
     silence_timeout_s: float = _setting(
         1.5,
@@ -330,51 +343,57 @@ class Settings:
         "A load fails if one call gets no answer for this time, plus 1 s for each 64 MiB. Raise it for a slow disk.",
     )
     max_store_attempts: int = _setting(
-        3, config_values.count(at_least=1), "The engine tries this often to save a block. Raise it if saves often fail."
+        3,
+        config_values.count(at_least=1),
+        "The engine makes at most this many attempts to save a block. Raise it if saves often fail.",
     )
     retry_backoff_s: float = _setting(
         1.0,
         config_values.seconds(),
-        "The engine waits this long before it saves a block again. Raise it if outages outlast all attempts.",
+        "The engine waits this long before it retries a failed save. Raise it if outages outlast all attempts.",
     )
     min_load_tokens: int = _setting(
         0,
         config_values.count(at_least=0),
-        "The engine computes shorter hits instead of loading them. Raise it if short loads do not pay.",
+        "If a hit has fewer tokens than this, the engine prefills them instead of loading them. Raise it if short "
+        "loads take longer than their prefill.",
     )
     decline_slow_loads: bool = _setting(
         True,
         config_values.flag,
-        "The engine computes hits while loading is slower than computing. Turn it off to load every hit.",
+        "The engine prefills the tokens of a hit as long as loading is slower than prefill. Turn it off to load every "
+        "hit.",
     )
     shared_load_wait_s: float = _setting(
         10.0,
         config_values.seconds(may_be_0=True),
-        "A request waits this long for another request that loads the same blocks. Set 0 to let each request load for "
-        "itself.",
+        "If another request is loading the same prefix, a request waits at most this long to get that prefix from the "
+        "local prefix cache. Set 0 to let each request load for itself.",
     )
     max_loads_in_flight: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "This many requests may load at once, and further requests compute their prompts. Set it if loads crowd the "
-        "KV cache.",
+        "This many requests may load at once, and further requests prefill their prompts. Set it if waiting loads "
+        "hold too many KV cache blocks.",
     )
     max_kept_bytes: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=0)),
-        "Requests may keep this many bytes from eviction, for each engine. The default is a quarter of "
-        "`global_segment_size`, or 1 GiB with `standalone-store`. Set it when several engines share a store.",
+        "With the option `keep`, the requests of one engine may protect this many bytes from eviction. The default is "
+        "a quarter of `global_segment_size`, or 1 GiB with `standalone-store`. Set it when several engines share a "
+        "store.",
     )
     shutdown_timeout_s: float = _setting(
         10.0,
         config_values.seconds(),
-        "An ending engine waits at most this long for its transfers. Raise it together with vLLM's own limits if the "
-        "last saves matter.",
+        "At shutdown, an engine waits at most this long for its transfers. Raise it together with vLLM's own limits "
+        "if the last saves matter.",
     )
     embedded_linger_s: float = _setting(
         1800.0,  # a restart loads the weights before it asks for the store, which takes many minutes for a large model
         config_values.seconds(may_be_0=True),
-        "The local store stays this long after its last engine. Lower it to get the memory back sooner.",
+        "The local store keeps running for this long after its last engine has stopped. Lower it to get the memory "
+        "back sooner.",
     )
     store_owners: int | None = _setting(
         None,
@@ -391,9 +410,9 @@ class Settings:
     master_http: str = _setting(
         "auto",
         config_values.master_http,
-        "kvledger reads the store's figures and memory owners from this `host:port` of the master, unless it is "
+        "kvledger reads the store's metrics and memory owners from this `host:port` of the master, unless it is "
         "`off`. `auto` finds the local store, and assumes 9003 for a master on port 50051. Set it for every other "
-        "master, or superseded states stay in memory.",
+        "master, because kvledger needs it to evict superseded Mamba states and sliding windows early.",
     )
     metrics_address: str = _setting(
         "auto",
@@ -411,7 +430,7 @@ class Settings:
         None,
         config_values.optional(config_values.folder),
         "The engine records its requests in this directory, without tokens or text, in at most 1 GiB. Set it to learn "
-        "from [`kvledger plan`](sizing.md) what more memory or disk would gain.",
+        "from [`kvledger plan`](sizing.md) which hit rate more memory or disk would give.",
     )
     trace_dir: str | None = _setting(
         None,
