@@ -103,8 +103,8 @@ def test_readme_and_page_have_the_same_commands() -> None:
     assert [command for command in commands if f"`{command}`" not in page] == []
 
 
-def test_the_package_asks_for_the_cryptography_that_gets_no_warning() -> None:
-    assert f"cryptography>={text(releases.CRYPTOGRAPHY[1])}" in PROJECT["dependencies"]
+def test_the_package_allows_each_cryptography_that_works() -> None:
+    assert f"cryptography>={text(releases.CRYPTOGRAPHY[0])}" in PROJECT["dependencies"]
 
 
 def test_the_command_needs_no_extra() -> None:

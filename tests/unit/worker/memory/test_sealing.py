@@ -145,6 +145,7 @@ def test_no_salt_and_no_nonce_repeats_after_a_fork_or_a_restart():
 @pytest.mark.parametrize("step", ["seal", "unseal"])
 def test_another_thread_runs_while_the_cipher_works(step, monkeypatch):
     """The model's thread must go on. `cryptography` keeps the interpreter lock before release 50."""
+    pytest.importorskip("cryptography", minversion="50")
     plain = content(LARGE // 2)  # numpy would give up the lock in a larger copy
     stored = sealed(plain)
     monkeypatch.setattr("os.urandom", bytes)  # the kernel's random bytes give up the lock, too
