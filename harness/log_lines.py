@@ -29,7 +29,7 @@ EXPECTED = {
         r"kvledger [\w ]+: (exists|put|get) (RPC_FAIL|TRANSFER_FAIL|LEASE_EXPIRED|NO_AVAILABLE_HANDLE|malformed answer)",
         r"kvledger [\w ]+: (exists|put|get) LostReplyError",
         r"kvledger [\w ]+: (store|load|lookup) (breaker|not tried|timed out|NoSlotError|call silent)",
-        r"kvledger [\w ]+: (reset refused|alone after a reset|owner silent)|STORE FAULTS ARE ON",
+        r"kvledger [\w ]+: (reset refused|alone after a reset|owner silent|master away)|STORE FAULTS ARE ON",
     ),
 }
 """By where they come from, what such lines contain."""

@@ -80,6 +80,7 @@ MOVED = {
     "local_store.lease_socket": "local_store.daemon_socket",
     "local_store.memory_server:END_TIMEOUT_S": "times:PUTS_END_TIMEOUT_S",
     "local_store.owners:embedded_owners": "local_store.owners:local_store_owners",
+    "local_store.rejoin:RejoiningClient": "mooncake.reconnecting:ReconnectingClient",
     "local_store.rejoin:CLOSE_TIMEOUT_S": "times:REJOIN_CLOSE_TIMEOUT_S",
     "lookup.hits": "scheduler.lookup.hits",
     "lookup.loads_in_flight": "scheduler.lookup.loads_in_flight",

@@ -5,7 +5,7 @@ import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 RESTARTS = 3
 """Most restarts in a row; work that ran to its end begins a new row."""
@@ -31,6 +31,31 @@ def call_in_thread(name: str, call: Callable[[], T]) -> Future[T]:
 
     threading.Thread(target=run, name=name, daemon=True).start()
     return answer
+
+
+class LateError(TimeoutError):
+    """A call has not returned in time. Its thread goes on, and ends `answer`."""
+
+    def __init__(self, answer: Future[Any], limit_s: float) -> None:
+        super().__init__(f"no answer within {limit_s:g} s")
+        self.answer = answer
+
+
+def call_within(name: str, call: Callable[[], T], limit_s: float, advances: Callable[[], bool] = lambda: False) -> T:
+    """What `call` returns or raises, or LateError. The limit begins anew while the call `advances`.
+
+    The wait has two halves. One long wait would prove nothing, because the whole process may have stood still.
+    """
+    answer = call_in_thread(name, call)
+    done = threading.Event()
+    answer.add_done_callback(lambda _: done.set())
+    was_stuck = False
+    while not done.wait(limit_s / 2):
+        is_stuck = not advances()
+        if is_stuck and was_stuck:
+            raise LateError(answer, limit_s)
+        was_stuck = is_stuck
+    return answer.result()
 
 
 class WorkerThread(Generic[Work]):

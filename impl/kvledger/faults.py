@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable
 
 from kvledger.errors import ProtocolError
-from kvledger.protocol import Breaker
 
 logger = logging.getLogger("kvledger.observe.faults")  # logging configurations know this name
 
@@ -69,29 +68,8 @@ class Faults:
         """For `with` around code that only gives a hint, counts or places: an error there must not end the engine."""
         return Contained(self, what)
 
-    # -- what a breaker does, as the adapters use it ---------------------------
-
-    def allowed(self, name: str, breaker: Breaker, now: float) -> bool:
-        """`breaker.allow`, and a line if that is a probe."""
-        was_open = breaker.is_open
-        allowed = breaker.allow(now)
-        if allowed and was_open:
-            self._transition(f"{name} breaker probes", "one call is let through, to see whether the store works again")
-        return allowed
-
-    def failed(self, name: str, breaker: Breaker, now: float) -> None:
-        """`breaker.failure`, and a line if it is open now."""
-        delay_s = breaker.failure(now)
-        if delay_s:
-            meaning = f"the store keeps failing and is left alone for {delay_s:g} s"
-            self._transition(f"{name} breaker opened", meaning, logging.WARNING)
-
-    def worked(self, name: str, breaker: Breaker) -> None:
-        """`breaker.success`, and a line if it was open."""
-        if breaker.success():
-            self._transition(f"{name} breaker closed", "the store works again")
-
-    def _transition(self, kind: str, meaning: str, level: int = logging.INFO) -> None:
+    def transition(self, kind: str, meaning: str, level: int = logging.INFO) -> None:
+        """Like `record`, for a change of a tier's health."""
         self._note(self._transitions, kind, meaning, count=1, level=level, error=None)
 
     # -- lines -----------------------------------------------------------------

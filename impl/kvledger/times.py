@@ -54,17 +54,19 @@ SLOT_SHARE = 0.5
 # -- a master or an owner that is gone -------------------------------------
 
 WATCH_EVERY_S = 0.5
-"""The time between two questions of `mooncake/watched.py` to the master."""
+"""The time between two questions of `mooncake/reconnecting.py` to the master."""
 LONGEST_BREAK_S = 30.0
 """A breaker's longest pause. Owners need `CLIENT_TTL_S` to come back, and the memory shall be in use within a minute."""
 JOIN_AGAIN_S = CLIENT_TTL_S
-"""After a late join has failed. A set-up that Mooncake refuses stops every thread of the process for seconds."""
+"""After a late join has failed."""
 EXIT_TIMEOUT_S = DEAD_MASTER_CALL_S + 0.7
 """How long a process that exits waits for its calls to the store."""
 REJOIN_CLOSE_TIMEOUT_S = EXIT_TIMEOUT_S + 1.0
 """How long a client waits for its calls to a local store that has ended, before it joins the next local store."""
 ELECTION_S = 3 * USUAL_ELECTION_S
 """How long a start waits for a leader."""
+TRIAL_TIMEOUT_S = 3 * ELECTION_S
+"""For the child process that tries a late join. The child may wait for a leader, and as long again for its own end."""
 FORGOTTEN_S = CLIENT_TTL_S + SUSPICION_S + 3.0
 """After so long, the master of any supported release has forgotten a silent owner."""
 DEAD_OWNER_S = CLIENT_TTL_S + 5.0

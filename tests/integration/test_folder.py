@@ -185,7 +185,11 @@ class TestBadDisk:
             assert reached.is_set()
             assert serve(engine, random_prompt(2)) == 0
         lookups = engine.connector.snapshot()["lookups"]
-        assert (lookups["timed_out"], lookups["breakers"], lookups["faults"]) == (0, {}, {"disk slow": 1})
+        assert (lookups["timed_out"], lookups["breakers"], lookups["faults"]) == (
+            0,
+            {"disk lookup breaker opened": 1},
+            {"disk slow": 1},
+        )
 
     def test_slow_loads_from_the_disk_leave_the_hits_from_memory_alone(self, with_folder):
         first = with_folder()

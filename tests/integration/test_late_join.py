@@ -1,15 +1,18 @@
 """Whole engines begin without their real store. No rank may use that store before the store has passed the rank's test."""
 
 import itertools
+import socket
+from unittest import mock
 
 import pytest
 
 from harness.faults import Fault, FaultyStore, Gate
 from kvledger.background import call_in_thread
 from kvledger.errors import StoreError
-from kvledger.mooncake import join, watched
+from kvledger.mooncake import join, native, reconnecting
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
+from kvledger.settings.loading import load_settings
 from tests.support import live
 from tests.support.fleets import keys_in, random_prompt
 from tests.support.processes import wait_until
@@ -31,8 +34,10 @@ class Network:
             monkeypatch.setattr(owner, name, self._while_up(getattr(owner, name)))
         monkeypatch.setattr(join, "master_answers", lambda *_: self.is_up)
         monkeypatch.setattr(live, "FaultyStore", self._client)
-        monkeypatch.setattr(watched, "JOIN_AGAIN_S", 0.0)
-        monkeypatch.setattr(watched.WatchedClient, "start", lambda watch: self.watches.update({watch._name: watch}))
+        monkeypatch.setattr(reconnecting, "JOIN_AGAIN_S", 0.0)
+        monkeypatch.setattr(
+            reconnecting.ReconnectingClient, "start", lambda watch: self.watches.update({watch._route.name: watch})
+        )
 
     def _while_up(self, real):
         def call(*arguments, **options):
@@ -131,3 +136,22 @@ def test_an_engine_that_may_not_join_late_does_not_start_without_its_master(engi
     settings = direct if has == "direct transfers" else {"disk_dir": str(folder.root)}
     with pytest.raises(StoreError, match="cut off"):
         engines(**settings)
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_the_serving_process_makes_no_set_up_that_mooncake_refuses(store, network, caplog, is_refused):
+    """Such a set-up holds the interpreter lock for seconds."""
+    with socket.socket() as deaf, mock.patch.object(native, "set_up", wraps=native.set_up) as set_up:
+        deaf.bind(("127.0.0.1", 0))
+        given = {"master_server_address": store.master_address, "mode": "standalone-store", "start_without_store": True}
+        if is_refused:
+            given["metadata_server"] = f"http://127.0.0.1:{deaf.getsockname()[1]}/metadata"
+        network.is_up = False
+        client = join.join_for_engine(
+            native.MooncakeClient.connect, load_settings(given, {}), segment_bytes=0, buffer_bytes=0, name="rank0"
+        )
+        network.is_up = True
+        client.check()
+        client.close(5.0)
+    assert (client.has_joined(), set_up.called) == (not is_refused, not is_refused)
+    assert ("metadata_server: is there a server" in caplog.text) == is_refused

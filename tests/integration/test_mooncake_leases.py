@@ -10,11 +10,10 @@ import pytest
 
 from kvledger.identity.names import group_names, piece_names
 from kvledger.keys import Heads, KeySpace, old_key
-from kvledger.local_store.rejoin import RejoiningClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
+from kvledger.mooncake.join import join_for_engine, store_health
 from kvledger.mooncake.native import MooncakeClient
-from kvledger.protocol import Breaker
 from kvledger.scheduler.lookup.questions import Lookup, MakeLookup, WholeLookup
 from kvledger.scheduler.lookup.rechecks import Rechecks
 from kvledger.scheduler.lookup.service import LookupService
@@ -30,15 +29,14 @@ class World:
     """A lookup service for two shards on the local store."""
 
     def __init__(self, store, keys: KeySpace) -> None:
-        def connect(address: str) -> MooncakeClient:
-            return MooncakeClient.connect(settings.attached_to(address), segment_bytes=0, buffer_bytes=0, name="test")
-
-        settings = load_settings({}, {})
+        settings = load_settings({}, {}).attached_to(store.master_address)
         self.keys, self.stored = keys, list[str]()
-        self.client = RejoiningClient(store, settings, connect, "test")
-        breaker = Breaker(threshold=1, initial_s=1.0)
+        health = store_health(settings, "lookups")
+        self.client = join_for_engine(
+            MooncakeClient.connect, settings, segment_bytes=0, buffer_bytes=0, name="test", health=health, local=store
+        )
         self.service = LookupService(
-            client=self.client, keys=keys, shards=2, chunk_blocks=8, timeout_s=BOUND_S, breaker=breaker
+            client=self.client, keys=keys, shards=2, chunk_blocks=8, timeout_s=BOUND_S, health=health
         )
 
     def put(self, names: Sequence[bytes], *, of: int = 0, old: bool = False) -> set[str]:

@@ -275,9 +275,8 @@ def hung_device(rank: Rank) -> None:
 
 
 def open_breaker(rank: Rank) -> None:
-    breaker = rank.threads.save.breaker
     for _ in range(100):
-        breaker.failure(time.monotonic())
+        rank.threads.save.context.store_health.failed("store")
 
 
 def dead_lane(rank: Rank, name: str = "store") -> None:
@@ -424,7 +423,7 @@ class TestNoSilence:
         for job_id in (1, 2, 3):
             rank.run(job(job_id, kind, [3], [0 if kind is Kind.LOAD else 7]))
         assert rank.side.snapshot().breakers == {}
-        assert not any(transfer.breaker.is_open for transfer in (rank.threads.save, *rank.threads.loads))
+        assert not any(rank.threads.breakers().values())
 
     def test_a_store_that_fails_opens_it(self, make_rank):
         """The control of the test above."""
@@ -442,7 +441,7 @@ class TestNoSilence:
         assert rank.side.snapshot().faults == {"get RPC_FAIL": 1, "load not tried": 1}
         numbers = itertools.count(3)
         wait_until(lambda: rank.run(job(next(numbers), Kind.LOAD, [3], [0]))[0].result is Result.DONE)
-        assert not any(transfer.breaker.is_open for transfer in rank.threads.loads)
+        assert not any(rank.threads.breakers().values())
 
     @pytest.mark.parametrize("mode", ["staged", "direct"])
     def test_a_lane_that_dies_reports_its_job_and_those_behind_it_and_starts_again(self, make_rank, caplog, mode):

@@ -26,6 +26,7 @@ from kvledger.local_store.attachment import ensure_local_store, find_local_store
 from kvledger.local_store.daemon_socket import MEMORY_REQUEST, socket_name
 from kvledger.local_store.owners import has_spare_core
 from kvledger.local_store.rejoin import rejoining
+from kvledger.mooncake.join import join_for_engine
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.observe import metrics
@@ -55,7 +56,7 @@ class LocalRank(BareRank):
         self.attachment = ensure_local_store(self.own)
         settings = self.own.attached_to(self.attachment.master_address)
         connect = rejoining(MooncakeClient.connect, self.attachment, self.own)
-        client = connect(settings, segment_bytes=0, buffer_bytes=0, name="test")
+        client = join_for_engine(connect, settings, segment_bytes=0, buffer_bytes=0, name="test", local=self.attachment)
         self.shared = share_memory(self.attachment, settings, client, rank)
         caches = caches or ranks.make_caches("cpu", seed, ranks.LAYERS, ranks.SHAPE)
         super().__init__(settings, keys, client, caches, ranks.BLOCKS, rank=rank, shared=self.shared, load_threads=3)

@@ -149,12 +149,12 @@ def test_a_bad_old_store_costs_only_its_own_hits(start, prefix, tmp_path, troubl
         assert [loaded(engine, prompt) for prompt in OTHERS[1:]] == [0] * 5
         assert [loaded(engine, prompt) for prompt in [PROMPT, *OTHERS[1:]]] == [HIT] * 6
         engine.run(lambda: not all(one.usable for one in old_stores(engine)))
-        waited = sum(one._faults.counts().get(UNAVAILABLE, 0) for one in old_stores(engine))
+        waited = sum(one._health.faults.counts().get(UNAVAILABLE, 0) for one in old_stores(engine))
         assert waited <= 1 + (trouble == "frozen owner"), "one call waits, and one more after a silent get"
         during.close()
         if trouble == "frozen master":
             lookups, _ = old_stores(engine)
-            engine.run(lambda: lookups.recover() or lookups.usable)
+            engine.run(lambda: lookups.check() or lookups.usable)
             assert loaded(engine, OTHERS[0]) == HIT
 
 

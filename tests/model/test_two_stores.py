@@ -56,12 +56,12 @@ def take(state: State, step: str, *, variant: bool) -> State:
     elif step == "Remove":
         client.remove(KEYS)
     elif step == "RemoveLater":
-        client.old.recover()
+        client.old.check()
     elif state["source"] == "old" and client.exists(KEYS) == [0]:
         client.put(KEYS, [[TARGET]], [[SIZE]])
     seen |= {"new": new.held, "old": old.held}
     old.up, old.held = True, "right"
-    client.old.recover()
+    client.old.check()
     return seen | {"owed": old.held == "none"}
 
 

@@ -16,7 +16,6 @@ from collections import Counter
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 from kvledger.disk import folder as folder_module
@@ -34,7 +33,7 @@ from tests.schedules.tier_store import Client, ClientError
 from tests.schedules.turns import Turns
 from tests.support.tiers import TieredRank, Tiers, damaged, key, kv, stored
 
-OF_TIERS = """mooncake.outage mooncake.replaceable mooncake.selftest mooncake.watched disk.locks worker.transfer.keeper.copies
+OF_TIERS = """health work_queue mooncake.reconnecting mooncake.selftest disk.locks worker.transfer.keeper.copies
 worker.transfer.keeper.errands worker.transfer.keeper.file_writes"""
 TRACED = [importlib.import_module(f"kvledger.{name}") for name in OF_TIERS.split()]
 """A thread may lose its turn at each of their lines. In the modules that `Run` traces, it does so only at locks and waits."""
@@ -42,7 +41,7 @@ TIMES = {
     "disk.folder.CLEAR_WAIT_S": 1.5,
     "disk.locks._FIRST_PAUSE_S": 0.1,
     "disk.locks._LONGEST_PAUSE_S": 0.1,
-    "mooncake.watched.JOIN_AGAIN_S": 0.2,
+    "mooncake.reconnecting.JOIN_AGAIN_S": 0.2,
     "worker.transfer.keeper.errands.POLL_S": 0.1,
     "worker.transfer.keeper.file_writes.POLL_S": 0.1,
     "worker.transfer.tiers.folder.REST_S": 0.2,
@@ -126,7 +125,6 @@ class TierRun:
             yield from (mock.patch.object(one, name, virtual) for one in MODULES + TRACED if hasattr(one, name))
         yield from (mock.patch(f"kvledger.{name}", seconds) for name, seconds in TIMES.items())
         yield mock.patch.object(errands, "_Errand", lambda *a, **k: errand(*a, **k, given_at=turns.now))
-        yield mock.patch("kvledger.mooncake.selftest.wait", self._await_answer)
         yield contextlib.redirect_stdout(io.StringIO())
         yield contextlib.redirect_stderr(io.StringIO())
         for name in ("read_file", "fill_file"):
@@ -137,9 +135,6 @@ class TierRun:
         yield around(StagingArea, "_take", self._take)
         yield around(Faults, "record", self._fault)
         yield around(Faults, "raised", self._raised)
-
-    def _await_answer(self, answers, timeout_s):
-        return SimpleNamespace(done=self.turns.wait(answers[0].done, timeout_s))
 
     def _disk_call(self, real, *arguments):
         self.pause()

@@ -223,8 +223,8 @@ class Condition:
         lock.owner, lock.depth = self.turns.current, depth
         return woken
 
-    def wait_for(self, predicate, timeout=float("inf")):
-        deadline = self.turns.now + timeout
+    def wait_for(self, predicate, timeout=None):
+        deadline = self.turns.now + (float("inf") if timeout is None else timeout)
         while not (result := predicate()) and self.turns.now < deadline:
             self.wait(deadline - self.turns.now)
         return result

@@ -17,7 +17,7 @@ from harness.ranks import BareRank
 from kvledger.cli import clearing
 from kvledger.errors import ConfigError, StoreError
 from kvledger.keys import KeySpace
-from kvledger.mooncake.join import join_for_engine
+from kvledger.mooncake.join import join_for_engine, store_health
 from kvledger.mooncake.selftest import self_test
 from kvledger.protocol import Job, Kind, StepPlan, Use
 from kvledger.settings.loading import load_settings
@@ -128,6 +128,7 @@ class TieredRank(BareRank):
     """Joins its store as a rank of an engine does, so its `client` watches the master. Each job gets new KV blocks."""
 
     def __init__(self, settings, store, clock):
+        health = store_health(settings, "rank 0", clock)
         client = join_for_engine(
             lambda *_, **__: store,
             settings,
@@ -135,11 +136,14 @@ class TieredRank(BareRank):
             buffer_bytes=0,
             name="rank0",
             late_test=lambda joined: self_test(joined, KEYS),
+            health=health,
         )
         cache = torch.zeros((CACHE_BLOCKS, 2, KV_BYTES // 2), dtype=torch.uint8)
         self.blocks = cache.numpy().reshape(CACHE_BLOCKS, KV_BYTES)
         self._job_ids, self._block_ids = itertools.count(1), itertools.count(1)
-        super().__init__(settings, KEYS, client, {"layer": cache}, CACHE_BLOCKS, clock=clock, folder=settings.folder())
+        super().__init__(
+            settings, KEYS, client, {"layer": cache}, CACHE_BLOCKS, clock=clock, health=health, folder=settings.folder()
+        )
 
     def _job(self, kind, names, **fields) -> Job:
         block_ids = tuple(next(self._block_ids) for _ in names)

@@ -4,6 +4,7 @@ from typing import Any
 
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.old_store import OldStore
+from kvledger.mooncake.reconnecting import Route
 
 KEYS = ["key"]
 TARGET, SIZE = 4096, 64
@@ -61,14 +62,13 @@ class OneKey:
 
 
 def old_store(store: Any, **changes: Any) -> OldStore:
-    """After its first try to join. It has no background thread: the test calls `recover`."""
+    """After its first try to join. It has no background thread: the test calls `check`."""
     usual: Any = {
-        "address": "old",
-        "connect": lambda: store,
+        "join": lambda: store,
         "answers": lambda: store.up,
         "wait_s": 30.0,
         "name": "test",
     }
-    old = OldStore(**usual | changes)
-    old.recover()
+    old = OldStore("old", Route(**usual | changes))
+    old.check()
     return old

@@ -6,7 +6,6 @@ import pytest
 
 from kvledger.faults import Faults
 from kvledger.mooncake.answers import count_bad_answers
-from kvledger.protocol import Breaker
 
 
 class Clock:
@@ -70,23 +69,3 @@ def test_what_was_not_told_is_told_at_the_end_once(faults, caplog):
     faults.flush()
     assert [m for m in caplog.messages if "2 more" in m] == caplog.messages[1:]
     assert len(caplog.messages) == 2
-
-
-def test_a_breaker_is_told_to_open_to_probe_and_to_close_but_is_no_fault(faults, caplog):
-    breaker = Breaker(threshold=2, initial_s=1.0, max_s=5.0)
-    assert faults.allowed("store", breaker, 0.0)
-    faults.failed("store", breaker, 0.0)
-    assert caplog.messages == []
-    faults.failed("store", breaker, 0.0)
-    assert not faults.allowed("store", breaker, 0.5)
-    assert faults.allowed("store", breaker, 1.0)
-    faults.worked("store", breaker)
-    faults.worked("store", breaker)
-    assert [m.split(": ")[1] for m in caplog.messages] == [
-        "store breaker opened",
-        "store breaker probes",
-        "store breaker closed",
-    ]
-    assert "left alone for 1 s" in caplog.messages[0]
-    assert faults.counts() == {}
-    assert faults.transitions() == {f"store breaker {did}": 1 for did in ("opened", "probes", "closed")}

@@ -5,11 +5,10 @@ import mmap
 import os
 import tempfile
 import time
-from concurrent.futures import wait
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvledger.background import call_in_thread
+from kvledger.background import LateError, call_within
 from kvledger.disk.distance import round_trip_s
 from kvledger.disk.folder import Folder, fill_file, read_file
 from kvledger.disk.layout import SUBFOLDERS, TOP
@@ -31,19 +30,19 @@ class State:
 
 def examine(root: Path, size: int = 0, timeout_s: float = TIMEOUT_S) -> State:
     """`size` is the `disk_size` of a folder that no engine has made yet."""
-    check = call_in_thread("disk check", lambda: _look(root, size))
-    if not wait([check], timeout_s).done:
+    try:
+        return call_within("disk check", lambda: _look(root, size), timeout_s)
+    except LateError:
         problem = f"it does not answer within {timeout_s:g} s; repair the disk, or name another disk_dir"
         return State(str(root), size, problem=problem)
-    return check.result()
 
 
 def speed(root: Path) -> str:
     """The round trip of the folder's file system, and the speed of one file."""
     try:
-        return call_in_thread("disk check", lambda: _try_file(_nearest(root), MEASURED_BYTES)).result(TIMEOUT_S)
+        return call_within("disk check", lambda: _try_file(_nearest(root), MEASURED_BYTES), TIMEOUT_S)
     except OSError as error:  # a TimeoutError is one, too
-        return f"its speed is unknown ({error.strerror or f'no answer within {TIMEOUT_S:g} s'})"
+        return f"its speed is unknown ({error.strerror or error})"
 
 
 def _nearest(root: Path) -> Path:

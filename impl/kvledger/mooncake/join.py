@@ -1,19 +1,26 @@
 """Joins a store, or the old store of an upgrade, through a function that a program may replace (`Parts.connect_store`)."""
 
 import logging
+import time
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from kvledger.errors import StoreError
+from kvledger.faults import Faults
+from kvledger.health import Health
 from kvledger.mooncake.client import StoreClient, completed
 from kvledger.mooncake.host.addresses import check_master, master_answers
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.old_store import OldStore
-from kvledger.mooncake.replaceable import ReplaceableClient
-from kvledger.mooncake.watched import WatchedClient
+from kvledger.mooncake.reconnecting import ReconnectingClient, Route
+from kvledger.mooncake.trial import try_set_up
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
-from kvledger.times import MASTER_SILENCE_SHARE
+from kvledger.times import LONGEST_BREAK_S, MASTER_SILENCE_SHARE, WATCH_EVERY_S
+
+if TYPE_CHECKING:
+    from kvledger.local_store.attachment import LocalStore
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +39,12 @@ def join_store(
     return completed(connect(settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name))
 
 
+def store_health(settings: Settings, owner: str, clock: Callable[[], float] | None = None) -> Health:
+    """The judge of the store, for a rank or for the lookups. `owner` begins each log line."""
+    pauses = {"pause_s": settings.breaker_open_s, "longest_s": LONGEST_BREAK_S}
+    return Health(Faults(owner), clock or time.monotonic, failures=settings.breaker_failures, **pauses)
+
+
 def join_for_engine(
     connect: ConnectStore,
     settings: Settings,
@@ -40,14 +53,17 @@ def join_for_engine(
     buffer_bytes: int,
     name: str,
     late_test: Callable[[StoreClient], object] = lambda _: None,
+    health: Health | None = None,
+    local: "LocalStore | None" = None,
 ) -> StoreClient:
-    """The client of a rank or of the lookups. It watches its master if the engine has a folder, or may join late.
+    """The client of a rank or of the lookups. It has a watch with a `local` store, with a folder, or if it may join late.
 
     Raises StoreError unless the engine may join late. `late_test` then runs before the first transfer.
     """
     join = partial(join_store, connect, settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
-    address, silence_s = str(settings.master_server_address), MASTER_SILENCE_SHARE * settings.lookup_timeout_s
-    if not (settings.disk_dir or settings.may_join_late):
+    address = str(settings.master_server_address)
+    silence_s = max(MASTER_SILENCE_SHARE * settings.lookup_timeout_s, WATCH_EVERY_S)
+    if not (local or settings.disk_dir or settings.may_join_late):
         return join()
     try:
         if settings.may_join_late:
@@ -59,16 +75,21 @@ def join_for_engine(
         client = None
         meanwhile = "uses only its folder" if settings.disk_dir else "computes every prompt"
         logger.warning("kvledger %s starts without its store, and %s until it has joined: %s", name, meanwhile, error)
-    if isinstance(client, ReplaceableClient):  # the local store: the next call starts it again
-        return client
-    watched = WatchedClient(
-        client,
-        join=join,
-        test=late_test,
-        answers=lambda: is_locator(address) or master_answers(address, silence_s),
-        silence_s=silence_s,
+
+    def join_while_serving() -> StoreClient:
+        if connect == MooncakeClient.connect:  # a child process cannot try a program's own client
+            try_set_up(settings)
+        return join()
+
+    route = Route(
         name=name,
+        join=join_while_serving,
+        answers=lambda: is_locator(address) or master_answers(local.master_address if local else address, silence_s),
+        wait_s=silence_s,
+        test=late_test,
+        has_ended=lambda: local is not None and not local.alive(),
     )
+    watched = ReconnectingClient(client, route, health or store_health(settings, name))
     watched.start()
     return watched
 
@@ -78,12 +99,12 @@ def join_old_store(
 ) -> OldStore:
     """The old store of an upgrade. It gets no memory, and it may be absent."""
     address, there = str(settings.old_master_address), settings.of_old_store()
-    old = OldStore(
-        address=address,
-        connect=lambda: join_store(connect, there, segment_bytes=0, buffer_bytes=buffer_bytes, name=f"{name} old"),
+    route = Route(
+        name=f"{name} old",
+        join=lambda: join_store(connect, there, segment_bytes=0, buffer_bytes=buffer_bytes, name=f"{name} old"),
         answers=lambda: master_answers(address, settings.lookup_timeout_s),
         wait_s=wait_s,
-        name=name,
     )
+    old = OldStore(address, route)
     old.watch(settings.breaker_open_s, first_wait_s=settings.lookup_timeout_s)
     return old

@@ -10,9 +10,8 @@ import logging
 import mmap
 import secrets
 import time
-from concurrent.futures import wait
 
-from kvledger.background import call_in_thread
+from kvledger.background import LateError, call_within
 from kvledger.errors import StoreError
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
@@ -59,11 +58,10 @@ def self_test(client: StoreClient, keys: KeySpace, *, timeout_s: float = SELF_TE
         StoreError: which of the steps failed, with its code and what to do; also if all has not ended in `timeout_s`.
     """
     test = _Test(client, keys)
-    answer = call_in_thread("kvledger-selftest", test.run)
-    if not wait([answer], timeout_s).done:
-        raise test.failure(None, f"no answer within {timeout_s:g} s; {UNREACHABLE}")
     try:
-        return answer.result()
+        return call_within("kvledger-selftest", test.run, timeout_s)
+    except LateError as late:
+        raise test.failure(None, f"{late}; {UNREACHABLE}") from None
     except StoreError:
         raise
     except Exception as error:

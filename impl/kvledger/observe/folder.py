@@ -4,7 +4,7 @@ import logging
 from concurrent.futures import Future, wait
 
 from kvledger.ageing import WriteHistory
-from kvledger.background import call_in_thread
+from kvledger.background import call_in_thread, call_within
 from kvledger.disk import place
 from kvledger.disk.folder import Folder
 from kvledger.disk.limit import Figures
@@ -28,10 +28,9 @@ def open_folder(settings: Settings) -> int:
     if settings.transfer_mode == "direct":
         logger.warning(_STAGED)
     try:
-        warnings = call_in_thread("kvledger-folder", lambda: _open(folder)).result(WAIT_S)
+        warnings = call_within("kvledger-folder", lambda: _open(folder), WAIT_S)
     except OSError as error:  # a TimeoutError is one, too
-        cause = str(error) or f"no answer within {WAIT_S:g} s"
-        warnings = [f"disk_dir = {folder.root} cannot be used now ({cause}); this costs hits; repair that folder"]
+        warnings = [f"disk_dir = {folder.root} cannot be used now ({error}); this costs hits; repair that folder"]
     for line in warnings:
         logger.warning("kvledger: %s", line)
     return folder.limit_bytes

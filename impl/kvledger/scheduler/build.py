@@ -16,7 +16,7 @@ from kvledger.identity import hash_seed
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.host.devices import without_transfers
-from kvledger.mooncake.join import ConnectStore, join_for_engine, join_old_store
+from kvledger.mooncake.join import ConnectStore, join_for_engine, join_old_store, store_health
 from kvledger.mooncake.two_stores import TwoStoreLookups
 from kvledger.observe.events import StoreEvents
 from kvledger.observe.folder import open_folder
@@ -24,11 +24,11 @@ from kvledger.observe.meter import Meter
 from kvledger.observe.store_size import say_store_size
 from kvledger.observe.store_watch import has_metrics, space_of, watch_store
 from kvledger.observe.trace import TraceRecorder
-from kvledger.protocol import Breaker, Ledger, PinTable
+from kvledger.protocol import Ledger, PinTable
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
-from kvledger.times import LONGEST_BREAK_S, OLD_STORE_SHARE
+from kvledger.times import OLD_STORE_SHARE
 from kvledger.vllm_glue import compat, reach
 
 if TYPE_CHECKING:
@@ -71,7 +71,9 @@ def make_scheduler_side(
         plan=plan,
         keys=keys,
         ledger=make_ledger(settings, plan),
-        lookups=make_lookups(connect, settings, plan, keys, meter, clock) if settings.enable_lookup else None,
+        lookups=make_lookups(connect, settings, plan, keys, meter, clock, local=attachment)
+        if settings.enable_lookup
+        else None,
         may_save=settings.saves_as(config.kv_role),
         decoded_only=writes_back,
         recorder=make_recorder(settings, plan),
@@ -141,10 +143,20 @@ def make_ledger(settings: Settings, plan: GroupPlan, *, pins: PinTable | None = 
 
 
 def make_lookups(
-    connect: ConnectStore, settings: Settings, plan: GroupPlan, keys: KeySpace, meter: Meter, clock: Callable[[], float]
+    connect: ConnectStore,
+    settings: Settings,
+    plan: GroupPlan,
+    keys: KeySpace,
+    meter: Meter,
+    clock: Callable[[], float],
+    *,
+    local: LocalStore | None = None,
 ) -> LookupService:
     """The lookup thread with a store client of its own."""
-    client = join_for_engine(connect, without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup")
+    health = store_health(settings, "lookups", clock)
+    client = join_for_engine(
+        connect, without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup", health=health, local=local
+    )
     if settings.old_master_address:
         wait_s = OLD_STORE_SHARE * settings.lookup_timeout_s
         old = join_old_store(connect, without_transfers(settings), buffer_bytes=0, wait_s=wait_s, name="lookup")
@@ -157,7 +169,7 @@ def make_lookups(
         has_disks=settings.has_disks,
         folder=settings.folder(),
         timeout_s=settings.lookup_timeout_s,
-        breaker=Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s, max_s=LONGEST_BREAK_S),
+        health=health,
         clock=clock,
         meter=meter,
     )

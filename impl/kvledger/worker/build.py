@@ -19,7 +19,7 @@ from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.host.devices import for_current_gpu
 from kvledger.mooncake.host.installed import check_direct, installed_distribution
-from kvledger.mooncake.join import ConnectStore, join_for_engine, join_old_store
+from kvledger.mooncake.join import ConnectStore, join_for_engine, join_old_store, store_health
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.placement import UNPLACED, Placement
 from kvledger.mooncake.selftest import self_test
@@ -61,6 +61,7 @@ def make_rank_side(
     )
     settings, name = for_current_gpu(settings), f"rank{rank}"
     buffer_bytes = settings.rank_buffer_bytes
+    health = store_health(settings, f"rank {rank}", clock)
     client = join_for_engine(
         connect,
         settings,
@@ -68,6 +69,8 @@ def make_rank_side(
         buffer_bytes=buffer_bytes,
         name=name,
         late_test=lambda joined: self_tests and self_test(joined, keys),
+        health=health,
+        local=attachment,
     )
     began_without = not client.has_joined()
     try:
@@ -86,6 +89,7 @@ def make_rank_side(
             whole_loads=plan.whole_loads,
             keys=keys,
             client=client,
+            health=health,
             clock=clock,
             record_fence=record_fence,
             shared=shared,

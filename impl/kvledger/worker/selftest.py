@@ -8,13 +8,12 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import wait
 from contextlib import contextmanager
 
 import numpy as np
 import torch
 
-from kvledger.background import call_in_thread
+from kvledger.background import LateError, call_within
 from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code, describe, is_final, is_missing, is_no_space
 from kvledger.mooncake.selftest import MARK, UNREACHABLE, remedy_for
@@ -207,13 +206,12 @@ class _RoundTrip:
         def holding_memory(_owner: "_RoundTrip" = self) -> list[int]:
             return call()  # `call` has only addresses
 
-        answer = call_in_thread("kvledger-selftest", holding_memory)
-        # After a timeout, `remove` still gets a second.
-        if not wait([answer], max(1.0, self._deadline - time.monotonic())).done:
-            raise self._failure(step, None, f"no answer in time; {UNREACHABLE}")
-        if (error := answer.exception()) is not None:
+        try:  # after a timeout, `remove` still gets a second
+            return call_within("kvledger-selftest", holding_memory, max(1.0, self._deadline - time.monotonic()))
+        except LateError:
+            raise self._failure(step, None, f"no answer in time; {UNREACHABLE}") from None
+        except Exception as error:
             raise self._failure(step, None, f"{error!r:.300}; {UNREACHABLE}") from error
-        return answer.result()
 
     def _objects(self, slot: Slot) -> torch.Tensor:
         return slot.rows[: len(self._blocks), : self._group.object_bytes]

@@ -19,10 +19,11 @@ from kvledger.background import WorkerThread
 from kvledger.cache.samples import LayerSample, Sample
 from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError
-from kvledger.faults import Faults
+from kvledger.health import Health
 from kvledger.keys import KeySpace
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import HEALTHY, StoreClient
+from kvledger.mooncake.join import store_health
 from kvledger.mooncake.placement import Placement
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Figures, Meter
@@ -103,7 +104,7 @@ class RankFigures(RankSnapshot):
     faults: dict[str, int]
     """Occurrences by kind; codes by object. Each failed job raises one kind at least."""
     breakers: dict[str, int]
-    """How often each thread's breaker opened, allowed a trial, and closed."""
+    """How often each breaker opened, allowed a trial, and closed."""
     lanes: dict[str, bool]
     """Which threads are alive, by the label `lane` of the metrics. None at all: this rank only computes."""
     quarantined_rows: int
@@ -120,6 +121,7 @@ class RankSide:
         rank: int,
         keys: KeySpace,
         client: StoreClient,
+        health: Health | None = None,
         replicas: int = 1,
         whole_loads: bool = False,
         clock: Callable[[], float] | None = None,
@@ -155,7 +157,8 @@ class RankSide:
         self._ledger = LockedRankLedger(
             RankLedger(rank=rank, stuck_after_s=stuck_after_s, quarantine_s=settings.quarantine_s), clock
         )
-        self._faults = Faults(f"rank {rank}")
+        self._health = health or store_health(settings, f"rank {rank}", clock)
+        self._faults = self._health.faults
         client.count_faults_in(self._faults)
         self.meter = Meter(clock)
         self._threads: TransferThreads | None = None
@@ -221,7 +224,6 @@ class RankSide:
                 self.keeper = FolderKeeper(context, context.folder, threads.save.staging, self._is_loading)
                 threads.save.lend = self.keeper.take_over
                 threads.save.lend_instead = self.keeper.take_instead
-                self.keeper.start()
         if self._shared is not None:
             self._shared.start()
         for group, layout in layouts.items():
@@ -272,6 +274,7 @@ class RankSide:
             ledger=self._ledger,
             objects=objects,
             store=StoreTier(calls),
+            store_health=self._health,
             shared=SharedTier(calls, self._locations),
             folder=None if self._folder is None else FolderTier(self._folder, calls, settings.silence_timeout_s),
             faults=self._faults,

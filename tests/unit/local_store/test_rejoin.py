@@ -7,9 +7,11 @@ import pytest
 
 from kvledger.errors import StoreError
 from kvledger.faults import Faults
-from kvledger.local_store.rejoin import RejoiningClient
+from kvledger.local_store.rejoin import rejoining
 from kvledger.mooncake.client import UNREACHABLE
 from kvledger.mooncake.codes import Code
+from kvledger.mooncake.join import join_for_engine
+from kvledger.mooncake.reconnecting import ReconnectingClient
 from kvledger.settings.loading import load_settings
 
 BOUND_S = 30.0
@@ -81,12 +83,32 @@ def lease() -> Lease:
 
 
 @pytest.fixture
-def client(lease, made) -> RejoiningClient:
-    def connect(address: str) -> Any:
-        made.append(Handle(address))
+def client(lease, made, monkeypatch):
+    def connect(settings, **_):
+        made.append(Handle(settings.master_server_address))
         return made[-1]
 
-    return RejoiningClient(lease, load_settings({}, {}), connect, "test")
+    monkeypatch.setattr(ReconnectingClient, "start", lambda _: None)
+    own = load_settings({}, {})
+    return join_for_engine(
+        rejoining(connect, lease, own), own, segment_bytes=0, buffer_bytes=0, name="test", local=lease
+    )
+
+
+def test_the_watch_alone_does_not_restart_a_store_that_was_stopped(client, lease):
+    lease.ended = True
+    client.check()
+    client.check()
+    assert not lease.starting.is_set()
+
+
+def test_a_store_that_was_away_and_then_ends_is_restarted_by_the_watch(client, lease, made):
+    made[0].number = Code.RPC_FAIL
+    client.check()
+    lease.ended = True
+    assert client.exists(["a"]) == [Code.RPC_FAIL]
+    client.check()
+    assert client.exists(["a"]) == [2]
 
 
 def test_the_next_call_goes_to_the_next_store_whose_handle_knows_the_memory(client, lease, made):

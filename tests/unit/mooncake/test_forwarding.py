@@ -3,16 +3,16 @@
 import contextlib
 import functools
 import itertools
-from types import SimpleNamespace
 
 import pytest
 
 from harness.memory_store import MemoryStore
 from kvledger.errors import StoreError
-from kvledger.local_store.rejoin import RejoiningClient
+from kvledger.faults import Faults
+from kvledger.health import Health
 from kvledger.mooncake.codes import Code, is_indeterminate
+from kvledger.mooncake.reconnecting import ReconnectingClient, Route
 from kvledger.mooncake.two_stores import TwoStores
-from kvledger.mooncake.watched import WatchedClient
 from tests.support.two_stores import old_store
 
 ROW = 4096
@@ -48,13 +48,13 @@ class Unsure(MemoryStore):
     get = get_parts = put
 
 
-def watched(store):
-    return WatchedClient(store, join=None, test=None, answers=lambda: True, silence_s=30.0, name="rank0")
+def watched(store, **more):
+    route = Route(name="rank0", join=lambda: store, answers=lambda: True, wait_s=30.0, **more)
+    return ReconnectingClient(store, route, Health(Faults("rank 0")))
 
 
 def rejoining(store):
-    attachment = SimpleNamespace(master_address="local", alive=lambda: store.up, renew=lambda _: None)
-    return RejoiningClient(attachment, None, lambda _: store, "rank0")
+    return watched(store, has_ended=lambda: not store.up)
 
 
 def as_new_store(store):
@@ -67,8 +67,7 @@ def as_old_store(store):
 
 def lose_master(store, client):
     store.up = False
-    if isinstance(watch := getattr(client, "new", client), WatchedClient):
-        watch.check()
+    getattr(client, "new", client).check()
 
 
 EVENTS = {"nothing": lambda *_: None, "outage": lose_master, "close": lambda _, client: client.close(0.0)}

@@ -46,14 +46,14 @@ def test_a_store_that_is_joined_late_knows_the_memory():
     old.register(2, 8)
     old.unregister(1)
     store.up = True
-    old.recover()
+    old.check()
     assert (old.usable, store.memory & {1, 2}) == (True, {2})
 
 
 def test_a_refused_set_up_is_not_repeated():
-    old = old_store(OneKey("right", []), connect=refuse)
-    old.recover()
-    assert (old.usable, old._faults.counts()) == (False, {"old store refused": 1})
+    old = old_store(OneKey("right", []), join=refuse)
+    old.check()
+    assert (old.usable, old._health.faults.counts()) == (False, {"old store refused": 1})
 
 
 def test_refused_memory_ends_only_the_use_of_the_old_store(monkeypatch):

@@ -5,7 +5,7 @@ from unittest import mock
 
 from harness.faults import FaultyStore, Gate
 from harness.memory_store import MemoryStore
-from kvledger.mooncake.watched import WatchedClient
+from kvledger.mooncake.reconnecting import ReconnectingClient
 from tests.support.processes import wait_until
 from tests.support.tiers import TieredRank, Tiers
 
@@ -32,7 +32,7 @@ class KeptRank(TieredRank):
         backend = MemoryStore()
         self.store = NotingStore(backend)
         self.tiers = Tiers(root, backend.objects, MemoryStore(backend.objects), exits)
-        with mock.patch.object(WatchedClient, "start"):
+        with mock.patch.object(ReconnectingClient, "start"):
             super().__init__(self.tiers.settings, self.store, lambda: self.now)
         exits.callback(self.side.close)
         self.side.keeper._writes.open()  # otherwise a test would race with the start of the writer

@@ -11,9 +11,11 @@ import torch
 from harness.faults import FaultyStore
 from harness.memory_store import MemoryStore
 from harness.ranks import BareRank
+from kvledger.faults import Faults
+from kvledger.health import Health
 from kvledger.keys import Heads, KeySpace
 from kvledger.mooncake.two_stores import TwoStores
-from kvledger.protocol import Breaker, Job, Kind, Result
+from kvledger.protocol import Job, Kind, Result
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from kvledger.worker.fence import Fence
@@ -82,13 +84,15 @@ class Rank:
         keys = KeySpace(namespace="n", heads=Heads(4, shards), **key_fields)
         caches = {f"layer.{number}": layer for number, layer in enumerate(layers)}
         no_threads = mock.patch.object(TransferThreads, "start", lambda *_: None)  # noqa: PT008
+        self.health = Health(Faults("rank"), self.clock, pause_s=1.0, longest_s=60.0)
         with no_threads, enough_memory():
-            built = BareRank(settings, keys, self.store, caches, 8, rank=shards - 1, clock=self.clock)
+            built = BareRank(
+                settings, keys, self.store, caches, 8, rank=shards - 1, clock=self.clock, health=self.health
+            )
         self.context = replace(built.threads.save.context, fence_timeout_s=0.0, slot_timeout_s=0.0)
         self.ledger = self.context.ledger
         self.faults = self.context.faults
         self.layout = self.context.objects.layouts[0]
-        self.breaker = Breaker(threshold=1, initial_s=1.0)
 
     def _add_staging(self, slot_rows: int, size: int) -> None:
         """Eight rows of this size."""

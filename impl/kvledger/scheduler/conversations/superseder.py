@@ -6,10 +6,7 @@ state makes it a `FORK`, which ages like any block. A turn with several states n
 A prefill notes its last state, too, because the next turn may resume at the state of a decode engine.
 """
 
-import math
-import threading
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -26,6 +23,7 @@ from kvledger.scheduler.conversations.last_uses import LastUses
 from kvledger.scheduler.conversations.notes import Notes
 from kvledger.scheduler.conversations.removals import Removals
 from kvledger.scheduler.conversations.turns import Turn
+from kvledger.work_queue import WorkQueue
 
 MOST_TURNS = 512
 """While the store or the folder hangs, the oldest turns above this number are dropped."""
@@ -47,10 +45,8 @@ class Superseder:
         self._removals: Removals | None = None
         self._last_uses = LastUses()
         self._unit = plan.hit_unit
-        self._turns: deque[Callable[[], None]] = deque(maxlen=MOST_TURNS)
-        self._changed = threading.Condition()
-        self._is_busy = self._closed = False
-        self._thread = threading.Thread(target=self._run, name="kvledger-superseder", daemon=True)
+        guard = faults.contained("the search for superseded states")
+        self._turns = WorkQueue("superseder", self._work, guard, limit=MOST_TURNS)
 
     # -- the scheduler's thread ------------------------------------------------
 
@@ -68,51 +64,31 @@ class Superseder:
         self._queue(partial(self._follow, turn, written, epoch))
 
     def _queue(self, task: Callable[[], None]) -> None:
-        if self._folder is None and self._removals is None:
-            return
-        with self._changed:
-            self._turns.append(task)
-            self._changed.notify_all()
-        if self._thread.ident is None:
-            self._thread.start()
+        if self._folder is not None or self._removals is not None:
+            self._turns.put(task)
 
     def wait_idle(self, timeout_s: float) -> bool:
         """Wait until the thread has dealt with all turns."""
-        with self._changed:
-            return self._changed.wait_for(lambda: not self._turns and not self._is_busy, timeout_s)
+        return self._turns.wait(timeout_s)
 
     def close(self) -> None:
         """Does not wait, because the disk may hang. The client's own `close` waits for a call in flight."""
-        with self._changed:
-            self._closed = True
-            self._changed.notify_all()
+        self._turns.close()
 
     # -- the superseder's thread -----------------------------------------------
 
-    def _run(self) -> None:
-        while True:
-            due_at = math.inf if self._removals is None else self._removals.due_at
-            with self._changed:
-                self._is_busy = False
-                self._changed.notify_all()
-                wait_s = None if due_at == math.inf else due_at - time.monotonic()
-                self._changed.wait_for(lambda: self._turns or self._closed, wait_s)
-                if self._closed:
-                    return
-                self._is_busy = True
-                task = self._turns.popleft() if self._turns else None
-            with self._faults.contained("the search for superseded states"):
-                self._work(task)
-
-    def _work(self, task: Callable[[], None] | None) -> None:
+    def _work(self, tasks: list[Callable[[], None]]) -> None:
         try:
-            if task is not None:
+            for task in tasks:
                 task()
             if self._removals is not None and time.monotonic() >= self._removals.due_at:
                 self._count(self._removals.make_room(time.monotonic()), "memory")
         except (StoreError, OSError) as error:
-            if not self._closed:
+            if not self._turns.is_closed:
                 self._faults.record("old states stay", f"{error!s:.300}")
+        finally:
+            if self._removals is not None:
+                self._turns.due_at = self._removals.due_at
 
     def _renew(self, turn: Turn, epoch: str) -> None:
         """`Hit` of the model. The ranks renew the state's files."""

@@ -1,18 +1,17 @@
-"""Asks the folder for the blocks that the store's memory lacks, and judges whether the folder works.
+"""Asks the folder for the blocks that the store's memory lacks.
 
 A question to a disk may hang, so another thread asks. The lookups' thread waits as long as answers keep coming. A folder that is
-silent or too slow is left alone for a while. Its blocks are misses meanwhile, and hits from memory go on.
+silent or too slow is paused for a while. Its blocks are misses meanwhile, and hits from memory go on.
 """
 
-import time
 from collections.abc import Callable, Generator, Sequence
-from concurrent.futures import Future, wait
 from itertools import islice, takewhile
 
-from kvledger.background import call_in_thread
+from kvledger.background import LateError
 from kvledger.disk.distance import Helpers
 from kvledger.disk.folder import Folder
 from kvledger.faults import Faults
+from kvledger.health import Health
 from kvledger.keys import KeySpace
 from kvledger.scheduler.lookup.other_writers import IN_FOLDER, KeyQuery
 
@@ -20,8 +19,9 @@ Answers = list[list[int]]
 """For each shard of a query, the answer for each name."""
 Search = Generator[list[str], list[bool], Sequence[int]]
 """Yields keys, and is told which have files. Returns the numbers of the query's blocks that the folder completes."""
+DISK_LOOKUP = "disk lookup"
 REST = 10
-"""After a question that came too late, the folder is left alone for so many times the allowed silence."""
+"""After a question that came too late, the folder is paused for so many times the allowed silence."""
 SLOWEST_FILE_S = 0.002
 """A folder is too slow if its answers are farther apart, with all questions that are in flight."""
 SAMPLED_FROM = 64
@@ -40,12 +40,8 @@ class FileQuestions:
         self._silence_s = silence_s
         self._worked = worked
         self._helpers = Helpers()  # its own, because a rank in this process may keep the others busy
-        self._answers = 0
-        self._late: Future[None] | None = None
-        self._rests_until = 0.0
-
-    def is_well(self) -> bool:
-        return self._late is None or (self._late.done() and time.monotonic() >= self._rests_until)
+        self._answers = self._recent_answers = 0
+        self._health = Health(faults, pause_s=REST * silence_s)
 
     def add(self, queries: Sequence[KeyQuery], answers: Sequence[Answers]) -> None:
         """Change the store's answer from 0 to `IN_FOLDER` for each object that has a file."""
@@ -54,34 +50,35 @@ class FileQuestions:
             for query, shards in zip(queries, answers, strict=True)
             if query.lookup.asks_folder and any(0 in shard for shard in shards)
         ]
-        if not gaps or not self.is_well():
+        if not gaps or not self._health.allow(DISK_LOOKUP):
             return
         found: dict[int, Sequence[int]] = {}
-        self._await(call_in_thread("kvledger-folder", lambda: self._find(gaps, found)))
+        self._await(lambda: self._find(gaps, found))
         for number, blocks in list(found.items()):  # a late thread goes on adding
             for shard in gaps[number][1]:
                 for index in blocks:
                     shard[index] = shard[index] or IN_FOLDER
 
-    def _await(self, asking: Future[None]) -> None:
-        """One slow stretch proves nothing, because the whole process may have stood still."""
-        before, was_slow = self._answers, False
-        while not wait([asking], self._silence_s).done:
-            answered, before = self._answers - before, self._answers
-            is_slow = answered * SLOWEST_FILE_S < self._silence_s
-            if is_slow and was_slow:
-                self._late, self._rests_until = asking, time.monotonic() + REST * self._silence_s
-                what = f"has answered for only {answered} files" if answered else "has not answered"
-                meaning = (
-                    f"{self._folder.root} {what} within {self._silence_s:g} s, so its blocks are computed for a while; "
-                    "check that disk, or raise lookup_timeout_s"
-                )
-                self._faults.record("disk slow", meaning)
-                return
-            was_slow = is_slow
-            self._worked()
-        if (error := asking.exception()) is not None:
+    def _await(self, find: Callable[[], None]) -> None:
+        self._answers = 0
+        try:
+            self._health.call(find, 2 * self._silence_s, self._advances)
+            self._health.worked(DISK_LOOKUP)
+        except LateError:
+            what = f"has answered for only {self._recent_answers} files" if self._recent_answers else "has not answered"
+            meaning = (
+                f"{self._folder.root} {what} within {self._silence_s:g} s, so its blocks are computed for a while; "
+                "check that disk, or raise lookup_timeout_s"
+            )
+            self._faults.record("disk slow", meaning)
+            self._health.failed(DISK_LOOKUP)
+        except Exception as error:  # noqa: BLE001 - a lookup must never end the thread: it is a miss
             self._faults.raised("asking the folder", error)
+
+    def _advances(self) -> bool:
+        self._recent_answers, self._answers = self._answers, 0
+        self._worked()
+        return self._recent_answers * SLOWEST_FILE_S >= self._silence_s
 
     # -- the asking thread -----------------------------------------------------
 

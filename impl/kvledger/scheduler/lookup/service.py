@@ -6,8 +6,8 @@ burst of requests costs only a few calls.
 The oldest lookup is finished first. Rechecks (`rechecks.py`) ask only while no lookup waits, and in short calls.
 
 `lookup_timeout_s` limits silence, and not work: the time in which the tiers keep answering does not count. A lookup that fails
-or runs out of time offers what it has found. While the store is left alone (`memory.py`), a lookup asks only the folder, or is a
-miss at once.
+or runs out of time offers what it has found. While the store is paused or away (`health.py`), a lookup asks only the folder,
+or is a miss at once.
 """
 
 import logging
@@ -18,19 +18,19 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import islice
 from typing import Any
 
 from kvledger.background import WorkerThread
 from kvledger.disk.folder import Folder
-from kvledger.faults import Faults
+from kvledger.health import Health
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Meter
-from kvledger.protocol import Breaker
 from kvledger.scheduler.lookup.files import FileQuestions
-from kvledger.scheduler.lookup.memory import MemoryQuestions
+from kvledger.scheduler.lookup.memory import ask_store
 from kvledger.scheduler.lookup.other_writers import KeyQuery, as_found, find_elsewhere
 from kvledger.scheduler.lookup.questions import Lookup, MakeLookup
 from kvledger.scheduler.lookup.recent import RecentAnswers
@@ -38,6 +38,7 @@ from kvledger.scheduler.lookup.tiers import note_tiers
 from kvledger.times import ANSWER_SHARE, MASTER_SILENCE_SHARE
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 
+LOOKUP = "lookup"
 BURST = 16
 """If more lookups wait, each lookup first asks for one block. Misses then end without a question for their other blocks."""
 RECHECK_KEYS = 256
@@ -75,7 +76,7 @@ class LookupService:
         shards: int,
         chunk_blocks: int,
         timeout_s: float,
-        breaker: Breaker,
+        health: Health,
         clock: Callable[[], float] = time.monotonic,
         meter: Meter | None = None,
         has_disks: bool = False,
@@ -95,13 +96,14 @@ class LookupService:
         self._rechecks: deque[Lookup] = deque()  # the same for rechecks
         self._heard_at = -math.inf  # when the store last answered in time
         self.counters = LookupCounters()
-        self._faults = Faults("lookups")
+        self._health = health
+        self._faults = health.faults
         client.count_faults_in(self._faults)
         self._answer_s = ANSWER_SHARE * timeout_s
         self._work_s = 0.0  # all time in which the tiers have answered
         self._work_since = 0.0
         wait_s = None if folder is None else MASTER_SILENCE_SHARE * timeout_s
-        self._memory = MemoryQuestions(client, breaker, self._faults, clock, wait_s)
+        self._ask_store = partial(ask_store, client, health, wait_s)
         self._files = (
             None if folder is None else FileQuestions(folder, keys, self._answer_s, self._faults, self._worked)
         )
@@ -122,10 +124,10 @@ class LookupService:
             self._miss_of_the_dead([lookup])
             return lookup
         if self._files is None:
-            if not self._memory.may_ask():
+            if not self._health.allow(LOOKUP):
                 self._refuse(lookup)
                 return lookup
-            lookup.is_trial = not self._memory.is_well()
+            lookup.is_trial = not self._health.is_up(LOOKUP)
         self._queue.put(lookup)
         if not self.alive():  # the thread died meanwhile, and may have emptied the queue before this put
             self._miss_of_the_dead([lookup])
@@ -151,7 +153,7 @@ class LookupService:
             **{metrics.LOOKUPS.series(end): getattr(self.counters, end) for end in ends},
             metrics.STORE_JOINED.series(metrics.SCHEDULER): self._client.has_joined(),
             **readings.of_threads(
-                metrics.SCHEDULER, self._faults, {"lookup": not self._memory.is_well()}, {"lookup": self.alive()}
+                metrics.SCHEDULER, self._faults, {"lookup": not self._health.is_up(LOOKUP)}, {"lookup": self.alive()}
             ),
         }
 
@@ -172,7 +174,7 @@ class LookupService:
         return lookup.found if lookup.done else None
 
     def _has_tier(self) -> bool:
-        return self._files is not None or self._memory.is_well()
+        return self._files is not None or self._health.is_up(LOOKUP)
 
     def _refuse(self, lookup: Lookup) -> None:
         self.counters.refused += 1
@@ -192,7 +194,7 @@ class LookupService:
         meaning = f"answers were late by {self._timeout_s:g} s (lookup_timeout_s); the hit ends with what was found"
         self._faults.record("lookup timed out", meaning)
         if self._files is None and self._heard_at <= self._clock() - self._timeout_s:
-            self._memory.failed(silent=True)
+            self._health.failed(LOOKUP, silent=True)
         self._end([lookup])
 
     def drop(self, lookup: Lookup) -> None:
@@ -261,16 +263,14 @@ class LookupService:
     def _serve(self, batch: LookupBatch) -> None:
         """Ask one round of questions. A lookup that has further questions keeps its place in the queue."""
         begun = self._work_since = self._clock()
-        self._asks_memory, self._memory_failed = self._files is None or self._memory.may_ask(), False
+        self._asks_memory, self._memory_failed = self._files is None or self._health.allow(LOOKUP), False
         answers = self._ask_all_forms(batch)
         now = self._clock()
         if self._memory_failed or any(one.failed for one in answers):
-            self._memory.failed()
-        elif (
-            self._asks_memory and now - begun < self._timeout_s
-        ):  # a store that is always late must not close the breaker
+            self._health.failed(LOOKUP, silent=self._health.hangs)
+        elif self._asks_memory and now - begun < self._timeout_s:  # a late answer must not close the breaker
             self._heard_at = now
-            self._memory.worked()
+            self._health.worked(LOOKUP)
         if now - begun < self._timeout_s:
             self._worked()
         is_shared = len(batch) > 1 or bool(self._open) or not self._queue.empty()
@@ -296,14 +296,14 @@ class LookupService:
 
         No request waits for these calls. If an object has gone since the probe, its load fails and vLLM computes the block.
         """
-        if not (lookups and self._client.can_probe() and self._memory.is_well()):
+        if not (lookups and self._client.can_probe() and self._health.is_up(LOOKUP)):
             return
         needed = [(one, self._recent.without_lease(one, self._clock())) for one in lookups if not one.keeps]
         hits = [query for lookup, names in needed for query in as_found(lookup, names, self._forms)]
         keys = (key for one in hits for key in one.keys(self._keys))
         while chunk := list(islice(keys, self._chunk_blocks * self._shards)):
             self.counters.lease_calls += 1
-            if min(self._memory.has(chunk, lease=True)) < 0:
+            if min(self._ask_store(chunk, lease=True)) < 0:
                 return  # a dead master would hold each further call for seconds
             self._worked()
 
@@ -388,7 +388,7 @@ class LookupService:
             return [0] * len(keys)
         self.counters.keys += len(keys)
         self.counters.calls += 1
-        answers = self._memory.has(keys, lease=lease)
+        answers = self._ask_store(keys, lease=lease)
         if self._files is None or min(answers) >= 0:
             return answers
         self._asks_memory, self._memory_failed = False, True

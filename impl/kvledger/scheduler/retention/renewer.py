@@ -19,6 +19,7 @@ from kvledger.mooncake.selftest import MARK
 from kvledger.scheduler.retention.holds import Hold, Holds
 from kvledger.scheduler.retention.leases import Leases
 from kvledger.times import RENEW_S, STARVED_S
+from kvledger.work_queue import WorkQueue
 
 
 class LeaseRenewer:
@@ -46,9 +47,9 @@ class LeaseRenewer:
         self._full_since = math.inf
         self._room_key = f"{keys.prefix()}{MARK}{secrets.token_hex(8)}"
         self._room_bytes = 2 * max(1, object_bytes)  # a gap that fits no object with its trailer is no room
-        self._changed = threading.Condition()
-        self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._loop, name="kvledger-keep", daemon=True)
+        self._lock = threading.Lock()
+        self._has_failed = False
+        self._rounds = WorkQueue("keep", self._work, faults.contained("the renewal of leases"), limit=1)
 
     @property
     def blocks(self) -> int:
@@ -56,17 +57,15 @@ class LeaseRenewer:
         return len(self._holds.blocks)
 
     def hold(self, holds: Sequence[Hold], *, instead_of: Hold | None, soft_pins: int) -> None:
-        with self._changed:
+        with self._lock:
             if instead_of is not None:
                 self._holds.drop(instead_of)
             for hold in holds:
                 self._holds.add(hold, soft_pins)
                 self._search(hold.names)
-        if self._thread.ident is None:
-            self._thread.start()
 
     def release(self, lease_ids: set[str]) -> None:
-        with self._changed:
+        with self._lock:
             self._holds.drop_if(lambda hold: hold.lease_id in lease_ids)
 
     def without_lease(self, names: Iterable[bytes]) -> list[bytes]:
@@ -75,23 +74,21 @@ class LeaseRenewer:
 
     def saved(self, names: Sequence[bytes]) -> None:
         """A store job is over. A new object has no lease, so the thread asks for it at once."""
-        if self._thread.ident is None:
+        if not self.blocks:
             return
-        with self._changed:
+        with self._lock:
             self._search(names)
 
     def reset(self, epoch: str) -> None:
         """Nobody can hit the old objects any more. Requests that have not ended store their blocks again."""
-        with self._changed:
+        with self._lock:
             self._holds.drop_if(lambda hold: hold.lease_id is not None)
             self._leases = self._leases_of(epoch)
             self._search(self._holds.blocks)
 
     def close(self) -> None:
         """The client's own `close` waits for a call in flight."""
-        with self._changed:
-            self._closed.set()
-            self._changed.notify()
+        self._rounds.close()
 
     def _search(self, names: Iterable[bytes]) -> None:
         kept = self._holds.blocks
@@ -99,31 +96,32 @@ class LeaseRenewer:
         if len(self._to_search) > 2 * len(kept):  # the thread may hang in a call while holds come and go
             self._to_search.intersection_update(kept)
         if self._to_search:
-            self._changed.notify()
+            self._rounds.put(None)
 
-    def _loop(self) -> None:
-        due = 0.0
-        while not self._closed.is_set():
-            with self._changed:
-                self._changed.wait_for(lambda: self._to_search or self._closed.is_set(), due - time.monotonic())
-                leases, names, self._to_search = self._leases, self._to_search, set()
-            try:
-                if time.monotonic() >= due:
-                    due = time.monotonic() + RENEW_S
-                    leases.renew(self._still_kept())
-                    self._give_way_if_starved(leases)
-                leases.search(names)
-                self._drop_replaced(leases)
-            except Exception as error:  # noqa: BLE001 - no failure of the store may end the thread
-                if not self._closed.is_set():
-                    self._faults.record("keep not renewed", f"{error!s:.300}")
-                self._full_since = math.inf
-                with self._changed:
-                    self._search(names)
-                self._closed.wait(due - time.monotonic())
+    def _work(self, _wake_ups: list[None]) -> None:
+        is_due = self._rounds.due_at == math.inf or time.monotonic() >= self._rounds.due_at
+        if self._has_failed and not is_due:
+            return
+        with self._lock:
+            leases, names, self._to_search = self._leases, self._to_search, set()
+        try:
+            if is_due:
+                self._rounds.due_at = time.monotonic() + RENEW_S
+                leases.renew(self._still_kept())
+                self._give_way_if_starved(leases)
+            leases.search(names)
+            self._drop_replaced(leases)
+            self._has_failed = False
+        except Exception as error:  # noqa: BLE001 - the next renewal tries again
+            if not self._rounds.is_closed:
+                self._faults.record("keep not renewed", f"{error!s:.300}")
+            self._has_failed = True
+            self._full_since = math.inf
+            with self._lock:
+                self._search(names)
 
     def _drop_replaced(self, leases: Leases) -> None:
-        with self._changed:
+        with self._lock:
             if leases is self._leases:  # after a reset, the old objects prove nothing
                 self._holds.drop_replaced(leases.found)
 
@@ -134,11 +132,11 @@ class LeaseRenewer:
         self._full_since = min(self._full_since, now) if is_full else math.inf
         if now - self._full_since >= STARVED_S:
             self._full_since = now
-            with self._changed:
+            with self._lock:
                 self._holds.shrink(len(self._holds.blocks) // 2)
 
     def _still_kept(self) -> set[bytes]:
-        with self._changed:
+        with self._lock:
             now = self._clock()
             self._holds.drop_if(lambda hold: hold.until <= now)
             return set(self._holds.blocks)

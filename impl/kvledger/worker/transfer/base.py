@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import ClassVar
 
-from kvledger.protocol import Breaker, Job, Result
+from kvledger.protocol import Job, Result
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.batch import JobRun
@@ -26,9 +26,8 @@ class Transfer(abc.ABC):
     touches_blocks: ClassVar[bool]
     """Whether the store reads or writes KV blocks themselves, and not a slot."""
 
-    def __init__(self, context: RankContext, breaker: Breaker, staging: StagingArea) -> None:
+    def __init__(self, context: RankContext, staging: StagingArea) -> None:
         self.context = context
-        self.breaker = breaker
         self.staging = staging
         """Rows for whole objects, or in direct mode for their trailers."""
         self.batch_objects = staging.batch_objects
@@ -47,16 +46,15 @@ class Transfer(abc.ABC):
         self.end(run)
 
     def begin(self, job: Job, fence: Fence) -> JobRun:
-        """The job as a whole. It has failed already if it needs the store and the breaker is open."""
+        """The job as a whole. It has failed already if it needs a store that is paused or away."""
         run = JobRun(job, fence, self.context.objects.object_keys(job), self.context.objects.object_groups(job))
-        faults, kind = self.context.faults, job.kind.value
-        if self._needs_store(job) and not faults.allowed(kind, self.breaker, self.context.clock()):
+        if self._needs_store(job) and not self.context.store_health.allow(job.kind.value):
             self.leave_store_alone(run)
         return run
 
     def leave_store_alone(self, run: JobRun) -> None:
-        """The breaker is open, so the job fails."""
-        self.context.faults.record(f"{run.job.kind.value} not tried", "the store is left alone for a while (breaker)")
+        """The store is paused or away, so the job fails."""
+        self.context.faults.record(f"{run.job.kind.value} not tried", "the store is away, or its breaker is open")
         run.outcome.worsen(Result.UNAVAILABLE)
 
     def _needs_store(self, job: Job) -> bool:
@@ -94,9 +92,9 @@ class Transfer(abc.ABC):
             return  # an abandoned load is still open, and owes its report
         result, bad = run.outcome.close()
         if run.store_down:
-            self.context.faults.failed(job.kind.value, self.breaker, self.context.clock())
+            self.context.store_health.failed(job.kind.value)
         elif result in (Result.DONE, Result.REFUSED) and self._needs_store(job):
-            self.context.faults.worked(job.kind.value, self.breaker)
+            self.context.store_health.worked(job.kind.value)
         if self.touches_blocks and run.motion.goes_on:
             self.context.ledger.quarantine(job.job_id, bad)
         else:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from kvledger.faults import Faults
+from kvledger.health import Health
 from kvledger.protocol import Job
 from kvledger.worker.memory.private_rows import PrivateRows
 from kvledger.worker.memory.staging import Slot
@@ -36,6 +37,7 @@ class RankContext:
     ledger: LockedRankLedger
     objects: RankObjects
     store: StoreTier
+    store_health: Health
     shared: SharedTier
     folder: FolderTier | None
     faults: Faults

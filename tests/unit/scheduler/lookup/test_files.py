@@ -6,8 +6,9 @@ import time
 import pytest
 
 from kvledger.disk.folder import Folder, NewFile
+from kvledger.faults import Faults
+from kvledger.health import Health
 from kvledger.mooncake.codes import Code
-from kvledger.protocol import Breaker
 from kvledger.scheduler.lookup.service import LookupService
 from tests.support.lookups import BOUND_S, KEYS, Store
 
@@ -35,9 +36,9 @@ def store():
 
 @pytest.fixture
 def service(store, folder):
-    breaker = Breaker(threshold=3, initial_s=60.0)
+    health = Health(Faults("lookups"), failures=3, pause_s=60.0)
     made = LookupService(
-        client=store, keys=KEYS, shards=SHARDS, chunk_blocks=256, timeout_s=4.0, breaker=breaker, folder=folder
+        client=store, keys=KEYS, shards=SHARDS, chunk_blocks=256, timeout_s=4.0, health=health, folder=folder
     )
     yield made
     store.gate.open()

@@ -17,6 +17,7 @@ from vllm.v1.request import Request
 from harness.memory_store import MemoryStore
 from kvledger.cache.groups import Group
 from kvledger.faults import Faults
+from kvledger.health import Health
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.names import BlockNames, group_names
 from kvledger.keys import Heads, KeySpace
@@ -24,7 +25,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.mooncake.two_stores import TwoStoreLookups
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
-from kvledger.protocol import Breaker, Kind, Result, Settled
+from kvledger.protocol import Kind, Result, Settled
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
@@ -168,7 +169,7 @@ class World:
             shards=2,
             chunk_blocks=self.chunk_blocks,
             timeout_s=BOUND_S,
-            breaker=Breaker(threshold=100, initial_s=1.0),
+            health=Health(Faults("lookups"), failures=100),
             meter=self.meter,
             has_disks=True,
         )

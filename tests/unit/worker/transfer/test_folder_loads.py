@@ -37,7 +37,6 @@ class FolderRank(TwoLayerRank):
         self.context.store.calls.meter.on = True
         self.cache.zero_()
         self.threads = StagedThreads(SETTINGS, self.context, lambda _: PASSED, 2)
-        self.breaker = self.threads.loads[0].breaker
         self.threads.start(1)
 
     def close(self):
@@ -155,7 +154,7 @@ def test_disk_errors_cost_only_their_blocks_and_leave_the_breaker_closed(make_ra
     for _ in range(SETTINGS.breaker_failures + 1):
         assert rank.load(0, 1, in_memory=[0]) == (Result.FAILED, (1,))
     assert rank.faults.counts() == {"read_file ELOOP": SETTINGS.breaker_failures + 1}
-    assert (rank.loaded(), rank.breaker.is_open) == ({0}, False)
+    assert (rank.loaded(), rank.threads.breakers()["load"]) == ({0}, False)
 
 
 def test_files_load_while_the_breaker_is_open_and_do_not_close_it(make_rank):
@@ -168,7 +167,7 @@ def test_files_load_while_the_breaker_is_open_and_do_not_close_it(make_rank):
     assert rank.load(1) == DONE
     assert rank.load(1, 0, in_memory=[0]) == (Result.UNAVAILABLE, (1,))
     assert rank.load(1, 2) == (Result.UNAVAILABLE, (1,))
-    assert (rank.breaker.is_open, rank.calls()) == (True, [])
+    assert (rank.threads.breakers()["load"], rank.calls()) == (True, [])
 
 
 def test_a_disk_that_hangs_costs_only_its_own_hits(make_rank):
@@ -192,7 +191,7 @@ def test_a_disk_that_hangs_costs_only_its_own_hits(make_rank):
 
     assert rank.load(7, 6, in_memory=[7]) == (Result.FAILED, (1,)), "without any time passing"
     assert rank.faults.counts() == {"read_file call silent": FOLDER_THREADS, "read_file not tried": 2}
-    assert (rank.breaker.is_open, rank.context.store.calls.silence.threads()) == (False, set())
+    assert (rank.threads.breakers()["load"], rank.context.store.calls.silence.threads()) == (False, set())
     assert rank.threads.obstacle(Kind.LOAD, range(rank.jobs + 1)) == ""
 
     wait_until(lambda: rank.release_fifos() or not rank.threads.running())

@@ -9,7 +9,6 @@ from kvledger.disk import folder as folder_module
 from kvledger.disk.folder import Folder
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
-from kvledger.worker.transfer.keeper import errands
 from tests.support.processes import wait_until
 from tests.support.tiers import ROWS, damaged, key, stored
 from tests.unit.worker.kept_rank import LIMIT_S, OTHER_TIER, kept_rank
@@ -99,7 +98,7 @@ def test_a_save_needs_no_master(rank):
 
 @SOURCES
 def test_a_discard_also_removes_what_a_running_copy_brings(rank, monkeypatch, source):
-    monkeypatch.setattr(errands, "MOST_WAITING_BLOCKS", 1)
+    monkeypatch.setattr(rank.side.keeper._errands, "_limit", 1)
     rank.tiers.place(source, 1)
     gate = rank.hold(os, "rename") if source == "memory" else rank.hold(rank.store, "put")
     removals = []

@@ -58,7 +58,7 @@ class Loader(TwoLayerRank):
 
     def load(self) -> list[Any]:
         job = self.start(Kind.LOAD, tuple(self.fates), forms=(self.form,) * len(self.fates))
-        StagedLoad(self.context, self.breaker, self.staging).run(job, PASSED)
+        StagedLoad(self.context, self.staging).run(job, PASSED)
         return self.reports()
 
 
@@ -123,7 +123,7 @@ def test_a_hit_in_shared_memory_asks_the_master_once_and_needs_slots_only_withou
     calls, taken = before(rank, "locate", lambda: None), before(rank.staging, "take", lambda: None)
     job = rank.start(Kind.LOAD, tuple(rank.fates))
     rank.context.shared.locations.open(job)
-    StagedLoad(rank.context, rank.breaker, rank.staging).run(job, PASSED)
+    StagedLoad(rank.context, rank.staging).run(job, PASSED)
     assert (rank.reports(), rank.calls(), len(calls), len(taken)) == ([(Result.DONE, ())], [], 1, slots)
 
 

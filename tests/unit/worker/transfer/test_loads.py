@@ -30,7 +30,7 @@ class Loader(Rank):
         super().__init__(shards=shards, direct=direct)
         self.backend.objects = objects(*BLOCKS, shards=writer)
         self.forms = () if writer == shards else (Form(of=writer),) * len(BLOCKS)
-        self.lane = (DirectLoad if direct else StagedLoad)(self.context, self.breaker, self.staging)
+        self.lane = (DirectLoad if direct else StagedLoad)(self.context, self.staging)
 
     def load(self, fence: Fence = PASSED, blocks: tuple[int, ...] = BLOCKS, **fields: Any) -> list[Any]:
         self.cache.zero_()
@@ -47,9 +47,7 @@ class Loader(Rank):
 @WRITERS
 def test_a_direct_load_flushes_after_each_get_and_before_its_report(writer):
     rank, seen = Loader(True, writer), []
-    rank.lane = DirectLoad(
-        rank.context, rank.breaker, rank.staging, lambda: seen.append((rank.filled(), rank.reports()))
-    )
+    rank.lane = DirectLoad(rank.context, rank.staging, lambda: seen.append((rank.filled(), rank.reports())))
     assert rank.load() == [(Result.DONE, ())]
     assert seen == [({5, 2}, []), (set(BLOCKS), [])]
 
@@ -57,7 +55,7 @@ def test_a_direct_load_flushes_after_each_get_and_before_its_report(writer):
 def test_after_a_failed_flush_bytes_may_still_move(tmp_path):
     rank, driver = Loader(True), Driver(tmp_path, flush_options=1)
     flush = choose_flush(torch.device("cuda", 1), "rdma", driver.path)
-    rank.lane = DirectLoad(rank.context, rank.breaker, rank.staging, flush)
+    rank.lane = DirectLoad(rank.context, rank.staging, flush)
     driver["flush_error"].value = 4
     assert (Result.DONE, ()) not in rank.load()
     assert rank.staging.quarantined() == 2
@@ -154,7 +152,7 @@ def test_an_abandoned_load_is_reported_when_its_call_returns_and_begins_no_furth
     rank = Rank(direct=True)
     rank.backend.objects = objects(1, 2, 3)
     before(rank.store, "get", lambda: rank.ledger.abandon(1))
-    DirectLoad(rank.context, rank.breaker, rank.staging).run(rank.start(Kind.LOAD, (1, 2, 3)), PASSED)
+    DirectLoad(rank.context, rank.staging).run(rank.start(Kind.LOAD, (1, 2, 3)), PASSED)
     assert (rank.calls(), rank.reports()) == ([("get", [1, 2])], [(Result.FAILED, (0, 1, 2))])
 
 

@@ -105,9 +105,9 @@ def loading_rank(direct, blocks, late):
 def run_load(rank, direct, blocks, order):
     numbers, forms = tuple(block.number for block in blocks), tuple(block.form for block in blocks)
     if direct:
-        DirectLoad(rank.context, rank.breaker, rank.staging).run(rank.start(Kind.LOAD, numbers, forms=forms), PASSED)
+        DirectLoad(rank.context, rank.staging).run(rank.start(Kind.LOAD, numbers, forms=forms), PASSED)
         return
-    load = StagedLoad(rank.context, rank.breaker, rank.staging)
+    load = StagedLoad(rank.context, rank.staging)
     queue = LoadQueue(load, lambda _: PASSED, threads=4, batch_bytes=1 << 20)
     names = tuple(bytes([number]) for number in numbers)
     rank.ledger.accept(make_job(1, Kind.LOAD, block_ids=numbers, hashes=names, epoch="e", forms=forms))
@@ -181,7 +181,7 @@ def unpacked(data, size):
 def test_a_mixed_call_of_saves(blocks, number):
     late = []
     rank = saving_rank(blocks, number, late)
-    threads = StagedSave(rank.context, rank.breaker, rank.staging, SendQueue(rank.clock), refused_retry_s=0.1)
+    threads = StagedSave(rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=0.1)
     jobs = {job: mine for job in (1, 2) if (mine := tuple(b for b in blocks if blocks[b][2] == job))}
     for job_id, mine in jobs.items():
         threads.gather(rank.start(Kind.STORE, mine, job_id), PASSED)
@@ -204,5 +204,5 @@ def test_a_mixed_call_of_saves(blocks, number):
             assert unpacked(rank.backend.objects.get(key, right), size) == unpacked(right, size)
     assert not {b for operation, sent in rank.calls() if operation == "put" for b in sent if blocks[b][0] == "there"}
     if all(probe == "there" or (probe == "new" and put in (0, "refused once")) for probe, put, _ in blocks.values()):
-        assert ({report.result for report in reports.values()}, rank.breaker.is_open) == ({Result.DONE}, False)
-    assert rank.breaker.is_open or not late
+        assert ({report.result for report in reports.values()}, rank.health.is_up("store")) == ({Result.DONE}, True)
+    assert not (late and rank.health.is_up("store"))

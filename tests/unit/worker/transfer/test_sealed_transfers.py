@@ -41,9 +41,7 @@ class SealedRank(TwoLayerRank):
         self.context.store.calls.meter.on = True
         self.keys = {block: keys.object_key(shard=1, name=bytes([block]), epoch="e") for block in BLOCKS}
         self.queue = SendQueue(self.clock)
-        self.saver = StagedSave(
-            self.context, self.breaker, self.staging, self.queue, refused_retry_s=1.0, sealers=sealers
-        )
+        self.saver = StagedSave(self.context, self.staging, self.queue, refused_retry_s=1.0, sealers=sealers)
         self.memory: dict[str, Any] = {}
         self.say_once = lambda _: None
 
@@ -60,7 +58,7 @@ class SealedRank(TwoLayerRank):
         return Located(cast("Any", None), places)
 
     def load(self, folder: Folder | None = None) -> list[Any]:
-        parts = self.context, self.breaker, self.staging
+        parts = self.context, self.staging
         load = (
             StagedLoad(*parts)
             if folder is None

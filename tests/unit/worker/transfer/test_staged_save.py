@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
+from kvledger.health import Health
 from kvledger.keys import COMPRESSED
 from kvledger.mooncake.codes import Code
-from kvledger.protocol import Breaker, Kind, Result
+from kvledger.protocol import Kind, Result
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.save import staged as staged_save
 from kvledger.worker.transfer.save.send_queue import SendQueue
@@ -26,7 +27,7 @@ class Storer(Rank):
     def __init__(self, retry_s: float = 0.3, **key_fields: Any) -> None:
         super().__init__(**key_fields)
         self.queue = SendQueue(self.clock)
-        self.save = StagedSave(self.context, self.breaker, self.staging, self.queue, refused_retry_s=retry_s)
+        self.save = StagedSave(self.context, self.staging, self.queue, refused_retry_s=retry_s)
         self.given_back = before(self.staging, "give_back", lambda: None)
 
     def gather(self, fence: Fence = PASSED, **fields: Any) -> None:
@@ -97,7 +98,7 @@ def test_a_spare_thread_never_sees_only_some_answers_of_a_job():
     ("spoil", "fence", "result", "fault"),
     [
         (lambda _: None, HUNG, Result.FAILED, "store FenceTimeoutError"),
-        (lambda r: r.breaker.failure(0.0), PASSED, Result.UNAVAILABLE, "store not tried"),
+        (lambda r: r.health.failed("store"), PASSED, Result.UNAVAILABLE, "store not tried"),
         (lambda r: before(r.layout, "gather", r.staging.close), PASSED, Result.UNAVAILABLE, "store NoSlotError"),
         (lambda r: before(r.layout, "gather", [0].pop), PASSED, Result.FAILED, "store in this process IndexError"),
     ],
@@ -148,9 +149,9 @@ def test_one_bad_answer_among_good_answers(answers, report, quarantined, is_down
 def test_an_open_breaker_lets_a_call_through_after_its_delay(now, report, transitions):
     rank = Storer()
     rank.gather()
-    rank.breaker.failure(0.0)
+    rank.health.failed("store")
     rank.now = now
-    assert (rank.send(), list(rank.faults.transitions())) == ([report], transitions)
+    assert (rank.send(), list(rank.faults.transitions())) == ([report], ["store breaker opened", *transitions])
 
 
 @pytest.mark.parametrize(("retry_s", "times_ms"), [(0.3, [5, 15, 35, 75, 155, 255]), (0.005, [5])])
@@ -225,8 +226,7 @@ def test_all_refused_jobs_share_one_budget_until_the_store_takes_objects_again()
 @pytest.mark.parametrize("answer", [Code.RPC_TIMEOUT, OSError()])
 def test_after_a_failed_call_blocks_wait_only_briefly_for_staging_memory(answer):
     rank = Storer()
-    rank.save.context = replace(rank.context, slot_timeout_s=10.0)
-    rank.save.breaker = Breaker(threshold=9, initial_s=1.0)
+    rank.save.context = replace(rank.context, slot_timeout_s=10.0, store_health=Health(rank.faults, failures=9))
     waits = rank.note_waits()
     for job_id, answers in enumerate([{("exists", 5): answer}, {}, {}], 1):
         rank.store.answers = answers
@@ -307,7 +307,7 @@ def test_batches_that_nobody_will_send_fail():
 @pytest.mark.parametrize("way", WAYS)
 def test_each_way_to_copy_makes_the_same_objects_and_the_loop_is_used_where_it_can_be(way):
     rank = TwoLayerRank(way)
-    save = StagedSave(rank.context, rank.breaker, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0)
+    save = StagedSave(rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0)
     gather, by_pytorch = rank.layout.gather, []
 
     def gather_aligned(block_ids, out):

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 from kvledger.keys import COMPRESSED, Form
-from kvledger.mooncake.client import UNREACHABLE
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind
 from kvledger.worker.transfer import codec
@@ -73,13 +72,6 @@ def test_an_object_that_the_cipher_refuses_is_not_copied_even_if_the_cipher_leav
     rank.save()
     monkeypatch.setattr(codec, "unseal", lambda *arguments: 0 * unseal(*arguments))
     assert copied(rank, "store", (3,)) == {}
-
-
-@pytest.mark.parametrize(("health", "is_well"), [(0, True), (UNREACHABLE, False)])
-def test_the_store_is_well_unless_it_is_unreachable(health, is_well):
-    rank = Rank()
-    rank.store.health = lambda: health
-    assert rank.context.store.is_well() == is_well
 
 
 def test_a_copy_into_the_store_may_be_evicted():

@@ -4,9 +4,7 @@ It marks their files (`marks.py`), writes missing files again, and returns what 
 (`copies.py`). It may hang in a call to the store, so the files of saves have their own thread (`file_writes.py`).
 """
 
-import threading
 import time
-from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -14,6 +12,7 @@ from typing import Literal
 
 from kvledger.cache.mapped import Mapped
 from kvledger.protocol import Job, Kind, Use
+from kvledger.work_queue import WorkQueue
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.batch import Batch, JobRun
@@ -48,10 +47,6 @@ class _Errand:
     task: Literal["use", "check", "remove"] = "use"
     given_at: float = field(default_factory=time.monotonic)
 
-    @property
-    def blocks(self) -> int:
-        return len(self.positions or self.job.hashes)
-
 
 class FolderKeeper:
     """Thread-safe. `staging` is the memory of the rank's saves. `is_loading` says whether hits are on their way."""
@@ -65,15 +60,8 @@ class FolderKeeper:
         self._is_loading = is_loading
         self._writes = FileWrites(tier, staging, context.faults, is_loading)
         self._marks = Marks(tier.folder, context.objects)
-        self._changed = threading.Condition()
-        self._errands: deque[_Errand] = deque()
-        self._waiting_blocks = 0
-        self._is_busy = False
-        self._closed = False
-
-    def start(self) -> None:
-        self._writes.start()
-        threading.Thread(target=self._run, name="kvledger-keeper", daemon=True).start()
+        guard = context.faults.contained("the keeper of the folder")
+        self._errands = WorkQueue("keeper", self._work, guard, limit=MOST_WAITING_BLOCKS)
 
     # -- other threads ---------------------------------------------------------
 
@@ -103,56 +91,30 @@ class FolderKeeper:
     def discard(self, job: Job) -> None:
         """Remove the files of a save. No write of them that still waits is made."""
         self._writes.remove(self._context.objects.object_keys(job))
-        self._add(_Errand(job, task="remove"))
+        self._errands.put(_Errand(job, task="remove"), size=0)
 
     def _add(self, errand: _Errand) -> None:
-        with self._changed:
-            self._errands.append(errand)
-            self._waiting_blocks += errand.blocks
-            for _ in range(len(self._errands)):
-                if self._waiting_blocks <= MOST_WAITING_BLOCKS:
-                    break
-                oldest = self._errands.popleft()
-                if oldest.task == "remove":
-                    self._errands.append(oldest)
-                else:
-                    self._waiting_blocks -= oldest.blocks
-                    self._context.faults.record("disk behind", "the disk is too slow, so some blocks get no file")
-            self._changed.notify_all()
+        if dropped := self._errands.put(errand, size=len(errand.positions or errand.job.hashes)):
+            meaning = "the disk is too slow, so some blocks get no file"
+            self._context.faults.record("disk behind", meaning, count=len(dropped))
 
     def wait_idle(self, timeout_s: float) -> bool:
         """Wait until all work that the keeper has been given is done."""
         deadline = time.monotonic() + timeout_s
-        with self._changed:
-            is_idle = self._changed.wait_for(lambda: not self._errands and not self._is_busy, timeout_s)
+        is_idle = self._errands.wait(timeout_s)
         return self._writes.wait(max(0.0, deadline - time.monotonic())) and is_idle
 
     def close(self, timeout_s: float) -> None:
         """Give the last files so much time. The thread is not waited for, because the disk may hang."""
         self.wait_idle(timeout_s)
         self._writes.close()
-        with self._changed:
-            self._closed = True
-            self._changed.notify_all()
+        self._errands.close()
 
     # -- the keeper's thread ---------------------------------------------------
 
-    def _run(self) -> None:
-        while True:
-            with self._changed:
-                self._is_busy = False
-                self._changed.notify_all()
-                self._changed.wait_for(lambda: self._closed or self._errands)
-                if self._closed:
-                    return
-                self._is_busy = True
-                errand = self._errands.popleft()
-                self._waiting_blocks -= errand.blocks
-            self._writes.wait(SLOW_S)  # else the errand finds the files of the last saves missing, and writes them, too
-            with self._context.faults.contained("the keeper of the folder"):
-                self._work(errand)
-
-    def _work(self, errand: _Errand) -> None:
+    def _work(self, errands: list[_Errand]) -> None:
+        (errand,) = errands
+        self._writes.wait(SLOW_S)  # else the errand finds the files of the last saves missing, and writes them, too
         job, objects = errand.job, self._context.objects
         keys = Mapped(cache(partial(objects.object_key, job)), range(len(job.hashes)))  # a turn needs few of its keys
         run = JobRun(job, Fence(None), keys, objects.object_groups(job))
@@ -200,7 +162,7 @@ class FolderKeeper:
         """The positions whose objects the store's memory has (1), or lacks (0). None of them while the store is away."""
         found: list[int] = []
         for first in range(0, len(positions), KEYS_PER_QUESTION):
-            if not self._context.store.is_well():
+            if self._context.store_health.is_away:
                 break
             some = positions[first : first + KEYS_PER_QUESTION]
             answers = self._context.store.has([run.keys[p] for p in some])
@@ -225,7 +187,7 @@ class FolderKeeper:
     def _spare_rows(self, most: int, errand: _Errand) -> Slot | None:
         """The slots of new saves come first."""
         deadline = time.monotonic() + SPARE_ROWS_WAIT_S
-        while not self._closed and time.monotonic() < deadline:
+        while not self._errands.is_closed and time.monotonic() < deadline:
             loads_first = self._is_loading() and time.monotonic() < errand.given_at + LOADS_FIRST_S
             if not loads_first and (slot := self._staging.take_spare(most)) is not None:
                 return slot

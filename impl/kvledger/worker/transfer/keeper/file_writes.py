@@ -7,10 +7,10 @@ the rows may be lent. What does not fit is written later from the store's memory
 import math
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
 
 from kvledger.faults import Faults
+from kvledger.work_queue import WorkQueue
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.save.send_queue import SlotBatch
 from kvledger.worker.transfer.tiers.folder import FolderTier
@@ -23,6 +23,9 @@ LONGEST_PAUSE_S = 0.25
 POLL_S = 0.01
 SLOW_S = 10.0
 
+_Work = SlotBatch | list[str]
+"""A batch to write, or the keys of files to remove."""
+
 
 class FileWrites:
     """Thread-safe. `is_loading` says whether hits are on their way."""
@@ -34,42 +37,34 @@ class FileWrites:
         self._faults = faults
         self._is_loading = is_loading
         self._changed = threading.Condition()
-        self._batches: deque[SlotBatch] = deque()
-        self._to_remove: list[str] = []
         self._rows = 0
         """Lent rows, waiting or being written."""
-        self._given = self._ended = 0
-        """Counts of batches and removals."""
         self._moved_at = time.monotonic()
         """When the thread last made progress; infinite while it has no work."""
         self._next_pause_at = 0.0
         self._opening = threading.Lock()
         self._last_clear: bytes | None = None
         """None until the folder is open."""
-        self._closed = False
-
-    def start(self) -> None:
-        threading.Thread(target=self._run, name="kvledger-writer", daemon=True).start()
+        self._queue = WorkQueue("writer", self._work, faults.contained("the writer of the folder"), round_size=1.0)
+        self._queue.put([], size=0)  # opens the folder before the first save
 
     # -- other threads ---------------------------------------------------------
 
     def borrow(self, batch: SlotBatch, silence_s: float = 0.0) -> bool:
         """Take over the batch's slot. Waits for room until the disk has been silent for `silence_s`. False without room."""
         most = max(len(self._staging) // LENT_SHARE, min(len(batch.keys), len(self._staging) - 1) if silence_s else 0)
+        self._say_if_slow()
         with self._changed:
-            while not self._closed and self._rows + len(batch.keys) > most:
+            while not self._queue.is_closed and self._rows + len(batch.keys) > most:
                 left_s = min(self._moved_at, time.monotonic()) + silence_s - time.monotonic()
                 if left_s <= 0 or not self._rows:
-                    self._say_if_slow()
                     return False
                 self._changed.wait(left_s)
-            if self._closed:
+            if self._queue.is_closed:
                 return False
             self._rows += len(batch.keys)
-            self._batches.append(batch)
-            self._given += 1
-            self._changed.notify_all()
-            self._say_if_slow()
+            share_of_round = len(batch.keys) * max(1 / FILES_AT_ONCE, batch.group.object_bytes / BYTES_AT_ONCE)
+            self._queue.put(batch, size=share_of_round)
             return True
 
     def _say_if_slow(self) -> None:
@@ -81,17 +76,14 @@ class FileWrites:
 
     def remove(self, keys: list[str]) -> None:
         """Remove these files after the write that is running. No write that still waits is made."""
-        with self._changed:
-            self._drop_waiting()
-            self._to_remove += keys
-            self._given += len(keys)
-            self._changed.notify_all()
+        with self._changed:  # no batch may slip in before the removal
+            dropped = self._queue.drop_waiting()
+            self._queue.put(keys, size=0)
+        self._give_back(dropped)
 
     def wait(self, timeout_s: float) -> bool:
         """Wait for all that the thread has been given so far."""
-        with self._changed:
-            given = self._given
-            return self._changed.wait_for(lambda: self._closed or self._ended >= given, timeout_s)
+        return self._queue.wait(timeout_s)
 
     def open(self) -> None:
         """Raises OSError."""
@@ -111,49 +103,29 @@ class FileWrites:
         self._next_pause_at = now + (now - begin)
 
     def close(self) -> None:
+        self._queue.close()
         with self._changed:
-            self._closed = True
             self._changed.notify_all()
 
     # -- the writer's thread ---------------------------------------------------
 
-    def _run(self) -> None:
-        self._work([], [])  # opens the folder before the first save
-        while True:
-            with self._changed:
-                self._moved_at = math.inf
-                self._changed.wait_for(lambda: self._closed or self._batches or self._to_remove)
-                if self._closed:
-                    return
-                self._moved_at = time.monotonic()
-                batches, keys, self._to_remove = self._next_batches(), self._to_remove, []
-            self._work(batches, keys)
-
-    def _next_batches(self) -> list[SlotBatch]:
-        batches: list[SlotBatch] = []
-        files = size = 0
-        while self._batches and files < FILES_AT_ONCE and size < BYTES_AT_ONCE:
-            batches.append(batch := self._batches.popleft())
-            files += len(batch.keys)
-            size += len(batch.keys) * batch.group.object_bytes
-        return batches
-
-    def _work(self, batches: list[SlotBatch], to_remove: list[str]) -> None:
+    def _work(self, work: list[_Work]) -> None:
+        self._moved_at = time.monotonic()
+        batches = [one for one in work if isinstance(one, SlotBatch)]
         is_current = False
-        with self._faults.contained("the writer of the folder"):
-            self._tier.remove(to_remove)
-            try:
-                if self._tier.is_well():
-                    self.open()
-                    is_current = not batches or self._write_unless_cleared(batches)
-                    self._folder.tidy()
-            except OSError as error:
-                self._tier.failed(error)
-        with self._changed:
-            self._ended += len(to_remove)
-            self._give_back(batches)
+        try:
+            self._tier.remove([key for one in work if isinstance(one, list) for key in one])
+            if self._tier.is_well():
+                self.open()
+                is_current = not batches or self._write_unless_cleared(batches)
+                self._folder.tidy()
+        except OSError as error:
+            self._tier.failed(error)
+        finally:
             if not is_current:
-                self._drop_waiting()
+                self._give_back(self._queue.drop_waiting())
+            self._moved_at = math.inf
+            self._give_back(batches)
 
     def _write_unless_cleared(self, batches: Sequence[SlotBatch]) -> bool:
         """A slot that is older than a `kvledger clear` may have the very bytes that were removed."""
@@ -169,13 +141,10 @@ class FileWrites:
                 self._moved_at = time.monotonic()
             return True
 
-    def _drop_waiting(self) -> None:
-        self._give_back(list(self._batches))
-        self._batches.clear()
-
-    def _give_back(self, batches: Sequence[SlotBatch]) -> None:
-        for batch in batches:
-            self._rows -= len(batch.keys)
-            self._staging.give_back(batch.slot)
-        self._ended += len(batches)
-        self._changed.notify_all()
+    def _give_back(self, work: Sequence[_Work]) -> None:
+        with self._changed:
+            for batch in work:
+                if isinstance(batch, SlotBatch):
+                    self._rows -= len(batch.keys)
+                    self._staging.give_back(batch.slot)
+            self._changed.notify_all()

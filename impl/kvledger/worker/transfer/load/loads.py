@@ -14,7 +14,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
-from kvledger.protocol import Breaker
 from kvledger.secret import Secret
 from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.gpudirect import no_flush
@@ -45,8 +44,8 @@ class StagedLoad(Transfer):
 
     touches_blocks = False
 
-    def __init__(self, context: RankContext, breaker: Breaker, staging: StagingArea) -> None:
-        super().__init__(context, breaker, staging)
+    def __init__(self, context: RankContext, staging: StagingArea) -> None:
+        super().__init__(context, staging)
         self._writer = BlockWriter(context)
         self.long_batch = max(1, min(MOST_ROWS, len(staging) // (LONG_COPIES + 1)))  # short hits get the last share
         self._long_copies = threading.Semaphore(LONG_COPIES)
@@ -112,8 +111,8 @@ class FolderLoad(Transfer):
 
     touches_blocks = False
 
-    def __init__(self, context: RankContext, breaker: Breaker, staging: StagingArea, tier: Tier) -> None:
-        super().__init__(context, breaker, staging)
+    def __init__(self, context: RankContext, staging: StagingArea, tier: Tier) -> None:
+        super().__init__(context, staging)
         self._tier = tier
         self._writer = BlockWriter(context)
 
@@ -127,10 +126,8 @@ class DirectLoad(Transfer):
 
     touches_blocks = True
 
-    def __init__(
-        self, context: RankContext, breaker: Breaker, staging: StagingArea, flush: Callable[[], None] = no_flush
-    ) -> None:
-        super().__init__(context, breaker, staging)
+    def __init__(self, context: RankContext, staging: StagingArea, flush: Callable[[], None] = no_flush) -> None:
+        super().__init__(context, staging)
         self._store = StoreTier(context.store.calls, into_blocks=True)
         self._flush = flush
 

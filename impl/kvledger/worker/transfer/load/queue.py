@@ -165,7 +165,7 @@ class LoadQueue:
 
     def _ask_memory(self, run: JobRun, positions: set[int]) -> None:
         """The folder lacks these files. It may have had only the shard of another rank, or it was trimmed since the lookup."""
-        if self._load.breaker.rests(self._context.clock()):
+        if self._context.store_health.rests(run.job.kind.value):
             self._load.leave_store_alone(run)
             return
         self._memory.add(run, positions)

@@ -12,7 +12,7 @@ from itertools import islice
 
 from kvledger.errors import ProtocolError
 from kvledger.mooncake.codes import is_indeterminate, is_no_space
-from kvledger.protocol import Breaker, Job, Kind, Result
+from kvledger.protocol import Job, Kind, Result
 from kvledger.secret import Secret
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory.staging import Slot, StagingArea
@@ -45,7 +45,6 @@ class StagedSave:
     def __init__(
         self,
         context: RankContext,
-        breaker: Breaker,
         staging: StagingArea,
         send_queue: SendQueue,
         *,
@@ -54,13 +53,11 @@ class StagedSave:
     ) -> None:
         self.sealers = sealers or Sealers(1, compress=False)
         self.context = context
-        self.breaker = breaker
         self.staging = staging
         self.send_queue = send_queue
         self._refused_retry_s = refused_retry_s
         self._retry_budget_s = refused_retry_s
         """How long all refused batches together may still wait. Each stored object gives a part back."""
-        self._last_call_failed = False
         self._careful_until = -math.inf
         self.lend: Callable[[SlotBatch], bool] = lambda _batch: False
         """Offers the slot of a batch that is over to the folder (`FolderKeeper.take_over`)."""
@@ -78,7 +75,7 @@ class StagedSave:
         progress = SaveProgress(job, self.context.objects.share(job))
         faults = self.context.faults
         try:
-            if self.breaker.rests(self.context.clock()) and not self._has_folder():
+            if self.context.store_health.rests(NAME) and not self._has_folder():
                 self._leave_alone(progress)
             else:
                 fence.wait(self.context.fence_timeout_s)
@@ -104,7 +101,7 @@ class StagedSave:
         return self.context.folder is not None and self.context.folder.is_well()
 
     def _leave_alone(self, progress: SaveProgress) -> None:
-        self.context.faults.record(f"{NAME} not tried", "the store is left alone for a while (breaker)")
+        self.context.faults.record(f"{NAME} not tried", "the store is away, or its breaker is open")
         progress.worsen(Result.UNAVAILABLE)
 
     def _copy(self, progress: SaveProgress) -> None:
@@ -118,8 +115,10 @@ class StagedSave:
         """`RankCopySlot`: copy as many of these positions as there is room for now; how many that were."""
         job = progress.job
         self.context.check_active(job)
-        # The job holds KV blocks while it waits, so it waits long only for a store that works.
-        timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if self._last_call_failed else math.inf)
+        # The job holds KV blocks while it waits, so it waits long only for a tier that works.
+        folder_frees_slots = self._has_folder() and not self.staging.quarantined()
+        is_failing = self.context.store_health.has_failed(NAME) and not folder_frees_slots
+        timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if is_failing else math.inf)
         most = min(len(left), self.staging.batch_objects, self._slot_rows(group))
         slot = self.staging.take(most, timeout_s)
         if slot is None:
@@ -175,8 +174,8 @@ class StagedSave:
             self.context.ledger.proceed(batch.job.job_id)
 
     def _offer(self, mine: list[SlotBatch]) -> None:
-        faults = self.context.faults
-        if not faults.allowed(NAME, self.breaker, self.context.clock()):
+        health = self.context.store_health
+        if not health.allow(NAME):
             for batch in mine:
                 if not self._to_folder_alone(batch):
                     self._leave_alone(batch.progress)
@@ -187,16 +186,14 @@ class StagedSave:
         try:
             codes = self._skip_and_put(mine)
         except StoreCallError:
-            self._last_call_failed = True
-            faults.failed(NAME, self.breaker, self.context.clock())
+            health.failed(NAME)
             for batch in mine:
                 self._end_after_failed_call(batch)
             return
-        self._last_call_failed = any(map(says_store_down, set(codes)))
-        if self._last_call_failed:
-            faults.failed(NAME, self.breaker, self.context.clock())
+        if any(map(says_store_down, set(codes))):
+            health.failed(NAME)
         elif all(p.progress.goes_well for p in mine):
-            faults.worked(NAME, self.breaker)
+            health.worked(NAME)
         # A full store makes room a little at a time. A store that takes one object now and then earns only short waits.
         earned_s = self._refused_retry_s * (offered - sum(len(batch.rows) for batch in mine)) / size
         self._retry_budget_s = min(self._refused_retry_s, self._retry_budget_s + earned_s)
@@ -225,7 +222,7 @@ class StagedSave:
         """The store is away. A file is then enough, so that the engine does not save these blocks again in each turn."""
         if not (self._has_folder() and self.lend_instead(batch)):
             return False
-        batch.over, self._last_call_failed = True, False
+        batch.over = True
         batch.prove(set(batch.rows))
         self._end_batch(batch.progress)
         return True

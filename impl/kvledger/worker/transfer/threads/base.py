@@ -14,9 +14,8 @@ import torch
 
 from kvledger.background import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread
 from kvledger.mooncake.host.cgroups import usable_cores
-from kvledger.protocol import Breaker, Job, Kind
+from kvledger.protocol import Job, Kind
 from kvledger.settings.config import Settings
-from kvledger.times import LONGEST_BREAK_S
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.context import RankContext
@@ -100,10 +99,6 @@ class TransferThreads(abc.ABC):
             accelerator.set_device(device)
             accelerator.set_stream(self._streams.of_this_thread(lambda: accelerator.Stream(device)))
 
-    def _breaker(self) -> Breaker:
-        settings = self._settings
-        return Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s, max_s=LONGEST_BREAK_S)
-
     def current(self) -> Iterator[WorkerThread[Any]]:
         """The threads that take work."""
         for stages in self.stages.values():
@@ -116,10 +111,7 @@ class TransferThreads(abc.ABC):
 
     def breakers(self) -> dict[str, bool]:
         """Whether saves and loads are held back after failures."""
-        return {
-            Kind.STORE.value: self.save.breaker.is_open,
-            Kind.LOAD.value: any(load.breaker.is_open for load in self.loads),
-        }
+        return {kind.value: not self._context.store_health.is_up(kind.value) for kind in Kind}
 
     def start(self, rank: int) -> None:
         """Start every thread. A thread that is not ready in time is logged."""

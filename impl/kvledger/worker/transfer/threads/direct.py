@@ -29,10 +29,10 @@ class DirectThreads(TransferThreads):
         self._registered: set[int] = set()
         flush = choose_flush(context.objects.device, settings.protocol)
         self.register_blocks()
-        self.save = save = DirectSave(context, self._breaker(), self._trailers())
+        self.save = save = DirectSave(context, self._trailers())
         # Over TCP a second thread would only share Mooncake's one queue of address ranges.
         count = 1 if settings.protocol == "tcp" else LOAD_THREADS
-        self.loads = [DirectLoad(context, self._breaker(), self._trailers(), flush) for _ in range(count)]
+        self.loads = [DirectLoad(context, self._trailers(), flush) for _ in range(count)]
         self.stages = {
             Kind.STORE: [[self._job_thread("store", Kind.STORE, save.run)]],
             Kind.LOAD: [

@@ -9,7 +9,6 @@ from typing import Any
 
 from kvledger.background import WorkerThread
 from kvledger.disk.read_loop import compiled_reads
-from kvledger.protocol import Breaker
 from kvledger.settings.config import Settings
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import RankContext
@@ -28,16 +27,14 @@ BATCH_BYTES = 4 << 20
 class FolderThreads:
     """`StagedThreads` makes the threads, and puts them into `threads`."""
 
-    def __init__(
-        self, settings: Settings, context: RankContext, tier: FolderTier, breaker: Breaker, total_bytes: int = 0
-    ) -> None:
+    def __init__(self, settings: Settings, context: RankContext, tier: FolderTier, total_bytes: int = 0) -> None:
         self._context = context
         self._timeout_s = settings.silence_timeout_s
         self._silence = tier.silence
         self.threads: Stage = []
         self.staging = _staging(settings, context, max(BATCH_BYTES, total_bytes // FOLDER_THREADS))
         compiled_reads()  # now, so that the first hit need not wait for it
-        load = FolderLoad(context, breaker, self.staging, tier)
+        load = FolderLoad(context, self.staging, tier)
         self.pieces = FolderPieces(Pieces(load, threads_per_job=FOLDER_THREADS, batch_bytes=BATCH_BYTES), self.is_stuck)
 
     def silent_loads(self) -> set[int]:

@@ -57,21 +57,18 @@ class StagedThreads(TransferThreads):
         has_folder = context.folder is not None  # copies between the tiers use the rows of saves
         self.save = StagedSave(
             context,
-            self._breaker(),
             self._staging(shared.allocate if shared else None, is_used=saves or has_folder, page_aligned=has_folder),
             SendQueue(context.clock),
             refused_retry_s=settings.refused_retry_s,
             sealers=Sealers(load_threads, compress=settings.compression == "zstd"),
         )
-        load = StagedLoad(context, self._breaker(), self._staging(is_used=settings.enable_lookup, threads=load_threads))
+        load = StagedLoad(context, self._staging(is_used=settings.enable_lookup, threads=load_threads))
         self.loads = [load]
         rows = len(load.staging) // (2 * load_threads)
         ranges = ranges_in_flight(settings) // 3 // load_threads
         load.batch_objects = max(1, min(load.batch_objects, rows, ranges))
         self._folder = (
-            None
-            if context.folder is None
-            else FolderThreads(settings, context, context.folder, load.breaker, folder_bytes)
+            None if context.folder is None else FolderThreads(settings, context, context.folder, folder_bytes)
         )
         self._load_queue = LoadQueue(
             load,

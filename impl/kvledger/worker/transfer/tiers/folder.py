@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from kvledger.disk.distance import MOST_IN_FLIGHT, Call
 from kvledger.disk.folder import Folder, NewFile
 from kvledger.disk.limit import PAGE
+from kvledger.health import Health
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.protocol import Result
@@ -25,6 +26,7 @@ from kvledger.worker.transfer.tiers.silence import Silence
 
 OPERATION = "read_file"
 """The label in metrics, and the first word of each fault."""
+DISK_WRITE = "disk write"
 REST_S = 5.0
 """After a failed write. A copy leases its objects in the store, so copies that fail must not follow each other."""
 MOST_DAMAGED_JOBS = 256
@@ -45,17 +47,17 @@ class FolderTier(Tier):
         self._faults = calls.faults
         self._meter = calls.meter
         self._clock = calls.clock
-        self._rests_until = 0.0
+        self._health = Health(calls.faults, time.monotonic, pause_s=REST_S)
         self.silence_timeout_s = silence_timeout_s
         self.damaged_jobs: deque[int] = deque(maxlen=MOST_DAMAGED_JOBS)
         """The latest jobs that have read a wrong file."""
 
     def is_well(self) -> bool:
-        return time.monotonic() >= self._rests_until
+        return not self._health.rests(DISK_WRITE)
 
     def failed(self, error: OSError) -> None:
         """A write has failed."""
-        self._rests_until = time.monotonic() + REST_S
+        self._health.failed(DISK_WRITE)
         meaning = f"disk_dir = {self.folder.root} takes no new blocks ({error}); this costs hits; repair that folder"
         self._faults.record("disk error", meaning)
 
@@ -74,6 +76,7 @@ class FolderTier(Tier):
         if new:
             files = [NewFile(one.key, one.slot.memory(one.row), one.size) for one in new]
             self.folder.write_all(files, durable=not self._objects.checksum.can_prove)
+            self._health.worked(DISK_WRITE)
             self._count("write_file", Counter(OK=len(new)), sum(one.size for one in new), begun)
         return [0] * len(objects)
 

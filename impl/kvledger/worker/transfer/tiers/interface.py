@@ -12,9 +12,6 @@ class Tier(Protocol):
     is_settled: bool
     """Whether an object stays as it is while it is read. Otherwise only a sum of the rank's copy proves the object."""
 
-    def is_well(self) -> bool:
-        """Whether a call is worth a try now. Does not wait."""
-
     def has(self, keys: list[str]) -> list[int]:
         """For each key 1, 0, or the code of an error."""
 

@@ -3,7 +3,6 @@
 import contextlib
 from collections.abc import Sequence
 
-from kvledger.mooncake.client import UNREACHABLE
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Result
 from kvledger.worker.transfer.batch import Batch, Sizes, Staged
@@ -22,9 +21,6 @@ class StoreTier(Tier):
         self.calls = calls
         self._objects = calls.objects
         self._into_blocks = into_blocks
-
-    def is_well(self) -> bool:
-        return self.calls.client.health() != UNREACHABLE
 
     def has(self, keys: list[str]) -> list[int]:
         return self.calls.call("exists", (0, 1), lambda: self.calls.client.exists(keys))

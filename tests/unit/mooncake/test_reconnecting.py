@@ -6,11 +6,12 @@ import pytest
 
 from harness.faults import Fault, FaultyStore, Gate
 from harness.memory_store import MemoryStore
-from kvledger.background import call_in_thread
 from kvledger.errors import StoreError
-from kvledger.mooncake import watched
+from kvledger.faults import Faults
+from kvledger.health import Health
+from kvledger.mooncake import reconnecting
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.watched import WatchedClient
+from kvledger.mooncake.reconnecting import ReconnectingClient, Route
 from tests.support.processes import wait_until
 
 AWAY = [Code.RPC_FAIL]
@@ -24,20 +25,19 @@ def backend():
 
 
 def watch(client, **changed):
-    parts = {"join": None, "test": None, "answers": lambda: True, "silence_s": 0.05, "name": "rank0"} | changed
-    return WatchedClient(client, **parts)
+    parts = {"join": None, "test": None, "answers": lambda: True, "wait_s": 30.0, "name": "rank0"} | changed
+    return ReconnectingClient(client, Route(**parts), Health(Faults("rank 0")))
 
 
 def test_nobody_else_calls_a_frozen_master(backend):
     store, gate = FaultyStore(backend), Gate()
-    client = watch(store)
+    client = watch(store, wait_s=0.5)
     store.add(Fault(operation="exists", gate=gate))
-    asking = call_in_thread("watch", client.check)
-    wait_until(client.health)
+    client.check()
+    client.check()
     assert (client.exists(["a"]), store.calls("exists")) == (AWAY, 1)
     gate.open()
-    asking.result(30)
-    assert client.exists(["a"]) == [1]
+    wait_until(lambda: client.check() or client.exists(["a"]) == [1])
 
 
 def test_a_removal_during_an_outage_comes_before_any_other_call(backend):
@@ -55,7 +55,7 @@ def test_a_removal_during_an_outage_comes_before_any_other_call(backend):
 
 
 def test_a_late_join_needs_an_answer_and_a_test_and_knows_the_memory(backend, monkeypatch):
-    monkeypatch.setattr(watched, "JOIN_AGAIN_S", 0.0)
+    monkeypatch.setattr(reconnecting, "JOIN_AGAIN_S", 0.0)
     answers, works, joins = threading.Event(), threading.Event(), []
 
     def test(_client):

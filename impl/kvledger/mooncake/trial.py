@@ -1,0 +1,45 @@
+"""Tries Mooncake's set-up in a child process, because a set-up that fails stops every thread of its process for seconds."""
+
+import os
+import pickle
+import subprocess
+import sys
+
+from kvledger.errors import KvledgerError, StoreError
+from kvledger.mooncake.native import MooncakeClient
+from kvledger.settings.config import Settings
+from kvledger.settings.config_values import P2P_HANDSHAKE
+from kvledger.times import TRIAL_TIMEOUT_S
+
+
+def try_set_up(settings: Settings) -> None:
+    """Raises StoreError unless a process with these settings can join the store now."""
+    command = [sys.executable, "-P", "-m", __name__]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+    given = pickle.dumps(settings)
+    try:
+        subprocess.run(command, input=given, env=environment, capture_output=True, timeout=TRIAL_TIMEOUT_S, check=True)
+    except subprocess.CalledProcessError as error:
+        said = (error.stdout or error.stderr).decode(errors="replace").strip().rpartition("\n")[2]
+        raise StoreError("trial", None, said or f"{error}; run `kvledger doctor`") from error
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise StoreError("trial", None, f"{error}; run `kvledger doctor`") from error
+
+
+def _main() -> None:
+    """The child gives no memory, or other engines would store their blocks there."""
+    settings = pickle.load(sys.stdin.buffer)
+    try:
+        client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="trial")
+    except KvledgerError as error:
+        os.write(1, f"\n{error}".encode())
+        os._exit(1)
+    if (
+        settings.metadata_server != P2P_HANDSHAKE
+    ):  # that server must forget the child; elsewhere a close only takes time
+        client.close(0.0)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    _main()
