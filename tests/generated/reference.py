@@ -136,8 +136,10 @@ class Reference:
         """vLLM records one fork for each request. The fleet needs a lookup for that, and may know of a later fork."""
         options = client.turn.options
         looks_up = self._setup.looks_up(client.turn.engine) and options.get("load") is not False
-        knows_more = client.request.shared_prefix_boundary > twin.request.shared_prefix_boundary
-        return looks_up and not knows_more and "shared_prefix_tokens" not in options
+        own, best = client.request.shared_prefix_boundary, twin.request.shared_prefix_boundary
+        # A lookup finds forks only at whole blocks of attention. With DCP, vLLM also has states within such a block.
+        is_within_block = self._setup.deployment.context_ranks > 1 and 0 < best - own < self._model.common_block_tokens
+        return looks_up and own <= best and not is_within_block and "shared_prefix_tokens" not in options
 
     def _note_answer(self, client: Client) -> None:
         """vLLM keeps no sliding window at an answer's last whole block, but `save_decode_cache` promises that hit."""

@@ -484,7 +484,8 @@ def old_store(settings: Settings) -> Findings:
 @_check
 def disk(settings: Settings) -> Findings:
     """The place of `disk_dir`. `kvledger serve` leaves this out: a bad disk costs an engine only hits."""
-    name = settings.disk_dir or (shared_folder(settings) if settings.uses_local_store else None)
+    inherits = settings.uses_local_store and settings.inherit_disk_dir
+    name = settings.disk_dir or (shared_folder(settings) if inherits else None)
     if name is None:
         return
     root = place.folder_path(name)

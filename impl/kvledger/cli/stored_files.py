@@ -67,7 +67,7 @@ def local_store_folders(settings: Settings) -> list[Path]:
 
 
 def shared_folder(settings: Settings) -> str | None:
-    """The folder that `kvledger store` has named for engines without a `disk_dir`, also in a store that has crashed."""
+    """The folder that engines without a `disk_dir` inherit, also from a store that has crashed."""
     if (info := show_local_store(settings)) is not None:
         return info.disk if info.disk and not info.ssd_tier else None
     crashed = restart.recall(store_directory(settings))

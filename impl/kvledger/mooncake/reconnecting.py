@@ -15,7 +15,7 @@ from kvledger.errors import KvledgerError
 from kvledger.faults import Faults
 from kvledger.health import Health
 from kvledger.mooncake.client import HEALTHY, UNREACHABLE, StoreClient
-from kvledger.mooncake.codes import Code, describe, is_store_down
+from kvledger.mooncake.codes import describe, is_store_down
 from kvledger.mooncake.forwarding import ForwardingClient
 from kvledger.times import JOIN_AGAIN_S, REJOIN_CLOSE_TIMEOUT_S, WATCH_EVERY_S
 

@@ -56,7 +56,7 @@ def make_scheduler_side(
     say_secrets(settings, keys)
     if settings.start_without_store and settings.is_direct:
         logger.warning("kvledger: start_without_store has no effect, because direct transfers are tested at the start")
-    disk_bytes = open_folder(settings) or (attachment.info.disk_bytes if attachment else 0)
+    disk_bytes = open_folder(settings) or (attachment.info.disk_bytes if attachment and attachment.info.ssd_tier else 0)
     say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
     if settings.trace_dir is not None:
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
