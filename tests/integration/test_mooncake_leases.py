@@ -33,7 +33,13 @@ class World:
         self.keys, self.stored = keys, list[str]()
         health = store_health(settings, "lookups")
         self.client = join_for_engine(
-            MooncakeClient.connect, settings, segment_bytes=0, buffer_bytes=0, name="test", health=health, local=store
+            MooncakeClient.connect,
+            settings,
+            segment_bytes=0,
+            buffer_bytes=0,
+            name="test",
+            health=health,
+            local_store_runs=store.alive,
         )
         self.service = LookupService(
             client=self.client, keys=keys, shards=2, chunk_blocks=8, timeout_s=BOUND_S, health=health

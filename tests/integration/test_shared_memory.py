@@ -56,7 +56,9 @@ class LocalRank(BareRank):
         self.attachment = ensure_local_store(self.own)
         settings = self.own.attached_to(self.attachment.master_address)
         connect = rejoining(MooncakeClient.connect, self.attachment, self.own)
-        client = join_for_engine(connect, settings, segment_bytes=0, buffer_bytes=0, name="test", local=self.attachment)
+        client = join_for_engine(
+            connect, settings, segment_bytes=0, buffer_bytes=0, name="test", local_store_runs=self.attachment.alive
+        )
         self.shared = share_memory(self.attachment, settings, client, rank)
         caches = caches or ranks.make_caches("cpu", seed, ranks.LAYERS, ranks.SHAPE)
         super().__init__(settings, keys, client, caches, ranks.BLOCKS, rank=rank, shared=self.shared, load_threads=3)

@@ -77,7 +77,8 @@ class Rank(BareRank):
     def __init__(self, mode: str, device: str = "cpu") -> None:
         store = {"master_server_address": MASTER, "protocol": "rdma", "mode": "standalone-store"}
         own = {"transfer_mode": mode, "staging_bytes": "32MiB", "max_batch_bytes": "8MiB", "quarantine_s": 5.0}
-        settings = load_settings(store | own, {})
+        patient = {"silence_timeout_s": 30.0}  # an emulated guest on a busy host must not look like a frozen owner
+        settings = load_settings(store | own | patient, {})
         client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=settings.rank_buffer_bytes, name=mode)
         self.cache = torch.randint(1, 256, (8, 16, 2, 16, 256), dtype=torch.uint8).to(device)
         layers = {f"layer{n}": layer for n, layer in enumerate(self.cache)}

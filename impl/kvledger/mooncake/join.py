@@ -4,7 +4,7 @@ import logging
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from kvledger.errors import StoreError
 from kvledger.faults import Faults
@@ -18,9 +18,6 @@ from kvledger.mooncake.trial import try_set_up
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
 from kvledger.times import LONGEST_BREAK_S, MASTER_SILENCE_SHARE, WATCH_EVERY_S
-
-if TYPE_CHECKING:
-    from kvledger.local_store.attachment import LocalStore
 
 logger = logging.getLogger(__name__)
 
@@ -54,16 +51,16 @@ def join_for_engine(
     name: str,
     late_test: Callable[[StoreClient], object] = lambda _: None,
     health: Health | None = None,
-    local: "LocalStore | None" = None,
+    local_store_runs: Callable[[], bool] | None = None,
 ) -> StoreClient:
-    """The client of a rank or of the lookups. It has a watch with a `local` store, with a folder, or if it may join late.
+    """The client of a rank or of the lookups. It has a watch with the local store, a folder, or a possible late join.
 
     Raises StoreError unless the engine may join late. `late_test` then runs before the first transfer.
     """
     join = partial(join_store, connect, settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
     address = str(settings.master_server_address)
     silence_s = max(MASTER_SILENCE_SHARE * settings.lookup_timeout_s, WATCH_EVERY_S)
-    if not (local or settings.disk_dir or settings.may_join_late):
+    if not (local_store_runs or settings.disk_dir or settings.may_join_late):
         return join()
     try:
         if settings.may_join_late:
@@ -81,13 +78,14 @@ def join_for_engine(
             try_set_up(settings)
         return join()
 
+    address_changes = local_store_runs is not None or is_locator(address)
     route = Route(
         name=name,
         join=join_while_serving,
-        answers=lambda: is_locator(address) or master_answers(local.master_address if local else address, silence_s),
+        answers=lambda: address_changes or master_answers(address, silence_s),
         wait_s=silence_s,
         test=late_test,
-        has_ended=lambda: local is not None and not local.alive(),
+        has_ended=lambda: local_store_runs is not None and not local_store_runs(),
     )
     watched = ReconnectingClient(client, route, health or store_health(settings, name))
     watched.start()

@@ -72,7 +72,8 @@ class OldStore(ReconnectingClient):
         """Start the watch. Waits for its first round, so that the first requests have their hits."""
 
         def begin() -> None:
-            self.check()
+            with self._health.faults.contained("the watch of the master"):
+                self.check()
             self.start(every_s)
 
         with contextlib.suppress(LateError):

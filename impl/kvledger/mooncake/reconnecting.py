@@ -162,7 +162,7 @@ class ReconnectingClient(ForwardingClient):
             return
         if not self._health.is_lost:
             self._ask(lambda store: store.exists([_ANY_KEY]))
-        elif time.monotonic() >= self._join_at and (self._route.has_ended() or self._route.answers()):
+        elif time.monotonic() >= self._join_at and self._route.answers():
             try:
                 self._recover()
             except KvledgerError as error:

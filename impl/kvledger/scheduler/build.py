@@ -149,17 +149,18 @@ def make_lookups(
     keys: KeySpace,
     meter: Meter,
     clock: Callable[[], float],
-    *,
     local: LocalStore | None = None,
 ) -> LookupService:
     """The lookup thread with a store client of its own."""
     health = store_health(settings, "lookups", clock)
+    own = without_transfers(settings)
+    runs = local.alive if local else None
     client = join_for_engine(
-        connect, without_transfers(settings), segment_bytes=0, buffer_bytes=0, name="lookup", health=health, local=local
+        connect, own, segment_bytes=0, buffer_bytes=0, name="lookup", health=health, local_store_runs=runs
     )
     if settings.old_master_address:
         wait_s = OLD_STORE_SHARE * settings.lookup_timeout_s
-        old = join_old_store(connect, without_transfers(settings), buffer_bytes=0, wait_s=wait_s, name="lookup")
+        old = join_old_store(connect, own, buffer_bytes=0, wait_s=wait_s, name="lookup")
         client = TwoStoreLookups(client, old)
     return LookupService(
         client=client,

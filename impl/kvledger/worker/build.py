@@ -70,7 +70,7 @@ def make_rank_side(
         name=name,
         late_test=lambda joined: self_tests and self_test(joined, keys),
         health=health,
-        local=attachment,
+        local_store_runs=attachment.alive if attachment else None,
     )
     began_without = not client.has_joined()
     try:

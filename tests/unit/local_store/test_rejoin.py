@@ -91,7 +91,7 @@ def client(lease, made, monkeypatch):
     monkeypatch.setattr(ReconnectingClient, "start", lambda _: None)
     own = load_settings({}, {})
     return join_for_engine(
-        rejoining(connect, lease, own), own, segment_bytes=0, buffer_bytes=0, name="test", local=lease
+        rejoining(connect, lease, own), own, segment_bytes=0, buffer_bytes=0, name="test", local_store_runs=lease.alive
     )
 
 

@@ -90,15 +90,3 @@ def test_another_prefix_replaces_only_the_hit():
     prompt = make_prompt(99, shape(), 0)
     other = with_other_prefix(prompt, 96, shape())
     assert [place for place in range(99) if other[place] == prompt[place]] == [96, 97, 98]
-
-
-def test_another_prefix_replaces_only_the_hit():
-    prompt = make_prompt(99, shape(), 0)
-    other = with_other_prefix(prompt, 96, shape())
-    assert [place for place in range(99) if other[place] == prompt[place]] == [96, 97, 98]
-
-
-def test_another_prefix_replaces_only_the_hit():
-    prompt = make_prompt(99, shape(), 0)
-    other = with_other_prefix(prompt, 96, shape())
-    assert [place for place in range(99) if other[place] == prompt[place]] == [96, 97, 98]
