@@ -87,8 +87,10 @@ def test_a_right_engine_passes_and_leaves_the_store_as_it_was(start, model, prod
     variables["KVLEDGER_SECRET_FILE"] = str(temporary / "secret")
     (temporary / "secret").write_text(random.Random(0).randbytes(32).hex())
     server = ["--api-key", "secret", "--served-model-name", "mine", "--port", cluster.metrics_port]
+    # On a CPU with AVX-512 BF16, vLLM keeps the state in float32. A step of 512 tokens is then too short for a long prompt.
+    steps = "--max-num-batched-tokens=640"
 
-    code, report = outcome(start(model, *ENGINE, *server, **variables))
+    code, report = outcome(start(model, *ENGINE, steps, *server, **variables))
 
     assert (code, report["verdict"], report["faults"], report["warnings"]) == (0, "pass", {}, []), report
     assert cluster.master_address in report["store"]
