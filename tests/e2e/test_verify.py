@@ -111,8 +111,9 @@ def test_each_family_passes(start, family, tmp_path):
     """The other tests of this file run Llama and Qwen3-Next."""
     model = make_family(family, tmp_path / family, default_model(1))
     # vLLM's Mamba-2 for CPUs fails in a step that crosses the end of a block.
-    steps = ["--max-num-batched-tokens=31"] if family == "granite4" else []
-    code, report = outcome(start(model, *ENGINE, *steps, KVLEDGER_DISK_DIR=str(tmp_path / "disk")))
+    # On a CPU with AVX-512 BF16, its kernel for bfloat16 also refuses the width of this tiny model.
+    flags = ["--max-num-batched-tokens=31", "--dtype=float32"] if family == "granite4" else []
+    code, report = outcome(start(model, *ENGINE, *flags, KVLEDGER_DISK_DIR=str(tmp_path / "disk")))
     assert (code, report["verdict"], report["faults"]) == (0, "pass", {}), report
 
 

@@ -68,14 +68,20 @@ class Reference:
         shared = max((_shared_tokens(prompt, text) for text in self._texts), default=0)
         return shared - config.num_prefill_lookahead_tokens
 
+    def _note_text(self, text: list[int], first: int, last: float) -> None:
+        """A text gives names only to the blocks that its request saves, and only if the store has the blocks before them."""
+        if first - first % self._model.common_block_tokens <= max(0, self._named_tokens(text)):
+            end = min(len(text), last + self._model.config.num_prefill_lookahead_tokens)
+            self._texts.append(text[: int(end)])
+
     def learn(self, client: Client, *, was_alone: bool) -> None:
         """Serves a request that the fleet has served, and keeps the blocks that the store must have now."""
         # How far an aborted request came depends on timing.
         if client.aborted_in or self._precedes_check_of_copies(client):
             return
         twin = self._serve(client)
-        self._texts.append(twin.text.prompt + twin.text.reply)
         first, last = self._saved_tokens(client.turn)
+        self._note_text(twin.text.prompt + twin.text.reply, first, last)
         # Where vLLM records a state depends on the request's hit, and on how steps divide its prompt.
         took_same_steps = (
             was_alone
