@@ -145,8 +145,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = sorted(chosen(config, items), key=turn)
 
 
-def pytest_collection_finish() -> None:
-    """vLLM and PyTorch have a million objects. Each full run of the garbage collector would look at all of them."""
+@pytest.fixture(scope="module", autouse=True)
+def _short_garbage_collections() -> None:
+    """vLLM, PyTorch and the caches of earlier files have millions of objects.
+
+    Each full run of the garbage collector would look at all of them. On a busy host, that pause can outlast a lookup's limit.
+    """
     gc.collect()
     gc.freeze()
 

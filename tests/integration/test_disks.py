@@ -41,9 +41,9 @@ def test_each_rank_has_its_own_files_and_serves_them_after_a_restart(tmp_path, d
     two_ranks = OWNER | {"ranks": 2, "heads": 2, "enable_offload": True}
     with disk_store(tmp_path, "--enable_offload=true") as store, live_engine(store, **two_ranks) as cold:
         cold.serve("cold", PROMPT)
-        store.await_eviction(cold.stored_keys())
+        store.await_eviction(keys_of_blocks(cold))
         assert cold.poisoned() == []
-        assert len(list(disk.rglob("*.bucket"))) == 10
+        assert sum(MARK.encode() not in file.read_bytes() for file in disk.rglob("*.bucket")) == 10
     with disk_store(tmp_path, "--enable_offload=true") as store, live_engine(store, **two_ranks) as warm:
         assert_loads_everything(warm)
     assert sorted(path.name for path in disk.iterdir() if path.is_dir()) == ["kvledger-0", "kvledger-1"]
@@ -57,7 +57,7 @@ def test_files_that_were_moved_from_the_top_folder_are_served(tmp_path, disk, mo
         earlier_release.setattr("kvledger.mooncake.native_setup.claim_ssd_folder", lambda _: top)
         with disk_store(tmp_path, "--enable_offload=true") as store, live_engine(store, **settings) as cold:
             cold.serve("cold", PROMPT)
-            store.await_eviction(cold.stored_keys())
+            store.await_eviction(keys_of_blocks(cold))
     (disk / "kvledger-0").mkdir()
     for file in [*disk.glob("*.bucket"), *disk.glob("*.meta")]:
         file.rename(disk / "kvledger-0" / file.name)
@@ -79,7 +79,7 @@ def test_a_rank_has_the_buffer_that_reads_from_disk_need(tmp_path, disk, flag, s
         live_engine(store, heads=2, ranks=ranks, **settings) as warm,
     ):
         cold.serve("cold", PROMPT)
-        store.await_eviction(cold.stored_keys())
+        store.await_eviction(keys_of_blocks(cold))
         assert_loads_everything(warm)
 
 
