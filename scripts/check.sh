@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The checks of the project: the stages of scripts/stages.py, or pytest with the given arguments.
-# Usage: scripts/check.sh [--vllm RELEASE] [--mooncake RELEASE] [--changed [COMMIT] | --due | --all [--deep] | pytest arguments]
+# Usage: scripts/check.sh [--vllm RELEASE] [--mooncake RELEASE] [--changed [COMMIT] | --all | --nightly | --release | pytest arguments]
 # Needs: the environment of scripts/setup.sh. `./dev test --help` says what each form runs.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -13,9 +13,9 @@ unset PYTHONDONTWRITEBYTECODE # hundreds of processes follow, and each would com
 
 if (($# == 0)) && [ -n "$vllm$mooncake" ]; then
     markers=${vllm:+vllm_interface}${vllm:+${mooncake:+ or }}${mooncake:+mooncake_interface}
-    set -- -q -n 4 --dist loadscope --no-loadscope-reorder --durations 12 -m "$markers" tests
+    set -- -q --jobs 4 --durations 12 -m "$markers" tests
 fi
 case "$*" in
-    "" | --changed* | --due | --all | "--all --deep") exec "$python" -m scripts.stages "$@" ;;
+    "" | --changed* | --due | --all | "--all --deep" | --nightly | --release) exec "$python" -m scripts.stages "$@" ;;
     *) exec "$python" -m pytest "$@" ;;
 esac

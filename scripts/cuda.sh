@@ -34,4 +34,5 @@ tests=(tests/gpu tests/unit/worker/memory/test_layout.py tests/integration/test_
 for argument; do
     if [[ $argument == *tests/* && -e ${argument%%::*} ]]; then tests=(); fi
 done
-exec "$python" -m pytest -q "${device[@]}" "${tests[@]}" "$@"
+# CUDA does not survive a fork.
+exec "$python" -m pytest -q -p no:tests.plugins.forks "${device[@]}" "${tests[@]}" "$@"

@@ -1,4 +1,4 @@
-"""Which tests run when. `tests/checks.toml` has the lists, and `scripts/passed.py` keeps the record of the long checks."""
+"""Which tests run when. `tests/checks.toml` has the lists."""
 
 import functools
 import os
@@ -9,9 +9,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any
 
-from scripts import inputs as rule
-from scripts.passed import ROOT, is_among
-
+ROOT = Path(__file__).resolve().parent.parent
 CHECKS: dict[str, Any] = tomllib.loads((ROOT / "tests" / "checks.toml").read_text(encoding="utf-8"))
 
 VLLM = ("0.32.0", "0.33.0", "0.34.0", "0.35.0", "0.36.0")
@@ -19,10 +17,11 @@ VLLM = ("0.32.0", "0.33.0", "0.34.0", "0.35.0", "0.36.0")
 MOONCAKE = "0.3.14"
 """The tested release beside the release in .venv."""
 SEED_VARIABLE = "TEST_SEED"
+DUE_NOTE = "--due now runs what your change concerns, as --changed does, because nothing records passed checks"
 
 
 def seed() -> int:
-    """Of all generated tests and simulations: 0, unless `--deep` has drawn a seed or somebody repeats a failure."""
+    """Of all generated tests and simulations: 0, unless a nightly run has drawn a seed or somebody repeats a failure."""
     text = os.environ.get(SEED_VARIABLE) or "0"
     if not (text.isascii() and text.isdigit()):
         raise SystemExit(f"error: {SEED_VARIABLE}={text} is no seed; give a whole number from 0 on, or unset it")
@@ -39,51 +38,24 @@ def is_in(starts: Iterable[str], test: str) -> bool:
     return any(_pattern(start).match(test) for start in starts)
 
 
-def paths(names: Iterable[str]) -> list[str]:
-    """The files and folders that a list of `checks.toml` names, with those of the sets that it names."""
-    found = []
-    for name in names:
-        if name in CHECKS["sets"]:
-            found += paths(CHECKS["sets"][name])
-        else:
-            found.append(name)
-    return found
-
-
 def is_long(test: str, *, deep: bool) -> bool:
-    """Whether CI runs a test only when the test is due. `deep`: the test has that marker."""
+    """Whether `.ci/run` leaves a test out. `deep`: the test has that marker."""
     return (deep or is_in(CHECKS["long"], test)) and not is_in(CHECKS["always"], test)
 
 
-def inputs(test: str) -> list[str]:
-    """The files and folders whose change makes a long test due."""
-    parts = rule.of([_file(test), *_listed(test, CHECKS["also_reads"])])
-    if about := _listed(test, CHECKS["only_about"]):
-        return [part for part in parts if part != rule.PRODUCT] + [f"{rule.PRODUCT}kvledger/{name}" for name in about]
-    return parts
+def is_concerned(test: str, changed: Collection[str], *, is_long: bool) -> bool:
+    """Whether `./dev test --changed` runs a test."""
+    rules = [*CHECKS["all_concerned_by"].items(), *(() if is_long else CHECKS["short_concerned_by"].items())]
+    paths = tuple(path for start, paths in rules if is_in([start], test) for path in paths)
+    return test.partition("::")[0] in changed or any(file.startswith(paths) for file in changed)
 
 
-def files_with(marker: str) -> list[str]:
-    """The files and folders that have tests with this marker of `checks.toml`."""
-    found = []
-    for start in map(_file, CHECKS["markers"][marker]):
-        matches = [ROOT / start] if start.endswith("/") else ROOT.glob(f"{start}*")
-        found += [path.relative_to(ROOT).as_posix() for path in matches]
-    return found
-
-
-def is_concerned(test: str, changed: Collection[str]) -> bool:
-    """Whether `./dev test --changed` runs a short test."""
-    parts = [_file(test), *paths(_listed(test, CHECKS["concerned_by"]))]
-    return any(is_among(file, parts) for file in changed)
-
-
-def _file(test: str) -> str:
-    return test.partition("::")[0]
-
-
-def _listed(test: str, table: dict[str, list[str]]) -> list[str]:
-    return [name for start, names in table.items() if is_in([start], test) for name in names]
+def commit(root: Path = ROOT) -> str:
+    """The checked-out commit. `-dirty` follows if a file differs from it, or if there is no repository."""
+    try:
+        return _git(root, "rev-parse", "HEAD")[0] + ("-dirty" if _git(root, "status", "--porcelain") else "")
+    except (OSError, subprocess.SubprocessError):
+        return "unknown-dirty"
 
 
 def default_base(root: Path = ROOT) -> str:
@@ -107,7 +79,7 @@ def changed_files(base: str, root: Path = ROOT) -> frozenset[str]:
         raise SystemExit(
             f"error: --changed {base}: git finds no such commit in {root}; name a commit or a branch, such as HEAD~3"
         ) from error
-    return frozenset(changed + new) - {".ci/passed"}
+    return frozenset(changed + new)
 
 
 def _git(root: Path, *arguments: str, check: bool = True) -> list[str]:

@@ -1,190 +1,165 @@
-"""The stages of `./dev test`, and the time that each stage takes. `./dev test --help` describes the choices."""
+"""The sets of checks that `./dev test` runs. `./dev test --help` describes the choices."""
 
 import argparse
 import os
 import random
-import resource
-import subprocess
+import signal
 import sys
-import time
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 
-from scripts import inputs, selection
-from scripts.passed import ROOT, Record, hash_files
-from scripts.selection import MOONCAKE, SEED_VARIABLE, VLLM
+from conformance.model import manifest
+from scripts import selection
+from scripts.results import Results
+from scripts.runner import Lanes, Runner, Stage
+from scripts.selection import MOONCAKE, ROOT, SEED_VARIABLE, VLLM
 
-STAGE_LIMIT_S = 6 * 3600
-IN_ORDER = ("--dist", "loadscope", "--no-loadscope-reorder")
-"""Tests of one file share their fixtures, and the longest files begin first."""
-
-
-@dataclass(frozen=True)
-class Stage:
-    """A command. A stage with `inputs` is one long check: it runs when it is due, and its pass is recorded."""
-
-    name: str
-    command: tuple[str, ...]
-    inputs: tuple[str, ...] = ()
-
-    def is_due(self, passed: dict[str, str]) -> bool:
-        return not self.inputs or passed.get(self.name) != hash_files(self.inputs)
-
-
-def pytest(*arguments: str, processes: int) -> tuple[str, ...]:
-    """A run of pytest in .venv, or with the release that the arguments name."""
-    return ("scripts/check.sh", "-q", "-n", str(processes), "--durations", "8", *arguments)
-
-
-def models(*arguments: str) -> tuple[str, ...]:
-    return (sys.executable, "-m", "conformance.model", *arguments)
-
-
-def long_stage(name: str, command: tuple[str, ...], *parts: str) -> Stage:
-    """`parts`: the tests and scripts that the command runs."""
-    return Stage(name, command, tuple(inputs.of([command[0], *parts])))
-
-
+*OLDER, NEWEST = VLLM[1:]
+RESULTS = ROOT / ".cache" / "results"
+PYTEST = ("scripts/check.sh", "-q", "--durations=8")
+MODELS = (sys.executable, "-m", "conformance.model")
 LINT = Stage("lint, format, types", ("scripts/lint.sh",))
 PROGRAMS = Stage("programs that tests need", ("scripts/programs.sh",))
-CUDA_PATH = "tests/gpu/test_connector.py"
-CUDA_TESTS = (
-    "tests/gpu/",
-    "tests/support/cuda/",
-    "tests/integration/test_rank_side.py",
-    "tests/unit/worker/memory/test_layout.py",
-)
+ALL_MODELS = Stage("all but the deep models (TLC)", MODELS)
+ALL_CUDA = Stage("the CUDA code", ("scripts/cuda.sh",), ("--deep",))
+IN_VENV = "not gpu and not published and not release"
+ON_NEWEST = "vllm_interface or published or needs_newest_vllm"
 
 
-def plain_tests(*choice: str) -> Stage:
-    # Most of these tests wait for a store or a subprocess, so six at a time suit two cores.
-    command = pytest(*IN_ORDER, *choice, "-m", "not e2e and not gpu", "tests", processes=6)
-    return Stage("unit, integration and conformance tests", command)
+def pytest(name: str, *choice: str, marker: str = IN_VENV, jobs: int = 5, using: tuple[str, ...] = ()) -> Stage:
+    """Most tests wait for a store or a subprocess, so five files at a time suit two cores."""
+    return Stage(name, (*PYTEST, *using), (f"--jobs={jobs}", *choice, "-m", marker))
 
 
-def generated(release: str) -> Stage:
-    command = ("./dev", "generate", "--vllm", release, "--minutes", "5", "--seed", str(selection.seed()))
-    return Stage("the generated test", command)
+def on_vllm(release: str, *choice: str, marker: str = ON_NEWEST) -> Stage:
+    return pytest(f"vLLM {release}", *choice, marker=marker, jobs=2, using=("--vllm", release))
 
 
-def quick() -> list[Stage]:
+def quick() -> Lanes:
     return [
-        LINT,
-        Stage("the small model (TLC)", models("MC")),
-        Stage("unit tests, two slices, the scenarios", pytest(*IN_ORDER, "-m", "quick", "tests", processes=2)),
-        Stage("the order of CUDA copies", ("scripts/cuda.sh", "tests/gpu/test_order.py")),
+        [pytest("unit tests, two slices, the scenarios", marker="quick", jobs=3)],
+        [
+            LINT,
+            Stage("the small model (TLC)", (*MODELS, "MC")),
+            Stage("the order of CUDA copies", ("scripts/cuda.sh",), ("tests/gpu/test_order.py",)),
+        ],
     ]
 
 
-def changed(base: str, files: Collection[str]) -> list[Stage]:
-    stages = [PROGRAMS, LINT]
-    if any(file.startswith("spec/") for file in files):
-        stages.append(Stage("the models that are due (TLC)", models("--due", "--short")))
-    stages.append(plain_tests("--since", base))
-    return stages
-
-
-def everything(choice: str) -> list[Stage]:
-    """`choice` tells pytest and the models which long checks run: `--ci`, `--due` or `--deep`."""
-    _, *older, newest = VLLM
-    on_older = "vllm_interface" if choice == "--deep" else "vllm_contract"
-    engines = "e2e" if choice == "--deep" else "e2e and not main_job"  # the newest vLLM runs the main job
-    on_newest = "vllm_interface or main_job or published or needs_newest_vllm"
+def changed(base: str, files: Collection[str]) -> Lanes:
+    more = {
+        "tests/proof/": ALL_MODELS,
+        "tests/published/": on_vllm(NEWEST, "--since", base),
+        "tests/gpu/": ALL_CUDA,
+    }
     return [
-        PROGRAMS,
-        *([] if choice == "--due" else [LINT]),
-        Stage("the models (TLC)", models(choice)),
-        plain_tests(choice),
-        *([] if choice == "--due" else [Stage("the connector from CUDA to Mooncake", ("scripts/cuda.sh", CUDA_PATH))]),
-        long_stage("the CUDA code", ("scripts/cuda.sh", f"--ignore={CUDA_PATH}"), *CUDA_TESTS),
-        Stage(f"vLLM {newest}", pytest("--vllm", newest, *IN_ORDER, choice, "-m", on_newest, processes=2)),
-        *([] if choice == "--due" else [generated(newest)]),
-        *(
-            long_stage(
-                f"vLLM {release}",
-                pytest("--vllm", release, "-m", on_older, processes=0),
-                *selection.files_with("vllm_contract"),
-            )
-            for release in older
-        ),
-        long_stage(
-            f"Mooncake {MOONCAKE}",
-            pytest("--mooncake", MOONCAKE, *IN_ORDER, "-m", "mooncake_interface", processes=3),
-            *selection.files_with("mooncake_interface"),
-        ),
-        long_stage("lower bounds of the dependencies", ("scripts/lower_bounds.sh",), *inputs.PACKAGES["kvledger"]),
-        # Two at a time, each with a thread per rank: an engine computes on one core, and starts on one.
-        Stage("real engines", pytest("--dist", "worksteal", choice, "-m", engines, "tests/e2e", processes=2)),
+        [PROGRAMS, pytest("the tests that the change concerns", "--since", base, marker="not gpu and not published")],
+        [LINT, *(stage for folder, stage in more.items() if selection.is_concerned(folder, files, is_long=True))],
     ]
 
 
-def cpu_seconds() -> float:
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime
+def each_change() -> Lanes:
+    return [
+        [PROGRAMS, pytest("the short tests, the proof, a real restart", "--ci")],
+        [
+            LINT,
+            on_vllm(NEWEST, "--ci"),
+            Stage("the core models (TLC)", (*MODELS, "--ci")),
+            Stage("the connector from CUDA to Mooncake", ("scripts/cuda.sh",), ("tests/gpu/test_connector.py",)),
+        ],
+    ]
 
 
-def minutes(seconds: float) -> str:
-    return "{}:{:02}".format(*divmod(round(seconds), 60))
+def nightly() -> Lanes:
+    generate = ("./dev", "generate", "--minutes=30", "--keep-going", f"--seed={selection.seed()}")
+    return [
+        [
+            PROGRAMS,
+            pytest("the short tests under pauses", "--ci", using=("-p", "tests.plugins.pauses")),
+            pytest("the long tests", "--long", marker=f"{IN_VENV} and not e2e", jobs=3),
+            pytest("real engines", "--long", marker="e2e and not release", jobs=1),
+            pytest(f"Mooncake {MOONCAKE}", marker="mooncake_interface", jobs=3, using=("--mooncake", MOONCAKE)),
+        ],
+        [
+            LINT,
+            ALL_MODELS,
+            ALL_CUDA,
+            on_vllm(NEWEST, "--deep", marker=f"{ON_NEWEST} or main_job"),
+            Stage("the generated test, 30 minutes", generate),
+            Stage("mutation tests", ("scripts/mutation.sh",)),
+        ],
+    ]
 
 
-def run_stage(stage: Stage, record: Record) -> bool:
-    """Whether the stage has passed."""
-    at_start = hash_files(stage.inputs)
-    passed = subprocess.run(stage.command, cwd=ROOT, check=False, timeout=STAGE_LIMIT_S).returncode == 0
-    if stage.inputs and hash_files(stage.inputs) == at_start:  # else somebody has edited a file during the run
-        record.note(stage.name, at_start, passed=passed)
-    return passed
+def release() -> Lanes:
+    """Each deep model is a stage, so that an interruption costs one model at most."""
+    first, second = nightly()
+    deep = [Stage(f"{check.name} (TLC)", (*MODELS, check.name)) for check in manifest.load() if check.deep]
+    return [
+        [*first, pytest("the README and the image", "--deep", marker="release", jobs=1), *deep[::2]],
+        [
+            *second,
+            *(on_vllm(older, marker="vllm_interface") for older in OLDER),
+            Stage("lower bounds of the dependencies", ("scripts/lower_bounds.sh",)),
+            *deep[1::2],
+        ],
+    ]
 
 
-def run(stages: Sequence[Stage], record: Record, *, only_due: bool = True, set_up_s: float = 0.0) -> int:
-    """Run the stages up to the first failure, and print a table of their times. Returns the exit code."""
-    started = time.monotonic() - set_up_s
-    rows = [("set-up", minutes(set_up_s), "", "passed")]
-    failed = False
-    for stage in stages:
-        if failed:
-            rows.append((stage.name, "", "", "did not run"))
-        elif only_due and not stage.is_due(record.read()):
-            rows.append((stage.name, "", "", "not due"))
-        else:
-            began, cpu_before = time.monotonic(), cpu_seconds()
-            print(f"== {minutes(began - started)} {stage.name}", flush=True)
-            failed = not run_stage(stage, record)
-            times = minutes(time.monotonic() - began), minutes(cpu_seconds() - cpu_before)
-            rows.append((stage.name, *times, "FAILED" if failed else "passed"))
-    rows.append(("all", minutes(time.monotonic() - started), minutes(cpu_seconds()), "FAILED" if failed else "passed"))
-    print()
-    for name, wall, cpu, result in [("stage", "time", "CPU", ""), *rows]:
-        print(f"{name:42} {wall:>7} {cpu:>7}  {result}")
-    return int(failed)
+def begin(results: Results, commit: str, *, new_seed: bool, resume: bool) -> None:
+    """Start `results` anew, unless they are of an interrupted run that may go on. Sets the seed of the run."""
+    earlier = results.read()
+    is_interrupted = earlier and "passed" not in earlier[-1]
+    if resume and is_interrupted and earlier[0].get("commit") == commit and not commit.endswith("-dirty"):
+        print(f"going on with the interrupted run; to start anew, delete {results.path}")
+        os.environ[SEED_VARIABLE] = str(earlier[0]["seed"])
+    else:
+        if new_seed:
+            os.environ.setdefault(SEED_VARIABLE, str(random.randrange(1, 1 << 30)))
+        results.path.parent.mkdir(parents=True, exist_ok=True)
+        results.path.unlink(missing_ok=True)
+        results.add(commit=commit, seed=selection.seed())
+    if selection.seed():
+        print(f"generated tests and simulations have a new seed; repeat them with {SEED_VARIABLE}={selection.seed()}")
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./dev test", allow_abbrev=False)
     choice = parser.add_mutually_exclusive_group()
-    choice.add_argument("--all", action="store_true")
-    choice.add_argument("--due", action="store_true")
+    for name in ("all", "nightly", "release", "due"):
+        choice.add_argument(f"--{name}", dest="set", action="store_const", const=name, default="quick")
     choice.add_argument("--changed", nargs="?", const="", metavar="COMMIT")
     parser.add_argument("--deep", action="store_true")
     options = parser.parse_args(argv)
-    if options.deep and not options.all:
+    if options.deep and options.set != "all":
         parser.error("--deep goes with --all, or with the arguments of pytest")
-
     if options.deep:
-        os.environ.setdefault(SEED_VARIABLE, str(random.randrange(1, 1 << 30)))
-        print(f"generated tests and simulations get a new seed; repeat them with {SEED_VARIABLE}={selection.seed()}")
-        stages = [*everything("--deep"), Stage("mutation tests", ("scripts/mutation.sh",))]
-    elif options.all or options.due:
-        stages = everything("--ci" if options.all else "--due")
-    elif options.changed is not None:
+        options.set = "release"
+    if options.set == "due":
+        print(selection.DUE_NOTE)
+    if options.set == "due" or options.changed is not None:
+        options.set = "changed"
+    return options
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = parse(argv)
+    results, is_release = Results(RESULTS / f"{options.set}.jsonl"), options.set == "release"
+    begin(results, selection.commit(), new_seed=is_release or options.set == "nightly", resume=is_release)
+    if options.set == "changed":
         base = options.changed or selection.default_base()
         files = selection.changed_files(base)
         print(f"{len(files)} files differ from {base}")
-        print("The long checks do not run here; ./dev test --due runs them")
-        stages = changed(base, files)
+        lanes = changed(base, files)
     else:
-        stages = quick()
-    return run(stages, Record(), only_due=not options.deep, set_up_s=float(os.environ.get("SET_UP_S", "0")))
+        lanes = {"quick": quick, "all": each_change, "nightly": nightly, "release": release}[options.set]()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        passed = Runner(results, set_up_s=float(os.environ.get("SET_UP_S", "0"))).run(lanes)
+    except KeyboardInterrupt:
+        print("interrupted; the same command goes on from here" if is_release else "interrupted")
+        return 130
+    results.add(passed=passed)
+    return int(not passed)
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 3 * * 0"
+    - cron: "17 3 * * *"
   workflow_dispatch:
 
 permissions:
@@ -22,7 +22,7 @@ jobs:
       run:
         shell: bash
     env:
-      DEEP: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
+      NIGHTLY: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -34,12 +34,12 @@ jobs:
           dirname "$MAMBA_EXE" >>"$GITHUB_PATH"
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update -q && apt-get install -y -q --no-install-recommends gh iproute2
-      - name: The short checks, and the long checks that are due
-        if: env.DEEP != 'true'
+      - name: The checks of each change
+        if: env.NIGHTLY != 'true'
         timeout-minutes: 90
         run: bash .ci/run
       - name: Fetch the current official TLC
-        if: env.DEEP == 'true'
+        if: env.NIGHTLY == 'true'
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
@@ -47,6 +47,14 @@ jobs:
             '.[0] | "\(.tag_name) \(.assets[] | select(.name == "tla2tools.jar") | .digest)"')
           scripts/fetch-tlatools.sh "${tag#v}" "${digest#sha256:}" "$RUNNER_TEMP/tla2tools.jar"
           echo "TLA2TOOLS_JAR=$RUNNER_TEMP/tla2tools.jar" >>"$GITHUB_ENV"
-      - name: Everything
-        if: env.DEEP == 'true'
-        run: ./dev test --all --deep
+      - name: The nightly checks
+        if: env.NIGHTLY == 'true'
+        timeout-minutes: 345 # the job must still keep its results
+        run: ./dev test --nightly
+      - name: Keep the outcomes and durations
+        if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: results
+          path: .cache/results/
+          include-hidden-files: true

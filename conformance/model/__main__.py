@@ -1,4 +1,4 @@
-"""`./dev spec`: check the TLA+ model with TLC. Without arguments: the set that CI runs, with a table."""
+"""`./dev spec`: check the TLA+ model with TLC. Without arguments: all but the deep models, with a table."""
 
 import sys
 

@@ -11,9 +11,7 @@ from pathlib import Path
 
 from conformance.model import lint, manifest, readme, story, timeline
 from conformance.model.manifest import Check
-from conformance.model.used import used_text
 from conformance.tla import java, tlc, value
-from scripts.passed import Record, hash_texts
 
 JOBS = 2
 TIMEOUT_S, DEEP_TIMEOUT_S = 420.0, 5400.0
@@ -51,9 +49,9 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
         "names", nargs="*", metavar="MODEL", help="models, reach checks or mutants; default: all but the long ones"
     )
     p.add_argument("--deep", action="store_true", help="also the long models")
-    p.add_argument("--ci", "--landing", action="store_true", help="as CI: the core, and the checks that are due")
-    p.add_argument("--due", action="store_true", help="only the checks that have not passed with today's model")
-    p.add_argument("--short", action="store_true", help="with --due: without the long models")
+    p.add_argument("--ci", "--landing", action="store_true", help="as CI: the core models, with their mutants")
+    p.add_argument("--due", action="store_true", help="has no effect any more")
+    p.add_argument("--short", action="store_true", help="has no effect any more")
     p.add_argument("--json", type=Path, metavar="FILE", help="write the results there")
     p.add_argument(
         "--timeline",
@@ -79,27 +77,16 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
     unknown = set(names) - {c.name for c in checks}
     if unknown:
         p.error(f"no model, reach check or mutant is named {', '.join(sorted(unknown))}. See: ./dev spec --list")
-    if (options.ci or options.due) and not names:
-        due = due_checks([c for c in checks if not (c.deep and options.short)], Record().read())
-        return options, [c for c in checks if c in due or (options.ci and is_core(c))]
+    if options.due or options.short:
+        print("--due and --short have no effect any more, because nothing records passed checks")
+    if options.ci and not names:
+        return options, [c for c in checks if is_core(c)]
     return options, [c for c in checks if (c.name in names if names else options.deep or not c.deep)]
 
 
 def is_core(check: Check) -> bool:
     """Whether CI runs a check every time."""
     return not check.deep and (check.name in CORE or (check.kind != "model" and check.base in CORE))
-
-
-def due_checks(checks: Iterable[Check], passed: dict[str, str]) -> list[Check]:
-    """The checks that have not passed with today's inputs. `passed`: the record of long checks."""
-    kept = manifest.counts()
-    return [c for c in checks if passed.get(f"TLC {c.name}") != inputs(c, kept.get(c.counted(), {}))]
-
-
-def inputs(check: Check, expected: dict[str, int]) -> str:
-    """A hash of all that decides a check: TLC, the definitions that it uses, the configuration, and what must come out."""
-    outcome = json.dumps([check.expected, check.property, check.traces, expected], sort_keys=True)
-    return hash_texts([*used_text(check), check.cfg_text(), outcome, java.digest_of(java.jar())])
 
 
 def figures(check: Check, run: tlc.Run) -> dict[str, int]:
@@ -236,15 +223,12 @@ def run_all(todo: list[Check], options: argparse.Namespace, jar: str) -> int:
     """Run `todo`, print the table and the complaints."""
     kept, started, done = manifest.counts(), time.monotonic(), Done()
     print(f"{'':5} {'model':30} {'bounds':50} {'expected':31} {'result':12} {'states':>8} {'depth':>5} {'time':>8}")
-    at_start = {check.name: inputs(check, {}) for check in todo}
     longest_first = sorted(todo, key=lambda c: -kept.get(c.counted(), {}).get("distinct", 0))
     for check, run in side_by_side(longest_first, kept, options.jobs):
         if options.record and run.result in EXPECTED[check.expected][0]:
             kept[check.counted()] = figures(check, run)
             manifest.record({check.counted(): kept[check.counted()]})
         wrong = verdict(check, run, kept.get(check.counted(), {}))
-        if inputs(check, {}) == at_start[check.name]:  # else somebody has edited the model during the run
-            Record().note(f"TLC {check.name}", inputs(check, kept.get(check.counted(), {})), passed=not wrong)
         done.append((check, run, wrong))
         show(check, run, wrong, told=bool(options.names))
     if options.record:
@@ -253,8 +237,6 @@ def run_all(todo: list[Check], options: argparse.Namespace, jar: str) -> int:
         draw(done[0][0], done[0][1], options.timeline)
     everything = manifest.load()
     left_out = [c for c in everything if c not in todo]
-    if (options.ci or options.due) and left_out:
-        print(f"{len(left_out)} checks did not run, because they have passed with the same inputs")
     can_tell = all(c.deep or c.kind != "reach" for c in left_out)  # an action is dead if no reachability check takes it
     complaints = lint.complaints(everything, done) if can_tell else []
     for line in complaints:

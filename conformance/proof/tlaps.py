@@ -1,6 +1,7 @@
 """Checks a module's second proof with the user's TLAPS. That proof uses nothing of this package's translator."""
 
 import contextlib
+import hashlib
 import os
 import re
 import shutil
@@ -12,7 +13,6 @@ from dataclasses import dataclass
 
 from conformance.tla import module, tlc
 from conformance.tla.java import Missing
-from scripts.passed import hash_texts
 
 VARIABLE = "TLAPM"
 LIMIT_S = 3600.0
@@ -38,7 +38,8 @@ def modules_of(name: str) -> tuple[str, str]:
 
 def text_hash(name: str) -> str:
     """Of a module and its proof, without their comments."""
-    return hash_texts(module.meaning(module.text_of(one)) for one in modules_of(name))
+    texts = [module.meaning(module.text_of(one)) for one in modules_of(name)]
+    return hashlib.sha256("\0".join(texts).encode()).hexdigest()[:16]
 
 
 def program() -> str:

@@ -50,12 +50,6 @@ def _imports(text: str) -> list[str]:
 
 
 @functools.cache
-def built_on(module: str) -> frozenset[str]:
-    """The module, and all modules that it extends or instantiates, directly or not."""
-    return frozenset({module}.union(*map(built_on, _imports(text_of(module)))))
-
-
-@functools.cache
 def known(module: str) -> dict[str, str]:
     """Definitions and declarations of a module and of those it builds on, by name, without any white space."""
     text, found = text_of(module), dict[str, str]()

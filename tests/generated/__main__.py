@@ -69,7 +69,7 @@ def tell(finding: dict[str, Any], setup: Setup, twin: str | None) -> str:
     case = json.dumps({"setup": as_json(setup), "story": finding["story"]}, separators=(",", ":"))
     command = ["./dev", "generate", *(["--twin", twin] if twin else []), "--replay", case]
     lines = [
-        f"FINDING after {finding['after_s']:.0f} s, {finding['rule']}: {finding['details']}",
+        f"FINDING, {finding['rule']}: {finding['details']}",
         ", ".join(name.partition(": ")[2] for name in features(setup)[1:]),
         f"tokens in a block, by cache group: {finding['blocks']}",
         *(f"turn {number}: {Turn(**turn)}" for number, turn in enumerate(finding["story"])),
@@ -101,7 +101,7 @@ def run(trials: Trials, options: argparse.Namespace) -> dict[str, Any]:
         try:
             report = ask(trials, setup, shrink_s=options.shrink, twin=options.twin, **arguments)
         except TrialError as error:
-            finding = {"rule": "no start", "details": str(error)[-1500:], "story": [], "blocks": None, "shrink_s": 0}
+            finding = {"rule": "no start", "details": str(error)[-1500:], "story": [], "blocks": None}
             report = {"refusal": None, "counts": {}, "finding": finding}
         if report["refusal"]:
             counts["total: set-ups that vLLM refuses"] += 1
@@ -111,7 +111,6 @@ def run(trials: Trials, options: argparse.Namespace) -> dict[str, Any]:
         counts.update(report["counts"])
         print(f"{report['counts'].get('total: stories', 0)} stories", flush=True)
         if finding := report["finding"]:
-            finding["after_s"] = time.monotonic() - began - finding["shrink_s"]
             findings.append(tell(finding, setup, options.twin))
             print(findings[-1], flush=True)
             if not options.keep_going:

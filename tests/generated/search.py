@@ -164,8 +164,6 @@ def _features(story: Story) -> Counter[str]:
 
 
 def _shrunk(player: Player, story: Story, finding: Finding, limit_s: float) -> dict[str, Any]:
-    began = time.monotonic()
-
     def fails(candidate: Story) -> bool:
         nonlocal finding
         found = player.play(candidate)
@@ -175,4 +173,4 @@ def _shrunk(player: Player, story: Story, finding: Finding, limit_s: float) -> d
         return True
 
     short = as_json(shrink(story[: finding.turns], fails, limit_s))
-    return {"rule": finding.rule, "details": finding.details, "story": short, "shrink_s": time.monotonic() - began}
+    return {"rule": finding.rule, "details": finding.details, "story": short}

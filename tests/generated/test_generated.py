@@ -1,36 +1,58 @@
-"""Replays the stories that once failed. The search itself is `./dev generate`."""
+"""Plays the stories that once failed, and those of a few drawn set-ups. `./dev generate` searches for longer."""
 
 import json
+import math
 import tomllib
 from pathlib import Path
 
 import pytest
 
-from tests.generated.__main__ import ask
+from scripts.selection import seed
+from tests.generated import draws
+from tests.generated.__main__ import ask, tell
 from tests.generated.story import Setup
 from tests.published.client import running_trials
 from tests.support.releases import since
 
 pytestmark = since(36)
 FOUND = tomllib.loads(Path(__file__).with_name("found.toml").read_text(encoding="utf-8"))
+SETUPS = 8
 
 
 @pytest.fixture(scope="module")
-def replay(tmp_path_factory):
+def trials(tmp_path_factory):
     with running_trials(tmp_path_factory.mktemp("generated")) as trials:
+        yield trials
 
-        def finding_of(name, twin=None):
-            case = json.loads(FOUND[name]["case"])
-            report = ask(trials, Setup.parse(case["setup"]), story=case["story"], twin=twin)
-            assert report["refusal"] is None
-            return report["finding"]
 
-        yield finding_of
+@pytest.fixture
+def replay(trials):
+    def finding_of(name, twin=None):
+        case = json.loads(FOUND[name]["case"])
+        report = ask(trials, Setup.parse(case["setup"]), story=case["story"], twin=twin)
+        assert report["refusal"] is None
+        return report["finding"]
+
+    return finding_of
+
+
+@pytest.mark.parametrize("number", range(SETUPS))
+def test_the_stories_of_a_drawn_setup_pass(trials, number):
+    """No clock ends the stories, so a slow host plays as many as a fast host."""
+    own_seed = f"{seed()} {number}"
+    setup = draws.example(draws.setups(), own_seed)
+    report = ask(trials, setup, seed=own_seed, limit_s=math.inf)
+    if report["refusal"]:
+        pytest.skip(f"vLLM refuses the flags: {report['refusal']:.200}")
+    if report["finding"]:
+        pytest.fail(tell(report["finding"], setup, twin=None), pytrace=False)
+    assert report["counts"]["total: stories"] > 0
 
 
 @pytest.mark.parametrize("name", FOUND)
 def test_a_story_that_once_failed_passes(replay, name):
-    assert replay(name) is None
+    finding = replay(name)
+    assert finding is None, f"{finding['rule']}: {finding['details']}"
 
 
 @pytest.mark.parametrize(("name", "twin"), [(name, twin) for name in FOUND for twin in FOUND[name].get("twins", {})])

@@ -1,26 +1,19 @@
-"""Which checks run when, and the record of the long checks."""
+"""Which checks run when."""
 
 import os
 import re
-import shutil
 import subprocess
-import sys
-from pathlib import Path
 from types import SimpleNamespace
 
 import hypothesis.core
 import pytest
 
 from conformance.model import main, manifest
-from conformance.tla import java, module
 from kvledger.settings import releases
-from scripts import inputs, selection, stages
-from scripts.passed import Record, hash_files, is_among
-from scripts.selection import CHECKS
+from scripts import selection, stages
+from scripts.selection import CHECKS, ROOT
 from tests import conftest
 from tests.support.programs import VENV, program
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 def write(folder, file, text="x"):
@@ -61,98 +54,13 @@ def test_a_change_is_what_is_not_pushed_or_else_the_last_step(tmp_path_factory):
         selection.changed_files("nowhere", clone)
 
 
-@pytest.mark.parametrize(
-    ("file", "counts"),
-    [
-        ("code/old.py", True),
-        ("code/deep/new.toml", True),
-        ("README.md", True),
-        ("code/README.md", False),
-        ("code/__pycache__/old.pyc", False),
-        ("code/cli/app.py", False),
-        ("other.py", False),
-    ],
-)
-def test_a_hash_covers_the_named_files_and_no_prose_of_a_folder(tmp_path, file, counts):
-    parts = ["code/", "!code/cli/", "README.md"]
-    write(tmp_path, "code/old.py")
-    before = hash_files(parts, tmp_path)
-    write(tmp_path, file, "other")
-    assert (hash_files(parts, tmp_path) != before) == counts
-
-
-LONG_TESTS = """
-import os, pathlib, pytest
-def test_passes(): pass
-def test_skips(): pytest.skip("no")
-def test_may_fail(): assert "FAIL" not in os.environ
-def test_edits_its_input():
-    if "EDIT" in os.environ:
-        (pathlib.Path() / "spec").joinpath("Util.tla").write_text("edited during the run")
-"""
-
-
-@pytest.fixture
-def run(tmp_path):
-    """Runs pytest in a project that has only this project's choice of tests. Returns the tests that have run."""
-    for file in (
-        "tests/conftest.py",
-        "tests/checks.toml",
-        "scripts/selection.py",
-        "scripts/passed.py",
-        "scripts/inputs.py",
-    ):
-        (tmp_path / file).parent.mkdir(exist_ok=True)
-        shutil.copy(ROOT / file, tmp_path / file)
-    write(tmp_path, "pytest.ini", "[pytest]\npythonpath = .\n")
-
-    def run(*arguments, **variables):
-        variables |= {"PYTHONPATH": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-        # In the usual place, pytest would first delete the folders of earlier runs, which can take minutes.
-        command = [sys.executable, "-m", "pytest", "-v", f"--basetemp={tmp_path / 'temporary'}", "tests", *arguments]
-        ran = subprocess.run(
-            command, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True, timeout=120, check=False
-        )
-        return set(re.findall(r"^\S+::test_(\w+) [A-Z]+", ran.stdout, re.MULTILINE))
-
-    return run
-
-
-def test_a_process_that_replaces_a_crashed_process_goes_on_with_the_due_tests(run, tmp_path):
-    tests = "import os\ndef test_before(): pass\ndef test_crash(): os._exit(1)\ndef test_after(): pass\n"
-    write(tmp_path, "tests/proof/test_wrong.py", tests)
-    run("--due", "-p", "xdist.plugin", "-n", "1")
-    assert {name.partition("::")[2] for name in Record(tmp_path / ".ci/passed").read()} == {"test_before", "test_after"}
-
-
-def test_a_long_test_is_due_until_it_has_passed_with_todays_inputs(run, tmp_path):
-    write(tmp_path, "tests/proof/test_wrong.py", LONG_TESTS)
-    write(tmp_path, "spec/MC.tla")
-    assert run("-k", "passes") == {"passes"}
-    assert run("--due", FAIL="1") == {"skips", "may_fail", "edits_its_input"}
-    write(tmp_path, "spec/README.md", "prose")
-    assert run("--due") == {"skips", "may_fail"}
-    assert run("-k", "may_fail", FAIL="1") == {"may_fail"}
-    assert run("--due") == {"skips", "may_fail"}, "a failure withdraws the pass"
-
-    write(tmp_path, "spec/Util.tla")
-    assert run("--ci", EDIT="1") == {"passes", "skips", "may_fail", "edits_its_input"}
-    write(tmp_path, "spec/Util.tla")
-    assert run("--due") == {"skips", "edits_its_input"}
-
-
-def test_a_long_stage_runs_until_it_has_passed_and_the_table_tells_what_did_not_run(tmp_path, capfd):
-    record = Record(tmp_path / "passed")
-    good, bad = stages.Stage("good", ("true",), ("dev",)), stages.Stage("bad", ("false",), ("dev",))
-
-    def results(*some):
-        code = stages.run(some, record)
-        rows = re.findall(r"^(good|bad) +(\d+:\d\d)?.*  ([A-Za-z ]+)$", capfd.readouterr().out, re.MULTILINE)
-        return code, [(name, bool(time), result.strip()) for name, time, result in rows]
-
-    assert results(bad, good) == (1, [("bad", True, "FAILED"), ("good", False, "did not run")])
-    assert results(good) == (0, [("good", True, "passed")])
-    assert results(good, bad) == (1, [("good", False, "not due"), ("bad", True, "FAILED")])
+def test_a_commit_with_an_edited_or_new_file_is_dirty(tmp_path):
+    git(tmp_path, "init", "--quiet")
+    commit(tmp_path, "first.py")
+    clean = selection.commit(tmp_path)
+    assert re.fullmatch("[0-9a-f]{40}", clean)
+    write(tmp_path, "new.py")
+    assert selection.commit(tmp_path) == f"{clean}-dirty"
 
 
 @pytest.mark.parametrize(
@@ -168,78 +76,45 @@ def test_which_tests_are_long(name, deep, long):
     assert selection.is_long(name, deep=deep) == long
 
 
+SHORT = {"unit": "unit/test_keys.py", "integration": "integration/test_hits.py", "tools": "tools/test_images.py"}
+LONG = {"chart": "tools/test_chart.py", "tours": "refinement/test_tours.py", "served": "e2e/test_served.py"}
+
+
 @pytest.mark.parametrize(
     ("file", "concerned"),
     [
-        ("impl/kvledger/worker/side.py", {"unit", "integration"}),
-        ("bench/busy.py", {"tools"}),
+        ("impl/kvledger/sizing/cache.py", {"unit", "integration"}),
+        ("impl/kvledger/protocol/rank.py", {"unit", "integration", "tours"}),
+        ("spec/MC.cfg", {"tours"}),
+        ("deploy/compose.yaml", {"tools", "chart"}),
         ("tests/integration/test_hits.py", {"integration"}),
+        ("tests/e2e/test_served.py", {"served"}),
         ("docs/disk.md", set()),
     ],
 )
-def test_a_change_concerns_the_short_tests_of_its_part(file, concerned):
-    folders = ("unit", "integration", "tools")
-    assert {one for one in folders if selection.is_concerned(f"tests/{one}/test_hits.py::test_x", [file])} == concerned
+def test_a_change_concerns_the_tests_of_its_part(file, concerned):
+    tests = {name: f"tests/{test}::test_x" for name, test in (SHORT | LONG).items()}
+    assert {name for name in tests if selection.is_concerned(tests[name], [file], is_long=name in LONG)} == concerned
+
+
+def flat(lanes):
+    return {stage.name: stage for lane in lanes for stage in lane}
+
+
+def test_a_change_of_the_model_adds_the_models():
+    assert stages.ALL_MODELS.name in flat(stages.changed("HEAD", ["spec/MC.cfg"]))
+    assert stages.ALL_MODELS.name not in flat(stages.changed("HEAD", ["impl/kvledger/health.py"]))
 
 
 def test_what_the_table_of_checks_names_exists():
-    tables = CHECKS["also_reads"], CHECKS["only_about"], CHECKS["concerned_by"]
-    starts = [*CHECKS["long"], *CHECKS["always"], *CHECKS["first"], *(key for table in tables for key in table)]
-    starts += [start for of_marker in CHECKS["markers"].values() for start in of_marker]
-    for start in (start for start in starts if start.startswith("tests/")):
+    rules = CHECKS["all_concerned_by"], CHECKS["short_concerned_by"]
+    lists = [CHECKS[name] for name in ("long", "always", "first", "no_second_run")]
+    for start in (start for starts in (*lists, *rules, *CHECKS["markers"].values()) for start in starts):
         file, _, name = start.partition("::")
         assert list(ROOT.glob(f"{file}*")), start
         assert all(word in (ROOT / file).read_text() for word in re.findall(r"\w+", name)), start
-    hashed = selection.paths([*CHECKS["sets"], *(name for names in tables[0].values() for name in names)])
-    hashed += [f"impl/kvledger/{name}" for names in tables[1].values() for name in names]
-    assert [path for path in hashed if not (ROOT / path.removeprefix("!")).exists()] == []
-
-
-PROJECT = {
-    "harness/ranks.py": "import tests.published.catalog",
-    "tests/published/catalog.py": "HERE = __file__",
-    "tests/published/engine.py": "import kvledger",
-    "tests/published/models.toml": "",
-    "tests/integration/conftest.py": "",
-    "demo/__main__.py": "",
-    "impl/kvledger/connector.py": "",
-    "docs/api.md": "",
-}
-CATALOG = {"tests/published/catalog.py", "tests/published/models.toml"}
-
-
-@pytest.mark.parametrize(
-    ("source", "added"),
-    [
-        ("import os", set()),
-        ('"""See harness.ranks."""', set()),
-        ("from harness import ranks", {"harness/ranks.py", *CATALOG}),
-        ("def later(): from tests.published.catalog import x", CATALOG),
-        ('PROGRAM = "from tests.published.engine import x"', {"tests/published/engine.py", "impl/"}),
-        ('run([python, "-m", "demo"])', {"demo/__main__.py"}),
-        ('run(python, "-m", "kvledger")', {"impl/"}),
-        ('PAGE = ROOT / "docs" / "api.md"', {"docs/api.md"}),
-    ],
-)
-def test_a_test_depends_on_what_it_imports_starts_and_reads(tmp_path, source, added):
-    test = "tests/integration/test_hits.py"
-    for file, text in (PROJECT | {test: source}).items():
-        write(tmp_path, file, text)
-    assert set(inputs.of([test], tmp_path)) == {test, "tests/integration/conftest.py", *inputs.VERSIONS, *added}
-
-
-def test_each_long_check_but_the_proofs_watches_the_product_and_the_versions():
-    watched = {stage.name: stage.inputs for stage in stages.everything("--ci") if stage.inputs}
-    for path in ROOT.glob("tests/**/test_*.py"):
-        file = path.relative_to(ROOT).as_posix()
-        is_listed = any(start.startswith(file) for start in CHECKS["long"])
-        if is_listed or selection.is_long(file, deep="pytest.mark.deep" in path.read_text(encoding="utf-8")):
-            watched[file] = selection.inputs(file)
-    blind = [name for name, parts in watched.items() if not any(part.startswith("impl/") for part in parts)]
-    assert [name for name in blind if not name.startswith("tests/proof/")] == []
-    assert all("constraints.txt" in parts for parts in watched.values())
-    assert is_among("impl/kvledger/mooncake/native.py", watched["tests/rdma/test_soft_roce.py"])
-    assert is_among("Dockerfile", watched["tests/e2e/test_image.py"])
+    paths = [path for rule in rules for paths in rule.values() for path in paths]
+    assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
 def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):
@@ -253,43 +128,31 @@ def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):
         selection.seed()
 
 
-def test_a_model_is_due_when_its_meaning_has_changed(monkeypatch):
-    checks, counts, text_of = manifest.load(), manifest.counts(), module.text_of
-    passed = {f"TLC {check.name}": main.inputs(check, counts.get(check.counted(), {})) for check in checks}
-
-    def due_after(edited, old, new):
-        assert old in text_of(edited)
-        changed = text_of(edited).replace(old, new)
-        monkeypatch.setattr(module, "text_of", lambda name: changed if name == edited else text_of(name))
-        return {check.name for check in main.due_checks(checks, passed)}
-
-    of_tail = {check.name for check in checks if check.base.startswith("Tail")}
-    assert due_after("Tail", "\nInit ==", "\n(* prose *)\nSpare == 1\nInit ==") == set()
-    assert due_after("Tail", "\nInit ==", "\nASSUME End > 0\nInit ==") == of_tail
-    assert due_after("Tail", "Fence == End + 1", "Fence == End + 2") == of_tail
-    assert due_after("Tail", "Init ==\n  /", "Init ==\n   /") == of_tail, "TLA+ reads columns"
-    assert due_after("MCTailMutants", "Always == TRUE", "Always == FALSE") == {"end-of-a-running-request"}
-    assert {"MCDraft", "TailRefinesInd"} <= due_after("MooncakeStoreInd", "\nForget ==", "\nForget == FALSE /\\")
-    assert {"MC", "no-pins"} <= {check.name for check in checks if main.is_core(check)}
-    monkeypatch.setattr(java, "digest_of", lambda _: "another TLC")
-    assert len(due_after("Tail", "", "")) == len(checks)
-
-
-def test_ci_runs_each_link_of_the_chain_whatever_the_record_says():
-    assert {"MC", "MCHazards"} <= {check.name for check in manifest.load() if main.is_core(check)}
+def test_each_change_runs_each_link_of_the_chain_without_a_second_run():
+    assert {"MC", "MCHazards", "no-pins"} <= {check.name for check in main.read(["--ci"])[1]}
     for file in ("proof/test_prove.py", "refinement/test_single_slices.py", "gpu/test_connector.py"):
         assert not selection.is_long(f"tests/{file}::test_x", deep=False)
-    always = [stage.command for stage in stages.everything("--ci") if not stage.inputs]
-    assert ("scripts/cuda.sh", "tests/gpu/test_connector.py") in always
+        assert selection.is_in(CHECKS["no_second_run"], f"tests/{file}::test_x")
+    commands = [(*stage.command, *stage.tests) for stage in flat(stages.each_change()).values()]
+    assert ("scripts/cuda.sh", "tests/gpu/test_connector.py") in commands
+    assert (*stages.MODELS, "--ci") in commands
 
 
-def test_every_supported_release_has_a_stage_and_the_newest_vllm_always_runs():
+def test_a_release_has_the_nightly_set_each_supported_release_and_each_deep_model():
     (_, installed), (_, beyond) = releases.VLLM
     *older, newest = [f"vLLM 0.{minor}.0" for minor in range(installed + 1, beyond)]
-    by_name = {stage.name: stage for stage in stages.everything("--ci")}
-    assert by_name[newest].inputs == ()
-    assert all("impl/" in by_name[name].inputs for name in older)
-    assert f"Mooncake {selection.MOONCAKE}" in by_name
+    deep = [f"{check.name} (TLC)" for check in manifest.load() if check.deep]
+    assert newest in flat(stages.each_change())
+    assert {newest, f"Mooncake {selection.MOONCAKE}"} <= flat(stages.nightly()).keys()
+    assert {*flat(stages.nightly()), *older, *deep} <= flat(stages.release()).keys()
+
+
+@pytest.mark.parametrize(
+    ("options", "name"),
+    [("", "quick"), ("--all", "all"), ("--all --deep", "release"), ("--due", "changed"), ("--changed HEAD", "changed")],
+)
+def test_old_options_choose_a_set(options, name):
+    assert stages.parse(options.split()).set == name
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])

@@ -1,0 +1,1 @@
+"""pytest plugins that decide how tests run. `tests/conftest.py` decides which tests run."""

@@ -1,0 +1,69 @@
+"""Writes each test's outcome into the results of a run, and says whether a failed test may run a second time."""
+
+import re
+from collections.abc import Generator
+from pathlib import Path
+
+import pytest
+
+from scripts.results import Results
+from scripts.selection import CHECKS, is_in
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--results", type=Path, metavar="FILE", help="add outcomes there, and leave out the tests it has")
+    parser.addoption("--stage", default="", metavar="NAME", help="the name of this run in --results")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.results:
+        config.pluginmanager.register(Recorder(Results(config.option.results), config.option.stage))
+
+
+def found_wrong_bytes(error: pytest.ExceptionInfo[BaseException]) -> bool:
+    """Whether the error says so, or the assertion that has failed compares bytes."""
+    if re.search(CHECKS["wrong_bytes"]["message"], str(error.value)):
+        return True
+    if not error.errisinstance(AssertionError) or error.traceback[-1].frame.code.fullsource is None:
+        return False
+    return bool(re.search(CHECKS["wrong_bytes"]["assertion"], str(error.traceback[-1].statement)))
+
+
+class Recorder:
+    def __init__(self, results: Results, stage: str) -> None:
+        self._results = results
+        self._stage = stage
+        self._phases: list[pytest.TestReport] = []
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        done = {test["test"] for test in self._results.tests(self._stage)}
+        config.option.goes_on = bool(done)
+        items[:] = [item for item in items if item.nodeid not in done]
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        if report.failed:
+            self._add(report.nodeid, "failed", 0.0, output=report.longreprtext, is_final=True)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self, call: pytest.CallInfo) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        report = yield
+        report.wrong_bytes = report.failed and call.excinfo is not None and found_wrong_bytes(call.excinfo)
+        return report
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._phases.append(report)
+
+    def pytest_runtest_logfinish(self, nodeid: str) -> None:
+        phases, self._phases = self._phases, []
+        seconds = sum(phase.duration for phase in phases)
+        if failed := [phase for phase in phases if phase.failed]:
+            wrong_bytes = any(getattr(phase, "wrong_bytes", False) for phase in failed)
+            output = "\n".join([*(phase.longreprtext for phase in failed), failed[-1].caplog]).strip()
+            is_final = wrong_bytes or is_in(CHECKS["no_second_run"], nodeid)
+            self._add(nodeid, "failed", seconds, output=output, is_final=is_final)
+        else:
+            self._add(nodeid, "skipped" if any(phase.skipped for phase in phases) else "passed", seconds)
+
+    def _add(self, test: str, outcome: str, seconds: float, **more: object) -> None:
+        self._results.add(stage=self._stage, test=test, outcome=outcome, seconds=round(seconds, 2), **more)
