@@ -1,8 +1,12 @@
 """Times become ages in written bytes."""
 
+import itertools
+import math
+
 import pytest
 
-from kvledger.ageing import MOST_READINGS, WriteHistory
+from kvledger import ageing
+from kvledger.ageing import MOST_READINGS, WriteHistory, goes_first
 
 
 def test_a_long_history_stays_small_and_knows_recent_and_distant_ages():
@@ -21,3 +25,63 @@ def test_an_idle_time_adds_no_age_and_a_new_count_begins_anew():
     assert [history.age(at) for at in (5, 10, 4000)] == [60, 10, 10]
     history.add(5002, 3)
     assert history.age(5) == 0
+
+
+def history_of(*readings):
+    history = WriteHistory()
+    for reading in readings:
+        history.add(*reading)
+    return history
+
+
+@pytest.mark.parametrize(("superseded", "oldest", "first"), [(10, 80, True), (10, 81, False), (0, 0, True)])
+def test_a_superseded_state_ages_eight_times_as_fast(superseded, oldest, first):
+    assert goes_first(superseded, oldest) is first
+
+
+def test_an_age_is_interpolated_between_readings_and_not_beyond_them():
+    history = history_of((10, 100), (20, 200), (20, 240), (30, 300))
+    assert [history.age(at) for at in (-math.inf, 10, 12, 25, 30, math.inf)] == [200, 200, 180, 30, 0, 0]
+
+
+def test_an_empty_history_knows_no_age():
+    assert WriteHistory().age(5) == 0
+
+
+@pytest.mark.parametrize(
+    ("reading", "begins_at", "age"),
+    [((19, 300), 19, 0), ((21, 199), 21, 0), ((20, 200), 10, 100)],
+    ids=["the clock goes back", "the count goes back", "both stand still"],
+)
+def test_a_history_begins_anew_only_if_the_clock_or_the_count_goes_back(reading, begins_at, age):
+    history = history_of((10, 100), (20, 200), reading)
+    assert (history.begins_at, history.age(0)) == (begins_at, age)
+
+
+def test_a_guess_spreads_the_earlier_writes_evenly():
+    history = history_of((10, 100), (20, 200))
+    history.reach_back(0, 40)
+    assert (history.begins_at, [history.age(at) for at in (0, 5, 10)]) == (0, [140, 120, 100])
+
+
+@pytest.mark.parametrize("burst", [0, 1], ids=["steady", "bursts between idle times"])
+def test_thinning_keeps_each_age_within_a_16th_in_bytes_and_in_time(burst):
+    written = list(itertools.accumulate(10**6 if burst and now % 300 == 7 else 1 - burst for now in range(3000)))
+    history = history_of(*enumerate(written))
+    assert history.begins_at == 0
+    for at, then in enumerate(written):
+        assert history.age(at) == pytest.approx(written[-1] - then, rel=1 / 16)
+
+
+def test_a_pause_stays_known_although_it_is_small_in_bytes():
+    written = [min(now, 1000) + max(0, now - 2000) for now in range(2500)]
+    history = history_of(*enumerate(written), (2500, 10**9))
+    for now in range(2501, 3600):
+        history.add(now, 10**9)
+    assert history.age(1200) - history.age(1800) == pytest.approx(0, abs=1)
+
+
+def test_readings_that_cannot_be_thinned_push_the_oldest_out(monkeypatch):
+    monkeypatch.setattr(ageing, "MOST_READINGS", 4)
+    history = history_of(*((now, now) for now in range(9)))
+    assert (history.begins_at, history.age(6)) == (5, 2)

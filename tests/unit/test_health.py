@@ -1,6 +1,8 @@
 """The states of a tier's health."""
 
+import contextlib
 import threading
+from unittest import mock
 
 import pytest
 
@@ -61,3 +63,112 @@ def test_a_tier_is_away_while_a_late_call_hangs(health):
 def test_a_call_is_not_late_after_single_stretches_without_progress(health):
     progress, answers = [False, True] * 3, threading.Event()
     assert health.call(lambda: answers.wait(30), 0.01, lambda: progress.pop() if progress else not answers.set())
+
+
+@contextlib.contextmanager
+def late_call(health, end=lambda: None):
+    """The call hangs during the block, and has ended with `end` afterwards."""
+    answers, ended = threading.Event(), threading.Event()
+    with pytest.raises(LateError) as late:
+        health.call(lambda: (answers.wait(30), end()), 0.002)
+    late.value.answer.add_done_callback(lambda _: ended.set())
+    try:
+        yield
+    finally:
+        answers.set()
+        assert ended.wait(30)
+
+
+def verdicts(health, kind="store"):
+    return health.is_up(kind), health.has_failed(kind), health.rests(kind), health.allow(kind)
+
+
+UP, AWAY = (True, False, False, True), (False, True, True, False)
+
+
+def test_each_question_has_its_answer_in_each_state(health, now):
+    assert verdicts(health) == UP
+    health.failed("store")
+    assert (verdicts(health), health.faults.transitions()) == ((True, True, False, True), {})
+    health.failed("store")
+    assert (verdicts(health), verdicts(health, "load")) == (AWAY, UP)
+    now[0] = 1.0
+    assert verdicts(health) == (False, True, False, True)
+    health.lose()
+    assert (verdicts(health, "load"), health.hangs) == (AWAY, False)
+
+
+@pytest.mark.parametrize(("longest_s", "pauses"), [(5.0, [1, 2, 4, 5, 5]), (0.0, [1] * 5)])
+def test_each_failed_trial_doubles_the_pause_up_to_the_longest_and_a_success_begins_anew(now, longest_s, pauses):
+    health = Health(Faults("rank 0"), lambda: now[0], pause_s=1.0, longest_s=longest_s)
+    for pause_s in pauses * 2:
+        health.failed("store")
+        now[0] += pause_s - 0.25
+        assert not health.allow("store")
+        now[0] += 0.25
+        assert health.allow("store")
+        if now[0] == sum(pauses):
+            health.worked("store")
+
+
+def test_a_success_ends_a_row_of_failures_without_a_word(health):
+    for _ in range(2):
+        health.failed("store")
+        health.worked("store")
+    assert (verdicts(health), health.faults.transitions()) == (UP, {})
+
+
+def test_the_first_silent_failure_begins_a_pause(health):
+    health.failed("store", silent=True)
+    assert verdicts(health) == AWAY
+
+
+def test_the_return_of_the_master_ends_the_pause_of_every_kind(health):
+    for kind in ("store", "load"):
+        health.failed(kind, silent=True)
+    health.regain(0)
+    assert (verdicts(health), verdicts(health, "load")) == (UP, UP)
+
+
+def test_a_call_that_works_does_not_bring_a_lost_master_back(health):
+    health.lose(iter(["a"]))
+    health.lose()
+    assert health.call(lambda: 7, 30.0) == 7
+    health.worked("store")
+    assert (verdicts(health), health.owed) == (AWAY, ["a"])
+
+
+@pytest.mark.parametrize("end", [lambda: None, lambda: 1 / 0], ids=["returns", "raises"])
+def test_a_tier_is_away_until_its_last_late_call_has_ended_in_any_way(health, end):
+    with late_call(health, end):
+        with late_call(health, end):
+            pass
+        health.regain(0)
+        health.worked("store")
+        assert (verdicts(health), health.hangs, health.is_lost) == (AWAY, True, False)
+    assert verdicts(health) == UP
+
+
+def test_a_late_call_gives_no_trial_and_its_end_ends_no_pause(health, now):
+    health.failed("store", silent=True)
+    now[0] = 1.0
+    with late_call(health):
+        assert verdicts(health) == AWAY
+    assert [health.allow("store") for _ in range(2)] == [True, False]
+
+
+def test_the_end_of_a_late_call_does_not_bring_a_lost_master_back(health):
+    with late_call(health):
+        health.lose()
+    assert verdicts(health) == AWAY
+
+
+@pytest.mark.parametrize("error", [KeyError, TimeoutError])
+def test_an_exception_in_time_reaches_the_caller_and_leaves_the_tier_up(health, error):
+    with pytest.raises(error) as caught:
+        health.call(mock.Mock(side_effect=error), 30.0)
+    assert (caught.type, verdicts(health)) == (error, UP)
+
+
+def test_a_call_that_hangs_does_not_keep_the_process_from_ending(health):
+    assert health.call(lambda: threading.current_thread().daemon, 30.0)

@@ -1,8 +1,11 @@
 """The default address of the metrics port. No test here opens a socket."""
 
+import re
+from pathlib import Path
+
 import pytest
 
-from kvledger.observe.export.address import default_address
+from kvledger.observe.export.address import default_address, port_beside
 
 
 @pytest.mark.parametrize(
@@ -26,3 +29,26 @@ def test_an_argument_wins_over_the_configuration_file(tmp_path):
     file = tmp_path / "my_server.yaml"
     file.write_text("host: localhost\nport: 8001\n")
     assert default_address(["vllm", "serve", "--port=8002", f"--config={file}"]) == ("localhost", 28002)
+
+
+@pytest.mark.parametrize(("api_port", "port"), [(45535, 65535), (45536, 25536)])
+def test_the_port_lies_below_only_if_there_is_no_room_above(api_port, port):
+    assert port_beside(api_port) == port
+
+
+def test_the_helm_chart_has_the_same_numbers():
+    template = (Path(__file__).parents[3] / "deploy/chart/templates/_metrics.tpl").read_text()
+    (above,), (highest,), (below,) = (
+        re.findall(rf"{call} (\d+)", template) for call in (r"add \.", r"le \$above", r"sub \.")
+    )
+    last = int(highest) - int(above)
+    assert (port_beside(last), port_beside(last + 1)) == (int(highest), last + 1 - int(below))
+
+
+@pytest.mark.parametrize(
+    ("text", "host"),
+    [("", ""), ("port:\n", ""), ("ssl-certfile: a.pem\n", "127.0.0.1"), ("headless: true", "127.0.0.1")],
+)
+def test_a_configuration_file_may_be_empty_and_may_close_the_port(tmp_path, text, host):
+    (file := tmp_path / "my_server.yaml").write_text(text)
+    assert default_address(["vllm", "serve", "--config", str(file)]) == (host, 28000)

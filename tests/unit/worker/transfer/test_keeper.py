@@ -1,5 +1,6 @@
 """The keeper of a real folder, beside damaged objects, a disk that hangs, and a master that is away."""
 
+import contextlib
 import os
 
 import pytest
@@ -9,6 +10,7 @@ from kvledger.disk import folder as folder_module
 from kvledger.disk.folder import Folder
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
+from kvledger.worker.transfer.keeper import errands, file_writes
 from tests.support.processes import wait_until
 from tests.support.tiers import ROWS, damaged, key, stored
 from tests.unit.worker.kept_rank import LIMIT_S, OTHER_TIER, kept_rank
@@ -128,3 +130,77 @@ def test_an_object_that_is_discarded_in_an_outage_does_not_come_back_with_the_ma
         rank.settle()
         rank.client.check()
     assert rank.tiers.held("memory") == rank.tiers.held("folder") == {}
+
+
+def test_a_keeper_that_hangs_drops_the_oldest_errands_above_its_limit_of_blocks(tmp_path, monkeypatch):
+    monkeypatch.setattr(errands, "MOST_WAITING_BLOCKS", 4)
+    with kept_rank(tmp_path / "disk") as rank:
+        for name in range(1, 8):
+            rank.tiers.place("memory", name)
+        gate = rank.hold(os, "rename")
+        rank.use(1)
+        assert gate.reached.wait(LIMIT_S)
+        for names in ([2], [3], [4, 5], [6, 7]):
+            rank.use(*names)
+        gate.open()
+        rank.settle()
+        assert sorted(rank.tiers.held("folder")) == [1, 4, 5, 6, 7]
+        assert rank.side.keeper._context.faults.counts() == {"disk behind": 2}
+
+
+@contextlib.contextmanager
+def hanging_writer(rank, saves):
+    """The write of block 1 hangs during the block, and so many further saves have ended. Yields the files of each write."""
+    writes = []
+    gate = rank.hold(Folder, "write_all")
+    rank.watch(Folder, "write_all", before=lambda _, files: writes.append(len(files)))
+    for name in range(1, saves + 2):
+        rank.save(name)
+        rank.report()
+        assert gate.reached.wait(LIMIT_S)
+    wait_until(lambda: not rank.threads.running())
+    yield writes
+    gate.open()
+
+
+@pytest.mark.parametrize(("limit", "value"), [("FILES_AT_ONCE", 2), ("BYTES_AT_ONCE", 2 * len(stored(1)))])
+def test_waiting_saves_share_a_write_up_to_its_limits(rank, monkeypatch, limit, value):
+    monkeypatch.setattr(file_writes, limit, value)
+    with hanging_writer(rank, 4) as writes:
+        pass
+    rank.settle()
+    assert (sum(writes), max(writes)) == (5, 2)
+
+
+def test_each_round_of_the_writer_gives_its_rows_back_before_the_next_round(rank, monkeypatch):
+    monkeypatch.setattr(file_writes, "FILES_AT_ONCE", 2)
+    all_rows, lent = rank.free_rows(), []
+    with hanging_writer(rank, 4):
+        rank.watch(Folder, "write_all", before=lambda *_: lent.append(len(all_rows - rank.free_rows())))
+    rank.settle()
+    assert lent == [4, 2]
+
+
+def test_a_writer_that_hangs_keeps_a_third_of_the_rows(rank):
+    all_rows = rank.free_rows()
+    rank.hold(rank.side.keeper._marks, "mark")  # otherwise the keeper would borrow rows, too
+    with hanging_writer(rank, ROWS):
+        assert len(all_rows - rank.free_rows()) == ROWS // 3
+
+
+def test_a_closed_keeper_takes_no_row_and_writes_no_file(rank):
+    all_rows = rank.free_rows()
+    rank.side.keeper.close(0.0)
+    rank.side.keeper.close(0.0)
+    rank.save(1)
+    assert rank.report().result is Result.DONE
+    rank.settle()
+    assert (rank.free_rows(), rank.tiers.held("folder")) == (all_rows, {})
+
+
+def test_a_keeper_is_not_idle_while_a_write_hangs_and_closes_all_the_same(rank):
+    keeper = rank.side.keeper
+    with hanging_writer(rank, 0):
+        assert not keeper.wait_idle(0.0)
+        keeper.close(0.0)
+        assert keeper.wait_idle(0.0)

@@ -1,0 +1,64 @@
+"""The real superseder for a model with recurrent state, on a folder in a dict. A block has one token, which is a byte."""
+
+import contextlib
+import hashlib
+import threading
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest import mock
+
+from kvledger.faults import Faults
+from kvledger.keys import KeySpace
+from kvledger.scheduler.conversations.superseder import Superseder
+from kvledger.scheduler.conversations.turns import Turn
+from tests.support import plans
+
+KEYS = KeySpace(namespace="n")
+PLAN = plans.make_plan(plans.full(block_size=1), replace(plans.sliding(block_size=1, window=1), recurrent=True))
+LIMIT_S = 30.0
+
+
+def name(prefix: bytes) -> bytes:
+    return hashlib.sha256(prefix).digest()
+
+
+def state_key(prefix: bytes) -> str:
+    return KEYS.object_key(shard=0, name=name(prefix), epoch="")
+
+
+def turn(prompt: bytes, resumed: int, forks=()) -> Turn:
+    hashes = [name(prompt[: end + 1]) for end in range(len(prompt))]
+    places = {"tokens": len(prompt), "resumed": resumed, "ends": (len(prompt),), "forks": forks}
+    return Turn(plan=PLAN, hashes=hashes, names=(), name_of=lambda piece: hashes[piece.end - 1], **places)
+
+
+class DictFolder:
+    """A real folder would evict notes, and would need real time to tell the order of uses."""
+
+    distance = SimpleNamespace(each=lambda call, keys: list(map(call, keys)))
+
+    def __init__(self):
+        self.notes, self.superseded = set(), set()
+        self.touch = self.has = self.notes.__contains__
+
+    def write(self, key, *_):
+        self.notes.add(key)
+
+    def supersede(self, key):
+        self.superseded.add(key)
+        return True
+
+    def evict_superseded(self):
+        pass
+
+
+@contextlib.contextmanager
+def superseding(folder, faults=None):
+    """The superseder's thread has ended after the block."""
+    before = set(threading.enumerate())
+    with contextlib.closing(Superseder(PLAN, KEYS, folder, mock.Mock(), faults or Faults("test"))) as superseder:
+        yield superseder
+    for thread in set(threading.enumerate()) - before:
+        if thread.name == "kvledger-superseder":
+            thread.join(LIMIT_S)
+            assert not thread.is_alive()

@@ -1,0 +1,70 @@
+"""The sizes in a record. Two ranks have full attention in blocks of 4 tokens, and a window of 8 tokens."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from harness.memory_store import MemoryStore
+from kvledger.keys import KeySpace
+from kvledger.mooncake.master_metrics import Space
+from kvledger.scheduler.record.facts import EngineFacts
+from kvledger.sizing.format import Facts
+from tests.support import plans
+
+KEYS = KeySpace(namespace="n")
+PLAN = replace(plans.make_plan(plans.full(), plans.sliding(window=8)), num_ranks=2)
+SIZES = {
+    "token_bytes": 2 * 100 / 4,
+    "state_bytes": 2 * 2 * 30,
+    "cache_size": 9,
+    "cache_per_token": 1 / 4,
+    "cache_per_state": 2,
+}
+
+
+def objects(end=12):
+    return {
+        KEYS.object_key(shard=shard, name=bytes([group, end]), epoch=""): bytes(size)
+        for group, size in enumerate((100, 30))
+        for shard in (0, 1)
+    }
+
+
+def measure(memory=None, files=None, *, ends=(4, 12), tokens=20, space=None, compression="off", error=None):
+    folder = files and mock.Mock(
+        size=mock.Mock(side_effect=error or (lambda key: len(files[key]) if key in files else None)),
+        figures=mock.Mock(side_effect=error, return_value=SimpleNamespace(limit_bytes=7000)),
+    )
+    settings = SimpleNamespace(folder=lambda: folder, compression=compression)
+    facts = EngineFacts(settings, PLAN, KEYS, None if memory is None else MemoryStore(memory), lambda: space)
+    turn = SimpleNamespace(ends=ends, tokens=tokens, name_of=lambda piece: bytes([piece.group.index, piece.end]))
+    return facts.measure(turn, "")
+
+
+def test_the_sizes_are_those_of_the_stored_objects_of_all_ranks():
+    space = Space({}, {"memory": 500, "disk": 600}, 0)
+    expected = Facts(**SIZES, memory_bytes=500, disk_bytes=600, compressed=True)
+    assert measure(objects(), space=space, compression="on") == expected
+
+
+@pytest.mark.parametrize("memory", [None, {}], ids=["no client", "empty memory"])
+def test_the_folder_tells_what_the_memory_lacks(memory):
+    assert measure(memory, objects()) == Facts(**SIZES, disk_bytes=7000)
+
+
+@pytest.mark.parametrize("tier", ["memory", "files"])
+@pytest.mark.parametrize("lacking", range(4))
+def test_nothing_is_known_while_an_object_is_missing(tier, lacking):
+    stored = objects()
+    del stored[list(stored)[lacking]]
+    assert measure(**{tier: stored}) is None
+
+
+def test_a_folder_that_fails_costs_only_its_own_figures():
+    assert [measure(memory, objects(), error=OSError) for memory in (objects(), {})] == [Facts(**SIZES), None]
+
+
+def test_a_turn_without_a_state_is_measured_at_its_last_whole_block_if_it_has_one():
+    assert [measure(objects() | objects(0), ends=(), tokens=tokens) for tokens in (13, 3)] == [Facts(**SIZES), None]

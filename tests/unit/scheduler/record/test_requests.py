@@ -1,0 +1,155 @@
+"""What an engine records, as `kvledger plan` reads it. A block has four tokens."""
+
+import contextlib
+import hashlib
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from harness.faults import Gate
+from kvledger.faults import Faults
+from kvledger.keys import KeySpace
+from kvledger.scheduler.record import requests
+from kvledger.scheduler.record.requests import RequestRecord
+from kvledger.sizing.format import Facts
+from kvledger.sizing.reading import texts
+from tests.support import plans
+
+HASHES = [hashlib.sha256(bytes([number])).digest() for number in range(256)]
+LIMIT_S = 30.0
+
+
+class Recorder:
+    """The thread writes only at the close. Before that, the test calls `write`."""
+
+    def __init__(self, directory, plan, decoded):
+        self.directory, self.faults = directory, Faults("test")
+        self.measure = mock.Mock(return_value=None)
+        turns = SimpleNamespace(decoded=decoded, of=lambda request, _: request.num_prompt_tokens or None)
+        self.record = RequestRecord(directory, plan, KeySpace(namespace="n"), turns, self, self.faults)
+        self.write = self.record._write
+
+    def add(self, prompt, computed=None, hashes=HASHES, epoch=""):
+        computed = prompt if computed is None else computed
+        counts = {"num_prompt_tokens": prompt, "num_computed_tokens": computed, "num_output_tokens": 3}
+        self.record.add(SimpleNamespace(arrival_time=1.5, **counts), hashes, epoch)
+
+    def end(self):
+        self.record.close()
+        self.record._thread.join(LIMIT_S)
+        assert not self.record._thread.is_alive()
+
+    def lines(self):
+        self.end()
+        paths = sorted(self.directory.glob("*"))
+        return [text.parse() for path in paths for text in texts(path, pytest.fail, lambda _: None)]
+
+
+@pytest.fixture
+def recorder(tmp_path, monkeypatch):
+    monkeypatch.setattr(requests, "WRITE_EVERY_S", 3600.0)
+    with contextlib.ExitStack() as exits:
+
+        def make(plan=None, *, decoded=False):
+            made = Recorder(tmp_path / "records", plan or plans.make_plan(), decoded)
+            exits.callback(made.end)
+            return made
+
+        yield make
+
+
+@pytest.mark.parametrize("decoded", [False, True])
+def test_the_reader_gets_each_request_that_has_ended_before_the_close(recorder, decoded):
+    made = recorder(decoded=decoded)
+    for prompt, computed in ((3, 3), (8, 8), (9, 17)):
+        made.add(prompt, computed)
+    short, whole, answered = lines = made.lines()
+    assert [(line.timestamp, line.input_length, line.output_length) for line in lines] == [
+        (1500, n, 3) for n in (3, 8, 9)
+    ]
+    assert (short.hash_ids, answered.hash_ids, whole.answer_ids) == ([], whole.hash_ids, [])
+    ids = {*answered.hash_ids, *answered.answer_ids}
+    assert (len(ids), max(ids) < 2**53, len({line.engine for line in lines} - {""})) == (4 if decoded else 2, True, 1)
+
+
+@pytest.mark.parametrize("request_has", [{"hashes": None}, {"computed": 7}], ids=["no hashes", "half a prompt"])
+def test_a_request_that_stores_no_prompt_is_left_out(recorder, request_has):
+    (made := recorder()).add(8, **request_has)
+    assert (made.lines(), made.faults.counts()) == ([], {})
+
+
+def test_a_write_may_have_only_prompts_without_a_block(recorder):
+    (made := recorder()).add(3)
+    assert len(made.lines()) == 1
+
+
+def test_requests_of_two_epochs_share_no_id(recorder):
+    made = recorder()
+    for epoch in ("", "new", ""):
+        made.add(4, epoch=epoch)
+    first, second, third = (line.hash_ids for line in made.lines())
+    assert first == third != second
+
+
+@pytest.mark.parametrize(("block", "most_blocks", "tokens"), [(4, 8191, 4), (4, 8192, 512), (48, 8192, 528)])
+def test_a_long_context_has_an_id_for_the_last_hash_of_about_512_tokens(recorder, block, most_blocks, tokens):
+    made = recorder(replace(plans.make_plan(plans.full(block_size=block)), max_blocks_per_request=most_blocks))
+    last = tokens // block - 1
+    for hashes in (HASHES, [HASHES[last]] * (last + 1), [*HASHES[:last], bytes(32)]):
+        made.add(tokens, hashes=hashes)
+    first, same, other = made.lines()
+    assert (first.block_tokens, first.hash_ids == same.hash_ids != other.hash_ids) == (tokens, True)
+
+
+def test_only_so_many_requests_wait_for_the_disk(recorder, monkeypatch):
+    monkeypatch.setattr(requests, "MOST_WAITING", 2)
+    made = recorder()
+    for prompt in (1, 2, 3):
+        made.add(prompt)
+    assert ([line.input_length for line in made.lines()], made.faults.counts()) == ([1, 2], {"record behind": 1})
+
+
+@pytest.mark.parametrize("failure", ["record not written", "bug in the record of requests"])
+def test_a_failure_is_counted(recorder, failure):
+    made = recorder()
+    if failure == "record not written":
+        made.directory.touch()
+    else:
+        made.measure.side_effect = KeyError
+    made.add(4)
+    made.add(8)
+    assert (made.lines(), made.faults.counts()) == ([], {failure: 2 if failure == "record not written" else 1})
+
+
+def test_a_close_does_not_wait_for_a_tier_that_hangs(recorder, monkeypatch):
+    monkeypatch.setattr(requests, "CLOSE_WAIT_S", 0.01)
+    made, gate = recorder(), Gate(timeout_s=LIMIT_S)
+    made.measure.side_effect = lambda *_: gate.pass_through()
+    made.add(4)
+    made.record.close()
+    assert (made.record._thread.is_alive(), made.record._thread.daemon) == (True, True)
+    gate.open()
+    assert len(made.lines()) == 1
+
+
+def test_facts_are_measured_seldom_but_each_file_begins_with_them(recorder, monkeypatch):
+    monkeypatch.setattr(requests, "FACTS_EVERY_S", 3600.0)
+    made, facts = recorder(), Facts(token_bytes=5)
+    made.measure.side_effect = [None, None, facts]
+    for prompt in range(1, 6):
+        monkeypatch.setattr("kvledger.scheduler.record.files.FILE_BYTES", 1 if prompt == 4 else 9999)
+        made.add(prompt)
+        made.write()
+    assert [line.facts for line in made.lines()] == [None, facts, None, None, facts]
+
+
+def test_a_burst_pushes_out_only_half_of_the_examples(recorder):
+    made = recorder()
+    for prompts in ([0, 1, 2, 3], range(10, 30), range(30, 50)):
+        made.measure.reset_mock()
+        for prompt in prompts:
+            made.add(prompt)
+        made.write()
+    assert [call.args[0] for call in made.measure.call_args_list] == [10, 11, 12, 13, 30, 31, 32, 33]
