@@ -19,8 +19,8 @@ class Parts:
     """What kvledger is made of besides its own code."""
 
     clock: Callable[[], float] | None = None
-    """Seconds, monotonic: every bound and backoff of the two sides is measured by it. None: real time, and on ranks
-    only the time that the process was running."""
+    """Seconds, monotonic: every bound and backoff of the two sides is measured by it. None: the two clocks of
+    `kvledger.clock`, which are real time for leases, and running time for limits on silence."""
     connect_store: ConnectStore = MooncakeClient.connect
     record_fence: Callable[[torch.device], Fence] = record_fence
     scheduler_side: type[SchedulerSide] = SchedulerSide

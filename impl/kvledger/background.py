@@ -7,6 +7,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Generic, TypeVar
 
+from kvledger.clock import wait_running
+
 RESTARTS = 3
 """Most restarts in a row; work that ran to its end begins a new row."""
 RESTART_PAUSE_S = 1.0
@@ -44,13 +46,13 @@ class LateError(TimeoutError):
 def call_within(name: str, call: Callable[[], T], limit_s: float, advances: Callable[[], bool] = lambda: False) -> T:
     """What `call` returns or raises, or LateError. The limit begins anew while the call `advances`.
 
-    The wait has two halves. One long wait would prove nothing, because the whole process may have stood still.
+    The limit is in running time. `advances` is asked after each half of it.
     """
     answer = call_in_thread(name, call)
     done = threading.Event()
     answer.add_done_callback(lambda _: done.set())
     was_stuck = False
-    while not done.wait(limit_s / 2):
+    while not wait_running(done.wait, limit_s / 2):
         is_stuck = not advances()
         if is_stuck and was_stuck:
             raise LateError(answer, limit_s)
@@ -92,7 +94,7 @@ class WorkerThread(Generic[Work]):
     def start(self) -> bool:
         """Start the thread and wait until it is prepared, at most `START_TIMEOUT_S`; whether it is alive."""
         self._thread.start()
-        self._settled.wait(START_TIMEOUT_S)
+        wait_running(self._settled.wait, START_TIMEOUT_S)
         return self.alive
 
     def successor(self) -> "WorkerThread[Work]":

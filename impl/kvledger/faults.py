@@ -7,9 +7,9 @@ occurrence is logged at once, then at most one line per `interval_s` says how ma
 import logging
 import math
 import threading
-import time
 from collections.abc import Callable
 
+from kvledger.clock import real_time
 from kvledger.errors import ProtocolError
 
 logger = logging.getLogger("kvledger.observe.faults")  # logging configurations know this name
@@ -22,9 +22,7 @@ ERROR_LENGTH = 300
 class Faults:
     """Counters by kind and one rate-limited line each. `owner` begins each line. Thread-safe; nothing here raises."""
 
-    def __init__(
-        self, owner: str, *, interval_s: float = INTERVAL_S, clock: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, owner: str, *, interval_s: float = INTERVAL_S, clock: Callable[[], float] = real_time) -> None:
         self._owner = owner
         self._interval_s = interval_s
         self._clock = clock

@@ -8,13 +8,13 @@
 
 import logging
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from kvledger.background import LateError, call_within
+from kvledger.clock import running_time
 from kvledger.faults import Faults
 from kvledger.protocol import Breaker
 
@@ -27,7 +27,7 @@ class Health:
     def __init__(
         self,
         faults: Faults,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = running_time,
         *,
         failures: int = 1,
         pause_s: float = 0.0,

@@ -6,7 +6,6 @@
 import dataclasses
 import logging
 import os
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,6 +18,7 @@ from kvledger.cache.kernel_blocks import check_kernel_blocks, ordered_groups
 from kvledger.cache.plan import plan_groups, plan_nothing
 from kvledger.cache.shared_heads import share_heads
 from kvledger.cache.token_data import without_unsafe_loads
+from kvledger.clock import running_time
 from kvledger.disk.place import folder_path
 from kvledger.identity.namespace import build_keys, facts_of_worker
 from kvledger.keys import KeySpace
@@ -134,7 +134,7 @@ class Sides:
             self.keys,
             side_class=parts.scheduler_side,
             connect=parts.connect_store,
-            clock=parts.clock or time.monotonic,
+            clock=parts.clock or running_time,
             attachment=parts.local_store,
         )
         bind_engine(self.scheduler, self._vllm_config, engine_core)

@@ -128,7 +128,7 @@ STORE_READ_EVERY_S = 5.0
 """The time between two readings of the master's metrics."""
 STORE_READING_FRESH_S = 12 * STORE_READ_EVERY_S
 """An older reading of the master's metrics no longer describes the store."""
-CLOCK_TICK_S = 0.25
-"""A rank reads its clock at least this often (`worker/clock.py`)."""
-LONGEST_GAP_S = 4 * CLOCK_TICK_S
-"""A longer time between two readings of that clock counts as this much, because the process was frozen."""
+CLOCK_TICK_S = 0.04
+"""A process reads its running time this often (`clock.py`). A busy process may be late by the rest of `LONGEST_GAP_S`."""
+LONGEST_GAP_S = 3 * CLOCK_TICK_S
+"""A longer time between two readings counts as this much, because the process stood still. Limits on silence are longer."""

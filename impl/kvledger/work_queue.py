@@ -2,11 +2,11 @@
 
 import math
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
+from kvledger.clock import real_time
 from kvledger.faults import Contained
 
 Work = TypeVar("Work")
@@ -28,7 +28,7 @@ class WorkQueue(Generic[Work]):
         round_size: float = 0.0,
     ) -> None:
         self.due_at = math.inf
-        """`run` may set the time of a round that comes even without work."""
+        """`run` may set the real time of a round that comes even without work."""
         self.is_closed = False
         self._run = run
         self._guard = guard
@@ -88,7 +88,7 @@ class WorkQueue(Generic[Work]):
                 self._changed.notify_all()
 
     def _take(self) -> list[Work] | None:
-        wait_s = None if self.due_at == math.inf else self.due_at - time.monotonic()
+        wait_s = None if self.due_at == math.inf else self.due_at - real_time()
         taken: list[Work] = []
         with self._changed:
             self._changed.wait_for(lambda: self.is_closed or self._waiting, wait_s)

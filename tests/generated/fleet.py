@@ -24,9 +24,6 @@ from tests.published.trial import Objects
 
 FIXED_SETTINGS = {
     "decline_slow_loads": False,
-    # A busy host must not look like a dead store.
-    "lookup_timeout_s": 60,
-    "silence_timeout_s": 60,
     # All ranks share one process.
     "staging_bytes": "96MiB",
     "load_threads": 2,

@@ -116,8 +116,8 @@ def installed():
 
 @contextlib.contextmanager
 def device_engine(store, cache_prefix, **settings):
-    """As `live_engine`. The time limits are long, so that a busy host changes no step."""
-    patient = {"lookup_wait_s": 20.0, "lookup_timeout_s": 30.0, "stall_timeout_s": gates.TIMEOUT_S}
+    """As `live_engine`. A step waits for its lookups, and for a device that the test holds."""
+    patient = {"lookup_wait_s": 2.0, "stall_timeout_s": gates.TIMEOUT_S}
     with live.live_engine(store, cache_prefix=cache_prefix, connector=DeviceConnector, **patient, **settings) as engine:
         engine.late_forwards = False  # the device delays the forwards, and not the suite
         yield engine

@@ -135,7 +135,8 @@ def test_an_owner_that_is_never_reached_is_named_although_other_owners_work(rank
 def test_the_retries_of_some_cache_groups_leave_the_next_group_its_time(rank, monkeypatch):
     """With an unreachable owner each group repeats its puts, and a real put may take seconds to fail."""
     slept, allowed = [], []
-    monkeypatch.setattr(selftest, "time", SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append))
+    monkeypatch.setattr(selftest, "time", SimpleNamespace(sleep=slept.append))
+    monkeypatch.setattr(selftest, "running_time", lambda: sum(slept))
     monkeypatch.setattr(selftest, "call_within", lambda _name, call, limit_s: allowed.append(limit_s) or call())
     layouts = rank.threads.save.context.objects.layouts
     for group in (1, 2):

@@ -105,7 +105,7 @@ class TestDeclining:
         engine = engines(decline_slow_loads=declines, silence_timeout_s=30, num_blocks=65)
         prompts = [[first] * 20 for first in range(300, 305)]
         for again in (False, True):
-            engine.clients["rank0"]._delay_s = 1.05 * again
+            engine.clients["rank0"]._delay_s = 1.25 * again
             for i, prompt in enumerate(prompts):
                 engine.serve(f"{again}{i}", prompt)
             assert engine.scheduler.reset_prefix_cache()

@@ -244,7 +244,7 @@ def test_leases_that_cannot_be_accepted_cost_no_flood_of_lines_and_come_later(tm
     No store runs here: without file descriptors, Mooncake's own threads abort the process or flood its log.
     """
     pauses = []
-    monkeypatch.setattr(socket_server, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
+    monkeypatch.setattr(socket_server, "time", SimpleNamespace(sleep=pauses.append))
     with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as guest:
         listener.bind(socket_name(tmp_path))
         listener.listen()

@@ -31,8 +31,7 @@ def cluster():
 
 
 def engine_on(cluster, **settings):
-    """On a busy host, one late lookup would open the breaker, and its misses would look like lost conversations."""
-    return live_engine(cluster, master_http=f"127.0.0.1:{cluster.metrics_port}", lookup_timeout_s=20.0, **settings)
+    return live_engine(cluster, master_http=f"127.0.0.1:{cluster.metrics_port}", **settings)
 
 
 def owners_of(engine):

@@ -40,7 +40,7 @@ def computed(engine, prompt):
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_each_request_computes_no_more_than_on_one_engine(engines, family):
-    shape = {"num_blocks": 400, "lookup_wait_s": 5.0, "lookup_timeout_s": 20.0, **FAMILIES[family]}
+    shape = {"num_blocks": 400, "lookup_wait_s": 2.0, **FAMILIES[family]}
     alone, fleet = engines(**shape, role="kv_consumer", enable_lookup=False), engines(**shape)
 
     @seed(38)

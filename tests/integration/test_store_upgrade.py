@@ -26,7 +26,9 @@ from tests.support.live import PROMPT, live_engine
 HIT = 16
 OTHERS = [list(range(start, start + 20)) for start in range(200, 320, 20)]
 HYBRID: dict[str, Any] = {"windows": (None, STATE)}
-PATIENT = {"lookup_timeout_s": 20.0}  # a busy machine must not look like a frozen old store
+PATIENT = {
+    "lookup_timeout_s": 20.0
+}  # the old master gets a tenth, and on a busy host that process needs more than 0.2 s
 
 
 @pytest.fixture(scope="module")

@@ -149,8 +149,8 @@ class Turns:
                 task.turn.release()
                 task.real.join(REAL_WAIT_S)
 
-    def modules(self) -> dict[str, SimpleNamespace]:
-        """What takes the place of the modules `threading`, `time` and `select`."""
+    def modules(self) -> dict[str, object]:
+        """What takes the place of the modules `threading`, `time` and `select`, and of the names of `kvledger.clock`."""
         lock = partial(Lock, self)
         return {
             "threading": SimpleNamespace(
@@ -162,7 +162,10 @@ class Turns:
                 Thread=partial(Thread, self),
                 get_ident=lambda: self.current.number,
             ),
-            "time": SimpleNamespace(monotonic=lambda: self.now, sleep=self.sleep),
+            "time": SimpleNamespace(sleep=self.sleep),
+            "real_time": lambda: self.now,
+            "running_time": lambda: self.now,
+            "wait_running": lambda wait, timeout_s: bool(wait(timeout_s)),
             "select": SimpleNamespace(poll=partial(Poll, self), POLLRDHUP=select.POLLRDHUP),
         }
 

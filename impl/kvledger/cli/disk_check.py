@@ -4,11 +4,11 @@ import fcntl
 import mmap
 import os
 import tempfile
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
 from kvledger.background import LateError, call_within
+from kvledger.clock import real_time
 from kvledger.disk.distance import round_trip_s
 from kvledger.disk.folder import Folder, fill_file, read_file
 from kvledger.disk.layout import SUBFOLDERS, TOP
@@ -76,12 +76,12 @@ def _try_file(directory: Path, size: int) -> str:
     row[:] = os.urandom(size)
     with tempfile.NamedTemporaryFile(dir=directory, buffering=0) as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        begun = time.perf_counter()
+        begun = real_time()
         fill_file(file.fileno(), row, size)
         os.fdatasync(file.fileno())
-        written = time.perf_counter()
+        written = real_time()
         read_file(file.fileno(), row)
-        read = time.perf_counter()
+        read = real_time()
     return (
         f"round trip {1000 * round_trip_s(directory, tries=9):.2f} ms; one file is written with "
         f"{size / (written - begun) / 1e6:,.0f} MB/s, and read with {size / (read - written) / 1e6:,.0f} MB/s"

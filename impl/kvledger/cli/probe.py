@@ -7,13 +7,13 @@ torch or vLLM.
 import contextlib
 import http.client
 import json
-import time
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from kvledger.cli.common import fail, told
+from kvledger.clock import real_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.host.addresses import check_master
 from kvledger.mooncake.master_http import read_page
@@ -28,7 +28,7 @@ probe = typer.Typer(help="Check a process on this host. The exit code is 1 if it
 
 
 def write_status(file: Path, *, joined: bool, now: float) -> None:
-    """Write what `probe owner` reads. `now` is the monotonic time, which all processes of a host share."""
+    """Write what `probe owner` reads. `now` is `real_time`, which all processes of a host share."""
     draft = Path(f"{file}.new")
     draft.write_text(json.dumps({"at": now, "joined": joined}), encoding="utf-8")
     draft.replace(file)
@@ -49,7 +49,7 @@ def owner(
     """Check a memory owner. `kvledger store` must have registered its memory, and must still run."""
     try:
         status = json.loads(file.read_bytes())
-        age_s, reaches_master = time.monotonic() - status["at"], status["joined"]
+        age_s, reaches_master = real_time() - status["at"], status["joined"]
     except (OSError, ValueError, KeyError, TypeError) as error:
         fail(f"{file} has no status ({error}); start kvledger store --status-file {file}")
     if not 0 <= age_s <= STATUS_STALE_S:  # a negative age comes from before a reboot

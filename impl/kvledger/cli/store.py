@@ -17,6 +17,7 @@ from kvledger.cli import disk_check, stored_files
 from kvledger.cli.common import DEFAULT, AsJson, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import ours, read_config
 from kvledger.cli.probe import write_status
+from kvledger.clock import real_time
 from kvledger.disk.layout import TOP
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import daemon, disk, owners, restart
@@ -131,14 +132,14 @@ def _status(file: Path | None, joined: Callable[[], bool]) -> Iterator[Callable[
         yield lambda: None
         return
     try:
-        write_status(file, joined=joined(), now=time.monotonic())
+        write_status(file, joined=joined(), now=real_time())
     except OSError as error:
         remedy = f"the file cannot be written ({error.strerror}); name a file in a writable folder"
         raise ConfigError("--status-file", str(file), remedy) from error
 
     def renew() -> None:
         with contextlib.suppress(OSError):  # a full disk must not end the store; the probe reports the old file
-            write_status(file, joined=joined(), now=time.monotonic())
+            write_status(file, joined=joined(), now=real_time())
 
     try:
         yield renew

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.keys import FORMATS, is_note, parse_key
 from kvledger.mooncake.client import StoreClient
@@ -154,9 +155,9 @@ def clear(client: StoreClient, space: Namespace, timeout_s: float, *, force: boo
     Raises:
         StoreError: the store refuses.
     """
-    deadline, removed = time.monotonic() + timeout_s, 0
+    deadline, removed = running_time() + timeout_s, 0
     while True:
         removed += remove(client, key_prefixes(space.name), force=force)
-        if removed >= len(space.keys) or time.monotonic() >= deadline:
+        if removed >= len(space.keys) or running_time() >= deadline:
             return removed
-        time.sleep(min(CLEAR_PAUSE_S, max(0.0, deadline - time.monotonic())))
+        time.sleep(min(CLEAR_PAUSE_S, max(0.0, deadline - running_time())))

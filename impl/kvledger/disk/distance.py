@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar, cast
 
+from kvledger.clock import running_time
 from kvledger.disk import place
 
 DISTANT_S = 100e-6
@@ -38,10 +39,10 @@ def round_trip_s(directory: Path, tries: int) -> float:
     """The shortest time to ask for a name that no cache can know."""
     shortest = math.inf
     for _ in range(tries):
-        path, begin = f"{directory}/{uuid.uuid4().hex}", time.perf_counter()
+        path, begin = f"{directory}/{uuid.uuid4().hex}", running_time()
         with contextlib.suppress(OSError):
             os.stat(path)
-        shortest = min(shortest, time.perf_counter() - begin)
+        shortest = min(shortest, running_time() - begin)
     return shortest
 
 
@@ -136,14 +137,14 @@ class Distance:
         return answers
 
     def _wants_time(self, kind: Call) -> bool:
-        return not self._is_networked and time.monotonic() >= self._paces[kind].measured_at + MEASURE_EVERY_S
+        return not self._is_networked and running_time() >= self._paces[kind].measured_at + MEASURE_EVERY_S
 
     def timed(self, call: Callable[[], Answer], kind: Call, size: int, calls: int = 1) -> Answer:
         """The answer of `call`, which makes so many `calls`. A fast answer without content proves little: the file was absent."""
-        begun, cpu_s = time.monotonic(), time.thread_time()
+        begun, cpu_s = running_time(), time.thread_time()
         answer = call()
         pace = self._paces[kind]
-        pace.measured_at = time.monotonic()
+        pace.measured_at = running_time()
         wait_s = (pace.measured_at - begun - (time.thread_time() - cpu_s)) / calls
         near_s = DISTANT_S if kind is Call.NAME else DISTANT_S + DEVICE_S + size / DEVICE_BYTES_PER_S
         if wait_s >= near_s:

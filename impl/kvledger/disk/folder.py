@@ -17,6 +17,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
+from kvledger.clock import real_time
 from kvledger.disk import layout
 from kvledger.disk.access import Access
 from kvledger.disk.candidates import SUPERSEDED_NS, Candidate
@@ -64,7 +65,7 @@ class Folder:
         self._size = size
         self._volume: tuple[int, int] | None = None
         self._top = str(root / TOP)
-        self._tidied_at = time.monotonic()
+        self._tidied_at = real_time()
 
     @cached_property
     def _access(self) -> Access:
@@ -263,8 +264,8 @@ class Folder:
 
     def tidy(self) -> None:
         """Remove what killed writers have left, and correct some counters. A writer calls this often; it acts once a minute."""
-        if time.monotonic() >= self._tidied_at + TIDY_EVERY_S:
-            self._tidied_at = time.monotonic()
+        if real_time() >= self._tidied_at + TIDY_EVERY_S:
+            self._tidied_at = real_time()
             self._limit.correct()
             self._remove_unfinished()
 

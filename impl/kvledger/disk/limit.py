@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from kvledger.clock import real_time
 from kvledger.disk import layout
 from kvledger.disk.access import Access
 from kvledger.disk.candidates import Candidate, Candidates
@@ -80,7 +81,7 @@ class Limit:
 
     def _limit(self, usage: Usage, space: Space) -> int:
         limit = usage.given_limit or space.default_limit(usage.used)
-        return min(limit, self._quota) if time.monotonic() < self._quota_until else limit
+        return min(limit, self._quota) if real_time() < self._quota_until else limit
 
     def announce(self) -> None:
         """This process's `disk_size` holds for all writers from now on."""
@@ -142,7 +143,7 @@ class Limit:
             if not any(usage.files):
                 return False
             self._quota = OWN_BYTES + int(QUOTA_SHARE * sum(usage.sizes))
-            self._quota_until = time.monotonic() + QUOTA_S
+            self._quota_until = real_time() + QUOTA_S
             return True
 
     def release(self, files: Files) -> None:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from kvledger.clock import running_time
 from kvledger.disk.access import Access
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.0002, 0.01
@@ -17,9 +18,9 @@ def locked(path: str, access: Access, wait_s: float, *, shared: bool = False) ->
     """The open file, while it is locked. Raises TimeoutError."""
     file = access.open_or_create(path)
     try:
-        deadline, pause_s = time.monotonic() + wait_s, _FIRST_PAUSE_S
+        deadline, pause_s = running_time() + wait_s, _FIRST_PAUSE_S
         while not _try_lock(file, fcntl.LOCK_SH if shared else fcntl.LOCK_EX):
-            if time.monotonic() >= deadline:
+            if running_time() >= deadline:
                 cause = f"another process has held this lock for {wait_s:g} s; if that process hangs, end it"
                 raise TimeoutError(errno.ETIMEDOUT, cause, path)
             time.sleep(pause_s)

@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from kvledger.clock import running_time
+
 logger = logging.getLogger(__name__)
 
 LOCK_WAIT_S = 600.0
@@ -71,14 +73,14 @@ def _read(entry: Path, state: list[list[int]]) -> str | None:
 def _locked(path: Path) -> Iterator[None]:
     """Hold `path` alone; after `LOCK_WAIT_S` go on without."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    deadline = time.monotonic() + LOCK_WAIT_S
+    deadline = running_time() + LOCK_WAIT_S
     with path.open("w") as lock:
         while True:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
-                if time.monotonic() > deadline:
+                if running_time() > deadline:
                     logger.warning("kvledger: %s is held for too long; reading the weights beside its holder", path)
                     break
                 time.sleep(0.1)

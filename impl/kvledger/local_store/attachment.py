@@ -20,11 +20,11 @@ import os
 import select
 import socket
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
+from kvledger.clock import running_time, wait_running
 from kvledger.disk.place import folder_path
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import earlier_daemon, known_folders, restart
@@ -173,11 +173,11 @@ def ensure_local_store(settings: Settings, *, role: Role = "engine") -> LocalSto
         disk_size=settings.disk_size,
         shares_folder=role == "service",
     )
-    deadline = time.monotonic() + _join_timeout_s(directory, settings)
+    deadline = running_time() + _join_timeout_s(directory, settings)
     _drop_rpc_protocol()
     found = _ask(directory, request, deadline)
     while found is None:
-        if time.monotonic() > deadline:
+        if running_time() > deadline:
             raise StoreError(
                 "local store", None, f"one after the other has ended for {JOIN_TIMEOUT_S:g} s; look into {directory}"
             )
@@ -235,7 +235,7 @@ def find_local_store(settings: Settings) -> LocalStore | None:
     Raises ConfigError for a folder that cannot be, StoreError for a daemon that does not answer.
     """
     directory = store_directory(settings)
-    found = _ask(directory, Request(ask="lease"), time.monotonic() + ANSWER_TIMEOUT_S)
+    found = _ask(directory, Request(ask="lease"), running_time() + ANSWER_TIMEOUT_S)
     if found is None:
         return None
     _drop_rpc_protocol()
@@ -294,7 +294,7 @@ def resize_local_store(settings: Settings, segment_bytes: int, *, may_empty: boo
 
 def _answer_of(settings: Settings, request: Request, timeout_s: float) -> DaemonInfo | None:
     directory = store_directory(settings)
-    deadline = time.monotonic() + timeout_s
+    deadline = running_time() + timeout_s
     if settings.uses_local_store:
         found = _ask(directory, request, deadline)
     else:
@@ -338,7 +338,7 @@ def connect_to_host(settings: Settings) -> socket.socket | None:
 
 def _ask(directory: Path, request: Request, deadline: float) -> tuple[DaemonInfo, socket.socket] | None:
     """The daemon's answer, and the connection; None if none runs, or it ended meanwhile. Raises what it refuses with."""
-    connection = connect(socket_name(directory), max(0.1, deadline - time.monotonic()))
+    connection = connect(socket_name(directory), max(0.1, deadline - running_time()))
     if connection is None:
         is_default = directory == Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
         return earlier_daemon.join(None if is_default else directory)
@@ -349,7 +349,7 @@ def _at_end(connection: socket.socket, timeout_s: float) -> bool:
     """Whether the peer has closed the connection, or does so within the time."""
     events = select.poll()
     events.register(connection, select.POLLRDHUP)
-    return bool(events.poll(1000 * timeout_s))
+    return wait_running(lambda left_s: events.poll(1000 * left_s), timeout_s)
 
 
 def differences(info: DaemonInfo, settings: Settings, role: Role = "engine") -> Iterator[str]:

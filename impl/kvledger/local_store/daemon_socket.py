@@ -20,12 +20,12 @@ import os
 import socket
 import stat
 import struct
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from kvledger.clock import await_bytes, running_time
 from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.host.memory import readable
 from kvledger.settings.config import Settings
@@ -245,11 +245,14 @@ def connect(name: str, timeout_s: float) -> socket.socket | None:
 
 
 def talk(connection: socket.socket, request: Request, deadline: float) -> tuple[DaemonInfo, socket.socket] | None:
-    """The daemon's answer, and the connection. None if the daemon has ended. Without an answer, the connection is closed."""
+    """The daemon's answer, and the connection. None if the daemon has ended. Without an answer, the connection is closed.
+
+    `deadline` is in running time.
+    """
     with contextlib.ExitStack() as undo:
         undo.enter_context(connection)
         try:
-            connection.settimeout(max(0.001, deadline - time.monotonic()))
+            connection.settimeout(max(0.001, deadline - running_time()))
             with contextlib.suppress(BrokenPipeError):  # a daemon that did not start has told why, and may be gone
                 connection.sendall(to_line(request))
             info = read_answer(read_line(connection))
@@ -267,6 +270,7 @@ def talk(connection: socket.socket, request: Request, deadline: float) -> tuple[
 def read_line(connection: socket.socket, line: bytes = b"", most: int = LONGEST_LINE) -> bytes:
     """Complete the daemon's `line`. Raises OSError, after the connection's timeout or at its end."""
     while not line.endswith(b"\n"):
+        await_bytes(connection)
         part = connection.recv(LONGEST_LINE)
         if not part or len(line) > most:
             raise ConnectionResetError("the daemon has ended the connection")

@@ -16,6 +16,7 @@ from concurrent.futures import Future
 from pathlib import Path
 
 from kvledger.background import call_in_thread
+from kvledger.clock import real_time, running_time
 from kvledger.disk.space import MOST_BY_DEFAULT, Space
 from kvledger.mooncake import ssd_files
 from kvledger.mooncake.host.memory import readable
@@ -71,7 +72,7 @@ class Disk:
         self.problem = ""
         self.is_gone = False
         self._check: Future[None] | None = None
-        self._checked_at = time.monotonic()
+        self._checked_at = real_time()
 
     def open(self, settings: Settings, owners: int, environ: MutableMapping[str, str]) -> None:
         """Claim the folders, and set those variables of Mooncake that the user has not set. Raises OSError."""
@@ -154,10 +155,10 @@ class Disk:
 
     def flush(self) -> None:
         """Give Mooncake the time to write the last objects. It has no call for that."""
-        deadline = time.monotonic() + FLUSH_S
+        deadline = running_time() + FLUSH_S
         before = None
         with contextlib.suppress(OSError):
-            while not self.problem and time.monotonic() < deadline:
+            while not self.problem and running_time() < deadline:
                 changed_at = [folder.path.stat().st_mtime_ns for folder in self.folders]
                 if changed_at == before:
                     return

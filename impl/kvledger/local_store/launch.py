@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from kvledger.clock import await_bytes
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import restart
 from kvledger.local_store.daemon_socket import (
@@ -137,6 +138,7 @@ def _await_launch(launcher: "subprocess.Popen[bytes]", report: socket.socket, di
     """Wait until the new daemon listens. False if another daemon has the socket's name."""
     report.settimeout(LAUNCH_TIMEOUT_S)
     try:
+        await_bytes(report)
         first = report.recv(1, socket.MSG_PEEK)
         if first == LISTENS:
             report.recv(1)

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import time
 
+from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake.host.addresses import master_answers
@@ -69,8 +70,8 @@ def _die_with_parent() -> None:
 
 def _await_master(master: "subprocess.Popen[bytes]", rpc_port: int) -> bool:
     """Wait until the master answers; false if it ended or the time is up."""
-    deadline = time.monotonic() + MASTER_START_TIMEOUT_S
-    while master.poll() is None and time.monotonic() < deadline:
+    deadline = running_time() + MASTER_START_TIMEOUT_S
+    while master.poll() is None and running_time() < deadline:
         if master_answers(f"127.0.0.1:{rpc_port}", 1.0):
             return master.poll() is None
         time.sleep(_POLL_S)

@@ -15,9 +15,11 @@ import os
 import socket
 import threading
 from collections.abc import Sequence
+from functools import partial
 
 import msgspec
 
+from kvledger.clock import wait_running
 from kvledger.local_store import memory_files
 from kvledger.local_store.owners import Owner
 from kvledger.mooncake.codes import Code
@@ -60,7 +62,7 @@ class MemoryServer:
             with contextlib.suppress(OSError):
                 connection.shutdown(socket.SHUT_RD)
         for thread in self._guests:
-            thread.join(PUTS_END_TIMEOUT_S)
+            wait_running(partial(_has_ended, thread), PUTS_END_TIMEOUT_S)
 
     def _talk(self, connection: socket.socket, owners: Sequence[Owner]) -> None:
         try:
@@ -103,3 +105,8 @@ def _receive_staging(connection: socket.socket) -> memory_files.Mapping | None:
     finally:
         for descriptor in descriptors:
             os.close(descriptor)
+
+
+def _has_ended(thread: threading.Thread, timeout_s: float) -> bool:
+    thread.join(timeout_s)
+    return not thread.is_alive()

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+from kvledger.clock import real_time, running_time
 from kvledger.disk import layout
 from kvledger.disk.folder import Folder
 from kvledger.keys import FORMATS
@@ -97,12 +98,12 @@ class _Migration:
         """The buckets come oldest first, so a folder that is too small keeps the youngest objects."""
         root = self._folder.root
         logger.info("the migration of %d buckets of Mooncake's SSD tier in %s begins", len(buckets), root)
-        logged_at = time.monotonic()
+        logged_at = real_time()
         for done, bucket in enumerate(buckets, start=1):
             with self._between_clears():
                 self._convert(bucket)
-            if time.monotonic() >= logged_at + PROGRESS_EVERY_S:
-                logged_at = time.monotonic()
+            if real_time() >= logged_at + PROGRESS_EVERY_S:
+                logged_at = real_time()
                 logger.info("the migration has done %d of %d buckets; %s", done, len(buckets), self._summary())
         logger.info("the migration in %s has ended; %s", root, self._summary())
 
@@ -111,8 +112,8 @@ class _Migration:
 
     @contextlib.contextmanager
     def _between_clears(self) -> Iterator[None]:
-        deadline = time.monotonic() + LONGEST_CLEAR_S
-        while time.monotonic() < deadline:
+        deadline = running_time() + LONGEST_CLEAR_S
+        while running_time() < deadline:
             with self._folder.copying() as allowed:
                 if allowed:
                     yield

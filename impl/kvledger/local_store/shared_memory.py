@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from kvledger.clock import await_bytes, wait_running
 from kvledger.errors import KvledgerError, StoreError
 from kvledger.local_store import memory_files
 from kvledger.local_store.daemon_socket import LONGEST_LINE, MEMORY_REQUEST, Request, read_answer, read_line, to_line
@@ -105,7 +106,7 @@ class SharedMemory:
     def start(self) -> None:
         """Follow the daemon from now on, also through its restarts. Waits for the first attempt."""
         threading.Thread(target=self._follow, name="kvledger-shared-memory", daemon=True).start()
-        self._tried.wait(ANSWER_TIMEOUT_S)
+        wait_running(self._tried.wait, ANSWER_TIMEOUT_S)
 
     def close(self) -> None:
         self._closed.set()
@@ -200,6 +201,7 @@ class SharedMemory:
                 "shared memory", None, "it runs with shared_memory: false, or with another protocol than tcp"
             )
         connection.sendall(MEMORY_REQUEST)
+        await_bytes(connection)
         with contextlib.ExitStack() as opened:
             begin, descriptors, _, _ = socket.recv_fds(connection, LONGEST_LINE, MOST_FILES, socket.MSG_CMSG_CLOEXEC)
             for descriptor in descriptors:

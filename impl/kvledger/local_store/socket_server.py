@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 
+from kvledger.clock import real_time
 from kvledger.errors import ConfigError, StoreError
 from kvledger.faults import Faults
 from kvledger.local_store.daemon_socket import (
@@ -63,7 +64,7 @@ class SocketServer:
         self._log = log
         self._selector = selectors.DefaultSelector()
         self._guests: set[_Guest] = set()
-        self._stays_until = time.monotonic() + FIRST_ENGINE_S
+        self._stays_until = real_time() + FIRST_ENGINE_S
         self._fresh = True
         self._was_used = False
         self._told_to_end = ""
@@ -98,7 +99,7 @@ class SocketServer:
 
     def _stays_s(self) -> float:
         """How long the store stays if every attachment ends now."""
-        now = time.monotonic()
+        now = real_time()
         return max(0.0, self._stays_until - now, *(guest.linger_s or 0.0 for guest in self._guests))
 
     def _reason_to_end(self) -> str:
@@ -212,7 +213,7 @@ class SocketServer:
             self._selector.unregister(guest.process)
             os.close(guest.process)
         if guest.linger_s is not None:
-            self._stays_until = max(self._stays_until, time.monotonic() + guest.linger_s)
+            self._stays_until = max(self._stays_until, real_time() + guest.linger_s)
             logger.info("process %d has detached; %d left", guest.pid, len(self._attached()))
 
 

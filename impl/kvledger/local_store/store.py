@@ -3,12 +3,12 @@
 import os
 import subprocess
 import threading
-import time
 from concurrent.futures import wait
 from dataclasses import replace
 from pathlib import Path
 
 from kvledger.background import call_in_thread
+from kvledger.clock import real_time
 from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import restart
@@ -153,7 +153,7 @@ class Store:
     def watch_disk(self) -> None:
         """Call it about once a second. The master must not offer objects whose files are gone."""
         if self.disk is not None:
-            self.disk.watch(time.monotonic())
+            self.disk.watch(real_time())
             for owner in self.owners.members if self.disk.is_gone else ():
                 owner.client.leave_disk()
 

@@ -1,11 +1,11 @@
 """Joins a store, or the old store of an upgrade, through a function that a program may replace (`Parts.connect_store`)."""
 
 import logging
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.faults import Faults
 from kvledger.health import Health
@@ -39,7 +39,7 @@ def join_store(
 def store_health(settings: Settings, owner: str, clock: Callable[[], float] | None = None) -> Health:
     """The judge of the store, for a rank or for the lookups. `owner` begins each log line."""
     pauses = {"pause_s": settings.breaker_open_s, "longest_s": LONGEST_BREAK_S}
-    return Health(Faults(owner), clock or time.monotonic, failures=settings.breaker_failures, **pauses)
+    return Health(Faults(owner), clock or running_time, failures=settings.breaker_failures, **pauses)
 
 
 def join_for_engine(

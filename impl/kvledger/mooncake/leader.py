@@ -10,6 +10,7 @@ import json
 import os
 import time
 
+from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.host.addresses import master_answers
 from kvledger.mooncake.master_http import read_page
@@ -25,11 +26,11 @@ def await_leader(address: str) -> None:
     """Raises StoreError if no leader answers in time. If etcd cannot be asked over plain HTTP, Mooncake decides."""
     if not address.startswith("etcd://"):
         return
-    cluster, deadline = os.environ.get(CLUSTER) or "mooncake_cluster", time.monotonic() + ELECTION_S
+    cluster, deadline = os.environ.get(CLUSTER) or "mooncake_cluster", running_time() + ELECTION_S
     while (leader := _leader(address, cluster)) is not None:
         if leader.rpartition(":")[2].isdecimal() and master_answers(leader, _ANSWER_S):
             return
-        if time.monotonic() >= deadline:
+        if running_time() >= deadline:
             remedy = f"start masters with --enable_ha, and set {CLUSTER} to their --cluster_id"
             if leader:
                 remedy = f"etcd names {leader!r:.80}; give each master an --rpc_address that this host reaches"

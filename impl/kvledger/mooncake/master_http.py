@@ -6,6 +6,7 @@ import re
 import socket
 import threading
 
+from kvledger.clock import wait_running
 from kvledger.errors import StoreError
 from kvledger.mooncake.host.addresses import split_address
 
@@ -51,18 +52,17 @@ def join_address(host: str, port: int) -> str:
 def _page(address: str, name: str, timeout_s: float, max_bytes: int, post: str | None) -> bytes:
     with contextlib.closing(http.client.HTTPConnection(*split_address(address), timeout=timeout_s)) as connection:
         connection.request("GET" if post is None else "POST", f"/{name}", post)
-        # A socket's timeout starts again with every byte, so it does not limit a server that sends slowly.
-        late = threading.Event()
-        limit = threading.Timer(timeout_s, _cut, [connection.sock, late])
-        limit.daemon = True
-        limit.start()
+        # A socket's timeout starts again with every byte, and counts the pauses of this process. So a thread keeps the limit.
+        connection.sock.settimeout(None)
+        done, late = threading.Event(), threading.Event()
+        threading.Thread(target=_cut, args=(connection.sock, timeout_s, done, late), daemon=True).start()
         try:
             with connection.getresponse() as response:
                 page = response.read(max_bytes + 1)
         finally:
-            limit.cancel()
-    if late.is_set():
-        raise TimeoutError(f"the answer took more than {timeout_s:g} s")
+            done.set()
+            if late.is_set():  # also in place of the error that the cut has caused
+                raise TimeoutError(f"the answer took more than {timeout_s:g} s")
     if response.status != http.HTTPStatus.OK:
         raise ValueError(f"status {response.status}")
     if len(page) > max_bytes or response.length:
@@ -70,7 +70,9 @@ def _page(address: str, name: str, timeout_s: float, max_bytes: int, post: str |
     return page
 
 
-def _cut(connection: socket.socket, late: threading.Event) -> None:
+def _cut(connection: socket.socket, timeout_s: float, done: threading.Event, late: threading.Event) -> None:
+    if wait_running(done.wait, timeout_s):
+        return
     late.set()
     with contextlib.suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)

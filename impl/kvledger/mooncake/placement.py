@@ -8,7 +8,6 @@ A preference is only a hint: if the preferred owners are full or gone, Mooncake 
 import json
 import logging
 import math
-import time
 from collections.abc import Callable, Container
 from concurrent.futures import wait
 from typing import NamedTuple
@@ -16,6 +15,7 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest as xxh3
 
 from kvledger.background import call_in_thread
+from kvledger.clock import real_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import read_page
@@ -121,7 +121,7 @@ class Placement:
         return self._chosen[home, beside]
 
     def _ask(self) -> None:
-        self._asked_at = time.monotonic()
+        self._asked_at = real_time()
         self._answer = call_in_thread("kvledger-owners", lambda: read_segments(self._address))
 
     def _renew(self) -> None:
@@ -134,5 +134,5 @@ class Placement:
         elif not self._segments and not self._told:
             self._told = True
             logger.info(UNPLACED, getattr(error, "remedy", error))
-        if time.monotonic() > self._asked_at + REFRESH_S:
+        if real_time() > self._asked_at + REFRESH_S:
             self._ask()

@@ -7,10 +7,10 @@ for an engine that has begun without it. Model: `DiskTier`.
 
 import logging
 import threading
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from kvledger.clock import real_time
 from kvledger.errors import KvledgerError
 from kvledger.faults import Faults
 from kvledger.health import Health
@@ -162,7 +162,7 @@ class ReconnectingClient(ForwardingClient):
             return
         if not self._health.is_lost:
             self._ask(lambda store: store.exists([_ANY_KEY]))
-        elif time.monotonic() >= self._join_at and self._route.answers():
+        elif real_time() >= self._join_at and self._route.answers():
             try:
                 self._recover()
             except KvledgerError as error:
@@ -204,5 +204,5 @@ class ReconnectingClient(ForwardingClient):
         self._health.lose()
 
     def _not_joined(self, error: KvledgerError) -> None:
-        self._join_at = time.monotonic() + JOIN_AGAIN_S
+        self._join_at = real_time() + JOIN_AGAIN_S
         self._health.faults.record("store not joined", f"{error}; the next try is in {JOIN_AGAIN_S:g} s")

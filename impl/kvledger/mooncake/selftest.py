@@ -12,6 +12,7 @@ import secrets
 import time
 
 from kvledger.background import LateError, call_within
+from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
@@ -82,13 +83,13 @@ class _Test:
 
     def run(self) -> bool:
         self._client.register(self._base, len(self._memory))
-        deadline = time.monotonic() + DEAD_OWNER_S
+        deadline = running_time() + DEAD_OWNER_S
         try:
             while True:
                 try:
                     return self._attempt(f"{self._keys.prefix()}{MARK}{secrets.token_hex(8)}")
                 except StoreError:
-                    if not self._owner_may_be_dead or time.monotonic() >= deadline:
+                    if not self._owner_may_be_dead or running_time() >= deadline:
                         raise
                 time.sleep(RETRY_PAUSE_S)
         finally:
@@ -117,10 +118,10 @@ class _Test:
         return True
 
     def _put(self, key: str) -> list[int]:
-        deadline = time.monotonic() + RETRY_FOR_S
+        deadline = running_time() + RETRY_FOR_S
         while True:
             answer = self._client.put([key], [[self._base]], [[OBJECT_BYTES]])
-            if len(answer) != 1 or not is_no_space(answer[0]) or time.monotonic() >= deadline:
+            if len(answer) != 1 or not is_no_space(answer[0]) or running_time() >= deadline:
                 return answer
             time.sleep(RETRY_PAUSE_S)
 

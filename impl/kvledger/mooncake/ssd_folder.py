@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvledger.clock import real_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.master_http import read_page
 from kvledger.mooncake.ssd_files import FILE_NAME
@@ -62,9 +63,9 @@ class SsdFolder:
         with os.scandir(self.path) as files:
             if last == NOBODY or not any(files):
                 return
-        begin = time.monotonic()
+        begin = real_time()
         for turn in itertools.count():
-            knows, waited_s = _knows(master_http, last), time.monotonic() - begin
+            knows, waited_s = _knows(master_http, last), real_time() - begin
             if not turn and knows is not False:
                 logger.warning("kvledger: waiting until the master has forgotten the last owner of %s", self.path)
             time.sleep(_POLL_S)  # also after the last answer: the master drops an owner's objects after its memory

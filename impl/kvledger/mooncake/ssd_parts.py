@@ -6,11 +6,11 @@ Mooncake's own buffer is fixed when a client joins, and the store may get its ti
 import ctypes
 import math
 import threading
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, is_indeterminate, is_store_down
@@ -41,7 +41,7 @@ _NEVER_FREED: set[_Buffer] = set()
 class PartReader:
     """The buffers of one client, of at most `max_bytes` together. Thread-safe."""
 
-    def __init__(self, max_bytes: int, quarantine_s: float, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, max_bytes: int, quarantine_s: float, clock: Callable[[], float] = running_time) -> None:
         self._bytes_left = max_bytes
         self._quarantine_s = quarantine_s
         self._clock = clock

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 
+from kvledger.clock import running_time
 from kvledger.mooncake.codes import BAD_FILE, Code
 
 FULL_BUFFER_S, FULL_BUFFER_PAUSE_S = 2.0, 0.02
@@ -27,8 +28,8 @@ def _get_in_smaller_calls(get: Get, codes: list[int]) -> None:
     """
     waiting = [i for i, code in enumerate(codes) if code == Code.BUFFER_OVERFLOW]
     per_call = max(1, len(waiting) // 2)
-    deadline = time.monotonic() + FULL_BUFFER_S
-    while waiting and time.monotonic() < deadline:
+    deadline = running_time() + FULL_BUFFER_S
+    while waiting and running_time() < deadline:
         asked = waiting[:per_call]
         answers = get(asked)
         for i, answer in zip(asked, answers, strict=True):
@@ -37,7 +38,7 @@ def _get_in_smaller_calls(get: Get, codes: list[int]) -> None:
         if any(answer < 0 and answer != Code.BUFFER_OVERFLOW and answer not in BAD_FILE for answer in answers):
             return  # the store has another fault, and more calls would only take time
         if Code.BUFFER_OVERFLOW not in answers:
-            deadline = time.monotonic() + FULL_BUFFER_S
+            deadline = running_time() + FULL_BUFFER_S
         elif per_call > 1:
             per_call //= 2
         else:

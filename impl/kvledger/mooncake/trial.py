@@ -5,6 +5,7 @@ import pickle
 import subprocess
 import sys
 
+from kvledger.background import call_within
 from kvledger.errors import KvledgerError, StoreError
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import Settings
@@ -16,14 +17,18 @@ def try_set_up(settings: Settings) -> None:
     """Raises StoreError unless a process with these settings can join the store now."""
     command = [sys.executable, "-P", "-m", __name__]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    given = pickle.dumps(settings)
+    given, pipe = pickle.dumps(settings), subprocess.PIPE
     try:
-        subprocess.run(command, input=given, env=environment, capture_output=True, timeout=TRIAL_TIMEOUT_S, check=True)
-    except subprocess.CalledProcessError as error:
-        said = (error.stdout or error.stderr).decode(errors="replace").strip().rpartition("\n")[2]
-        raise StoreError("trial", None, said or f"{error}; run `kvledger doctor`") from error
-    except (OSError, subprocess.TimeoutExpired) as error:
+        child = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)
+        try:
+            out, errors = call_within("kvledger-trial", lambda: child.communicate(given), TRIAL_TIMEOUT_S)
+        finally:
+            child.kill()
+    except OSError as error:  # LateError, too
         raise StoreError("trial", None, f"{error}; run `kvledger doctor`") from error
+    if child.returncode:
+        said = (out or errors).decode(errors="replace").strip().rpartition("\n")[2]
+        raise StoreError("trial", None, said or f"it ended with status {child.returncode}; run `kvledger doctor`")
 
 
 def _main() -> None:

@@ -3,10 +3,10 @@
 Model: `spec/models/TwoStores.tla`.
 """
 
-import time
 from collections.abc import Callable
 from typing import Any
 
+from kvledger.clock import real_time
 from kvledger.faults import Faults
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import IN_OLD_STORE, Code, is_final, is_missing, is_store_down
@@ -80,9 +80,9 @@ class TwoStores(ForwardingClient):
         return self.new.has_joined()
 
     def close(self, timeout_s: float) -> None:
-        deadline = time.monotonic() + timeout_s
+        deadline = real_time() + timeout_s
         self.new.close(timeout_s)
-        self.old.close(max(0.0, deadline - time.monotonic()))
+        self.old.close(max(0.0, deadline - real_time()))
 
 
 class TwoStoreLookups(TwoStores):

@@ -6,9 +6,9 @@ what has changed; and once more when it comes to rest, because nobody asks an en
 
 import math
 import threading
-import time
 from collections.abc import Callable, Mapping
 
+from kvledger.clock import real_time
 from kvledger.observe.metrics import METRICS, SEPARATOR, Metric, Type
 
 INTERVAL_S = 1.0
@@ -37,7 +37,7 @@ def merge(into: Figures, later: Mapping[str, Value]) -> None:
 class Meter:
     """Collects while `on`, which follows vLLM's own stats; costs nothing else. Thread-safe."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = real_time) -> None:
         self.on = False
         self._clock = clock
         self._lock = threading.Lock()

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 
+from kvledger.clock import real_time
 from kvledger.disk.folder import Folder
 from kvledger.errors import StoreError
 from kvledger.local_store.attachment import LocalStore
@@ -46,7 +47,7 @@ class StoreWatch:
     def run(self) -> None:
         """The thread's work, until `close`."""
         while not self._closed.is_set():
-            self.poll(time.monotonic())
+            self.poll(real_time())
             self._closed.wait(STORE_READ_EVERY_S)
 
     def poll(self, now: float) -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.samples import Sample
+from kvledger.clock import real_clock
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.changes import Changes
 from kvledger.identity.media import Media
@@ -113,7 +114,7 @@ class SchedulerSide(OldSchedulerCalls):
             options=options,
             client=None if lookups is None else lookups.client,
             faults=self.observer.faults,
-            clock=clock,
+            clock=real_clock(clock),
         )
         self._saves = Saves(
             plan=plan,

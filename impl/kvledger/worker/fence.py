@@ -9,6 +9,8 @@ from typing import Any
 
 import torch
 
+from kvledger.clock import running_time
+
 __all__ = ["Fence"]
 
 _FIRST_PAUSE_S = 50e-6
@@ -35,10 +37,10 @@ class Fence:
         """
         if self._event is None:
             return
-        deadline = time.monotonic() + timeout_s
+        deadline = running_time() + timeout_s
         pause = _FIRST_PAUSE_S
         while not self._event.query():
-            if time.monotonic() >= deadline:
+            if running_time() >= deadline:
                 raise FenceTimeoutError(
                     f"the device has not finished the step in {timeout_s} s (transfer_timeout_s); is it hung?"
                 )

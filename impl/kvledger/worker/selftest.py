@@ -14,6 +14,7 @@ import numpy as np
 import torch
 
 from kvledger.background import LateError, call_within
+from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code, describe, is_final, is_missing, is_no_space
 from kvledger.mooncake.selftest import MARK, UNREACHABLE, remedy_for
@@ -65,7 +66,7 @@ def check_round_trip(
     layouts = context.objects.layouts.values()
     blocks = 0
     for layout in layouts:
-        deadline = time.monotonic() + timeout_s
+        deadline = running_time() + timeout_s
         blocks += _RoundTrip(threads, layout, protocol, deadline).run(most_bytes // len(layouts))
     return blocks
 
@@ -137,10 +138,10 @@ class _RoundTrip:
         """Returns the rows that the store took. A refusal is no reason to repeat: each refusal makes the master evict."""
         if not self._direct:
             self._layout.gather(self._blocks, self._objects(slot)[:, : self._layout.object_bytes])
-        codes, retry_until = self._put(slot), time.monotonic() + DEAD_OWNER_S
+        codes, retry_until = self._put(slot), running_time() + DEAD_OWNER_S
         # The master hands out the memory of a dead owner for some seconds, and that of an unreachable owner for ever.
         owed, reached = GOOD_PUTS if Code.TRANSFER_FAIL in codes else 0, 0 in codes
-        while owed > 0 and time.monotonic() < retry_until:
+        while owed > 0 and running_time() < retry_until:
             if Code.TRANSFER_FAIL in codes:
                 time.sleep(PAUSE_S)
             self._remove()
@@ -207,7 +208,7 @@ class _RoundTrip:
             return call()  # `call` has only addresses
 
         try:  # after a timeout, `remove` still gets a second
-            return call_within("kvledger-selftest", holding_memory, max(1.0, self._deadline - time.monotonic()))
+            return call_within("kvledger-selftest", holding_memory, max(1.0, self._deadline - running_time()))
         except LateError:
             raise self._failure(step, None, f"no answer in time; {UNREACHABLE}") from None
         except Exception as error:

@@ -6,7 +6,6 @@ Hook → action: `bind` (jobs told; leftovers of a step whose saves were never s
 
 import logging
 import math
-import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
@@ -17,6 +16,7 @@ import torch
 
 from kvledger.background import WorkerThread
 from kvledger.cache.samples import LayerSample, Sample
+from kvledger.clock import real_time, running_time
 from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError
 from kvledger.health import Health
@@ -32,7 +32,6 @@ from kvledger.settings.config import Settings
 from kvledger.times import FENCE_SHARE, SLOT_SHARE
 from kvledger.vllm_glue.compat import StateParts
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
-from kvledger.worker.clock import RunningClock
 from kvledger.worker.fence import Fence, record_fence
 from kvledger.worker.memory.budget import beside_gpu
 from kvledger.worker.memory.checksum import make_checksum
@@ -148,7 +147,7 @@ class RankSide:
         self._whole_loads = whole_loads
         self._keys = keys
         self._client = client
-        self._clock = clock = clock or RunningClock()
+        self._clock = clock = clock or running_time
         self._record_fence = record_fence
         self._direct = settings.is_direct
         if self._direct and keys.secrets:
@@ -285,7 +284,7 @@ class RankSide:
         )
 
     def _is_loading(self) -> bool:
-        return bool(self._loads) or time.monotonic() < self._load_ended_at + AFTER_LOAD_S
+        return bool(self._loads) or real_time() < self._load_ended_at + AFTER_LOAD_S
 
     def _take_fence(self, job_id: int) -> Fence:
         return self._fences.pop(job_id, Fence(None))
@@ -481,7 +480,7 @@ class RankSide:
     def _tell_ended(self, report: Report) -> None:
         """A load that vLLM waits for has ended."""
         load, _ = self._loads.pop(report.job_id)
-        self._load_ended_at = time.monotonic()
+        self._load_ended_at = real_time()
         self._locations.close(load.job_id)
         if self.keeper is not None and report.bad:
             self.keeper.load_failed(load, report.bad)
@@ -587,23 +586,21 @@ class RankSide:
         if self._closed:
             return
         self._closed = True
-        deadline = time.monotonic() + shutdown_budget_s(self._settings.shutdown_timeout_s)
+        deadline = real_time() + shutdown_budget_s(self._settings.shutdown_timeout_s)
         for kind in Kind:
             self._dropped("shutdown", self._ledger.drop_queued(kind))
         if self._threads is not None:
             self._threads.ask_to_stop()
             for thread in self._threads.every():
-                if not thread.join(max(0.1, deadline - time.monotonic())):
+                if not thread.join(max(0.1, deadline - real_time())):
                     self._leave(thread)
             self._threads.end_waiting()
         if self.keeper is not None:
-            self.keeper.close(max(0.0, deadline - time.monotonic()) / 2)  # the client needs the rest
+            self.keeper.close(max(0.0, deadline - real_time()) / 2)  # the client needs the rest
         if self._shared is not None:
             self._shared.close()
-        self._client.close(max(0.1, deadline - time.monotonic()))
+        self._client.close(max(0.1, deadline - real_time()))
         self._faults.flush()
-        if isinstance(self._clock, RunningClock):
-            self._clock.close()
 
     def _leave(self, thread: WorkerThread[Any]) -> None:
         """Give up a thread that is still inside a call at shutdown. A staged call can reach only its slot, so its jobs may end."""

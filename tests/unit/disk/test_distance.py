@@ -16,7 +16,8 @@ def disk(tmp_path, monkeypatch):
         return answer
 
     made = SimpleNamespace(now=0.0, call=call, distance=Distance(tmp_path))
-    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: made.now, thread_time=lambda: 0.0))
+    monkeypatch.setattr(module, "time", SimpleNamespace(thread_time=lambda: 0.0))
+    monkeypatch.setattr(module, "running_time", lambda: made.now)
     monkeypatch.setattr(module.place, "is_networked", lambda _: False)
     return made
 

@@ -4,7 +4,6 @@ The rule: once a rank has heard of a change, its puts prefer what those of a new
 """
 
 from concurrent.futures import Future
-from types import SimpleNamespace
 from unittest import mock
 
 from hypothesis import given, settings
@@ -54,8 +53,7 @@ class Cluster:
 def test_a_put_follows_the_owners_and_the_epoch_of_today(owners, events):
     context = Rank().context
     cluster = Cluster(context.objects.key_space, owners)
-    clock = SimpleNamespace(monotonic=lambda: cluster.now)
-    with mock.patch.multiple(placement, call_in_thread=cluster.ask, time=clock):
+    with mock.patch.multiple(placement, call_in_thread=cluster.ask, real_time=lambda: cluster.now):
         context.store.calls.placement = Placement("master", cluster, 0)
         for name, *arguments in events:
             if name == "put":

@@ -7,7 +7,6 @@ import gc
 import importlib.util
 import json
 import math
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, Any, cast
@@ -18,6 +17,7 @@ from msgspec.structs import replace
 from kvledger.cli.common import AsJson, console, error_console, fail, told
 from kvledger.cli.plan.report import make_report
 from kvledger.cli.plan.show import draw, show
+from kvledger.clock import real_time
 from kvledger.settings import config_values
 from kvledger.sizing.fleet import Fleet
 from kvledger.sizing.format import MOST_TOKENS, Facts
@@ -137,12 +137,12 @@ def _facts(sample: Sample, given: dict[str, int | None], cache_bytes: int | None
 
 @contextlib.contextmanager
 def _long_work() -> Iterator[Progress]:
-    said_at = time.monotonic()
+    said_at = real_time()
 
     def say(step: str, done: float) -> None:
         nonlocal said_at
-        if time.monotonic() >= said_at + PROGRESS_EVERY_S:
-            said_at = time.monotonic()
+        if real_time() >= said_at + PROGRESS_EVERY_S:
+            said_at = real_time()
             error_console.print(f"{step}: {done:.0%}")
 
     gc.disable()  # the work makes millions of lasting objects, and no cycles

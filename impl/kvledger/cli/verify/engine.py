@@ -26,6 +26,7 @@ from kvledger.cli.verify.prompts import ANSWER_TOKENS, Shape
 from kvledger.cli.verify.report import say
 from kvledger.cli.verify.stopping import NotChecked, stop_if_interrupted
 from kvledger.cli.verify.verdict import DISK, MEMORY, Answer
+from kvledger.clock import real_time, running_time
 from kvledger.local_store.ports import free_ports
 from kvledger.observe import metrics
 
@@ -96,7 +97,7 @@ class Engine:
         self._key = key
         self._log = log
         self._role_file = role_file
-        self._started_at = time.monotonic()
+        self._started_at = real_time()
 
     # -- start and end -----------------------------------------------------
 
@@ -166,13 +167,13 @@ class Engine:
     def _tiers_of(self, from_store: int, growth: Callable[[], Counter[str]]) -> dict[str, int]:
         """So many tokens came from each tier. Mooncake's SSD tier counts as memory, because only Mooncake chooses it."""
         found = {MEMORY: 0, DISK: 0}
-        give_up_at = time.monotonic() + TIER_TIMEOUT_S
+        give_up_at = running_time() + TIER_TIMEOUT_S
 
         def is_counted() -> bool:
             grown = growth()
             found[MEMORY] = grown[metrics.MEMORY] + grown[metrics.UNKNOWN_TIER]
             found[DISK] = grown[metrics.DISK]
-            return sum(found.values()) >= from_store or time.monotonic() > give_up_at
+            return sum(found.values()) >= from_store or running_time() > give_up_at
 
         self._wait_until(is_counted, SETTLE_TIMEOUT_S, "kvledger has not counted the hit")
         return found
@@ -208,7 +209,7 @@ class Engine:
 
     def _complete(self, body: dict[str, Any], engine: int) -> tuple[float, list[int], list[dict[int, float]]]:
         """The seconds to the first token, the tokens, and the likeliest tokens of each position."""
-        began, first_token_s = time.monotonic(), 0.0
+        began, first_token_s = real_time(), 0.0
         tokens: list[int] = []
         logprobs: list[dict[int, float]] = []
         with self._response("POST", "/v1/completions", body, engine=engine) as response:
@@ -218,7 +219,7 @@ class Engine:
                 event = json.loads(line.removeprefix(b"data: "))
                 if "error" in event:
                     raise NotChecked(f"a request failed: {event['error']}")
-                first_token_s = first_token_s or time.monotonic() - began
+                first_token_s = first_token_s or real_time() - began
                 for part in (choice["logprobs"] for choice in event["choices"] if choice.get("logprobs")):
                     tokens += map(_token_id, part["tokens"])
                     logprobs += map(_likeliest, part["top_logprobs"])
@@ -299,17 +300,17 @@ class Engine:
 
     def _wait_until(self, is_done: Callable[[], bool], timeout_s: float, late: str, pause_s: float = PAUSE_S) -> None:
         """During a long wait, the command says what it waits for. `late` says what has not happened."""
-        began = said_at = time.monotonic()
+        began = said_at = running_time()
         stop_if_interrupted()
         while not is_done():
             stop_if_interrupted()
             self._stop_if_ended()
-            now = time.monotonic()
+            now = running_time()
             if now > began + timeout_s:
                 raise NotChecked(f"{late} within {timeout_s:g} s")
             if now >= said_at + PROGRESS_EVERY_S:
                 said_at = now
-                say(f"{now - self._started_at:5.0f} s  still waiting: {late}")
+                say(f"{real_time() - self._started_at:5.0f} s  still waiting: {late}")
             time.sleep(pause_s)
 
     def _stop_if_ended(self) -> None:

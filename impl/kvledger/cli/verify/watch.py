@@ -4,7 +4,6 @@ The block tables come from vLLM's scheduler, and the tensors from vLLM's layers.
 list of layers, because a mistake in those would then hide itself.
 """
 
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -14,6 +13,7 @@ import torch
 import xxhash
 
 from kvledger.cli.verify.stopping import NotChecked
+from kvledger.clock import real_time
 from kvledger.vllm_glue.compat import cache_groups
 
 NULL_BLOCK = 0
@@ -53,11 +53,11 @@ class Watch:
     def before_step(self, scheduler_output: Any) -> None:
         """A request that has waited for a load is new to the ranks, just like a request with an own hit."""
         for request in scheduler_output.scheduled_new_reqs:
-            began = time.monotonic()
+            began = real_time()
             # vLLM may go back from the end of a hit, to rebuild the groups that nobody stores.
             hit = request.replay_start + self._replay_tokens if request.replay_start else request.num_computed_tokens
             self._layers = dict(self._read(request.block_ids, hit))
-            self._seconds = time.monotonic() - began
+            self._seconds = real_time() - began
 
     def take(self) -> dict[str, Any]:
         """The layers of the last request's hit as plain values, and the seconds by which the hashing has delayed it."""

@@ -16,10 +16,10 @@ import re
 import socket
 import struct
 import sys
-import time
 from pathlib import Path
 from socket import AF_INET, AF_INET6, AddressFamily
 
+from kvledger.clock import await_bytes, running_time
 from kvledger.errors import ConfigError, StoreError
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import endpoints, is_locator
@@ -302,8 +302,9 @@ def master_answers(address: str, timeout_s: float) -> bool:
 def _probe(address: str, timeout_s: float) -> bytes:
     """Ask for a function that does not exist; answers what comes back, nothing if the connection is closed instead."""
     timeout_s = min(timeout_s, _LONGEST_PROBE_S)
-    deadline = time.monotonic() + timeout_s
+    deadline = running_time() + timeout_s
     with socket.create_connection(split_address(address), timeout=timeout_s) as connection:
         connection.sendall(_PROBE)
-        connection.settimeout(max(0.05, deadline - time.monotonic()))
+        connection.settimeout(max(0.05, deadline - running_time()))
+        await_bytes(connection)
         return connection.recv(64)

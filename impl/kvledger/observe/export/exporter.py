@@ -6,12 +6,12 @@ import logging
 import socket
 import sys
 import threading
-import time
 from typing import TYPE_CHECKING
 
 from vllm import envs
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorStats
 
+from kvledger.clock import real_time
 from kvledger.faults import Faults
 from kvledger.keys import fingerprint
 from kvledger.mooncake.host.addresses import split_address
@@ -76,7 +76,7 @@ class Exporter:
     def _run(self, faults: Faults) -> None:
         engine = self._vllm_config.parallel_config.data_parallel_index
         unlogged: Figures = {}
-        logged_at = time.monotonic()
+        logged_at = real_time()
         while not self._closed.is_set():
             self._has_news.clear()
             with self._lock:
@@ -84,9 +84,9 @@ class Exporter:
             if self._address != "off":
                 self._publish(engine, news, faults)
             merge(unlogged, {series: value for series, value in news.items() if type_of(series) is not Type.HISTOGRAM})
-            if time.monotonic() >= logged_at + envs.VLLM_LOG_STATS_INTERVAL:
+            if real_time() >= logged_at + envs.VLLM_LOG_STATS_INTERVAL:
                 _log(unlogged)
-                unlogged, logged_at = {}, time.monotonic()
+                unlogged, logged_at = {}, real_time()
             self._has_news.wait(INTERVAL_S)
         self._disconnect()
         if self._page is not None:

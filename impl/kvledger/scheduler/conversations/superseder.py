@@ -6,11 +6,11 @@ state makes it a `FORK`, which ages like any block. A turn with several states n
 A prefill notes its last state, too, because the next turn may resume at the state of a decode engine.
 """
 
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
 from kvledger.cache.groups import GroupPlan
+from kvledger.clock import real_time
 from kvledger.disk.folder import Folder
 from kvledger.errors import StoreError
 from kvledger.faults import Faults
@@ -81,8 +81,8 @@ class Superseder:
         try:
             for task in tasks:
                 task()
-            if self._removals is not None and time.monotonic() >= self._removals.due_at:
-                self._count(self._removals.make_room(time.monotonic()), "memory")
+            if self._removals is not None and real_time() >= self._removals.due_at:
+                self._count(self._removals.make_room(real_time()), "memory")
         except (StoreError, OSError) as error:
             if not self._turns.is_closed:
                 self._faults.record("old states stay", f"{error!s:.300}")
@@ -114,7 +114,7 @@ class Superseder:
         first = max(previous - previous % self._plan.order.tokens, turn.resumed - FARTHEST * self._unit)
         passed = self._noted(Note.PASSED, turn, epoch, self._positions(first, turn.resumed))
         hashes = turn.hash_at(previous) if previous else None, turn.hash_at(turn.resumed)
-        used_at = self._last_uses.next_turn(*hashes, time.monotonic())
+        used_at = self._last_uses.next_turn(*hashes, real_time())
         for position in sorted({previous, *passed} - {0}):
             if position != previous:
                 self._write(Note.CONTINUED, turn, epoch, position)
@@ -146,7 +146,7 @@ class Superseder:
             self._count(sum(self._folder.distance.each(self._folder.supersede, keys)), "disk")
         if self._removals is not None and keys:
             notes = [key for note in (Note.FORK, Note.PASSED) for key in self._notes.keys(note, turn, near, epoch)]
-            self._removals.add(keys, notes, used_at, time.monotonic())
+            self._removals.add(keys, notes, used_at, real_time())
 
     def _positions(self, first: int, stop: int) -> range:
         """Where a hit can end, from `first` on and before `stop`."""

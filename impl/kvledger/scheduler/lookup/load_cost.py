@@ -2,6 +2,7 @@
 
 A load pays if the ranks move its tokens faster than the engine computes them. Only the ranks' own transfer time counts. The
 time that a request waits for the steps of other requests says nothing, because the engine does useful work meanwhile.
+Both times are running time, so a pause of a process makes neither a load nor a step slow.
 """
 
 import logging

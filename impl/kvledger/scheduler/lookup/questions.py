@@ -52,6 +52,7 @@ class Lookup:
     hashes: Sequence[bytes]
     epoch: str
     asked_at: float
+    """In running time, like `done_at`."""
     found: int = 0
     """How many of `hashes` the hit covers. This is final only when the lookup is `done`."""
     tail_tokens: int = 0
@@ -76,6 +77,12 @@ class Lookup:
     """With sliding groups: what `found` would be if only the full-attention groups counted."""
     scanning: bool = False
     """Whether the next question looks for the first name that is there, instead of the first name that is missing."""
+    really_asked_at: float = 0.0
+    """The moment of `asked_at` in real time."""
+
+    def age_s(self, really_now: float) -> float:
+        """The real time since the lookup ended, plus the pauses before that, because the store may have answered before them."""
+        return really_now - self.really_asked_at - (self.done_at - self.asked_at) if self.done else 0.0
 
     def end(self, now: float) -> None:
         """Mark the result as final."""

@@ -8,7 +8,10 @@ from kvledger.times import SHARED_ANSWER_S
 
 
 class RecentAnswers:
-    """Only the lookups' thread uses this. A miss is never remembered, because the block may arrive at any time."""
+    """Only the lookups' thread uses this. A miss is never remembered, because the block may arrive at any time.
+
+    `now` is real time.
+    """
 
     def __init__(self) -> None:
         self._places = Lookup((), "", 0.0)

@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvledger.cache.groups import GroupPlan, Piece
+from kvledger.clock import real_clock
 from kvledger.errors import ProtocolError
 from kvledger.identity.names import BlockNames
 from kvledger.protocol import Ledger
@@ -55,14 +56,14 @@ class PendingLookup:
     tokens_with_folder: int = 0
     """If this lookup leaves out the folder: the tokens of the declined hit that needed the folder."""
 
-    def fits(self, request: "Request", local: int, epoch: str, now: float) -> bool:
+    def fits(self, request: "Request", local: int, epoch: str, really_now: float) -> bool:
         """Whether this lookup can still serve the request, of which vLLM's own cache has `local` blocks now."""
         return (
             self.request is request
             and self.preemptions == request.num_preemptions
             and self.first <= local
             and self.lookup.epoch == epoch
-            and now - self.lookup.done_at < ANSWER_VALID_S
+            and self.lookup.age_s(really_now) < ANSWER_VALID_S
         )
 
     def found(self) -> Sequence[bytes]:
@@ -122,14 +123,14 @@ class RequestLookups:
         self._options = options
         self._ledger = ledger
         self._lookups = lookups
-        self._clock = clock
+        self._clock, self._real_clock = clock, real_clock(clock)
         self._is_cached = is_cached
         self._step_wait_s = settings.lookup_wait_s if settings.lookup_async else settings.lookup_timeout_s
         self._trial_wait_s = settings.lookup_wait_s
         self._wait_allowance_s = self._step_wait_s
         self._is_patient = not settings.lookup_async or settings.lookup_wait_s >= PATIENT_S
         wait = self._wait if self._is_patient else lambda _recheck: None
-        self.rechecks = Rechecks(lookups, ledger, clock, wait, recheck_s, plan)
+        self.rechecks = Rechecks(lookups, ledger, self._real_clock, wait, recheck_s, plan)
         self._arrived: dict[str, Request] = {}  # requests whose lookup has not started
         self._asked: dict[str, PendingLookup] = {}
         self._without_folder: dict[str, int] = {}  # by request id, the tokens of its declined hit
@@ -174,13 +175,14 @@ class RequestLookups:
         """
         self._arrived.pop(request.request_id, None)
         asked = self._asked.get(request.request_id)
-        if asked is None or not asked.fits(request, local, self._ledger.epoch, self._clock()):
+        if asked is None or not asked.fits(request, local, self._ledger.epoch, self._real_clock()):
             asked = self._ask(request, names, local, most)
         self._ask_ahead()
         found = self._answer(asked)
         if found is None:
             return None
-        if asked.first + found < local:  # the miss lies within vLLM's own hit, so ask again behind that hit
+        # Ask again if the miss lies within vLLM's own hit, or if the answer has expired in a pause during the wait.
+        if asked.first + found < local or asked.lookup.age_s(self._real_clock()) >= ANSWER_VALID_S:
             del self._asked[request.request_id]
             return self.result(request, names, local, most)
         asked.local = local

@@ -7,14 +7,13 @@ The oldest lookup is finished first. Rechecks (`rechecks.py`) ask only while no 
 
 `lookup_timeout_s` limits silence, and not work: the time in which the tiers keep answering does not count. A lookup that fails
 or runs out of time offers what it has found. While the store is paused or away (`health.py`), a lookup asks only the folder,
-or is a miss at once.
+or is a miss at once. A pause of this process is no silence either, but answers age during it, as their leases do.
 """
 
 import logging
 import math
 import queue
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
@@ -23,6 +22,7 @@ from itertools import islice
 from typing import Any
 
 from kvledger.background import WorkerThread
+from kvledger.clock import real_clock, real_time, running_time, wait_running
 from kvledger.disk.folder import Folder
 from kvledger.health import Health
 from kvledger.keys import KeySpace
@@ -77,7 +77,7 @@ class LookupService:
         chunk_blocks: int,
         timeout_s: float,
         health: Health,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = running_time,
         meter: Meter | None = None,
         has_disks: bool = False,
         folder: Folder | None = None,
@@ -89,7 +89,7 @@ class LookupService:
         self._forms = keys.forms(shards)
         self._chunk_blocks = chunk_blocks
         self._timeout_s = timeout_s
-        self._clock = clock
+        self._clock, self._real_clock = clock, real_clock(clock)
         self._answered = threading.Condition()
         self._queue: queue.SimpleQueue[Lookup | None] = queue.SimpleQueue()
         self._open: deque[Lookup] = deque()  # lookups that wait for their next call; only the thread uses this
@@ -117,8 +117,8 @@ class LookupService:
 
     def ask(self, hashes: Sequence[bytes], epoch: str, make: MakeLookup = Lookup) -> Lookup:
         """Start a lookup of these names, without waiting."""
-        now = self._clock()
-        lookup = make(hashes, epoch, now)
+        lookup = make(hashes, epoch, self._clock())
+        lookup.really_asked_at = self._real_clock()
         self.counters.asked += 1
         if not self.alive():
             self._miss_of_the_dead([lookup])
@@ -165,7 +165,8 @@ class LookupService:
         if not lookup.done and (lookup.is_trial or self._has_tier()):
             self._count_down(lookup)
             with self._answered:
-                self._answered.wait_for(lambda: lookup.done, min(wait_s, lookup.deadline - self._idle_time()))
+                wait = partial(self._answered.wait_for, lambda: lookup.done)
+                wait_running(wait, min(wait_s, lookup.deadline - self._idle_time()))
         if not lookup.done:
             if not self._has_tier():
                 self._refuse(lookup)
@@ -219,12 +220,12 @@ class LookupService:
 
     def close(self, timeout_s: float) -> None:
         """End the thread and then the client, within `timeout_s` and the time that vLLM grants (`shutdown_budget_s`)."""
-        deadline = time.monotonic() + shutdown_budget_s(timeout_s)
+        deadline = real_time() + shutdown_budget_s(timeout_s)
         self._thread.ask_to_stop()
         self._queue.put(None)
-        if not self._thread.join(max(0.0, deadline - time.monotonic())):
+        if not self._thread.join(max(0.0, deadline - real_time())):
             self._faults.record("still asking", "the lookup thread is inside a store call at shutdown")
-        self._client.close(max(0.1, deadline - time.monotonic()))
+        self._client.close(max(0.1, deadline - real_time()))
         self._faults.flush()
 
     # -- the lookups' thread ---------------------------------------------------
@@ -263,6 +264,7 @@ class LookupService:
     def _serve(self, batch: LookupBatch) -> None:
         """Ask one round of questions. A lookup that has further questions keeps its place in the queue."""
         begun = self._work_since = self._clock()
+        really_begun = self._real_clock()
         self._asks_memory, self._memory_failed = self._files is None or self._health.allow(LOOKUP), False
         answers = self._ask_all_forms(batch)
         now = self._clock()
@@ -276,7 +278,7 @@ class LookupService:
         is_shared = len(batch) > 1 or bool(self._open) or not self._queue.empty()
         with self._answered:
             for answer in answers if is_shared else ():
-                self._recent.note(answer, now)
+                self._recent.note(answer, really_begun + (now - begun))  # the answer may be older than a pause
             unfinished = [answer.lookup for answer in answers if not self._note(answer)]
             for lookup in reversed(unfinished):
                 self._line_of(lookup).appendleft(lookup)
@@ -298,7 +300,7 @@ class LookupService:
         """
         if not (lookups and self._client.can_probe() and self._health.is_up(LOOKUP)):
             return
-        needed = [(one, self._recent.without_lease(one, self._clock())) for one in lookups if not one.keeps]
+        needed = [(one, self._recent.without_lease(one, self._real_clock())) for one in lookups if not one.keeps]
         hits = [query for lookup, names in needed for query in as_found(lookup, names, self._forms)]
         keys = (key for one in hits for key in one.keys(self._keys))
         while chunk := list(islice(keys, self._chunk_blocks * self._shards)):
@@ -334,7 +336,7 @@ class LookupService:
     def _answer_from_recent(self, lookup: Lookup) -> bool:
         """Whether the lookup has ended without a question."""
         with self._answered:
-            has_result = not lookup.done and self._recent.answer(lookup, self._chunk_blocks, self._clock())
+            has_result = not lookup.done and self._recent.answer(lookup, self._chunk_blocks, self._real_clock())
             if has_result:
                 self._finish(lookup, failed=False)
                 self._answered.notify_all()

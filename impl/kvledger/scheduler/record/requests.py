@@ -5,7 +5,6 @@ import math
 import random
 import secrets
 import threading
-import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import groupby
@@ -16,6 +15,7 @@ import msgspec
 import numpy as np
 
 from kvledger.cache.groups import GroupPlan
+from kvledger.clock import real_time
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace, Note
 from kvledger.scheduler.conversations.turns import Turn, Turns
@@ -117,10 +117,10 @@ class RequestRecord:
             self._faults.record("record not written", meaning, count=len(lines))
 
     def _has_measured(self) -> bool:
-        for example in list(self._examples) if time.monotonic() >= self._measure_at else ():
+        for example in list(self._examples) if real_time() >= self._measure_at else ():
             if (facts := self._engine_facts.measure(*example)) is not None:
                 self._facts = facts
-                self._measure_at = time.monotonic() + FACTS_EVERY_S
+                self._measure_at = real_time() + FACTS_EVERY_S
                 return True
         return False
 

@@ -6,10 +6,10 @@ It must be a thread, because an engine makes no steps while an agent's tool runs
 import math
 import secrets
 import threading
-import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
+from kvledger.clock import real_time
 from kvledger.errors import StoreError
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace
@@ -99,14 +99,14 @@ class LeaseRenewer:
             self._rounds.put(None)
 
     def _work(self, _wake_ups: list[None]) -> None:
-        is_due = self._rounds.due_at == math.inf or time.monotonic() >= self._rounds.due_at
+        is_due = self._rounds.due_at == math.inf or real_time() >= self._rounds.due_at
         if self._has_failed and not is_due:
             return
         with self._lock:
             leases, names, self._to_search = self._leases, self._to_search, set()
         try:
             if is_due:
-                self._rounds.due_at = time.monotonic() + RENEW_S
+                self._rounds.due_at = real_time() + RENEW_S
                 leases.renew(self._still_kept())
                 self._give_way_if_starved(leases)
             leases.search(names)

@@ -11,7 +11,6 @@ import logging
 import math
 import mmap
 import threading
-import time
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from typing import Any
 
 import torch
 
+from kvledger.clock import running_time
 from kvledger.errors import ConfigError
 from kvledger.mooncake.host.memory import memory_available
 from kvledger.worker.memory.copy_loop import ALIGNMENT
@@ -91,7 +91,7 @@ class StagingArea:
         trailer_bytes: int = 0,
         pin_memory: bool,
         quarantine_s: float,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = running_time,
         allocate_shared: Callable[[int], Any] | None = None,
         threads: int = 1,
         page_aligned: bool = False,
@@ -152,7 +152,7 @@ class StagingArea:
         """
         threads = 1 if alone else self._threads
         with self._changed:
-            deadline = time.monotonic() + (0.0 if self._waited_in_vain else timeout_s)
+            deadline = running_time() + (0.0 if self._waited_in_vain else timeout_s)
             while not self._closed:
                 stretches, usable = self._free()
                 # Of the free rows, because the rows of a call that hangs are not in quarantine yet.
@@ -162,7 +162,7 @@ class StagingArea:
                     count = min(count, -(-share // (threads + 1)))
                 if count:  # the first rows that fit were used last, so the processor's cache may still have them
                     return self._take(next(one.start for one in stretches if len(one) >= count), count)
-                left = deadline - time.monotonic()
+                left = deadline - running_time()
                 if left <= 0 or not usable:
                     self._waited_in_vain = True
                     return None

@@ -1,16 +1,16 @@
 """The rank's ledger behind one lock, with conditions on which transfer threads wait."""
 
 import threading
-import time
 from collections.abc import Callable
 
+from kvledger.clock import running_time
 from kvledger.protocol import Copied, Job, Kind, Life, RankLedger, RankSnapshot, RankView, Report, Result
 
 
 class LockedRankLedger:
-    """Has the methods of `RankLedger`, which documents them, and adds a lock and the clock (seconds, monotonic)."""
+    """Has the methods of `RankLedger`, which documents them, and adds a lock and the clock (seconds of running time)."""
 
-    def __init__(self, ledger: RankLedger, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, ledger: RankLedger, clock: Callable[[], float] = running_time) -> None:
         self._ledger = ledger
         self._clock = clock
         lock = threading.RLock()

@@ -173,11 +173,7 @@ class World:
             meter=self.meter,
             has_disks=True,
         )
-        given = {
-            "master_server_address": "127.0.0.1:1 to 127.0.0.1:2",
-            "lookup_async": False,
-            "lookup_timeout_s": BOUND_S,
-        }
+        given = {"master_server_address": "127.0.0.1:1 to 127.0.0.1:2", "lookup_async": False}
         shared: Any = {"settings": load_settings(given, {}), "plan": self.plan, "ledger": ledger, "clock": lambda: 0.0}
         names, options = BlockNames(self.plan, Adapters()), Options(Faults("test"))
         asked = RequestLookups(**shared, names=names, options=options, lookups=self.service, is_cached=lambda _: False)

@@ -129,7 +129,7 @@ def test_a_clear_waits_for_a_running_copy_and_no_new_copy_passes_the_clear(rank,
         copied.append(rank.tiers.held(TARGETS[source]))
         running.close()
 
-    monkeypatch.setattr(locks, "time", SimpleNamespace(monotonic=time.monotonic, sleep=while_the_clear_waits))
+    monkeypatch.setattr(locks, "time", SimpleNamespace(sleep=while_the_clear_waits))
     with running:
         assert rank.tiers.clear()
     assert (copied, left(rank)) == ([{}], set())

@@ -11,6 +11,7 @@ from functools import cache, partial
 from typing import Literal
 
 from kvledger.cache.mapped import Mapped
+from kvledger.clock import real_time, running_time
 from kvledger.protocol import Job, Kind, Use
 from kvledger.work_queue import WorkQueue
 from kvledger.worker.fence import Fence
@@ -45,7 +46,7 @@ class _Errand:
     """None: this rank's whole share of the job."""
     from_disk: Collection[bytes] = ()
     task: Literal["use", "check", "remove"] = "use"
-    given_at: float = field(default_factory=time.monotonic)
+    given_at: float = field(default_factory=running_time)
 
 
 class FolderKeeper:
@@ -100,9 +101,9 @@ class FolderKeeper:
 
     def wait_idle(self, timeout_s: float) -> bool:
         """Wait until all work that the keeper has been given is done."""
-        deadline = time.monotonic() + timeout_s
+        deadline = real_time() + timeout_s
         is_idle = self._errands.wait(timeout_s)
-        return self._writes.wait(max(0.0, deadline - time.monotonic())) and is_idle
+        return self._writes.wait(max(0.0, deadline - real_time())) and is_idle
 
     def close(self, timeout_s: float) -> None:
         """Give the last files so much time. The thread is not waited for, because the disk may hang."""
@@ -186,9 +187,9 @@ class FolderKeeper:
 
     def _spare_rows(self, most: int, errand: _Errand) -> Slot | None:
         """The slots of new saves come first."""
-        deadline = time.monotonic() + SPARE_ROWS_WAIT_S
-        while not self._errands.is_closed and time.monotonic() < deadline:
-            loads_first = self._is_loading() and time.monotonic() < errand.given_at + LOADS_FIRST_S
+        deadline = running_time() + SPARE_ROWS_WAIT_S
+        while not self._errands.is_closed and running_time() < deadline:
+            loads_first = self._is_loading() and running_time() < errand.given_at + LOADS_FIRST_S
             if not loads_first and (slot := self._staging.take_spare(most)) is not None:
                 return slot
             time.sleep(POLL_S)

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
+from kvledger.clock import running_time
 from kvledger.faults import Faults
 from kvledger.work_queue import WorkQueue
 from kvledger.worker.memory.staging import StagingArea
@@ -39,7 +40,7 @@ class FileWrites:
         self._changed = threading.Condition()
         self._rows = 0
         """Lent rows, waiting or being written."""
-        self._moved_at = time.monotonic()
+        self._moved_at = running_time()
         """When the thread last made progress; infinite while it has no work."""
         self._next_pause_at = 0.0
         self._opening = threading.Lock()
@@ -56,7 +57,7 @@ class FileWrites:
         self._say_if_slow()
         with self._changed:
             while not self._queue.is_closed and self._rows + len(batch.keys) > most:
-                left_s = min(self._moved_at, time.monotonic()) + silence_s - time.monotonic()
+                left_s = min(self._moved_at, running_time()) + silence_s - running_time()
                 if left_s <= 0 or not self._rows:
                     return False
                 self._changed.wait(left_s)
@@ -68,7 +69,7 @@ class FileWrites:
             return True
 
     def _say_if_slow(self) -> None:
-        if time.monotonic() > self._moved_at + SLOW_S:
+        if running_time() > self._moved_at + SLOW_S:
             meaning = (
                 f"a write to {self._folder.root} has taken more than {SLOW_S:g} s; this costs hits; check that disk"
             )
@@ -94,12 +95,12 @@ class FileWrites:
 
     def let_loads_pass(self) -> None:
         """Pause while the rank loads. Each system call takes the interpreter lock from the engine's threads."""
-        begin = now = time.monotonic()
+        begin = now = running_time()
         if begin < self._next_pause_at:
             return
         while self._is_loading() and now < begin + LONGEST_PAUSE_S:
             time.sleep(POLL_S)
-            now = time.monotonic()
+            now = running_time()
         self._next_pause_at = now + (now - begin)
 
     def close(self) -> None:
@@ -110,7 +111,7 @@ class FileWrites:
     # -- the writer's thread ---------------------------------------------------
 
     def _work(self, work: list[_Work]) -> None:
-        self._moved_at = time.monotonic()
+        self._moved_at = running_time()
         batches = [one for one in work if isinstance(one, SlotBatch)]
         is_current = False
         try:
@@ -138,7 +139,7 @@ class FileWrites:
             for first in range(0, len(staged), count):
                 self.let_loads_pass()
                 self._tier.write(staged[first : first + count])
-                self._moved_at = time.monotonic()
+                self._moved_at = running_time()
             return True
 
     def _give_back(self, work: Sequence[_Work]) -> None:

@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Sequence
 
+from kvledger.clock import real_time
 from kvledger.disk.folder import Folder
 from kvledger.protocol import Job
 from kvledger.worker.transfer.objects import ObjectGroup, RankObjects
@@ -89,6 +90,6 @@ class Marks:
         figures = self._folder.figures()
         share = AGED_SHARE_IF_FAR if self._folder.distance.is_far() else AGED_SHARE
         is_young = 0 <= figures.written_bytes - self._since_bytes <= share * figures.limit_bytes
-        if not is_young or time.monotonic() > self._since + AGED_S:
+        if not is_young or real_time() > self._since + AGED_S:
             self.forget()
-            self._since_bytes, self._since = figures.written_bytes, time.monotonic()
+            self._since_bytes, self._since = figures.written_bytes, real_time()

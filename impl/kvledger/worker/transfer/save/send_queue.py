@@ -5,10 +5,10 @@ One thread copies and adds, another takes and sends; a batch that the store had 
 
 import bisect
 import threading
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from kvledger.clock import running_time
 from kvledger.protocol import Job, Result
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Staged
@@ -124,7 +124,7 @@ class SendQueue:
     sent last is what it keeps longest. Sent out of order, the blocks of old prompts would drive out those of young ones.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = running_time) -> None:
         self._clock = clock
         self._waiting: list[SlotBatch] = []
         self._changed = threading.Condition()

@@ -6,10 +6,10 @@ A read ends when it returns, so no byte moves later and no row needs a quarantin
 import contextlib
 import ctypes
 import errno
-import time
 from collections import Counter, deque
 from collections.abc import Sequence
 
+from kvledger.clock import running_time
 from kvledger.disk.distance import MOST_IN_FLIGHT, Call
 from kvledger.disk.folder import Folder, NewFile
 from kvledger.disk.limit import PAGE
@@ -47,7 +47,7 @@ class FolderTier(Tier):
         self._faults = calls.faults
         self._meter = calls.meter
         self._clock = calls.clock
-        self._health = Health(calls.faults, time.monotonic, pause_s=REST_S)
+        self._health = Health(calls.faults, running_time, pause_s=REST_S)
         self.silence_timeout_s = silence_timeout_s
         self.damaged_jobs: deque[int] = deque(maxlen=MOST_DAMAGED_JOBS)
         """The latest jobs that have read a wrong file."""

@@ -8,6 +8,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
+
+from kvledger.clock import wait_running
 
 SLOWEST_BYTES_PER_S = 64 << 20
 """A call gets the time for its bytes at this speed, on top of `silence_timeout_s`."""
@@ -82,7 +85,8 @@ class Silence:
         with self._changed:
             others = [call.begun for call in self._calls.values() if call.owner == owner]
             waited_s = self._clock() - min(others) if others else 0.0
-            allowed = owner not in self.owners() and self._changed.wait_for(is_free, FIRST_ANSWER_S - waited_s)
+            wait = partial(self._changed.wait_for, is_free)
+            allowed = owner not in self.owners() and wait_running(wait, FIRST_ANSWER_S - waited_s)
             if allowed:
                 self._turns[thread] = owner
         try:

@@ -1,0 +1,13 @@
+"""A real pause of the calling process.
+
+Call it only in a child of the tests: a shell takes the terminal away from a job that stops.
+"""
+
+import os
+import subprocess
+
+
+def pause(seconds: float) -> None:
+    """All threads of this process stand still for at least so long."""
+    script = f"kill -STOP {os.getpid()}; sleep {seconds}; kill -CONT {os.getpid()}"
+    subprocess.run(["sh", "-c", script], check=True)
