@@ -11,9 +11,18 @@ if [ "${1:-}" = --fix ]; then
     ruff check --fix --quiet .
     ruff format --quiet .
 fi
-say "ruff (lint)" && ruff check --quiet .
-say "ruff (format)" && ruff format --check --quiet .
-say "mypy" && mypy --no-error-summary
-say "generated parts of the docs" && "$VENV/bin/python" scripts/generated.py
-say "shellcheck" && shellcheck --external-sources --source-path=SCRIPTDIR dev .ci/run scripts/*.sh scripts/images/*.sh
-say "hadolint" && hadolint --failure-threshold info Dockerfile scripts/images/bases.Dockerfile
+failed=0
+
+# check NAME COMMAND...: all checks run, also after a failure.
+check() {
+    say "$1"
+    "${@:2}" || failed=1
+}
+
+check "ruff (lint)" ruff check --quiet .
+check "ruff (format)" ruff format --check --quiet .
+check mypy mypy --no-error-summary
+check "generated parts of the docs" "$VENV/bin/python" scripts/generated.py
+check shellcheck shellcheck --external-sources --source-path=SCRIPTDIR dev .ci/run scripts/*.sh scripts/images/*.sh
+check hadolint hadolint --failure-threshold info Dockerfile scripts/images/bases.Dockerfile
+exit "$failed"

@@ -57,6 +57,7 @@ def run_file(items: list[pytest.Item], pipe: Connection) -> None:
         for item, following in itertools.zip_longest(items, items[1:]):
             config.hook.pytest_runtest_protocol(item=item, nextitem=following)
     finally:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # both the terminal and the parent may interrupt the fork
         items[0].session._setupstate.teardown_exact(None)
 
 
@@ -105,8 +106,8 @@ class Fork:
         item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
 
     def end(self) -> None:
-        """The fork fails to send its next result, and then ends its fixtures."""
-        self.pipe.close()
+        """Interrupt the fork, and wait while it ends its fixtures."""
+        os.kill(self._pid, signal.SIGINT)
         with open(os.pidfd_open(self._pid), "rb") as process:
             if not wait([process], END_TIMEOUT_S):
                 os.kill(self._pid, signal.SIGKILL)
