@@ -1,4 +1,4 @@
-"""What the tests of `kvledger serve` share."""
+"""What the tests with real engines share."""
 
 import os
 import subprocess
@@ -8,7 +8,20 @@ from pathlib import Path
 
 import pytest
 
+from harness.model import default_model
+from tests.support import warm
 from tests.support.demos import ONE_THREAD_PER_RANK
+
+
+@pytest.fixture(scope="module")
+def forked_engines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """The engines of this file are forked from the warm process, whichever command starts them."""
+    default_model(1)  # a download must come before HF_HUB_OFFLINE
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in warm.forking(tmp_path_factory.getbasetemp()).items():
+            patch.setenv(name, value)
+        patch.syspath_prepend(warm.STAND_IN)  # some helpers make PYTHONPATH from `sys.path`
+        yield
 
 
 @pytest.fixture

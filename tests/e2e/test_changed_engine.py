@@ -14,6 +14,8 @@ import pytest
 
 from kvledger.local_store.attachment import running_local_store
 
+pytestmark = pytest.mark.usefixtures("forked_engines")
+
 SIZES = {
     "hidden_size": 128,
     "intermediate_size": 64,
@@ -62,7 +64,6 @@ def start(folder, master, executor):
 
 
 @pytest.mark.skipif("avx512f" not in Path("/proc/cpuinfo").read_text(), reason="vLLM needs AVX-512 for FP8 KV on a CPU")
-@pytest.mark.timeout(900)
 def test_a_checkpoint_with_fp8_kv_has_one_namespace_in_one_process_and_in_several(run, tmp_path):
     scheme = {"quant_method": "compressed-tensors", "format": "float-quantized", "config_groups": {}, "ignore": []}
     config = {"architectures": ["LlamaForCausalLM"], "model_type": "llama", **SIZES}
@@ -106,7 +107,6 @@ def change(folder, master, _):
     llm.llm_engine.engine_core.shutdown()
 
 
-@pytest.mark.timeout(900)
 def test_an_engine_stops_sharing_what_a_new_adapter_or_new_weights_have_changed(run, tmp_path):
     import torch
     import transformers

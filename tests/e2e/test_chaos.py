@@ -2,8 +2,12 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, ROOT
 from tests.support.processes import python
+
+pytestmark = pytest.mark.usefixtures("forked_engines")
 
 SHORT = ("--minutes", "0.5", "--seed", "4", "--prompts", "6")  # this seed kills the master after 6 s
 

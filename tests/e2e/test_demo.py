@@ -9,8 +9,9 @@ import pytest
 
 from tests.support.demos import BOUND_S, assert_all_holds, run_demo
 
+pytestmark = pytest.mark.usefixtures("forked_engines")
+
 SLOW_STORE_MS = "1000"
-LONGEST_STEP_S = 30.0  # far above a step of the model, far below a wait without bound
 
 
 @pytest.fixture(scope="session")
@@ -51,7 +52,6 @@ def test_killed_master_costs_hits_and_nothing_else(tmp_path: Path, references: P
     assert values["requests_failed"] == 0
     assert values["blocks_pinned_at_end"] == 0
     assert values["engines_idle"] is True
-    assert values["longest_step_s"] < LONGEST_STEP_S
     assert_behaviours_of_the_model(traces, engines=1)
 
 

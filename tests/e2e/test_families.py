@@ -11,6 +11,8 @@ from kvledger.cli.doctor import vllm_version
 from tests.support.demos import assert_all_holds, run_demo
 from tests.support.families import make_draft, make_family
 
+pytestmark = pytest.mark.usefixtures("forked_engines")
+
 RELEASE = Version(vllm_version()).release[:2]
 POOL_BLOCKS = 76  # all groups take theirs from one pool: room for the longest prompt, too little for eight
 NEW_TOKENS = 200  # beyond each window

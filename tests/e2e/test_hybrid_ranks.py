@@ -5,7 +5,11 @@ Both ranks hold the same KV head, but each rank holds its own half of the recurr
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.tiny_servers import TinyModel, assert_store_hits_equal, fill_store
+
+pytestmark = pytest.mark.usefixtures("forked_engines")
 
 TWO_RANKS = "--tensor-parallel-size=2"
 

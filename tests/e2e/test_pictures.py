@@ -11,6 +11,8 @@ from kvledger.local_store.attachment import running_local_store
 from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK
 from tests.support.pictures import make_idefics
 
+pytestmark = pytest.mark.usefixtures("forked_engines")
+
 ENGINE = """
 import json, pathlib, sys
 from vllm import LLM, SamplingParams

@@ -22,7 +22,7 @@ from tests.support.packages import NIXL, folder_with
 from tests.support.releases import since
 from tests.support.tiny_servers import FLAGS, TOLERANCE, VARIABLES, TinyModel, ask, assert_same_answer
 
-pytestmark = since(36)
+pytestmark = [since(36), pytest.mark.usefixtures("forked_engines")]
 
 MATCH_UNIT = "--prefix-match-unit=16"
 LENGTHS = [218 + 96 * turn + turn % 4 for turn in range(10)]

@@ -19,7 +19,7 @@ from tests.support.processes import wait_until
 from tests.support.releases import since
 from tests.support.tiny_servers import PROMPTS, TOLERANCE, TinyModel, ask, assert_same_answer
 
-pytestmark = [since(36), pytest.mark.deep]
+pytestmark = [since(36), pytest.mark.deep, pytest.mark.usefixtures("forked_engines")]
 
 
 def write_adapter(folder: Path, seed: int) -> None:
@@ -88,7 +88,7 @@ def test_the_metrics_port_watch_and_the_log_show_the_hits_that_vllm_counts(serve
     wait_until(lambda: page.total(metrics.OBJECTS.full_name, operation="get", **labels) == hits / 32)
     assert page.total(metrics.FAULTS.full_name) == 0
     assert gauges.scrape(served.url)["1"][metrics.HIT_TOKENS.series(metrics.MEMORY)] == hits
-    wait_until(lambda: "KV Transfer metrics: hit_tokens=" in served.log.read_text(), 30.0)
+    wait_until(lambda: "KV Transfer metrics: hit_tokens=" in served.log.read_text())
 
 
 def test_a_salt_and_the_options_of_a_request_reach_the_connector(served, page):

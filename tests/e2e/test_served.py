@@ -26,6 +26,8 @@ from tests.support.demos import ONE_THREAD_PER_RANK, ROOT
 from tests.support.router import Router
 from tests.support.scraping import Prometheus, scraping
 
+pytestmark = pytest.mark.usefixtures("forked_engines")
+
 PROMPT = list(range(1000, 1200))
 """Six full blocks and a part of one."""
 STAYING_TOKENS, LEAVING_TOKENS = 12, 600

@@ -15,6 +15,8 @@ from tests.support.demos import ONE_THREAD_PER_RANK
 from tests.support.disks import QUICK_TIER, disk_store
 from tests.support.families import make_family
 
+pytestmark = pytest.mark.usefixtures("forked_engines")
+
 SETTINGS = {"mode": "embedded", "global_segment_size": "64MiB", "enable_offload": True}
 
 

@@ -18,6 +18,8 @@ from tests.support.hosts import Host, two_hosts, why_not
 from tests.support.processes import running
 from tests.support.tiny_servers import VARIABLES, TinyModel, assert_store_hits_equal, fill_store
 
+pytestmark = pytest.mark.usefixtures("forked_engines")
+
 NO_HOSTS = why_not()
 needs_hosts = pytest.mark.skipif(bool(NO_HOSTS), reason=NO_HOSTS)
 MASTER = "alpha:50051"

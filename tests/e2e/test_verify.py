@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import random
 import signal
 import subprocess
@@ -16,11 +15,14 @@ import requests
 from harness.cluster import running_cluster
 from harness.model import default_model
 from kvledger.mooncake.master_http import list_keys
-from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK, ROOT
+from tests.support import warm
+from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK
 from tests.support.families import make_draft, make_family
-from tests.support.processes import wait_until
+from tests.support.processes import environment, wait_until
 from tests.support.releases import until
 from tests.support.stores import Objects
+
+pytestmark = pytest.mark.usefixtures("forked_engines")
 
 ENGINE = ["--dtype=bfloat16", "--max-model-len=2048", "--block-size=32", "--enforce-eager", "--max-num-seqs=8"]
 ENGINE += ["--max-num-batched-tokens=512", "--kv-cache-memory-bytes=67108864"]
@@ -33,7 +35,6 @@ VARIABLES = ONE_THREAD_PER_RANK | {
     "VLLM_HOST_IP": "127.0.0.1",
     "GLOO_SOCKET_IFNAME": "lo",
     "KVLEDGER_GLOBAL_SEGMENT_SIZE": "256MiB",
-    "PYTHONPATH": str(ROOT),
 }
 WITH_WRONG_BYTES = "--kv-transfer-config.kv_connector_module_path=tests.twins.wrong_bytes"
 WITH_WRONG_COPIES = "--kv-transfer-config.kv_connector_module_path=tests.twins.served_shares_as_copies"
@@ -56,7 +57,7 @@ def start(temporary):
 
         def started(*arguments, **variables):
             command = [sys.executable, "-m", "kvledger", "verify", *map(str, arguments), "--json"]
-            environ = os.environ | VARIABLES | {"TMPDIR": str(temporary)} | variables
+            environ = environment(**VARIABLES | {"TMPDIR": str(temporary)} | variables)
             process = stack.enter_context(subprocess.Popen(command, env=environ, stdout=subprocess.PIPE))
             stack.callback(process.terminate)
             return process
@@ -174,6 +175,7 @@ def test_fault_that_the_engine_finds_itself_fails_too(start, model):
 
 def test_ctrl_c_ends_the_engine_and_removes_its_objects(start, model, production, temporary):
     cluster, variables = production
+    variables[warm.VARIABLE] = ""  # the test looks at the command's own processes
     process = start(model, *ENGINE, **variables)
 
     def has_stored_a_block():
@@ -189,7 +191,7 @@ def test_ctrl_c_ends_the_engine_and_removes_its_objects(start, model, production
 
     code, report = outcome(process)
     assert (code, report["verdict"]) == (130, "not checked"), report
-    wait_until(lambda: all(map(has_ended, family)), 30)
+    wait_until(lambda: all(map(has_ended, family)), BOUND_S)
     assert list_keys(cluster.metrics_port) == ["0", "1"]
     assert not list(temporary.glob("kvledger-verify-*"))
 

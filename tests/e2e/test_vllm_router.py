@@ -28,7 +28,7 @@ from tests.support.packages import NIXL, ROUTER, folder_with
 from tests.support.processes import wait_until
 from tests.support.router import Relay
 
-pytestmark = [pytest.mark.deep, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.deep, pytest.mark.timeout(1500), pytest.mark.usefixtures("forked_engines")]
 
 BLOCK = 32
 KVLEDGER = [sys.executable, "-m", "kvledger"]
