@@ -94,6 +94,8 @@ class FaultyStore(ForwardingClient):
         self.answers: dict[Hashable, int | BaseException] = {}
         self.asked: list[tuple[Operation, list[str]]] = []
         """The keys of each call that has begun. Only with `label`, because the list would grow during a long run."""
+        self.callers: set[str] = set()
+        """The names of the threads that have made a call."""
         self._calls: Counter[str] = Counter()
         self._lock = threading.Lock()
         self._closing = threading.Event()
@@ -179,6 +181,7 @@ class FaultyStore(ForwardingClient):
     def _run(self, operation: Operation, method: Callable[..., list[int]], *columns: list[Any]) -> list[int]:
         """The first column has the keys."""
         keys = columns[0]
+        self.callers.add(threading.current_thread().name)
         if self._spares_self_test and keys and MARK in keys[0]:
             return method(*columns)
         call = partial(method, *columns)

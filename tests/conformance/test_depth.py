@@ -10,6 +10,7 @@ from kvledger_conformance.engine.stream import Event, Stream, on, recorded
 from kvledger_conformance.suite import targets
 from kvledger_conformance.suite.driver import driving, replay
 from kvledger_conformance.suite.scenarios import SCENARIOS
+from tests.support.limits import HANG_S
 
 TWO = compat.Shape(depth=2)
 
@@ -35,7 +36,7 @@ class TestStream:
             waiting = other.submit(event.synchronize)
             assert not waiting.done()
             stream.run_to(number)
-            waiting.result(10)
+            waiting.result(HANG_S)
 
     def test_event_that_was_never_recorded_is_done(self):
         assert Event().query()

@@ -15,6 +15,7 @@ from kvledger_conformance.properties import Impossible
 from kvledger_conformance.suite.driver import driving
 from kvledger_conformance.suite.targets import KVLEDGER, Target
 from tests.conformance import strangers
+from tests.support.limits import HANG_S
 
 
 class Hybrid(strangers.Nothing, SupportsHMA):
@@ -153,5 +154,5 @@ def test_a_copy_touches_only_its_own_blocks(copy):
     with driving(strangers.of(strangers.Nothing), compat.Shape()) as driver, ThreadPoolExecutor(1) as thread:
         first = driver.engine.ranks[0].tensors["layer0"]
         whole = first.as_strided((2, *first.shape), (first.numel(), *first.stride()))
-        thread.submit(COPIES[copy], whole).result(30)
+        thread.submit(COPIES[copy], whole).result(HANG_S)
         assert [transfer.notes["reads"] for transfer in driver.world.transfers] == [{3, 5}]

@@ -12,6 +12,7 @@ from kvledger.local_store.attachment import running_local_store
 from kvledger_conformance.store import standin
 from kvledger_conformance.store.transfer import Fault
 from kvledger_conformance.store.world import World
+from tests.support.limits import HANG_S
 
 SIZE = 4096
 Call = Callable[[Any, Any, int, int], Any]
@@ -196,9 +197,9 @@ def test_call_can_be_held_before_during_and_after_its_copy(world, store, phase, 
     with ThreadPoolExecutor() as thread:
         answer = thread.submit(put, store)
         with world.changed:
-            assert world.changed.wait_for(lambda: bool(world.held()), timeout=10)
+            assert world.changed.wait_for(lambda: bool(world.held()), timeout=HANG_S)
         assert len(world.objects) == seen
         assert not answer.done()
         world.release()
-        assert answer.result(10) == [0, 0]
+        assert answer.result(HANG_S) == [0, 0]
     assert len(world.objects) == 2

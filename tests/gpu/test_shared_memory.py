@@ -17,6 +17,7 @@ from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.transfer.load.into_blocks import BlockWriter
 from kvledger.worker.transfer.load.pieces import Pieces
 from tests.gpu import scenarios
+from tests.support.limits import HANG_S
 from tests.support.ranks import LAYERS, SHAPE, make_caches
 from tests.support.secret_files import FIRST
 
@@ -81,7 +82,7 @@ def test_the_next_piece_is_read_while_the_device_copies_the_last_piece(rank, sim
 
     def slow_first_copy(layout):
         if first.acquire(blocking=False):
-            overlapped.append(next_is_ready.wait(20))
+            overlapped.append(next_is_ready.wait(HANG_S))
         synchronize(layout)
 
     monkeypatch.setattr(BlockWriter, "fill", counted_fill)

@@ -5,6 +5,7 @@ import threading
 import torch
 
 from kvledger.protocol import StepPlan
+from tests.support.limits import HANG_S
 
 
 def stream_of_a_new_thread(rank):
@@ -16,7 +17,7 @@ def stream_of_a_new_thread(rank):
 
     thread = threading.Thread(target=prepare)
     thread.start()
-    thread.join(30)
+    thread.join(HANG_S)
     return found[0]
 
 

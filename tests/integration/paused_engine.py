@@ -9,7 +9,6 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 
-from kvledger.scheduler.lookup import service
 from kvledger.settings.config import Settings
 from kvledger.times import ANSWER_VALID_S
 from tests.support.live import live_engine
@@ -17,6 +16,7 @@ from tests.support.pauses import pause
 
 PROMPT = list(range(100, 120))
 OVER_THE_LIMIT_S = Settings().lookup_timeout_s + 0.5
+pauses: list[float] = []
 
 
 def pause_in_next_call(owner, name, seconds):
@@ -27,6 +27,7 @@ def pause_in_next_call(owner, name, seconds):
         setattr(owner, name, real)
         answer = real(*arguments, **named)
         pause(seconds)
+        pauses.append(seconds)
         time.sleep(0.05)  # a limit in real time would expire first
         return answer
 
@@ -34,7 +35,7 @@ def pause_in_next_call(owner, name, seconds):
 
 
 def in_the_memory(engine):
-    pause_in_next_call(service, "ask_store", OVER_THE_LIMIT_S)
+    pause_in_next_call(engine.clients["lookup"], "probe", OVER_THE_LIMIT_S)
 
 
 def in_the_folder(engine):
@@ -43,7 +44,7 @@ def in_the_folder(engine):
 
 
 def longer_than_an_answer_holds(engine):
-    pause_in_next_call(service, "ask_store", ANSWER_VALID_S + 0.5)
+    pause_in_next_call(engine.clients["lookup"], "probe", ANSWER_VALID_S + 0.5)
 
 
 def play(store, name, prepare, **settings):
@@ -51,10 +52,15 @@ def play(store, name, prepare, **settings):
         writer.serve("cold", PROMPT)
         writer.await_files()
     with live_engine(store, cache_prefix=name, **settings) as engine:
+        pauses.clear()
         prepare(engine)
         hit = engine.serve("warm", PROMPT)
         lookups = engine.connector.snapshot()["lookups"]
-        return {"hits": hit > 0, **{key: lookups[key] for key in ("asked", "faults", "breakers")}}
+        return {
+            "hits": hit > 0,
+            "pauses": len(pauses),
+            **{key: lookups[key] for key in ("asked", "faults", "breakers")},
+        }
 
 
 if __name__ == "__main__":

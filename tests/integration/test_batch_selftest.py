@@ -18,6 +18,7 @@ from kvledger.times import UNREACHABLE_PEER_S
 from kvledger.worker import selftest
 from kvledger.worker.selftest import MOST_BYTES, batch_bytes, check_round_trip
 from tests.support import ranks
+from tests.support.limits import HANG_S
 
 MIB = 1 << 20
 BATCH = (256 << 10) // ranks.OBJECT_BYTES
@@ -94,7 +95,7 @@ def test_a_call_that_fails_raises_or_hangs_stops_the_start(rank, monkeypatch):
     rank.client.put = lambda *_: 1 / 0
     assert failure(rank) == ("self-test (put)", None)
     over = threading.Event()
-    rank.client.put = lambda *_: over.wait(30)
+    rank.client.put = lambda *_: over.wait(HANG_S)
     assert failure(rank, timeout_s=0.0) == ("self-test (put)", None)
     over.set()
 

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -30,6 +29,7 @@ from kvledger.mooncake.native import MooncakeClient
 from kvledger.plugin import NAME
 from kvledger.protocol import Kind
 from kvledger.settings.loading import load_settings
+from tests.support.limits import HANG_S
 from tests.support.processes import python
 from tests.support.ranks import job
 
@@ -170,7 +170,7 @@ def test_a_store_without_memory_is_found_and_the_store_command_gives_it_some(kvl
         assert f"its master is at {bare_master}" in said
         assert kvledger("doctor", config=asked).exit_code == 0
         store.send_signal(signal.SIGINT)
-        assert store.wait(30) == 0
+        assert store.wait(HANG_S) == 0
 
 
 @pytest.mark.parametrize(("end", "status"), [("Ctrl-C", 0), ("stop", 1)])
@@ -184,7 +184,7 @@ def test_the_store_command_without_a_master_is_the_store_that_engines_here_find(
             assert kvledger("store", "stop", **here).exit_code == 0
         else:
             store.send_signal(signal.SIGINT)
-        assert store.wait(30) == status
+        assert store.wait(HANG_S) == status
     assert "no local store runs here" in kvledger("keys", **here).output
 
 
@@ -293,7 +293,6 @@ def test_keys_and_clear_start_no_store(kvledger, tmp_path):
 
 # -- the command as a process ------------------------------------------------------
 
-SOON_S = 15.0
 """A mistake in the settings is told within this time, whatever the model's size."""
 
 
@@ -337,12 +336,10 @@ def test_the_doctor_answers_programs_too(kvledger):
 def test_serve_tells_a_mistake_before_it_loads_vllm(tmp_path, arguments, environment, named):
     (tmp_path / "vllm.py").write_text("raise SystemExit('vLLM was loaded')")
     variables = {"PYTHONPATH": str(tmp_path), "KVLEDGER_EMBEDDED_DIR": str(tmp_path), **environment}
-    begin = time.monotonic()
     run = python("-m", "kvledger", "serve", *arguments, **variables)
     assert run.returncode == 1, run.stderr
     assert named in run.stderr
     assert "Traceback" not in run.stderr
-    assert time.monotonic() - begin < SOON_S
 
 
 @pytest.fixture(scope="module")

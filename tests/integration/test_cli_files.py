@@ -20,6 +20,7 @@ from kvledger.worker.memory.checksum import make_checksum
 from tests.support.commands import kvledger
 from tests.support.earlier import run_with
 from tests.support.fleets import keys_in
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.stores import client_of, put_bytes, store_service
 
@@ -236,6 +237,6 @@ def test_the_doctor_checks_the_place_and_leaves_nothing(tmp_path):
 
 def test_the_check_does_not_wait_for_a_disk_that_hangs(tmp_path, monkeypatch):
     returns = threading.Event()
-    monkeypatch.setattr("os.statvfs", lambda _: returns.wait(30))
+    monkeypatch.setattr("os.statvfs", lambda _: returns.wait(HANG_S))
     assert "does not answer" in disk_check.examine(tmp_path, timeout_s=0.05).problem
     returns.set()

@@ -7,6 +7,7 @@ import pytest
 from harness.faults import Fault
 from kvledger import background
 from kvledger.protocol import Kind
+from tests.support.limits import HANG_S
 from tests.support.ranks import hold
 
 PROMPT_A = list(range(100, 120))
@@ -55,7 +56,7 @@ def test_preemption_storm_in_a_small_pool_behind_a_slow_store(engines):
         engine.clients[f"rank{rank.index}"]._delay_s = 0.003 * (rank.index + 1)
     for i in range(12):
         engine.add(f"r{i}", PROMPT_A[: 4 + i] + [300 + i] * 3, max_tokens=16)
-    engine.run_to_idle(timeout_s=60)
+    engine.run_to_idle(timeout_s=HANG_S)
     assert sum(r.num_preemptions for r in engine.requests.values()) > 0
     assert engine.connector.snapshot()["store_jobs"]["done"] > 0
     engine.assert_right()
@@ -106,7 +107,7 @@ class TestFailedLoads:
             engine.serve(f"dies{i}", PROMPT_A if kind is Kind.LOAD else [i, *PROMPT_B])
             for lane in stage:
                 if lane._deaths:
-                    lane._thread.join(30)
+                    lane._thread.join(HANG_S)
         assert engine.connector.snapshot()["never"] == [kind.value]
         assert [r.levelname for r in caplog.records if f"no more {kind.value} jobs" in r.getMessage()] == ["ERROR"]
 
@@ -141,12 +142,14 @@ class TestStoreTrouble:
 
 class TestLookups:
     def test_silent_store_is_a_miss_after_the_bound_and_never_holds_up_a_step(self, engines):
-        engine = engines(lookup_wait_s=0.01, lookup_timeout_s=3.0)
+        engine = engines(lookup_wait_s=0.01)
         held = hold(engine.clients["lookup"], "exists")
         for i in range(20):
             engine.add(f"r{i}", [500 + i] * 20)
+        engine.step()
+        assert held.reached.wait(HANG_S)
+        assert engine.connector.snapshot()["lookups"]["timed_out"] == 0, "the step has waited for the store"
         engine.run(lambda: all(r.is_finished() for r in engine.requests.values()))
-        assert engine.slowest_step_s < 1.5  # half of what one blocking lookup would take
         assert engine.connector.snapshot()["lookups"]["timed_out"] > 0
         held.open()
         engine.assert_right()

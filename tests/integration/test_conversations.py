@@ -19,6 +19,7 @@ from kvledger.scheduler.conversations import removals
 from kvledger.scheduler.retention import renewer
 from kvledger_conformance.engine.compat import STATE
 from tests.support import clients
+from tests.support.limits import HANG_S
 from tests.support.live import live_engine
 from tests.support.processes import wait_until
 from tests.support.secret_files import FIRST, write_secrets
@@ -85,7 +86,7 @@ class Fleet:
         hit = engine.serve_with(name, prompt, options=options) if options else engine.serve(name, prompt, answer)
         self.tokens = list(engine.requests[name].all_token_ids)
         engine.await_files()
-        assert engine.connector.scheduler_side.superseder.wait_idle(30)
+        assert engine.connector.scheduler_side.superseder.wait_idle(HANG_S)
         return hit
 
     def chat(self, turns, **how):

@@ -6,6 +6,7 @@ import pytest
 
 from harness.faults import Gate
 from kvledger.protocol import Kind, Result
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 from tests.support.ranks import Rank, job, same_block
 
@@ -32,7 +33,7 @@ def test_a_copy_that_ends_after_its_job_was_given_up_is_thrown_away(make_rank, s
     rank, reader = make_rank(seed=3, transfer_timeout_s=0.2, max_batch_bytes=slot), make_rank(seed=4)
     held = hold_copies(rank, BLOCKS[-1])
     rank.submit(job(1, Kind.STORE, BLOCKS, BLOCKS))
-    assert held.reached.wait(10)
+    assert held.reached.wait(HANG_S)
     results = rank.collect()
     assert results.copied == []
     while not results.reports:

@@ -8,9 +8,8 @@ import pytest
 from typer.testing import CliRunner
 
 from kvledger.cli.app import app
-from kvledger.mooncake.selftest import MARK
 from kvledger.mooncake.ssd_folder import SsdFolder
-from tests.support.disks import QUICK_TIER, disk_store
+from tests.support.disks import QUICK_TIER, disk_store, without_self_tests
 from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
 
@@ -27,7 +26,7 @@ def disk(tmp_path, monkeypatch):
 
 
 def keys_of_blocks(engine):
-    return [key for key in engine.stored_keys() if MARK not in key]  # a self-test's objects may stay on a disk
+    return without_self_tests(engine.stored_keys())
 
 
 def assert_loads_everything(engine):
@@ -43,7 +42,7 @@ def test_each_rank_has_its_own_files_and_serves_them_after_a_restart(tmp_path, d
         cold.serve("cold", PROMPT)
         store.await_eviction(keys_of_blocks(cold))
         assert cold.poisoned() == []
-        assert sum(MARK.encode() not in file.read_bytes() for file in disk.rglob("*.bucket")) == 10
+        assert len(without_self_tests(file.read_text("latin-1") for file in disk.rglob("*.bucket"))) == 10
     with disk_store(tmp_path, "--enable_offload=true") as store, live_engine(store, **two_ranks) as warm:
         assert_loads_everything(warm)
     assert sorted(path.name for path in disk.iterdir() if path.is_dir()) == ["kvledger-0", "kvledger-1"]
@@ -106,7 +105,7 @@ def test_keys_knows_the_size_of_objects_on_disk_and_reads_them_back(tmp_path, di
     with disk_store(tmp_path, flag.format(disk)) as store, live_engine(store, **OWNER, **settings) as engine:
         engine.serve("cold", PROMPT)
         # On a busy host, objects may reach the master's list only after the request has ended.
-        wait_until(lambda: len(keys_of_blocks(engine)) == 5, 60.0)
+        wait_until(lambda: len(keys_of_blocks(engine)) == 5)
         keys = keys_of_blocks(engine)
         store.await_eviction(keys)
         asked = ["keys", "--json", "--sample", "5", "--master-http", f"127.0.0.1:{store.metrics_port}"]

@@ -13,6 +13,7 @@ from kvledger.mooncake.host.installed import import_store
 from kvledger.settings.loading import load_settings
 from tests.support.commands import kvledger
 from tests.support.earlier import unpack
+from tests.support.limits import HANG_S
 from tests.support.processes import environment
 
 COMMIT = "b7d0c5a"
@@ -50,7 +51,7 @@ def test_the_store_outlives_the_old_engine_and_its_successor_is_of_today(
         with pytest.raises(StoreError):
             attachment.resize_local_store(settings, 64 << 20)
         assert kvledger("store", "stop").exit_code == 0
-        assert lease.wait_ended(30)
+        assert lease.wait_ended(HANG_S)
         lease.renew(settings)
         assert lease.info.takes_requests
     finally:

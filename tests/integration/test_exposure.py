@@ -10,6 +10,7 @@ import pytest
 
 from kvledger.local_store.master import master_command
 from tests.support.hosts import Host, two_hosts, why_not
+from tests.support.limits import HANG_S
 from tests.support.processes import environment, running
 
 NO_HOSTS = why_not()
@@ -56,7 +57,7 @@ def python_on(host: Host, *arguments: str, **variables: str) -> Iterator[subproc
     ) as process:
         try:
             yield process
-            process.communicate(timeout=60)
+            process.communicate(timeout=HANG_S)
         finally:
             process.kill()
 
@@ -76,7 +77,7 @@ def lines_until(process: subprocess.Popen[str], start: str) -> list[str]:
 def test_another_host_reaches_no_port_of_the_local_store_or_of_its_clients(tmp_path, variables):
     with two_hosts() as (alpha, beta), python_on(alpha, "-c", ENGINE, str(tmp_path), **variables) as engine:
         _, hit, control = lines_until(engine, "ready")[-1].split()
-        listeners = subprocess.check_output(alpha.command("ss", "-Hltnp"), text=True, timeout=30).splitlines()
+        listeners = subprocess.check_output(alpha.command("ss", "-Hltnp"), text=True, timeout=HANG_S).splitlines()
         ports = [int(line.split()[3].rpartition(":")[2]) for line in listeners]
         knock = beta.command(sys.executable, "-c", KNOCK, json.dumps([[alpha.ipv4, alpha.ipv6], ports]))
         reached = json.loads(subprocess.check_output(knock, timeout=120))

@@ -14,6 +14,7 @@ from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
 from tests.support.fleets import keys_in, random_prompt
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine
 
 HIT, BLOCKS = 16, 5
@@ -39,7 +40,7 @@ def hanging(monkeypatch, method):
 
     def waits(*arguments, **named):
         reached.set()
-        over.wait(60)
+        over.wait(HANG_S)
         return real(*arguments, **named)
 
     monkeypatch.setattr(Folder, method, waits)
@@ -224,5 +225,5 @@ def test_files_are_not_touched_until_a_loaded_request_has_had_time_for_its_first
     assert not keepers[0].wait_idle(0.3)
     assert touched == []
     monkeypatch.setattr("kvledger.worker.side.AFTER_LOAD_S", 0.0)
-    assert all(keeper.wait_idle(30.0) for keeper in keepers)
+    assert all(keeper.wait_idle(HANG_S) for keeper in keepers)
     assert touched

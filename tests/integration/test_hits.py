@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
 
@@ -48,7 +49,7 @@ class TestOnArrival:
         gate = hold(warm.clients["lookup"], "exists", call=1)
         warm.add("first", PROMPT)
         warm.step()
-        assert gate.reached.wait(10)
+        assert gate.reached.wait(HANG_S)
         for i in range(4):
             warm.add(f"r{i}", [300 + i] * 20)
         warm.step()

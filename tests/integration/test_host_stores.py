@@ -10,6 +10,7 @@ import pytest
 from harness.cluster import running_master
 from kvledger.worker.memory.staging import Motion
 from tests.support.commands import kvledger
+from tests.support.limits import HANG_S
 from tests.support.live import live_engine
 from tests.support.processes import frozen, wait_until
 from tests.support.stores import store_service
@@ -64,7 +65,7 @@ def test_conversations_stay_on_their_host_and_a_lost_host_costs_only_its_share(c
     assert hit(engines[1], "from another host", conversation(22)) == 48
 
     stores[0].terminate()
-    assert stores[0].wait(60) == 0
+    assert stores[0].wait(HANG_S) == 0
     hit(engines[1], "the system prompt is computed again", [*SYSTEM, 1])
     hits = [hit(engines[1], f"again {number}", conversation(number)) for number in range(48)]
     assert hits.count(48) / len(hits) >= 0.65

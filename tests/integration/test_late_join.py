@@ -15,6 +15,7 @@ from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
 from kvledger.settings.loading import load_settings
 from tests.support import live
 from tests.support.fleets import keys_in, random_prompt
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 
 FAULTS = {
@@ -96,7 +97,7 @@ def test_each_rank_uses_the_store_only_after_its_own_test_has_passed(engines, ne
         engine.serve(f"new {seed}", random_prompt(seed))
         return set(engine.stored_keys()) - earlier
 
-    wait_until(saves, 60.0, 0.2)  # saves pause for a while after an outage
+    wait_until(saves, HANG_S, 0.2)  # saves pause for a while after an outage
     assert all(engine.clients[rank].registered for rank in RANKS)
     engine.assert_right()
 
@@ -111,7 +112,7 @@ def test_a_rank_does_not_use_the_store_while_its_test_runs(engines, network):
     engine.serve("a", live.PROMPT)
     during_the_test = watch.has_joined(), blocks_asked(engine, "rank0")
     gate.open()
-    joining.result(60)  # before any assertion, or the thread would outlive the engine
+    joining.result(HANG_S)  # before any assertion, or the thread would outlive the engine
     assert during_the_test == (False, [])
     assert watch.has_joined()
 

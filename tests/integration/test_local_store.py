@@ -38,6 +38,7 @@ from kvledger.mooncake.host.addresses import check_master
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
+from tests.support.limits import HANG_S
 from tests.support.processes import environment, frozen, python
 
 MIB = 1 << 20
@@ -146,7 +147,7 @@ def test_the_store_ends_after_the_last_lease_and_leaves_nothing_but_its_log(tmp_
         assert second.alive()
         check_master(second.master_address, 5)
         second.release()
-        assert exits.wait(20)
+        assert exits.wait(socket_server.FIRST_ENGINE_S - 5), "it stays as if no engine had come"
     assert sorted(os.listdir(tmp_path)) == ["daemon.log"]
     log = (tmp_path / "daemon.log").read_text()
     assert "no engine has used the store" in log
@@ -158,7 +159,7 @@ def test_engines_that_start_together_share_one_store(tmp_path: Path) -> None:
         engines = [running.enter_context(EngineProcess(tmp_path)) for _ in range(4)]
         (pid,) = {one.daemon() for one in engines}
         exits = Exits(pid)
-    assert exits.wait(20)
+    assert exits.wait(HANG_S)
 
 
 def test_the_store_survives_the_engine_that_started_it(tmp_path: Path) -> None:
@@ -169,7 +170,7 @@ def test_the_store_survives_the_engine_that_started_it(tmp_path: Path) -> None:
             assert store.pid == pid
             assert os.getsid(pid) not in (os.getsid(0), os.getsid(starter.pid))
             starter.kill()
-            starter.wait(20)
+            starter.wait(HANG_S)
             assert store.alive()
             check_master(store.master_address, 5)
 
@@ -191,8 +192,8 @@ def test_sigterm_ends_it_at_once_and_the_next_engine_starts_a_new_one(tmp_path: 
         os.kill(old.pid, signal.SIGTERM)
         with ensured(settings_for(tmp_path)) as new:
             assert new.pid != old.pid
-            assert exits.wait(20)
-            assert old.wait_ended(5)
+            assert exits.wait(HANG_S)
+            assert old.wait_ended(HANG_S)
             assert new.alive()  # the old one has not taken the new one's socket along
             with ensured(settings_for(tmp_path)) as again:
                 assert again.pid == new.pid
@@ -203,8 +204,8 @@ def test_master_and_daemon_end_together_and_the_next_engine_starts_a_new_store(t
     with ensured(settings_for(tmp_path, linger_s=60)) as old:
         exits = Exits(old.master_pid)
         os.kill(old.master_pid if killed == "master" else old.pid, signal.SIGKILL)
-        assert exits.wait(20)
-        assert old.wait_ended(20)
+        assert exits.wait(HANG_S)
+        assert old.wait_ended(HANG_S)
         if killed == "master":
             assert "mooncake_master ended by itself (status -9)" in (tmp_path / "daemon.log").read_text()
         with ensured(settings_for(tmp_path)) as new:
@@ -227,7 +228,7 @@ def test_a_later_engine_gets_the_memory_that_it_asks_for_and_hears_what_it_canno
 def test_rubbish_on_the_socket_costs_only_that_connection(tmp_path: Path) -> None:
     with ensured(settings_for(tmp_path)) as store:
         with socket.socket(socket.AF_UNIX) as rude:
-            rude.settimeout(10)
+            rude.settimeout(HANG_S)
             rude.connect(socket_name(tmp_path))
             for rubbish in (b"GET / HTTP/1.0\r\n", b"7\n", b'{"ask": []}\n', b"\xff\n"):
                 rude.sendall(rubbish)
@@ -327,7 +328,7 @@ def test_a_start_that_hangs_is_ended(tmp_path, fake_mooncake, monkeypatch) -> No
         ensure_local_store(settings_for(tmp_path / "store"))
     (pid,) = re.findall(r"pid (\d+)", (tmp_path / "store" / "daemon.log").read_text())
     with suppress(ProcessLookupError):
-        assert Exits(int(pid)).wait(10)
+        assert Exits(int(pid)).wait(HANG_S)
 
 
 def test_a_daemon_that_does_not_answer_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -415,7 +416,9 @@ def run_apart(script: str, *arguments: str, apart: tuple[str, ...] = ("--net", "
 
 def may_make_namespaces() -> bool:
     command = ["unshare", "--net", "--mount", "--pid", "true"]
-    return os.geteuid() == 0 and subprocess.run(command, check=False, capture_output=True, timeout=60).returncode == 0
+    return (
+        os.geteuid() == 0 and subprocess.run(command, check=False, capture_output=True, timeout=HANG_S).returncode == 0
+    )
 
 
 needs_root = pytest.mark.skipif(not may_make_namespaces(), reason="needs root, and the right to make namespaces")
@@ -469,7 +472,7 @@ with socket.socket(socket.AF_UNIX) as listener:
 """
     command = [sys.executable, "-c", ask, socket_name(tmp_path)[1:]]
     with ensured(settings_for(tmp_path, linger_s=60)) as store:
-        assert subprocess.run(command, check=True, capture_output=True, timeout=60).stdout == b"b''\n"
+        assert subprocess.run(command, check=True, capture_output=True, timeout=HANG_S).stdout == b"b''\n"
         assert store.alive()
     command[2] = answer
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as stranger:
@@ -528,7 +531,7 @@ def test_a_program_that_a_process_becomes_has_its_attachment(tmp_path: Path) -> 
         shown = show_local_store(settings_for(tmp_path))
         assert shown is not None
         assert shown.users == [server.pid]
-    assert exits.wait(20)
+    assert exits.wait(HANG_S)
 
 
 @pytest.mark.parametrize("end", ["store.release(); signal.pause()", "os.kill(os.getpid(), signal.SIGKILL)"])
@@ -536,7 +539,7 @@ def test_a_forked_child_does_not_hold_the_attachment(tmp_path: Path, end: str) -
     fork = f"import os, signal\nif not os.fork():\n    sys.stdin.read(); os._exit(0)\n{end}"
     with EngineProcess(tmp_path, LEASE.replace("sys.stdin.read()", fork)) as engine:
         exits = Exits(engine.daemon())
-        assert exits.wait(20)
+        assert exits.wait(HANG_S)
         engine.kill()
 
 
@@ -573,7 +576,7 @@ def test_the_helper_ends_what_it_started(tmp_path: Path, caplog: pytest.LogCaptu
     with running_local_store(tmp_path, 16 * MIB) as store:
         exits = Exits(store.pid, store.master_pid)
         assert str(store.pid) in caplog.text
-    assert exits.wait(5)
+    assert exits.wait(HANG_S)
     with pytest.raises(StoreError, match="no answer from the master"):
         list_keys(store.metrics_port)
 

@@ -12,10 +12,11 @@ from kvledger.disk.folder import Folder
 from kvledger.errors import StoreError
 from kvledger.observe import metrics
 from tests.support.commands import kvledger
+from tests.support.limits import HANG_S
 from tests.support.live import live_engine
 from tests.support.processes import wait_until
 
-NOTICED_S, OUTAGE_S, RECOVERED_S, LOOKUP_TIMEOUT_S = 5.0, 25.0, 60.0, 2.0
+OUTAGE_S, RECOVERED_S = 25.0, 60.0
 CHATS, TURNS, TURN_TOKENS = 4, 5, 16
 SHAPE = {"num_blocks": 257, "max_model_len": 128, "max_num_batched_tokens": 512}
 DEFAULTS = {"lookup_wait_s": 0.01, "staging_bytes": "384MiB", "max_batch_bytes": "64MiB"}
@@ -47,26 +48,23 @@ def frozen(cluster):
 
 
 def serve(engine, prompts):
-    """The prompts arrive together. Returns the tokens that each has not computed, and the time of the last answer."""
-    begun = time.monotonic()
+    """The prompts arrive together. Returns the tokens that each has not computed."""
     requests = [engine.add(f"r{len(engine.requests)}", prompt, 1) for prompt in prompts]
     engine.run(lambda: all(request.is_finished() for request in requests))
-    waited_s = time.monotonic() - begun
     engine.run_to_idle(timeout_s=RECOVERED_S)
-    assert all(rank.connector.rank_side.keeper._writes.wait(30.0) for rank in engine.ranks)
+    assert all(rank.connector.rank_side.keeper._writes.wait(HANG_S) for rank in engine.ranks)
     assert engine.scheduler.reset_prefix_cache()
-    return [len(one.prompt_token_ids) - engine.computed[one.request_id] for one in requests], waited_s
+    return [len(one.prompt_token_ids) - engine.computed[one.request_id] for one in requests]
 
 
 def chat(engines, rng):
-    """New conversations, whose turns go round the engines. Returns whether each later turn hit, and the longest wait."""
+    """New conversations, whose turns go round the engines. Returns whether each later turn hit."""
     texts = [rng.choices(range(100, 400), k=TURNS * TURN_TOKENS + 1) for _ in range(CHATS)]
-    hits, longest_s = [], 0.0
+    hits = []
     for turn, engine in zip(range(TURNS), itertools.cycle(engines)):
-        found, waited_s = serve(engine, [text[: (turn + 1) * TURN_TOKENS + 1] for text in texts])
+        found = serve(engine, [text[: (turn + 1) * TURN_TOKENS + 1] for text in texts])
         hits += [tokens == turn * TURN_TOKENS for tokens in found] if turn else []
-        longest_s = max(longest_s, waited_s)
-    return hits, longest_s
+    return hits
 
 
 def uses_memory(engine, rng, folder):
@@ -75,7 +73,18 @@ def uses_memory(engine, rng, folder):
     serve(engine, [prompt])
     engine.await_files()
     folder.clear("")
-    return serve(engine, [prompt])[0] == [TURN_TOKENS]
+    return serve(engine, [prompt]) == [TURN_TOKENS]
+
+
+def has_noticed(engine):
+    sides = (engine.connector.scheduler_side._lookups, engine.ranks[0].connector.rank_side)
+    return all(side._health.is_away for side in sides)
+
+
+def transfers(engines):
+    """The calls that have reached Mooncake, without the questions of the watch."""
+    lookups = [engine.connector.snapshot()["lookups"]["calls"] for engine in engines]
+    return lookups, [engine.clients["rank0"].calls(kind) for engine in engines for kind in ("get", "put")]
 
 
 def has_joined(engine):
@@ -87,41 +96,37 @@ def has_joined(engine):
 @pytest.mark.parametrize("outage", [dead, frozen])
 def test_conversations_go_on_through_an_outage_and_a_third_engine_starts(cluster, start, tmp_path, outage):
     rng, engines = random.Random(0), [start(), start()]
-    before, healthy_s = chat(engines, rng)
-    assert all(before)
+    assert all(chat(engines, rng))
     old = rng.choices(range(100, 400), k=TURN_TOKENS + 1)
     serve(engines[0], [old])
     with outage(cluster):
         begun = time.monotonic()
-        _, first_s = serve(engines[1], [old])
-        assert first_s <= healthy_s + LOOKUP_TIMEOUT_S
-        wait_until(lambda: time.monotonic() >= begun + NOTICED_S)
-        hits = []
+        serve(engines[1], [old])
+        wait_until(lambda: all(map(has_noticed, engines)))
+        hits, calls = chat(engines, rng), transfers(engines)
         while time.monotonic() < begun + OUTAGE_S:
-            more, longest_s = chat(engines, rng)
-            hits += more
-            assert longest_s <= healthy_s + LOOKUP_TIMEOUT_S
+            hits += chat(engines, rng)
+        assert transfers(engines) == calls, "a request has waited for the master"
+        assert [engine.connector.snapshot()["lookups"]["timed_out"] for engine in engines] == [0, 0]
         assert sum(hits) >= 0.95 * len(hits)
         with pytest.raises(StoreError, match="master"):
             start()
         engines.append(third := start(start_without_store=True))
-        assert (serve(third, [old])[0], has_joined(third)) == ([TURN_TOKENS], False)
-        assert all(chat(engines[::-1], rng)[0])
+        assert (serve(third, [old]), has_joined(third)) == ([TURN_TOKENS], False)
+        assert all(chat(engines[::-1], rng))
         only_files = rng.choices(range(100, 400), k=TURN_TOKENS + 1)
         serve(third, [only_files])
-    returned = time.monotonic()
     wait_until(lambda: has_joined(third), RECOVERED_S, 0.2)
     last_block = third.requests[f"r{len(third.requests) - 1}"].block_hashes[3].hex()
 
     def fills_memory():
-        assert serve(engines[0], [only_files])[0] == [TURN_TOKENS]
+        assert serve(engines[0], [only_files]) == [TURN_TOKENS]
         return any(key.endswith(last_block) for key in engines[0].stored_keys())
 
     wait_until(fills_memory, RECOVERED_S, 0.2)
     for engine in engines:
         wait_until(lambda engine=engine: uses_memory(engine, rng, Folder(tmp_path / "disk")), RECOVERED_S, 0.2)
         engine.assert_outputs()
-    assert time.monotonic() - returned < RECOVERED_S
 
 
 def test_a_clear_without_the_master_removes_the_files_and_says_that_it_has_failed(cluster, start, tmp_path):

@@ -21,6 +21,7 @@ from kvledger.observe.metrics import PREFIX
 from kvledger.plugin import NAME, register
 from kvledger_conformance.engine.compat import STATS, Shape, make_config
 from tests.support.disks import QUICK_TIER, disk_store
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.processes import wait_until
 from tests.support.ranks import hold
@@ -237,7 +238,7 @@ def await_reading(engine: LiveEngine) -> None:
     """Wait for a reading of the master's metrics that begins after this call."""
     watch = engine.connector.scheduler_side.observer.store
     for _ in range(2):
-        wait_until(lambda before=watch.readings: watch.readings is not before, 60.0)  # type: ignore[misc]
+        wait_until(lambda before=watch.readings: watch.readings is not before, HANG_S)  # type: ignore[misc]
 
 
 def test_a_store_that_evicts_to_its_ssd_tier(tmp_path, monkeypatch):
@@ -319,7 +320,7 @@ def test_a_rank_tells_of_a_job_that_began_and_ended_within_one_step(seen, monkey
     engine, front = seen()
     side = engine.ranks[0].connector.rank_side
     collect = side.collect
-    monkeypatch.setattr(side, "collect", lambda: side.wait_idle(30) and collect())
+    monkeypatch.setattr(side, "collect", lambda: side.wait_idle(HANG_S) and collect())
     engine.serve("a", PROMPT)
     engine.serve("b", PROMPT[::-1])
     assert front.value("objects_total", rank="0", operation="put", code="OK") == 10

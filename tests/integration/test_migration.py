@@ -17,6 +17,7 @@ from kvledger.mooncake.ssd_folder import claim, claim_in
 from kvledger.settings.loading import load_settings
 from tests.support.commands import kvledger
 from tests.support.earlier import run_with
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import python, wait_until
 from tests.support.stores import files_in
@@ -207,7 +208,7 @@ def test_the_migration_waits_for_a_clear(root):
         migration = call_in_thread("migration", lambda: migrate(Folder(root)))
         assert not wait([migration], 0.5).done
         assert objects_in(root) == {}
-    migration.result(30)
+    migration.result(HANG_S)
     assert len(objects_in(root)) == 12
 
 

@@ -3,7 +3,6 @@
 import ctypes
 import socket
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,6 +23,7 @@ from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
+from tests.support.limits import HANG_S
 from tests.support.processes import python
 
 MIB = 1 << 20
@@ -179,15 +179,15 @@ def test_close_waits_for_a_call_in_flight(settings: Settings, memory: Memory) ->
     native = Recorder(client)
     call = threading.Thread(target=lambda: native.answers.extend(client.exists(["a"])))
     call.start()
-    assert native.entered.wait(10)
+    assert native.entered.wait(HANG_S)
     close = threading.Thread(target=client.close, args=(20,))
     close.start()
     with client._changed:
-        assert client._changed.wait_for(lambda: client._native is None, timeout=10)
+        assert client._changed.wait_for(lambda: client._native is None, timeout=HANG_S)
     assert client.exists(["b"]) == [int(Code.CLIENT_CLOSED)]
     native.go.set()
-    call.join(10)
-    close.join(20)
+    call.join(HANG_S)
+    close.join(HANG_S)
     assert native.answers == [0]
     assert native.log == ["begin", "end", "close"]
 
@@ -199,11 +199,11 @@ def test_close_leaves_a_handle_open_whose_call_does_not_return(
     native = Recorder(client)
     call = threading.Thread(target=client.exists, args=(["a"],))
     call.start()
-    assert native.entered.wait(10)
+    assert native.entered.wait(HANG_S)
     client.close(0.05)
     assert "stays open" in caplog.text
     native.go.set()
-    call.join(10)
+    call.join(HANG_S)
     assert native.log == ["begin", "end"]  # not closed under the call, nor later
     native.inner.close()
 
@@ -222,7 +222,7 @@ class Recorder:
     def batch_is_exist(self, keys: list[str]) -> Any:
         self.log.append("begin")
         self.entered.set()
-        assert self.go.wait(30)
+        assert self.go.wait(HANG_S)
         self.log.append("end")
         return self.inner.batch_is_exist(keys)
 
@@ -260,14 +260,15 @@ def test_a_library_that_always_answers_malformed_is_told_once_and_counted(shared
 CONNECT = """
 import os, signal, sys, threading, time
 from kvledger.settings.loading import load_settings
+from kvledger.mooncake import native
 from kvledger.mooncake.native import MooncakeClient
 settings = load_settings({}, {}).attached_to(sys.argv[1])
 client = MooncakeClient.connect(settings, segment_bytes=int(sys.argv[2]), buffer_bytes=0, name="t")
+native.close_handle = lambda *_: print("Mooncake's close would wait for the master", flush=True)
 def close(timeout_s):
-    begin = time.monotonic()
+    calls = client._in_flight
     client.close(timeout_s)
-    took = time.monotonic() - begin
-    print("in time" if took < 5 else took, client.exists(["b"]), flush=True)
+    print("in time" if client._in_flight == calls else "after the call", client.exists(["b"]), flush=True)
 """
 STOPPED = """
 os.kill(int(sys.argv[3]), signal.SIGSTOP)
@@ -344,7 +345,7 @@ def test_an_http_server_is_named_as_such() -> None:
         thread.start()
         with pytest.raises(StoreError, match="is an HTTP server"):
             connect(external(f"127.0.0.1:{server.getsockname()[1]}"))
-        thread.join(10)
+        thread.join(HANG_S)
 
 
 def test_a_setup_that_mooncake_refuses(store: LocalStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -434,13 +435,12 @@ def test_a_locator_that_the_installed_mooncake_does_not_have_is_named(address: s
 
 
 def test_an_etcd_that_is_not_there_cannot_hold_up_the_start() -> None:
+    """Only the check before Mooncake's set-up has this message. Mooncake itself asks for 100 s."""
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"etcd://127.0.0.1:{unused.getsockname()[1]}"
-        begin = time.monotonic()
         with pytest.raises(StoreError, match=f"no etcd at {address}.*correct master_server_address"):
             connect(external(address))
-    assert time.monotonic() - begin < 50  # Mooncake itself asks for 100 s
 
 
 def test_one_etcd_of_several_is_enough() -> None:
@@ -527,6 +527,6 @@ def test_a_delay_is_loud_and_ends_with_close(settings: Settings, caplog: pytest.
     thread = threading.Thread(target=lambda: answers.extend(faulty.exists(["a"])))
     thread.start()
     faulty.close(5)
-    thread.join(10)
+    thread.join(HANG_S)
     assert not thread.is_alive()
     assert answers in ([0], [int(Code.CLIENT_CLOSED)])

@@ -18,9 +18,10 @@ from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import ensure_local_store, resize_local_store, show_local_store
 from kvledger.mooncake.codes import is_final
 from kvledger.mooncake.master_metrics import read_space
-from kvledger.mooncake.selftest import MARK
 from kvledger.mooncake.ssd_folder import VARIABLE
 from kvledger.settings.loading import load_settings
+from tests.support.disks import without_self_tests
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import wait_until
 from tests.support.stores import Objects, files_in, store_service
@@ -46,7 +47,7 @@ class Host:
 
     def end(self, how):
         self.process.send_signal(how)
-        self.process.wait(60)
+        self.process.wait(HANG_S)
 
     def fill_and_kill(self):
         self.start()
@@ -85,7 +86,7 @@ def test_an_engine_needs_no_setting_to_hit_what_a_killed_local_store_left_in_its
     first = start_local_store()
     with live_engine(first, around=on_embedded(tmp_path / "store")) as cold:
         cold.serve("cold", PROMPT)
-        keys = [key for key in cold.stored_keys() if MARK not in key]  # a self-test's objects may stay on a disk
+        keys = without_self_tests(cold.stored_keys())
 
         def all_is_written():
             records = b"".join(file.read_bytes() for file in (tmp_path / "disk").rglob("*.meta"))
@@ -93,7 +94,7 @@ def test_an_engine_needs_no_setting_to_hit_what_a_killed_local_store_left_in_its
 
         wait_until(all_is_written, pause_s=0.1)
     os.kill(first.pid, signal.SIGKILL)
-    assert first.wait_ended(30)
+    assert first.wait_ended(HANG_S)
     second = start_local_store(enable_offload=False)
     assert second.info.ssd_tier
     with live_engine(second, around=on_embedded(tmp_path / "store")) as warm:
@@ -266,7 +267,7 @@ def test_a_quick_restart_under_the_same_master_keeps_the_objects(tmp_path, end, 
             objects.put(SOME)
             wait_until(lambda: read_space(settings["master_http"]).used.get("disk") == len(SOME) * objects.size)
             getattr(first, end)()
-            first.wait(60)
+            first.wait(HANG_S)
         old_spelling = {"ssd_tier_dir": None, "disk_dir": settings["ssd_tier_dir"]}
         with store_service(tmp_path / "second.log", **settings | old_spelling | changes):
             assert objects.right(SOME) == SOME

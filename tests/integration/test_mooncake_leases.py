@@ -1,13 +1,13 @@
 """Which objects a lookup leases on a real master. From Mooncake 0.3.14 on, these are only the objects of the hit."""
 
 import ctypes
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
 import pytest
 
+from kvledger.clock import real_time
 from kvledger.identity.names import group_names, piece_names
 from kvledger.keys import Heads, KeySpace, old_key
 from kvledger.mooncake.codes import Code
@@ -19,7 +19,8 @@ from kvledger.scheduler.lookup.rechecks import Rechecks
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.settings.loading import load_settings
 from tests.support.ledgers import make_ledger
-from tests.support.lookups import BOUND_S, HASHES
+from tests.support.limits import HANG_S
+from tests.support.lookups import HASHES
 from tests.support.plans import full, make_plan, sliding
 
 PROBES = hasattr(import_store().MooncakeDistributedStore, "batch_probe_key")
@@ -42,7 +43,7 @@ class World:
             local_store_runs=store.alive,
         )
         self.service = LookupService(
-            client=self.client, keys=keys, shards=2, chunk_blocks=8, timeout_s=BOUND_S, health=health
+            client=self.client, keys=keys, shards=2, chunk_blocks=8, timeout_s=HANG_S, health=health
         )
 
     def put(self, names: Sequence[bytes], *, of: int = 0, old: bool = False) -> set[str]:
@@ -53,7 +54,7 @@ class World:
         return set(keys)
 
     def find(self, names: Sequence[bytes], make: MakeLookup = Lookup) -> int | None:
-        return self.service.result(self.service.ask(names, "", make), BOUND_S)
+        return self.service.result(self.service.ask(names, "", make), HANG_S)
 
     def leased(self) -> set[str]:
         """The objects that a removal without force leaves."""
@@ -65,7 +66,7 @@ class World:
 def make_world(store, keys, request):
     def make(**changed) -> World:
         world = World(store, replace(keys, **changed))
-        request.addfinalizer(partial(world.service.close, BOUND_S))
+        request.addfinalizer(partial(world.service.close, HANG_S))
         return world
 
     return make
@@ -108,7 +109,7 @@ def test_a_recheck_leases_all_that_it_finds_in_one_call(make_world):
     world, ledger = make_world(), make_ledger()
     ledger._selection.known.add(HASHES)
     stored = world.put(HASHES[1:])
-    rechecks = Rechecks(world.service, ledger, time.monotonic, partial(world.service.result, wait_s=BOUND_S))
+    rechecks = Rechecks(world.service, ledger, real_time, partial(world.service.result, wait_s=HANG_S))
     rechecks.ask(HASHES, len(HASHES))
     assert rechecks.gone("")
     assert (world.leased(), world.service.counters.calls) == (stored, 1)

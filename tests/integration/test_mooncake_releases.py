@@ -8,6 +8,7 @@ import pytest
 
 from kvledger.mooncake.host.installed import import_store
 from scripts.mooncake_release import TIMEOUT_S, WHEEL
+from tests.support.limits import HANG_S
 from tests.support.processes import environment
 
 NEWEST = "0.3.14"
@@ -55,7 +56,7 @@ def hide(library: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """New processes run as on a host whose loader does not know the library."""
     audit = folder / "hide.so"
     command = ["gcc", "-shared", "-fPIC", f'-DHIDDEN="{library}"', "-o", str(audit), "-xc", "-"]
-    subprocess.run(command, input=HIDE, text=True, check=True, timeout=60)
+    subprocess.run(command, input=HIDE, text=True, check=True, timeout=HANG_S)
     monkeypatch.setenv("LD_AUDIT", str(audit))
 
 

@@ -6,18 +6,20 @@ import time
 
 import pytest
 
+from kvledger.clock import running_time
 from kvledger.disk.folder import Folder
 from kvledger.local_store.attachment import running_local_store
 from tests.support import clients
 from tests.support.cephfs import running_cephfs
 from tests.support.commands import kvledger
 from tests.support.fleets import keys_in, random_prompt
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
 
 HIT, BLOCKS, PAGE = 16, 5, 4096
 HERE, THERE = HOSTS = 0, 1
-FROZEN_S, LONGEST_WAIT_S = 60.0, 5.0
+FROZEN_S = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -99,9 +101,9 @@ def test_the_other_host_need_not_wait_for_a_new_file(folders, keys):
     for key in written:
         folders[HERE].write(key, memoryview(bytes(PAGE)), PAGE)
     for key in written:
-        begin = time.monotonic()
+        begin = running_time()
         assert folders[THERE].has(key)
-        assert time.monotonic() - begin < 2.0
+        assert running_time() - begin < 2.0  # only the duration shows that Ceph has made the client wait
 
 
 def test_two_hosts_that_write_together_keep_one_limit(engine_on, folders):
@@ -151,24 +153,17 @@ def test_a_frozen_server_costs_only_the_folders_hits_and_only_meanwhile(cephfs, 
     here, there = engines = [engine_on(host) for host in HOSTS]
     known = new_files(here, folders[HERE], 0)
     assert all(map(folders[THERE].has, known))  # the client can answer this lookup by itself, but not the read
-    waits = []
-
-    def timed(engine, seed):
-        begin = time.monotonic()
-        hit = ask(engine, seed)
-        waits.append(time.monotonic() - begin)
-        return hit
-
-    with cephfs.frozen():
+    with cephfs.frozen():  # each request ends while the server is still frozen
         end = time.monotonic() + FROZEN_S
-        assert timed(there, 0) == 0
+        assert ask(there, 0) == 0
         for seed in itertools.count(100, 2):
             for host, engine in enumerate(engines):
-                assert (timed(engine, seed + host), timed(engine, seed + host)) == (0, HIT)
+                assert (ask(engine, seed + host), ask(engine, seed + host)) == (0, HIT)
             if (left_s := end - time.monotonic()) <= 0:
                 break
             time.sleep(min(left_s, 5.0))  # the pace of the requests
-    assert max(waits) < LONGEST_WAIT_S
+    for engine in engines:  # the short limits have ended each wait
+        assert "late load" not in engine.ranks[0].connector.rank_side.snapshot().faults
 
     seeds = itertools.count(1000)
 
@@ -176,6 +171,6 @@ def test_a_frozen_server_costs_only_the_folders_hits_and_only_meanwhile(cephfs, 
         serve(writer, seed := next(seeds))
         return serve(reader, seed) == HIT
 
-    wait_until(lambda: is_hit(here, there) and is_hit(there, here), 60.0, 0.5)
+    wait_until(lambda: is_hit(here, there) and is_hit(there, here), HANG_S, 0.5)
     for engine in engines:
         engine.assert_right()

@@ -16,6 +16,7 @@ from kvledger.cache.drafts import hashes_what_drafts_read
 from kvledger.keys import parse_key
 from kvledger.mooncake.codes import Code
 from kvledger_conformance.engine import compat, hooks
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, SHAPE, LiveEngine
 from tests.support.ranks import hold
 from tests.support.releases import since
@@ -82,7 +83,7 @@ def test_a_load_that_ends_after_the_hooks_is_reported_with_that_step(engines, mo
     output = compat.runner_output({}, runner.post_forward(set()))
     runner.poll()
     gate.open()
-    assert warm.ranks[0].connector.rank_side.wait_idle(30.0)
+    assert warm.ranks[0].connector.rank_side.wait_idle(HANG_S)
     runner.poll()
     add_results(output)
 
@@ -106,7 +107,7 @@ def test_a_poll_neither_waits_nor_loses_the_report_of_a_store(engines, monkeypat
     waits: list[float] = []
     monkeypatch.setattr(side._ledger, "wait_report", lambda timeout_s, **_: waits.append(timeout_s))
     gate.open()
-    assert side.wait_idle(30.0)
+    assert side.wait_idle(HANG_S)
     runner.poll()
     assert waits == []
     engine.assert_right()

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import threading
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -19,8 +20,6 @@ from tests.support.relay import relay_to
 
 RECOVERED_S = 60.0
 """Longest time from the store's return to the first hit."""
-SILENT_CALL_S = 30.0
-"""How long Mooncake waits for a master that says nothing."""
 QUICK: dict[str, Any] = {"breaker_open_s": 0.2, "lookup_timeout_s": 0.5, "retry_backoff_s": 0.05}
 
 
@@ -87,7 +86,8 @@ def test_the_master_or_the_memory_owner_is_killed_and_comes_back(cluster, proces
         assert not customer.hits()
         engine.assert_idle()
         if process == "master":
-            assert engine.slowest_step_s < 3.0  # one call to a dead master takes more than 4 s
+            callers = set().union(*(client.callers for client in engine.clients.values()))
+            assert threading.current_thread().name not in callers, "a step has called the store"
             assert engine.connector.snapshot()["store_jobs"]["unavailable"] > 0
         getattr(cluster, f"start_{process}")()
         customer.hits_soon()
@@ -133,8 +133,9 @@ def test_the_network_to_the_master_is_half_open_for_a_while(cluster):
         customer = Customer(engine)
         assert customer.hits()
         relay.fall_silent()
+        engine.run(engine.add("known", engine.requests["first 1"].prompt_token_ids, max_tokens=2).is_finished)
+        assert engine.clients["lookup"]._inner._in_flight, "the engine waited for the store"
         assert not customer.hits()
-        assert engine.slowest_step_s < SILENT_CALL_S / 2, "the engine waited for the store"
         relay.hear_again()
         customer.hits_soon()
         engine.assert_right()

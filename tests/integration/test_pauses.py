@@ -7,7 +7,7 @@ import pytest
 from kvledger.clock import real_time, running_time
 from tests.support.processes import python
 
-NO_FAULT = {"hits": True, "faults": {}, "breakers": {}}
+NO_FAULT = {"hits": True, "pauses": 1, "faults": {}, "breakers": {}}
 
 
 @pytest.fixture(scope="module")

@@ -2,7 +2,6 @@
 
 import dataclasses
 import itertools
-import time
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import Mock
@@ -10,11 +9,12 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from harness.faults import Fault, Gate
+from harness.faults import GATE_TIMEOUT_S, Fault, Gate
 from kvledger import background
 from kvledger.protocol import Kind, Result, StepPlan
 from kvledger.worker.fence import Fence
 from kvledger.worker.side import StepResults
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 from tests.support.ranks import BLOCKS, OBJECT_BYTES, Rank, hold, job, same_block
 
@@ -114,7 +114,7 @@ class TestRefused:
         rank.client.add(Fault(operation="put", call=1, code=self.NO_SPACE))
         rank.client.add(Fault(operation="put", call=2, gate=gate))
         rank.submit(job(1, Kind.STORE, [0], [0]))
-        assert gate.reached.wait(10)  # the first is offered again
+        assert gate.reached.wait(HANG_S)  # the first is offered again
         rank.client.add(Fault(operation="put", code=self.NO_SPACE, positions=frozenset({0})))
         gate.open()
         rank.submit(job(2, Kind.STORE, [1, 2], [1, 2]))
@@ -214,9 +214,9 @@ class TestLoadFaults:
         rank = make_rank(transfer_mode="direct", load_timeout_s=0.1)
         gate = hold(rank.client, "get")
         rank.submit(job(1, Kind.LOAD, [4], [2], reply_to="r"))
-        assert gate.reached.wait(30.0)
+        assert gate.reached.wait(HANG_S)
         steps = []
-        wait_until(lambda: steps.append(rank.collect()) or steps[-1].abandoned, 30.0)
+        wait_until(lambda: steps.append(rank.collect()) or steps[-1].abandoned)
         assert (steps[-1].finished_loads, steps[-1].failed_loads) == ({"r"}, {"r"})
         assert not any(results.reports for results in steps)
         gate.open()
@@ -233,7 +233,7 @@ class TestLoadFaults:
         with monkeypatch.context() as hung:
             hung.setattr(rank.side, "_record_fence", lambda device: Fence(NeverPassed()))
             rank.submit(job(1, kind, [4], [names[kind]], reply_to="a"))
-            assert rank.side.wait_idle(10)  # without steps: its transfer would be given up at the same moment
+            assert rank.side.wait_idle(HANG_S)  # without steps: its transfer would be given up at the same moment
         assert [(r.result, r.bad) for r in rank.reports()] == [(Result.FAILED, (0,))]
         assert not any(t.any() for t in rank.caches.values())
         assert [r.result for r in rank.run(job(2, Kind.LOAD, [4], [2]))] == [Result.DONE]
@@ -242,7 +242,7 @@ class TestLoadFaults:
         rank = make_rank()
         gates = [hold(rank.client, "get", call=call) for call in (1, 2)]
         rank.submit(*(job(n, Kind.LOAD, [n], [1], reply_to=f"r{n}") for n in (1, 2, 3)))
-        assert all(gate.reached.wait(10) for gate in gates)
+        assert all(gate.reached.wait(HANG_S) for gate in gates)
         rank.side.bind(StepPlan(namespace="ns", cancelled=(3,)))
         assert rank.collect().finished_loads == {"r3"}
         for gate in gates:
@@ -285,7 +285,7 @@ def dead_lane(rank: Rank, name: str = "store") -> None:
     dead._prepare = Mock(side_effect=RuntimeError("no stream"))
     dead._run = Mock(side_effect=RuntimeError("out of the guard"))
     rank.run(job(90, Kind.STORE, [9], [90]))
-    dead._thread.join(30)
+    dead._thread.join(HANG_S)
     assert not dead._thread.is_alive()
 
 
@@ -296,7 +296,7 @@ def lost_lane(name: str) -> Callable[[Rank], None]:
             other = lane(rank, "load 2")
             other.ask_to_stop()
             rank.side._ledger.wake()
-            assert other.join(30)
+            assert other.join(HANG_S)
 
     return lose
 
@@ -380,7 +380,7 @@ class TestNoSilence:
         else:
             rank.submit(*jobs, forward_failed=path == "the forward failed")
         if path == "aborted":
-            assert gate.reached.wait(10)
+            assert gate.reached.wait(HANG_S)
             rank.side.bind(StepPlan(namespace="ns", cancelled=(2,)))
             gate.open()
         reports = rank.reports()
@@ -393,12 +393,12 @@ class TestNoSilence:
         rank = make_rank(seed=1, max_batch_bytes=OBJECT_BYTES)
         gate = hold(rank.client, "put", call=1)
         rank.submit(*(job(n, Kind.STORE, [n], [n]) for n in (1, 2, 3)))
-        assert gate.reached.wait(10)
+        assert gate.reached.wait(HANG_S)
         wait_until(lambda: len(rank.threads.save.send_queue.waiting()) >= 2)
         dead = lane(rank, "put")
         dead._prepare = dead._run = Mock(side_effect=RuntimeError("out of the guard"))
         gate.open()
-        dead._thread.join(30)
+        dead._thread.join(HANG_S)
         results = {r.job_id: r.result for r in rank.reports()}
         assert results == {1: Result.DONE, 2: Result.INDETERMINATE, 3: Result.FAILED}
         assert rank.side.snapshot().faults == {"put lane died": 3, "put lane ended": 1, "store not sent": 1}
@@ -455,7 +455,7 @@ class TestNoSilence:
 
         stores._run = dies
         rank.submit(job(1, Kind.STORE, [0], [0]), job(2, Kind.STORE, [1], [1]))
-        assert gate.reached.wait(10)
+        assert gate.reached.wait(HANG_S)
         stores._run = run
         gate.open()
         reports = {r.job_id: r.result for r in rank.reports()}
@@ -475,16 +475,15 @@ class TestNoSilence:
         assert [r.result for r in rank.run(job(3, Kind.LOAD, [0], [99]))] == [Result.FAILED]
 
     def test_a_put_that_never_returns_does_not_hold_the_end_longer_than_vllm_grants(self, make_rank):
-        rank = make_rank(seed=1, shutdown_timeout_s=60.0)
+        rank = make_rank(seed=1, shutdown_timeout_s=2 * GATE_TIMEOUT_S)
         gate = hold(rank.client, "put", call=1)
         rank.client.close = lambda timeout_s: None  # it would open the gate
         rank.submit(job(1, Kind.STORE, [0], [0]))
-        assert gate.reached.wait(10)
+        assert gate.reached.wait(HANG_S)
         rank.submit(job(2, Kind.STORE, [1], [1]))
         wait_until(rank.threads.save.send_queue.waiting)
-        begun = time.monotonic()
         rank.side.close()
-        assert time.monotonic() - begun < 30, "shutdown_timeout_s has 60 s"
+        assert rank.threads.running(), "the end has waited for the put"
         assert {r.job_id: r.result for r in rank.collect().reports} == {1: Result.INDETERMINATE, 2: Result.FAILED}
         gate.open()
         del rank.client.close

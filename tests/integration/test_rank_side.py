@@ -14,6 +14,7 @@ from kvledger.protocol import Copied, Kind, Report, Result, StepPlan
 from kvledger.settings.loading import load_settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.threads.direct import objects_per_call
+from tests.support.limits import HANG_S
 from tests.support.ranks import BLOCKS, LAYERS, OBJECT_BYTES, Rank, hold, job, same_block
 
 DEVICES = ["cpu", *(["cuda"] if torch.cuda.is_available() else [])]
@@ -49,12 +50,12 @@ def test_blocks_may_be_overwritten_while_the_store_is_still_busy_with_what_they_
         rank.client.add(Fault(operation="put", call=call, code=-200, positions=frozenset({0}) if call > 1 else None))
     held = hold(rank.client, "put", call=1)
     rank.submit(job(1, Kind.STORE, blocks, blocks))
-    assert held.reached.wait(10)
+    assert held.reached.wait(HANG_S)
     results = rank.collect()
     assert (results.copied, results.reports) == ([Copied(job_id=1, ranks=(0,))], [])
     rank.overwrite(blocks)
     held.open()
-    assert rank.side.wait_idle(30)
+    assert rank.side.wait_idle(HANG_S)
     results = rank.collect()
     assert [(r.result, r.bad) for r in results.reports] == [(Result.DONE, ())]
     assert results.copied == []
@@ -96,7 +97,7 @@ def test_staged_mode_bounds_segments(make_rank):
 def test_two_direct_loads_run_at_a_time_with_rdma(make_rank):
     rank = make_rank(seed=1, transfer_mode="direct", protocol="rdma")
     rank.run(job(1, Kind.STORE, [0, 1], [0, 1]))
-    get, both = rank.client.get, threading.Barrier(2, timeout=10)
+    get, both = rank.client.get, threading.Barrier(2, timeout=HANG_S)
 
     def get_together(*arguments):
         both.wait()

@@ -11,6 +11,7 @@ from kvledger.scheduler.record import files, requests
 from kvledger.scheduler.record.files import RecordFiles
 from kvledger_conformance.engine.compat import STATE
 from tests.support.commands import kvledger
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 from tests.support.secret_files import FIRST, write_secrets
 
@@ -107,7 +108,7 @@ def test_a_disk_that_is_full_or_hangs_costs_only_the_record(engines, records, mo
     def open_on_bad_disk(path, *arguments):
         if str(path).startswith(str(records)) and not reached.is_set():
             reached.set()
-            may_go_on.wait(60)
+            may_go_on.wait(HANG_S)
             return real("/dev/full", os.O_WRONLY)
         return real(path, *arguments)
 
@@ -115,7 +116,7 @@ def test_a_disk_that_is_full_or_hangs_costs_only_the_record(engines, records, mo
     for blocks in (1, 2, 3):
         assert engine.scheduler.reset_prefix_cache()
         assert engine.serve(f"r{blocks}", prompt(blocks)) == (blocks - 1) * BLOCK
-        assert reached.wait(60)
+        assert reached.wait(HANG_S)
     may_go_on.set()
     assert [line["input_length"] for line in lines_in(records, 1)] == [len(prompt(2))]
     assert engine.connector.snapshot()["faults"] == {"record behind": 1, "record not written": 1}

@@ -5,6 +5,7 @@ What it still holds may be of other weights, so nothing of it may reach the stor
 
 import pytest
 
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
 
@@ -15,7 +16,7 @@ def refused(engines) -> LiveEngine:
     engine: LiveEngine = engines()
     engine.add("a", PROMPT, max_tokens=40)
     engine.run(lambda: engine.requests["a"].num_output_tokens >= 2)
-    assert all(rank.connector.rank_side.wait_idle(30) for rank in engine.ranks)  # no steps meanwhile
+    assert all(rank.connector.rank_side.wait_idle(HANG_S) for rank in engine.ranks)  # no steps meanwhile
     engine.run(lambda: not engine.connector.has_pending_push_work())
     assert engine.stored_keys()
     assert not engine.requests["a"].is_finished()
@@ -54,7 +55,7 @@ def test_pins_of_a_store_in_flight_refuse_a_reset_too(engines):
     held = hold(engine.clients["rank0"], "exists")
     engine.add("a", PROMPT, max_tokens=2)
     engine.run(engine.requests["a"].is_finished)
-    assert held.reached.wait(30)
+    assert held.reached.wait(HANG_S)
     engine.step()
     assert engine.scheduler.reset_prefix_cache(reset_connector=True) is False
     held.open()

@@ -15,6 +15,7 @@ from kvledger.mooncake import selftest
 from kvledger.mooncake.host.addresses import master_answers
 from kvledger.mooncake.selftest import self_test
 from tests.support.hosts import Host, two_hosts, why_not
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 from tests.support.stores import client_of
 
@@ -94,9 +95,9 @@ def second(address: str, *, on: Host | None = None, **of_the_owner: str) -> tupl
     try:
         assert owner.stdout is not None
         assert owner.stdout.readline() == "joined\n"
-        return join(address, 0, on, {}).communicate(timeout=60)
+        return join(address, 0, on, {}).communicate(timeout=HANG_S)
     finally:
-        owner.communicate(timeout=60)
+        owner.communicate(timeout=HANG_S)
 
 
 def test_a_start_just_after_the_death_of_an_owner_passes(bare_master, keys):

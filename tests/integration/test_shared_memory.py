@@ -35,6 +35,7 @@ from kvledger.settings.loading import load_settings
 from kvledger.worker.build import share_memory
 from kvledger.worker.transfer.threads import staged as staged_threads
 from tests.support import ranks
+from tests.support.limits import HANG_S
 from tests.support.processes import frozen, wait_until
 from tests.support.ranks import OBJECT_BYTES, job, same_block
 
@@ -92,7 +93,7 @@ def ranks_of_a_test(folder, request, monkeypatch):
     for thread in closing:
         thread.start()
     for thread in closing:
-        thread.join(60)
+        thread.join(HANG_S)
 
 
 @pytest.fixture(scope="module")
@@ -298,7 +299,7 @@ def test_the_size_of_dev_shm_does_not_matter(tmp_path):
 
 def ask_for_memory(name):
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(30)
+        connection.settimeout(HANG_S)
         connection.connect(name)
         with contextlib.suppress(ConnectionError):
             connection.sendall(MEMORY_REQUEST)

@@ -18,6 +18,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 
 from kvledger_conformance.engine import oracle
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, FaultyConnector, LiveEngine
 
 BLOCK = 4
@@ -131,7 +132,7 @@ def test_what_rests_on_a_lost_load_is_not_stored(engine_with, others, depth):
         engine.add(name, PROMPT)
     for _ in range(2 * depth - 1):
         engine.step()
-    assert engine.ranks[0].connector.rank_side.wait_idle(30.0)  # before anything is computed again in place
+    assert engine.ranks[0].connector.rank_side.wait_idle(HANG_S)  # before anything is computed again in place
     if depth > 1:  # vLLM 0.35 never samples the last token of this request, with or without kvledger (contract R-24)
         engine.run(lambda: engine.requests["loads"].num_output_tokens >= 3)
         engine.abort("loads")
@@ -176,7 +177,7 @@ def test_nothing_rests_on_a_lost_block_of_which_there_is_an_older_copy(engine_wi
     engine.add("loads again", longer)
     engine.add("shares", [*longer, *range(400, 408)])
     engine.step()
-    assert engine.ranks[0].connector.rank_side.wait_idle(30.0)
+    assert engine.ranks[0].connector.rank_side.wait_idle(HANG_S)
     engine.run_to_idle()
     for name in ("computes what was evicted", "hits all of it"):
         engine.serve(name, [*longer, *range(400, 412)])

@@ -11,6 +11,7 @@ from typer.testing import CliRunner, Result
 
 from kvledger.cli.app import app
 from kvledger.local_store.attachment import running_local_store
+from tests.support.limits import HANG_S
 
 MIB = 1 << 20
 Command = Callable[..., Result]
@@ -66,7 +67,7 @@ def test_show_describes_a_store_in_use_and_stop_ends_it(store: Command, tmp_path
             assert fact in text
 
         assert store("stop").exit_code == 0
-        assert running.wait_ended(5)
+        assert running.wait_ended(HANG_S)
         assert shown(store) == {"running": False}
 
 

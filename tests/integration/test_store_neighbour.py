@@ -20,6 +20,7 @@ from kvledger.local_store.attachment import (
     show_local_store,
 )
 from kvledger.local_store.process import LONGEST_LOG
+from kvledger.local_store.socket_server import FIRST_ENGINE_S
 from kvledger.settings.loading import load_settings
 from tests.support.processes import environment, wait_until
 from tests.support.stores import store_service
@@ -75,7 +76,7 @@ def test_a_start_that_fails_leaves_no_store(here):
     attachment = inherit_attachment(here())  # `kvledger serve`
     renew_linger(here())  # vLLM has read its arguments, and now fails to load the model
     attachment.release()
-    wait_until(lambda: show_local_store(here()) is None, 20, pause_s=0.1)
+    wait_until(lambda: show_local_store(here()) is None, FIRST_ENGINE_S - 5, pause_s=0.1)
 
 
 def test_the_command_grows_a_running_store_and_a_larger_store_is_said(here, tmp_path, caplog):

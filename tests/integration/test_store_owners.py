@@ -22,6 +22,7 @@ from kvledger.mooncake.master_http import read_page
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from tests.support.commands import kvledger
+from tests.support.limits import HANG_S
 from tests.support.processes import environment, processes_with, wait_until
 from tests.support.stores import client_of
 
@@ -104,7 +105,7 @@ def test_no_process_is_left_and_the_next_store_has_all_owners(three: LocalStore,
         os.kill(three.pid, signal.SIGKILL)
     else:
         assert kvledger("store", "stop").exit_code == 0
-    assert three.wait_ended(30)
+    assert three.wait_ended(HANG_S)
     wait_until(lambda: not processes_with(str(tmp_path), "environ"))
     three.renew(settings_for(tmp_path, 3))
     assert by_owner(three, "total_capacity") == [16 * MIB] * 3
@@ -140,6 +141,6 @@ def test_the_store_command_gives_a_master_several_owners_that_see_no_gpu(store: 
         assert by_owner(store, "total_capacity") == [16 * MIB, 17 * MIB, *before]
         assert resource.prlimit(process.pid, resource.RLIMIT_NOFILE) == (1024, 1024)
         process.terminate()
-        lines = process.communicate(timeout=30)[0].splitlines()
+        lines = process.communicate(timeout=HANG_S)[0].splitlines()
     assert (process.returncode, lines[0], lines[-1]) == (0, "''", "memory owners: 2")
     assert by_owner(store, "total_capacity") == before

@@ -9,6 +9,7 @@ from kvledger.local_store.daemon_socket import read_answer, to_line
 from kvledger.mooncake.master_metrics import read_space
 from kvledger.settings.loading import load_settings
 from tests.support.commands import kvledger
+from tests.support.limits import HANG_S
 
 MIB = 1 << 20
 
@@ -45,7 +46,7 @@ def test_a_crashed_store_keeps_its_settings_whoever_restarts_it_until_it_is_stop
     resize_local_store(load_settings({}, os.environ), 32 * MIB)
     for killed in ("pid", "master_pid"):
         os.kill(getattr(lease, killed), signal.SIGKILL)
-        assert lease.wait_ended(30)
+        assert lease.wait_ended(HANG_S)
         lease = start_store()
         assert lease.info.describe() == f"memory 32.0 MiB, disk 1.00 GiB in {tmp_path / 'disk'}"
     store_command("stop")
@@ -55,7 +56,7 @@ def test_a_crashed_store_keeps_its_settings_whoever_restarts_it_until_it_is_stop
 def test_stop_also_forgets_the_settings_of_a_store_that_has_crashed(start_store, tmp_path):
     lease = start_store("service", disk_dir=str(tmp_path / "disk"))
     os.kill(lease.pid, signal.SIGKILL)
-    assert lease.wait_ended(30)
+    assert lease.wait_ended(HANG_S)
     store_command("stop")
     assert start_store().info.disk == ""
 

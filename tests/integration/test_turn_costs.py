@@ -12,6 +12,7 @@ from kvledger.protocol import Ledger, selection
 from kvledger.scheduler.lookup.rechecks import Rechecks
 from kvledger.scheduler.retention import renewer
 from kvledger_conformance.engine.compat import STATE
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 
 BLOCK, TURN = 4, 16
@@ -53,7 +54,7 @@ def serve(engine, prompt, options=None):
     engine.serve_with(f"r{len(engine.requests)}", prompt, options=options)
     side = engine.connector.scheduler_side
     wait_until(lambda: side.snapshot()["lookups"]["asked"] == side.snapshot()["lookups"]["answered"])
-    assert side.superseder is None or side.superseder.wait_idle(30.0)
+    assert side.superseder is None or side.superseder.wait_idle(HANG_S)
     engine.await_files()
 
 

@@ -18,6 +18,7 @@ import pytest
 
 from harness.children import end_session, start_session
 from kvledger.local_store.ports import free_ports
+from tests.support.limits import HANG_S
 from tests.support.packages import unpack_debian
 from tests.support.processes import wait_until
 
@@ -136,7 +137,7 @@ def _need_fuse(mount: Path) -> None:
             options = f"fd={device.fileno()},rootmode=40000,user_id=0,group_id=0"
             command = ["mount", "--internal-only", "-t", "fuse", "-o", options, "probe", str(mount)]
             tried = subprocess.run(
-                command, pass_fds=[device.fileno()], capture_output=True, text=True, check=False, timeout=30
+                command, pass_fds=[device.fileno()], capture_output=True, text=True, check=False, timeout=HANG_S
             )
     except OSError as error:
         pytest.skip(f"CephFS needs FUSE: {error}")

@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 from scripts.mooncake_release import CACHE
+from tests.support.limits import HANG_S
 from tests.support.programs import missing
 
 HEADERS = [*CACHE.glob("*/packages/nvidia/cu13/include/cuda.h"), *Path("/usr/local").glob("cuda-13*/include/cuda.h")]
@@ -18,7 +19,7 @@ class Driver:
         self.path, source = str(folder / "driver.so"), Path(__file__).with_suffix(".c")
         include = [f"-I{header.parent}" for header in HEADERS]
         subprocess.run(
-            ["gcc", "-shared", "-fPIC", "-Werror", *include, "-o", self.path, source], check=True, timeout=60
+            ["gcc", "-shared", "-fPIC", "-Werror", *include, "-o", self.path, source], check=True, timeout=HANG_S
         )
         for name, value in variables.items():
             self[name].value = value

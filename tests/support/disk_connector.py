@@ -7,6 +7,7 @@ from typing import Any
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.ssd_folder import VARIABLE
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 
 
@@ -17,5 +18,5 @@ class WaitsForDisk(MooncakeLedgerConnector):
         figures = super().snapshot()
         if not figures["open_jobs"] and not figures["generations"]:
             disk, port = Path(os.environ[VARIABLE]), int(os.environ["TEST_MASTER_HTTP_PORT"])
-            wait_until(lambda: len(list(disk.rglob("*.meta"))) >= len(list_keys(port)), 60.0, 0.1)
+            wait_until(lambda: len(list(disk.rglob("*.meta"))) >= len(list_keys(port)), HANG_S, 0.1)
         return figures

@@ -2,13 +2,14 @@
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from harness.audit import store_client
 from harness.cluster import running_master
+from kvledger.mooncake.selftest import MARK
 from tests.support.processes import wait_until
 
 QUICK_TIER = {
@@ -35,7 +36,7 @@ class DiskStore:
             places = [self.client.get_replica_desc(key) for key in keys]
             return all(copies and not any(copy.is_memory_replica() for copy in copies) for copies in places)
 
-        wait_until(evicted, 60.0)
+        wait_until(evicted)
 
 
 @contextlib.contextmanager
@@ -46,3 +47,8 @@ def disk_store(folder: Path, *flags: str) -> Iterator[Any]:
         contextlib.closing(store_client(master.master_address)) as client,
     ):
         yield DiskStore(master.master_address, master.metrics_port, client)
+
+
+def without_self_tests(keys: Iterable[str]) -> list[str]:
+    """The SSD tier may keep a self-test's objects after their removal."""
+    return [key for key in keys if MARK not in key]

@@ -12,6 +12,7 @@ from harness.cluster import Cluster
 from kvledger.mooncake.host.addresses import master_answers
 from kvledger.mooncake.master_http import list_keys
 from tests.support.etcd import running_etcd
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
 from tests.support.programs import program
@@ -21,7 +22,7 @@ RECOVERED_S = 120.0
 
 def has_logged(etcd: str, keys: list[str]) -> bool:
     command = [program("etcdctl"), f"--endpoints={etcd}", "get", "--prefix", ""]
-    log = subprocess.run(command, capture_output=True, timeout=30, check=True).stdout
+    log = subprocess.run(command, capture_output=True, timeout=HANG_S, check=True).stdout
     return all(key.encode() in log for key in keys)
 
 

@@ -14,6 +14,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support.limits import HANG_S
+
 LOCALHOST = "127.0.0.1 localhost\n::1 localhost ip6-localhost\n"
 """As Debian installs it."""
 CLONE_NEWNET = 0x40000000
@@ -53,7 +55,7 @@ class Host:
 
     def await_master(self, address: str) -> None:
         """Wait until a Mooncake master answers there, seen from this host. Raises CalledProcessError after 30 s."""
-        subprocess.run(self.command(sys.executable, "-c", _AWAIT, address), check=True, timeout=60)
+        subprocess.run(self.command(sys.executable, "-c", _AWAIT, address), check=True, timeout=HANG_S)
 
     def await_memory(self, address: str) -> None:
         """Wait until the store there keeps an object of a process on this host. Raises CalledProcessError after 60 s."""
@@ -92,7 +94,7 @@ def _enter_network(descriptor: int) -> None:
 
 
 def _ip(*arguments: str) -> None:
-    subprocess.run(["ip", *arguments], check=True, capture_output=True, text=True, timeout=30)
+    subprocess.run(["ip", *arguments], check=True, capture_output=True, text=True, timeout=HANG_S)
 
 
 def why_not() -> str:

@@ -29,6 +29,7 @@ from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.suite.kvledger import StreamFence
 from kvledger_conformance.suite.targets import Target, running
 from tests.support.clients import connect
+from tests.support.limits import HANG_S
 
 # tests/integration/test_copies.py runs this module with kvledger 0.3.0, so newer modules are not imported at the top.
 if TYPE_CHECKING:
@@ -68,7 +69,6 @@ class LiveEngine(Engine):
     secrets: tuple["Secret", ...]
     direct: bool
     """Whether objects have the order of direct transfers: one layer of a block after the other."""
-    slowest_step_s = 0.0
 
     def add(self, request_id: str, prompt: Sequence[int], max_tokens: int = 4, stop: int = 0) -> Request:
         return super().add(request_id, list(prompt), max_tokens, stop)
@@ -99,19 +99,17 @@ class LiveEngine(Engine):
     def abort(self, request_id: str) -> None:
         self.scheduler.finish_requests(request_id, RequestStatus.FINISHED_ABORTED)
 
-    def run(self, until: Callable[[], bool], *, timeout_s: float = 30.0) -> None:
+    def run(self, until: Callable[[], bool], *, timeout_s: float = HANG_S) -> None:
         """Step until the condition holds. Raises TimeoutError."""
         deadline = time.monotonic() + timeout_s
         while not until():
-            begin = time.monotonic()
-            if begin > deadline:
+            if time.monotonic() > deadline:
                 raise TimeoutError(f"after {self.steps} steps: {self.connector.snapshot()}")
             output = self.step()
-            self.slowest_step_s = max(self.slowest_step_s, time.monotonic() - begin)
             if output is None or not output.num_scheduled_tokens:
                 time.sleep(0.001)  # what EngineCore does after a step that executed nothing
 
-    def run_to_idle(self, *, timeout_s: float = 30.0) -> int:
+    def run_to_idle(self, *, timeout_s: float = HANG_S) -> int:
         """Step until vLLM itself would stop stepping. Returns how many tokens came from the store meanwhile."""
         before = self.connector.snapshot()["hit_tokens"]
         self.run(lambda: not self.busy, timeout_s=timeout_s)
@@ -121,7 +119,7 @@ class LiveEngine(Engine):
         """Wait until the folder is up to date, if the engine has a folder."""
         for rank in self.ranks:
             keeper = rank.connector.rank_side.keeper
-            assert keeper is None or keeper.wait_idle(60.0)
+            assert keeper is None or keeper.wait_idle(HANG_S)
 
     def forget_objects(self) -> None:
         """Remove this engine's objects from the store's memory. Their files stay."""

@@ -3,11 +3,10 @@
 from harness.faults import Fault, FaultyStore, Gate
 from harness.memory_store import MemoryStore
 from kvledger.keys import KeySpace, parse_key
+from tests.support.limits import HANG_S
 
 HASHES = [bytes([i]) * 4 for i in range(6)]
 KEYS = KeySpace(namespace="ns")
-BOUND_S = 30.0
-"""No wait of these tests is longer, by a real clock."""
 
 
 class Everything(MemoryStore):
@@ -26,7 +25,7 @@ class Store(FaultyStore):
     def __init__(self, backend: MemoryStore | None = None, label=hash_and_rank) -> None:
         self.backend = backend or Everything()
         super().__init__(self.backend, label=label)
-        self.gate = Gate(timeout_s=BOUND_S)
+        self.gate = Gate(timeout_s=HANG_S)
         self.gate.open()
         self.add(Fault(operation="exists", gate=self.gate))
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from harness.children import end_session, start_session
+from tests.support.limits import HANG_S
 
 
 def python(
@@ -45,7 +46,7 @@ def processes_with(text: str, part: str) -> list[str]:
     return found
 
 
-def wait_until(holds: Callable[[], object], timeout_s: float = 30.0, pause_s: float = 0.01) -> None:
+def wait_until(holds: Callable[[], object], timeout_s: float = HANG_S, pause_s: float = 0.01) -> None:
     """Poll for a state that has no event. The test fails after the limit."""
     deadline = time.monotonic() + timeout_s
     while not holds():

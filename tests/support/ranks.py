@@ -14,6 +14,7 @@ from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from kvledger.worker.transfer.threads.base import LOAD_THREADS
 from tests.support.clients import connect
+from tests.support.limits import HANG_S
 
 BLOCKS = 12
 SHAPE = (BLOCKS, 2, 16, 64)
@@ -40,6 +41,8 @@ def make_caches(device: str, seed: int | None, layers: int, shape: tuple[int, ..
 
 class Rank(BareRank):
     """Its client is a `FaultyStore` around Mooncake's."""
+
+    limit_s = HANG_S
 
     def __init__(
         self,

@@ -13,6 +13,7 @@ import yaml
 
 from harness.children import end_session
 from harness.serving import Served, free_port
+from tests.support.limits import HANG_S
 from tests.support.programs import program
 
 
@@ -24,7 +25,9 @@ class Prometheus:
 
     def ask(self, path: str, **query: str) -> Any:
         """The data of an answer."""
-        with urllib.request.urlopen(f"{self._url}/api/v1/{path}?{urllib.parse.urlencode(query)}", timeout=30) as answer:
+        with urllib.request.urlopen(
+            f"{self._url}/api/v1/{path}?{urllib.parse.urlencode(query)}", timeout=HANG_S
+        ) as answer:
             return json.loads(answer.read())["data"]
 
     def values(self, expression: str) -> list[float]:

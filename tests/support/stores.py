@@ -11,6 +11,7 @@ from typing import Any
 
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
+from tests.support.limits import HANG_S
 from tests.support.processes import environment, wait_until
 
 
@@ -37,7 +38,9 @@ class Objects:
         """Waits while the store refuses, as it does until the disk has caught up."""
         for number in numbers:
             data = bytes([number % 251]) * self.size
-            wait_until(lambda key=str(number), data=data: put_bytes(self.client, [key], data) == [0], 60, pause_s=0.2)
+            wait_until(
+                lambda key=str(number), data=data: put_bytes(self.client, [key], data) == [0], HANG_S, pause_s=0.2
+            )
 
     def right(self, numbers: Iterable[int]) -> list[int]:
         """The objects that one get returns with the right bytes."""

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from harness.children import ChildError, Event, run_child, running_child
+from tests.support.limits import HANG_S
 
 ROOT = Path(__file__).resolve().parents[2]
-BOUND_S = 30.0
 # As an engine with a rank: the child has a child of its own, which knows nothing of pipes.
 TREE = """
 import os, signal, subprocess, sys
@@ -62,7 +62,7 @@ def watched() -> Iterator[list[int]]:
         os.close(fd)
 
 
-def ended(fds: list[int], within_s: float = BOUND_S) -> bool:
+def ended(fds: list[int], within_s: float = HANG_S) -> bool:
     deadline = time.monotonic() + within_s
     return all(select.select([fd], [], [], max(0.0, deadline - time.monotonic()))[0] for fd in fds)
 
@@ -113,8 +113,8 @@ def test_a_child_answers_each_question_until_it_fails(tmp_path: Path) -> None:
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
     with running_child("engine", ["-c", INVERSE], environment, tmp_path / "log") as child:
         long = "x" * (1 << 20)  # more than a pipe holds
-        assert [child.ask({"n": n, "text": long}, BOUND_S)["inverse"] for n in (2, 4)] == [0.5, 0.25]
+        assert [child.ask({"n": n, "text": long}, HANG_S)["inverse"] for n in (2, 4)] == [0.5, 0.25]
         for _ in range(2):
             with pytest.raises(ChildError, match="the engine process ended with code 1") as problem:
-                child.ask({"n": 0}, BOUND_S)
+                child.ask({"n": 0}, HANG_S)
             assert "ZeroDivisionError" in problem.value.tail

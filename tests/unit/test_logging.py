@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests.support.limits import HANG_S
+
 PROGRAM = """
 import json, logging.config, sys
 from kvledger.faults import Faults
@@ -53,6 +55,6 @@ def test_each_line_is_logged_once(name):
     file, out, other = FILES[name]
     config = json.dumps({"version": 1, "handlers": HANDLERS, **file})
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, config], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", PROGRAM, config], capture_output=True, text=True, timeout=HANG_S, check=True
     )
     assert (done.stdout.splitlines(), done.stderr.splitlines()) == (out, other)

@@ -13,6 +13,7 @@ from kvledger.local_store import attachment, master
 from kvledger.mooncake.host.installed import master_binary
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue import shutdown
+from tests.support.limits import HANG_S
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 DEFAULTS = Settings()
@@ -91,7 +92,9 @@ def test_a_memory_owner_has_the_time_to_end():
 
 
 def test_mooncake_has_the_defaults_that_the_limits_are_derived_from():
-    said = subprocess.run([master_binary(), "--help"], check=False, capture_output=True, text=True, timeout=60).stdout
+    said = subprocess.run(
+        [master_binary(), "--help"], check=False, capture_output=True, text=True, timeout=HANG_S
+    ).stdout
     flags = (" ".join(flag.split()) for flag in re.split(r"^ {4}-", said, flags=re.MULTILINE))
     defaults = {found[1]: int(found[2]) for flag in flags if (found := re.match(r'(\w+) .* default: "?(\d+)', flag))}
     assert defaults["default_kv_lease_ttl"] == 1000 * times.LEASE_S

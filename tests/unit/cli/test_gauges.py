@@ -12,6 +12,7 @@ from kvledger.cli import gauges
 from kvledger.cli.app import app
 from kvledger.errors import KvledgerError
 from kvledger.observe.metrics import LOOKUP_TOKENS
+from tests.support.limits import HANG_S
 
 PAGE = f"""\
 # TYPE {LOOKUP_TOKENS.full_name.removesuffix("_total")} counter
@@ -48,7 +49,7 @@ def port() -> Iterator[int]:
         thread.start()
         yield server.server_port
         server.shutdown()
-        thread.join(10)
+        thread.join(HANG_S)
 
 
 @pytest.fixture(autouse=True)

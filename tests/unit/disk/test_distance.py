@@ -7,6 +7,7 @@ import pytest
 
 from kvledger.disk import distance as module
 from kvledger.disk.distance import MOST_IN_FLIGHT, SLOW_CALLS, Call, Distance
+from tests.support.limits import HANG_S
 
 
 @pytest.fixture
@@ -25,7 +26,7 @@ def disk(tmp_path, monkeypatch):
 def test_a_disk_that_is_slow_only_for_existing_files_gets_many_calls_at_once(disk):
     distance = disk.distance
     distance.each(lambda exists: disk.call(0.001 * exists, exists), [True, True, False] * 2 * SLOW_CALLS)
-    everybody, items = threading.Barrier(MOST_IN_FLIGHT, timeout=30), range(2 * MOST_IN_FLIGHT)
+    everybody, items = threading.Barrier(MOST_IN_FLIGHT, timeout=HANG_S), range(2 * MOST_IN_FLIGHT)
     assert distance.each(lambda item: (everybody.wait(), item)[1], items) == list(items)
     with pytest.raises(ZeroDivisionError):
         distance.each(lambda item: 1 / item, items)

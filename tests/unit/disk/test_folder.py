@@ -28,6 +28,7 @@ from kvledger.disk.limit import OWN_BYTES, cost
 from kvledger.disk.read_loop import read_files
 from kvledger.errors import ConfigError
 from kvledger.settings.loading import load_settings
+from tests.support.limits import HANG_S
 
 LIMIT, SIZE = 16 << 20, 65_552
 
@@ -197,15 +198,15 @@ class TestLimit:
         for number in range(14):
             folder.write(key(number), row(0, 1 << 20), 1 << 20)
         real, deleting, may_go_on = os.unlink, threading.Event(), threading.Event()
-        monkeypatch.setattr(os, "unlink", lambda path: (deleting.set(), may_go_on.wait(30), real(path)))
+        monkeypatch.setattr(os, "unlink", lambda path: (deleting.set(), may_go_on.wait(HANG_S), real(path)))
         monkeypatch.setattr("kvledger.disk.limit.LOCK_WAIT_S", 0.1)
         trimming = call_in_thread("writer", lambda: folder.write(key(14), row(0, 1 << 20), 1 << 20))
-        assert deleting.wait(30)
+        assert deleting.wait(HANG_S)
         try:
             Folder(folder.root).write(key(15), row(), SIZE)
         finally:
             may_go_on.set()
-        trimming.result(30)
+        trimming.result(HANG_S)
         assert (folder.has(key(14)), folder.has(key(15))) == (True, True)
         assert folder.usage()[0] == OWN_BYTES + sum(cost(entry.size) for entry in folder.entries())
 

@@ -9,6 +9,7 @@ from kvledger.errors import ConfigError
 from kvledger.local_store.disk import CHECK_S, MOST_BY_DEFAULT, SLOW_S, Disk, disk_root
 from kvledger.mooncake.ssd_folder import VARIABLE
 from kvledger.settings.loading import load_settings
+from tests.support.limits import HANG_S
 
 GIB = 1 << 30
 CLUSTER = {"master_server_address": "127.0.0.1:50051"}
@@ -87,14 +88,14 @@ def test_a_folder_of_enable_offload_keeps_the_limit_of_mooncake(opened):
 
 def test_a_slow_disk_is_said_once_and_so_is_its_recovery(opened, monkeypatch, caplog):
     disk, written = opened({}), threading.Event()
-    monkeypatch.setattr("os.fdatasync", lambda _: written.wait(30))
+    monkeypatch.setattr("os.fdatasync", lambda _: written.wait(HANG_S))
     now = disk._checked_at + CHECK_S + 1
     for seconds in (0, SLOW_S + 1, SLOW_S + 2):
         disk.watch(now + seconds)
     assert caplog.text.count("a write takes more than 10 s") == 1
     written.set()
     for seconds in (20, 40):
-        disk._check.result(30)
+        disk._check.result(HANG_S)
         disk.watch(now + seconds)
         if disk.problem:
             disk.watch(now + 40)

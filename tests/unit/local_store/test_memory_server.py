@@ -8,6 +8,7 @@ import pytest
 
 from harness.faults import Gate
 from kvledger.local_store.memory_server import MemoryServer, Put
+from tests.support.limits import HANG_S
 
 
 @pytest.mark.parametrize("rank_has", ["waited", "hung up"])
@@ -30,7 +31,7 @@ def test_a_resize_waits_for_a_running_put(monkeypatch, rank_has):
     try:
         server.serve(daemon, [])
         rank.sendall(b"\0" + msgspec.json.encode(Put(["a"], [0], [8], keep=False)) + b"\n")
-        assert gate.reached.wait(30)
+        assert gate.reached.wait(HANG_S)
         if rank_has == "hung up":
             rank.shutdown(socket.SHUT_RDWR)
         server.end_connections()

@@ -13,8 +13,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.mooncake.join import join_for_engine
 from kvledger.mooncake.reconnecting import ReconnectingClient
 from kvledger.settings.loading import load_settings
-
-BOUND_S = 30.0
+from tests.support.limits import HANG_S
 
 
 class Lease:
@@ -37,7 +36,7 @@ class Lease:
 
     def renew(self, _settings: Any) -> None:
         self.starting.set()
-        assert self.held.wait(BOUND_S)
+        assert self.held.wait(HANG_S)
         if self.none_starts:
             raise StoreError("local store", None, "none starts")
         self.number, self.ended = self.number + 1, False
@@ -127,10 +126,10 @@ def test_while_one_caller_joins_the_others_hear_at_once_that_there_is_no_store(c
     answers: list[list[int]] = []
     first = threading.Thread(target=lambda: answers.append(client.exists(["a"])))
     first.start()
-    assert lease.starting.wait(BOUND_S)
+    assert lease.starting.wait(HANG_S)
     assert client.exists(["b", "c"]) == [Code.RPC_FAIL] * 2
     lease.held.set()
-    first.join(BOUND_S)
+    first.join(HANG_S)
     assert answers == [[2]]
 
 
@@ -165,8 +164,8 @@ def test_a_handle_that_comes_after_the_close_is_closed(client, lease, made):
     lease.held.clear()
     joining = threading.Thread(target=client.exists, args=([],))
     joining.start()
-    assert lease.starting.wait(BOUND_S)
+    assert lease.starting.wait(HANG_S)
     client.close(0.0)
     lease.held.set()
-    joining.join(BOUND_S)
+    joining.join(HANG_S)
     assert [h.closed for h in made] == [True, True]

@@ -5,6 +5,7 @@ import threading
 
 from kvledger.local_store import shared_memory
 from kvledger.mooncake.codes import Code
+from tests.support.limits import HANG_S
 
 
 def test_no_put_follows_a_put_that_has_timed_out(monkeypatch):
@@ -26,6 +27,6 @@ def test_no_put_follows_a_put_that_has_timed_out(monkeypatch):
         ranks.settimeout(0.01)
         shared._view = shared_memory._View(ranks, [])
         assert shared.put(["first"], [address], [64], keep=False) == [Code.TRANSFER_FAIL]
-        spare.join(30)
+        spare.join(HANG_S)
         assert b"second" not in daemons.recv(4096)
     assert codes == [None]

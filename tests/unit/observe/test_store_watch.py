@@ -15,6 +15,7 @@ from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.master_metrics import http_address, read_space
 from kvledger.observe import metrics, store_watch
 from kvledger.settings.loading import load_settings
+from tests.support.limits import HANG_S
 
 PAGE = b"HTTP/1.0 200 OK\r\n\r\nmaster_total_capacity_bytes 100\n"
 
@@ -35,7 +36,7 @@ def answering(*answers: Iterable[bytes]) -> Iterator[str]:
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
         yield f"127.0.0.1:{server.getsockname()[1]}"
-        thread.join(10)
+        thread.join(HANG_S)
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from kvledger.observe.observer import Observer
 from kvledger.observe.trace import TraceRecorder, read
 from kvledger.protocol import Copied, Report, Result
 from tests.support.ledgers import make_ledger, store
+from tests.support.limits import HANG_S
 
 
 def test_a_folder_that_cannot_be_written_is_refused_by_name():
@@ -72,7 +73,7 @@ def test_a_killed_engine_leaves_all_that_it_has_recorded(tmp_path, end):
             assert engine.stdout
             assert engine.stdout.readline() == b"recorded\n"
             engine.send_signal(end)
-            assert engine.wait(10) == -end
+            assert engine.wait(HANG_S) == -end
         finally:
             engine.kill()
     (recording,) = tmp_path.iterdir()

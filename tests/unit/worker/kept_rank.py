@@ -6,10 +6,10 @@ from unittest import mock
 from harness.faults import FaultyStore, Gate
 from harness.memory_store import MemoryStore
 from kvledger.mooncake.reconnecting import ReconnectingClient
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 from tests.support.tiers import TieredRank, Tiers
 
-LIMIT_S = 30.0
 OTHER_TIER = {"memory": "folder", "folder": "memory"}
 
 
@@ -46,7 +46,7 @@ class KeptRank(TieredRank):
     def settle(self):
         """Waits until neither a job nor the keeper has work."""
         wait_until(lambda: self.side.wait_idle(0.0) and not self.threads.running(), pause_s=0.002)
-        assert self.side.keeper.wait_idle(LIMIT_S)
+        assert self.side.keeper.wait_idle(HANG_S)
 
     def watch(self, owner, name, *, before=lambda *_: None, after=lambda *_: None):
         """The actions get the arguments of each call, and run in the caller's thread."""

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from kvledger.worker.fence import Fence, FenceTimeoutError, record_fence
+from tests.support.limits import HANG_S
 
 
 def test_that_the_device_never_passes_is_an_error_in_time():
@@ -15,7 +16,7 @@ def test_that_the_device_never_passes_is_an_error_in_time():
 
 def test_is_waited_for_until_the_device_has_passed_it():
     passed = [False] * 5 + [True]  # what `query` of a `torch.cuda.Event` says
-    Fence(SimpleNamespace(query=lambda: passed.pop(0))).wait(30)
+    Fence(SimpleNamespace(query=lambda: passed.pop(0))).wait(HANG_S)
     assert passed == []
 
 

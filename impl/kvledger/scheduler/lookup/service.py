@@ -215,8 +215,9 @@ class LookupService:
             self._answered.notify_all()
 
     def _miss_of_the_dead(self, lookups: Sequence[Lookup]) -> None:
-        self.counters.dead += len(lookups)
-        self._end(lookups)
+        with self._answered:  # `ask` and the dying thread may both bring the same lookup
+            self.counters.dead += sum(not lookup.done for lookup in lookups)
+            self._end(lookups)
 
     def close(self, timeout_s: float) -> None:
         """End the thread and then the client, within `timeout_s` and the time that vLLM grants (`shutdown_budget_s`)."""

@@ -10,7 +10,8 @@ from kvledger.faults import Faults
 from kvledger.health import Health
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler.lookup.service import LookupService
-from tests.support.lookups import BOUND_S, KEYS, Store
+from tests.support.limits import HANG_S
+from tests.support.lookups import KEYS, Store
 
 SHARDS = 4
 NAMES = [bytes([100, block]) * 16 for block in range(200)]
@@ -42,11 +43,11 @@ def service(store, folder):
     )
     yield made
     store.gate.open()
-    made.close(BOUND_S)
+    made.close(HANG_S)
 
 
 def found(service):
-    return service.result(service.ask(NAMES, ""), BOUND_S)
+    return service.result(service.ask(NAMES, ""), HANG_S)
 
 
 def delay(monkeypatch, seconds):

@@ -26,7 +26,8 @@ from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLoo
 from kvledger.scheduler.request_options import Options
 from kvledger.settings.config import Settings
 from tests.support.ledgers import done, load, make_job, make_ledger, settle, store
-from tests.support.lookups import BOUND_S, HASHES, KEYS, Store
+from tests.support.limits import HANG_S
+from tests.support.lookups import HASHES, KEYS, Store
 from tests.support.plans import full, make_plan, sliding
 from tests.support.processes import wait_until
 from tests.unit.scheduler.lookup.services import OPEN_S, TIMEOUT_S, make_service
@@ -49,7 +50,7 @@ class Engine:
         self.a, self.b = make_request("a"), make_request("b")
         self.service = make_service(self.store, lambda: self.now, folder=folder)
         self.folder = folder
-        plan, settings = plan or make_plan(), {"lookup_wait_s": BOUND_S, **settings}
+        plan, settings = plan or make_plan(), {"lookup_wait_s": HANG_S, **settings}
         shared: Any = {"settings": Settings(**settings), "plan": plan, "ledger": self.ledger, "clock": lambda: self.now}
         names, options = BlockNames(plan, Adapters()), Options(Faults("test"))
         lookups = RequestLookups(
@@ -79,7 +80,7 @@ class Engine:
 
     def await_answers(self) -> None:
         """The thread answers short lookups in their order."""
-        assert self.service.result(self.service.ask([], ""), BOUND_S) == 0
+        assert self.service.result(self.service.ask([], ""), HANG_S) == 0
 
     def begin_load(self) -> None:
         assert self.match(self.a) == HIT
@@ -120,7 +121,7 @@ def make() -> Iterator[Callable[..., Engine]]:
     yield make_engine
     for engine in made:
         engine.store.gate.open()
-        engine.service.close(BOUND_S)
+        engine.service.close(HANG_S)
 
 
 @pytest.fixture
@@ -394,7 +395,7 @@ def test_after_the_first_timeout_no_request_waits_for_a_frozen_store(make, looku
     e.store.gate.close()
     e.hits.arrived(e.a)
     e.hits.new_step()
-    assert e.store.gate.reached.wait(BOUND_S)
+    assert e.store.gate.reached.wait(HANG_S)
     e.now += TIMEOUT_S
     e.hits.arrived(e.b)
     e.hits.new_step()

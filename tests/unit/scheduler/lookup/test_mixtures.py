@@ -33,7 +33,8 @@ from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.leases import Leases
 from kvledger.settings.loading import load_settings
 from tests.support.ledgers import make_job, make_ledger
-from tests.support.lookups import BOUND_S, Store
+from tests.support.limits import HANG_S
+from tests.support.lookups import Store
 from tests.support.plans import full, make_plan, sliding
 from tests.support.two_stores import old_store
 
@@ -168,7 +169,7 @@ class World:
             keys=self.keys,
             shards=2,
             chunk_blocks=self.chunk_blocks,
-            timeout_s=BOUND_S,
+            timeout_s=HANG_S,
             health=Health(Faults("lookups"), failures=100),
             meter=self.meter,
             has_disks=True,
@@ -186,7 +187,7 @@ class World:
         )
         new.gate.close()
         self.service.ask([b"zz\0"], "e")
-        assert new.gate.reached.wait(BOUND_S)
+        assert new.gate.reached.wait(HANG_S)
         for request in self.requests:
             hits.arrived(request)
         hits.new_step()
@@ -194,7 +195,7 @@ class World:
         try:
             yield hits
         finally:
-            self.service.close(BOUND_S)
+            self.service.close(HANG_S)
 
 
 def make_request(number: int) -> Request:

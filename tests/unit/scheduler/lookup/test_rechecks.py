@@ -10,7 +10,8 @@ from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import RECHECK_KEYS
 from tests.support.ledgers import make_ledger
-from tests.support.lookups import BOUND_S, HASHES, Store
+from tests.support.limits import HANG_S
+from tests.support.lookups import HASHES, Store
 from tests.support.plans import make_plan
 from tests.support.processes import wait_until
 from tests.unit.scheduler.lookup.services import make_service
@@ -22,9 +23,9 @@ def asked():
     store, clock, ledger = Store(), SimpleNamespace(now=1000.0), make_ledger()
     ledger._selection.known.add(HASHES[:4])
     service = make_service(store, lambda: clock.now)
-    wait = partial(service.result, wait_s=BOUND_S)
+    wait = partial(service.result, wait_s=HANG_S)
     yield store, clock, Rechecks(service, ledger, lambda: clock.now, wait, plan=make_plan())
-    service.close(BOUND_S)
+    service.close(HANG_S)
 
 
 def recheck(rechecks, names):
@@ -60,11 +61,11 @@ def test_a_lookup_passes_a_recheck_after_one_short_call():
     store, names = Store(), [number.to_bytes(8) for number in range(1000)]
     with ExitStack() as stack:
         service = make_service(store, lambda: 0.0, shards=8, chunk_blocks=256)
-        stack.callback(service.close, BOUND_S)
+        stack.callback(service.close, HANG_S)
         store.gate.close()
         long = service.ask(names, "", partial(Lookup, keeps=True))
         wait_until(lambda: service.counters.calls)
         service.ask(HASHES, "")
         store.gate.open()
-        assert service.result(long, BOUND_S) == len(names)
+        assert service.result(long, HANG_S) == len(names)
     assert store.chunks()[:2] == [names[: RECHECK_KEYS // 8], HASHES]

@@ -1,14 +1,17 @@
 """Lookups: the longest run that every rank has, in few questions; whatever goes wrong is a miss in bounded time."""
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 
 import pytest
 
 from kvledger import background
+from kvledger.clock import running_time
+from kvledger.scheduler.lookup import service as service_module
 from kvledger.scheduler.lookup.questions import Lookup
-from tests.support.lookups import BOUND_S, HASHES, KEYS, Store
+from kvledger.times import SHARED_ANSWER_S
+from tests.support.limits import HANG_S
+from tests.support.lookups import HASHES, KEYS, Store
 from tests.support.processes import wait_until
 from tests.unit.scheduler.lookup.services import OPEN_S, TIMEOUT_S, make_service
 
@@ -26,13 +29,13 @@ class World:
     def ask(self, hashes: list[bytes] = HASHES, epoch: str = "") -> tuple[Lookup, int | None]:
         """A new question and its answer."""
         lookup = self.service.ask(hashes, epoch)
-        return lookup, self.service.result(lookup, BOUND_S)
+        return lookup, self.service.result(lookup, HANG_S)
 
     def hang(self, hashes: list[bytes]) -> Lookup:
         """A new question. The store hangs in its call."""
         self.store.gate.close()
         lookup = self.service.ask(hashes, "")
-        assert self.store.gate.reached.wait(BOUND_S)
+        assert self.store.gate.reached.wait(HANG_S)
         return lookup
 
     def fail(self, how: str) -> None:
@@ -54,7 +57,7 @@ def world() -> Iterator[World]:
     world = World()
     yield world
     world.store.gate.open()
-    world.service.close(BOUND_S)
+    world.service.close(HANG_S)
     assert not world.service.alive()
 
 
@@ -88,7 +91,7 @@ class TestAnswers:
         world.hang(HASHES[:1])
         together = [world.service.ask(HASHES[first:last], "") for first, last in ((0, 1), (1, 2), (2, 6), (5, 6))]
         world.store.gate.open()
-        assert [world.service.result(lookup, BOUND_S) for lookup in together] == [1, 1, 1, 1]
+        assert [world.service.result(lookup, HANG_S) for lookup in together] == [1, 1, 1, 1]
         assert [lookup.missed for lookup in together] == [None, None, HASHES[3], None]
         assert world.store.chunks() == [HASHES[:1], HASHES[:2], HASHES[2:4], HASHES[5:]]
 
@@ -98,7 +101,7 @@ class TestAnswers:
             world.service.ask(names, epoch) for names, epoch in ((HASHES[:4], ""), (HASHES, ""), (HASHES[:2], "e"))
         ]
         world.store.gate.open()
-        assert [world.service.result(lookup, BOUND_S) for lookup in together] == [4, 6, 2]
+        assert [world.service.result(lookup, HANG_S) for lookup in together] == [4, 6, 2]
         assert world.store.chunks()[1:] == [HASHES[:2], HASHES[2:4], HASHES[4:], HASHES[:2]]
         world.store.answers[HASHES[0], 0] = 0
         wait_until(lambda: world.service._thread.running is None)
@@ -149,14 +152,16 @@ class TestFailures:
 
 
 class TestBounds:
-    def test_a_result_is_waited_for_no_longer_than_asked(self, world):
+    def test_a_result_is_waited_for_no_longer_than_asked(self, world, monkeypatch):
         world.store.gate.close()
         lookup = world.service.ask(HASHES, "")
-        begun = time.monotonic()
-        assert [world.service.result(lookup, wait_s) for wait_s in (0.0, 0.05)] == [None, None]
-        assert 0.05 <= time.monotonic() - begun < BOUND_S / 2
+        waits = []
+        with monkeypatch.context() as patch:
+            patch.setattr(service_module, "wait_running", lambda _wait, timeout_s: waits.append(timeout_s))
+            assert [world.service.result(lookup, wait_s) for wait_s in (0.0, 0.05)] == [None, None]
+        assert waits == [0.0, 0.05]
         world.store.gate.open()
-        assert world.service.result(lookup, BOUND_S) == 6
+        assert world.service.result(lookup, HANG_S) == 6
 
     def test_at_its_deadline_a_lookup_is_a_miss_for_good_and_counted_once(self, world):
         late = world.hang(HASHES)
@@ -165,7 +170,7 @@ class TestBounds:
         world.now += 0.1
         assert world.service.result(late, 0.0) == 0
         world.store.gate.open()
-        world.service.close(BOUND_S)  # the store's answer has come by now
+        world.service.close(HANG_S)  # the store's answer has come by now
         assert world.service.counters.answered == 0, "nobody waited for it"
         assert world.service.result(late, 0.0) == 0
         assert world.service.counters.timed_out == 1
@@ -177,7 +182,7 @@ class TestBounds:
         world.now += 2 * TIMEOUT_S
         assert world.service.result(early, 0.0) is None
         world.store.gate.open()
-        assert world.service.result(early, BOUND_S) == 1
+        assert world.service.result(early, HANG_S) == 1
 
     @pytest.mark.parametrize("why", ["late", "dropped"])
     def test_lookups_that_nobody_waits_for_any_more_are_not_asked(self, world, why):
@@ -203,12 +208,12 @@ class TestBounds:
             world.now += 0.6 * TIMEOUT_S
             if len(world.store.asked) == 2:
                 third.set()
-                assert go_on.wait(BOUND_S)
+                assert go_on.wait(HANG_S)
             return answer(keys)
 
         world.store.probe = slowly
         late = world.service.ask(HASHES, "")
-        assert third.wait(BOUND_S)
+        assert third.wait(HANG_S)
         assert (world.service.result(late, 0.0), late.missed) == (4, None)
         world.service.ask(HASHES, "")
         assert (world.service.counters.timed_out, world.service.counters.refused) == (1, 0)
@@ -236,9 +241,8 @@ class TestBounds:
     @pytest.mark.parametrize("timeout_s", [0.05, 600.0])
     def test_closing_waits_for_a_hung_store_no_longer_than_asked_or_than_vllm_grants(self, world, timeout_s):
         world.hang(HASHES)
-        begun = time.monotonic()
         world.service.close(timeout_s)
-        assert time.monotonic() - begun < BOUND_S / 2
+        assert world.service.snapshot()["faults"] == {"still asking": 1}
         assert world.store.backend.closed_in == pytest.approx(0.1)
         assert world.service._thread._thread.daemon, "it must not keep the process from ending"
 
@@ -266,8 +270,8 @@ class TestAThreadThatDies:
         store.gate.close()
         waiting = [service.ask(HASHES, "") for _ in range(3)]
         store.gate.open()
-        assert [service.result(lookup, BOUND_S / 2) for lookup in waiting] == [0, 0, 0]
-        assert service._thread.join(BOUND_S)
+        assert [service.result(lookup, HANG_S / 2) for lookup in waiting] == [0, 0, 0]
+        assert service._thread.join(HANG_S)
 
         assert [service.result(service.ask(HASHES, ""), 0.0) for _ in range(3)] == [0, 0, 0]
 
@@ -283,10 +287,10 @@ def test_a_hit_does_not_wait_for_its_lease_and_a_failed_lease_ends_the_calls() -
     store.probe = store.backend.probe  # only the lease meets the faults
     store.gate.close()
     store.answers[HASHES[0], 0] = OSError("the master has gone")
-    service = make_service(store, time.monotonic, chunk_blocks=2)
-    assert service.result(service.ask(HASHES, ""), BOUND_S / 2) == len(HASHES)
+    service = make_service(store, running_time, chunk_blocks=2)
+    assert service.result(service.ask(HASHES, ""), HANG_S / 2) == len(HASHES)
     store.gate.open()
-    service.close(BOUND_S)
+    service.close(HANG_S)
     assert store.chunks() == [HASHES[:2]]
 
 
@@ -297,11 +301,27 @@ def test_in_a_burst_a_miss_costs_one_key_and_a_hit_keeps_its_length() -> None:
     service = make_service(store, lambda: 0.0, chunk_blocks=64)
     store.gate.close()
     service.ask(HASHES[:1], "")
-    assert store.gate.reached.wait(BOUND_S)
+    assert store.gate.reached.wait(HANG_S)
     lookups = [service.ask(names, "") for names in [HASHES, *misses]]
     store.gate.open()
-    found = [service.result(lookup, BOUND_S) for lookup in lookups]
-    service.close(BOUND_S)
+    found = [service.result(lookup, HANG_S) for lookup in lookups]
+    service.close(HANG_S)
     assert found == [len(HASHES), *[0] * 100]
     assert [lookup.missed for lookup in lookups[1:]] == [names[0] for names in misses]
     assert (service.counters.calls, service.counters.keys) == (1 + 2, 1 + 100 + len(HASHES))
+
+
+@pytest.mark.parametrize(("pause_s", "questions"), [(0.0, 1), (SHARED_ANSWER_S, 2)])
+def test_an_answer_from_before_a_pause_is_not_shared(monkeypatch, pause_s, questions) -> None:
+    """Two equal lookups wait behind another lookup. The pause comes during the call for the first of them."""
+    store = Store()
+    monkeypatch.setattr(service_module, "real_clock", lambda _: lambda: pause_s * (len(store.asked) > 1))
+    service = make_service(store, lambda: 0.0, chunk_blocks=len(HASHES))
+    store.gate.close()
+    service.ask([b"else"], "")
+    assert store.gate.reached.wait(HANG_S)
+    _, second = service.ask(HASHES, ""), service.ask(HASHES, "")
+    store.gate.open()
+    assert service.result(second, HANG_S) == len(HASHES)
+    service.close(HANG_S)
+    assert store.chunks()[1:] == questions * [HASHES]

@@ -9,6 +9,7 @@ import torch
 from kvledger.worker.memory import gpudirect
 from kvledger.worker.memory.gpudirect import Abilities, DriverError, Gpu, choose_flush, no_flush
 from tests.support.cuda_driver import HEADERS, Driver
+from tests.support.limits import HANG_S
 from tests.unit.refusals import refuses
 
 DEVICE = torch.device("cuda", 1)
@@ -19,7 +20,7 @@ def test_the_constants_are_those_of_nvidias_header():
     checks = [f'_Static_assert({k} == {v}, "{k}");' for k, v in vars(gpudirect).items() if k.startswith("CU_")]
     assert checks
     command = ["gcc", "-fsyntax-only", "-include", str(HEADERS[0]), "-xc", "-"]
-    subprocess.run(command, input="\n".join(checks), text=True, check=True, timeout=60)
+    subprocess.run(command, input="\n".join(checks), text=True, check=True, timeout=HANG_S)
 
 
 def test_each_device_reports_its_own_abilities(tmp_path):
@@ -39,7 +40,7 @@ def test_unordered_writes_are_flushed_from_a_thread_without_a_context(tmp_path):
     flush = choose_flush(DEVICE, "rdma", driver.path)
     driver["flushes"].value = 0
     with ThreadPoolExecutor() as pool:
-        pool.submit(flush).result(10)
+        pool.submit(flush).result(HANG_S)
     assert driver["flushes"].value == 1
     driver["flush_error"].value = 4
     with pytest.raises(DriverError) as caught:

@@ -12,6 +12,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from kvledger.worker.memory import crossing
 from kvledger.worker.memory.layout import CacheLayout
+from tests.support.limits import HANG_S
 from tests.unit.refusals import refuses
 
 BLOCKS = 6
@@ -106,7 +107,7 @@ def test_threads_copy_different_blocks_at_once(device):
     assert not cache.any()  # and the device has finished
     layout, together = (
         CacheLayout.from_tensors(dict(zip("abcd", cache, strict=True)), BLOCKS),
-        Barrier(BLOCKS, timeout=60),
+        Barrier(BLOCKS, timeout=HANG_S),
     )
 
     def there_and_back(block: int) -> bool:

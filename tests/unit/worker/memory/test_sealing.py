@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kvledger.secret import Secret
 from kvledger.worker.memory.sealing import QUICK_COPY_BYTES, seal, unseal
+from tests.support.limits import HANG_S
 from tests.support.secret_files import FIRST, SECOND
 
 SECRET, KEY = Secret(FIRST), "kvl4@n@r0@g0@07"
@@ -153,7 +154,7 @@ def test_another_thread_runs_while_the_cipher_works(step, monkeypatch):
         step
     ]
     may_run, has_run = threading.Event(), threading.Event()
-    other = threading.Thread(target=lambda: may_run.wait(60) and has_run.set())
+    other = threading.Thread(target=lambda: may_run.wait(HANG_S) and has_run.set())
     interval = sys.getswitchinterval()
     sys.setswitchinterval(600)  # the lock changes hands only where a thread gives it up
     try:
@@ -165,7 +166,7 @@ def test_another_thread_runs_while_the_cipher_works(step, monkeypatch):
         assert has_run.is_set()
     finally:
         sys.setswitchinterval(interval)
-        other.join(60)
+        other.join(HANG_S)
 
 
 def test_a_rank_without_a_secret_needs_no_cryptography():

@@ -4,10 +4,10 @@ import mmap
 import random
 import re
 import threading
-import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 from unittest.mock import Mock
 
 import pytest
@@ -18,10 +18,10 @@ from kvledger.protocol import Breaker, Kind
 from kvledger.settings.config import Settings
 from kvledger.worker.memory import staging
 from kvledger.worker.memory.staging import Slot, StagingArea
+from tests.support.limits import HANG_S
 
 MIB = 1 << 20
 QUARANTINE_S = 120.0
-BOUND_S = 30.0
 
 
 class Area(StagingArea):
@@ -257,10 +257,10 @@ class TestWaiting:
     def test_ends_when_rows_come_back_or_there_will_be_none(self, end):
         area = make_area(rows=1)
         held, got = area.get(1), []
-        waits = threading.Thread(target=lambda: got.append(area.take(1, BOUND_S)))
+        waits = threading.Thread(target=lambda: got.append(area.take(1, HANG_S)))
         waits.start()
         end(area, held)
-        waits.join(BOUND_S / 2)
+        waits.join(HANG_S / 2)
         assert [slot is None for slot in got] == [end is not StagingArea.give_back]
 
     def test_is_bounded_and_nobody_else_waits_before_a_row_has_come_back(self):
@@ -268,11 +268,10 @@ class TestWaiting:
         area = make_area(rows=1)
         held = area.get(1)
         assert area.take(1, 0.05) is None
-        begun = time.monotonic()
-        assert [area.take(1, BOUND_S) for _ in range(20)] == [None] * 20
-        assert time.monotonic() - begun < 10
+        with mock.patch.object(area._changed, "wait", side_effect=AssertionError("it waits")):
+            assert area.take(1, HANG_S) is None
         area.give_back(held)
-        assert self._is_waited_for(area, BOUND_S)
+        assert self._is_waited_for(area, HANG_S)
 
     def test_may_be_short(self):
         assert any(

@@ -18,8 +18,9 @@ from kvledger.disk.layout import TOP
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.worker.transfer.keeper import copies, file_writes
+from tests.support.limits import HANG_S
 from tests.support.tiers import stored
-from tests.unit.worker.kept_rank import LIMIT_S, kept_rank
+from tests.unit.worker.kept_rank import kept_rank
 
 TARGETS = {"memory": "folder", "folder": "memory", "save": "folder"}
 """By the source of a copy. The file of a save comes from the save's staging row."""
@@ -146,7 +147,7 @@ def test_no_save_that_waits_for_the_disk_outlives_a_clear_and_later_saves_get_th
         for name in range(1, 8):  # the last saves find no room, and become errands
             rank.save(name)
             rank.report()
-            assert gate.reached.wait(LIMIT_S)
+            assert gate.reached.wait(HANG_S)
         assert rank.tiers.held("folder")[1] == stored(1)
         assert rank.tiers.clear()
         gate.open()

@@ -17,13 +17,13 @@ from kvledger.worker.transfer.threads.folder import FOLDER_THREADS
 from kvledger.worker.transfer.threads.staged import StagedThreads
 from kvledger.worker.transfer.tiers.folder import FolderTier
 from tests.support.ledgers import make_job
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 from tests.unit.worker.ranks import PASSED, SETTINGS, before
 from tests.unit.worker.two_layers import OWN, TwoLayerRank, stored
 
 FORMS = (OWN, Form(COMPRESSED), Form(CHECKED, 1), Form(CHECKED, 4), Form(RETIRED), Form(RETIRED, 4))
 DONE = (Result.DONE, ())
-LONGEST_WAIT_S = 30.0
 
 
 class FolderRank(TwoLayerRank):
@@ -33,7 +33,7 @@ class FolderRank(TwoLayerRank):
         self.folder = Folder(root, 1 << 30)
         self.folder.open()
         tier = FolderTier(self.folder, self.context.store.calls, SETTINGS.silence_timeout_s)
-        self.context = replace(self.context, folder=tier if with_folder else None, slot_timeout_s=LONGEST_WAIT_S)
+        self.context = replace(self.context, folder=tier if with_folder else None, slot_timeout_s=HANG_S)
         self.context.store.calls.meter.on = True
         self.cache.zero_()
         self.threads = StagedThreads(SETTINGS, self.context, lambda _: PASSED, 2)
@@ -42,7 +42,7 @@ class FolderRank(TwoLayerRank):
     def close(self):
         self.threads.ask_to_stop()
         self.release_fifos()
-        assert all(thread.join(LONGEST_WAIT_S) for thread in self.threads.every())
+        assert all(thread.join(HANG_S) for thread in self.threads.every())
 
     def write(self, block, form=OWN, change=lambda data: data, **options):
         """Returns the key of the block's last shard, which this rank needs."""
@@ -202,7 +202,7 @@ def test_all_threads_of_the_folder_serve_one_job(make_rank):
     rank = make_rank()
     for block in range(8):
         rank.write(block)
-    everybody = threading.Barrier(FOLDER_THREADS, timeout=LONGEST_WAIT_S)
+    everybody = threading.Barrier(FOLDER_THREADS, timeout=HANG_S)
     before(rank.folder, "read_into", everybody.wait)
     assert rank.load(*range(8)) == DONE
 

@@ -11,9 +11,10 @@ from kvledger.disk.folder import Folder
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.transfer.keeper import errands, file_writes
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 from tests.support.tiers import ROWS, damaged, key, stored
-from tests.unit.worker.kept_rank import LIMIT_S, OTHER_TIER, kept_rank
+from tests.unit.worker.kept_rank import OTHER_TIER, kept_rank
 
 SOURCES = pytest.mark.parametrize("source", OTHER_TIER)
 
@@ -52,7 +53,7 @@ def test_a_file_appears_whole_also_while_a_second_writer_has_begun(rank):
 
     rank.watch(folder_module, "fill_file", before=look)
     rank.save(1)
-    assert first.reached.wait(LIMIT_S)
+    assert first.reached.wait(HANG_S)
     assert seen == [{}]
     rank.watch(folder_module, "fill_file", before=let_the_first_writer_end)
     try:
@@ -67,7 +68,7 @@ def test_a_write_that_hangs_keeps_its_row_and_no_block(rank, has_master):
         lose_master(rank)
     all_rows, gate = rank.free_rows(), rank.hold(Folder, "write_all")
     rank.save(1)
-    assert gate.reached.wait(LIMIT_S)
+    assert gate.reached.wait(HANG_S)
     (copier,), _ = rank.threads.stages[Kind.STORE]
     wait_until(lambda: copier.running is None)
     told = rank.collect()
@@ -107,7 +108,7 @@ def test_a_discard_also_removes_what_a_running_copy_brings(rank, monkeypatch, so
     for owner in (rank.store, Folder):
         rank.watch(owner, "remove", after=lambda *_: removals.append(1))
     rank.use(1)
-    assert gate.reached.wait(LIMIT_S)
+    assert gate.reached.wait(HANG_S)
     rank.discard(1)
     rank.use(2, 3)  # a keeper that is behind drops errands, but no removal
     wait_until(lambda: len(removals) == 2)
@@ -139,7 +140,7 @@ def test_a_keeper_that_hangs_drops_the_oldest_errands_above_its_limit_of_blocks(
             rank.tiers.place("memory", name)
         gate = rank.hold(os, "rename")
         rank.use(1)
-        assert gate.reached.wait(LIMIT_S)
+        assert gate.reached.wait(HANG_S)
         for names in ([2], [3], [4, 5], [6, 7]):
             rank.use(*names)
         gate.open()
@@ -157,7 +158,7 @@ def hanging_writer(rank, saves):
     for name in range(1, saves + 2):
         rank.save(name)
         rank.report()
-        assert gate.reached.wait(LIMIT_S)
+        assert gate.reached.wait(HANG_S)
     wait_until(lambda: not rank.threads.running())
     yield writes
     gate.open()

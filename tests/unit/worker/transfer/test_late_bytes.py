@@ -8,8 +8,9 @@ from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Result
 from kvledger.worker.transfer.load.into_blocks import BlockWriter
+from tests.support.limits import HANG_S
 from tests.support.tiers import SETTINGS, kv, stored
-from tests.unit.worker.kept_rank import LIMIT_S, OTHER_TIER, kept_rank
+from tests.unit.worker.kept_rank import OTHER_TIER, kept_rank
 
 NAMES = (1, 2)
 """One batch."""
@@ -122,7 +123,7 @@ def test_a_read_that_returns_late_has_kept_its_row_and_writes_no_block(rank, tie
     all_rows = rank.free_rows()
     gate = rank.hold(rank.store, "get") if tier == "memory" else rank.hold(Folder, "read_into")
     rank.load(tier, 1)
-    assert gate.reached.wait(LIMIT_S)
+    assert gate.reached.wait(HANG_S)
     rank.now += SETTINGS.silence_timeout_s + 1
     assert [report.bad for report in rank.collect().reports] == [(0,)]
     rank.now += 100 * SETTINGS.quarantine_s

@@ -12,6 +12,7 @@ from kvledger.errors import ProtocolError
 from kvledger.protocol import Job, Kind, RankLedger, Result
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 from tests.support.ledgers import make_job, make_rank
+from tests.support.limits import HANG_S
 
 
 @pytest.fixture
@@ -26,7 +27,7 @@ def running_load() -> LockedRankLedger:
 
 def test_the_end_of_the_last_job_is_waited_for(running_load):
     threading.Timer(0.05, lambda: running_load.finish(1, Result.FAILED, (0,))).start()
-    assert running_load.wait_idle(30)
+    assert running_load.wait_idle(HANG_S)
     assert [(report.result, report.bad) for report in running_load.take_reports()] == [(Result.FAILED, (0,))]
 
 
@@ -73,18 +74,17 @@ def test_what_ends_a_job_reaches_the_ledger():
 
 def test_a_wait_for_a_report_ends_with_the_report(running_load):
     threading.Timer(0.05, lambda: running_load.finish(1, Result.DONE, ())).start()
-    running_load.wait_report(30)
+    running_load.wait_report(HANG_S)
     assert [r.job_id for r in running_load.take_reports()] == [1]
 
 
-def test_a_wait_for_a_report_is_bounded_and_none_without_a_job(running_load):
+def test_a_wait_for_a_report_is_bounded_and_none_without_a_job(running_load, monkeypatch):
     running_load.wait_report(0.01)
     assert running_load.take_reports() == []
     running_load.finish(1, Result.DONE, ())
     running_load.take_reports()
-    begun = time.monotonic()
-    running_load.wait_report(30)
-    assert time.monotonic() - begun < 10
+    monkeypatch.setattr(running_load._changed, "wait", lambda _: pytest.fail("it waits"))
+    running_load.wait_report(HANG_S)
 
 
 @pytest.mark.parametrize(("queued", "only_stores", "due"), [(1, True, False), (0, True, True), (1, False, True)])
@@ -92,7 +92,7 @@ def test_news_of_a_store_wait_only_while_more_stores_are_queued(monkeypatch, que
     ledger, answers = LockedRankLedger(make_rank(*range(1, 2 + queued), running=False)), []
     ledger.copied(ledger.start(Kind.STORE).job_id)
     monkeypatch.setattr(ledger._changed, "wait_for", lambda is_due, _timeout_s: answers.append(bool(is_due())))
-    ledger.wait_report(30, **{"only_stores": True} if only_stores else {})
+    ledger.wait_report(HANG_S, **{"only_stores": True} if only_stores else {})
     assert answers == [due]
 
 
@@ -183,4 +183,4 @@ def test_store_jobs_do_not_wake_a_thread_that_waits_for_loads():
             ledger.finish(job_id, Result.DONE, ())
             time.sleep(0.001)  # lets the other thread run
         ledger.accept(make_job(jobs, Kind.LOAD))
-        assert load.result(60) == make_job(jobs, Kind.LOAD)
+        assert load.result(HANG_S) == make_job(jobs, Kind.LOAD)

@@ -10,6 +10,7 @@ from kvledger.secret import Secret
 from kvledger.worker.memory.sealing import SEAL_BYTES
 from kvledger.worker.transfer import codec
 from kvledger.worker.transfer.codec import LEAST_BYTES, Sealers, open_object
+from tests.support.limits import HANG_S
 
 SECRET = Secret(random.Random(0).randbytes(32))
 
@@ -41,7 +42,7 @@ def test_an_error_is_raised_only_when_the_other_threads_have_left_the_rows(monke
         if key == "key0":
             has_failed.set()
             raise MemoryError
-        assert has_failed.wait(30)
+        assert has_failed.wait(HANG_S)
         has_returned.wait(0.2)  # a caller that does not wait gets ahead here
         order.append("other thread")
 
@@ -76,8 +77,8 @@ def test_the_caller_counts_as_one_of_the_threads(monkeypatch, threads, others):
 
 
 def test_closing_does_not_wait_for_a_thread_that_seals(monkeypatch):
-    pool, has_begun, is_closed = Sealers(2, compress=False), threading.Barrier(3, timeout=30), threading.Event()
-    monkeypatch.setattr(codec, "seal", lambda *_: (has_begun.wait(), is_closed.wait(30))[1])
+    pool, has_begun, is_closed = Sealers(2, compress=False), threading.Barrier(3, timeout=HANG_S), threading.Event()
+    monkeypatch.setattr(codec, "seal", lambda *_: (has_begun.wait(), is_closed.wait(HANG_S))[1])
     with ThreadPoolExecutor(1) as caller:
         saw_it_closed = caller.submit(pool.seal, SECRET, objects(2))
         has_begun.wait()
