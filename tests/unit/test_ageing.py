@@ -73,12 +73,13 @@ def test_thinning_keeps_each_age_within_a_16th_in_bytes_and_in_time(burst):
         assert history.age(at) == pytest.approx(written[-1] - then, rel=1 / 16)
 
 
-def test_a_pause_stays_known_although_it_is_small_in_bytes():
-    written = [min(now, 1000) + max(0, now - 2000) for now in range(2500)]
-    history = history_of(*enumerate(written), (2500, 10**9))
-    for now in range(2501, 3600):
-        history.add(now, 10**9)
-    assert history.age(1200) - history.age(1800) == pytest.approx(0, abs=1)
+@pytest.mark.parametrize("axis", [0, 1], ids=["time", "bytes"])
+def test_a_gap_is_at_most_a_16th_of_its_age_also_if_only_time_or_only_bytes_go_on(axis):
+    steps = range(10**6, 10**6 + MOST_READINGS + 1)
+    history = history_of(*((0, step) if axis else (step, 0) for step in steps))
+    kept = [reading[axis] for reading in history._readings]
+    assert (kept[0], kept[-1], len(kept) < MOST_READINGS / 4) == (steps[0], steps[-1], True)
+    assert all(end - begin <= max(1, (steps[-1] - end) / 16) for begin, end in itertools.pairwise(kept))
 
 
 def test_readings_that_cannot_be_thinned_push_the_oldest_out(monkeypatch):

@@ -32,3 +32,11 @@ def test_a_host_that_forbids_executable_memory_fails_before_the_first_call(monke
     monkeypatch.setattr(binding, "check_jit_execution", mock.Mock(side_effect=PermissionError))
     with pytest.raises(PermissionError):
         Compiled(SOURCE, "tell", 3)
+
+
+def test_the_caller_may_choose_the_features_of_the_processor():
+    make = binding.Target.create_target_machine
+    with mock.patch.object(binding.Target, "create_target_machine", autospec=True, side_effect=make) as made:
+        for features in (None, ""):
+            Compiled("define void @nothing() { ret void }", "nothing", 0, features)
+    assert [call.kwargs["features"] for call in made.call_args_list] == [binding.get_host_cpu_features().flatten(), ""]

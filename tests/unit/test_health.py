@@ -6,9 +6,11 @@ from unittest import mock
 
 import pytest
 
+from kvledger import background
 from kvledger.background import LateError
 from kvledger.faults import Faults
 from kvledger.health import Health
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 
 
@@ -54,7 +56,7 @@ def test_a_removal_that_came_during_the_recovery_keeps_the_store_away(health):
 def test_a_tier_is_away_while_a_late_call_hangs(health):
     answers = threading.Event()
     with pytest.raises(LateError):
-        health.call(lambda: answers.wait(30), 0.01)
+        health.call(lambda: answers.wait(HANG_S), 0.01)
     assert not health.allow("load")
     answers.set()
     wait_until(lambda: health.allow("load"))
@@ -62,7 +64,7 @@ def test_a_tier_is_away_while_a_late_call_hangs(health):
 
 def test_a_call_is_not_late_after_single_stretches_without_progress(health):
     progress, answers = [False, True] * 3, threading.Event()
-    assert health.call(lambda: answers.wait(30), 0.01, lambda: progress.pop() if progress else not answers.set())
+    assert health.call(lambda: answers.wait(HANG_S), 0.01, lambda: progress.pop() if progress else not answers.set())
 
 
 @contextlib.contextmanager
@@ -70,13 +72,13 @@ def late_call(health, end=lambda: None):
     """The call hangs during the block, and has ended with `end` afterwards."""
     answers, ended = threading.Event(), threading.Event()
     with pytest.raises(LateError) as late:
-        health.call(lambda: (answers.wait(30), end()), 0.002)
+        health.call(lambda: (answers.wait(HANG_S), end()), 0.002)
     late.value.answer.add_done_callback(lambda _: ended.set())
     try:
         yield
     finally:
         answers.set()
-        assert ended.wait(30)
+        assert ended.wait(HANG_S)
 
 
 def verdicts(health, kind="store"):
@@ -133,7 +135,7 @@ def test_the_return_of_the_master_ends_the_pause_of_every_kind(health):
 def test_a_call_that_works_does_not_bring_a_lost_master_back(health):
     health.lose(iter(["a"]))
     health.lose()
-    assert health.call(lambda: 7, 30.0) == 7
+    assert health.call(lambda: 7, HANG_S) == 7
     health.worked("store")
     assert (verdicts(health), health.owed) == (AWAY, ["a"])
 
@@ -166,9 +168,24 @@ def test_the_end_of_a_late_call_does_not_bring_a_lost_master_back(health):
 @pytest.mark.parametrize("error", [KeyError, TimeoutError])
 def test_an_exception_in_time_reaches_the_caller_and_leaves_the_tier_up(health, error):
     with pytest.raises(error) as caught:
-        health.call(mock.Mock(side_effect=error), 30.0)
+        health.call(mock.Mock(side_effect=error), HANG_S)
     assert (caught.type, verdicts(health)) == (error, UP)
 
 
 def test_a_call_that_hangs_does_not_keep_the_process_from_ending(health):
-    assert health.call(lambda: threading.current_thread().daemon, 30.0)
+    assert health.call(lambda: threading.current_thread().daemon, HANG_S)
+
+
+@pytest.mark.parametrize("progress", [[False, False], [True, False, True, False, False]])
+def test_a_call_is_late_after_two_halves_of_its_limit_without_progress(health, monkeypatch, progress):
+    monkeypatch.setattr(background, "wait_running", wait := mock.Mock(return_value=False))
+    with pytest.raises(LateError, match="8 s"):
+        health.call(lambda: None, 8.0, iter(progress).__next__)
+    assert [call.args[1] for call in wait.call_args_list] == [4.0] * len(progress)
+
+
+def test_a_call_may_start_if_the_tier_comes_back_during_the_question(health, monkeypatch):
+    is_up = health.is_up
+    health.lose()
+    monkeypatch.setattr(health, "is_up", lambda kind: (is_up(kind), health.regain(0))[0])
+    assert health.allow("store")

@@ -10,6 +10,7 @@ from harness.faults import Fault, FaultyStore, Gate
 from harness.memory_store import MemoryStore
 from kvledger import health as health_module
 from kvledger.background import LateError, call_within
+from kvledger.cli import disk_check
 from kvledger.disk.folder import Folder
 from kvledger.faults import Faults
 from kvledger.health import Health
@@ -25,9 +26,9 @@ from kvledger.scheduler.retention.renewer import LeaseRenewer
 from kvledger.settings.loading import load_settings
 from kvledger.times import LONGEST_BREAK_S, WATCH_EVERY_S
 from kvledger.worker.transfer.tiers import folder as folder_tier
+from tests.support.limits import HANG_S
 
 KEYS = KeySpace(namespace="n")
-LIMIT_S = 30.0
 
 
 def settings(**given):
@@ -41,9 +42,9 @@ def limits(monkeypatch):
 
     def watched(name, call, limit_s, *more, **options):
         seen.append(limit_s)
-        return call_within(name, call, LIMIT_S, *more, **options)
+        return call_within(name, call, HANG_S, *more, **options)
 
-    for module in (health_module, old_store, selftest, observed_folder):
+    for module in (health_module, old_store, selftest, observed_folder, disk_check):
         monkeypatch.setattr(module, "call_within", watched)
     return seen
 
@@ -152,6 +153,13 @@ def test_the_start_waits_only_briefly_for_the_folder(limits, tmp_path):
     assert limits == [observed_folder.WAIT_S]
 
 
+def test_a_command_waits_for_a_folder_only_so_long(limits, tmp_path, monkeypatch):
+    monkeypatch.setattr(disk_check, "MEASURED_BYTES", 4096)
+    disk_check.examine(tmp_path, timeout_s=77.0)
+    disk_check.speed(tmp_path)
+    assert limits == [77.0, disk_check.TIMEOUT_S]
+
+
 # -- the renewer's queue; test_superseder.py and test_keeper.py have the other queues --
 
 
@@ -165,14 +173,14 @@ def hanging_renewer(**fault):
     )
     keep(renewer, 0)
     try:
-        assert gate.reached.wait(LIMIT_S)
+        assert gate.reached.wait(HANG_S)
         yield renewer, gate, faults
     finally:
         renewer.close()
         gate.open()
         for thread in set(threading.enumerate()) - before:
             if thread.name == "kvledger-keep":
-                thread.join(LIMIT_S)
+                thread.join(HANG_S)
                 assert not thread.is_alive()
 
 
@@ -193,5 +201,5 @@ def test_a_failed_renewal_is_a_fault_unless_the_renewer_is_closed(is_closed):
     with hanging_renewer(code=int(Code.RPC_FAIL)) as (renewer, gate, faults):
         if not is_closed:
             gate.open()
-            assert renewer._rounds.wait(LIMIT_S)
+            assert renewer._rounds.wait(HANG_S)
     assert faults.counts() == ({} if is_closed else {"keep not renewed": 1})

@@ -3,13 +3,16 @@
 import contextlib
 import math
 import threading
+from unittest import mock
 
 import pytest
 
 from harness.faults import Gate
+from kvledger import work_queue
 from kvledger.background import call_in_thread
 from kvledger.faults import Faults
 from kvledger.work_queue import WorkQueue
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 
 
@@ -27,7 +30,7 @@ def hanging(**sizes):
 
     with contextlib.closing(WorkQueue("test", run, faults.contained("a round"), **sizes)) as queue:
         queue.put("first")
-        assert gate.reached.wait(30)
+        assert gate.reached.wait(HANG_S)
         assert not queue.wait(0.0)
         yield queue, rounds
         gate.open()
@@ -114,7 +117,7 @@ def test_the_thread_starts_with_the_first_work_and_does_not_keep_the_process_fro
 def test_a_closed_queue_waits_for_nothing_and_starts_no_further_round(held):
     queue, gate, rounds = held
     queue.put("running")
-    assert gate.reached.wait(30)
+    assert gate.reached.wait(HANG_S)
     queue.put("waiting")
     queue.due_at = 0.0
     queue.close()
@@ -138,18 +141,18 @@ def test_a_queue_that_was_closed_before_its_first_work_runs_nothing(held):
 def test_a_waiter_wakes_up_at_once(held, end):
     queue, gate, _ = held
     queue.put("a")
-    assert gate.reached.wait(30)
-    answer = call_in_thread("waiter", lambda: queue.wait(3600.0))
+    assert gate.reached.wait(HANG_S)
+    answer = call_in_thread("waiter", lambda: queue.wait(2 * HANG_S))
     wait_until(lambda: queue._changed._waiters)
     (gate.open if end == "the round ends" else queue.close)()
-    assert answer.result(30)
+    assert answer.result(HANG_S)
 
 
 @pytest.mark.xfail(reason="`wait` counts dropped later work in place of the round that still runs")
 def test_later_work_that_is_dropped_does_not_end_a_wait_for_earlier_work(held, monkeypatch):
     queue, gate, _ = held
     queue.put("running")
-    assert gate.reached.wait(30)
+    assert gate.reached.wait(HANG_S)
     wait_for = queue._changed.wait_for
 
     def wait_while_another_thread_drops(*arguments):
@@ -159,3 +162,13 @@ def test_later_work_that_is_dropped_does_not_end_a_wait_for_earlier_work(held, m
 
     monkeypatch.setattr(queue._changed, "wait_for", wait_while_another_thread_drops)
     assert not queue.wait(0.0)
+
+
+def test_each_wait_ends_at_its_own_time(held, monkeypatch):
+    queue, _, _ = held
+    monkeypatch.setattr(work_queue, "real_time", lambda: 100.0)
+    monkeypatch.setattr(queue._changed, "wait_for", wait_for := mock.Mock())
+    queue.wait(7.0)
+    for queue.due_at in (103.0, math.inf):
+        queue._take()
+    assert [call.args[1] for call in wait_for.call_args_list] == [7.0, 3.0, None]

@@ -94,3 +94,9 @@ def test_only_the_first_second_of_2000_marks_a_file_and_a_link_is_not_followed(t
     (link := tmp_path / "link").symlink_to("absent")
     os.utime(link, (read_at, 5), follow_symlinks=False)
     assert Candidate.at(str(link), 3) == (5 * 10**9, str(link), 3, len("absent"), is_superseded)
+
+
+def test_only_the_usage_at_the_start_stands_for_unseen_writes():
+    made = sampled([500], [900], begins_at=900)
+    made.note_writes(NOW, NOW, 10**6)
+    assert take(made, 1) == [900]

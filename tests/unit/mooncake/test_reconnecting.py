@@ -15,7 +15,8 @@ from kvledger.mooncake import reconnecting
 from kvledger.mooncake.client import HEALTHY, UNREACHABLE
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.reconnecting import ReconnectingClient, Route
-from kvledger.times import REJOIN_CLOSE_TIMEOUT_S
+from kvledger.times import JOIN_AGAIN_S, REJOIN_CLOSE_TIMEOUT_S, WATCH_EVERY_S
+from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 
 AWAY = [Code.RPC_FAIL]
@@ -29,7 +30,7 @@ def backend():
 
 
 def watch(client, **changed):
-    parts = {"join": None, "test": None, "answers": lambda: True, "wait_s": 30.0, "name": "rank0"} | changed
+    parts = {"join": None, "test": None, "answers": lambda: True, "wait_s": HANG_S, "name": "rank0"} | changed
     return ReconnectingClient(client, Route(**parts), Health(Faults("rank 0")))
 
 
@@ -165,13 +166,15 @@ def test_the_watch_leaves_an_ended_store_alone(backend):
 
 
 @pytest.mark.parametrize("step", ["join", "test"])
-def test_a_failed_join_is_not_repeated_in_the_next_round(backend, monkeypatch, step):
-    monkeypatch.setattr(reconnecting, "JOIN_AGAIN_S", 3600.0)
+def test_a_failed_join_is_repeated_only_after_its_pause(backend, monkeypatch, step):
     failing = mock.Mock(side_effect=refuse)
     client = watch(None, **{"join": lambda: backend, step: failing})
-    client.check()
-    client.check()
-    assert (failing.call_count, faults_of(client)) == (1, {"store not joined": 1})
+    tries = []
+    for now in (100, 99 + JOIN_AGAIN_S, 100 + JOIN_AGAIN_S):
+        monkeypatch.setattr(reconnecting, "real_time", lambda now=now: now)
+        client.check()
+        tries.append(failing.call_count)
+    assert (tries, faults_of(client)) == ([1, 1, 2], {"store not joined": 2})
     assert (client.has_joined(), client.exists(["a"])) == (False, AWAY)
 
 
@@ -251,5 +254,32 @@ def test_the_watch_outlives_a_bug_and_ends_with_its_client():
         wait_until(lambda: faults_of(client).get("bug in the watch of the master", 0) > 1)
     finally:
         client.close(0.0)
-    thread.join(30)
+    thread.join(HANG_S)
     assert (thread.daemon, thread.is_alive()) == (True, False)
+
+
+@pytest.mark.parametrize(("given", "every_s"), [((), WATCH_EVERY_S), ((7.0,), 7.0)])
+def test_the_watch_pauses_between_its_rounds(backend, given, every_s):
+    client = watch(backend)
+    client._closed = closed = mock.Mock(**{"wait.return_value": True})
+    client.start(*given)
+    wait_until(lambda: closed.wait.call_args_list == [mock.call(every_s)])
+
+
+def test_a_store_that_another_thread_has_just_joined_is_not_joined_again(backend):
+    client = watch(backend, has_ended=iter([True, False]).__next__)
+    assert (client.exists(["a"]), backend.closed_in) == ([1], None)
+
+
+def test_calls_and_the_watch_go_on_while_memory_is_registered(backend):
+    client, answers = watch(backend), []
+    client._health.lose()
+    backend.register = lambda *_: (client.check(), answers.append(client.exists(["a"])))
+    client.register(4096, 8)
+    assert answers == [[1]]
+
+
+@pytest.mark.parametrize(("error", "named"), [(OSError("no route"), "no route"), (KeyError(), "KeyError")])
+def test_the_log_says_why_the_master_is_away(caplog, error, named):
+    watch(mock.Mock(**{"exists.side_effect": error})).check()
+    assert f"master away: {named};" in caplog.text

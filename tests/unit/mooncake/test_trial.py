@@ -1,4 +1,4 @@
-"""Both ends of the trial of a set-up, without a process. test_late_join.py has the real child."""
+"""Both ends of the trial of a set-up, without Mooncake. test_late_join.py has the real child."""
 
 import io
 import os
@@ -9,45 +9,59 @@ from unittest import mock
 
 import pytest
 
+from kvledger.background import LateError
 from kvledger.errors import StoreError
 from kvledger.mooncake import trial
 from kvledger.settings.loading import load_settings
 from kvledger.times import TRIAL_TIMEOUT_S
 
-SETTINGS = load_settings({"master_server_address": "master:1"}, {})
+SETTINGS = load_settings({}, {})
 
 
 @pytest.fixture
-def run():
-    with mock.patch.object(subprocess, "run") as made:
-        yield made
+def run(tmp_path, monkeypatch):
+    """Makes a trial whose child is a shell script, and so joins nothing."""
+    monkeypatch.setattr(sys, "executable", str(child := tmp_path / "python"))
+
+    def run_script(script):
+        if script is not None:
+            child.write_text(f"#!/bin/sh\ncd '{tmp_path}'\ncat > given\n{script}\n")
+            child.chmod(0o700)
+        trial.try_set_up(SETTINGS)
+
+    return run_script
 
 
-def test_the_child_has_a_time_limit_and_imports_only_from_its_parents_path(run, monkeypatch):
+def test_the_child_gets_the_settings_and_imports_only_from_its_parents_path(run, monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "path", ["", "/one", "/two"])
-    monkeypatch.setenv("MC_TEST", "1")
-    trial.try_set_up(SETTINGS)
-    (command,), options = run.call_args
-    assert ("-P" in command, options["env"]["PYTHONPATH"], options["env"]["MC_TEST"]) == (True, "/one:/two", "1")
-    assert (options["timeout"], options["check"], pickle.loads(options["input"])) == (TRIAL_TIMEOUT_S, True, SETTINGS)
+    monkeypatch.setenv("INHERITED", "yes")
+    run('echo "$1 $PYTHONPATH $INHERITED" > seen')
+    assert (tmp_path / "seen").read_text() == "-P /one:/two yes\n"
+    assert pickle.loads((tmp_path / "given").read_bytes()) == SETTINGS
 
 
 @pytest.mark.parametrize(
-    ("error", "named"),
+    ("script", "named"),
     [
-        (subprocess.CalledProcessError(1, "child", b"noise\nno \xff route\n", b"more noise"), "no . route"),
-        (subprocess.CalledProcessError(1, "child", b"", b"Traceback\nImportError"), "ImportError"),
-        (subprocess.CalledProcessError(-9, "child", b"", b""), "SIGKILL.*doctor"),
-        (subprocess.TimeoutExpired("child", 90), "timed out.*doctor"),
-        (BlockingIOError("no further process"), "no further process.*doctor"),
+        (r"printf 'noise\nno \377 route\n'; echo noise >&2; exit 1", "no . route"),
+        (r"printf 'noise\nImportError' >&2; exit 1", "ImportError"),
+        ("kill -9 $$", "-9.*doctor"),
+        (None, "No such file.*doctor"),
     ],
-    ids=["refused", "crashed", "killed", "hung", "not started"],
+    ids=["refused", "crashed", "killed", "not started"],
 )
-def test_each_failure_of_the_child_is_a_store_error_with_its_last_words(run, error, named):
-    run.side_effect = error
+def test_each_failure_of_the_child_is_a_store_error_with_its_last_words(run, script, named):
     with pytest.raises(StoreError, match=named) as caught:
-        trial.try_set_up(SETTINGS)
+        run(script)
     assert "noise" not in str(caught.value)
+
+
+def test_a_child_that_hangs_is_killed_after_its_limit(run, monkeypatch):
+    monkeypatch.setattr(trial, "call_within", late := mock.Mock(side_effect=LateError(mock.Mock(), TRIAL_TIMEOUT_S)))
+    monkeypatch.setattr(subprocess, "Popen", start := mock.Mock())
+    with pytest.raises(StoreError, match=r"no answer.*doctor"):
+        run(None)
+    assert (late.call_args.args[2], start.return_value.kill.called) == (TRIAL_TIMEOUT_S, True)
 
 
 def child(connect, **given):

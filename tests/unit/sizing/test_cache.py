@@ -12,7 +12,8 @@ from kvledger.sizing.cache import Cache, Load
 from kvledger.sizing.fleet import USABLE
 from kvledger.sizing.overlaps import find_overlaps
 from kvledger.sizing.sample import Request
-from tests.unit.scheduler.conversations.chats import LIMIT_S, DictFolder, state_key, superseding, turn
+from tests.support.limits import HANG_S
+from tests.unit.scheduler.conversations.chats import DictFolder, state_key, superseding, turn
 
 STATE_SIZE = 8
 
@@ -51,7 +52,7 @@ class Store:
         if hit:
             self.superseder.hit(turn(prompt, hit), "")
         self.superseder.add(turn(prompt, hit, forks), written, "")
-        assert self.superseder.wait_idle(LIMIT_S)
+        assert self.superseder.wait_idle(HANG_S)
         while sum(size for _, size in self.files.values()) > self.size:
             self._evict()
 
@@ -126,8 +127,8 @@ def test_a_prompt_without_a_whole_block_writes_and_hits_nothing():
 
 
 def test_a_state_that_the_engines_own_cache_has_hit_is_stored_again():
-    prompts = [b"a", b"z", b"ab"]
-    assert calculated(prompts, 2 + 2 * STATE_SIZE - 1, other=[0, 0, 1]).written[3] == 3 + 4 * STATE_SIZE
+    cache = calculated([b"a", b"ab"], 0, other=[0, 1])
+    assert (cache.hits, cache.written) == ([0, 1], [0, 1 + STATE_SIZE, 3 + 3 * STATE_SIZE])
 
 
 @pytest.mark.parametrize(("prompt", "size"), [(b"a", 0.25 + 2), (b"ab", 0.5 + 2), (b"abc", 0.5 + 1 + 8)])
@@ -138,3 +139,26 @@ def test_a_sample_pays_only_its_share_of_common_blocks_and_their_states(prompt, 
 @pytest.mark.parametrize(("size", "hit"), [(12, 3), (11, 2)])
 def test_a_sample_has_only_its_share_of_the_room(size, hit):
     assert calculated([b"abc"] * 2, size, state_size=0, share=0.25).hits == [0, hit]
+
+
+def test_a_stored_answer_is_no_hit_for_its_own_prompt():
+    requests = [Request(0, "", 1, 2, 1, array("Q", [1, 2, 3]).tobytes())] * 2
+    loads = [Load(overlap, 1, 3, 1, 0, 0) for overlap in find_overlaps(requests)]
+    assert Cache(loads, 99, 1.0, supersedes=True).play([0, 0]).hits == [0, 1]
+
+
+def test_blocks_behind_an_evicted_block_are_no_hit():
+    assert calculated([b"abc", b"abx", b"yz", b"abc"], 3, state_size=0).hits == [0, 2, 0, 1]
+
+
+@pytest.mark.parametrize("sample", [{}, {"share": 0.5, "common": 2}], ids=["whole", "sample"])
+def test_the_unit_of_the_sizes_changes_no_hit(sample):
+    small = calculated(chats(0), 100, **sample)
+    large = calculated(chats(0), 400, state_size=4 * STATE_SIZE, block_size=4, **sample)
+    assert (large.hits, large.written) == (small.hits, [4 * size for size in small.written])
+
+
+@pytest.mark.parametrize(("first", "rest"), [(b"a", 0.25 + 2), (b"ab", 2), (b"abc", 1)])
+def test_a_sample_pays_for_the_rest_of_a_prompt_what_it_has_not_paid_before(first, rest):
+    _, before, after = calculated([first, b"abcd"], 400, state_size=0, share=0.25, common=2).written
+    assert (after - before, after) == (rest, 0.5 + 2)

@@ -12,10 +12,10 @@ from kvledger.keys import KeySpace
 from kvledger.scheduler.conversations.superseder import Superseder
 from kvledger.scheduler.conversations.turns import Turn
 from tests.support import plans
+from tests.support.limits import HANG_S
 
 KEYS = KeySpace(namespace="n")
 PLAN = plans.make_plan(plans.full(block_size=1), replace(plans.sliding(block_size=1, window=1), recurrent=True))
-LIMIT_S = 30.0
 
 
 def name(prefix: bytes) -> bytes:
@@ -60,5 +60,5 @@ def superseding(folder, faults=None):
         yield superseder
     for thread in set(threading.enumerate()) - before:
         if thread.name == "kvledger-superseder":
-            thread.join(LIMIT_S)
+            thread.join(HANG_S)
             assert not thread.is_alive()

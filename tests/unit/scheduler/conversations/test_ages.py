@@ -31,6 +31,14 @@ def test_a_note_that_is_gone_when_it_is_due_lowers_the_estimate_and_never_raises
     assert measure(written) == pytest.approx(estimate)
 
 
+def test_a_lowered_estimate_holds_until_a_note_outlives_it():
+    notes, measure = measured(are_there=False)
+    measure(0, capacity=1100)
+    assert [measure(1100, capacity=1100), measure(1101)] == pytest.approx([1000, 1000])
+    notes.exist.return_value = [True]
+    assert measure(1100 + 1050) == pytest.approx(1050 * 1.1)
+
+
 def test_a_new_note_follows_each_16th_of_the_estimate_and_the_oldest_note_is_asked_for_once():
     notes, measure = measured()
     for written in (0, 0, 100, 101, 150, 202, 1701, 1701):

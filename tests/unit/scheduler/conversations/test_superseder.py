@@ -6,7 +6,8 @@ from harness.faults import Gate
 from kvledger.errors import StoreError
 from kvledger.faults import Faults
 from kvledger.scheduler.conversations import superseder as module
-from tests.unit.scheduler.conversations.chats import LIMIT_S, DictFolder, state_key, superseding, turn
+from tests.support.limits import HANG_S
+from tests.unit.scheduler.conversations.chats import DictFolder, state_key, superseding, turn
 
 
 def chat(superseder, text):
@@ -28,7 +29,7 @@ def hang(superseder, folder, error=None):
 
     folder.touch = touch_late
     superseder.hit(turn(b"-", 1), "")
-    assert gate.reached.wait(LIMIT_S)
+    assert gate.reached.wait(HANG_S)
     return gate
 
 
@@ -39,7 +40,7 @@ def test_behind_a_folder_that_hangs_only_the_latest_turns_wait(monkeypatch):
         chat(superseder, b"abcdef")
         assert not superseder.wait_idle(0.0)
         gate.open()
-        assert superseder.wait_idle(LIMIT_S)
+        assert superseder.wait_idle(HANG_S)
     assert folder.superseded == {state_key(b"abc"), state_key(b"abcd")}
 
 
@@ -56,7 +57,7 @@ def test_a_failure_costs_only_its_own_turn(error, fault):
         gate = hang(superseder, folder, error)
         chat(superseder, b"abc")
         gate.open()
-        assert superseder.wait_idle(LIMIT_S)
+        assert superseder.wait_idle(HANG_S)
     assert (folder.superseded, faults.counts()) == ({state_key(b"a")}, {fault: 1})
 
 
@@ -75,5 +76,5 @@ def test_the_previous_turn_is_searched_only_so_far(monkeypatch, length, is_found
     with superseding(folder := DictFolder()) as superseder:
         for resumed, end in ((1, 1 + length), (1 + length, 30)):
             superseder.add(turn(b"a" * end, resumed), [end], "")
-        assert superseder.wait_idle(LIMIT_S)
+        assert superseder.wait_idle(HANG_S)
     assert folder.superseded == ({state_key(b"a")} if is_found else set())

@@ -26,21 +26,21 @@ SIZES = {
 
 def objects(end=12):
     return {
-        KEYS.object_key(shard=shard, name=bytes([group, end]), epoch=""): bytes(size)
+        KEYS.object_key(shard=shard, name=bytes([group, end]), epoch="e"): bytes(size)
         for group, size in enumerate((100, 30))
         for shard in (0, 1)
     }
 
 
-def measure(memory=None, files=None, *, ends=(4, 12), tokens=20, space=None, compression="off", error=None):
+def measure(memory=None, files=None, *, ends=(4, 12), tokens=20, space=None, compression="off", error=None, plan=PLAN):
     folder = files and mock.Mock(
         size=mock.Mock(side_effect=error or (lambda key: len(files[key]) if key in files else None)),
         figures=mock.Mock(side_effect=error, return_value=SimpleNamespace(limit_bytes=7000)),
     )
     settings = SimpleNamespace(folder=lambda: folder, compression=compression)
-    facts = EngineFacts(settings, PLAN, KEYS, None if memory is None else MemoryStore(memory), lambda: space)
+    facts = EngineFacts(settings, plan, KEYS, None if memory is None else MemoryStore(memory), lambda: space)
     turn = SimpleNamespace(ends=ends, tokens=tokens, name_of=lambda piece: bytes([piece.group.index, piece.end]))
-    return facts.measure(turn, "")
+    return facts.measure(turn, "e")
 
 
 def test_the_sizes_are_those_of_the_stored_objects_of_all_ranks():
@@ -68,3 +68,18 @@ def test_a_folder_that_fails_costs_only_its_own_figures():
 
 def test_a_turn_without_a_state_is_measured_at_its_last_whole_block_if_it_has_one():
     assert [measure(objects() | objects(0), ends=(), tokens=tokens) for tokens in (13, 3)] == [Facts(**SIZES), None]
+
+
+def test_the_memory_is_enough_beside_a_folder_without_the_files():
+    assert measure(objects(), {"other": b""}) == Facts(**SIZES, disk_bytes=7000)
+
+
+@pytest.mark.parametrize(("end", "of_attention"), [(14, 12), (2, 2)])
+def test_at_a_tail_attention_is_measured_by_a_whole_block_if_there_is_one(end, of_attention):
+    stored = dict([*list(objects(of_attention).items())[:2], *list(objects(end).items())[2:]])
+    assert measure(stored, ends=(end,)) == Facts(**SIZES)
+
+
+def test_a_state_of_chunked_attention_counts_as_half_a_chunk_and_one_block():
+    plan = replace(PLAN, groups=(plans.full(), replace(plans.sliding(), window=None, chunk=32)))
+    assert measure(objects(), plan=plan).cache_per_state == 4 + 1

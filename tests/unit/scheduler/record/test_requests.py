@@ -16,9 +16,9 @@ from kvledger.scheduler.record.requests import RequestRecord
 from kvledger.sizing.format import Facts
 from kvledger.sizing.reading import texts
 from tests.support import plans
+from tests.support.limits import HANG_S
 
 HASHES = [hashlib.sha256(bytes([number])).digest() for number in range(256)]
-LIMIT_S = 30.0
 
 
 class Recorder:
@@ -38,7 +38,7 @@ class Recorder:
 
     def end(self):
         self.record.close()
-        self.record._thread.join(LIMIT_S)
+        self.record._thread.join(HANG_S)
         assert not self.record._thread.is_alive()
 
     def lines(self):
@@ -49,7 +49,7 @@ class Recorder:
 
 @pytest.fixture
 def recorder(tmp_path, monkeypatch):
-    monkeypatch.setattr(requests, "WRITE_EVERY_S", 3600.0)
+    monkeypatch.setattr(requests, "WRITE_EVERY_S", 2 * HANG_S)
     with contextlib.ExitStack() as exits:
 
         def make(plan=None, *, decoded=False):
@@ -123,9 +123,19 @@ def test_a_failure_is_counted(recorder, failure):
     assert (made.lines(), made.faults.counts()) == ([], {failure: 2 if failure == "record not written" else 1})
 
 
+def test_the_thread_writes_regularly_and_a_close_waits_briefly_for_its_last_write(recorder):
+    (made := recorder()).end()
+    made.record._closed = closed = mock.Mock(**{"wait.side_effect": [False, True]})
+    made.record._run()
+    with mock.patch.object(made.record, "_thread") as thread:
+        made.record.close()
+    assert closed.wait.call_args_list == [mock.call(requests.WRITE_EVERY_S)] * 2
+    thread.join.assert_called_once_with(requests.CLOSE_WAIT_S)
+
+
 def test_a_close_does_not_wait_for_a_tier_that_hangs(recorder, monkeypatch):
     monkeypatch.setattr(requests, "CLOSE_WAIT_S", 0.01)
-    made, gate = recorder(), Gate(timeout_s=LIMIT_S)
+    made, gate = recorder(), Gate(timeout_s=HANG_S)
     made.measure.side_effect = lambda *_: gate.pass_through()
     made.add(4)
     made.record.close()
@@ -134,15 +144,15 @@ def test_a_close_does_not_wait_for_a_tier_that_hangs(recorder, monkeypatch):
     assert len(made.lines()) == 1
 
 
-def test_facts_are_measured_seldom_but_each_file_begins_with_them(recorder, monkeypatch):
-    monkeypatch.setattr(requests, "FACTS_EVERY_S", 3600.0)
-    made, facts = recorder(), Facts(token_bytes=5)
-    made.measure.side_effect = [None, None, facts]
-    for prompt in range(1, 6):
+def test_facts_are_measured_once_a_minute_but_each_file_begins_with_them(recorder, monkeypatch):
+    made, facts, later = recorder(), Facts(token_bytes=5), Facts(token_bytes=6)
+    made.measure.side_effect = [None, None, facts, later]
+    for prompt, now in enumerate([100, 100, 101, 102, 159, 160], 1):
+        monkeypatch.setattr(requests, "real_time", lambda now=now: now)
         monkeypatch.setattr("kvledger.scheduler.record.files.FILE_BYTES", 1 if prompt == 4 else 9999)
         made.add(prompt)
         made.write()
-    assert [line.facts for line in made.lines()] == [None, facts, None, None, facts]
+    assert [line.facts for line in made.lines()] == [None, facts, None, None, facts, later]
 
 
 def test_a_burst_pushes_out_only_half_of_the_examples(recorder):

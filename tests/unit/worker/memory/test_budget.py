@@ -13,6 +13,7 @@ from kvledger.worker.memory import budget
         (32, {}, True, (768, 128, 256)),
         (31, {}, True, (384, 64, 0)),
         (32, {"staging_bytes": "128MiB"}, True, (128, 64, 0)),
+        (32, {"staging_bytes": "768MiB"}, True, (768, 64, 256)),
         (32, {"staging_bytes": "2GiB"}, True, (2048, 64, 256)),
         (32, {"max_batch_bytes": "8MiB"}, False, (1024, 8, 0)),
     ],

@@ -1,6 +1,7 @@
 """The copies through a buffer on the device, as a script and as plain Python, against plain indexing."""
 
 import itertools
+import warnings
 from unittest import mock
 
 import pytest
@@ -60,7 +61,7 @@ def test_the_buffer_and_the_ids_lie_on_the_device_and_no_copy_waits(monkeypatch,
     for owner, name in ((torch.Tensor, "copy_"), (torch.Tensor, "index_copy_"), (torch, "index_select")):
         monkeypatch.setattr(owner, name, lambda *given, name=name, **more: getattr(calls, name)(*given, **more))
     crossing.cross([view], [rows[:1]], [0, 1], rows, 2, to_device)
-    (target, source), options = calls.copy_.call_args
+    (((target, source), options),) = calls.copy_.call_args_list
     assert (target.is_meta, source.is_meta, options) == (to_device, not to_device, {"non_blocking": True})
     assert (calls.index_copy_ if to_device else calls.index_select).call_args.args[2].is_meta
 
@@ -85,3 +86,8 @@ def test_the_script_runs_without_the_optimizer(monkeypatch):
     monkeypatch.setattr(torch.jit, "script", lambda _: lambda: modes.append(torch._C._get_graph_executor_optimize()))
     crossing.cross_without_lock.__wrapped__()()
     assert (modes, torch._C._get_graph_executor_optimize()) == ([False], True)
+
+
+def test_a_warning_of_pytorch_reaches_nobody(monkeypatch, recwarn):
+    monkeypatch.setattr(torch.jit, "script", lambda _: warnings.warn("use torch.compile", FutureWarning, stacklevel=1))
+    assert (crossing.cross_without_lock.__wrapped__() is crossing.cross, recwarn.list) == (False, [])
