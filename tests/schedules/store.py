@@ -153,7 +153,7 @@ class Store:
         self.begin(transfers)
         if kind == "get" and any(self._owner(one.block) == "far" for one in transfers):
             self.turns.sleep(max(0.0, self.hung_until - self.turns.now))
-        codes, dies = [], rng.random() < self.odds / 8
+        codes, dies = [], rng.random() < self.odds / 2
         for index, one in enumerate(transfers):
             self.turns.sleep(rng.uniform(0, HANG_S if rng.random() < self.odds else 0.03))
             codes.append(Code.TRANSFER_FAIL if dies or rng.random() < self.odds else move(index, one))
