@@ -107,6 +107,25 @@ def test_a_silent_folder_gets_two_silences_and_then_rests_for_ten(now, tmp_path,
     assert (asked_at, late.call_args.args[2]) == ([0, 30, 60], 6.0)
 
 
+def test_a_folder_that_raises_is_a_miss_and_a_folder_that_answers_ends_its_pause(now, tmp_path, monkeypatch):
+    questions = files.FileQuestions(Folder(tmp_path), KEYS, 3.0, faults := Faults("lookups"), lambda: None)
+    monkeypatch.setattr(questions, "_find", find := mock.Mock(side_effect=[OSError, None, None, None]))
+    questions.add([mock.Mock()], [[[0]]])
+    questions._health.failed(files.DISK_LOOKUP)
+    now[0] = 30
+    for _ in range(3):
+        questions.add([mock.Mock()], [[[0]]])
+    assert (find.call_count, faults.counts()) == (4, {"asking the folder OSError": 1})
+
+
+def test_a_folders_tier_passes_its_silence_on_and_remembers_few_damaged_jobs(tmp_path, monkeypatch):
+    monkeypatch.setattr(folder_tier, "Silence", silence := mock.Mock())
+    tier = folder_tier.FolderTier(Folder(tmp_path), calls := mock.Mock(), 7.0)
+    tier.damaged_jobs.extend(range(1000))
+    assert (silence.call_args, tier.silence_timeout_s) == (mock.call(calls.clock, 7.0), 7.0)
+    assert len(tier.damaged_jobs) == folder_tier.MOST_DAMAGED_JOBS
+
+
 # -- waits -----------------------------------------------------------------
 
 

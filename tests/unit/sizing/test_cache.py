@@ -162,3 +162,7 @@ def test_the_unit_of_the_sizes_changes_no_hit(sample):
 def test_a_sample_pays_for_the_rest_of_a_prompt_what_it_has_not_paid_before(first, rest):
     _, before, after = calculated([first, b"abcd"], 400, state_size=0, share=0.25, common=2).written
     assert (after - before, after) == (rest, 0.5 + 2)
+
+
+def test_blocks_without_a_size_go_although_that_makes_no_room():
+    assert calculated([b"ab", b"cd", b"ab"], 1, block_size=0).hits == [0, 0, 0]

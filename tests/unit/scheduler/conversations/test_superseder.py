@@ -1,5 +1,7 @@
 """The superseder beside a folder that hangs or fails. test_conversations.py says which states it finds."""
 
+from unittest import mock
+
 import pytest
 
 from harness.faults import Gate
@@ -78,3 +80,13 @@ def test_the_previous_turn_is_searched_only_so_far(monkeypatch, length, is_found
             superseder.add(turn(b"a" * end, resumed), [end], "")
         assert superseder.wait_idle(HANG_S)
     assert folder.superseded == ({state_key(b"a")} if is_found else set())
+
+
+@pytest.mark.parametrize("has_memory", [True, False])
+def test_without_a_folder_turns_wait_only_if_there_is_a_memory(has_memory):
+    with superseding(None) as superseder, mock.patch.object(superseder, "_turns") as queue:
+        if has_memory:
+            superseder.use_memory(mock.Mock(), lambda: None)
+        chat(superseder, b"a")
+        superseder.wait_idle(7.0)
+    assert (queue.put.called, queue.wait.call_args) == (has_memory, mock.call(7.0))

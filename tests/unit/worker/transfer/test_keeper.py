@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from unittest import mock
 
 import pytest
 
@@ -205,3 +206,18 @@ def test_a_keeper_is_not_idle_while_a_write_hangs_and_closes_all_the_same(rank):
         assert not keeper.wait_idle(0.0)
         keeper.close(0.0)
         assert keeper.wait_idle(0.0)
+
+
+def test_a_close_gives_errands_and_writes_one_time_together_before_it_ends_them(rank, monkeypatch):
+    keeper, parts = rank.side.keeper, mock.Mock()
+    monkeypatch.setattr(errands, "real_time", iter([100.0, 103.0]).__next__)
+    with mock.patch.multiple(keeper, _errands=parts.errands, _writes=parts.writes):
+        keeper.close(7.0)
+    monkeypatch.undo()
+    call = mock.call
+    assert parts.mock_calls == [
+        call.errands.wait(7.0),
+        call.writes.wait(4.0),
+        call.writes.close(),
+        call.errands.close(),
+    ]
