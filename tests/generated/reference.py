@@ -13,7 +13,7 @@ from vllm.v1.request import Request
 from tests.generated.client import Client
 from tests.generated.pool import Pool
 from tests.generated.story import Finding, Setup, Text, Turn
-from tests.published.engine import SAMPLED_TOKEN, Engine
+from tests.published.engine import SAMPLED_TOKEN, Engine, child_of
 from tests.published.model import Model
 
 
@@ -112,11 +112,12 @@ class Reference:
             self._note_answer(client)
 
     def _precedes_check_of_copies(self, client: Client) -> bool:
-        """A new engine drops saves until it has compared its ranks on a block that they have computed themselves."""
+        """A new engine drops the saves of groups with copies until it has compared a block that its ranks have computed."""
         turn, block = client.turn, self._model.common_block_tokens
         if turn.prompt // block > client.answer.hit_tokens // block and not client.sibling_loads:
             self._compared.add(turn.engine)
-        return self._setup.deployment.ranks > 1 and turn.engine not in self._compared
+        groups = child_of(client.engine.scheduler.connector).scheduler_side._plan.groups
+        return any(group.replicas > 1 for group in groups) and turn.engine not in self._compared
 
     def _serve(self, client: Client) -> Client:
         turn, text = client.turn, client.text
