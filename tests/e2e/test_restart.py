@@ -34,6 +34,7 @@ def serve_and_ask(model: str, log: Path, environment: dict[str, str]) -> tuple[l
     with running(command, port, log, **environment) as served:
         with ThreadPoolExecutor(CLIENTS) as pool:
             answer = [[served.complete(**request)], *pool.map(talk, [served] * CLIENTS, range(CLIENTS))]
+        served.await_idle()  # on a busy host, saves and their counts come later than the answers
         scraped = served.scrape()
         hits = sum(scraped["vllm:external_prefix_cache_hits_total"].values())
         moved, shared = (

@@ -19,7 +19,6 @@ STAND_IN = Path(__file__).with_name("stand_in")
 VARIABLE = "TEST_WARM_PROCESS"
 """With an empty value, an engine gets new processes."""
 IMPORTS = (
-    "model_hosting_container_standards.sagemaker",
     "pydantic.v1",
     "vllm.entrypoints.cli.main",
     "vllm.entrypoints.cli.serve",
@@ -37,7 +36,7 @@ SHARED = ONE_THREAD_PER_RANK | {
     "TORCHDYNAMO_DISABLE": "1",  # some layers compile kernels in spite of --enforce-eager
     "VLLM_LOGGING_LEVEL": "INFO",
 }
-READ_AT_IMPORT = (*SHARED, "PROMETHEUS_MULTIPROC_DIR", "PYTHONHASHSEED", "PYTHONOPTIMIZE", "VLLM_PLUGINS")
+READ_AT_IMPORT = (*SHARED, "PYTHONHASHSEED", "PYTHONOPTIMIZE", "VLLM_PLUGINS")
 """A process that has another value of one of these variables is not forked, and says so in its log."""
 
 

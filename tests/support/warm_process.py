@@ -97,6 +97,8 @@ def take_over(request: dict[str, Any], descriptors: list[int]) -> None:
     os.environ.update(request["environment"])
     sys.path[:] = request["path"]
     tempfile.tempdir = None  # TMPDIR is read again
+    if values := sys.modules.get("prometheus_client.values"):
+        values.ValueClass = values.get_value_class()  # PROMETHEUS_MULTIPROC_DIR, too; vLLM sets it for several servers
 
 
 def run(option: str, program: str, *arguments: str) -> None:
