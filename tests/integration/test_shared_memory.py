@@ -320,7 +320,7 @@ def test_a_rank_cannot_write_or_shrink_the_memory_of_the_store(common_folder):
 def test_another_user_gets_no_memory(common_folder):
     script = f"""
 import contextlib, os, socket
-MEMORY_REQUEST = {MEMORY_REQUEST!r}
+MEMORY_REQUEST, HANG_S = {MEMORY_REQUEST!r}, {HANG_S}
 {inspect.getsource(ask_for_memory)}
 for user in (0, 65534):
     os.seteuid(user)
