@@ -35,9 +35,12 @@ class WorkQueue(Generic[Work]):
         self._limit = limit
         self._round_size = round_size
         self._changed = threading.Condition()
-        self._waiting: deque[tuple[Work, float]] = deque()
+        self._waiting: deque[tuple[Work, float, int]] = deque()
+        """Each work with its size and its number."""
         self._size = 0.0
-        self._given = self._ended = 0
+        self._given = 0
+        self._running_from = math.inf
+        """The number of the oldest work in the running round."""
         self._thread = threading.Thread(target=self._loop, name=f"kvledger-{name}", daemon=True)
 
     def put(self, work: Work, size: float = 1.0) -> list[Work]:
@@ -45,7 +48,7 @@ class WorkQueue(Generic[Work]):
         with self._changed:
             if not self._given:
                 self._thread.start()
-            self._waiting.append((work, size))
+            self._waiting.append((work, size, self._given))
             self._size += size
             self._given += 1
             return self._drop_above(self._limit)
@@ -57,14 +60,13 @@ class WorkQueue(Generic[Work]):
     def _drop_above(self, limit: float) -> list[Work]:
         dropped, kept = [], []
         while self._waiting and self._size > limit:
-            work, size = self._waiting.popleft()
+            work, size, number = self._waiting.popleft()
             self._size -= size
             if size:
                 dropped.append(work)
             else:
-                kept.append((work, size))
+                kept.append((work, size, number))
         self._waiting.extendleft(reversed(kept))
-        self._ended += len(dropped)
         self._changed.notify_all()
         return dropped
 
@@ -72,7 +74,11 @@ class WorkQueue(Generic[Work]):
         """Wait for all work that the queue has been given so far."""
         with self._changed:
             given = self._given
-            return self._changed.wait_for(lambda: self.is_closed or self._ended >= given, timeout_s)
+            return self._changed.wait_for(lambda: self.is_closed or self._oldest_open() >= given, timeout_s)
+
+    def _oldest_open(self) -> float:
+        """The number of the oldest work that runs or waits."""
+        return min(self._running_from, self._waiting[0][2] if self._waiting else math.inf)
 
     def close(self) -> None:
         with self._changed:
@@ -84,7 +90,7 @@ class WorkQueue(Generic[Work]):
             with self._guard:
                 self._run(taken)
             with self._changed:
-                self._ended += len(taken)
+                self._running_from = math.inf
                 self._changed.notify_all()
 
     def _take(self) -> list[Work] | None:
@@ -94,7 +100,8 @@ class WorkQueue(Generic[Work]):
             self._changed.wait_for(lambda: self.is_closed or self._waiting, wait_s)
             rest = self._size - self._round_size
             while self._waiting and (not taken or self._size > rest):
-                work, size = self._waiting.popleft()
+                work, size, number = self._waiting.popleft()
+                self._running_from = min(self._running_from, number)
                 self._size -= size
                 taken.append(work)
             return None if self.is_closed else taken

@@ -148,7 +148,6 @@ def test_a_waiter_wakes_up_at_once(held, end):
     assert answer.result(HANG_S)
 
 
-@pytest.mark.xfail(reason="`wait` counts dropped later work in place of the round that still runs")
 def test_later_work_that_is_dropped_does_not_end_a_wait_for_earlier_work(held, monkeypatch):
     queue, gate, _ = held
     queue.put("running")
