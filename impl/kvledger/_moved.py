@@ -180,7 +180,7 @@ MOVED = {
     "worker.checksum": "worker.memory.checksum",
     "worker.checksum:NoSeal Seal make_seal": REMOVED,
     "worker.clock:LONGEST_GAP_S": "times",
-    "worker.clock:RunningClock": REMOVED,
+    "worker.clock:RunningClock": "clock",
     "worker.clock:TICK_S": "times:CLOCK_TICK_S",
     "worker.compression": "worker.memory.compression",
     "worker.context": "worker.transfer.context",
