@@ -64,8 +64,9 @@ class Fleet:
         self._engines = [first, self._start(connector_config(setup, folder, 1))]
         self._pools = [Pool(engine) for engine in self._engines]
         self._reference = Reference(model, setup)
-        keys = child_of(self._engines[0].scheduler.connector).scheduler_side.keys
-        self._audit = Audit(model.with_connector(connector_config(setup, folder, None)), keys)
+        side = child_of(self._engines[0].scheduler.connector).scheduler_side
+        self._has_states = side._plan.slides
+        self._audit = Audit(model.with_connector(connector_config(setup, folder, None)), side.keys)
         self._objects = Objects()
         self._clients: list[Client] = []
         self._judged = 0
@@ -165,7 +166,7 @@ class Fleet:
             self.is_muted |= client.turn.sibling == "within the step" and bool(client.sibling_loads)
         self._seen["blocks: stored and read back"] += self._audit.check(self._clients)
         self._check_health()
-        has_aged = self._ballast.states_may_be_old()
+        has_aged = self._has_states and self._ballast.states_may_be_old()
         self._seen["hits: not judged, because states may be old"] += has_aged * len(clients)
         for number, client in () if has_aged else clients.items():
             hit, least = client.answer.hit_tokens, self._reference.least_hit(client)
