@@ -10,4 +10,4 @@ import subprocess
 def pause(seconds: float) -> None:
     """All threads of this process stand still for at least so long."""
     script = f"kill -STOP {os.getpid()}; sleep {seconds}; kill -CONT {os.getpid()}"
-    subprocess.run(["sh", "-c", script], check=True)
+    subprocess.run(["/bin/sh", "-c", script], check=True, env={"PATH": os.defpath})  # a test may have changed PATH

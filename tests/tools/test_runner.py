@@ -19,6 +19,7 @@ def runs(name):
         file.seek(0)
         return len(set(file))
 """
+IT = os.path.join("tests", "test_a.py::test_it")
 FAILS_ONCE = "def test_it(): assert runs('it') > 1, 'by chance'"
 
 
@@ -60,16 +61,16 @@ def test_a_flaky_test_passes_in_a_new_process_and_the_summary_shows_both_outcome
     project.write("test_a.py", f"{FAILS_ONCE}\ndef test_other(): runs('other')")
     assert project.run()
     assert (project.runs("it"), project.runs("other")) == (2, 1)
-    summary = project.output.partition("-- the first failure of tests/test_a.py::test_it")[2]
+    summary = project.output.partition(f"-- the first failure of {IT}")[2]
     assert "AssertionError: by chance" in summary
-    assert "FLAKY tests/test_a.py::test_it (tests): failed, second run passed" in summary
+    assert f"FLAKY {IT} (tests): failed, second run passed" in summary
 
 
 @pytest.mark.parametrize("second", ["assert False", "pytest.skip()"])
 def test_a_second_run_must_pass_and_later_stages_run_anyway(project, second):
     project.write("test_a.py", f"{FAILS_ONCE}; {second}")
     assert not project.run(Stage("later", ("true",)))
-    assert "FAILED tests/test_a.py::test_it (tests): failed, second run failed" in project.output
+    assert f"FAILED {IT} (tests): failed, second run failed" in project.output
     assert re.search(r"^tests .* FAILED\nlater .* passed\nall .* FAILED$", project.output, re.MULTILINE)
 
 
