@@ -9,10 +9,9 @@ from harness.model import default_model
 from harness.plan import Plan
 from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.native import MooncakeClient
-from kvledger.mooncake.selftest import MARK
 from kvledger.settings.loading import load_settings
 from tests.support.demos import ONE_THREAD_PER_RANK
-from tests.support.disks import QUICK_TIER, disk_store
+from tests.support.disks import QUICK_TIER, disk_store, without_self_tests
 from tests.support.families import make_family
 
 pytestmark = pytest.mark.usefixtures("forked_engines")
@@ -48,8 +47,7 @@ def test_objects_of_two_ranks_are_right_after_eviction_to_disk(tmp_path, monkeyp
         settings = load_settings(SETTINGS | {"master_server_address": store.master_address}, {})
         for name in ("first", "second"):
             owners.callback(MooncakeClient.connect(settings, segment_bytes=16 << 20, name=name).close, 5.0)
-        # The tier may write the object of a self-test before its removal, and then offers that file to each new master.
-        keys = [key for key in list_keys(store.metrics_port) if MARK not in key]
+        keys = without_self_tests(list_keys(store.metrics_port))
         store.await_eviction(keys)
         findings = driver.audit(store.master_address, keys, driver.complete(runs))
 
