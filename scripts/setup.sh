@@ -57,8 +57,9 @@ step() {
 pip() { "$VENV/bin/python" -m pip --disable-pip-version-check --no-input "$@"; }
 
 # The index in use may offer the CPU build (a mirror, local files); plain PyPI does not, PyTorch's own index does.
+# To compile all of its modules would take longer than the rest of this step, and most are never imported.
 install_torch() {
-    pip install -q "torch==$TORCH+cpu" || pip install -q --extra-index-url "$TORCH_INDEX" "torch==$TORCH+cpu" ||
+    pip install -q --no-compile "torch==$TORCH+cpu" || pip install -q --no-compile --extra-index-url "$TORCH_INDEX" "torch==$TORCH+cpu" ||
         { "$VENV/bin/python" -c "
 import sys, torch
 sys.exit(torch.__version__.split('+')[0] != '$TORCH' or torch.version.cuda is not None)"; }

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import importlib.metadata
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +15,9 @@ from scripts import selection
 from scripts.selection import CHECKS, ROOT, SEED_VARIABLE, seed
 
 OUTCOMES = ("passed", "failed", "error", "skipped", "xfailed", "xpassed")
+
+# Each connector asks for several versions, and each answer parses a long description. The tests build thousands of connectors.
+importlib.metadata.version = functools.cache(importlib.metadata.version)
 
 with contextlib.suppress(ImportError):  # scripts/gpu-check.sh does without it
     from hypothesis import HealthCheck, settings

@@ -272,7 +272,10 @@ def test_a_quick_restart_under_the_same_master_keeps_the_objects(tmp_path, end, 
         with store_service(tmp_path / "second.log", **settings | old_spelling | changes):
             assert objects.right(SOME) == SOME
         assert (tmp_path / "second.log").read_text().count("is now called ssd_tier_dir") == 1
-        assert ("waiting until" in (tmp_path / "second.log").read_text()) == (end == "kill")
+        if (
+            end == "terminate" or changes
+        ):  # else a master that is asked may have forgotten the owner during a slow start
+            assert ("waiting until" in (tmp_path / "second.log").read_text()) == (end == "kill")
 
 
 @pytest.mark.deep

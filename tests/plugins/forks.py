@@ -13,6 +13,7 @@ import sys
 import traceback
 import warnings
 from collections import deque
+from collections.abc import Generator
 from multiprocessing.connection import Connection, Pipe, wait
 
 import pytest
@@ -31,16 +32,18 @@ class Sender:
 
     def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
+        self._has_begun = False
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool:
+        self._has_begun = True
         reports = runtestprotocol(item, log=False, nextitem=nextitem)
         serialize = item.config.hook.pytest_report_to_serializable
         self._pipe.send([serialize(config=item.config, report=report) for report in reports])
         return True
 
     def pytest_warning_recorded(self, warning_message: warnings.WarningMessage, nodeid: str) -> None:
-        if nodeid:  # pytest also repeats the warnings of the collection for each new plugin
+        if self._has_begun:  # pytest first repeats all earlier warnings for a new plugin
             text = f"{warning_message.category.__name__}: {warning_message.message}"
             plain = warnings.WarningMessage(text, Warning, warning_message.filename, warning_message.lineno)
             self._pipe.send({"warning_message": plain, "nodeid": nodeid, "when": "runtest", "location": None})
@@ -114,6 +117,17 @@ class Fork:
         os.waitpid(self._pid, 0)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """The imports make millions of objects. The garbage collector would look at them again and again, in each fork, too."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 def needs_one_process(config: pytest.Config) -> bool:
     """A debugger, and a program that calls `pytest.main` with its own plugins, must see the tests run."""
     return config.option.collectonly or config.option.usepdb or bool(config.invocation_params.plugins)
@@ -127,7 +141,6 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
         return None
     os.environ["TEST_RUNNER_PID"] = str(os.getpid())
     config._tmp_path_factory.getbasetemp()  # else each fork would make its own, and remove those of other forks
-    gc.freeze()  # a collection in a fork would copy every page of the imports
     forks: list[Fork] = []
     try:
         while (files or forks) and not session.shouldfail:

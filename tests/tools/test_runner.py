@@ -110,11 +110,18 @@ def test_files_share_no_heap_and_no_variable(project):
 
 def test_a_crash_fails_one_test_and_the_file_goes_on(project):
     project.write("test_a.py", "def test_before(): pass\ndef test_crash(): os._exit(0)\ndef test_after(): pass")
-    project.write("test_b.py", "def test_other(): import warnings; warnings.warn('from a fork')")
+    project.write("test_b.py", "def test_other(): pass")
     assert not project.run()
     assert [name for name, outcome in project.outcomes().items() if outcome != "passed"] == ["test_crash"]
     assert len(project.outcomes()) == 4
+
+
+def test_a_warning_of_a_fork_is_shown_once(project):
+    project.write("test_a.py", "def test_a(): import warnings; warnings.warn('from a fork')")
+    project.write("test_b.py", "def test_b(): pass")
+    assert project.run()
     assert "UserWarning: from a fork" in project.output
+    assert "2 passed, 1 warning in" in project.output
 
 
 def test_an_interrupted_run_repeats_no_outcome_and_forgets_no_failure(project):
