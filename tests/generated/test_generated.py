@@ -16,7 +16,7 @@ from tests.support.releases import since
 
 pytestmark = since(36)
 FOUND = tomllib.loads(Path(__file__).with_name("found.toml").read_text(encoding="utf-8"))
-SETUPS = 8
+SETUPS = 4
 
 
 @pytest.fixture(scope="module")

@@ -94,7 +94,7 @@ def test_check_has_the_files_of_its_stages_and_needs_no_git(tmp_path: Path) -> N
     folder = copy_files("check", tmp_path)
     assert run("sh", "-c", step("./dev test") + " --help", folder=folder).returncode == 0
     program = "from scripts import stages; from tests.tools.test_references import pages; assert pages(); "
-    program += "print(*(stage.command[0] for stage in stages.quick()))"
+    program += "print(*(stage.command[0] for lane in stages.quick() for stage in lane))"
     ended = run(sys.executable, "-c", program, folder=folder, PATH="/nowhere")
     assert ended.returncode == 0, ended.stderr
     assert all(os.access(folder / command, os.X_OK) for command in ended.stdout.split())
