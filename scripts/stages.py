@@ -36,7 +36,7 @@ def on_vllm(release: str, *choice: str, marker: str = ON_NEWEST) -> Stage:
 
 def quick() -> Lanes:
     return [
-        [pytest("unit tests, two slices, the scenarios", marker="quick", jobs=3)],
+        [pytest("unit tests and the scenarios", "--ci", marker="quick", jobs=3)],
         [
             LINT,
             Stage("the small model (TLC)", (*MODELS, "MC")),
