@@ -83,7 +83,7 @@ def nightly() -> Lanes:
             LINT,
             ALL_MODELS,
             ALL_CUDA,
-            on_vllm(NEWEST, "--deep", marker=f"{ON_NEWEST} or main_job"),
+            on_vllm(NEWEST, "--deep"),
             Stage("the generated test, 30 minutes", generate),
             Stage("mutation tests", ("scripts/mutation.sh",)),
         ],

@@ -1,7 +1,5 @@
 """What all tests share: markers that follow from names, which tests run, and counts as JSON."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib.metadata

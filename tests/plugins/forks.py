@@ -11,9 +11,7 @@ import os
 import signal
 import sys
 import traceback
-import warnings
 from collections import deque
-from collections.abc import Generator
 from multiprocessing.connection import Connection, Pipe, wait
 
 import pytest
@@ -32,21 +30,13 @@ class Sender:
 
     def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
-        self._has_begun = False
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> bool:
-        self._has_begun = True
         reports = runtestprotocol(item, log=False, nextitem=nextitem)
         serialize = item.config.hook.pytest_report_to_serializable
         self._pipe.send([serialize(config=item.config, report=report) for report in reports])
         return True
-
-    def pytest_warning_recorded(self, warning_message: warnings.WarningMessage, nodeid: str) -> None:
-        if self._has_begun:  # pytest first repeats all earlier warnings for a new plugin
-            text = f"{warning_message.category.__name__}: {warning_message.message}"
-            plain = warnings.WarningMessage(text, Warning, warning_message.filename, warning_message.lineno)
-            self._pipe.send({"warning_message": plain, "nodeid": nodeid, "when": "runtest", "location": None})
 
 
 def run_file(items: list[pytest.Item], pipe: Connection) -> None:
@@ -91,12 +81,8 @@ class Fork:
             self.exit_code = os.waitstatus_to_exitcode(status)
         with contextlib.suppress(EOFError):
             while self.pipe.poll():
-                message = self.pipe.recv()
-                if isinstance(message, dict):
-                    config.hook.pytest_warning_recorded.call_historic(kwargs=message)
-                else:
-                    restore = config.hook.pytest_report_from_serializable
-                    self._show([restore(config=config, data=data) for data in message])
+                restore = config.hook.pytest_report_from_serializable
+                self._show([restore(config=config, data=data) for data in self.pipe.recv()])
         if pid and self.items:
             item, why = self.items[0], f"The test's process ended with code {self.exit_code}."
             self._show([pytest.TestReport(item.nodeid, item.location, {}, "failed", why, "call")])
@@ -117,30 +103,17 @@ class Fork:
         os.waitpid(self._pid, 0)
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_collection() -> Generator[None, object, object]:
-    """The imports make millions of objects. The garbage collector would look at them again and again, in each fork, too."""
-    gc.disable()
-    try:
-        return (yield)
-    finally:
-        gc.freeze()
-        gc.enable()
-
-
-def needs_one_process(config: pytest.Config) -> bool:
-    """A debugger, and a program that calls `pytest.main` with its own plugins, must see the tests run."""
-    return config.option.collectonly or config.option.usepdb or bool(config.invocation_params.plugins)
-
-
 def pytest_runtestloop(session: pytest.Session) -> bool | None:
     config = session.config
     files = deque(list(items) for _, items in itertools.groupby(session.items, lambda item: item.path))
+    # A debugger, and a program that calls `pytest.main` with its own plugins, must see the tests run.
+    is_watched = config.option.usepdb or config.invocation_params.plugins
     cannot_run = session.testsfailed and not config.option.continue_on_collection_errors
-    if len(files) < 2 or cannot_run or needs_one_process(config):
+    if len(files) < 2 or is_watched or cannot_run or config.option.collectonly:
         return None
     os.environ["TEST_RUNNER_PID"] = str(os.getpid())
     config._tmp_path_factory.getbasetemp()  # else each fork would make its own, and remove those of other forks
+    gc.freeze()  # else the garbage collector of each fork would look at all imports, and copy their pages
     forks: list[Fork] = []
     try:
         while (files or forks) and not session.shouldfail:

@@ -1,6 +1,5 @@
 """Writes each test's outcome into the results of a run, and says whether a failed test may run a second time."""
 
-import os
 import re
 from collections.abc import Generator
 from pathlib import Path
@@ -30,17 +29,11 @@ def found_wrong_bytes(error: pytest.ExceptionInfo[BaseException]) -> bool:
     return bool(re.search(CHECKS["wrong_bytes"]["assertion"], str(error.traceback[-1].statement)))
 
 
-def cpu_seconds() -> float:
-    """Of this process, and of its children that have ended."""
-    return sum(os.times()[:4])
-
-
 class Recorder:
     def __init__(self, results: Results, stage: str) -> None:
         self._results = results
         self._stage = stage
         self._phases: list[pytest.TestReport] = []
-        self._cpu_before_s = 0.0
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -50,19 +43,13 @@ class Recorder:
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
-            self._results.add(
-                stage=self._stage, test=report.nodeid, outcome="failed", output=report.longreprtext, is_final=True
-            )
-
-    @pytest.hookimpl(tryfirst=True)
-    def pytest_runtest_setup(self) -> None:
-        self._cpu_before_s = cpu_seconds()
+            failure = {"outcome": "failed", "output": report.longreprtext, "is_final": True}
+            self._results.add(stage=self._stage, test=report.nodeid, **failure)
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self, call: pytest.CallInfo) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
         report.wrong_bytes = report.failed and call.excinfo is not None and found_wrong_bytes(call.excinfo)
-        report.cpu_s = cpu_seconds() - self._cpu_before_s
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -70,11 +57,8 @@ class Recorder:
 
     def pytest_runtest_logfinish(self, nodeid: str) -> None:
         phases, self._phases = self._phases, []
-        entry = {
-            "outcome": "skipped" if any(phase.skipped for phase in phases) else "passed",
-            "seconds": round(sum(phase.duration for phase in phases), 2),
-            "cpu_seconds": round(getattr(phases[-1], "cpu_s", 0.0), 2),
-        }
+        entry: dict[str, object] = {"seconds": round(sum(phase.duration for phase in phases), 2)}
+        entry["outcome"] = "skipped" if any(phase.skipped for phase in phases) else "passed"
         if failed := [phase for phase in phases if phase.failed]:
             wrong_bytes = any(getattr(phase, "wrong_bytes", False) for phase in failed)
             entry["outcome"] = "failed"

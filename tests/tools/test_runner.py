@@ -116,14 +116,6 @@ def test_a_crash_fails_one_test_and_the_file_goes_on(project):
     assert len(project.outcomes()) == 4
 
 
-def test_a_warning_of_a_fork_is_shown_once(project):
-    project.write("test_a.py", "def test_a(): import warnings; warnings.warn('from a fork')")
-    project.write("test_b.py", "def test_b(): pass")
-    assert project.run()
-    assert "UserWarning: from a fork" in project.output
-    assert "2 passed, 1 warning in" in project.output
-
-
 def test_an_interrupted_run_repeats_no_outcome_and_forgets_no_failure(project):
     stop = "def test_stop():\n if runs('stop') == 1: os.kill(os.getpid(), signal.SIGKILL)"
     project.write("test_a.py", f"def test_good(): runs('good')\ndef test_bad(): assert 0, 'wrong bytes'\n{stop}")
