@@ -26,6 +26,13 @@ Operation = Literal["exists", "put", "get", "remove"]
 GATE_TIMEOUT_S = 120.0
 
 
+def _wait(event: threading.Event, timeout_s: float) -> bool:
+    """kvledger measures in running time. In real time, a pause of the process would swallow a delay."""
+    from kvledger.clock import wait_running  # not at the top: a test imports this module with kvledger 0.3.0
+
+    return wait_running(event.wait, timeout_s)
+
+
 class Gate:
     """Holds calls until it is opened. A test waits for `reached`, looks around, then opens."""
 
@@ -45,7 +52,7 @@ class Gate:
     def pass_through(self) -> None:
         """Wait until the gate is open. Raises TimeoutError rather than wait for ever."""
         self.reached.set()
-        if not self._open.wait(self._timeout_s):
+        if not _wait(self._open, self._timeout_s):
             raise TimeoutError(f"a fault gate stayed closed for {self._timeout_s:g} s")
 
 
@@ -191,7 +198,7 @@ class FaultyStore(ForwardingClient):
             call = partial(self._answer_by_key, labels, method, columns)
         faults = self._due(operation)
         if self._delay_s > 0:
-            self._closing.wait(self._delay_s)
+            _wait(self._closing, self._delay_s)
         for fault in faults:
             if fault.gate is not None:
                 fault.gate.pass_through()
