@@ -39,6 +39,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Hypothesis gets the project's seed, unless `--hypothesis-seed` gives another."""
+    config.addinivalue_line("markers", "vllm_contract: the short part of `vllm_interface`, for older releases")
+    config.addinivalue_line("markers", "main_job: the demo on real engines")
     if getattr(config.option, "hypothesis_seed", "") is None:
         config.option.hypothesis_seed = str(seed())
 
