@@ -77,6 +77,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         share_vllm_logging()
         self._sides = Sides(self.parts, vllm_config, kv_cache_config, is_scheduler=role is KVConnectorRole.SCHEDULER)
         self._before_the_forward = reach.handled_exception()
+        self._hears_of_steps = False
         # What the rank has handed out, and vLLM has not asked for yet.
         self._failed_loads: set[str] = set()
         self._bad_blocks: set[int] = set()
@@ -171,6 +172,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def bind_kv_cache_manager(self, kv_cache_manager: "KVCacheManager") -> None:
         super().bind_kv_cache_manager(kv_cache_manager)
         self._sides.bind_manager(self.scheduler_side, kv_cache_manager)
+        if not self._hears_of_steps and (scheduler := reach.scheduler()) is not None:
+            reach.on_step_output(scheduler, self.scheduler_side.step_ended)
+            self._hears_of_steps = True
 
     def bind_gpu_block_pool(self, gpu_block_pool: "BlockPool") -> None:
         self.scheduler_side.blocks.bind(gpu_block_pool)
@@ -201,6 +205,13 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     def update_connector_output(self, connector_output: "KVConnectorOutput") -> None:
         self._sides.exporter.add(connector_output.kv_connector_stats)
+        if not self._hears_of_steps:  # a program calls the hooks without vLLM's scheduler
+            self.scheduler_side.step_ended()
+        self.scheduler_side.loads_ended(
+            connector_output.finished_recving or (),
+            connector_output.failed_recving or (),
+            connector_output.invalid_block_ids or (),
+        )
         meta = connector_output.kv_connector_worker_meta
         if isinstance(meta, LedgerWorkerMetadata):
             self.scheduler_side.compare_copies(meta.samples)

@@ -113,3 +113,12 @@ def named_tokens(plan: GroupPlan, request: "Request") -> int:
     """How many of the request's tokens have names. A name needs a hash, and the next tokens that a draft model reads."""
     hashed = len(request.block_hashes) * plan.hash_block_size
     return max(0, min(hashed, int(request.num_tokens) - plan.ahead))
+
+
+def final_tokens(plan: GroupPlan, request: "Request", computed: int) -> int:
+    """Of so many computed tokens, the leading tokens that have names and whose KV no step writes again.
+
+    Draft tokens have no names. A draft model with several modules may compute the last tokens again.
+    """
+    final = computed - max(0, plan.ahead - 1)
+    return max(0, min(final, named_tokens(plan, request)))

@@ -158,11 +158,12 @@ class Use(Struct, frozen=True, gc=False):
 
 
 class StepPlan(Struct, frozen=True, gc=False):
-    """The jobs emitted in one step, and ids of loads that nobody waits for any more (a rank may drop them, `RankDrop`)."""
+    """The jobs emitted in one step, and what has become of earlier jobs."""
 
     namespace: str
     jobs: tuple[Job, ...] = ()
     cancelled: tuple[int, ...] = ()
+    """For `RankDrop`: the ids of loads that nobody waits for any more, and of held stores that are refused."""
     discard: tuple[Job, ...] = ()
     """Finished store jobs whose blocks changed while they were pinned. The ranks remove their objects."""
     forward: bool = True
@@ -170,3 +171,7 @@ class StepPlan(Struct, frozen=True, gc=False):
     samples: tuple[tuple[int, int], ...] = ()
     """Cache groups, each with a block that this step fills. Every rank answers once with a sample of it (model `Copies`)."""
     uses: tuple[Use, ...] = ()
+    holds_stores: bool = False
+    """Whether the ranks hold this step's store jobs until a later plan confirms or cancels them. The connector always asks so."""
+    confirmed: tuple[int, ...] = ()
+    """The ids of held stores that may start, because all their blocks are confirmed. A plan may repeat a verdict."""

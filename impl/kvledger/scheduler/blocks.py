@@ -1,12 +1,12 @@
 """vLLM's block pool and block tables, as the scheduler side uses them."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.errors import ProtocolError
 from kvledger.protocol import NO_BLOCK, Job, Released
-from kvledger.vllm_glue.reach import on_reset
+from kvledger.vllm_glue.reach import PoolWatcher, on_reset, watch_pool
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -24,10 +24,16 @@ class Blocks:
         """The block tables of a request id, one per cache group."""
         self.before_reset: Callable[[], None] | None = None
         """Gives back the references of `hold`. Set this before `bind`."""
+        self.watcher: PoolWatcher | None = None
+        """Hears of each allocation and each new hash. Set this before `bind`."""
         self.free_before_last_window: Callable[[int, Request], None] = lambda _group, _request: None
 
     def bind(self, pool: "BlockPool") -> None:
+        if pool is self._pool:
+            return
         self._pool = pool
+        if self.watcher is not None:
+            watch_pool(pool, self.watcher)
         if self.before_reset is not None:
             on_reset(pool, before=self.before_reset)
 
@@ -40,6 +46,15 @@ class Blocks:
     def table(self, request_id: str) -> Sequence[int]:
         """The request's blocks as they are now, over all groups that are stored."""
         return self._plan.table(self.tables(request_id))
+
+    def of_request(self, request_id: str) -> set[int]:
+        """The blocks of `table` in no order, and also the blocks that are only partly filled."""
+        tables = self.tables(request_id)
+        block_ids: set[int] = set()
+        for group in self._plan.groups:
+            block_ids.update(tables[group.index][:])
+        block_ids.discard(NO_BLOCK)
+        return block_ids
 
     def free_unread(self, request: "Request") -> None:
         """Before a load: give back the blocks that vLLM has allocated for the hit, and that the request will never read."""
@@ -54,6 +69,14 @@ class Blocks:
 
     def has_hash(self, block_id: int) -> bool:
         return self.cached_as(block_id) is not None
+
+    def with_hash(self, block_ids: Iterable[int]) -> list[int]:
+        by_id = self.pool.blocks
+        return [block_id for block_id in block_ids if by_id[block_id].block_hash is not None]
+
+    def evict(self, block_ids: set[int]) -> None:
+        """Take the hashes of these blocks out of vLLM's prefix cache. Their references stay."""
+        self.pool.evict_blocks(block_ids)
 
     def is_cached_as(self, block_id: int, block_hash: bytes, group: int) -> bool:
         """Whether vLLM's prefix cache has this very block under this hash of a request. vLLM appends the group's number."""
@@ -99,6 +122,10 @@ class Blocks:
         blocks, before = self._hashes.pop(job_id, ((), []))
         now = [block.block_hash for block in blocks]
         return now != before and any(old not in (None, new) for old, new in zip(before, now, strict=True))
+
+    def stop_watching(self, job_id: int) -> None:
+        """The job will read nothing, so its blocks may lose their hashes."""
+        self._hashes.pop(job_id, None)
 
     def release(self, released: Sequence[Released]) -> None:
         if released:

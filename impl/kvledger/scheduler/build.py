@@ -92,6 +92,9 @@ def bind_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: obj
         side.version.follow(engine_core)
         side.changes.started(vllm_config)
         reach.on_rank_call(engine_core, side.changes.ranks_called)
+        # The last step's saves need their verdict, and a request's end may add saves that go the same way.
+        most_steps = 2 * (vllm_config.max_concurrent_batches + 1)
+        reach.step_after_last_request(engine_core, lambda: side.confirmed.owes_verdicts, most_steps)
 
 
 def bind_manager(

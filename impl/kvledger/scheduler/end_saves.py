@@ -6,19 +6,16 @@ with the next plan, and is not tried again. Spec: the models `Tail` and `Answer`
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from kvledger.cache.groups import GroupPlan, Piece
-from kvledger.identity.names import BlockNames
+from kvledger.identity.names import BlockNames, final_tokens
 from kvledger.observe.observer import Observer
 from kvledger.protocol import NO_BLOCK, Emission, Job, Ledger
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
-from kvledger.scheduler.evidence import Evidence
-from kvledger.scheduler.provenance import BlockProvenance
-
-if TYPE_CHECKING:
-    from vllm.v1.request import Request
+from kvledger.scheduler.confirmed import ConfirmedBlocks
+from kvledger.scheduler.request_state import Admission
 
 
 class _Source(NamedTuple):
@@ -31,7 +28,7 @@ class _Source(NamedTuple):
 
 class _Due(NamedTuple):
     job: Job
-    request: "Request"
+    admission: Admission
     awaited: Sequence[_Source]
     """The states that vLLM has yet to cache."""
 
@@ -45,108 +42,124 @@ class EndSaves:
     blocks: Blocks
     names: BlockNames
     admissions: Admissions
-    evidence: Evidence
-    provenance: BlockProvenance | None
+    confirmed: ConfirmedBlocks
     observer: Observer
-    tables: Callable[[str], Sequence[Sequence[int]]]
-    with_hints: Callable[["Request", Job], Job]
+    tables: Callable[[Admission], Sequence[Sequence[int]]]
+    with_hints: Callable[[Admission, Job], Job]
 
     def __post_init__(self) -> None:
         self._due: list[_Due] = []
 
-    def save_handed(self, request: "Request", end: int, states: Mapping[int, int], now: float) -> None:
+    def save_handed(self, admission: Admission, end: int, states: Mapping[int, int], now: float) -> None:
         """`Schedule` and `Finish` of `Tail`: vLLM hands over each recurrent group's block with the state after `end` tokens."""
-        sources = self._sources(request, self.plan.end_pieces(end), states)
+        sources = self._sources(admission, self.plan.end_pieces(end), states)
         # The request has computed these pieces, so the store may have evicted them. No lookup tells that of a tail.
-        resumed = self.evidence.resumed(request.request_id)
+        resumed = admission.resumed
         if resumed is not None:
             self.ledger.forget_known([source.name for source in sources if source.piece.end > resumed])
-        self._emit(request, sources, now)
+        self._emit(admission, sources, now)
 
-    def save_cached(self, request: "Request", end: int, now: float) -> None:
+    def save_cached(self, admission: Admission, end: int, now: float) -> None:
         """`Resume` of `Tail`: a state from vLLM's cache. vLLM does not hand a state over if it preempts the request there."""
-        sources = self._sources(request, self.plan.end_pieces(end), self._cached_states(request, end))
+        sources = self._sources(admission, self.plan.end_pieces(end), self._cached_states(admission, end))
         names = [source.name for source in sources]
         if self.ledger.known_among(names) != names and not any(map(self._is_written_again, sources)):
-            self._emit(request, sources, now)
+            self._emit(admission, sources, now)
 
     def _is_written_again(self, source: _Source) -> bool:
         """vLLM moves a state within a block to a copy only with its owner's next step. That step overwrites the block."""
         piece = source.piece
         if not piece.group.recurrent or piece.is_whole:
             return False
-        tables = (self.blocks.tables(request_id)[piece.group.index] for request_id in self.admissions)
+        tables = (self.blocks.tables(other.request_id)[piece.group.index] for other in self.admissions)
         return any(piece.number < len(table) and table[piece.number] == source.block_id for table in tables)
 
-    def save_last(self, request: "Request", end: int, first: int, now: float) -> list[Job]:
+    def save_last(self, admission: Admission, end: int, first: int, now: float) -> list[Job]:
         """`Finish` of `Answer`: the state after `end` tokens, and the blocks before it that no step has saved.
 
         The blocks before the index `first` are left to the engine that has computed the prompt.
         """
         plan = self.plan
-        frontier, _ = self.ledger.progress(request.request_id)
+        frontier, _ = self.ledger.progress(admission.request_id)
         unsaved = map(plan.piece, range(max(first, frontier), plan.hit(end)))
-        attention = self._sources(request, [piece for piece in unsaved if not piece.group.slides], {})
+        attention = self._sources(admission, [piece for piece in unsaved if not piece.group.slides], {})
         pieces = [piece for piece in plan.end_pieces(end) if piece.end > plan.end(first)]
-        tables = self.tables(request.request_id)
+        tables = self.tables(admission)
         in_tables = {p.group.index: tables[p.group.index][p.number] for p in pieces if p.group.recurrent}
-        state = self._sources(request, pieces, in_tables | self._cached_states(request, end))
+        state = self._sources(admission, pieces, in_tables | self._cached_states(admission, end))
         awaited = [source for source in state if source.piece.group.recurrent and source.block_id != NO_BLOCK]
-        jobs = [self._emit(request, attention, now), self._emit(request, state, now, awaited)]
+        jobs = [self._emit(admission, attention, now), self._emit(admission, state, now, awaited)]
         return [job for job in jobs if job is not None]
 
-    def _cached_states(self, request: "Request", end: int) -> dict[int, int]:
-        block_hash = request.block_hashes[end // self.plan.hash_block_size - 1]
+    def _cached_states(self, admission: Admission, end: int) -> dict[int, int]:
+        block_hash = admission.request.block_hashes[end // self.plan.hash_block_size - 1]
         found = {g.index: self.blocks.find(block_hash, g.index) for g in self.plan.groups if g.recurrent}
         return {group: block_id for group, block_id in found.items() if block_id != NO_BLOCK}
 
-    def _sources(self, request: "Request", pieces: Sequence[Piece], states: Mapping[int, int]) -> list[_Source]:
+    def _sources(self, admission: Admission, pieces: Sequence[Piece], states: Mapping[int, int]) -> list[_Source]:
         """The whole blocks come first, in the request's order. Empty if the request's blocks must not be shared."""
-        name_of = self.names.of_pieces(request)
+        name_of = self.names.of_pieces(admission.request)
         if name_of is None:
             return []
-        tables = self.tables(request.request_id)
+        tables = self.tables(admission)
         sources = []
         for piece in sorted(pieces, key=lambda piece: (not piece.is_whole, self.plan.index_of(piece))):
             group = piece.group
             block_id = states.get(group.index, NO_BLOCK) if group.recurrent else tables[group.index][piece.number]
             source = _Source(piece, name_of(piece), block_id)
-            if not group.only_last_window or self._is_right(request, source):  # a longer prompt needs fewer of these
+            if not group.only_last_window or self._is_right(admission, source):  # a longer prompt needs fewer of these
                 sources.append(source)
         return sources
 
-    def _is_right(self, request: "Request", source: _Source) -> bool:
-        if not self.evidence.allows(request, source.piece, source.block_id):
+    def _is_right(self, admission: Admission, source: _Source) -> bool:
+        if not self.has_piece(admission, source.piece, source.block_id):
             return False
-        if self.provenance is None or source.piece.group.recurrent:
+        if not self.plan.mixes_drafts or source.piece.group.recurrent:
             return True
-        return self.provenance.fits(request.request_id, self.plan.index_of(source.piece), source.block_id, source.name)
+        is_own = admission.first_own is not None and self.plan.index_of(source.piece) >= admission.first_own
+        return is_own or self.confirmed.has_name(source.block_id, source.name)
+
+    def has_piece(self, admission: Admission, piece: Piece, block_id: int) -> bool:
+        """Whether vLLM means this block for that piece of the request. The block's mark later tells whether the bytes came.
+
+        Each step writes the block of a recurrent state again, so only its hash says which state the block has.
+        """
+        request = admission.request
+        count = piece.end // self.plan.hash_block_size
+        if block_id == NO_BLOCK or count > len(request.block_hashes):
+            return False
+        group = piece.group
+        is_unread = group.only_last_window and piece.number < group.first_seen(request.num_tokens)  # contract G28
+        if not group.recurrent and not is_unread and piece.end <= final_tokens(self.plan, request, admission.planned):
+            return True
+        return self.blocks.is_cached_as(block_id, request.block_hashes[count - 1], group.index)
 
     def _emit(
-        self, request: "Request", sources: Sequence[_Source], now: float, awaited: Sequence[_Source] = ()
+        self, admission: Admission, sources: Sequence[_Source], now: float, awaited: Sequence[_Source] = ()
     ) -> Job | None:
         """One job for all that the store lacks, or no job, because a hit cannot use a part."""
         known = set(self.ledger.known_among([source.name for source in sources]))
         by_name = {source.name: source for source in sources if source.name not in known}
-        if not by_name or not all(one in awaited or self._is_right(request, one) for one in by_name.values()):
+        if not by_name or not all(one in awaited or self._is_right(admission, one) for one in by_name.values()):
             return None
         block_ids = [source.block_id for source in by_name.values()]
-        job = self.ledger.emit_tail(request.request_id, block_ids, list(by_name), now=now)
+        job = self.ledger.emit_tail(admission.request_id, block_ids, list(by_name), now=now)
         if job is None:
             return None
         self.blocks.pin([job], whole=False)
+        self.confirmed.emitted(job, admission.request)
         saved = [by_name[name] for name in job.hashes]
-        self._due.append(_Due(self.with_hints(request, job), request, [one for one in saved if one in awaited]))
+        self._due.append(_Due(self.with_hints(admission, job), admission, [one for one in saved if one in awaited]))
         indices = [self.plan.index_of(source.piece) for source in saved if source.piece.is_whole]
-        self.observer.emit_store(request, len(indices), Emission(through=True, job=job, indices=indices))
+        self.observer.emit_store(admission.request, len(indices), Emission(through=True, job=job, indices=indices))
         return job
 
     def take(self) -> tuple[list[Job], list[Job]]:
         """`Tell`: the jobs for the ranks, and the jobs to drop. vLLM caches an answer's state only after its end (G32)."""
         told: list[Job] = []
         dropped: list[Job] = []
-        for job, request, awaited in self._due:
-            is_right = all(self._is_right(request, source) for source in awaited)
+        for job, admission, awaited in self._due:
+            is_right = all(self._is_right(admission, source) for source in awaited)
             (told if is_right else dropped).append(job)
         self._due = []
         return told, dropped

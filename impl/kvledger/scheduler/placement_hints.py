@@ -28,15 +28,9 @@ class PlacementHints:
     def __init__(self, plan: GroupPlan) -> None:
         self._plan = plan
         self._next: dict[bytes, bytes] = {}
-        self._placement_hints: dict[str, Home] = {}
 
-    def choose(self, request_id: str, names: Sequence[bytes], first: int) -> Home:
-        """The home of a request with these blocks, which now stores a block at the index `first`."""
-        if request_id not in self._placement_hints:
-            self._placement_hints[request_id] = self._new_home(names, first)
-        return self._placement_hints[request_id]
-
-    def _new_home(self, names: Sequence[bytes], first: int) -> Home:
+    def choose(self, names: Sequence[bytes], first: int) -> Home:
+        """The home of a request with these blocks, whose first save has a block at the index `first`."""
         plan = self._plan
         width = plan.order.width
         start = first - first % width
@@ -49,11 +43,3 @@ class PlacementHints:
         if len(self._next) > MOST_FORKS:
             del self._next[next(iter(self._next))]
         return Home(names[own], before if continued == names[own] else b"")
-
-    def of(self, request_id: str) -> Home:
-        """The home of the request's earlier jobs. Empty if there was none."""
-        return self._placement_hints.get(request_id, Home())
-
-    def end(self, request_id: str) -> None:
-        """The request's generation is over."""
-        self._placement_hints.pop(request_id, None)

@@ -8,8 +8,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.protocol import Job, Settled
+from kvledger.protocol import Settled
 from kvledger.scheduler.lookup.reasons import Reason
+from kvledger.scheduler.request_state import RequestState
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +29,6 @@ class Line:
     from_disk: int | None = 0
     """Of the loaded tokens. None if the store did not say."""
     load_began: float | None = None
-    job_id: int | None = None
 
 
 class RequestLog:
@@ -37,52 +37,40 @@ class RequestLog:
     def __init__(self, plan: GroupPlan, clock: Callable[[], float]) -> None:
         self._plan = plan
         self._clock = clock
-        self._offered: dict[str, Line] = {}
-        self._loading: dict[str, Line] = {}
 
-    def offered(self, request_id: str, line: Line) -> None:
-        """vLLM has asked for the request's hit. It may ask again before it admits the request."""
-        self._offered[request_id] = line
-
-    def admitted(self, request_id: str, tokens: int, from_disk: int | None) -> None:
+    def admitted(self, state: RequestState, tokens: int, from_disk: int | None) -> None:
         """vLLM wants so many tokens loaded. The line waits for that load."""
-        line = self._offered.pop(request_id, None)
-        if line is None:  # vLLM admits a request a second time after its load
+        line = state.log_line
+        if line is None or line.load_began is not None:  # vLLM admits a request a second time after its load
             return
         if tokens < line.offered:
             line.reason = Reason.NOT_TAKEN
         if not tokens:
-            self._write(request_id, line)
+            self._write(state, line)
             return
         line.loaded, line.from_disk, line.load_began = tokens, from_disk, self._clock()
-        self._loading[request_id] = line
 
-    def emitted(self, job: Job) -> None:
-        """This job is the load of its request."""
-        if (line := self._loading.get(job.reply_to)) is not None:
-            line.job_id = job.job_id
-
-    def loaded(self, settled: Settled) -> None:
-        """A load has ended. vLLM uses only the blocks before the first bad block."""
-        line = self._loading.get(settled.request_id)
-        if line is None or line.job_id != settled.job.job_id:  # the load of an aborted request with the same id
+    def loaded(self, state: RequestState, settled: Settled) -> None:
+        """The request's load has ended. vLLM uses only the blocks before the first bad block."""
+        line = state.log_line
+        if line is None:
             return
-        del self._loading[settled.request_id]
         if settled.bad:
             arrived = 0 if self._plan.whole_loads else min(settled.bad)
             from_files = sum(position < arrived for position in settled.job.from_disk)
             line.loaded, line.from_disk = self._plan.end(arrived), self._plan.end(from_files)
             line.reason = Reason.LOAD_FAILED
-        self._write(settled.request_id, line)
+        self._write(state, line)
 
-    def ended(self, request_id: str) -> None:
+    def ended(self, state: RequestState) -> None:
         """The request has ended."""
-        self._offered.pop(request_id, None)
-        if (line := self._loading.pop(request_id, None)) is not None:
+        line = state.log_line
+        if line is not None and line.load_began is not None:
             line.loaded, line.from_disk, line.reason = 0, 0, Reason.REQUEST_ENDED
-            self._write(request_id, line)
+            self._write(state, line)
 
-    def _write(self, request_id: str, line: Line) -> None:
+    def _write(self, state: RequestState, line: Line) -> None:
+        state.log_line = None
         if line.from_disk is None:
             tiers = f"from_store={line.loaded}"
         else:
@@ -90,7 +78,7 @@ class RequestLog:
         load_s = 0.0 if line.load_began is None else self._clock() - line.load_began
         logger.info(
             "kvledger: request %.200r: tokens=%d from_vllm=%d %s computed=%d lookup_ms=%.1f load_ms=%.1f reason=%s (%s)",
-            request_id,
+            state.request.request_id,
             line.tokens,
             line.local,
             tiers,

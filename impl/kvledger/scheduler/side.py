@@ -6,7 +6,7 @@ Hook → action: `on_new_request`, `get_num_new_matched_tokens` → lookup; `upd
 """
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -31,8 +31,9 @@ from kvledger.protocol.views import SideView
 from kvledger.scheduler._legacy import OldSchedulerCalls
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
+from kvledger.scheduler.confirmed import ConfirmedBlocks
 from kvledger.scheduler.conversations.superseder import Superseder
-from kvledger.scheduler.conversations.turns import Turns
+from kvledger.scheduler.conversations.turns import Turns, TurnState
 from kvledger.scheduler.copy_check import NOT_COPIES, CopyCheck
 from kvledger.scheduler.epochs import Epoch, Epochs, ToldVersion
 from kvledger.scheduler.lookup.hits import LATER, AcceptedLoad, Hits, Offer
@@ -44,6 +45,7 @@ from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.scheduler.record.requests import RequestRecord
 from kvledger.scheduler.request_log import Line, RequestLog
 from kvledger.scheduler.request_options import Options
+from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.retention.requests import Retention
 from kvledger.scheduler.saves import Handed, Saves
 from kvledger.scheduler.uses import Uses
@@ -103,7 +105,11 @@ class SchedulerSide(OldSchedulerCalls):
         self.epochs = Epochs(settings.training_run, self.version, self.observer.faults, fixed=settings.fixed_weights)
         self.changes = Changes(self.adapters, self.epochs, self.observer.faults)
         self.sharing = Sharing(keys)
+        self._requests: dict[Request, RequestState] = {}
         self._admissions = Admissions()
+        self.confirmed = ConfirmedBlocks(self.blocks, self.observer.faults)
+        if plan.groups:
+            self.blocks.watcher = self.confirmed
         self._copy_check = CopyCheck(plan, keys.group_of)
         self._turns = Turns(plan, names, options, decoded=settings.save_decode_cache)
         self._retention = Retention(
@@ -123,12 +129,12 @@ class SchedulerSide(OldSchedulerCalls):
             names=names,
             options=options,
             admissions=self._admissions,
+            confirmed=self.confirmed,
             observer=self.observer,
             prompts=not decoded_only,
             decoded=settings.save_decode_cache,
             soft_pin=self._retention.soft_pin,
             saves_ends=recorder is None,  # a recording, like the main model, knows only the jobs of steps
-            note_state=self._turns.note_state,
         )
         self.superseder = None
         saves_prompts = may_save and not decoded_only  # the prefill engine sees each turn of a decode engine
@@ -186,15 +192,23 @@ class SchedulerSide(OldSchedulerCalls):
         self.observer.token_time = TokenTime(steps_in_flight)
         self._places = places
 
+    def _state(self, request: "Request") -> RequestState:
+        state = self._requests.get(request)
+        if state is None:
+            state = self._requests[request] = RequestState(request)
+        return state
+
     def arrived(self, request: "Request") -> None:
         """vLLM has a new request. vLLM does not call this when a streaming-input session grows."""
+        state = self._state(request)
         self.changes.arrived(request)
         self._names.note(request)
         with self._contained("retention"):
-            if unsure := self._retention.arrived(request):  # a save checks these blocks, and stores what was evicted
-                self._forget(unsure, self._clock(), ())
+            state.kept_prefix = self._retention.arrived(state.turn)
+            if state.kept_prefix and (unsure := self._retention.without_lease(state.kept_prefix)):
+                self._forget(unsure, self._clock(), ())  # a save checks these blocks, and stores what was evicted
         if Kind.LOAD not in self._never:
-            self._hits.arrived(request)
+            self._hits.arrived(state.hit)
 
     def may_load(self, request: "Request") -> bool:
         """Whether `match` may offer a hit."""
@@ -209,9 +223,9 @@ class SchedulerSide(OldSchedulerCalls):
         if self._request_log is not None:
             if reason is Reason.NOT_STORED and self.epochs.alone:
                 reason = Reason.ENGINE_ALONE
-            lookup_s = self._hits.lookup_seconds(request.request_id)
-            line = Line(request.num_tokens, num_computed_tokens, tokens, reason, lookup_s)
-            self._request_log.offered(request.request_id, line)
+            state = self._state(request)
+            lookup_s = self._hits.lookup_seconds(state.hit)
+            state.log_line = Line(request.num_tokens, num_computed_tokens, tokens, reason, lookup_s)
         return tokens, tokens > 0
 
     def _match(self, request: "Request", num_computed_tokens: int) -> Offer:
@@ -224,7 +238,7 @@ class SchedulerSide(OldSchedulerCalls):
         if reserved and not self._ledger.may_reserve():
             return Offer(0, Reason.BLOCKS_RESERVED)
         with self._contained("lookups"):
-            return self._hits.match(request, num_computed_tokens, len(self._accepted))
+            return self._hits.match(self._state(request).hit, num_computed_tokens, len(self._accepted))
         return Offer(0, Reason.NO_ANSWER)
 
     def _waits_for_more_urgent(self, request: "Request") -> bool:
@@ -245,21 +259,21 @@ class SchedulerSide(OldSchedulerCalls):
         self._names.note(request)  # a streaming-input session may have new media
         if num_external_tokens > 0:
             self.blocks.free_unread(request)
-        load = self._hits.accept(request, num_external_tokens, self.blocks.tables)
+        state = self._state(request)
+        load = self._hits.accept(state.hit, num_external_tokens, self.blocks.tables)
+        self.confirmed.admitted(request)
+        admission = self._admissions.current(request)
         # Nothing computed: a first admission, or one after a load of which nothing arrived (vLLM has freed its blocks).
-        if request.num_computed_tokens == 0 or not self._admissions.is_current(request):
-            self._admissions.begin(request)
-            self._ledger.begin_generation(request.request_id)
-            self._saves.begin(request.request_id)
+        if request.num_computed_tokens == 0 or admission is None:
+            admission = self._begin_generation(state)
             self.observer.begin_generation(request, self.blocks.table, num_external_tokens)
-        self._admissions.allocated(request)
         if load is not None:
-            self._saves.owns_from(request.request_id, load.first)
+            admission.first_own = load.first
             self._accepted.append(load)
             self.observer.accept_load(request.request_id, load.tokens, load.on_disk)
         if self._request_log is not None:
             from_disk = 0 if load is None else self.observer.known_on_disk(load.on_disk)
-            self._request_log.admitted(request.request_id, num_external_tokens, from_disk)
+            self._request_log.admitted(state, num_external_tokens, from_disk)
         self.changes.admitted(request)
         return load
 
@@ -271,12 +285,12 @@ class SchedulerSide(OldSchedulerCalls):
         """
         now = self._clock()
         self._follow_weights(admitting=False)
-        self._admissions.stepped(output.num_scheduled_tokens.keys())
         with self._contained("lookups"):
             self._hits.new_step()
         for request_id in output.preempted_req_ids or ():
-            if self._admissions.end_if_preempted(request_id):
-                self._end_generation(request_id, "preempted")
+            admission = self._admissions.get(request_id)
+            if admission is not None and admission.is_preempted:
+                self._end_generation(admission, "preempted")
         if output.has_sync_kv_loads:  # kvledger itself never loads within a step
             if Kind.STORE not in self._never and not self._ledger.mute:
                 self.observer.faults.record("another connector loads", SIBLING_LOADS)
@@ -289,18 +303,20 @@ class SchedulerSide(OldSchedulerCalls):
             stores = self._saves.emit(output, now)
         tails, unproven = self._saves.ends.take()
         stores += tails
-        for request_id in self._turns.begin_step(output):
-            self._renew_state(request_id)
+        if self._plan.slides:
+            self._note_first_hits(output)
         if loads or stores or unproven:
             self.observer.step([*loads, *stores, *unproven], now)
             if self._uses is not None:
-                self._uses.emitted(loads, stores)
+                self._uses.emitted(stores)
         self.observer.begin_step(output, now)
         samples = self._choose_samples(output) if self._copy_check.wants_blocks else ()
         stores, dropped = self._copy_check.sort(stores)
         if dropped or unproven:
             self._drop([*dropped, *unproven])
-        cancelled, self._cancelled = tuple(self._cancelled), []
+        verdicts = self.confirmed.begin_step(output, stores)
+        cancelled = (*self._cancelled, *verdicts.refused)
+        self._cancelled.clear()
         discard, self._saves.discard = tuple(self._saves.discard), []
         forward = bool(output.num_scheduled_tokens)
         return StepPlan(
@@ -311,14 +327,31 @@ class SchedulerSide(OldSchedulerCalls):
             forward=forward,
             samples=samples,
             uses=() if self._uses is None else self._take_uses(self._uses),
+            holds_stores=True,
+            confirmed=tuple(verdicts.confirmed),
         )
 
-    def _renew_state(self, request_id: str) -> None:
+    def step_ended(self, output: "SchedulerOutput | None" = None) -> None:
+        """The output of this schedule has arrived; by default, that of the oldest schedule. Call this before `apply_reports`."""
+        self.confirmed.end_step(output)
+
+    def loads_ended(self, finished: Collection[str], failed: Collection[str], bad_blocks: Collection[int]) -> None:
+        """What vLLM hears of the loads of all connectors: request ids, and the blocks that have not arrived."""
+        if finished or failed or bad_blocks:
+            self.confirmed.loads_ended(finished, failed, bad_blocks)
+
+    def _note_first_hits(self, output: "SchedulerOutput") -> None:
+        for new in output.scheduled_new_reqs:
+            admission = self._admissions.get(new.req_id)
+            if admission is not None and admission.state.turn.first_hit is None:
+                admission.state.turn.first_hit = new.num_computed_tokens
+                self._renew_state(admission.state.turn)
+
+    def _renew_state(self, state: TurnState) -> None:
         """This cannot wait for the request's end, because a long answer outlasts the lease of its hit."""
-        request = self._admissions.request(request_id)
-        if self.superseder is not None and request is not None:
+        if self.superseder is not None and state.first_hit:
             with self._contained("noting a use"):
-                turn = self._turns.of(request, request.num_tokens)
+                turn = self._turns.of(state, state.request.num_tokens)
                 if turn is not None and turn.resumed:
                     self.superseder.hit(turn, self._ledger.epoch)
 
@@ -331,8 +364,8 @@ class SchedulerSide(OldSchedulerCalls):
     def _choose_samples(self, output: "SchedulerOutput") -> tuple[tuple[int, int], ...]:
         chosen: list[tuple[int, int]] = []
         for request_id, scheduled in output.num_scheduled_tokens.items():
-            if (request := self._admissions.request(request_id)) is not None:
-                chosen += self._copy_check.choose(request, scheduled, self.blocks.tables(request_id))
+            if (admission := self._admissions.get(request_id)) is not None:
+                chosen += self._copy_check.choose(admission.request, scheduled, self.blocks.tables(request_id))
         return tuple(chosen)
 
     def compare_copies(self, samples: Sequence[Sample]) -> None:
@@ -352,6 +385,8 @@ class SchedulerSide(OldSchedulerCalls):
 
     def _drop(self, stores: Sequence[Job]) -> None:
         """`RankDrop` in the name of every rank, for store jobs that no rank has heard of."""
+        for job in stores:
+            self.confirmed.dropped(job)
         ranks = tuple(range(self._plan.num_ranks))
         reports = [Report(job.job_id, ranks, Result.DROPPED, tuple(range(len(job.hashes)))) for job in stores]
         self.apply_reports(reports)
@@ -363,8 +398,8 @@ class SchedulerSide(OldSchedulerCalls):
             if from_disk := load.from_disk:
                 job = replace(job, from_disk=from_disk)
             self._hits.emitted(load, job)
-            if self._request_log is not None:
-                self._request_log.emitted(job)
+            if state := self._requests.get(load.request):
+                state.last_load = job
             self.observer.emit_load(load.request, job, load.indices, load.tokens)
             jobs.append(job)
         return jobs
@@ -403,9 +438,9 @@ class SchedulerSide(OldSchedulerCalls):
             self._loaded(failed)
 
     def _loaded(self, settled: Settled) -> None:
-        self._hits.loaded(settled)
-        if self._request_log is not None:
-            self._request_log.loaded(settled)
+        load = self._hits.loaded(settled)
+        if load is not None and self._request_log is not None and (state := self._requests.get(load.request)):
+            self._request_log.loaded(state, settled)
 
     def _take_released(self) -> list[Released]:
         released = self._ledger.take_released()
@@ -416,7 +451,8 @@ class SchedulerSide(OldSchedulerCalls):
 
     def _settle(self, settled: Settled) -> None:
         with self._contained("retention"):
-            self._retention.settled(settled)
+            admission = self._admissions.get(settled.request_id)
+            self._retention.settled(settled, admission.state.kept_prefix if admission else None)
         if self._uses is not None:
             self._uses.settled(settled)
         if settled.job.kind is Kind.LOAD:
@@ -442,44 +478,62 @@ class SchedulerSide(OldSchedulerCalls):
 
     def ended_within_block(self, request: "Request", states: Handed) -> None:
         """vLLM aborts a request whose prompt has ended within a block. vLLM frees the blocks right after this call."""
-        if Kind.STORE not in self._never and self._admissions.is_current(request):
-            self._saves.emit_handed(request, states, self._clock())
+        if Kind.STORE not in self._never and (admission := self._admissions.current(request)):
+            self._saves.emit_handed(admission, states, self._clock())
 
     def finished(self, request: "Request") -> None:
         """`Finish` and `Abort`. The request's jobs run on and keep their pins; only a queued load is cancelled."""
-        if self._admissions.is_loading(request):
+        state = self._requests.pop(request, None) or RequestState(request)
+        if self.confirmed.is_loading(request):
             reach.uncount_loaded_answer(request)
-        self._saves.finished(request)
         last_saves = []
-        if Kind.STORE not in self._never and self._admissions.is_current(request):
-            last_saves = self._saves.emit_answer(request, self._clock())
-        if self._uses is not None:
-            with self._contained("noting a use"):
-                turn = self._turns.of(request, request.num_computed_tokens)
-                self._uses.finished(request.request_id, turn, last_saves)
-        if self._record is not None:
-            with self._contained("the record of requests"):
-                self._record.add(request, self._names.hashes(request), self._ledger.epoch)
-        with self._contained("retention"):
-            self._retention.finished(request)
-        self._turns.ended(request.request_id)
-        if self._admissions.end(request):
+        if Kind.STORE not in self._never and (admission := self._admissions.current(request)):
+            last_saves = self._saves.finished(admission, self._clock())
+        self._note_turn(state, last_saves)
+        admission = self._admissions.get(request.request_id)
+        if admission is not None and admission.state is state:
             if (load := self._ledger.open_load(request.request_id)) is not None:
                 self._cancelled.append(load)
-            self._end_generation(request.request_id, "finished")
+            self._end_generation(admission, "finished")
         else:
-            self._saves.end(request.request_id)  # a reset may have ended the generation
             self.observer.end_request(request.request_id)
-        self._hits.ended(request)
-        if self._request_log is not None:
-            self._request_log.ended(request.request_id)
+        self._hits.ended(state.hit)
+        self.confirmed.finished(request)
         self._ledger.end_request(request.request_id)
         self.changes.finished(request)
 
-    def _end_generation(self, request_id: str, why: str) -> None:
-        self._saves.end(request_id)
-        self.observer.end_generation(request_id, why)
-        self._ledger.end_generation(request_id)
+    def _note_turn(self, state: RequestState, last_saves: Sequence[Job]) -> None:
+        """Pass an ended request on to the parts that keep or count what it has used. Their order does not matter."""
+        request = state.request
+        if self._uses is not None:
+            with self._contained("noting a use"):
+                turn = self._turns.of(state.turn, request.num_computed_tokens)
+                self._uses.finished(turn, state.last_load, last_saves)
+        if self._record is not None:
+            with self._contained("the record of requests"):
+                self._record.add(state.turn, self._names.hashes(request), self._ledger.epoch)
+        with self._contained("retention"):
+            self._retention.finished(state.kept_prefix)
+        if self._request_log is not None:
+            self._request_log.ended(state)
+
+    def _begin_generation(self, state: RequestState) -> Admission:
+        if earlier := self._admissions.get(state.request.request_id):
+            self._end_admission(earlier)
+        admission = self._admissions.begin(state)
+        self._ledger.begin_generation(admission.request_id)
+        self._saves.begin(admission)
+        return admission
+
+    def _end_generation(self, admission: Admission, why: str) -> None:
+        self._end_admission(admission)
+        self.observer.end_generation(admission.request_id, why)
+        self._ledger.end_generation(admission.request_id)
+
+    def _end_admission(self, admission: Admission) -> None:
+        """Every admission ends here."""
+        self._admissions.end(admission)
+        self._saves.end(admission)
 
     def has_pending_block_frees(self) -> bool:
         """`HasPendingBlockFrees`: while this holds vLLM waits, else `PreemptForSpace`."""
@@ -505,16 +559,17 @@ class SchedulerSide(OldSchedulerCalls):
 
     def _begin_epoch(self, epoch: Epoch) -> set[str]:
         loading = self._ledger.reset(epoch.name, refused=epoch.mute)
-        self._admissions.keep_only(loading)
+        for admission in list(self._admissions):
+            if admission.request_id not in loading:
+                self._end_admission(admission)
         self._hits.reset()
         self._retention.reset(self._ledger.epoch)
         self.observer.reset(loading, self._clock())
         return loading
 
     def view(self) -> SideView:
-        return SideView(
-            self._ledger.view(), self._hits.waiting(), len(self._admissions), frozenset(self._saves.pending)
-        )
+        saving = frozenset(admission.request_id for admission in self._saves.pending)
+        return SideView(self._ledger.view(), self._hits.waiting(), len(self._admissions), saving)
 
     def snapshot(self) -> dict[str, Any]:
         never = sorted(kind.value for kind in self._never)

@@ -33,23 +33,19 @@ class Uses:
         self._form = form
         self._superseder = superseder
         self._has_files = has_files
-        self._loads: dict[str, Job] = {}  # the last load of each request
         self._open_saves: dict[int, None] = {}  # job ids, the oldest first
         self._waiting: deque[_Ended] = deque(maxlen=MOST_WAITING)
 
-    def emitted(self, loads: Iterable[Job], saves: Iterable[Job]) -> None:
-        for load in loads:
-            self._loads[load.reply_to] = load
+    def emitted(self, saves: Iterable[Job]) -> None:
         for save in saves:
             self._open_saves[save.job_id] = None
 
     def settled(self, settled: Settled) -> None:
         self._open_saves.pop(settled.job.job_id, None)
 
-    def finished(self, request_id: str, turn: Turn | None, last_saves: Iterable[Job]) -> None:
-        """`last_saves` go to the ranks with the next step."""
-        self.emitted((), last_saves)
-        load = self._loads.pop(request_id, None)
+    def finished(self, turn: Turn | None, load: Job | None, last_saves: Iterable[Job]) -> None:
+        """`load` is the request's last load. `last_saves` go to the ranks with the next step."""
+        self.emitted(last_saves)
         if turn is not None:
             self._waiting.append(_Ended(next(reversed(self._open_saves), -1), self._ledger.epoch, turn, load))
 

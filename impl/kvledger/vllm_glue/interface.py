@@ -44,21 +44,23 @@ NEEDED: Mapping[str, str] = {
     "vllm.multimodal.inputs:MultiModalFeatureSpec": "identifier mm_hash modality",
     "vllm.v1.core.block_pool:BlockPool": """
         blocks num_gpu_blocks cached_block_hash_to_block enable_kv_cache_events touch/2 free_blocks/2 get_cached_block/3
-        get_num_free_blocks/1 reset_prefix_cache""",
+        get_num_free_blocks/1 evict_blocks/2 reset_prefix_cache""",
     "vllm.v1.core.kv_cache_manager:KVCacheManager": """
         block_pool get_blocks/2 kv_cache_event_metadata collect_stats|log_stats prefix_cache_stats""",
     "vllm.v1.core.kv_cache_manager:KVCacheBlocks": "blocks",
     "vllm.v1.core.kv_cache_utils": "generate_block_hash_extra_keys/4 maybe_convert_block_hash/1 to_event_extra_keys/1",
     "vllm.v1.core.kv_cache_utils:KVCacheBlock": "block_id block_hash ref_cnt",
+    "vllm.v1.core.kv_cache_utils:KVCacheBlockCopy": "src_block_id dst_block_id",
     "vllm.v1.core.sched.output:KVConnectorBlockState": "boundary_state_offloads",
     "vllm.v1.core.sched.output:SchedulerOutput": """
         num_scheduled_tokens preempted_req_ids kv_connector_block_state has_sync_kv_loads total_num_scheduled_tokens
-        scheduled_spec_decode_tokens""",
+        scheduled_spec_decode_tokens kv_cache_block_copies""",
     "vllm.v1.kv_cache_interface:KVCacheConfig": """
         num_blocks kv_cache_groups kv_cache_tensors kv_cache_layout hash_block_size cache_hit_alignment_tokens kv_tp_replicas""",
     "vllm.v1.metrics.cache_hit_source:CacheHitSource": "HOST DISK",
     "vllm.v1.metrics.stats:PrefixCacheStats": "hits preempted_hits",
-    "vllm.v1.outputs:KVConnectorOutput": "kv_connector_worker_meta kv_connector_stats",
+    "vllm.v1.outputs:KVConnectorOutput": """
+        kv_connector_worker_meta kv_connector_stats finished_recving failed_recving invalid_block_ids""",
     "vllm.v1.request:Request": """
         request_id block_hashes all_token_ids num_tokens num_prompt_tokens num_computed_tokens num_output_tokens num_preemptions
         max_tokens resumable kv_transfer_params lora_request mm_features prompt_embeds trace_headers __weakref__
@@ -70,9 +72,12 @@ REACHED: Mapping[str, str] = {
     # The scheduler's connector is built while EngineCore is on the stack, and after the ranks.
     "vllm.v1.engine.core:EngineCore": """
         get_weight_version/1 __init__>get_scheduler_cls add_lora>model_executor remove_lora>model_executor
-        collective_rpc>model_executor""",
+        collective_rpc>model_executor step>update_from_output step_with_batch_queue>update_from_output""",
+    "vllm.v1.engine.core:EngineCoreProc": "run_busy_loop",
     "vllm.v1.core.sched.scheduler:Scheduler": """
-        __init__>create_connector add_request>on_new_request reset_prefix_cache>kv_cache_manager""",
+        __init__>create_connector add_request>on_new_request reset_prefix_cache>kv_cache_manager
+        __init__>bind_kv_cache_manager update_from_output/3 has_unfinished_requests/1""",
+    "vllm.v1.core.block_pool:BlockPool": "get_new_blocks/2 cache_full_blocks/7 cache_partial_block/6 move_block_hashes/3",
     "vllm.v1.executor.abstract:Executor": "collective_rpc/5 add_lora>collective_rpc remove_lora>collective_rpc",
     "vllm.v1.core.kv_cache_manager:KVCacheManager": "reset_prefix_cache>reset_prefix_cache",
     "vllm.config:VllmConfig": "instance_id __post_init__>requires_piecewise_for_cudagraph",

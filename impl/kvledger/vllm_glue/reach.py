@@ -8,12 +8,15 @@ import inspect
 import sys
 import traceback
 import weakref
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
     from vllm.v1.core.kv_cache_manager import KVCacheManager
+    from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.request import Request
 
 T = TypeVar("T")
@@ -24,8 +27,17 @@ T = TypeVar("T")
 
 def engine_core() -> Any:
     """vLLM's EngineCore, which builds the scheduler's connector and calls its hooks. None if other code does that."""
+    return _caller_with("get_weight_version")
+
+
+def scheduler() -> Any:
+    """vLLM's scheduler, which binds its cache manager to the connector. None if other code does that."""
+    return _caller_with("update_from_output")
+
+
+def _caller_with(method: str) -> Any:
     selves = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(inspect.currentframe()))
-    return next((caller for caller in selves if hasattr(type(caller), "get_weight_version")), None)
+    return next((caller for caller in selves if hasattr(type(caller), method)), None)
 
 
 def parallel_config() -> Any:
@@ -52,16 +64,11 @@ def ask_first_rank(core: Any, question: Callable[[Any], T]) -> T:
 def on_rank_call(core: Any, callback: Callable[[Any, tuple[Any, ...], bool], None]) -> None:
     """Call back after each call that the engine sends to its ranks, with the method, the arguments and whether it worked."""
     executor = core.model_executor
-    # The wrapper must not hold the executor: a cycle would keep the model in memory after the engine's end.
-    earlier, own = (
-        vars(executor).get("collective_rpc"),
-        weakref.WeakMethod(type(executor).collective_rpc.__get__(executor)),
-    )
+    call = _without_owner(executor, "collective_rpc")
 
     def call_and_tell(
         method: Any, timeout: Any = None, args: Any = (), kwargs: Any = None, *rest: Any, **more: Any
     ) -> Any:
-        call: Any = earlier or own()
         worked = False
         try:
             result = call(method, timeout, args, kwargs, *rest, **more)
@@ -73,7 +80,108 @@ def on_rank_call(core: Any, callback: Callable[[Any, tuple[Any, ...], bool], Non
     executor.collective_rpc = call_and_tell
 
 
+def _without_owner(owner: Any, method: str) -> Callable[..., Any]:
+    """The method for its own wrapper to call. A cycle through `owner` would keep the model in memory after the engine's end."""
+    if method in vars(owner):
+        earlier_wrapper: Callable[..., Any] = vars(owner)[method]
+        return earlier_wrapper
+    owner_class = type(owner)
+    weak_owner = weakref.ref(owner)
+    return lambda *args, **kwargs: getattr(owner_class, method)(weak_owner(), *args, **kwargs)
+
+
+# -- steps -----------------------------------------------------------------
+
+
+def on_step_output(vllm_scheduler: Any, callback: Callable[["SchedulerOutput"], None]) -> None:
+    """Call back with a step's schedule when the step's output has arrived, before vLLM acts on that output.
+
+    No hook tells which step has ended. `update_connector_output` also brings what the ranks said in a failed step (contract G35).
+    """
+    update = _without_owner(vllm_scheduler, "update_from_output")
+
+    def tell_and_update(scheduler_output: "SchedulerOutput", *args: Any, **kwargs: Any) -> Any:
+        callback(scheduler_output)
+        return update(scheduler_output, *args, **kwargs)
+
+    vllm_scheduler.update_from_output = tell_and_update
+
+
+def step_after_last_request(core: Any, needs_step: Callable[[], bool], most: int) -> None:
+    """Let an engine inside the calling program make up to `most` empty steps when its last request has ended.
+
+    Such an engine ignores `has_pending_push_work`, so the saves of its last step would wait for the next request (contract G36).
+    The outputs of the empty steps hold only statistics, and the caller gets them with its next calls.
+    """
+    if hasattr(core, "run_busy_loop"):
+        return
+    weak_core = weakref.proxy(core)
+    results: deque[Any] = deque()
+
+    def step_and_go_on(step: Callable[[], Any]) -> Any:
+        if not results:
+            results.append(step())
+            while len(results) <= most and needs_step() and not weak_core.scheduler.has_unfinished_requests():
+                results.append(step())
+        return results.popleft()
+
+    for method in ("step", "step_with_batch_queue"):
+        setattr(core, method, partial(step_and_go_on, _without_owner(core, method)))
+
+
 # -- the scheduler's objects -----------------------------------------------
+
+
+class PoolWatcher(Protocol):
+    """See `ConfirmedBlocks`."""
+
+    def allocated(self, block_ids: Sequence[int]) -> None: ...
+
+    def hashed(self, request: "Request", block_ids: Sequence[int], end: int) -> None: ...
+
+    def moved(self, source: int, target: int) -> None: ...
+
+
+def watch_pool(pool: "BlockPool", watcher: PoolWatcher) -> None:
+    """Tell of each allocation and each new hash. No schedule shows the blocks of a step that vLLM took back (contract G34)."""
+    get_new_blocks = pool.get_new_blocks
+    cache_full_blocks = pool.cache_full_blocks
+    cache_partial_block = pool.cache_partial_block
+    move_block_hashes = pool.move_block_hashes
+
+    def allocate(*args: Any, **kwargs: Any) -> Any:
+        blocks = get_new_blocks(*args, **kwargs)
+        watcher.allocated([block.block_id for block in blocks])
+        return blocks
+
+    def cache_full(
+        request: "Request",
+        blocks: Any,
+        num_cached_blocks: int,
+        num_full_blocks: int,
+        block_size: int,
+        *rest: Any,
+        **more: Any,
+    ) -> Any:
+        if block_ids := [block.block_id for block in blocks[num_cached_blocks:num_full_blocks]]:
+            watcher.hashed(request, block_ids, num_full_blocks * block_size)
+        return cache_full_blocks(request, blocks, num_cached_blocks, num_full_blocks, block_size, *rest, **more)
+
+    def cache_partial(request: "Request", block: Any, num_tokens: int, *rest: Any, **more: Any) -> Any:
+        before = block.block_hash
+        result = cache_partial_block(request, block, num_tokens, *rest, **more)
+        if block.block_hash is not before:  # otherwise the block has got a second hash for a part of its content
+            watcher.hashed(request, [block.block_id], num_tokens)
+        return result
+
+    def move(src_block: Any, dst_block: Any) -> Any:
+        watcher.moved(src_block.block_id, dst_block.block_id)
+        return move_block_hashes(src_block, dst_block)
+
+    pool.get_new_blocks = allocate
+    pool.cache_full_blocks = cache_full
+    pool.cache_partial_block = cache_partial
+    pool.move_block_hashes = move
 
 
 def on_reset(

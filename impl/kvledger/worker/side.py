@@ -1,13 +1,13 @@
 """The rank side of the connector, behind vLLM's worker hooks. Knows jobs, never requests.
 
-Hook → action: `bind` (jobs told; leftovers of a step whose saves were never submitted are dropped), `start_loads` →
-`RankAccept` for loads, `submit_stores` → `RankAccept` for stores behind a compute fence, `collect` → `TakeReports`.
+Hook → action: `bind` (jobs told; held stores start or are dropped), `start_loads` → `RankAccept` for loads, `submit_stores` →
+`RankAccept` for stores, which are held with their compute fence, `collect` → `TakeReports`.
 """
 
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from itertools import takewhile
 from typing import Any
@@ -169,6 +169,9 @@ class RankSide:
         self._fences: dict[int, Fence] = {}
         self._before_forward = Fence(None)
         self._told: dict[int, Job] = {}
+        self._holds_stores = False
+        self._held: dict[int, Job] = {}
+        """Stores that wait for the scheduler side's verdict. It comes with the first plan after their step's output."""
         self._forward = True
         self._loads = OrderedDict[int, tuple[Job, float]]()
         """Loads that vLLM waits for, and when each is given up at the earliest; the earliest first."""
@@ -315,7 +318,8 @@ class RankSide:
                 raise ConfigError(field="kv_caches", value=layer.name, remedy=remedy)
 
     def unregister(self) -> None:
-        """The KV cache's memory goes away (vLLM hook `unregister_kv_caches`). No job is open: vLLM waits for them before."""
+        """The KV cache's memory goes away (vLLM hook `unregister_kv_caches`). vLLM has waited for the running jobs."""
+        self._drop(self._take_held(self._held), "not confirmed")
         if self._threads is not None:
             self._threads.unregister_blocks()
 
@@ -348,6 +352,8 @@ class RankSide:
         self._answer_samples(computed=False)
         self._to_sample = [(group, block_id, self._sample(group, block_id)) for group, block_id in plan.samples]
         self._forward = plan.forward
+        self._holds_stores = plan.holds_stores
+        self._apply_verdicts(plan)
         self._told = {job.job_id: job for job in plan.jobs}
         if plan.jobs:
             self.meter.note_work()
@@ -368,6 +374,17 @@ class RankSide:
                 self.keeper.discard(job)
             for use in plan.uses:
                 self.keeper.used(use)
+
+    def _apply_verdicts(self, plan: StepPlan) -> None:
+        if not self._held:
+            return
+        self._drop(self._take_held(plan.cancelled), "not confirmed")
+        if confirmed := self._take_held(plan.confirmed):
+            self.meter.note_work()
+            self._queue(confirmed, Kind.STORE)
+
+    def _take_held(self, job_ids: Iterable[int]) -> list[Job]:
+        return [self._held.pop(job_id) for job_id in sorted(self._held.keys() & job_ids)]
 
     def start_loads(self) -> None:
         """`RankAccept` for the step's loads (vLLM hook `start_load_kv`)."""
@@ -405,18 +422,30 @@ class RankSide:
         obstacle = self._obstacle(kind)
         fence = self._before_forward
         if kind is Kind.STORE and not obstacle:
+            # A confirmed store needs its fence, too: a step's output can leave before a draft model's forward has ended.
             fence = self._record_fence(self._device)
         for job in jobs:
             del self._told[job.job_id]
-            if obstacle:
-                self._ledger.drop(job)
-            else:
-                self._fences[job.job_id] = fence
-                self._ledger.accept(job)
         if obstacle:
-            self._dropped(obstacle, len(jobs))
+            self._drop(jobs, obstacle)
+            return
+        for job in jobs:
+            self._fences[job.job_id] = fence
+        if kind is Kind.STORE and self._holds_stores:
+            self._held.update({job.job_id: job for job in jobs})
         else:
-            self._drop_if_down(kind)
+            self._queue(jobs, kind)
+
+    def _queue(self, jobs: Iterable[Job], kind: Kind) -> None:
+        for job in jobs:
+            self._ledger.accept(job)
+        self._drop_if_down(kind)
+
+    def _drop(self, jobs: Collection[Job], why: str) -> None:
+        """`RankDrop` of jobs that are not queued."""
+        for job in jobs:
+            self._ledger.drop(job)
+        self._dropped(why, len(jobs))
 
     def _obstacle(self, kind: Kind) -> str:
         """Why no job of this kind can be run now; empty if it can."""
@@ -446,9 +475,7 @@ class RankSide:
 
     def _drop_told(self, why: str) -> None:
         """`RankDrop` of jobs told but never submitted (a step whose hook was skipped, a forward that raised)."""
-        for job in self._told.values():
-            self._ledger.drop(job)
-        self._dropped(why, len(self._told))
+        self._drop(self._told.values(), why)
         self._told = {}
 
     def collect(self) -> StepResults:
@@ -587,6 +614,7 @@ class RankSide:
             return
         self._closed = True
         deadline = real_time() + shutdown_budget_s(self._settings.shutdown_timeout_s)
+        self._drop(self._take_held(self._held), "shutdown")
         for kind in Kind:
             self._dropped("shutdown", self._ledger.drop_queued(kind))
         if self._threads is not None:

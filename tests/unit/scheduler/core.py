@@ -39,6 +39,7 @@ class Core:
         self.plan = replace(plan, num_blocks=POOL_BLOCKS, **facts)
         self.pool = BlockPool(POOL_BLOCKS, enable_caching=True, hash_block_size=self.plan.hash_block_size)
         self.tables = {}
+        self.in_flight = []
         self.side = SchedulerSide(
             settings=load_settings({"save_decode_cache": decoded}, {}),
             plan=self.plan,
@@ -77,15 +78,18 @@ class Core:
         output.kv_connector_block_state = SimpleNamespace(boundary_state_offloads=offloads)
         if tokens:
             output.num_scheduled_tokens = {request.request_id: tokens}
-        jobs = self.side.build_step(output).jobs
+        self.last_plan = self.side.build_step(output)
+        self.in_flight.append(output)
         if tokens:
             request.num_computed_tokens += tokens
             request.num_in_flight_tokens += tokens
-        return jobs
+        return self.last_plan.jobs
 
     def step(self, request=None, tokens=0, handed=(), **fields):
         """A whole step, whose saves succeed. Returns the block of each saved group and position."""
         jobs = self.schedule(request, tokens, handed, **fields)
+        while self.in_flight:
+            self.side.step_ended(self.in_flight.pop(0))
         if tokens:
             request.num_in_flight_tokens -= tokens
             if request.num_computed_tokens == request.num_tokens:
@@ -140,6 +144,8 @@ class Core:
             self.pool.touch([self.pool.blocks[block]])
 
     def cache(self, block, group, end):
+        """The block gets a hash, and the next step's output confirms the block."""
+        self.side.confirmed._mark([block])
         self.pool._insert_block_hash(make_block_hash_with_group_id(hash_at(end), group), self.pool.blocks[block], end)
 
     def cached_copy(self, group, end):

@@ -1,84 +1,62 @@
-"""Admissions: which request object, and which of its lives, a request id stands for."""
+"""Which request object, and which of its admissions, a request id stands for."""
+
+import weakref
 
 import pytest
-from vllm import SamplingParams
-from vllm.v1.request import Request
 
-from kvledger.scheduler.admissions import Admissions
+from tests.unit.scheduler.core import STATE, WINDOW, Core
 
 
-def make_request(request_id: str = "r") -> Request:
-    return Request(request_id, [1, 2, 3], SamplingParams(max_tokens=1), None)
+def admitted(core):
+    view = core.side.view()
+    assert view.admitted == len(view.ledger.trk)
+    return view.admitted
 
 
-def preempt(request: Request) -> None:
-    """What vLLM notes of a preemption, also of one by a reset; it lists the id as preempted only later."""
-    request.num_preemptions += 1
+def test_a_preemption_ends_an_admission_when_vllm_lists_it():
+    core = Core(WINDOW)
+    core.preempt(core.add())
+    assert admitted(core) == 1
+    core.step(preempted_req_ids={"r", "unknown"})
+    assert admitted(core) == 0
 
 
-@pytest.fixture
-def request_() -> Request:
-    return make_request()
+def test_a_request_resumed_in_the_step_that_preempted_it_stays_although_it_is_listed_late():
+    core = Core(WINDOW)
+    core.preempt(request := core.add())
+    core.admit(request, 0)
+    assert core.step(request, 6, preempted_req_ids={"r"})
+    core.preempt(request)
+    core.step(preempted_req_ids={"r"})
+    assert admitted(core) == 0, "a second preemption counts"
 
 
-@pytest.fixture
-def admissions(request_) -> Admissions:
-    """`request_` is admitted, and nobody else."""
-    admissions = Admissions()
-    assert not admissions.is_current(request_)
-    admissions.begin(request_)
-    return admissions
+def test_the_end_of_a_request_spares_another_object_with_the_same_id():
+    core = Core(WINDOW)
+    first = core.add()
+    second = core.add()
+    core.side.finished(first)
+    assert core.step(second, 6) == core.blocks(second, (0, 4))
 
 
-def test_an_admission_is_current_until_it_ends(admissions, request_):
-    assert admissions.is_current(request_)
-    assert admissions.request("r") is request_
-    assert admissions.end(request_)
-    assert not admissions.is_current(request_)
-    assert admissions.request("r") is None
-    assert len(admissions) == 0
-
-
-def test_a_preemption_ends_it_when_vllm_lists_it(admissions, request_):
-    preempt(request_)
-    assert not admissions.is_current(request_)
-    assert len(admissions) == 1
-    assert admissions.end_if_preempted("r")
-    assert admissions.request("r") is None
-    assert not admissions.end_if_preempted("r")
-
-
-def test_a_request_resumed_in_the_step_that_preempted_it_stays_although_it_is_listed_late(admissions, request_):
-    preempt(request_)
-    admissions.begin(request_)
-    assert not admissions.end_if_preempted("r")
-    assert admissions.is_current(request_)
-    preempt(request_)
-    assert admissions.end_if_preempted("r"), "a second preemption counts"
-
-
-def test_another_object_with_the_same_id_is_another_admission(admissions, request_):
-    """vLLM lets an id be used again while the first request's saves are still out."""
-    second = make_request()
-    assert not admissions.is_current(second)
-    assert not admissions.end(second)
-    admissions.begin(second)
-    assert not admissions.is_current(request_)
-    assert not admissions.end(request_)
-    assert admissions.request("r") is second
-
-
-def test_ids_that_nobody_admitted_have_nothing_to_end(admissions, request_):
-    assert not admissions.end_if_preempted("r")
-    assert not admissions.end_if_preempted("unknown")
-    assert not admissions.end(make_request("unknown"))
-    assert admissions.is_current(request_)
-
-
-def test_a_reset_keeps_only_those_named(admissions, request_):
-    other = make_request("other")
-    admissions.begin(other)
-    admissions.keep_only({"other", "unknown"})
-    assert admissions.is_current(other)
-    assert not admissions.is_current(request_)
-    assert len(admissions) == 1
+@pytest.mark.parametrize("group", [WINDOW, STATE], ids=["window", "state"])
+@pytest.mark.parametrize("event", ["nothing", "preemption", "reset", "load"])
+def test_nothing_keeps_a_request_that_has_ended(group, event):
+    core = Core(group)
+    request = core.add()
+    core.compute(request, 13)
+    if event == "reset":
+        core.side.reset(refused=True)
+    elif event != "nothing":
+        core.preempt(request)
+    if event == "load":
+        core.admit(request, 8)
+        core.step()
+    core.finish(request)
+    core.step()
+    core.step()
+    ended = weakref.ref(request)
+    del request
+    locals()  # a reset searches the stack, which leaves a copy of this frame's variables
+    assert ended() is None
+    assert core.is_idle()

@@ -1,7 +1,7 @@
 """Which states a request has read and written. Positions count tokens from the prompt's beginning."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from kvledger.cache.groups import GroupPlan
@@ -9,7 +9,6 @@ from kvledger.identity.names import BlockNames, NameOf, named_tokens
 from kvledger.scheduler.request_options import Options
 
 if TYPE_CHECKING:
-    from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.request import Request
 
 
@@ -55,32 +54,25 @@ class Turn:
         return [*(by_index[index] for index in sorted(by_index)), *tails]
 
 
+@dataclass(slots=True, eq=False)
+class TurnState:
+    """The part of a request's state from which its turn is made."""
+
+    request: "Request"
+    first_hit: int | None = None
+    """The tokens before its very first step. Only models with states or windows note this."""
+    state_positions: set[int] = field(default_factory=set)
+    """Where vLLM has handed over a state, or where the request has ended with a state."""
+
+
 class Turns:
-    """Follows the requests of one engine. `decoded` says whether the engine stores answers, too."""
+    """Describes the requests of one engine as turns. `decoded` says whether the engine stores answers, too."""
 
     def __init__(self, plan: GroupPlan, names: BlockNames, options: Options, *, decoded: bool) -> None:
         self._plan = plan
         self._names = names
         self._options = options
         self.decoded = decoded
-        self._resumed: dict[str, int] = {}
-        self._states: dict[str, set[int]] = {}
-
-    def begin_step(self, output: "SchedulerOutput") -> list[str]:
-        """Returns the requests that resume at a state in this step."""
-        if not self._plan.slides:
-            return []
-        begun = [new for new in output.scheduled_new_reqs if new.req_id not in self._resumed]
-        self._resumed.update((new.req_id, new.num_computed_tokens) for new in begun)
-        return [new.req_id for new in begun if new.num_computed_tokens]
-
-    def note_state(self, request_id: str, position: int) -> None:
-        """vLLM has handed over a state of the request, or the request has ended with a state there."""
-        self._states.setdefault(request_id, set()).add(position)
-
-    def ended(self, request_id: str) -> None:
-        self._states.pop(request_id, None)
-        self._resumed.pop(request_id, None)
 
     def ask_for_shared_state(self, request: "Request", hit_tokens: int) -> None:
         """Let vLLM record a state where the client says that a shared prefix ends. vLLM takes one such position.
@@ -100,9 +92,10 @@ class Turns:
         tokens = min(self._options.of(request).shared_prefix_tokens, request.num_prompt_tokens)
         return self._plan.floor(tokens - self._plan.ahead)
 
-    def of(self, request: "Request", tokens: int) -> Turn | None:
+    def of(self, state: TurnState, tokens: int) -> Turn | None:
         """The request's first `tokens` tokens, as far as this engine stores such tokens. None if they have no names."""
         plan = self._plan
+        request = state.request
         hashes, names, name_of = self._names.hashes(request), self._names.of(request), self._names.of_pieces(request)
         if hashes is None or names is None or name_of is None:
             return None
@@ -115,18 +108,19 @@ class Turns:
         def within(*positions: int) -> tuple[int, ...]:
             return tuple(sorted({position for position in positions if 0 < position <= tokens}))
 
-        resumed = plan.longest_hit(self._resumed.get(request.request_id, 0))
-        ends = within(*self._ends(request)) or within(resumed)
+        resumed = plan.longest_hit(state.first_hit or 0)
+        ends = within(*self._ends(state)) or within(resumed)
         junction = plan.floor(request.shared_prefix_boundary)
         kept = ends if self._options.of(request).keep else ()  # a soft pin does not stop a removal
         forks = within(junction if junction > resumed else 0, self._shared(request), *kept)
         resumed = resumed if resumed <= tokens else 0
         return replace(turn, resumed=resumed, ends=ends, forks=forks, is_prefill=request.max_tokens == 1)
 
-    def _ends(self, request: "Request") -> list[int]:
+    def _ends(self, state: TurnState) -> list[int]:
         """The prompt's last states and the answer's last state. States before these are checkpoints that an operator wants."""
-        plan, prompt = self._plan, request.num_prompt_tokens
-        noted = sorted(end for end in self._states.get(request.request_id, ()) if end % plan.hit_unit == 0)
+        plan = self._plan
+        prompt = state.request.num_prompt_tokens
+        noted = sorted(end for end in state.state_positions if end % plan.hit_unit == 0)
         of_answer = [end for end in noted if end > prompt][-1:]
         last = plan.floor(prompt - max(1, plan.ahead))
         first = last - plan.order.tokens if plan.ahead else last  # up to 0.33, vLLM drops a block before a draft

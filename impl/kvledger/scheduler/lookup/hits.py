@@ -12,6 +12,7 @@ from kvledger.keys import Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import NO_BLOCK, Job, Ledger, Settled
+from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.load_cost import SLOW_DISK, LoadCost
 from kvledger.scheduler.lookup.loads_in_flight import LoadsInFlight
 from kvledger.scheduler.lookup.questions import Place
@@ -51,6 +52,7 @@ class AcceptedLoad(NamedTuple):
     forms: tuple[Form, ...]
     places: Sequence[Place]
     """Where each of `names` lies. This may be empty if all are `IN_MEMORY`."""
+    state: HitState
 
     @property
     def on_disk(self) -> int | None:
@@ -104,9 +106,9 @@ class Hits:
         self.declined = 0
         """The number of requests that loaded nothing from the store, and computed blocks that the store had."""
 
-    def arrived(self, request: "Request") -> None:
+    def arrived(self, state: HitState) -> None:
         if self._asked is not None:
-            self._asked.arrived(request)
+            self._asked.arrived(state)
 
     def may_hit(self, request: "Request") -> bool:
         return self._asked is not None and self._asked.obstacle(request) is None
@@ -144,13 +146,14 @@ class Hits:
         """The ids of the requests that have a lookup and are not admitted yet."""
         return self._asked.waiting() if self._asked is not None else frozenset()
 
-    def match(self, request: "Request", num_computed_tokens: int, accepted: int) -> Offer:
+    def match(self, state: HitState, num_computed_tokens: int, accepted: int) -> Offer:
         """`ExternalHit`: what the store can add to `num_computed_tokens`. `accepted` counts this step's loads without a job.
 
         The answer is `LATER` if the lookup is not finished, or if another request is loading these blocks.
         """
         if self._asked is None:
             return Offer(0, Reason.LOADS_OFF)
+        request = state.request
         if isinstance(candidates := self._asked.candidates(request), Reason):
             return Offer(0, candidates)
         names, most = candidates
@@ -161,11 +164,11 @@ class Hits:
             return Offer(0, Reason.FULL_HIT)
         if self._plan.end(local) < num_computed_tokens:
             return Offer(0, Reason.WITHIN_BLOCK)
-        if local < self._plan.hit(most) and self._in_flight.holds_back(request.request_id, names[local], self._clock()):
+        if local < self._plan.hit(most) and self._in_flight.holds_back(state, names[local], self._clock()):
             return LATER
         if not self._may_load(accepted):
             return Offer(0, Reason.TOO_MANY_LOADS)
-        asked = self._asked.result(request, names, local, most)
+        asked = self._asked.result(state, names, local, most)
         if asked is None:
             return LATER
         self._note(asked, names)
@@ -179,8 +182,8 @@ class Hits:
         needs_folder = asked.needs_folder()
         asked.declined = not self._pays(tokens, from_disk=needs_folder)
         if asked.declined and needs_folder and tokens >= self._settings.min_load_tokens:
-            self._asked.leave_out_folder(request.request_id, tokens)
-            return self.match(request, num_computed_tokens, accepted)
+            self._asked.leave_out_folder(state, tokens)
+            return self.match(state, num_computed_tokens, accepted)
         return Offer(0 if asked.declined else tokens, self._why_lookup_ends(asked, most - num_computed_tokens))
 
     def _why_lookup_ends(self, asked: PendingLookup, wanted_tokens: int) -> Reason:
@@ -195,9 +198,9 @@ class Hits:
             return Reason.NO_ANSWER
         return Reason.NO_STATE if lookup.reach > lookup.found else Reason.NOT_STORED
 
-    def lookup_seconds(self, request_id: str) -> float:
+    def lookup_seconds(self, state: HitState) -> float:
         """How long the finished lookup of a waiting request has taken. 0 without such a lookup."""
-        asked = None if self._asked is None else self._asked.pending(request_id)
+        asked = state.lookup
         return asked.lookup.done_at - asked.lookup.asked_at if asked is not None and asked.lookup.done else 0.0
 
     def _note(self, asked: PendingLookup, names: Sequence[bytes]) -> None:
@@ -233,15 +236,16 @@ class Hits:
         return not self._settings.decline_slow_loads or self._cost(from_disk=from_disk).pays(tokens, self._clock())
 
     def accept(
-        self, request: "Request", tokens: int, tables: Callable[[str], Sequence[Sequence[int]]]
+        self, state: HitState, tokens: int, tables: Callable[[str], Sequence[Sequence[int]]]
     ) -> AcceptedLoad | None:
         """vLLM has admitted the request, and wants `tokens` tokens loaded. Returns the load, or None for 0 tokens.
 
         `tables` gives the block tables of a request. Raises ProtocolError if vLLM accepts tokens although none were offered.
         """
+        request = state.request
         request_id = request.request_id
-        self._in_flight.forget(request_id)
-        asked = self._asked.take(request_id) if self._asked is not None else None
+        state.held_since = None
+        asked = self._asked.take(state) if self._asked is not None else None
         if asked is not None and asked.noted:
             self._meter.add(metrics.LOOKUP_TOKENS, tokens, "hit")
             if tokens > 0:
@@ -257,7 +261,7 @@ class Hits:
         first, tail = asked.local, asked.tail(tokens)
         count = self._plan.hit(tokens) if tail else self._plan.begun(tokens)
         names = [*asked.found()[:count], *tail.values()]
-        self._in_flight.begin(request_id, names, request.priority)
+        self._in_flight.begin(state, names)
         of_groups = tables(request_id)
         targets = list(self._plan.table(of_groups)[first : first + len(names) - len(tail)])
         targets += [of_groups[piece.group.index][piece.number] for piece in tail]
@@ -267,7 +271,9 @@ class Hits:
         places = list(map(asked.lookup.place, loaded)) if asked.lookup.places else []
         forms = tuple(place.form or self._form for place in places) if any(place.form for place in places) else ()
         whole = first + min(count, self._plan.count(tokens))
-        load = AcceptedLoad(request, tokens, first, [i for i in indices if i < whole], blocks, loaded, forms, places)
+        load = AcceptedLoad(
+            request, tokens, first, [i for i in indices if i < whole], blocks, loaded, forms, places, state
+        )
         self._cost(from_disk=bool(load.from_disk)).begin(tokens, self._clock())
         return load
 
@@ -285,12 +291,12 @@ class Hits:
         """Whether a request with a higher priority waits for its load."""
         return bool(self._in_flight.most_urgent() < request.priority)
 
-    def loaded(self, settled: Settled) -> None:
+    def loaded(self, settled: Settled) -> AcceptedLoad | None:
         """A load has ended. Forget its bad blocks and the blocks that must be stored again, and note the time of a good load."""
         now, bad = self._clock(), [settled.job.hashes[p] for p in settled.bad]
-        if settled.current:
-            self._in_flight.end(settled.request_id)
         load, seconds = self._open.pop(settled.job.job_id, (None, 0.0))
+        if load is not None:
+            self._in_flight.end(load.state)
         if bad:
             self._forget(bad, now, bad)
             if settled.current and self._asked is not None:
@@ -299,13 +305,13 @@ class Hits:
             self._cost(from_disk=bool(load.from_disk)).took(load.tokens, seconds)
         if again := self._again.end(settled, load.places if load else (), now):
             self._forget(again, now, ())
+        return load
 
-    def ended(self, request: "Request") -> None:
+    def ended(self, state: HitState) -> None:
         """The request has ended. Drop its lookup, and let no other request wait for its load."""
-        self._in_flight.forget(request.request_id)
-        self._in_flight.end(request.request_id)
+        self._in_flight.end(state)
         if self._asked is not None:
-            self._asked.take(request.request_id)
+            self._asked.take(state)
 
     def reset(self) -> None:
         """After a cache reset, drop all earlier lookups, and let no request wait for an earlier load."""

@@ -9,8 +9,10 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from kvledger.scheduler.lookup.hit_state import HitState
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(frozen=True, slots=True, eq=False)
 class LoadInFlight:
     """The names that one request loads, and the request's priority."""
 
@@ -23,43 +25,44 @@ class LoadsInFlight:
 
     def __init__(self, bound_s: float) -> None:
         self._bound_s = bound_s
-        self._loads: dict[str, LoadInFlight] = {}
-        self._loader: dict[bytes, str] = {}  # name of a block -> request that loads it
-        self._held: dict[str, float] = {}  # request -> when it was held back first
+        self._loads: set[LoadInFlight] = set()
+        self._by_name: dict[bytes, LoadInFlight] = {}
         self._priorities = Counter[int]()
 
-    def begin(self, request_id: str, names: Sequence[bytes], priority: int) -> None:
+    def begin(self, state: HitState, names: Sequence[bytes]) -> None:
         """Note that the request begins to load these blocks."""
-        self.end(request_id)
-        self._loads[request_id] = LoadInFlight(names, priority)
-        self._priorities[priority] += 1
-        self._loader.update(dict.fromkeys(names, request_id))
+        self.end(state)
+        load = state.load_in_flight = LoadInFlight(names, state.request.priority)
+        self._loads.add(load)
+        self._priorities[load.priority] += 1
+        self._by_name.update(dict.fromkeys(names, load))
 
-    def end(self, request_id: str) -> None:
+    def end(self, state: HitState) -> None:
         """Stop others from waiting for this request's load, if it has a load."""
-        if (load := self._loads.pop(request_id, None)) is None:
+        load = state.load_in_flight
+        state.load_in_flight = None
+        if load is None or load not in self._loads:
             return
+        self._loads.remove(load)
         for name in load.names:
-            if self._loader.get(name) == request_id:  # a request that waited for `bound_s` may load this block, too
-                del self._loader[name]
+            if self._by_name.get(name) is load:  # a request that waited for `bound_s` may load this block, too
+                del self._by_name[name]
         self._priorities -= Counter([load.priority])
 
     def most_urgent(self) -> float:
         """The priority of the most urgent request that loads. In vLLM, a lower number is more urgent."""
         return min(self._priorities, default=math.inf)
 
-    def holds_back(self, request_id: str, name: bytes, now: float) -> bool:
+    def holds_back(self, state: HitState, name: bytes, now: float) -> bool:
         """Whether the request should wait, because another request is loading the block `name` that it needs next."""
-        if name not in self._loader:
+        if name not in self._by_name:
             return False
-        return now - self._held.setdefault(request_id, now) < self._bound_s
-
-    def forget(self, request_id: str) -> None:
-        """Forget how long the request has waited, because it is admitted or has ended."""
-        self._held.pop(request_id, None)
+        if state.held_since is None:
+            state.held_since = now
+        return now - state.held_since < self._bound_s
 
     def clear(self) -> None:
         """Forget all loads. After a cache reset they bring outdated KV, so no request should wait for them."""
         self._loads.clear()
-        self._loader.clear()
+        self._by_name.clear()
         self._priorities.clear()

@@ -18,6 +18,7 @@ from kvledger.clock import real_clock
 from kvledger.errors import ProtocolError
 from kvledger.identity.names import BlockNames
 from kvledger.protocol import Ledger
+from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.questions import Lookup, WholeLookup
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
@@ -56,11 +57,10 @@ class PendingLookup:
     tokens_with_folder: int = 0
     """If this lookup leaves out the folder: the tokens of the declined hit that needed the folder."""
 
-    def fits(self, request: "Request", local: int, epoch: str, really_now: float) -> bool:
+    def fits(self, local: int, epoch: str, really_now: float) -> bool:
         """Whether this lookup can still serve the request, of which vLLM's own cache has `local` blocks now."""
         return (
-            self.request is request
-            and self.preemptions == request.num_preemptions
+            self.preemptions == self.request.num_preemptions
             and self.first <= local
             and self.lookup.epoch == epoch
             and self.lookup.age_s(really_now) < ANSWER_VALID_S
@@ -131,18 +131,17 @@ class RequestLookups:
         self._is_patient = not settings.lookup_async or settings.lookup_wait_s >= PATIENT_S
         wait = self._wait if self._is_patient else lambda _recheck: None
         self.rechecks = Rechecks(lookups, ledger, self._real_clock, wait, recheck_s, plan)
-        self._arrived: dict[str, Request] = {}  # requests whose lookup has not started
-        self._asked: dict[str, PendingLookup] = {}
-        self._without_folder: dict[str, int] = {}  # by request id, the tokens of its declined hit
+        self._arrived: dict[HitState, None] = {}  # requests whose lookup has not started, in order
+        self._asking: set[HitState] = set()
 
     def new_step(self) -> None:
         """At the end of a step, start the lookups of new requests, and renew the allowance."""
         self._ask_ahead()
         self._wait_allowance_s = self._step_wait_s
 
-    def arrived(self, request: "Request") -> None:
+    def arrived(self, state: HitState) -> None:
         """Note a new request. Its lookup starts later, together with the lookups of other new requests."""
-        self._arrived[request.request_id] = request
+        self._arrived[state] = None
 
     def obstacle(self, request: "Request") -> Reason | None:
         """Why the request may have no hit, whatever the store holds."""
@@ -151,9 +150,6 @@ class RequestLookups:
         if not self._ledger.may_hit(request.request_id):  # first, because vLLM then skips hits, too (contract R-25)
             return Reason.LOAD_FAILED
         return Reason.NEEDS_ALL_TOKENS if skips_hits(request) else None
-
-    def pending(self, request_id: str) -> PendingLookup | None:
-        return self._asked.get(request_id)
 
     def candidates(self, request: "Request") -> tuple[Sequence[bytes], int] | Reason:
         """The names of the request's blocks, and the most tokens that a hit may cover; or why no hit is possible.
@@ -168,23 +164,23 @@ class RequestLookups:
         known = len(request.block_hashes) * self._plan.hash_block_size
         return names, self._plan.longest_hit(min(request.num_tokens - left, known))
 
-    def result(self, request: "Request", names: Sequence[bytes], local: int, most: int) -> PendingLookup | None:
+    def result(self, state: HitState, names: Sequence[bytes], local: int, most: int) -> PendingLookup | None:
         """The finished lookup for the blocks behind the first `local` blocks and within the first `most` tokens.
 
         Returns None if the store has not answered when the step's allowance is used up.
         """
-        self._arrived.pop(request.request_id, None)
-        asked = self._asked.get(request.request_id)
-        if asked is None or not asked.fits(request, local, self._ledger.epoch, self._real_clock()):
-            asked = self._ask(request, names, local, most)
+        self._arrived.pop(state, None)
+        asked = state.lookup
+        if asked is None or not asked.fits(local, self._ledger.epoch, self._real_clock()):
+            asked = self._ask(state, names, local, most)
         self._ask_ahead()
         found = self._answer(asked)
         if found is None:
             return None
         # Ask again if the miss lies within vLLM's own hit, or if the answer has expired in a pause during the wait.
         if asked.first + found < local or asked.lookup.age_s(self._real_clock()) >= ANSWER_VALID_S:
-            del self._asked[request.request_id]
-            return self.result(request, names, local, most)
+            self._end(state)
+            return self.result(state, names, local, most)
         asked.local = local
         return asked
 
@@ -205,30 +201,33 @@ class RequestLookups:
         self._wait_allowance_s = max(0.0, self._wait_allowance_s - (self._clock() - before))
         return found
 
-    def _ask(self, request: "Request", names: Sequence[bytes], first: int, most: int) -> PendingLookup:
+    def _ask(self, state: HitState, names: Sequence[bytes], first: int, most: int) -> PendingLookup:
+        request = state.request
         make: Callable[..., Lookup] = Lookup
         if self._plan.slides and (name_of := self._names.of_pieces(request)):
             plan = self._plan.for_request(request.num_tokens)
             make = partial(WholeLookup, plan=plan, first=first, most=most, name_of=name_of)
-        if request.request_id in self._without_folder:
+        if state.tokens_with_folder is not None:
             make = partial(make, asks_folder=False)
-        self._end(self._asked.get(request.request_id))
+        self._end(state)
         lookup = self._lookups.ask(names[first : self._plan.hit(most)], self._ledger.epoch, make)
         asked = PendingLookup(request, request.num_preemptions, first, lookup, local=first)
-        asked.tokens_with_folder = self._without_folder.get(request.request_id, 0)
-        self._asked[request.request_id] = asked
+        asked.tokens_with_folder = state.tokens_with_folder or 0
+        state.lookup = asked
+        self._asking.add(state)
         return asked
 
     def _ask_ahead(self) -> None:
         """Start the lookup of every new request, so that the answer is ready when vLLM asks for its hit."""
         arrived, self._arrived = self._arrived, {}
-        for request in arrived.values():
+        for state in arrived:
+            request = state.request
             if isinstance(candidates := self.candidates(request), Reason):
                 continue
             names, most = candidates
             local = self._seems_local(request, self._plan.hit(most))
             if self._plan.end(local) < most:
-                self._ask(request, names, local, most)
+                self._ask(state, names, local, most)
 
     def _seems_local(self, request: "Request", last: int) -> int:
         """Guess how many of the request's first `last` blocks vLLM's own cache has.
@@ -246,31 +245,33 @@ class RequestLookups:
             return 0
         return bisect_left(range(last // width), True, key=is_missing) * width
 
-    def leave_out_folder(self, request_id: str, tokens: int) -> None:
+    def leave_out_folder(self, state: HitState, tokens: int) -> None:
         """The disk is too slow for this request's hit of `tokens`. Its next lookup finds what the memory alone has."""
-        self._without_folder[request_id] = tokens
-        del self._asked[request_id]
+        state.tokens_with_folder = tokens
+        self._end(state)
 
-    def take(self, request_id: str) -> PendingLookup | None:
+    def take(self, state: HitState) -> PendingLookup | None:
         """Remove and return the lookup of a request that vLLM has admitted, or that has ended."""
-        self._without_folder.pop(request_id, None)
-        self._arrived.pop(request_id, None)
-        asked = self._asked.pop(request_id, None)
-        self._end(asked)
+        asked = state.lookup
+        state.tokens_with_folder = None
+        self._arrived.pop(state, None)
+        self._end(state)
         return asked
 
-    def _end(self, asked: PendingLookup | None) -> None:
+    def _end(self, state: HitState) -> None:
         """A lookup that nobody needs would delay all lookups behind it."""
+        asked = state.lookup
+        state.lookup = None
+        self._asking.discard(state)
         if asked is not None and not asked.lookup.done:
             self._lookups.drop(asked.lookup)
 
     def waiting(self) -> frozenset[str]:
         """The ids of the requests that have a lookup and are not admitted yet."""
-        return frozenset(self._asked)
+        return frozenset(state.request.request_id for state in self._asking)
 
     def forget(self) -> None:
         """Discard all lookups, because their answers may be outdated. Each waiting request then asks again."""
-        for asked in self._asked.values():
-            self._end(asked)
-        self._asked.clear()
+        for state in list(self._asking):
+            self._end(state)
         self._lookups.forget()

@@ -3,14 +3,13 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.protocol import Job, Kind, Settled
-from kvledger.scheduler.conversations.turns import Turn, Turns
+from kvledger.scheduler.conversations.turns import Turn, Turns, TurnState
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.hints import Hints, read_hints
 from kvledger.scheduler.retention.holds import Hold
@@ -18,21 +17,18 @@ from kvledger.scheduler.retention.renewer import LeaseRenewer
 from kvledger.scheduler.retention.soft_pins import SoftPins
 from kvledger.settings.config import Settings
 
-if TYPE_CHECKING:
-    from vllm.v1.request import Request
-
 MAX_OBJECTS = 1 << 18
 """Limits the time of one renewal."""
 
 
-@dataclass(slots=True)
-class _Running:
-    """A request that keeps its prefix, and has not ended. `hold` has its states at the positions `states`."""
+@dataclass(slots=True, eq=False)
+class KeptPrefix:
+    """The prefix that a request keeps until it ends. `hold` has its states at the positions `states`."""
 
-    request: "Request"
+    turn: TurnState
     hints: Hints
-    hold: Hold
-    states: set[int]
+    hold: Hold | None = None
+    states: set[int] | None = None
 
 
 def _states(turn: Turn | None) -> set[int]:
@@ -54,7 +50,7 @@ class Retention:
     clock: Callable[[], float]
 
     def __post_init__(self) -> None:
-        self._running: dict[str, _Running] = {}
+        self._running: set[KeptPrefix] = set()
         self._soft_pins = SoftPins()
         shards = self.plan.num_shards
         self._max_blocks = min(self.settings.kept_bytes // max(1, self.plan.stored_bytes), MAX_OBJECTS // shards)
@@ -84,10 +80,11 @@ class Retention:
         self._give_way()
         return False
 
-    def arrived(self, request: "Request") -> Sequence[bytes]:
-        """Returns the blocks that the request keeps and that the store may lack."""
+    def arrived(self, state: TurnState) -> KeptPrefix | None:
+        """Returns the prefix that the request keeps, if any."""
+        request = state.request
         if not request.kv_transfer_params and request.kv_hints is None:
-            return ()
+            return None
         hints = read_hints(request.kv_hints, request.session_id, self.faults)
         if keep_s := self.options.of(request).keep_s:
             hints.retain[""] = keep_s
@@ -96,40 +93,47 @@ class Retention:
         if self._renewer is None:
             if hints.retain:
                 self.faults.record("keep refused", "a duration needs lookups; set enable_lookup to true")
-            return ()
+            return None
         if hints.release:
             self._cancel_retains(hints)
             self._renewer.release(hints.release)
         if not hints.retain:
-            return ()
-        hold = self._hold_while_running(self._renewer, request, hints)
-        return self._renewer.without_lease(hold.names)
+            return None
+        kept = KeptPrefix(state, hints)
+        self._hold_while_running(self._renewer, kept)
+        self._running.add(kept)
+        return kept
 
-    def _hold_while_running(self, renewer: LeaseRenewer, request: "Request", hints: Hints) -> Hold:
-        turn = self._turn(request)
-        hold, earlier = self._hold(turn), self._running.get(request.request_id)
-        self._running[request.request_id] = _Running(request, hints, hold, _states(turn))
-        soft_pins = self._soft_pins.count(self.clock())
-        renewer.hold([hold], instead_of=earlier.hold if earlier else None, soft_pins=soft_pins)
-        return hold
+    def without_lease(self, kept: KeptPrefix) -> Sequence[bytes]:
+        """The kept blocks that the store may lack."""
+        if self._renewer is None or kept.hold is None:
+            return ()
+        return self._renewer.without_lease(kept.hold.names)
+
+    def _hold_while_running(self, renewer: LeaseRenewer, kept: KeptPrefix) -> None:
+        turn = self._turn(kept.turn)
+        earlier = kept.hold
+        kept.hold = self._hold(turn)
+        kept.states = _states(turn)
+        renewer.hold([kept.hold], instead_of=earlier, soft_pins=self._soft_pins.count(self.clock()))
 
     def _cancel_retains(self, hints: Hints) -> None:
-        for other in (running.hints for running in self._running.values()):
+        for other in (running.hints for running in self._running):
             if other.message_id != hints.message_id:  # the samples of a request with n > 1 share their hints
                 for lease_id in hints.release:
                     other.retain.pop(lease_id, None)
 
-    def finished(self, request: "Request") -> None:
-        if self._renewer is not None and request.request_id in self._running:
-            running = self._running.pop(request.request_id)
-            hold, now = self._hold(self._turn(request)), self.clock()
+    def finished(self, running: KeptPrefix | None) -> None:
+        if self._renewer is not None and running is not None:
+            self._running.remove(running)
+            hold, now = self._hold(self._turn(running.turn)), self.clock()
             retains = running.hints.retain.items()
             holds = [replace(hold, until=now + keep_s, lease_id=lease_id) for lease_id, keep_s in retains]
             self._renewer.hold(holds, instead_of=running.hold, soft_pins=self._soft_pins.count(now))
 
-    def _turn(self, request: "Request") -> Turn | None:
+    def _turn(self, state: TurnState) -> Turn | None:
         """As far as the request may store it."""
-        return self.turns.of(request, self.options.of(request).most_stored)
+        return self.turns.of(state, self.options.of(state.request).most_stored)
 
     def _hold(self, turn: Turn | None) -> Hold:
         """The blocks that the next turn needs."""
@@ -142,13 +146,13 @@ class Retention:
             hold.last_hit = only_last.used()
         return hold
 
-    def settled(self, settled: Settled) -> None:
+    def settled(self, settled: Settled, running: KeptPrefix | None) -> None:
+        """`running` is what the job's request keeps, if that request still runs."""
         if self._renewer is None or settled.job.kind is not Kind.STORE:
             return
-        running = self._running.get(settled.request_id)
         # A long answer must not leave the prompt's state without a lease, and its position was unknown at the arrival.
-        if running is not None and self.plan.slides and _states(self._turn(running.request)) != running.states:
-            self._hold_while_running(self._renewer, running.request, running.hints)
+        if running is not None and self.plan.slides and _states(self._turn(running.turn)) != running.states:
+            self._hold_while_running(self._renewer, running)
         self._renewer.saved(settled.job.hashes)
 
     def reset(self, epoch: str) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from kvledger.keys import Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled
+from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.lookup.load_cost import SLOW_DISK, SLOW_IN_A_ROW
 from kvledger.scheduler.lookup.questions import Place
@@ -50,6 +52,7 @@ class Engine:
         self.a, self.b = make_request("a"), make_request("b")
         self.service = make_service(self.store, lambda: self.now, folder=folder)
         self.folder = folder
+        self.state = cache(HitState)
         plan, settings = plan or make_plan(), {"lookup_wait_s": HANG_S, **settings}
         shared: Any = {"settings": Settings(**settings), "plan": plan, "ledger": self.ledger, "clock": lambda: self.now}
         names, options = BlockNames(plan, Adapters()), Options(Faults("test"))
@@ -67,12 +70,12 @@ class Engine:
         )
 
     def match(self, request: Request, local: int = 0) -> tuple[int | None, bool]:
-        tokens = self.hits.match(request, local, 0).tokens
+        tokens = self.hits.match(self.state(request), local, 0).tokens
         return tokens, bool(tokens)
 
     def accept(self, request: Request, tokens: int, table: tuple[int, ...] = TABLE, *, of_sibling: int = 0) -> Any:
         tables = [table[group :: self.groups] for group in range(self.groups)]
-        accepted = self.hits.accept(request, tokens, {request.request_id: tables}.__getitem__)
+        accepted = self.hits.accept(self.state(request), tokens, {request.request_id: tables}.__getitem__)
         if accepted is None:
             request.num_computed_tokens = of_sibling
             self.hits.new_step()
@@ -84,7 +87,7 @@ class Engine:
 
     def begin_load(self) -> None:
         assert self.match(self.a) == HIT
-        self.accept(self.a, 20)
+        self.hits.emitted(self.accept(self.a, 20), make_job(1, Kind.LOAD))
 
     def move_to_folder(self, *blocks: int) -> None:
         for block in blocks:
@@ -103,10 +106,10 @@ class Engine:
         self.meter.take({})
 
     def reason(self, request: Request, local: int = 0, accepted: int = 0) -> Reason:
-        return self.hits.match(request, local, accepted).reason
+        return self.hits.match(self.state(request), local, accepted).reason
 
-    def end_load(self, *bad: int, current: bool = True, **fields: Any) -> None:
-        job, result = make_job(1, Kind.LOAD, **fields), Result.FAILED if bad else Result.DONE
+    def end_load(self, *bad: int, current: bool = True, job_id: int = 1, **fields: Any) -> None:
+        job, result = make_job(job_id, Kind.LOAD, **fields), Result.FAILED if bad else Result.DONE
         self.hits.loaded(Settled(job=job, request_id="a", result=result, bad=bad, current=current))
 
 
@@ -151,7 +154,7 @@ def test_a_lookup_that_nobody_needs_any_more_ends(make, end):
     e = make(lookup_wait_s=0.0)
     e.store.gate.close()
     assert e.match(e.a) == LATER
-    lookup = e.lookups.pending("a").lookup
+    lookup = e.state(e.a).lookup.lookup
     end(e)
     assert lookup.done
     e.store.gate.open()
@@ -222,11 +225,11 @@ def test_bad_blocks_and_blocks_of_format_1_are_forgotten_at_the_end_of_their_loa
 def test_a_lookup_begins_with_the_next_step_and_the_request_waits_for_the_answer(make):
     e = make(lookup_wait_s=0.0)
     e.store.gate.close()
-    e.hits.arrived(e.a)
+    e.hits.arrived(e.state(e.a))
     e.hits.new_step()
     assert e.hits.waiting() == {"a"}
     assert e.match(e.a) == LATER
-    e.hits.ended(e.a)
+    e.hits.ended(e.state(e.a))
     assert not e.hits.waiting()
 
 
@@ -262,7 +265,7 @@ def test_tokens_that_another_connector_delivers_do_not_count_as_declined(make, l
 def test_the_limit_counts_open_loads_and_the_loads_of_this_step(make):
     e = make(max_loads_in_flight=2)
     load(e.ledger, "other")
-    assert [e.hits.match(e.a, 0, accepted).tokens for accepted in (0, 1)] == [20, 0]
+    assert [e.hits.match(e.state(e.a), 0, accepted).tokens for accepted in (0, 1)] == [20, 0]
 
 
 @pytest.mark.parametrize(
@@ -291,9 +294,9 @@ def test_a_hit_is_declined_by_the_time_of_the_slowest_rank_and_not_by_the_wait(m
 )
 def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, found, forms):
     e = make()
-    e.lookups.result(e.a, HASHES, 1, 20).lookup.places = {HASHES[i]: Place(form) for i, form in found.items()}
+    e.lookups.result(e.state(e.a), HASHES, 1, 20).lookup.places = {HASHES[i]: Place(form) for i, form in found.items()}
     accepted = e.accept(e.a, 12, (11, 0, 13, 14, 15))
-    assert accepted[:-1] == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms)
+    assert accepted[:-2] == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms)
     assert (accepted.on_disk, accepted.from_disk) == (0, ())
 
 
@@ -301,7 +304,7 @@ def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, found, forms):
 def test_the_tier_of_a_load_is_unknown_only_if_it_has_a_block_of_unknown_tier(make, tokens, on_disk):
     e = make()
     places = {HASHES[1]: Place(on_ssd_tier=True), HASHES[2]: Place(on_ssd_tier=None)}
-    e.lookups.result(e.a, HASHES, 0, 20).lookup.places = places
+    e.lookups.result(e.state(e.a), HASHES, 0, 20).lookup.places = places
     assert e.accept(e.a, tokens).on_disk == on_disk
 
 
@@ -320,25 +323,24 @@ def test_a_missing_tail_is_no_hit(make):
     assert e.reason(e.a, 16) == Reason.NOT_STORED
 
 
-@pytest.mark.parametrize("end", [Engine.end_load, lambda e: e.hits.ended(e.a), lambda e: e.hits.reset()])
+@pytest.mark.parametrize("end", [Engine.end_load, lambda e: e.hits.ended(e.state(e.a)), lambda e: e.hits.reset()])
 def test_a_request_waits_until_the_load_of_the_same_blocks_is_over(make, end):
     e = make()
     e.begin_load()
-    e.end_load(current=False)
+    e.end_load(current=False, job_id=7)
     assert e.match(e.b) == LATER
     end(e)
     assert e.match(e.b) == HIT
 
 
-@pytest.mark.parametrize("leave", [lambda e: e.accept(e.b, 0), lambda e: e.hits.ended(e.b)])
-def test_each_wait_for_another_load_has_its_own_limit(make, leave):
+def test_each_wait_for_another_load_has_its_own_limit(make):
     e = make(shared_load_wait_s=1.0)
     e.begin_load()
     for _ in range(2):
         assert e.match(e.b) == LATER
         e.now += 1
         assert e.match(e.b) == HIT
-        leave(e)
+        e.accept(e.b, 0)
 
 
 @pytest.mark.parametrize(("current", "waiting"), [(True, set()), (False, {"b"})])
@@ -393,11 +395,11 @@ def test_after_the_first_timeout_no_request_waits_for_a_frozen_store(make, looku
     """Not the request that already waits, not a new request, and not the request whose lookup is a probe."""
     e = make(lookup_wait_s=0.0, lookup_async=lookup_async)
     e.store.gate.close()
-    e.hits.arrived(e.a)
+    e.hits.arrived(e.state(e.a))
     e.hits.new_step()
     assert e.store.gate.reached.wait(HANG_S)
     e.now += TIMEOUT_S
-    e.hits.arrived(e.b)
+    e.hits.arrived(e.state(e.b))
     e.hits.new_step()
     assert (e.match(e.a), e.match(e.b)) == (NO_HIT, NO_HIT)
     for name in "cde":
@@ -489,13 +491,13 @@ def test_the_reason_names_a_missing_window_and_a_request_that_forbids_loads(make
 
 def test_only_a_finished_lookup_has_a_time(make):
     e = make(lookup_wait_s=0.0)
-    assert make(asks=False).hits.lookup_seconds("a") == e.hits.lookup_seconds("a") == 0
+    assert make(asks=False).hits.lookup_seconds(e.state(e.a)) == e.hits.lookup_seconds(e.state(e.a)) == 0
     e.store.gate.close()
-    assert (e.reason(e.a), e.hits.lookup_seconds("a")) == (Reason.NO_ANSWER, 0)
+    assert (e.reason(e.a), e.hits.lookup_seconds(e.state(e.a))) == (Reason.NO_ANSWER, 0)
     e.now += 0.25
     e.store.gate.open()
     e.await_answers()
-    assert e.hits.lookup_seconds("a") == 0.25
+    assert e.hits.lookup_seconds(e.state(e.a)) == 0.25
 
 
 @pytest.mark.parametrize(("local", "answer", "waits"), [(20, NO_HIT, 0), (0, LATER, 1)], ids=["recheck", "lookup"])

@@ -26,6 +26,7 @@ from kvledger.mooncake.two_stores import TwoStoreLookups
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled
+from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
@@ -188,8 +189,9 @@ class World:
         new.gate.close()
         self.service.ask([b"zz\0"], "e")
         assert new.gate.reached.wait(HANG_S)
-        for request in self.requests:
-            hits.arrived(request)
+        self.states = {request: HitState(request) for request in self.requests}
+        for state in self.states.values():
+            hits.arrived(state)
         hits.new_step()
         new.gate.open()
         try:
@@ -207,11 +209,11 @@ def make_request(number: int) -> Request:
 def admit(world: World, hits: Hits, number: int):
     """The length of the request's hit in blocks, and its load. Whatever fails, a load names only whole blocks."""
     request = world.requests[number]
-    tokens, _ = hits.match(request, 0, 0)
+    tokens, _ = hits.match(world.states[request], 0, 0)
     assert tokens is not None
     needed = world.needed(number, tokens // BLOCK)
     table, groups = [int(name in needed) for name in world.names[number]], len(hits._plan.groups)
-    load = hits.accept(request, tokens, lambda _: [table[group::groups] for group in range(groups)])
+    load = hits.accept(world.states[request], tokens, lambda _: [table[group::groups] for group in range(groups)])
     if load is None:
         return 0, None, {}
     forms = [(number, of or 2) for number, of in load.forms or [(2, 0)] * len(needed)]

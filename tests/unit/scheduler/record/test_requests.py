@@ -11,6 +11,7 @@ import pytest
 from harness.faults import Gate
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace
+from kvledger.scheduler.conversations.turns import TurnState
 from kvledger.scheduler.record import requests
 from kvledger.scheduler.record.requests import RequestRecord
 from kvledger.sizing.format import Facts
@@ -27,14 +28,14 @@ class Recorder:
     def __init__(self, directory, plan, decoded):
         self.directory, self.faults = directory, Faults("test")
         self.measure = mock.Mock(return_value=None)
-        turns = SimpleNamespace(decoded=decoded, of=lambda request, _: request.num_prompt_tokens or None)
+        turns = SimpleNamespace(decoded=decoded, of=lambda state, _: state.request.num_prompt_tokens or None)
         self.record = RequestRecord(directory, plan, KeySpace(namespace="n"), turns, self, self.faults)
         self.write = self.record._write
 
     def add(self, prompt, computed=None, hashes=HASHES, epoch=""):
         computed = prompt if computed is None else computed
         counts = {"num_prompt_tokens": prompt, "num_computed_tokens": computed, "num_output_tokens": 3}
-        self.record.add(SimpleNamespace(arrival_time=1.5, **counts), hashes, epoch)
+        self.record.add(TurnState(SimpleNamespace(arrival_time=1.5, **counts)), hashes, epoch)
 
     def end(self):
         self.record.close()

@@ -1,20 +1,21 @@
-"""The three grounds on which a block may be saved, each without the other two."""
+"""Which piece vLLM means a block for. test_confirmed.py checks whether the block has really got its bytes."""
 
 import pytest
 
 from kvledger.cache.groups import Piece
+from kvledger.identity.names import final_tokens
 from kvledger.protocol import NO_BLOCK
-from kvledger.scheduler.evidence import Evidence
 from tests.unit.scheduler.core import FULL, LAST_WINDOW, STATE, WINDOW, Core
 
 
 def after_a_step(tokens, group=WINDOW, **facts):
     """A prompt of 17 tokens, of which a step computes so many."""
     core = Core(group, **facts)
-    request, evidence = core.add(prompt=17), Evidence(core.plan, core.side.blocks)
+    request = core.add(prompt=17)
+    admission = core.side._admissions.current(request)
     if tokens:
-        evidence.note_step(request, tokens)
-    return core, request, evidence
+        admission.note_step(tokens)
+    return core, request, admission
 
 
 @pytest.mark.parametrize(
@@ -23,9 +24,9 @@ def after_a_step(tokens, group=WINDOW, **facts):
     ids=["no step", "a step", "a draft", "three modules", "too short", "draft tokens", "next tokens unknown"],
 )
 def test_tokens_count_if_they_are_final_and_have_names(scheduled, ahead, right):
-    _, request, evidence = after_a_step(scheduled, ahead=ahead)
+    core, request, admission = after_a_step(scheduled, ahead=ahead)
     request.num_computed_tokens = 17
-    assert evidence.tokens(request) == right
+    assert final_tokens(core.plan, request, admission.planned) == right
 
 
 @pytest.mark.parametrize(
@@ -34,19 +35,17 @@ def test_tokens_count_if_they_are_final_and_have_names(scheduled, ahead, right):
     ids=["finished", "in flight", "rejected drafts", "not noted", "a load"],
 )
 def test_after_the_end_only_finished_steps_count(noted, computed, in_flight, right):
-    _, request, evidence = after_a_step(noted)
+    core, request, admission = after_a_step(noted)
     request.num_computed_tokens, request.num_in_flight_tokens = computed, in_flight
-    evidence.note_finish(request)
-    assert evidence.tokens(request) == right
+    admission.note_finish()
+    assert final_tokens(core.plan, request, admission.planned) == right
 
 
 def test_a_step_after_rejected_drafts_lowers_the_count():
-    _, request, evidence = after_a_step(12)
+    core, request, admission = after_a_step(12)
     request.num_computed_tokens = 9
-    evidence.note_step(request, 1)
-    assert (evidence.tokens(request), evidence.resumed("r")) == (10, 0)
-    evidence.forget("r")
-    assert (evidence.tokens(request), evidence.resumed("r")) == (0, None)
+    admission.note_step(1)
+    assert (final_tokens(core.plan, request, admission.planned), admission.resumed) == (10, 0)
 
 
 @pytest.mark.parametrize(
@@ -55,16 +54,16 @@ def test_a_step_after_rejected_drafts_lowers_the_count():
     ids=["full", "a token short", "window", "state", "last window"],
 )
 def test_a_step_vouches_only_for_attention_that_it_reads(group, scheduled, ends):
-    _, request, evidence = after_a_step(scheduled)
+    core, _, admission = after_a_step(scheduled)
     pieces = [Piece(group, end) for end in range(4, 24, 4)]
-    assert [piece.end for piece in pieces if evidence.allows(request, piece, 1)] == ends
-    assert not any(evidence.allows(request, piece, NO_BLOCK) for piece in pieces)
+    assert [piece.end for piece in pieces if core.side._saves.ends.has_piece(admission, piece, 1)] == ends
+    assert not any(core.side._saves.ends.has_piece(admission, piece, NO_BLOCK) for piece in pieces)
 
 
 @pytest.mark.parametrize("group", [WINDOW, STATE, LAST_WINDOW], ids=["window", "state", "last window"])
 @pytest.mark.parametrize("end", [8, 16])
 def test_vllms_cache_vouches_only_for_this_block_hash_and_group(group, end):
-    core, request, evidence = after_a_step(0, group)
+    core, request, admission = after_a_step(0, group)
     blocks = {
         "right": core.cached_copy(1, end),
         "earlier": core.cached_copy(1, end - 4),
@@ -72,4 +71,6 @@ def test_vllms_cache_vouches_only_for_this_block_hash_and_group(group, end):
         "other group": core.cached_copy(0, end),
         "not cached": core.block(request, 1, end),
     }
-    assert [name for name, block in blocks.items() if evidence.allows(request, Piece(group, end), block)] == ["right"]
+    assert [
+        name for name, block in blocks.items() if core.side._saves.ends.has_piece(admission, Piece(group, end), block)
+    ] == ["right"]

@@ -1,0 +1,339 @@
+"""The mark that decides every save: a block is *confirmed*.
+
+vLLM hashes a block when it schedules the block's step. It may then take that step back, and the step may fail. So a hash is
+only a promise. A block is confirmed when the output of its step has arrived, or its load has succeeded, and only if all blocks
+that it was computed on are confirmed. The block loses the mark when vLLM allocates it again.
+
+The ranks hold each store job until the output of the job's step has arrived. The job then starts if all its blocks are
+confirmed. A refused block also leaves vLLM's cache, so that no further request computes on it.
+
+The work here follows the blocks that get a hash, so a request that decodes within a block costs nothing.
+"""
+
+from collections import deque
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+from weakref import WeakKeyDictionary
+
+from kvledger.faults import Faults
+from kvledger.protocol import NO_BLOCK, Job
+from kvledger.scheduler.blocks import Blocks
+
+if TYPE_CHECKING:
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.request import Request
+
+TAKEN_BACK = "step taken back"
+STEP_FAILED = "step failed"
+UNCONFIRMED = "unconfirmed blocks"
+_CAUSES = {
+    TAKEN_BACK: "vLLM has cached blocks for a step, and has then preempted their request before that step",
+    STEP_FAILED: "the output of a step has never arrived",
+    UNCONFIRMED: "a request has computed on blocks that no step and no load has confirmed",
+}
+
+
+@dataclass(slots=True, eq=False)
+class Mark:
+    """Blocks that got their hashes together. A store job has a mark, too, which has no blocks of its own."""
+
+    block_ids: Collection[int]
+    writer: "Writer | None" = None
+    rests_on: "Collection[Mark]" = ()
+    is_confirmed: bool = False
+    is_refused: bool = False
+    planned_for: "Request | None" = None
+    """While vLLM plans the step that shall write the blocks: their request, which must reach `end` tokens in that step."""
+    end: int = 0
+    names: dict[int, bytes] | None = None
+    """See `note_names`."""
+
+
+@dataclass(slots=True, eq=False)
+class Writer:
+    """What an admission computes on. This outlives the admission, because vLLM hashes blocks after resets and ends, too."""
+
+    preemptions: int
+    rests_on: set[Mark]
+    """The marks of its hit in vLLM's cache, until they are checked."""
+    first_step: int | None = None
+    has_loaded: bool = False
+    is_sound: bool = True
+
+
+@dataclass(slots=True)
+class Verdicts:
+    """The ids of store jobs that the ranks hold."""
+
+    confirmed: list[int] = field(default_factory=list)
+    refused: list[int] = field(default_factory=list)
+
+
+class _Step(NamedTuple):
+    number: int
+    output: "SchedulerOutput"
+    marks: list[Mark]
+    """A mark comes after the marks that it rests on."""
+    saves: dict[int, Mark]
+    told: Verdicts
+
+
+class ConfirmedBlocks:
+    """The marks of one engine's blocks. vLLM's block pool calls `allocated`, `hashed` and `moved`."""
+
+    def __init__(self, blocks: Blocks, faults: Faults) -> None:
+        self._blocks = blocks
+        self._faults = faults
+        self._marks: dict[int, Mark] = {}
+        self._writers: WeakKeyDictionary[Request, Writer] = WeakKeyDictionary()
+        self._loading: dict[Request, Writer] = {}
+        """Admissions that have blocks but no step."""
+        self._bad_targets: set[int] = set()
+        self._savers: dict[int, Writer] = {}
+        """By store job, until the ranks hear of the job."""
+        self._in_flight: deque[_Step] = deque()
+        self._last_step = 0
+        self._last_failed_step = 0
+
+        # For the next step.
+        self._new_marks: list[Mark] = []
+        self._copies: list[Mark] = []
+        self._admitted: dict[Request, set[int]] = {}
+        self._verdicts = Verdicts()
+
+    # -- what vLLM promises ------------------------------------------------
+
+    def allocated(self, block_ids: Sequence[int]) -> None:
+        """These blocks will get other content."""
+        for block_id in block_ids:
+            self._marks.pop(block_id, None)
+        if self._bad_targets:
+            self._bad_targets.difference_update(block_ids)
+
+    def hashed(self, request: "Request", block_ids: Sequence[int], end: int) -> None:
+        """vLLM says that these blocks hold the request's KV up to the token `end`, or that the next step will write that KV."""
+        mark = self._mark(block_ids)
+        writer = self._writer(request) if end <= request.num_computed_tokens else None
+        if writer is None:
+            mark.planned_for = request
+            mark.end = end
+            return
+        mark.writer = writer
+        if writer.first_step is None and not (writer.has_loaded and self._bad_targets.isdisjoint(block_ids)):
+            writer.is_sound = False
+
+    def moved(self, source: int, target: int) -> None:
+        """vLLM moves the hash of a recurrent state to another block. The next step shall copy the state there."""
+        rests_on = self._marks_of({source})
+        mark = self._mark([target])
+        mark.rests_on = rests_on
+        self._copies.append(mark)
+
+    def _mark(self, block_ids: Collection[int]) -> Mark:
+        mark = Mark(block_ids)
+        for block_id in block_ids:
+            self._marks[block_id] = mark
+        self._marks.pop(NO_BLOCK, None)
+        self._new_marks.append(mark)
+        return mark
+
+    def _marks_of(self, block_ids: set[int]) -> set[Mark]:
+        """A block with neither mark nor hash belongs to one admission, so its writer decides. An unseen hash proves nothing."""
+        if unseen := self._blocks.with_hash(block_ids.difference(self._marks)):
+            self._mark(unseen).rests_on = [Mark((), is_refused=True)]
+        return set(filter(None, set(map(self._marks.get, block_ids))))
+
+    def _writer(self, request: "Request") -> Writer | None:
+        writer = self._writers.get(request)
+        return writer if writer is not None and writer.preemptions == request.num_preemptions else None
+
+    # -- requests ----------------------------------------------------------
+
+    def admitted(self, request: "Request") -> None:
+        """vLLM has given blocks to a waiting request. It does so again after a load, and for more streaming input."""
+        if request.num_computed_tokens and self._writer(request) is not None:
+            return
+        block_ids = self._blocks.of_request(request.request_id)
+        hit = {mark for mark in self._marks_of(block_ids) if mark.planned_for is not request}
+        self._writers[request] = Writer(request.num_preemptions, hit)
+        self._loading.pop(request, None)
+        self._admitted[request] = block_ids
+
+    def loads_ended(self, finished: Collection[str], failed: Collection[str], bad_blocks: Collection[int]) -> None:
+        """The loads of the `finished` request ids are over on all ranks. A failure may be told earlier."""
+        self._bad_targets.update(bad_blocks)
+        for request, writer in self._loading.items():
+            if request.request_id in failed:
+                writer.is_sound = False
+            elif request.request_id in finished:
+                writer.has_loaded = True
+
+    def is_loading(self, request: "Request") -> bool:
+        """Whether the request has got blocks but no step. It then waits for the load of some connector."""
+        return request in self._loading or request in self._admitted
+
+    def finished(self, request: "Request") -> None:
+        self._loading.pop(request, None)
+        self._admitted.pop(request, None)
+
+    # -- saves -------------------------------------------------------------
+
+    def may_save(self, request: "Request") -> bool:
+        """False if it is already known that the request's saves would be refused."""
+        return self._writers[request].is_sound
+
+    def emitted(self, job: Job, request: "Request") -> None:
+        """The job saves blocks of the request's newest admission."""
+        self._savers[job.job_id] = self._writers[request]
+
+    def dropped(self, job: Job) -> None:
+        """No rank will hear of this job."""
+        self._savers.pop(job.job_id, None)
+        self._blocks.stop_watching(job.job_id)
+
+    @property
+    def owes_verdicts(self) -> bool:
+        """Whether the ranks hold jobs that only a further step can start."""
+        return bool(self._verdicts.confirmed) or any(step.saves for step in self._in_flight)
+
+    def note_names(self, block_ids: Sequence[int], names: Sequence[bytes]) -> None:
+        """The writer of these blocks calls them so. Only a model whose draft reads ahead needs this (`WantOwnBytes`).
+
+        Such a block also depends on the tokens behind it, and these are part of its name. But vLLM's cache goes by the hash
+        alone, and may give the block to a request that continues differently (contract G18).
+        """
+        for block_id, name in zip(block_ids, names, strict=True):
+            if (mark := self._marks.get(block_id)) is not None:
+                mark.names = mark.names or {}
+                mark.names[block_id] = name
+
+    def has_name(self, block_id: int, name: bytes) -> bool:
+        mark = self._marks.get(block_id)
+        return mark is not None and mark.names is not None and mark.names.get(block_id) == name
+
+    # -- steps -------------------------------------------------------------
+
+    def begin_step(self, output: "SchedulerOutput", stores: Iterable[Job]) -> Verdicts:
+        """This schedule goes to the ranks, with these store jobs. Returns the verdicts on the jobs of earlier steps."""
+        self._last_step += 1
+        if self._admitted or self._loading:
+            self._start_writers(output)
+        if self._copies:
+            self._check_copies(output)
+        saves = {}
+        for job in stores:
+            saves[job.job_id] = Mark((), self._savers.pop(job.job_id, None), self._marks_of(set(job.block_ids)))
+        for mark in self._new_marks:
+            self._check_plan(mark, output)
+        step = _Step(self._last_step, output, self._new_marks, saves, self._verdicts)
+        self._in_flight.append(step)
+        self._new_marks = []
+        self._verdicts = Verdicts()
+        return step.told
+
+    def _start_writers(self, output: "SchedulerOutput") -> None:
+        scheduled = output.num_scheduled_tokens
+        for request in [request for request in self._loading if request.request_id in scheduled]:
+            writer = self._loading.pop(request)
+            writer.first_step = self._last_step
+            writer.is_sound &= writer.has_loaded
+        copies = output.kv_cache_block_copies or ()
+        for request, block_ids in self._admitted.items():
+            writer = self._writers[request]
+            # A hit that ends within a block goes on in a copy, so the request's table lacks the block that it has hit.
+            if sources := {copy.src_block_id for copy in copies if copy.dst_block_id in block_ids}:
+                writer.rests_on |= self._marks_of(sources)
+            if request.request_id in scheduled:
+                writer.first_step = self._last_step
+            else:
+                self._loading[request] = writer
+        self._admitted.clear()
+
+    def _check_copies(self, output: "SchedulerOutput") -> None:
+        """A step without a forward may skip its copies."""
+        targets = {copy.dst_block_id for copy in output.kv_cache_block_copies or ()}
+        for mark in self._copies:
+            if not output.num_scheduled_tokens or not targets.issuperset(mark.block_ids):
+                self._refuse(mark, TAKEN_BACK)
+        self._copies.clear()
+
+    def _check_plan(self, mark: Mark, output: "SchedulerOutput") -> None:
+        """Refuse at once what no output can confirm. vLLM admits nobody in a schedule that preempts, so nobody has hit it."""
+        if (request := mark.planned_for) is not None:
+            mark.planned_for = None
+            mark.writer = self._writer(request)
+            scheduled = output.num_scheduled_tokens.get(request.request_id, 0)
+            if mark.writer is None or request.num_computed_tokens + scheduled < mark.end:
+                self._refuse(mark, TAKEN_BACK)
+        if mark.writer is not None and not mark.writer.is_sound:
+            self._refuse(mark, UNCONFIRMED)
+
+    def end_step(self, output: "SchedulerOutput | None") -> None:
+        """The output of this schedule has arrived. None stands for the oldest schedule in flight.
+
+        Outputs arrive in order, so all earlier steps have failed. vLLM's recovery passes a schedule that we have never seen.
+        """
+        while self._in_flight:
+            step = self._in_flight.popleft()
+            if output is None or step.output is output:
+                self._confirm(step)
+                return
+            self._fail(step)
+
+    def _confirm(self, step: _Step) -> None:
+        for mark in step.marks:
+            if mark.is_refused:
+                continue
+            if self._is_sound(mark):
+                mark.is_confirmed = True
+                _close(mark)
+            else:
+                self._refuse(mark, UNCONFIRMED)
+        for job_id, mark in step.saves.items():
+            if self._is_sound(mark):
+                self._verdicts.confirmed.append(job_id)
+            else:
+                self._refuse_save(job_id)
+
+    def _is_sound(self, mark: Mark) -> bool:
+        """Whether all that the mark's blocks were computed on is confirmed."""
+        if (writer := mark.writer) is not None:
+            if writer.rests_on:
+                writer.is_sound &= all(hit.is_confirmed for hit in writer.rests_on)
+                writer.rests_on.clear()
+            if writer.first_step is not None and writer.first_step <= self._last_failed_step:
+                writer.is_sound = False  # the failed step may have written into a block that has no hash yet
+            if not writer.is_sound:
+                return False
+        return not mark.rests_on or all(earlier.is_confirmed for earlier in mark.rests_on)
+
+    def _fail(self, step: _Step) -> None:
+        if step.output.num_scheduled_tokens:
+            self._last_failed_step = step.number
+        for mark in step.marks:
+            self._refuse(mark, STEP_FAILED)
+        for job_id in step.saves:
+            self._refuse_save(job_id)
+        # Some ranks may not have seen the step's plan.
+        self._verdicts.confirmed += step.told.confirmed
+        self._verdicts.refused += step.told.refused
+
+    def _refuse(self, mark: Mark, fault: str) -> None:
+        mark.is_refused = True
+        if block_ids := {block_id for block_id in mark.block_ids if self._marks.get(block_id) is mark}:
+            self._blocks.evict(block_ids)
+            meaning = f"{_CAUSES[fault]}; these blocks are not saved, and are evicted from vLLM's cache"
+            self._faults.record(fault, meaning, count=len(block_ids))
+        _close(mark)
+
+    def _refuse_save(self, job_id: int) -> None:
+        self._verdicts.refused.append(job_id)
+        self._blocks.stop_watching(job_id)
+
+
+def _close(mark: Mark) -> None:
+    """A mark lives as long as its blocks are cached, and must not keep earlier marks alive."""
+    mark.block_ids = ()
+    mark.writer = None
+    mark.rests_on = ()

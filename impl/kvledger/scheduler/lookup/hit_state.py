@@ -1,0 +1,23 @@
+"""The part of a request's state that the lookups use."""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
+    from kvledger.scheduler.lookup.loads_in_flight import LoadInFlight
+    from kvledger.scheduler.lookup.request_lookups import PendingLookup
+
+
+@dataclass(slots=True, eq=False)
+class HitState:
+    """One request's way from its lookup to the end of its load."""
+
+    request: "Request"
+    lookup: "PendingLookup | None" = None
+    tokens_with_folder: int | None = None
+    """The tokens of a hit that was declined, because the disk is too slow. The next lookup leaves the folder out."""
+    held_since: float | None = None
+    """When the request began to wait for another request's load."""
+    load_in_flight: "LoadInFlight | None" = None

@@ -1,0 +1,76 @@
+"""What the scheduler side knows of one request, and of one admission of that request.
+
+vLLM reuses request ids. So this state lives in objects that are replaced as a whole, and no part keeps its own table by id.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from kvledger.protocol import Job
+from kvledger.scheduler.conversations.turns import TurnState
+from kvledger.scheduler.lookup.hit_state import HitState
+from kvledger.scheduler.placement_hints import Home
+from kvledger.scheduler.retention.requests import KeptPrefix
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
+    from kvledger.scheduler.request_log import Line
+
+
+class RequestState:
+    """One request, from its arrival to its end."""
+
+    __slots__ = ("hit", "kept_prefix", "last_load", "log_line", "request", "turn")
+
+    def __init__(self, request: "Request") -> None:
+        self.request = request
+        self.hit = HitState(request)
+        self.turn = TurnState(request)
+        self.last_load: Job | None = None
+        self.kept_prefix: KeptPrefix | None = None
+        self.log_line: Line | None = None
+
+
+@dataclass(slots=True, eq=False)
+class Admission:
+    """One generation of a request: from the allocation of its blocks to its preemption, its end or a reset."""
+
+    state: RequestState
+    request: "Request"
+    preemptions: int
+    """How often vLLM had preempted the request before."""
+    resumed: int | None = None
+    """Where its first step has begun. None before that step."""
+    planned: int = 0
+    """The tokens that are computed if the last noted step runs. This chooses what to save, and confirms nothing."""
+    offered: int = 0
+    """How many blocks its last step could store."""
+    first_own: int | None = None
+    """From this index on, it computes or loads its blocks itself. The blocks before are a hit in vLLM's cache."""
+    cached_states: set[int] = field(default_factory=set)
+    """The positions of recurrent states to save from vLLM's cache, as soon as they have names."""
+    home: Home | None = None
+    window_ends: range = range(0)
+    window_blocks: Mapping[tuple[int, int], int] = field(default_factory=dict)
+    """The blocks that `AnswerWindows` keeps for `window_ends`, by cache group and index in that group's table."""
+
+    @property
+    def request_id(self) -> str:
+        request_id: str = self.request.request_id
+        return request_id
+
+    @property
+    def is_preempted(self) -> bool:
+        return bool(self.preemptions != self.request.num_preemptions)
+
+    def note_step(self, num_scheduled: int) -> None:
+        """vLLM schedules a step. `num_computed_tokens` counts only now, because earlier it includes an open load."""
+        self.planned = self.request.num_computed_tokens + num_scheduled
+        if self.resumed is None:
+            self.resumed = self.request.num_computed_tokens
+
+    def note_finish(self) -> None:
+        """The request has ended. Its steps in flight no longer count, because vLLM does not check their draft tokens."""
+        self.planned = min(self.planned, self.request.num_computed_tokens - self.request.num_in_flight_tokens)

@@ -1,0 +1,153 @@
+"""Each rule of the mark by itself, on vLLM's real block pool. tests/integration/test_confirmed.py uses vLLM's scheduler."""
+
+import pytest
+from vllm.v1.core.kv_cache_utils import KVCacheBlockCopy, make_block_hash_with_group_id
+
+from tests.unit.scheduler.core import BLOCK, WINDOW, Core, hash_at
+
+
+@pytest.fixture
+def core():
+    return Core(WINDOW)
+
+
+def promise(core, request, end=BLOCK):
+    """vLLM hashes the request's block of full attention that ends there. Returns the block's id."""
+    blocks = [core.pool.blocks[block] for block in core.tables[request.request_id][0]]
+    core.pool.cache_full_blocks(request, blocks, end // BLOCK - 1, end // BLOCK, BLOCK, 0)
+    return core.block(request, 0, end)
+
+
+def hit(core, block):
+    """A request that vLLM admits with this block as its first block."""
+    request = core.add("reader", prompt=9)
+    core.put(request, 0, BLOCK, block)
+    core.side.admitted(request, 0)
+    request.num_computed_tokens = BLOCK
+    return request
+
+
+def is_saved(core, request, **fields):
+    """Whether the ranks may start a save of the request's next block."""
+    jobs = core.schedule(request, BLOCK, **fields)
+    core.step()
+    core.step()
+    return any(job.job_id in core.last_plan.confirmed for job in jobs)
+
+
+def is_cached(core, block):
+    return core.pool.blocks[block].block_hash is not None
+
+
+def test_a_save_starts_only_after_the_output_of_its_own_step(core):
+    core.schedule()
+    (job,) = core.schedule(core.add(), 6)
+    assert core.last_plan.holds_stores
+    verdicts = []
+    for _ in range(3):
+        core.side.step_ended(core.in_flight.pop(0))
+        core.schedule()
+        verdicts.append(core.last_plan.confirmed)
+    assert verdicts == [(), (job.job_id,), ()]
+
+
+@pytest.mark.parametrize("fate", ["computed", "in flight", "shortened", "taken back", "failed"])
+def test_a_hit_block_counts_only_if_its_step_has_run(core, fate):
+    block = promise(core, writer := core.add())
+    if fate == "taken back":
+        core.preempt(writer)
+    core.schedule(writer, {"shortened": 3, "taken back": 0}.get(fate, 6))
+    if fate == "failed":
+        core.in_flight.clear()
+    if fate == "computed":
+        core.step()
+    is_right = fate in ("computed", "in flight")
+    assert (is_saved(core, hit(core, block)), is_cached(core, block)) == (is_right, is_right)
+
+
+def test_a_block_loses_its_mark_when_it_is_allocated_again(core):
+    """The block then gets its old hash in a way that kvledger does not see."""
+    block = promise(core, writer := core.add())
+    core.step(writer, 6)
+    core.finish(writer)
+    others = set(core.new_blocks(core.pool.get_num_free_blocks())) - {block}
+    core.free(*others)
+    core.pool._insert_block_hash(make_block_hash_with_group_id(hash_at(BLOCK), 0), core.pool.blocks[block], BLOCK)
+    assert (is_saved(core, hit(core, block)), is_cached(core, block)) == (False, False)
+
+
+def test_a_refusal_spares_the_next_content_of_the_block(core):
+    block = promise(core, writer := core.add())
+    other = core.add("other")
+    core.preempt(writer)
+    core.new_blocks(core.pool.get_num_free_blocks())
+    core.put(other, 0, BLOCK, block)
+    promise(core, other)
+    assert (is_saved(core, other), is_cached(core, block)) == (True, True)
+
+
+@pytest.mark.parametrize("hashed", [True, False], ids=["hashed", "not hashed"])
+@pytest.mark.parametrize("fate", ["arrived", "open", "failed"])
+def test_a_load_of_any_connector_confirms_only_by_its_success(core, fate, hashed):
+    request = core.add(prompt=9, hit=BLOCK)
+    core.step()
+    core.side.loads_ended((), {"r"} if fate == "failed" else (), ())
+    core.side.loads_ended({"other"} if fate == "open" else {"r"}, (), ())
+    if hashed:
+        block = promise(core, request)
+        core.finish(request)
+        request = hit(core, block)
+    assert is_saved(core, request) == (fate == "arrived")
+
+
+@pytest.mark.parametrize(("kept", "is_right"), [(4, True), (8, False)], ids=["computed again", "taken for loaded"])
+def test_a_bad_block_of_a_load_must_be_computed_again(core, kept, is_right):
+    request = core.add(prompt=13, hit=8)
+    core.step()
+    core.side.loads_ended({"r"}, (), {core.block(request, 0, 8)})
+    request.num_computed_tokens = kept
+    promise(core, request, 4)
+    promise(core, request, 8)
+    assert is_saved(core, request) == is_right
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_hit_within_a_block_rests_on_the_block_that_vllm_copies(core, fails):
+    block = promise(core, writer := core.add())
+    core.schedule(writer, 6)
+    if fails:
+        core.in_flight.clear()
+    reader = core.add("reader", prompt=13, hit=6)
+    copy = KVCacheBlockCopy(block, core.block(reader, 0, 6))
+    assert is_saved(core, reader, kv_cache_block_copies=[copy]) != fails
+
+
+@pytest.mark.parametrize("fate", ["copied", "no copy", "no forward", "source failed"])
+def test_a_moved_hash_needs_its_source_and_its_copy(core, fate):
+    source = promise(core, writer := core.add())
+    core.schedule(writer, 4)
+    if fate == "source failed":
+        core.in_flight.clear()
+    (target,) = core.new_blocks(1)
+    core.pool.move_block_hashes(core.pool.blocks[source], core.pool.blocks[target])
+    copies = None if fate == "no copy" else [KVCacheBlockCopy(source, target)]
+    core.step(writer, 0 if fate == "no forward" else 1, kv_cache_block_copies=copies)
+    assert is_cached(core, target) == (fate == "copied")
+
+
+def test_a_failed_step_spoils_a_block_that_only_a_later_step_fills(core):
+    core.schedule(request := core.add(), 1)
+    core.in_flight.clear()
+    assert not is_saved(core, request)
+    assert core.last_plan.cancelled
+
+
+def test_the_verdicts_in_the_plan_of_a_failed_step_are_told_again(core):
+    assert is_saved(core, core.add())
+    (job,) = core.schedule(core.add("second", prompt=9), 9)
+    core.step()
+    core.schedule()
+    core.in_flight.clear()
+    core.step()
+    core.step()
+    assert core.last_plan.confirmed == (job.job_id,)
