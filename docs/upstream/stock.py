@@ -1,6 +1,6 @@
 """A stock vLLM's scheduler and block pool on CPU, without a model: what the scripts beside this file drive.
 
-Needs vLLM 0.32 to 0.35 and nothing else. A script says what arrives, and what the worker answers to a step.
+Needs vLLM 0.32 to 0.36 and nothing else. A script says what arrives, and what the worker answers to a step.
 """
 
 import json
@@ -66,36 +66,33 @@ class Offers(KVConnectorBase_V1):
 
 
 class Engine:
-    """vLLM's scheduler with the connector `Offers`."""
+    """vLLM's scheduler with the connector `Offers`. `flags` are further or other arguments of `EngineArgs`."""
 
-    def __init__(self, two_steps: bool = False) -> None:
+    def __init__(self, two_steps: bool = False, num_blocks: int = NUM_BLOCKS, **flags: Any) -> None:
+        connector = KVTransferConfig(
+            kv_connector="Offers",
+            kv_connector_module_path=__name__,
+            kv_role="kv_both",
+            kv_load_failure_policy="recompute",
+        )
+        flags = {"block_size": BLOCK, "max_model_len": 512, "kv_transfer_config": connector, **flags}
         with tempfile.TemporaryDirectory() as model:
             with open(os.path.join(model, "config.json"), "w") as file:
                 json.dump(MODEL, file)
-            self.config = EngineArgs(
-                model=model,
-                skip_tokenizer_init=True,
-                block_size=BLOCK,
-                max_model_len=512,
-                kv_transfer_config=KVTransferConfig(
-                    kv_connector="Offers",
-                    kv_connector_module_path=__name__,
-                    kv_role="kv_both",
-                    kv_load_failure_policy="recompute",
-                ),
-            ).create_engine_config()
-        self.config.cache_config.num_gpu_blocks = NUM_BLOCKS
+            self.config = EngineArgs(model=model, skip_tokenizer_init=True, **flags).create_engine_config()
+        self.config.cache_config.num_gpu_blocks = num_blocks
         self.config.scheduler_config.async_scheduling = two_steps  # vLLM switches it off on CPU
-        self.cache_config = cache.KVCacheConfig(NUM_BLOCKS, [], [full_attention()])
+        self.cache_config = cache.KVCacheConfig(num_blocks, [], [full_attention()])
         self.scheduler = self.config.scheduler_config.get_scheduler_cls()(
             self.config, self.cache_config, StructuredOutputManager(self.config), BLOCK
         )
         init_none_hash(sha256)
 
-    def add(self, name: str, prompt: list[int], hit: int = 0) -> Request:
+    def add(self, name: str, prompt: list[int], hit: int = 0, priority: int = 0) -> Request:
         """A request arrives; `hit` tokens of it the connector offers to load."""
         sampling = SamplingParams(temperature=0, extra_args={"kv_transfer_params": {"hit": hit}})
-        request = Request(name, prompt, sampling, None, block_hasher=get_request_block_hasher(BLOCK, sha256))
+        hasher = get_request_block_hasher(BLOCK, sha256)
+        request = Request(name, prompt, sampling, None, priority=priority, block_hasher=hasher)
         self.scheduler.add_request(request)
         return request
 
@@ -115,11 +112,12 @@ class Engine:
     def answer(self, step: SchedulerOutput, token: int = 7, **transfers: Any) -> None:
         """The worker has run the step: each of its requests gets this token, if it is due one."""
         ids = list(step.num_scheduled_tokens)
+        within_prompt = {name for name, request in self.scheduler.requests.items() if request.is_prefill_chunk}
         output = ModelRunnerOutput(
             req_ids=ids,
             **({"req_id_to_index": {name: i for i, name in enumerate(ids)}} if RELEASE < (0, 34) else {}),
-            sampled_token_ids=[[token]] * len(ids),
-            kv_connector_output=KVConnectorOutput(**transfers),
+            sampled_token_ids=[[] if name in within_prompt else [token] for name in ids],
+            kv_connector_output=KVConnectorOutput(**transfers) if self.scheduler.connector else None,
         )
         self.scheduler.update_from_output(step, output)
 

@@ -1,6 +1,6 @@
 """Runs scripts of docs/upstream/, each in a process of its own that need not import vLLM again, and prints how they end.
 
-A name followed by `:fixed` runs on a vLLM with the fix that failed-load-stays-cached.md suggests.
+A name followed by `:fixed` runs on a vLLM with the fix that its page suggests.
 """
 
 import os
@@ -11,11 +11,12 @@ from typing import Any
 
 import stock  # of docs/upstream/, which is on the path; it imports vLLM
 from vllm.v1.core.kv_cache_manager import KVCacheManager
+from vllm.v1.core.sched.scheduler import Scheduler
 
 BOUND_S = 120
 
 
-def fix() -> None:
+def fix_loads() -> None:
     """Hash no target of a load before it has arrived."""
     allocate = KVCacheManager.allocate_slots
 
@@ -26,12 +27,25 @@ def fix() -> None:
     KVCacheManager.allocate_slots = allocate_slots
 
 
+def fix_preemption() -> None:
+    """Evict the blocks behind the computed tokens of a preempted request."""
+    preempt = Scheduler._preempt_request
+
+    def preempt_request(self: Any, request: Any, *args: Any, **options: Any) -> Any:
+        (table,) = self.kv_cache_manager.get_block_ids(request.request_id)
+        self.kv_cache_manager.evict_blocks(set(table[request.num_computed_tokens // stock.BLOCK :]))
+        return preempt(self, request, *args, **options)
+
+    Scheduler._preempt_request = preempt_request
+
+
 for name in sys.argv[1:]:
     script, _, fixed = name.partition(":")
     child = os.fork()
     if child == 0:
         signal.alarm(BOUND_S)
         if fixed:
+            fix = fix_preemption if script == "preempted-step-stays-cached" else fix_loads
             fix()
         runpy.run_path(os.path.join(os.path.dirname(stock.__file__), f"{script}.py"), run_name="__main__")
         os._exit(2)  # a script ends with a verdict
