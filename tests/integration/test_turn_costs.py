@@ -19,6 +19,9 @@ BLOCK, TURN = 4, 16
 SHORT, LONG = 160, 1600
 SIZE = {"num_blocks": 4000, "max_model_len": 2048, "max_num_batched_tokens": 2048}
 MODELS = {"dense": {}, "window": {"windows": (None, 3 * BLOCK)}, "state": {"windows": (None, STATE)}}
+with_and_without_lookups = pytest.mark.parametrize(
+    "settings", [{}, {"enable_lookup": False}], ids=["loads", "only saves"]
+)
 
 
 @pytest.fixture
@@ -67,8 +70,9 @@ def fifth_turn(engine, counts, length, options=None):
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_a_turn_costs_the_same_in_a_conversation_that_is_ten_times_as_long(engines, folder, counts, model):
-    engine = engines(**SIZE, **MODELS[model], disk_dir=str(folder.root))
+@with_and_without_lookups
+def test_a_turn_costs_the_same_in_a_conversation_that_is_ten_times_as_long(engines, folder, counts, model, settings):
+    engine = engines(**SIZE, **MODELS[model], **settings, disk_dir=str(folder.root))
     short, long = (fifth_turn(engine, counts, length) for length in (SHORT, LONG))
     assert short == long
     assert short.keys() == {"keys", "marks", "copies"}
@@ -91,10 +95,14 @@ def test_questions_on_one_document_do_not_search_its_notes_again(engines, folder
     assert costs[0] == costs[1]
 
 
-def test_conversations_in_vllms_cache_are_not_copied_again_however_much_else_is_saved(engines, counts, monkeypatch):
+@with_and_without_lookups
+def test_conversations_in_vllms_cache_are_not_copied_again_however_much_else_is_saved(
+    engines, counts, monkeypatch, settings
+):
     monkeypatch.setattr(selection, "KNOWN_HASHES", 16)
-    engine, chats = engines(**SIZE | {"num_blocks": 200, "max_model_len": 256}), [text(81, seed) for seed in range(3)]
-    for turn in range(12):
+    engine = engines(**SIZE | {"num_blocks": 200, "max_model_len": 256}, **settings)
+    chats = [text(81, seed) for seed in range(3)]
+    for turn in range(20):
         serve(engine, text(200, seed=100 + turn))
         counts.clear()
         for chat in chats:

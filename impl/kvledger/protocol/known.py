@@ -2,7 +2,7 @@
 
 What may live here: the set and its bound. Model: the variable `known`, properties `KnownIsStored` and `MissForgets`.
 A wrong entry costs a hit, never data: entries go when a lookup misses them, on reset, and the older half of them when
-the younger half is full. An entry that is used becomes young again.
+the younger half is full. Only an answer of the store makes an entry young: a save, a load or a recheck. A use proves nothing.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -16,12 +16,15 @@ class KnownHashes:
         self._half = max(1, capacity // 2)
         self._young: set[bytes] = set()
         self._old: set[bytes] = set()
+        self.agings = 0
+        """How often the young half has become the old half."""
 
     def add(self, hashes: Iterable[bytes]) -> None:
         """Note hashes as stored."""
         self._young.update(hashes)
         if len(self._young) >= self._half:
             self._old, self._young = self._young, set()
+            self.agings += 1
 
     def discard(self, hashes: Iterable[bytes]) -> None:
         """Forget hashes that a lookup did not find."""
@@ -41,11 +44,11 @@ class KnownHashes:
         return found
 
     def has_young(self, names: Iterable[bytes]) -> bool:
-        """Whether all these names are believed stored, and need no renewal."""
+        """Whether all these names are in the young half. That is faster than `among`."""
         return self._young.issuperset(names)
 
     def renew(self, names: Iterable[bytes]) -> None:
-        """A request uses these blocks, so those that are believed stored shall not be forgotten soon."""
+        """The store has these blocks. A forgotten name stays forgotten, because its object may be damaged."""
         if self._old and (aged := self._old.intersection(names)):
             self._old -= aged
             self.add(aged)

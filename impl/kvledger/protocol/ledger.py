@@ -605,6 +605,15 @@ class Ledger(OldLedgerCalls):
         known = self._selection.known.among(hashes)
         return [h for h in hashes if h in known]
 
+    @property
+    def known_agings(self) -> int:
+        """When this number has grown by two, a hash that was not renewed meanwhile is forgotten."""
+        return self._selection.known.agings
+
+    def renew_known(self, hashes: Sequence[bytes]) -> None:
+        """A recheck has found these hashes in the store."""
+        self._selection.known.renew(hashes)
+
     def forget_known(self, hashes: Sequence[bytes]) -> None:
         """`Relearned`: a lookup did not find these; store them again when they come by."""
         self._selection.known.discard(hashes)

@@ -18,7 +18,7 @@ from kvledger.protocol.pins import PinTable
 from kvledger.protocol.tracker import Tracker
 
 KNOWN_HASHES = 1 << 17
-"""At least. All blocks of vLLM's cache must fit into one half, or stored blocks are copied off the GPU again."""
+"""At least. One half must hold vLLM's cache twice. Otherwise renewals alone fill that half, and cause ever more rechecks."""
 STRETCH = 256
 
 Chosen = tuple[Sequence[int], Sequence[int], Sequence[bytes]]
@@ -56,7 +56,7 @@ class Selection:
         self._max_store_attempts = max_store_attempts
         self._retry_backoff_s = retry_backoff_s
         self._outage_pause_s = outage_pause_s
-        self.known = KnownHashes(max(KNOWN_HASHES, 2 * cache_blocks))
+        self.known = KnownHashes(max(KNOWN_HASHES, 4 * cache_blocks))
         self.storing: set[bytes] = set()
         """Hashes that open store jobs write, each in one job only."""
         self.declined: Counter[Decline] = Counter()
@@ -96,7 +96,6 @@ class Selection:
         if NO_BLOCK in blocks:
             chosen = self._decline(Decline.GONE, chosen, [block != NO_BLOCK for block in blocks])
         if known := self.known.among(chosen[2]):
-            self.known.renew(known)
             chosen = self._decline(Decline.KNOWN, chosen, [name not in known for name in chosen[2]])
         if in_flight := self.storing.intersection(chosen[2]):
             stays = [name not in in_flight for name in chosen[2]]
@@ -143,7 +142,6 @@ class Selection:
         if block_id == NO_BLOCK:
             return Decline.GONE
         if h in self.known:
-            self.known.renew([h])
             return Decline.KNOWN
         return Decline.IN_FLIGHT if h in self.storing else None
 

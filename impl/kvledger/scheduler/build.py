@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.mapped import Mapped
 from kvledger.disk.place import folder_path
+from kvledger.errors import StoreError
 from kvledger.identity import hash_seed
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
@@ -49,7 +50,7 @@ def make_scheduler_side(
     clock: Callable[[], float],
     attachment: LocalStore | None,
 ) -> SchedulerSide:
-    """Raises StoreError if the client for lookups cannot join the store."""
+    """Raises StoreError if the engine loads, and its client for lookups cannot join the store."""
     config, steps_in_flight = vllm_config.kv_transfer_config, vllm_config.max_concurrent_batches
     recompute_failed_loads(config)
     say_compression(settings, keys)
@@ -62,6 +63,16 @@ def make_scheduler_side(
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
     meter = Meter(clock)
     writes_back = config.kv_role == "kv_consumer" and settings.save_decode_cache
+    may_save = settings.saves_as(config.kv_role)
+    saves_prompts = may_save and not writes_back
+    lookups = None
+    if settings.enable_lookup or saves_prompts:  # an engine that only saves needs rechecks
+        try:
+            lookups = make_lookups(connect, settings, plan, keys, meter, clock, local=attachment)
+        except StoreError as error:
+            if settings.enable_lookup:
+                raise
+            logger.warning("kvledger: until its restart, this engine notices late what the store has lost: %s", error)
     # A program's own scheduler side may require arguments that only earlier releases gave.
     earlier: dict[str, Any] = {"from_old_store": None, "steps_in_flight": steps_in_flight}
     named = inspect.signature(side_class).parameters
@@ -71,10 +82,8 @@ def make_scheduler_side(
         plan=plan,
         keys=keys,
         ledger=make_ledger(settings, plan),
-        lookups=make_lookups(connect, settings, plan, keys, meter, clock, local=attachment)
-        if settings.enable_lookup
-        else None,
-        may_save=settings.saves_as(config.kv_role),
+        lookups=lookups,
+        may_save=may_save,
         decoded_only=writes_back,
         recorder=make_recorder(settings, plan),
         clock=clock,

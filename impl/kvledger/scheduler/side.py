@@ -91,6 +91,8 @@ class SchedulerSide(OldSchedulerCalls):
         self.keys = keys
         self._ledger = ledger
         self._lookups = lookups
+        self._client = lookups.client if lookups is not None and settings.enable_lookup else None
+        """For leases, removals and records. An engine that only saves uses its lookup thread for rechecks alone."""
         self._clock = clock
         self._never = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
         """Kinds of jobs that are not made: by role, because a rank cannot run them any more, or after `CopyCheck`."""
@@ -118,7 +120,7 @@ class SchedulerSide(OldSchedulerCalls):
             keys=keys,
             turns=self._turns,
             options=options,
-            client=None if lookups is None else lookups.client,
+            client=self._client,
             faults=self.observer.faults,
             clock=real_clock(clock),
         )
@@ -177,13 +179,12 @@ class SchedulerSide(OldSchedulerCalls):
 
     def hear_of_space(self, read_space: Callable[[], Space | None]) -> None:
         """The master tells how full its memory is, so superseded states can leave that memory in time."""
-        if self.superseder is not None and self._lookups is not None:
-            self.superseder.use_memory(self._lookups.client, read_space)
+        if self.superseder is not None and self._client is not None:
+            self.superseder.use_memory(self._client, read_space)
 
     def record_requests(self, directory: Path, read_space: Callable[[], Space | None]) -> None:
         """For `kvledger plan`."""
-        client = None if self._lookups is None else self._lookups.client
-        facts = EngineFacts(self._settings, self._plan, self.keys, client, read_space)
+        facts = EngineFacts(self._settings, self._plan, self.keys, self._client, read_space)
         if self._record is None:
             self._record = RequestRecord(directory, self._plan, self.keys, self._turns, facts, self.observer.faults)
 
@@ -234,6 +235,9 @@ class SchedulerSide(OldSchedulerCalls):
         if (reserved and self._waits_for_reserved(request)) or self._waits_for_more_urgent(request):
             return LATER
         if Kind.LOAD in self._never:
+            if Kind.STORE not in self._never:
+                with self._contained("lookups"):
+                    self._hits.recheck(request, num_computed_tokens)
             return Offer(0, Reason.LOADS_STOPPED)
         if reserved and not self._ledger.may_reserve():
             return Offer(0, Reason.BLOCKS_RESERVED)

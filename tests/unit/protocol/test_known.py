@@ -54,3 +54,11 @@ def test_clear_forgets_everything():
 
     assert b"a" not in known
     assert len(known) == 0
+
+
+def test_only_a_renewed_hash_outlives_two_agings():
+    known = make_known(b"a", b"b", capacity=4)
+    known.renew([b"a", b"never stored"])
+    assert (known.agings, known.has_young([b"a"]), known.has_young([b"a", b"b"])) == (1, True, False)
+    known.add([b"c"])
+    assert (known.agings, set(known)) == (2, {b"a", b"c"})

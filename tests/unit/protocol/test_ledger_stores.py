@@ -297,3 +297,12 @@ def test_a_lost_block_is_found_in_any_stretch_of_known_blocks(monkeypatch, lost)
     ledger.forget_known([HASHES[lost]])
     assert store(ledger, "b", 3).hashes == (HASHES[lost],)
     assert ledger.snapshot().declined["known"] == 2
+
+
+def test_a_renewed_hash_stays_known_while_its_neighbour_expires(monkeypatch):
+    monkeypatch.setattr(selection, "KNOWN_HASHES", 4)
+    ledger = make_ledger("r")
+    settle(ledger, done(store(ledger, "r", 2)))
+    ledger.renew_known(HASHES[:1])
+    settle(ledger, done(store(ledger, "r", 3)))
+    assert (ledger.known_agings, ledger.known_among(HASHES)) == (2, [HASHES[0], HASHES[2]])

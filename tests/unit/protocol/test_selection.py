@@ -2,8 +2,10 @@
 
 import itertools
 
+import pytest
+
 from kvledger.protocol import NO_BLOCK, PinTable
-from kvledger.protocol.selection import Decline, Selection
+from kvledger.protocol.selection import KNOWN_HASHES, Decline, Selection
 from kvledger.protocol.tracker import Tracker
 
 NAMES = [b"before", b"a", b"b", b"c", b"behind"]
@@ -33,3 +35,19 @@ def test_declined_blocks_add_up_over_requests():
     for generation in (1, 2):
         selection.choose(Tracker(generation), 3, [1, 2, 3], [b"a", b"b", b"c"], 0.0)
     assert selection.declined == {Decline.KNOWN: 4}
+
+
+@pytest.mark.parametrize("retry", [{}, {1: 99.0}], ids=["whole run", "block by block"])
+@pytest.mark.parametrize(("cache", "half"), [(0, KNOWN_HASHES // 2), (40_000, 80_000)])
+def test_a_belief_expires_however_often_its_block_is_used(retry, cache, half):
+    selection = Selection(
+        PinTable(3), max_store_attempts=1, retry_backoff_s=2.0, outage_pause_s=5.0, cache_blocks=cache
+    )
+    selection.known.add([b"popular"])
+    others = (number.to_bytes(4) for number in itertools.count())
+    saved = []
+    for count in (half - 1, half - 1, 1):
+        selection.known.add(itertools.islice(others, count))
+        _, _, names = selection.choose(Tracker(1, retry=dict(retry)), 1, [1], [b"popular"], 0.0)
+        saved.append(list(names))
+    assert saved == [[], [], [b"popular"]]

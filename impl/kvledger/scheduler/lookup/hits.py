@@ -103,6 +103,8 @@ class Hits:
         """By job: its load, and the seconds of the slowest rank so far."""
         self._unused: list[PendingLookup] = []
         """The lookups of the requests that this step admits without a load of kvledger."""
+        self._may_have_tail: list[Request] = []
+        """The requests that this step admits without a load of kvledger, if a hit can end within a block."""
         self.declined = 0
         """The number of requests that loaded nothing from the store, and computed blocks that the store had."""
 
@@ -115,6 +117,8 @@ class Hits:
 
     def new_step(self) -> None:
         if self._asked is not None:
+            while self._may_have_tail:
+                self._asked.recheck_tail(self._may_have_tail.pop())
             self._asked.new_step()
             self._hear_rechecks(self._asked)
         while self._unused:
@@ -131,6 +135,12 @@ class Hits:
         if computed > 0:
             self.declined += 1
             self._meter.add(metrics.LOOKUP_TOKENS, min(computed, asked.declined_tokens(self._plan)), "declined")
+
+    def recheck(self, request: "Request", num_computed_tokens: int) -> None:
+        """The request gets no lookup, but shall save what the store has lost. A request whose load failed had its lookup."""
+        if self._asked is not None and self._ledger.may_hit(request.request_id):
+            self._asked.recheck_prompt(request, num_computed_tokens)
+            self._hear_rechecks(self._asked)
 
     def _hear_rechecks(self, lookups: RequestLookups) -> None:
         while gone := lookups.rechecks.gone(self._ledger.epoch):
@@ -155,6 +165,7 @@ class Hits:
             return Offer(0, Reason.LOADS_OFF)
         request = state.request
         if isinstance(candidates := self._asked.candidates(request), Reason):
+            self.recheck(request, num_computed_tokens)
             return Offer(0, candidates)
         names, most = candidates
         local = self._plan.count(num_computed_tokens)
@@ -253,6 +264,8 @@ class Hits:
             else:
                 self._unused.append(asked)
         if tokens <= 0:
+            if self._plan.tail_unit and self._asked is not None:
+                self._may_have_tail.append(request)
             return None
         if asked is None or not asked.tokens(self._plan):
             raise ProtocolError(

@@ -1,8 +1,10 @@
-"""Asks now and then whether the store still has the blocks that this engine stored and goes on to use from vLLM's own cache.
+"""Asks now and then whether the store still has the blocks that this engine stored, and that requests use without a lookup.
 
 vLLM answers a popular prompt from its own cache, so nobody asks the store for it. The store may evict it meanwhile, or an
 operator may clear it. Without a *recheck*, this engine would never store the prompt again. A recheck also delays the eviction,
 because the store first evicts the objects that nobody has asked for.
+
+The ledger's belief that a block is stored expires (`protocol/known.py`). A recheck that finds the block renews the belief.
 
 A block is rechecked once in a *period*. So a turn asks only for what the turn before it has added.
 """
@@ -69,6 +71,7 @@ class Rechecks:
     def _begin_period(self) -> None:
         self._ends_at = self._clock() + self._every_s
         self._saved = 0
+        self._agings = self._ledger.known_agings
         self._prompts: set[bytes] = set()
         """The last cached block of each rechecked prompt."""
         self._prefixes: set[bytes] = set()
@@ -89,11 +92,7 @@ class Rechecks:
     def ask(self, names: Sequence[bytes], local: int) -> None:
         """Recheck what a hit of `local` blocks needs and what counts as stored, unless this period has rechecked it."""
         local = min(local, len(names))
-        if not local or len(self._open) >= MOST_OPEN:
-            return
-        if self._clock() >= self._ends_at or self._saved > self._most_saved or len(self._prompts) >= MOST_PROMPTS:
-            self._begin_period()
-        if names[local - 1] in self._prompts:
+        if not local or not self._is_due(names[local - 1]):
             return
         first = self._rechecked(names, local)
         new = names[first:local]
@@ -102,8 +101,28 @@ class Rechecks:
             return
         self._prompts.add(names[local - 1])
         self._prefixes.update(new[self._width - 1 :: self._width])
+        self._start(believed, names, skips_beginning=first > 0)
+
+    def ask_tail(self, names: Sequence[bytes]) -> None:
+        """Recheck the pieces with which a hit ends within a block. `ask` knows only the names of whole blocks."""
+        believed = self._ledger.known_among(names)
+        if believed and self._is_due(believed[0]):
+            self._prompts.add(believed[0])
+            self._start(believed, believed, skips_beginning=False)
+
+    def _is_due(self, last: bytes) -> bool:
+        """Whether to recheck the prompt that ends with this block. Begins the next period if this period is over."""
+        if len(self._open) >= MOST_OPEN:
+            return False
+        is_full = self._saved > self._most_saved or len(self._prompts) >= MOST_PROMPTS
+        beliefs_expire = self._agings != self._ledger.known_agings
+        if is_full or beliefs_expire or self._clock() >= self._ends_at:
+            self._begin_period()
+        return last not in self._prompts
+
+    def _start(self, believed: Sequence[bytes], names: Sequence[bytes], *, skips_beginning: bool) -> None:
         lookup = self._lookups.ask(believed, self._ledger.epoch, partial(Lookup, keeps=True))
-        self._open.append(_Open(lookup, names, skips_beginning=first > 0))
+        self._open.append(_Open(lookup, names, skips_beginning))
         self._wait(lookup)
 
     def _rechecked(self, names: Sequence[bytes], local: int) -> int:
@@ -112,10 +131,16 @@ class Rechecks:
         return self._width * bisect_left(ends, True, key=lambda end: names[end] not in self._prefixes)
 
     def gone(self, epoch: str) -> Gone | None:
-        """The missing blocks of the next finished recheck that had a miss in this epoch, or None. Never waits."""
+        """The missing blocks of the next finished recheck that had a miss in this epoch, or None. Never waits.
+
+        Also renews the belief in the blocks that the finished rechecks have found.
+        """
         while self._open and self._lookups.result(self._open[0].lookup, 0.0) is not None:
             lookup, names, skips_beginning = self._open.popleft()
-            if lookup.missed is None or lookup.epoch != epoch:
+            if lookup.epoch != epoch:
+                continue
+            self._ledger.renew_known(lookup.hashes[: lookup.found])
+            if lookup.missed is None:
                 continue
             names = names[:]
             missed = names.index(lookup.missed)

@@ -125,10 +125,12 @@ class RequestLookups:
         self._lookups = lookups
         self._clock, self._real_clock = clock, real_clock(clock)
         self._is_cached = is_cached
-        self._step_wait_s = settings.lookup_wait_s if settings.lookup_async else settings.lookup_timeout_s
+        self._loads = settings.enable_lookup
+        is_sync = self._loads and not settings.lookup_async
+        self._step_wait_s = settings.lookup_timeout_s if is_sync else settings.lookup_wait_s
         self._trial_wait_s = settings.lookup_wait_s
         self._wait_allowance_s = self._step_wait_s
-        self._is_patient = not settings.lookup_async or settings.lookup_wait_s >= PATIENT_S
+        self._is_patient = is_sync or settings.lookup_wait_s >= PATIENT_S
         wait = self._wait if self._is_patient else lambda _recheck: None
         self.rechecks = Rechecks(lookups, ledger, self._real_clock, wait, recheck_s, plan)
         self._arrived: dict[HitState, None] = {}  # requests whose lookup has not started, in order
@@ -145,6 +147,8 @@ class RequestLookups:
 
     def obstacle(self, request: "Request") -> Reason | None:
         """Why the request may have no hit, whatever the store holds."""
+        if not self._loads:
+            return Reason.LOADS_OFF
         if not self._options.of(request).load:
             return Reason.REQUEST_OPTION
         if not self._ledger.may_hit(request.request_id):  # first, because vLLM then skips hits, too (contract R-25)
@@ -160,9 +164,27 @@ class RequestLookups:
             return obstacle
         if (names := self._names.of(request)) is None:
             return Reason.UNKNOWN_INPUT
+        return names, self._longest_hit(request)
+
+    def _longest_hit(self, request: "Request") -> int:
         left = max(1, self._plan.ahead)
         known = len(request.block_hashes) * self._plan.hash_block_size
-        return names, self._plan.longest_hit(min(request.num_tokens - left, known))
+        return self._plan.longest_hit(min(request.num_tokens - left, known))
+
+    def recheck_prompt(self, request: "Request", local_tokens: int) -> None:
+        """Without a lookup, only a recheck notices a loss behind vLLM's own hit. Each of the two ends has its own window."""
+        most = min(self._longest_hit(request), self._options.of(request).most_stored)
+        if (names := self._names.of(request)) is not None:
+            self.rechecks.ask(names, self._plan.hit(min(local_tokens, most)))
+            self.rechecks.ask(names, self._plan.hit(most))
+
+    def recheck_tail(self, request: "Request") -> None:
+        """vLLM tells only after the admission that its own hit ends within a block."""
+        end = request.num_computed_tokens
+        most = min(self._longest_hit(request), self._options.of(request).most_stored)
+        has_tail = self._plan.floor(end) < end <= most and not end % self._plan.hit_unit
+        if has_tail and (name_of := self._names.of_pieces(request)):
+            self.rechecks.ask_tail([name_of(piece) for piece in self._plan.end_pieces(end)])
 
     def result(self, state: HitState, names: Sequence[bytes], local: int, most: int) -> PendingLookup | None:
         """The finished lookup for the blocks behind the first `local` blocks and within the first `most` tokens.

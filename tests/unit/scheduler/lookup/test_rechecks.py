@@ -6,6 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvledger.mooncake.codes import Code
+from kvledger.protocol.selection import KNOWN_HASHES
 from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import RECHECK_KEYS
@@ -55,6 +57,19 @@ def test_a_turn_asks_for_all_its_blocks_only_after_a_minute_or_half_a_cache_of_s
     rechecks.saved(saved)
     rechecks.ask(HASHES, 4)
     assert store.chunks() == [HASHES[:2], HASHES[first:4]]
+
+
+@pytest.mark.parametrize(("answer", "epoch", "renewed"), [(1, "", 4), (Code.RPC_FAIL, "", 2), (1, "next", 0)])
+def test_a_belief_is_rechecked_before_it_expires_and_only_an_answer_renews_it(asked, answer, epoch, renewed):
+    """The clock stands still, and nothing is saved: loads age the beliefs, too."""
+    store, _, rechecks = asked
+    known = rechecks._ledger._selection.known
+    store.answers[HASHES[2], 0] = answer
+    for _ in range(2):
+        rechecks.ask(HASHES, 4)
+        assert rechecks.gone(epoch) is None
+        known.add(number.to_bytes(8) for number in range(KNOWN_HASHES // 2))
+    assert known.among(HASHES) == set(HASHES[:renewed])
 
 
 def test_a_lookup_passes_a_recheck_after_one_short_call():
