@@ -48,7 +48,11 @@ Copied == TRUE                                   \* staged stores
 Away == TRUE                                     \* outages
 Beside == TRUE                                   \* loads of another connector
 Anything == TRUE                                 \* what a get may return
-AnyTime == TRUE                                  \* arrivals, aborts, polls and abandoned loads
+AnyTime == TRUE                                  \* arrivals, aborts, polls, abandoned loads and early outputs
+AllFaults == {"takes back", "fails", "keeps hash"}
+TakesBack == {"takes back"}
+Fails == {"fails"}
+KeepsHashes == {"keeps hash"}
 AnySteps == {TRUE, FALSE}
 
 (* Dimensions that a narrow model switches off, each with what it costs.  An action is switched off by `Action <- FALSE`. *)
@@ -64,7 +68,12 @@ ArriveTwice(r, p) ==                    \* an id that is used for one prompt, th
   /\ (nextJob = 1 /\ p = <<"a">>) \/ (nextJob = 2 /\ p = <<"c">>)
   /\ rst' = [rst EXCEPT ![r] = "waiting"] /\ rp' = [rp EXCEPT ![r] = p]
   /\ UNCHANGED <<rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch, schedVars, rankVars, store>>
-HasNews == NothingToDo /\ \E k \in Ranks : JobsIn(k, "ready") \cup JobsIn(k, "copied") # {}     \* no empty step without a report
+WaitsForStep == \E k \in Ranks, j \in JobIds : rk[k][j].st \in {"held", "ready", "copied"}
+HasNews == NothingToDo /\ WaitsForStep             \* no empty step without a verdict or a report
+DropRefused(k, j) ==                               \* a rank drops no other job
+  /\ rk[k][j].st = "refused"
+  /\ Set(k, j, "ready", IdxOf(job[j].items))
+  /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 WholePrompt(t, n, beside) ==                       \* one job stores all blocks of a prompt, as after one long chunk
   IF t.gen = 0 \/ n < Max(Idx) THEN 0 ELSE n
 
@@ -95,7 +104,7 @@ AbandonSpec == Spec /\ CoreFair /\ AbandonFair
 (* Simulation.  TLC gives each enabled action the same chance, so a fault or an abort would end nearly every job.
    WeightedSpec has the behaviours of Spec, but lists the steps of a healthy engine many times.                  *)
 Weight == 1..8
-EmptyStepForReports == (\E k \in Ranks, j \in JobIds : rk[k][j].st \in {"ready", "copied"}) /\ EmptyStep
+EmptyStepForReports == WaitsForStep /\ EmptyStep
 RankFinishInTime(k, j) == Moving(k, j) = {} /\ RankFinish(k, j)
 Healthy ==
   \/ UpdateFromOutput
@@ -191,11 +200,17 @@ Never_AbortedInStep == ~(ForwardDue /\ pipe[1].jobs # {} /\ rst[pipe[1].req] = "
 Never_ArrivedInStep == ~(ForwardDue /\ rst[pipe[1].req] = "waiting")
 Never_AbortedBeforeLoadTold == \A k \in Ranks, j \in Live : ~StoreOf(j) /\ rk[k][j].st = "none" => rst[job[j].req] # "zombie"
 OverEarly == {j \in JobIds : Complete(j) /\ \E s \in InFlight \ {1} : j \in pipe[s].jobs}
-Never_StoreReportedEarly == ~\E j \in OverEarly : StoreOf(j) /\ BadOf(j) = {}
+Never_StoreReportedEarly == ~\E j \in Completed : led[j].plan > 1 /\ BadOf(j) = {}
 Never_LoadReportedEarly == ~\E j \in OverEarly : ~StoreOf(j) /\ BadOf(j) = {}
 Never_FailureReportedEarly == ~\E j \in OverEarly : ~StoreOf(j) /\ BadOf(j) # {}
 Never_ComputedBesideLateWrite == \A t \in dma : WasAbandoned(t.job) => full[job[t.job].req] < Len(rp[job[t.job].req])
 Never_AbandonedBehindHit == \A j \in Live : WasAbandoned(j) => 1 \in IdxOf(job[j].items)
 Never_AbandonedOnOneRank == \A j \in Live : WasAbandoned(j) => rst[job[j].req] # "loading"
 Never_CopiedWithReport == \A s \in InFlight : pipe[s].rep \cap pipe[s].cop = {}
+Never_TakenBack == [][\A r \in Reqs, b \in Blocks : ~TakeBack(r, b)]_vars
+Never_RefusedOnRank == \A k \in Ranks : JobsIn(k, "refused") = {}
+Never_OtherHitsFailingStep ==   \* a second request computes on a block of a step in flight that will fail
+  \A s \in InFlight : pipe[1].fate = "fails" /\ pipe[s].req # pipe[1].req => pipe[s].rd \cap pipe[1].wr = {}
+Never_HitOnLostStep == \A s \in InFlight : \A x \in pipe[s].rd : mark[x.block] # Mark("void", 0)
+Never_ConfirmedBeforeFence == \A k \in Ranks : \A j \in Queued(k, "store") : FencePassed(k, j)
 =============================================================================

@@ -12,6 +12,9 @@
 (* The remedy: each copy is a JOB, and a store job holds one reference on  *)
 (* each of its blocks (a PIN) until every rank has reported the job.       *)
 (*                                                                         *)
+(* Core may also hash a block that nobody computes.  So each rank HOLDS a  *)
+(* store job until the scheduler has CONFIRMED all the job's blocks.       *)
+(*                                                                         *)
 (*   core       vLLM's scheduler and block pool                            *)
 (*   scheduler  kvledger's ledger of jobs and pins, in the same process    *)
 (*   ranks      one per GPU: KV memory, a queue of jobs, transfer threads  *)
@@ -68,7 +71,7 @@ PinnedNotFreed ==
 
      Compute           core computes a block; the scheduler emits a job for it and pins the block (ref + 1)
      Preempt           core takes the request's references away (ref - 1); the pin stays
-     RankStart         a rank begins the transfer, after the forward that fills the block
+     RankStart         a rank begins the transfer, after the forward that fills the block and the scheduler's verdict
      DmaMove           the bytes move
      RankFinish        the rank's report is ready, but only when nothing moves any more
      UpdateFromOutput  the last rank's report (TakeReports) arrives, and the pin goes (ref - 1)
@@ -86,10 +89,12 @@ Send(J) ==
   /\ led' = IF J = NoJob THEN led
             ELSE [led EXCEPT ![nextJob] = [NoLed EXCEPT !.st = "live", !.held = Pins(J)]]
   /\ stalled' = (stalled /\ ~(J.kind = "store" /\ Pinned = {}))     \* only the first pins of a busy period restart the clock
+Fates(wr) == IF "fails" \in CoreFaults /\ wr # {} THEN {"good", "fails"} ELSE {"good"}
 Push(r, wr, rd, J) ==
-  pipe' = [pipe EXCEPT ![Cardinality(InFlight) + 1] =
-            [on |-> TRUE, req |-> r, wr |-> wr, rd |-> rd, rep |-> {}, cop |-> {},
-             jobs |-> IF J = NoJob THEN {} ELSE {nextJob}]]
+  \E fate \in Fates(wr) :
+    pipe' = [pipe EXCEPT ![NextSlot] =
+              [on |-> TRUE, req |-> r, wr |-> wr, rd |-> rd, rep |-> {}, cop |-> {}, fate |-> fate,
+               jobs |-> IF J = NoJob THEN {} ELSE {nextJob}]]
 BuildMeta(r, t, T, p, n, new, wr, rd, ld, beside, K) ==
   LET t1 == EndGeneration(r, t, t.gen)
       s == Storable(t1, n, beside)
@@ -97,6 +102,7 @@ BuildMeta(r, t, T, p, n, new, wr, rd, ld, beside, K) ==
       t2 == IF J.kind = "load" THEN t1 ELSE AfterEmit(t1, T, p, s, K)
   IN /\ Send(J)
      /\ Push(r, wr, rd, J)
+     /\ mark' = Promise(new \cap BlocksOf(wr \cup ld), BlocksOf(wr), BlocksOf(rd))
      /\ ref' = [b \in Blocks |-> ref[b] + Bit(b \in new) + Bit(b \in Pins(J))]
      /\ trk' = [x \in Reqs |-> IF x = r THEN t2 ELSE EndGeneration(x, trk[x], rgen[x])]
      /\ tbl' = [tbl EXCEPT ![r] = T]
@@ -235,7 +241,8 @@ StepOver == pipe[1].on /\ \A k \in Ranks : hooked[k] > 0 /\ polled[k] > 0 /\ fwd
 
 (* ACTION  UpdateFromOutput               WHO core, then kvledger's scheduler side
    CODE    update_from_output: invalid blocks, update_connector_output -> ledger.apply_report, finished_recving
-   The oldest step is over on every rank.  All reports that its output carries are applied: a job that every rank has
+   The oldest step is over on every rank.  Its output confirms its blocks, and decides its store jobs (Confirm, Verdict).
+   A load confirms the blocks that it has brought.  All reports that the output carries are applied: a job that every rank has
    reported gives back its pins and returns failed blocks to its generation; a load that is over makes its request run
    with what arrived (its good prefix), or wait again if nothing did, or frees the blocks of an aborted one.
    Core does not wait for the report of a rank that has abandoned the load.  The request then loses all its blocks, also its
@@ -258,9 +265,15 @@ Releases(j) == Complete(j) \/ SourcesFree(j)   \* a job gives its pins back what
 Told(k, j) == Word(k, j) \in pipe[1].rep
 AllGone(j) == \A k \in Ranks : (rk[k][j].st = "gone" \/ Told(k, j)) /\ Moving(k, j) = {}
 Shift(c) == [k \in Ranks |-> c[k] - 1]
+Brought(j) == {x \in job[j].items : x.idx <= Usable(j)}
+EndedLoads(R) == UNION {LoadsOf(r) : r \in R}
+TakenOnTrust ==                        \* core hashes the targets that it frees, whatever has arrived (G33)
+  IF "keeps hash" \in CoreFaults THEN UNION {job[j].items : j \in EndedLoads({r \in Reqs : Released(r)})} ELSE {}
 UpdateFromOutput ==
-  /\ StepOver /\ owed = 0
-  /\ led' = [j \in JobIds |-> ApplyReport(j)]
+  /\ StepOver /\ owed = 0 /\ pipe[1].fate # "fails"
+  /\ led' = [j \in JobIds |-> [Verdict(j, ApplyReport(j)) EXCEPT !.plan = IF @ > 1 THEN @ - 1 ELSE @]]
+  /\ LET loaded == UNION {BlocksOf(Brought(j)) : j \in EndedLoads(Reqs)}
+     IN mark' = [b \in Blocks |-> IF b \in loaded THEN Confirmed ELSE [Confirm(b) EXCEPT !.step = IF @ > 0 THEN @ - 1 ELSE @]]
   /\ job' = [j \in JobIds |-> IF AllGone(j) THEN NoJob ELSE job[j]]          \* a job that is over is forgotten
   /\ rk' = [k \in Ranks |-> [j \in JobIds |-> IF Told(k, j) THEN [rk[k][j] EXCEPT !.st = "gone", !.bad = {}] ELSE rk[k][j]]]
   /\ ref' = [b \in Blocks |-> ref[b] + Cardinality({j \in JobIds : b \in Reserves(j)})
@@ -281,7 +294,8 @@ UpdateFromOutput ==
   /\ cached' = [b \in Blocks |->
                  IF \E r \in Reqs : Loaded(r) /\ \E i \in 1..Arrived(r) : tbl[r][i] = b
                  THEN Indexed(CHOOSE h \in Hashes : \E r \in Reqs : Loaded(r) /\ \E i \in 1..Arrived(r) : tbl[r][i] = b /\ rp[r][i] = h)
-                 ELSE cached[b]]
+                 ELSE IF b \in BlocksOf(TakenOnTrust) THEN Indexed((CHOOSE x \in TakenOnTrust : x.block = b).hash)
+                 ELSE IF Broken(b) THEN Evicted(cached[b]) ELSE cached[b]]
   /\ stalled' = (stalled /\ ~\E x \in pipe[1].rep \cup pipe[1].cop : job[x.job].kind = "store")
   /\ pipe' = [s \in Slots |-> IF s < Depth THEN pipe[s + 1] ELSE NoStep]
   /\ hooked' = Shift(hooked) /\ polled' = Shift(polled) /\ fwd' = Shift(fwd) /\ mute' = StillMute
@@ -368,7 +382,7 @@ MayIdle == TRUE          \* a waiting request may be held back for many reasons 
 
 (* ACTION  EmptyStep                      WHO core
    CODE    a schedule() that gives nobody anything; build_connector_meta is called all the same
-   The engine steps as long as it has work (requests, or has_pending_push_work), and only steps carry reports.
+   The engine steps as long as it has work (requests, or has_pending_push_work), and only steps carry verdicts and reports.
    SIMPLIFIED only when no step is in flight: on top of others it would just poll earlier.                  *)
 EmptyStep ==
   /\ InFlight = {} /\ owed = 0 /\ MayIdle
@@ -376,7 +390,7 @@ EmptyStep ==
   /\ Push(0, {}, {}, NoJob)
   /\ trk' = [x \in Reqs |-> EndGeneration(x, trk[x], rgen[x])]
   /\ preempted' = {}
-  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, cached, owed, calm, epoch, nextJob, job, led, known, nohit, stalled,
+  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, cached, owed, calm, epoch, nextJob, job, led, mark, known, nohit, stalled,
                  mute, rankVars, store>>
 
 -----------------------------------------------------------------------------
@@ -410,7 +424,7 @@ PreemptForSpace(v, r) ==
 Gone(r, s) ==
   /\ rst' = [rst EXCEPT ![r] = s] /\ trk' = [trk EXCEPT ![r] = NoTrk] /\ nohit' = [nohit EXCEPT ![r] = FALSE]
   /\ rp' = IF s = "none" THEN [rp EXCEPT ![r] = NoPrompt] ELSE rp
-  /\ UNCHANGED <<cached, preempted, owed, pipe, calm, epoch, nextJob, job, led, known, stalled, mute, rankVars, store>>
+  /\ UNCHANGED <<cached, preempted, owed, pipe, calm, epoch, nextJob, job, led, mark, known, stalled, mute, rankVars, store>>
 Finish(r) ==
   /\ rst[r] = "running" /\ full[r] = Len(rp[r]) /\ StepsOf(r) = {} /\ owed = 0
   /\ Gone(r, "none") /\ Unadmit(r)
@@ -435,7 +449,7 @@ Reset ==
   /\ cached' = [b \in Blocks |-> NoHash] /\ known' = {}
   /\ trk' = [r \in Reqs |-> NoTrk]
   /\ store' = Wiped(store) /\ mute' = FALSE
-  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, preempted, owed, pipe, calm, nextJob, job, led, nohit, stalled, rankVars>>
+  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, preempted, owed, pipe, calm, nextJob, job, led, mark, nohit, stalled, rankVars>>
 
 (* ACTION  ResetRefused                   WHO core, then kvledger's scheduler side
    CODE    reset_prefix_cache(reset_connector=True) -> False, reset_cache all the same -> ledger.reset(refused=True)
@@ -447,30 +461,36 @@ ResetRefused ==
   /\ \E b \in Blocks : ref[b] > 0
   /\ epoch' = epoch + 1 /\ mute' = TRUE /\ known' = {}
   /\ trk' = [r \in Reqs |-> IF trk[r].load = "pending" THEN [trk[r] EXCEPT !.load = "tainted"] ELSE NoTrk]
-  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, nextJob, job, led, nohit, stalled,
+  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, nextJob, job, led, mark, nohit, stalled,
                  rankVars, store>>
 
 -----------------------------------------------------------------------------
 (* Part 5.  Ranks: forwards, staged stores, and transfers that do not end well. *)
 
 (* ACTION  RankAccept(k)                  WHO rank k          CODE start_load_kv, wait_for_save -> rank.accept
-   The rank takes the jobs of its next step into its queue; a store with the compute fence of that step.  The forward of
-   the step is launched.  An empty step has no forward to wait for.                                                  *)
+   The rank queues the loads of its next step, and holds the stores with the compute fence of that step.  It applies the step's
+   verdicts to the stores that it holds.  The forward of the step is launched.  An empty step has no forward to wait for. *)
+Taken(j) == IF job[j].kind = "store" THEN "held" ELSE "queued"
+Judged(j) == IF led[j].verdict = "confirmed" THEN "queued" ELSE "refused"
+Accepted(k, j, s) ==
+  IF j \in pipe[s].jobs THEN [NoRk EXCEPT !.st = Taken(j)]
+  ELSE IF rk[k][j].st = "held" /\ led[j].plan = s THEN [NoRk EXCEPT !.st = Judged(j)] ELSE rk[k][j]
 RankAccept(k) ==
   LET s == hooked[k] + 1 IN
   /\ s <= Depth /\ pipe[s].on /\ polled[k] >= hooked[k]
   /\ hooked' = [hooked EXCEPT ![k] = s]
   /\ fwd' = [fwd EXCEPT ![k] = IF pipe[s].wr = {} /\ pipe[s].jobs = {} /\ @ = s - 1 THEN s ELSE @]
-  /\ rk' = [rk EXCEPT ![k] = [j \in JobIds |-> IF j \in pipe[s].jobs THEN [NoRk EXCEPT !.st = "queued"] ELSE rk[k][j]]]
+  /\ rk' = [rk EXCEPT ![k] = [j \in JobIds |-> Accepted(k, j, s)]]
   /\ UNCHANGED <<rankRest, polled, mem, dma, store>>
 
 (* ACTION  RankForward(k)                 WHO GPU of rank k   CODE the forward
-   The next launched forward finishes.  It turns right inputs into right bytes, wrong inputs or half a block into others. *)
+   The next launched forward finishes.  It turns right inputs into right bytes, wrong inputs or half a block into others.
+   A step that will fail writes wrong bytes, and raises nothing.                                                        *)
 RankForward(k) ==
   LET s == fwd[k] + 1 IN
   /\ s <= hooked[k]
   /\ fwd' = [fwd EXCEPT ![k] = s]
-  /\ LET good == \A x \in pipe[s].rd : mem[k][x.block] = Right(x.hash)
+  /\ LET good == pipe[s].fate = "good" /\ \A x \in pipe[s].rd : mem[k][x.block] = Right(x.hash)
      IN mem' = [mem EXCEPT ![k] = [b \in Blocks |->
                  IF ~\E x \in pipe[s].wr : x.block = b THEN mem[k][b]
                  ELSE IF good /\ \E x \in pipe[s].wr : x.block = b /\ x.hash # Part
@@ -505,10 +525,10 @@ RankCopied(k, j) ==
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 
 (* ACTION  RankDrop(k, j)                 WHO rank k          CODE rank.drop (forward raised, no KV layers, shutdown; a
-                                                              queued load whose request was aborted)
+                                                              refused store; a queued load whose request was aborted)
    A job that never starts is reported all the same.                                                                *)
 RankDrop(k, j) ==
-  /\ rk[k][j].st = "queued"
+  /\ rk[k][j].st \in {"held", "refused", "queued"}
   /\ Set(k, j, "ready", IdxOf(job[j].items))
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 
@@ -593,12 +613,72 @@ ReplayReport(k, j) ==
 StallTimeout ==
   /\ Live # {} /\ ~stalled
   /\ stalled' = TRUE
-  /\ UNCHANGED <<coreVars, trk, nextJob, job, led, known, nohit, mute, rankVars, store>>
+  /\ UNCHANGED <<coreVars, trk, nextJob, job, led, mark, known, nohit, mute, rankVars, store>>
 
 (* ACTION  BecomeCalm                     WHO environment: from now on no disturbance (liveness models only). *)
 BecomeCalm ==
   /\ ~calm /\ calm' = TRUE
   /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, cached, preempted, owed, pipe, epoch, schedVars, rankVars, store>>
+
+-----------------------------------------------------------------------------
+(* Part 7.  Core breaks its promises.  NoPoison holds all the same. *)
+
+(* ACTION  TakeBack(r, b)                 WHO core, then kvledger's scheduler side
+   CODE    schedule() with priorities: allocate_slots, then _preempt_request of the same request; build_connector_meta
+   Core schedules the next block of r, and hashes it.  A more urgent request then preempts r, and the step leaves without r.
+   kvledger finds a promise without a step, and evicts the hash.
+   SIMPLIFIED the work of the more urgent request is a step of its own.                                                *)
+TakeBack(r, b) ==
+  /\ "takes back" \in CoreFaults /\ Room /\ owed = 0 /\ ~calm
+  /\ rst[r] = "running" /\ full[r] < Len(rp[r]) /\ FreeableNow(r)
+  /\ LET i == full[r] + 1 IN
+     /\ IF tbl[r][i] = 0 THEN b \in Allocatable(FreeBlocks) ELSE b = tbl[r][i]
+     /\ cached' = Index(b, Evicted(rp[r][i]))
+  /\ mark' = [mark EXCEPT ![b] = NoMark]
+  /\ rst' = [rst EXCEPT ![r] = "waiting"] /\ Unadmit(r)
+  /\ Push(0, {}, {}, NoJob)
+  /\ trk' = [x \in Reqs |-> IF x = r THEN NoTrk ELSE EndGeneration(x, trk[x], rgen[x])]
+  /\ preempted' = {}
+  /\ UNCHANGED <<rp, owed, calm, epoch, nextJob, job, led, known, nohit, stalled, mute, rankVars, store>>
+
+(* ACTION  FailStep                       WHO core: its recovery from a lost expert-parallel peer
+   The oldest step fails after its forward has returned.  Core preempts every running request, and drops the outputs of all
+   steps in flight.  Only their reports are salvaged (UpdateFromOutput).  kvledger notices that with the next output.
+   SIMPLIFIED core evicts no hash here; vLLM evicts the hashes that these steps made for requests that still run.
+   The code notices the failure earlier if vLLM passes the salvaged reports with an empty schedule.                      *)
+FailStep ==
+  LET R == {r \in Reqs : rst[r] = "running"} IN
+  /\ pipe[1].fate = "fails" /\ owed = 0
+  /\ \A k \in Ranks, s \in InFlight : fwd[k] >= s /\ polled[k] >= s
+  /\ pipe' = [s \in Slots |-> IF pipe[s].on THEN [pipe[s] EXCEPT !.fate = "lost", !.req = 0, !.wr = {}, !.rd = {}] ELSE NoStep]
+  /\ mark' = [b \in Blocks |-> Voided(mark[b])]
+  /\ rst' = [r \in Reqs |-> IF r \in R THEN "waiting" ELSE rst[r]]
+  /\ rgen' = [r \in Reqs |-> IF r \in R THEN 0 ELSE rgen[r]]
+  /\ full' = [r \in Reqs |-> IF r \in R THEN 0 ELSE full[r]]
+  /\ tbl' = [r \in Reqs |-> IF r \in R THEN NoTable ELSE tbl[r]]
+  /\ ref' = Drop(R) /\ preempted' = preempted \cup R
+  /\ UNCHANGED <<rp, cached, owed, calm, epoch, trk, nextJob, job, led, known, nohit, stalled, mute, rankVars, store>>
+
+(* ACTION  KeepHash(b, h)                 WHO core: a mistake that nobody has found yet
+   Core allocates a block, hashes it and frees it, and nobody writes the block.  kvledger sees only the allocation.      *)
+KeepHash(b, h) ==
+  /\ "keeps hash" \in CoreFaults /\ Room /\ owed = 0 /\ ~calm
+  /\ b \in Allocatable(FreeBlocks) /\ \A x \in Blocks : cached[x] # h
+  /\ cached' = Index(b, h)
+  /\ mark' = Promise({b}, {}, {})
+  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, preempted, owed, pipe, calm, epoch,
+                 trk, nextJob, job, led, known, nohit, stalled, mute, rankVars, store>>
+
+(* ACTION  EarlyOutput                    WHO core, then kvledger's scheduler side
+   The oldest step's output arrives while a draft model still writes the step's blocks.  So a verdict does not replace the fence.
+   SIMPLIFIED the step keeps its slot and its reports until the forward has ended.                                       *)
+EarlyOutput ==
+  /\ EarlyOutputs /\ owed = 0 /\ pipe[1].fate = "good"
+  /\ \A k \in Ranks : hooked[k] > 0 /\ polled[k] > 0
+  /\ \E k \in Ranks : fwd[k] = 0
+  /\ mark' = [b \in Blocks |-> Confirm(b)]
+  /\ led' = [j \in JobIds |-> Verdict(j, led[j])]
+  /\ UNCHANGED <<coreVars, trk, nextJob, job, known, nohit, stalled, mute, rankVars, store>>
 
 -----------------------------------------------------------------------------
 SchedulerNext ==
@@ -612,6 +692,8 @@ EnvironmentNext ==
   \/ \E k \in {ShardOf(k) : k \in Ranks} \cup Foreign, x \in Keys : Evict(k, x) \/ ForeignPut(k, x)
   \/ \E k \in Ranks, j \in JobIds : ReplayReport(k, j)
   \/ Reset \/ ResetRefused \/ StallTimeout \/ BecomeCalm
+  \/ \E b \in Blocks : (\E r \in Reqs : TakeBack(r, b)) \/ (\E h \in Hittable : KeepHash(b, h))
+  \/ FailStep \/ EarlyOutput
 RankNext(k) ==
   \/ RankAccept(k) \/ RankForward(k) \/ TakeReports(k)
   \/ \E s \in Slots : Poll(k, s)

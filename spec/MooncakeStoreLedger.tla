@@ -51,6 +51,37 @@ EmitLoad(r, t, items) ==
 (* What a job holds: one block-pool reference on every block that a store reads. *)
 Pins(J) == IF J.kind = "store" THEN BlocksOf(J.items) ELSE {}
 
+(* Promise: the marks after a schedule() that has allocated the blocks `fresh`, for a step that writes the blocks `written`
+   and reads the blocks `base`.  An allocated block loses its mark.  The step and its hashes are only a promise, which the step's
+   output confirms.  A promise is void if a block of its base will not be confirmed by then.  So is a hit without a mark.
+   SIMPLIFIED the code judges the base when the output arrives.  Outputs arrive in order, so the answer is the same.      *)
+Allocated(b) == NoMark
+Unseen == Mark("void", NextSlot)
+AsHit(b) == IF mark[b] = NoMark THEN Unseen ELSE mark[b]
+SoundBase(base) == \A b \in base : AsHit(b).st \in {"promised", "confirmed"}
+Promised(base) == Mark(IF SoundBase(base) THEN "promised" ELSE "void", NextSlot)
+Promise(fresh, written, base) ==
+  [b \in Blocks |-> IF b \in written THEN Promised(base) ELSE IF b \in fresh THEN Allocated(b)
+                    ELSE IF b \in base THEN AsHit(b) ELSE mark[b]]
+Voided(m) == IF m.step > 0 THEN Mark("void", 0) ELSE m          \* the output of the promise's step will never come
+
+(* Confirm: the output of the oldest step confirms that step's promises.  It refuses the void promises of that step and of
+   lost steps, and kvledger evicts their hashes.  The salvaged reports of a lost step decide nothing.                     *)
+HasOutput == pipe[1].fate # "lost"
+Decided(b) == HasOutput /\ mark[b].step <= 1
+Broken(b) == mark[b].st = "void" /\ Decided(b)
+Confirm(b) == IF mark[b].st = "promised" /\ Decided(b) THEN Confirmed ELSE IF Broken(b) THEN NoMark ELSE mark[b]
+Evicted(h) == NoHash
+
+(* Verdict: the same output decides the store jobs of that step and of lost steps.  A job is confirmed if all its blocks are.
+   The verdict leaves with the next step that core schedules.  e is the ledger's entry of job j.
+   SIMPLIFIED the code saves less: it refuses every job of a lost step, and emits none behind a base that it has refused. *)
+AllConfirmed(B) == \A b \in B \cap Blocks : Confirm(b) = Confirmed
+Verdict(j, e) ==
+  IF e.st = "live" /\ e.verdict = "none" /\ job[j].kind = "store" /\ HasOutput /\ \A s \in Slots \ {1} : j \notin pipe[s].jobs
+  THEN [e EXCEPT !.verdict = IF AllConfirmed(BlocksOf(job[j].items)) THEN "confirmed" ELSE "refused", !.plan = NextSlot]
+  ELSE e
+
 (* ApplyReport: who has reported j once the output of the oldest step is in.  A report of a rank already heard,
    or for a job that is not live, changes nothing (in the code: ProtocolError).                                *)
 Reporters(j) == {k \in Ranks : Word(k, j) \in pipe[1].rep}

@@ -26,6 +26,13 @@ NoWrongBytesUsed ==
   mute \/ \A r \in Reqs : \A i \in {i \in 1..full[r] : tbl[r][i] # 0} :
             Unsettled(tbl[r][i]) \/ \A k \in Ranks : mem[k][tbl[r][i]] = Right(rp[r][i])
 
+(* A confirmed block holds the bytes of the hash that core knows it by, whatever promise core has broken. *)
+ConfirmedIsRight ==
+  mute \/ \A b \in Blocks : mark[b] = Confirmed => \A h \in HashesOf(b), k \in Ranks : mem[k][b] = Right(h)
+
+(* The marks cost no save while core keeps its promises. *)
+NoSaveRefused == \A j \in JobIds : led[j].verdict # "refused"
+
 (* Whatever a running request's layers will look at is in its table: of no group a part is missing behind a hit. *)
 HitIsWhole == \A r \in Reqs : rst[r] = "running" => \A i \in 1..full[r] : Seen(rp[r], i, full[r]) => tbl[r][i] # 0
 

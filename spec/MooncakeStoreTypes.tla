@@ -31,6 +31,7 @@ VARIABLES
   \* ---- kvledger, scheduler side
   trk,                         \* per request: its tracker
   nextJob, job, led,           \* job ids; per job: the message as sent; the ledger entry
+  mark,                        \* per block: whether its bytes are confirmed, or which step promises them
   known,                       \* hashes believed to be stored by every rank
   nohit,                       \* per request: a load of it failed, so no hit is offered again
   stalled,                     \* no report and no new job for stall_timeout_s
@@ -43,7 +44,7 @@ VARIABLES
   store                        \* per rank shard and key: the bytes that were put, or NoObj
 
 coreVars == <<rst, rp, rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch>>
-schedVars == <<trk, nextJob, job, led, known, nohit, stalled, mute>>
+schedVars == <<trk, nextJob, job, led, mark, known, nohit, stalled, mute>>
 rankVars == <<hooked, polled, fwd, rk, mem, dma>>
 vars == <<coreVars, schedVars, rankVars, store>>
 
@@ -78,10 +79,13 @@ Word(k, j) == [rank |-> k, job |-> j]                       \* rank k says somet
 NoTable == [i \in Idx |-> 0]
 NoTries == [i \in Idx |-> 0]
 NoTrk == [gen |-> 0, front |-> 0, retry |-> {}, load |-> "none", att |-> NoTries]
-NoLed == [st |-> "none", held |-> {}, rep |-> {}, cnt |-> 0, cop |-> {}, bad |-> {}]
+NoLed == [st |-> "none", held |-> {}, rep |-> {}, cnt |-> 0, cop |-> {}, bad |-> {}, verdict |-> "none", plan |-> 0]
+Mark(st, s) == [st |-> st, step |-> s]
+NoMark == Mark("none", 0)
+Confirmed == Mark("confirmed", 0)
 NoSlot == [i \in Idx |-> NoObj]
 NoRk == [st |-> "none", bad |-> {}, slot |-> NoSlot]
-NoStep == [on |-> FALSE, req |-> 0, wr |-> {}, rd |-> {}, jobs |-> {}, rep |-> {}, cop |-> {}]
+NoStep == [on |-> FALSE, req |-> 0, wr |-> {}, rd |-> {}, jobs |-> {}, rep |-> {}, cop |-> {}, fate |-> "good"]
 
 Staged == FALSE      \* TRUE: stores are copied into staging slots first, and sent from there
 Outages == FALSE     \* TRUE: the store may be away for a while, and ranks say so instead of trying
@@ -90,6 +94,8 @@ Damages == FALSE     \* TRUE: a get may return anything and report success
 MidStep == FALSE     \* TRUE: requests arrive and are aborted while a step runs, also at Depth = 1 (vLLM 0.35)
 Polls == FALSE       \* TRUE: ranks are asked for reports between steps, too (vLLM 0.35)
 Abandons == FALSE    \* TRUE: a rank may tell core that a direct load has failed while its bytes still move
+EarlyOutputs == FALSE    \* TRUE: a step's output may leave before a draft model's forward has ended
+CoreFaults == {}     \* how core may break a promise: any of "takes back", "fails" and "keeps hash"
 
 (* Cache groups.  Each layer group of a model has blocks of its own; a prompt lists them all in the order in which they
    become full.  Sliding: hashes of blocks whose layers look back only so far, over the last Window of them (a recurrent
@@ -126,6 +132,7 @@ CoreTypes ==
                       /\ pipe[s].jobs \subseteq JobIds                          \* the connector metadata
                       /\ pipe[s].rep \subseteq [rank : Ranks, job : JobIds]     \* reports its output carries
                       /\ pipe[s].cop \subseteq [rank : Ranks, job : JobIds]     \* and who says that a store is copied, a load abandoned
+                      /\ pipe[s].fate \in {"good", "fails", "lost"}             \* kvledger cannot see that a step will fail
   /\ calm \in BOOLEAN
   /\ epoch \in 0..MaxEpoch
 SchedTypes ==
@@ -141,13 +148,17 @@ SchedTypes ==
                        /\ led[j].rep \subseteq Ranks /\ led[j].cnt \in 0..(2 * Cardinality(Ranks))
                        /\ led[j].cop \subseteq Ranks                          \* ranks that have copied a store, abandoned a load
                        /\ led[j].bad \subseteq Idx \cup {NoStore}
+                       /\ led[j].verdict \in {"none", "confirmed", "refused"}
+                       /\ led[j].plan \in 0..(Depth + 1)                      \* the slot of the step that carries the verdict
+  /\ mark \in [Blocks -> [st : {"none", "promised", "void", "confirmed"}, step : 0..Depth]]
   /\ known \subseteq Hashes
   /\ nohit \in [Reqs -> BOOLEAN]
   /\ stalled \in BOOLEAN
   /\ mute \in BOOLEAN
 RankTypes ==
   /\ hooked \in [Ranks -> 0..Depth] /\ polled \in [Ranks -> 0..Depth] /\ fwd \in [Ranks -> 0..Depth]
-  /\ rk \in [Ranks -> [JobIds -> [st : {"none", "queued", "running", "copied", "sending", "quar", "ready", "sent", "gone"},
+  /\ rk \in [Ranks -> [JobIds -> [st : {"none", "held", "refused", "queued", "running", "copied", "sending",
+                                        "quar", "ready", "sent", "gone"},
                                   bad : SUBSET (Idx \cup {NoStore}), slot : [Idx -> Bytes \cup {NoObj}]]]]
   /\ mem \in [Ranks -> [Blocks -> Bytes]]
   /\ dma \subseteq [rank : Ranks, job : JobIds, idx : Idx]
@@ -160,7 +171,7 @@ Init ==
   /\ ref = [b \in Blocks |-> 0] /\ cached = [b \in Blocks |-> NoHash]
   /\ preempted = {} /\ owed = 0 /\ pipe = [s \in Slots |-> NoStep] /\ calm = FALSE /\ epoch = 0
   /\ trk = [r \in Reqs |-> NoTrk] /\ nextJob = 1
-  /\ job = [j \in JobIds |-> NoJob] /\ led = [j \in JobIds |-> NoLed]
+  /\ job = [j \in JobIds |-> NoJob] /\ led = [j \in JobIds |-> NoLed] /\ mark = [b \in Blocks |-> NoMark]
   /\ known = {} /\ nohit = [r \in Reqs |-> FALSE] /\ stalled = FALSE /\ mute = FALSE
   /\ hooked = [k \in Ranks |-> 0] /\ polled = [k \in Ranks |-> 0] /\ fwd = [k \in Ranks |-> 0]
   /\ rk = [k \in Ranks |-> [j \in JobIds |-> NoRk]]
@@ -188,8 +199,10 @@ Moving(k, j) == {i \in Idx : Transfer(k, j, i) \in dma}         \* indices of jo
 InSlot(k, j, i) == rk[k][j].slot[i] # NoObj               \* they move out of a staging slot, not out of the block
 TouchesBlock == {t \in dma : ~InSlot(t.rank, t.job, t.idx)}
 There(k, x) == {S \in Sources(k) : \A s \in S : store[s][x] # NoObj}       \* whence rank k can read object x
-Room == Cardinality(InFlight) < Depth
+NextSlot == Cardinality(InFlight) + 1
+Room == NextSlot <= Depth /\ pipe[1].fate # "lost"
 StepsOf(r) == {s \in InFlight : pipe[s].req = r}
+HashesOf(b) == ({cached[b]} \ {NoHash}) \cup UNION {{rp[r][i] : i \in {i \in 1..full[r] : tbl[r][i] = b}} : r \in Reqs}
 HashInFlight(h) == \E j \in Live : job[j].kind = "store" /\ \E x \in job[j].items : x.hash = h
 FreshGen ==        \* a new generation number: one that nothing refers to any more is as good as a never used one
   Min(Gens \ ({rgen[r] : r \in Reqs} \cup {trk[r].gen : r \in Reqs} \cup {job[j].gen : j \in JobIds}))

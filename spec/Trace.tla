@@ -9,7 +9,8 @@
 (* TLC prints which, and what the model would have allowed.                *)
 (*                                                                         *)
 (* Left out: timing (when a retry is due, backoff, the stall clock), the   *)
-(* ranks' inside, DMA, contents.  The conformance tours cover those.       *)
+(* ranks' inside, DMA, contents, marks and verdicts.  The conformance      *)
+(* tours cover those.  A refused store appears here as a dropped job.      *)
 (***************************************************************************)
 EXTENDS MooncakeStoreLedger, TraceData, TLC
 
@@ -19,7 +20,7 @@ VARIABLES tr,         \* which recording
           owes        \* what must come next, in this order: [a |-> action, job, req, what (blocks, hashes)]
 
 traceVars == <<tr, l, lastGen, owes>>
-rest == <<rst, rgen, full, ref, cached, preempted, owed, pipe, calm, stalled, mute, rankVars, store>>
+rest == <<rst, rgen, full, ref, cached, preempted, owed, pipe, calm, stalled, mute, mark, rankVars, store>>
 
 ReqSet == 1..NumReqs
 BlockSet == 1..NumBlocks

@@ -16,7 +16,7 @@ from conformance.tla import java, tlc, value
 JOBS = 2
 TIMEOUT_S, DEEP_TIMEOUT_S = 420.0, 5400.0
 SHORT_STATES = 30_000
-CORE = ("MC", "MCHazards", "MCStaged", "Canary")
+CORE = ("MC", "MCHazards", "MCStaged", "MCConfirm", "Canary")
 """CI runs these models every time, with their mutants and reachability checks."""
 EXPECTED = {
     "pass": ({"pass"}, "no error"),

@@ -65,6 +65,8 @@ def _jobs(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
             yield f"job {j} counts as over" + (f": pins on {freed} released" if freed else "")
         elif was["rep"] != entry["rep"]:
             yield f"job {j} is reported by rank {', '.join(map(str, sorted(entry['rep'])))}, others to come"
+        if entry["verdict"] not in ("none", was["verdict"]):
+            yield f"job {j} is {entry['verdict']}"
     if old["trk"] != new["trk"]:
         for r, t in entries(new["trk"]).items():
             was = entries(old["trk"])[r]

@@ -115,7 +115,7 @@ def _uses(state: State) -> Iterator[tuple[int, int, int, str, str]]:
                 if (k, j, i) in transfers(state["dma"]):
                     does = "reads" if jobs[j]["kind"] == "store" else "writes"
                     yield k, j, b, block_hash, does if entries(life["slot"])[i] == NOTHING else "sends"
-                elif j in live and life["st"] in ("none", "queued"):
+                elif j in live and life["st"] in ("none", "held", "queued"):
                     yield k, j, b, block_hash, "queued"
 
 

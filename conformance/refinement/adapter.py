@@ -13,6 +13,7 @@ from conformance.refinement.core import (
     changed,
     changed_job,
     changed_object,
+    leaving,
     moved,
     moving,
     name_of,
@@ -20,7 +21,7 @@ from conformance.refinement.core import (
 )
 from conformance.refinement.world import KEYS, NEVER_S, NO_STORE, Bounds, Divergence, State
 from conformance.tla.value import rows
-from kvledger.protocol import Abandoned, Copied, RankLedger, Report, Result, StepPlan
+from kvledger.protocol import Abandoned, Copied, Kind, RankLedger, Report, Result, StepPlan
 from kvledger.scheduler import build
 from kvledger.scheduler.side import SchedulerSide
 
@@ -67,11 +68,18 @@ class LedgerAdapter(Adapter):
         self.outputs: list[tuple[list[Report], list[Copied], list[Abandoned]]] = []
         """What the ranks say with each step in flight."""
         self.said: dict[tuple[int, int], Report] = {}
+        self.held: list[dict[int, str]] = [{} for _ in self.rank]
+        """Each rank's stores that are "held" or "refused". In the connector, `RankSide` keeps them from the rank's ledger."""
 
     def _launch(self, _plan: StepPlan) -> None:
         self.outputs.append(([], [], []))
 
-    def _deliver(self, _before: State, _after: State) -> None:
+    def _deliver(self, schedule: world.StepOutput | None, before: State, after: State) -> None:
+        if schedule is not None:
+            self.side.step_ended(schedule)
+        loaded = leaving(before, after, "loading")
+        bad_blocks = [block for name in loaded for block in self.tables[name][after["full"][int(name) - 1] :]]
+        self.side.loads_ended(loaded, (), bad_blocks)
         self.side.apply_reports(*self.outputs.pop(0))
 
     def stored(self, k: int, name: bytes) -> Any:
@@ -86,8 +94,18 @@ class LedgerAdapter(Adapter):
 
     def do_RankAccept(self, before: State, after: State) -> None:  # noqa: N802
         k = changed(before["hooked"], after["hooked"])
-        for job in self.pipe[before["hooked"][k]]:
-            self.rank[k].accept(job)
+        plan = self.pipe[before["hooked"][k]]
+        held = self.held[k]
+        for j in held.keys() & plan.cancelled:
+            held[j] = "refused"
+        for j in sorted(held.keys() & plan.confirmed):
+            del held[j]
+            self.rank[k].accept(self.job(j))
+        for job in plan.jobs:
+            if job.kind is Kind.STORE and plan.holds_stores:
+                held[job.job_id] = "held"
+            else:
+                self.rank[k].accept(job)
 
     def do_RankForward(self, _before: State, _after: State) -> None:  # noqa: N802
         """The ledgers are not told."""
@@ -117,6 +135,7 @@ class LedgerAdapter(Adapter):
 
     def do_RankDrop(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
+        self.held[k].pop(j, None)
         self.rank[k].drop(self.job(j))
 
     def do_RankCopied(self, before: State, after: State) -> None:  # noqa: N802

@@ -18,7 +18,7 @@ from conformance.model.story import items
 from conformance.refinement import core, gated
 from conformance.refinement.core import changed, changed_job, name_of
 from conformance.refinement.gated import JUNK, Call, Content, Deployment, Gate, Rank, kv_bytes
-from conformance.refinement.world import NO_STORE, Bounds, Divergence, State
+from conformance.refinement.world import NO_STORE, Bounds, Divergence, State, StepOutput
 from conformance.tla.value import rows
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
@@ -41,8 +41,12 @@ FAILED = Code.INVALID_REPLICA
 
 def can_take(action: str, before: State, after: State) -> bool:
     """Whether real ranks and the real pool can be led along this edge. The model allows more orders than they have."""
+    if _count(before, "refused"):  # a rank drops a refused store at once
+        return _count(after, "refused") < _count(before, "refused")
     if action in ("RankStart", "RankDrop"):  # one thread takes the jobs of a kind, one after the other
         k, j = changed_job(before, after)
+        if before["rk"][k][j - 1]["st"] == "held":  # no thread has a held store, so no gate can drop it
+            return False
         return not any(_kind(before, x) == _kind(before, j) and (x < j if st == "queued" else st != "quar")
                        for x, st in _open_jobs(before, k) if x != j)  # fmt: skip
     if action == "RankExpire":  # a rank has one clock for all its jobs
@@ -55,9 +59,11 @@ def can_take(action: str, before: State, after: State) -> bool:
             for j, st in _open_jobs(before, k)
             if (st, _kind(before, j)) == ("quar", "load")
         )
-    if action == "Reset":  # vLLM refuses a reset while a block is pinned
-        return not any(before["ref"])
-    return True
+    return action != "Reset" or not any(before["ref"])  # vLLM refuses a reset while a block is pinned
+
+
+def _count(state: State, st: str) -> int:
+    return sum(life["st"] == st for lives in state["rk"] for life in lives)
 
 
 def _kind(state: State, j: int) -> str:
@@ -74,12 +80,16 @@ def _has_abandoned(state: State, k: int, j: int) -> bool:
 
 
 class Hooks:
-    """`core.Side` by way of the connector's hooks."""
+    """`core.Side` by way of the connector's hooks. The connector takes this object for vLLM's scheduler."""
 
-    def __init__(self, connector: MooncakeLedgerConnector) -> None:
+    def __init__(self, connector: MooncakeLedgerConnector, cache_manager: Any) -> None:
         self.connector = connector
         self.metadata: Any = None
         """Of the last step."""
+        connector.bind_kv_cache_manager(cache_manager)
+
+    def update_from_output(self, _schedule: StepOutput, output: KVConnectorOutput) -> None:
+        self.connector.update_connector_output(output)
 
     def match(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         return self.connector.get_num_new_matched_tokens(request, num_computed_tokens)
@@ -131,8 +141,7 @@ class ConnectorAdapter(core.Adapter):
             scheduler_side=self._scheduler_side,  # type: ignore[arg-type]
         )
         connector = self._deployment.connector(KVConnectorRole.SCHEDULER, parts)
-        connector.bind_kv_cache_manager(SimpleNamespace(block_pool=self.pool, get_blocks=self._table, log_stats=False))
-        self.side = Hooks(connector)
+        self.side = Hooks(connector, SimpleNamespace(block_pool=self.pool, get_blocks=self._table, log_stats=False))
         self._aggregator = KVOutputAggregator.from_connector(connector, self.ranks)
         self._steps: list[tuple[bytes, list[KVConnectorOutput]]] = []
         """Of each step in flight: its pickled metadata, and the output of each rank."""
@@ -206,18 +215,20 @@ class ConnectorAdapter(core.Adapter):
     def _launch(self, _plan: StepPlan) -> None:
         self._steps.append((pickle.dumps(self.side.metadata), [KVConnectorOutput() for _ in self.rank]))
 
-    def _deliver(self, before: State, after: State) -> None:
+    def _deliver(self, schedule: StepOutput | None, before: State, after: State) -> None:
         _, outputs = self._steps.pop(0)
         of_ranks = [compat.runner_output({}, pickle.loads(pickle.dumps(output))) for output in outputs]
         output = self._aggregator.aggregate(of_ranks).kv_connector_output
         self._compare_loads(output, before, after)
-        self.side.connector.update_connector_output(output)
+        if schedule is None:
+            self.side.connector.update_connector_output(output)
+        else:
+            self.side.update_from_output(schedule, output)
 
     def _compare_loads(self, output: KVConnectorOutput, before: State, after: State) -> None:
         """Which waits vLLM ends with this output, and how many blocks it keeps of each load."""
         self._invalid |= output.invalid_block_ids
-        statuses = enumerate(zip(before["rst"], after["rst"], strict=True), 1)
-        ended = {str(r) for r, (old, new) in statuses if old in ("loading", "zombie") and new != old}
+        ended = core.leaving(before, after, "loading", "zombie")
         if (told := output.finished_recving or set()) != ended:
             raise Divergence(f"vLLM hears that the loads of {sorted(told)} are over, model {sorted(ended)}")
         for name in ended:
@@ -233,7 +244,7 @@ class ConnectorAdapter(core.Adapter):
     def do_RankAccept(self, before: State, after: State) -> None:  # noqa: N802
         k = changed(before["hooked"], after["hooked"])
         slot = before["hooked"][k]
-        stores = [job.job_id for job in self.pipe[slot] if job.kind is Kind.STORE]
+        stores = [job.job_id for job in self.pipe[slot].jobs if job.kind is Kind.STORE]
         gate = self.rank[k].begin_step(pickle.loads(self._steps[slot][0]), stores=bool(stores))
         self._gates.update({(k, j): gate for j in stores})
 
@@ -285,7 +296,9 @@ class ConnectorAdapter(core.Adapter):
     def do_RankDrop(self, before: State, after: State) -> None:  # noqa: N802
         """The thread has taken the job already, so the job ends before any byte moves: at its fence, or in its get."""
         k, j = changed_job(before, after)
-        if self.job(j).kind is Kind.STORE:
+        if before["rk"][k][j - 1]["st"] == "refused":  # the rank has dropped it; an open fence must start nothing
+            self._gates[k, j].decide(passes=True)
+        elif self.job(j).kind is Kind.STORE:
             self._gates[k, j].decide(passes=False)
         else:
             call = self._begin_call(k, j)

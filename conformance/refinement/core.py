@@ -68,8 +68,9 @@ class Adapter(abc.ABC):
         self.pool = world.Pool(self.blocks)
         self.requests: dict[str, Request] = {}
         self.tables: dict[str, list[int]] = {}
-        self.pipe: list[tuple[Job, ...]] = []
-        """The jobs of each step in flight, the oldest step first."""
+        self.pipe: list[StepPlan] = []
+        """The plan of each step in flight, the oldest step first."""
+        self._schedules: list[world.StepOutput] = []
         self.jobs: dict[int, Job] = {}
         self.indices: dict[int, list[int]] = {}
         """Per job: the model's block index of each position."""
@@ -85,8 +86,8 @@ class Adapter(abc.ABC):
         """A step is on its way to the ranks."""
 
     @abc.abstractmethod
-    def _deliver(self, before: State, after: State) -> None:
-        """Hand the output of the oldest step to the scheduler side."""
+    def _deliver(self, schedule: world.StepOutput | None, before: State, after: State) -> None:
+        """Hand the output of the oldest step to the scheduler side. A lost step has only reports, and no `schedule`."""
 
     @abc.abstractmethod
     def stored(self, k: int, name: bytes) -> Any:
@@ -130,12 +131,15 @@ class Adapter(abc.ABC):
 
     def do_Compute(self, before: State, after: State) -> None:  # noqa: N802
         name = _scheduled(before, after)
-        self._compute(before, after, name, before["full"][int(name) - 1])
+        done = before["full"][int(name) - 1]
+        self._allocate(before, after, name, done)
+        self._compute(before, after, name, done)
 
     def do_AdmitCompute(self, before: State, after: State) -> None:  # noqa: N802
         name = _scheduled(before, after)
         request, local = self.requests[name], len(self.tables[name]) - 1
         self.side.match(request, local * BLOCK_SIZE)  # whatever it offers, core does not accept it
+        self._allocate(before, after, name, local)
         self.side.admitted(request, 0)
         self._compute(before, after, name, local)
 
@@ -148,6 +152,7 @@ class Adapter(abc.ABC):
             raise Divergence(f"kvledger offers {(offered or 0) // BLOCK_SIZE} blocks, the model loads {wanted}")
         if not waits:
             raise Divergence("kvledger loads within the step")
+        self._allocate(before, after, name, local)
         self.side.admitted(request, wanted * BLOCK_SIZE)
         request.num_computed_tokens = (local + wanted) * BLOCK_SIZE
         self._build(before, after, name, 0)
@@ -156,9 +161,21 @@ class Adapter(abc.ABC):
         """Core asks kvledger, takes another connector's offer, and tells kvledger of no load."""
         name = _scheduled(before, after)
         request = self.requests[name]
-        self.side.match(request, _local_prefix(before, after, name) * BLOCK_SIZE)
+        local = _local_prefix(before, after, name)
+        self.side.match(request, local * BLOCK_SIZE)
+        self._allocate(before, after, name, local)
         self.side.admitted(request, 0)
         self._compute(before, after, name, after["full"][int(name) - 1] - 1, sync_load=True)
+
+    def _allocate(self, before: State, after: State, name: str, done: int) -> None:
+        """vLLM's `allocate_slots`: new blocks behind those that are `done`, and hashes for the blocks that the step fills."""
+        r = int(name) - 1
+        self.pool.get_new_blocks([b for b in self.tables[name][done:] if b and b not in before["tbl"][r]])
+        self._hash(name, self.tables[name], done, after["full"][r])
+
+    def _hash(self, name: str, table: Sequence[int], first: int, end: int) -> None:
+        blocks = [self.pool.blocks[b] for b in table]
+        self.pool.cache_full_blocks(self.requests[name], blocks, first, end, BLOCK_SIZE)
 
     def _compute(self, before: State, after: State, name: str, done: int, *, sync_load: bool = False) -> None:
         """A block of a request is computed, or half of one, behind those that are done."""
@@ -182,7 +199,8 @@ class Adapter(abc.ABC):
             self.indices[job.job_id] = sorted(item["idx"] for item in sent["items"]) or [
                 *range(1, len(job.block_ids) + 1)
             ]
-        self.pipe.append(step.jobs)
+        self.pipe.append(step)
+        self._schedules.append(output)
         self._launch(step)
 
     def do_EmptyStep(self, before: State, after: State) -> None:  # noqa: N802
@@ -191,9 +209,30 @@ class Adapter(abc.ABC):
         self._send(world.StepOutput({str(x) for x in before["preempted"]}), before, after)
 
     def do_Preempt(self, before: State, after: State) -> None:  # noqa: N802
-        request = self.requests[str(changed(before["rst"], after["rst"]) + 1)]
-        request.num_preemptions += 1
-        request.num_computed_tokens = 0
+        for name in leaving(before, after, "running"):
+            self.requests[name].num_preemptions += 1
+            self.requests[name].num_computed_tokens = 0
+
+    do_FailStep = do_Preempt  # noqa: N815 - vLLM calls no hook
+
+    def do_TakeBack(self, before: State, after: State) -> None:  # noqa: N802
+        """No state names the block. The slices have whole steps, and allocate the lowest free block."""
+        (name,) = leaving(before, after, "running")
+        block = before["ref"].index(0) + 1
+        table = [*self.tables[name], block]
+        self.pool.get_new_blocks([block])
+        self._hash(name, table, len(table) - 1, len(table))
+        self.do_Preempt(before, after)
+        self._send(world.StepOutput({name, *map(str, before["preempted"])}), before, after)
+        self._expect_evicted(block)
+
+    def do_KeepHash(self, before: State, after: State) -> None:  # noqa: N802
+        (block,) = self.pool.get_new_blocks([changed(before["cached"], after["cached"]) + 1])
+        block.block_hash = world.HASHED
+
+    def _expect_evicted(self, block: int) -> None:
+        if self.pool.blocks[block].block_hash is not None:
+            raise Divergence(f"block {block} keeps its hash, although its promise is broken")
 
     def do_PreemptForSpace(self, before: State, after: State) -> None:  # noqa: N802
         if self.side.has_pending_block_frees():
@@ -217,10 +256,15 @@ class Adapter(abc.ABC):
 
     def do_UpdateFromOutput(self, before: State, after: State) -> None:  # noqa: N802
         self.pipe.pop(0)
-        self._deliver(before, after)
+        schedule = self._schedules.pop(0)
+        self._deliver(None if before["pipe"][0]["fate"] == "lost" else schedule, before, after)
+        for block, (old, new) in enumerate(zip(before["mark"], after["mark"], strict=True), 1):
+            if (old["st"], new["st"]) == ("void", "none"):
+                self._expect_evicted(block)
         for r, full in enumerate(after["full"]):  # of a load, what arrived counts as computed
             if (full, after["rst"][r]) != (before["full"][r], before["rst"][r]):
                 self.requests[str(r + 1)].num_computed_tokens = full * BLOCK_SIZE
+                self._hash(str(r + 1), after["tbl"][r], before["full"][r], full)
 
     def do_StallTimeout(self, _before: State, _after: State) -> None:  # noqa: N802
         self.now += world.STALL_S + 1.0
@@ -235,6 +279,12 @@ class Adapter(abc.ABC):
         """The `bad` of a report as the model has it: block indices, and first `NO_STORE` if the store was away."""
         away = (NO_STORE,) if report.result is Result.UNAVAILABLE else ()
         return (*away, *(self.indices[report.job_id][position] for position in report.bad))
+
+
+def leaving(before: State, after: State, *statuses: str) -> set[str]:
+    """The requests that an action takes out of one of these statuses."""
+    changes = enumerate(zip(before["rst"], after["rst"], strict=True), 1)
+    return {str(r) for r, (old, new) in changes if old in statuses and new != old}
 
 
 def polled(before: State, after: State) -> tuple[int, int]:

@@ -11,6 +11,8 @@ from kvledger.errors import ProtocolError
 from kvledger.protocol import Job, Kind, RankLedger, Report, Result
 
 Attempt = tuple[str, Callable[[], Any]]
+UNKNOWN = ("none", "held", "refused")
+"""A rank's ledger has not heard of a job with one of these lives."""
 
 
 def sweep(adapter: LedgerAdapter, state: State) -> int:
@@ -53,9 +55,9 @@ def _forbidden(adapter: LedgerAdapter, state: State) -> Iterator[Attempt]:
 def _on_rank(adapter: LedgerAdapter, life: str, job: Job, k: int, rank: RankLedger) -> Iterator[Attempt]:
     j, now = job.job_id, adapter.now
     forbidden: list[Attempt] = []
-    if life != "none":
+    if life not in UNKNOWN:
         forbidden.append(("accept", lambda: rank.accept(job)))
-    if life not in ("none", "queued"):
+    if life not in (*UNKNOWN, "queued"):
         forbidden.append(("drop", lambda: rank.drop(job)))
     if life != "queued":
         forbidden += [("cancel", lambda: rank.cancel(j))]

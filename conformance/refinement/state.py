@@ -18,6 +18,7 @@ from conformance.refinement.world import State
 from kvledger.protocol import LedgerView, OpenJobView, TrackerView
 
 LIVES = {"queued": "queued", "running": "running", "copied": "copied", "sending": "copied", "quar": "quarantined"}
+LIVES |= {"held": "held", "refused": "refused"}
 LOADS = {"loaded": "none"}
 """The model does not keep that a load has arrived."""
 
@@ -135,7 +136,7 @@ def code_view(adapter: Adapter, model: View) -> View:
         mute=adapter.ledger.mute,
         trackers={r: _tracker(adapter, r, t, ledger.known) for r, t in ledger.trk.items()},
         requests_whose_hit_failed=ledger.nohit,
-        jobs_of_steps=[frozenset(job.job_id for job in jobs) for jobs in adapter.pipe],
+        jobs_of_steps=[frozenset(job.job_id for job in plan.jobs) for plan in adapter.pipe],
         found_by_a_lookup={(k, h): adapter.stored(k, h.encode()) for k, h in model.found_by_a_lookup},
         **_of_ranks(adapter, model),
     )
@@ -147,7 +148,9 @@ def _of_ranks(adapter: Adapter, model: View) -> dict[str, Any]:
         return {name: getattr(model, name) for name in ("jobs_of_ranks", "unread_reports", "untold_copies")}
     ranks = [rank.view() for rank in adapter.rank]
     return {
-        "jobs_of_ranks": [{j: life.value for j, life in rank.lives.items()} for rank in ranks],
+        "jobs_of_ranks": [
+            {j: life.value for j, life in rank.lives.items()} | adapter.held[k] for k, rank in enumerate(ranks)
+        ],
         "unread_reports": [{r.job_id: adapter.bad_indices(r) for r in rank.ready} for rank in ranks],
         "untold_copies": [frozenset(c.job_id for c in rank.copied) for rank in ranks],
     }

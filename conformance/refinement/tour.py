@@ -122,6 +122,7 @@ SLICES = (
     "requests",
     "window",
     "outage",
+    "promises",
 )
 """Slices that every run tours."""
 NIGHTLY = ("loads",)

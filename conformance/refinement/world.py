@@ -24,6 +24,7 @@ NO_STORE = 0
 """Among the bad blocks of a report in the model: the store was away."""
 Named = tuple[int, bytes, str]
 """Rank shard, block hash, key epoch."""
+HASHED = b"in the prefix cache"
 KEYS = KeySpace(namespace="model")
 _ONE_TOKEN = SamplingParams(max_tokens=1)
 
@@ -80,11 +81,15 @@ class Block:
 
     block_id: int
     ref_cnt: int = 0
-    block_hash: bytes = b"in the prefix cache"
+    block_hash: bytes | None = None
 
 
 class Pool:
     """References, as vLLM's block pool counts them, and strict: what is freed once too often is a divergence."""
+
+    # kvledger wraps these two methods, but the model has only whole blocks.
+    cache_partial_block = None
+    move_block_hashes = None
 
     def __init__(self, size: int) -> None:
         self.blocks = [Block(i) for i in range(size + 1)]  # block 0 is vLLM's null block
@@ -98,6 +103,19 @@ class Pool:
 
     def get_cached_block(self, *_name: object) -> None:
         """kvledger asks this only to guess where a lookup should begin."""
+
+    def get_new_blocks(self, block_ids: Sequence[int]) -> list[Block]:
+        """The model has chosen these blocks. The adapter counts their references with the block tables."""
+        self.evict_blocks(block_ids)
+        return [self.blocks[block_id] for block_id in block_ids]
+
+    def cache_full_blocks(self, _request: Request, blocks: Sequence[Block], first: int, end: int, _size: int) -> None:
+        for block in blocks[first:end]:
+            block.block_hash = HASHED
+
+    def evict_blocks(self, block_ids: Iterable[int]) -> None:
+        for block_id in block_ids:
+            self.blocks[block_id].block_hash = None
 
     def touch(self, blocks: Iterable[Block]) -> None:
         """One more reference each."""
@@ -131,6 +149,7 @@ class StepOutput:
     num_scheduled_tokens: dict[str, int] = field(default_factory=dict)
     has_sync_kv_loads: bool = False
     scheduled_new_reqs: tuple[()] = ()
+    kv_cache_block_copies: tuple[()] = ()
 
     @property
     def total_num_scheduled_tokens(self) -> int:

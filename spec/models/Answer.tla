@@ -15,6 +15,9 @@
 (* After a preemption the request has another block, which any connector   *)
 (* may load while the request waits.  vLLM counts the load's tokens at     *)
 (* once, and the ledger knows nothing of another connector's load.         *)
+(*                                                                         *)
+(* Every step runs here, and the job may start without a verdict.  The     *)
+(* verdict of MooncakeStore only delays the job, or drops it.              *)
 (***************************************************************************)
 EXTENDS Naturals, Sequences
 

@@ -9,12 +9,20 @@ EXTENDS MCMutants
 
 ASSUME Depth <= 2        \* `After` looks at two forwards
 
+(* MooncakeStoreInd knows no broken promise.  So where core has faults, a block counts as computed only if it is confirmed, or
+   will be.  A store job with any other block counts as a job without blocks and pins: no step there lets it move bytes.  *)
+Trusted(b) ==
+  \/ CoreFaults = {} \/ mark[b] = Confirmed
+  \/ mark[b].st = "promised" /\ \A s \in 1..mark[b].step : pipe[s].fate = "good"
+Doomed(j) == job[j].kind = "store" /\ \E x \in job[j].items : ~Trusted(x.block)
+
 (* Jobs, as far as their blocks go: a staged store is through with them when they are copied. *)
 Life(k, j) ==
-  CASE rk[k][j].st = "gone" \/ (k \in led[j].cop /\ ~WasAbandoned(j)) -> "told" [] rk[k][j].st \in {"none", "queued"} -> "queued"
+  CASE rk[k][j].st = "gone" \/ (k \in led[j].cop /\ ~WasAbandoned(j)) -> "told"
+    [] rk[k][j].st \in {"none", "held", "refused", "queued"} -> "queued"
     [] rk[k][j].st \in {"running", "quar"} -> "running" [] OTHER -> "ready"
 Items(kind) ==
-  [j \in JobIds |-> IF (ReadBySome(j) \/ WasAbandoned(j)) /\ job[j].kind = kind
+  [j \in JobIds |-> IF (ReadBySome(j) \/ WasAbandoned(j)) /\ job[j].kind = kind /\ ~Doomed(j)
                     THEN {<<x.block, Key(j, x)>> : x \in job[j].items} ELSE {}]
 BadAt(j) == led[j].bad \cup UNION {rk[k][j].bad : k \in Ranks}
 Moves(T) == {<<t.rank, t.job, ItemOf(t).block, Key(t.job, ItemOf(t))>> : t \in T}
@@ -23,7 +31,7 @@ OfKind(kind) == {t \in dma : job[t.job].kind = kind}
 (* What the forwards that rank k has still to run will make of its memory: as RankForward, one after the other. *)
 Ahead(k) == {s \in InFlight : s > fwd[k]}
 Forwarded(s, m) ==
-  LET good == \A x \in pipe[s].rd : m[x.block] = Right(x.hash) IN
+  LET good == pipe[s].fate = "good" /\ \A x \in pipe[s].rd : m[x.block] = Right(x.hash) IN
   [b \in Blocks |-> IF ~\E x \in pipe[s].wr : x.block = b THEN m[b]
                     ELSE IF good /\ \E x \in pipe[s].wr : x.block = b /\ x.hash # Part
                     THEN Right((CHOOSE x \in pipe[s].wr : x.block = b).hash) ELSE Junk]
@@ -35,11 +43,12 @@ After(k) ==
    another token.  That block counts as computed with the bytes that it has (HeldAs).                                        *)
 Mapped == [
   own |-> [r \in Reqs |-> Range(tbl[r])],
-  ref |-> ref, reserved |-> Reserved,
+  ref |-> [b \in Blocks |-> ref[b] - Cardinality({j \in JobIds : b \in led[j].held /\ Doomed(j)})],
+  reserved |-> Reserved,
   full |-> IF mute THEN {}          \* nobody vouches for what core has in its prefix cache
            ELSE UNION {{<<tbl[r][i], Right(HeldAs(tbl[r][i], rp[r][i]))>> :
-                         i \in {i \in 1..full[r] : tbl[r][i] # 0}} : r \in Reqs}
-                \cup {<<b, Right(cached[b])>> : b \in {b \in Blocks : cached[b] # NoHash}},
+                         i \in {i \in 1..full[r] : tbl[r][i] # 0 /\ Trusted(tbl[r][i])}} : r \in Reqs}
+                \cup {<<b, Right(cached[b])>> : b \in {b \in Blocks : cached[b] # NoHash /\ Trusted(b)}},
   reads |-> Items("store"), fills |-> Items("load"),
   bad |-> [j \in JobIds |-> IF job[j].kind = "load" THEN {x.block : x \in {x \in job[j].items : x.idx \in BadAt(j)}} ELSE {}],
   life |-> [k \in Ranks |-> [j \in JobIds |-> Life(k, j)]],

@@ -11,6 +11,9 @@
 (* gets the blocks next, and a GPU that runs behind the scheduler.  The    *)
 (* job is one of MooncakeStore (its pins, its single report); that its     *)
 (* request goes on does not concern it, as if it were of another.          *)
+(*                                                                         *)
+(* Every step runs here, and the job may start without a verdict.  The     *)
+(* verdict of MooncakeStore only delays the job, or drops it.              *)
 (***************************************************************************)
 EXTENDS Naturals
 

@@ -13,6 +13,17 @@ PinNothing(J) == {}
 PinAllButTail(J) == IF J.kind = "store" THEN {x.block : x \in {x \in J.items : x.idx # Max(IdxOf(J.items))}} ELSE {}
 ReleaseIfStored(j) == Complete(j) /\ BadOf(j) = {}
 
+(* confirmed blocks *)
+QueuedAnyway(j) == "queued"
+ConfirmedAtOnce(base) == Confirmed
+TrustedHash == Confirmed
+StillPromised(m) == IF m.step > 0 THEN Mark(m.st, 0) ELSE m
+KeepsMark(b) == mark[b]
+AllTargets(j) == job[j].items
+NoTargets(j) == {}
+KeepsHash(h) == h
+DecidedByAnyOutput(b) == HasOutput
+
 (* ranks that hold the same KV *)
 PartlyThere(k, x) == {S \in Sources(k) : \E s \in S : store[s][x] # NoObj}
 NobodysShare(k, I) == {i \in I : i % (Cardinality(Ranks) + 1) = k + 1}
@@ -113,8 +124,8 @@ ExpireAndForget(k, j) ==
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, dma, store>>
 
 PushWithoutJobs(r, wr, rd, J) ==    \* only a step with tokens carries the connector's metadata
-  pipe' = [pipe EXCEPT ![Cardinality(InFlight) + 1] =
-            [on |-> TRUE, req |-> r, wr |-> wr, rd |-> rd, rep |-> {}, cop |-> {},
+  pipe' = [pipe EXCEPT ![NextSlot] =
+            [on |-> TRUE, req |-> r, wr |-> wr, rd |-> rd, rep |-> {}, cop |-> {}, fate |-> "good",
              jobs |-> IF J = NoJob \/ wr = {} THEN {} ELSE {nextJob}]]
 
 (* loads *)
@@ -126,7 +137,7 @@ ForgetsBeyondLocal(r, p, l) ==       \* nobody asks for blocks that core has its
 GoneButRemembered(r, s) ==
   /\ rst' = [rst EXCEPT ![r] = s] /\ trk' = [trk EXCEPT ![r] = NoTrk]
   /\ rp' = IF s = "none" THEN [rp EXCEPT ![r] = NoPrompt] ELSE rp
-  /\ UNCHANGED <<cached, preempted, owed, pipe, calm, epoch, nextJob, job, led, known, nohit, stalled, mute, rankVars, store>>
+  /\ UNCHANGED <<cached, preempted, owed, pipe, calm, epoch, nextJob, job, led, mark, known, nohit, stalled, mute, rankVars, store>>
 HitDespiteFailure(r, p, l) ==
   IF ~LoadsAllowed \/ nextJob > MaxJob THEN 0
   ELSE MaxOr({n \in 1..(Len(p) - 1 - l) : \A i \in (l + 1)..(l + n) : InStore(p[i])}, 0)
@@ -154,7 +165,7 @@ AbortsWith(r, s) ==                 \* as Gone, but the caller says what becomes
   /\ ~calm /\ owed = 0 /\ (TakesInput \/ StepOver)
   /\ rst' = [rst EXCEPT ![r] = s] /\ trk' = [trk EXCEPT ![r] = NoTrk] /\ nohit' = [nohit EXCEPT ![r] = FALSE]
   /\ rp' = IF s = "none" THEN [rp EXCEPT ![r] = NoPrompt] ELSE rp
-  /\ UNCHANGED <<cached, preempted, owed, pipe, calm, epoch, nextJob, job, known, stalled, mute, rankVars, store>>
+  /\ UNCHANGED <<cached, preempted, owed, pipe, calm, epoch, nextJob, job, mark, known, stalled, mute, rankVars, store>>
 AbortUnpins(r) ==
   /\ rst[r] \in {"waiting", "running"} /\ AbortsWith(r, "none")
   /\ led' = [j \in JobIds |-> IF j \in OfRunningStep(r, "store") THEN [led[j] EXCEPT !.held = {}] ELSE led[j]]
@@ -167,7 +178,7 @@ AbortForgetsLoad(r) ==
 ResetInStep ==
   /\ epoch < MaxEpoch /\ TakesInput /\ \A r \in Reqs : rst[r] \in {"none", "waiting"}
   /\ epoch' = epoch + 1 /\ cached' = [b \in Blocks |-> NoHash] /\ known' = {} /\ trk' = [r \in Reqs |-> NoTrk] /\ mute' = FALSE
-  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, preempted, owed, pipe, calm, nextJob, job, led, nohit, stalled, rankVars, store>>
+  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, preempted, owed, pipe, calm, nextJob, job, led, mark, nohit, stalled, rankVars, store>>
 
 (* polls *)
 Polled(k, s, outputs, lives) ==
@@ -209,6 +220,6 @@ WipeAll(s) == [k \in Ranks |-> [x \in Keys |-> NoObj]]
 ResetKeepsMute ==
   /\ epoch < MaxEpoch /\ ~calm /\ owed = 0 /\ InFlight = {} /\ \A r \in Reqs : rst[r] \in {"none", "waiting"}
   /\ epoch' = epoch + 1 /\ cached' = [b \in Blocks |-> NoHash] /\ known' = {} /\ trk' = [r \in Reqs |-> NoTrk]
-  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, preempted, owed, pipe, calm, nextJob, job, led, nohit, stalled, mute, rankVars, store>>
+  /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, preempted, owed, pipe, calm, nextJob, job, led, mark, nohit, stalled, mute, rankVars, store>>
 FreesWhenever == Pinned # {}
 =============================================================================

@@ -13,7 +13,7 @@ ArriveInOrder(r, p) ==                  \* two ids, each with a prompt of its ow
   /\ rst' = [rst EXCEPT ![r] = "waiting"] /\ rp' = [rp EXCEPT ![r] = p]
   /\ UNCHANGED <<rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch, schedVars, rankVars, store>>
 PollInTurn(k, s) == \A q \in Ranks : fwd[q] >= s /\ (q < k => polled[q] >= s)                 \* after all forwards, rank by rank
-Begun(k, j) == rk[k][j].st \notin {"none", "queued"}
+Begun(k, j) == rk[k][j].st \notin {"none", "held", "queued"}
 Done(k, j) == rk[k][j].st \in {"ready", "sent", "gone"}
 SecondRankLags ==                       \* rank 2 follows rank 1, and each rank sends one job after the other
   /\ hooked[2] <= fwd[1]

@@ -16,7 +16,7 @@ STEP_1 = """/\\ rst = <<"waiting">>
 /\\ rgen = <<0>>
 /\\ tbl = <<<<0, 0>>>>
 /\\ ref = <<0, 0>>
-/\\ led = <<[st |-> "none", held |-> {}, rep |-> {}, cnt |-> 0, bad |-> {}]>>
+/\\ led = <<[st |-> "none", held |-> {}, rep |-> {}, cnt |-> 0, bad |-> {}, verdict |-> "none"]>>
 /\\ job = <<[kind |-> "none", req |-> 0, gen |-> 0, sync |-> FALSE, epoch |-> 0, items |-> {}]>>
 /\\ trk = <<[gen |-> 0, front |-> 0, retry |-> {}, load |-> "none", att |-> <<0, 0>>]>>
 /\\ rk = <<<<[st |-> "none", bad |-> {}]>>>>

@@ -12,6 +12,7 @@ BOUNDS = Bounds(max_pinned=2, max_attempts=1, max_job=1, depth=1, staged=False, 
 NO_STEP = {
     "on": False,
     "req": 0,
+    "fate": "good",
     "wr": frozenset(),
     "rd": frozenset(),
     "jobs": frozenset(),
@@ -27,7 +28,7 @@ START = {
     "preempted": frozenset(), "owed": 0, "pipe": (NO_STEP,), "calm": False, "epoch": 0, "trk": (NO_TRACKER,), "nextJob": 1,
     "job": (NO_JOB,), "led": (NO_LED,), "known": frozenset(), "nohit": (False,), "stalled": False, "mute": False,
     "hooked": (0,), "polled": (0,), "fwd": (0,), "rk": ((NO_RK,),), "mem": ((("junk", 0), ("junk", 0)),), "dma": frozenset(),
-    "store": ({("a", 0): ("none", 0)},),
+    "store": ({("a", 0): ("none", 0)},), "mark": 2 * ({"st": "none", "step": 0},),
 }  # fmt: skip
 WAITING = {**START, "rst": ("waiting",)}
 SENT = {**NO_STEP, "on": True, "req": 1, "wr": frozenset({Fun(block=1, hash="a")}), "jobs": frozenset({1})}
@@ -44,6 +45,11 @@ def adapter() -> LedgerAdapter:
     made.do("Arrive", START, WAITING)
     made.do("AdmitCompute", WAITING, ADMITTED)
     return made
+
+
+def hold_and_confirm(adapter):
+    for action in ("RankAccept", "UpdateFromOutput", "EmptyStep", "RankAccept"):
+        adapter.do(action, ADMITTED, {**ADMITTED, "hooked": (1,)})
 
 
 def test_admission_leads_to_the_model_s_state(adapter):
@@ -71,6 +77,7 @@ def test_admission_leads_to_the_model_s_state(adapter):
         ),
         ({"led": ({**NO_LED, "st": "live", "held": frozenset({1}), "cop": frozenset({1})},)}, "who copied"),
         ({"rk": (({**NO_RK, "st": "queued"},),)}, "jobs of ranks"),
+        ({"rk": (({**NO_RK, "st": "held"},),)}, "jobs of ranks"),
         ({"rk": (({**NO_RK, "st": "ready"},),)}, "unread reports"),
         ({"store": ({("a", 0): ("a", 0)},)}, "found by a lookup"),
     ],
@@ -86,9 +93,9 @@ def test_wrong_answers_to_core_are_seen(adapter, monkeypatch):
 
 
 def test_action_that_kvledger_refuses_is_a_divergence(adapter):
-    adapter.do("RankAccept", {**ADMITTED, "hooked": (0,)}, {**ADMITTED, "hooked": (1,)})
+    adapter.rank[0].accept(adapter.job(1))
     with pytest.raises(Divergence, match="RankAccept is refused: job told twice"):
-        adapter.do("RankAccept", {**ADMITTED, "hooked": (0,)}, {**ADMITTED, "hooked": (1,)})
+        hold_and_confirm(adapter)
 
 
 def test_unknown_action_is_a_divergence(adapter):
@@ -102,7 +109,7 @@ def test_step_that_core_would_not_take_is_a_divergence():
 
 
 def test_a_bound_does_not_pass_while_bytes_move(adapter):
-    adapter.do("RankAccept", {**ADMITTED, "hooked": (0,)}, {**ADMITTED, "hooked": (1,)})
+    hold_and_confirm(adapter)
     queued, running, ready = (({"st": s, "bad": frozenset[int]()},) for s in ("queued", "running", "ready"))
     adapter.do("RankStart", {**ADMITTED, "rk": (queued,)}, {**ADMITTED, "rk": (running,)})
     moving = {**ADMITTED, "rk": (running,), "dma": frozenset({Fun(rank=1, job=1, idx=1)})}

@@ -41,7 +41,8 @@ def no_bad_blocks(connector):
 
 
 SEGMENTS = CacheLayout.segments
-STORE = ["Arrive", "AdmitCompute", "RankAccept", "RankForward", "RankStart"]
+STORE = ["Arrive", "AdmitCompute", "RankAccept", "RankForward", "TakeReports", "UpdateFromOutput", "EmptyStep"]
+"""Up to the step that carries the verdict."""
 WRONG_VERSIONS = {
     "connector.py hides the blocks of a failed load": (
         lambda: mock.patch.object(MooncakeLedgerConnector, "get_block_ids_with_load_errors", no_bad_blocks),
@@ -52,17 +53,17 @@ WRONG_VERSIONS = {
     "metadata.py loses the second rank's reports": (
         lambda: mock.patch.object(LedgerWorkerMetadata, "aggregate", lambda first, _second: first),
         "order",
-        ["Arrive", "AdmitCompute", *2 * ["RankAccept", "RankForward", "RankDrop", "TakeReports"], "UpdateFromOutput"],
+        [*STORE, *STORE[2:5], *2 * ["RankAccept", "RankDrop", "TakeReports"], "UpdateFromOutput"],
         "block 1 has 2 references, held by kvledger, model 1",
     ),
     "worker/ stores the bytes of another block": (
         lambda: mock.patch.object(CacheLayout, "segments", lambda self, ids: SEGMENTS(self, [b + 1 for b in ids])),
         "retry",
-        [*STORE, "DmaMove"],
+        [*STORE, "RankAccept", "RankStart", "DmaMove"],
         "found by a lookup: {(0, 'a'): ('junk', 0)}, model {(0, 'a'): ('a', 0)}",
     ),
     "worker/ stores before the forward": (
-        PATCHES["store-before-fence"], "retry", STORE[:3], "rank 0 begins a put before the compute fence has passed",
+        PATCHES["store-when-told"], "retry", STORE[:3], "rank 0 begins a put before the compute fence has passed",
     ),
     "protocol/ takes no pins": (PATCHES["no-pins"], "retry", STORE[:2], "not held by kvledger, model 2"),
 }  # fmt: skip

@@ -94,9 +94,9 @@ def slot_not_quarantined() -> Iterator[Swap]:
     yield StagingArea, "quarantine", StagingArea.give_back
 
 
-@named_patch(RANK_PATCHES, "store-before-fence")
-def store_before_fence() -> Iterator[Swap]:
-    """The transfer thread does not wait for the forward that computes the block."""
+@named_patch(RANK_PATCHES, "store-when-told")
+def store_when_told() -> Iterator[Swap]:
+    """The transfer thread waits neither for the forward that computes the block, nor for the verdict."""
     start = RankSide.start_loads
 
     def start_all(self: RankSide) -> None:
@@ -107,6 +107,7 @@ def store_before_fence() -> Iterator[Swap]:
 
     def bind_and_start(self: RankSide, plan: Any) -> None:
         bind(self, plan)
+        self._holds_stores = False
         self._accept(Kind.STORE)
 
     yield RankSide, "start_loads", start_all

@@ -13,9 +13,9 @@ from kvledger.protocol.ledger import OpenJob
 from kvledger.protocol.pins import PinTable
 from kvledger.protocol.selection import Selection
 from kvledger.protocol.tracker import Tracker
-from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.lookup.rechecks import Rechecks
+from kvledger.scheduler.request_state import Admission
 from kvledger.scheduler.saves import Saves
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.worker.fence import Fence
@@ -287,9 +287,13 @@ def outage_uses_up_attempts() -> Iterator[Swap]:
 @named_patch(SCHEDULER_PATCHES, "resume-deletes-tracker")
 def resume_deletes_tracker() -> Iterator[Swap]:
     """A request resumed in the step that lists it as preempted loses its new tracker, and its load."""
+    build = SchedulerSide.build_step
 
-    def end(self: Admissions, request_id: str) -> bool:
-        return self._current.pop(request_id, None) is not None
+    def build_step(self: SchedulerSide, output: Any) -> Any:
+        for request_id in output.preempted_req_ids or ():
+            if admission := self._admissions.get(request_id):
+                self._end_generation(admission, "preempted")
+        return build(self, output)
 
     emit = SchedulerSide._emit_loads
 
@@ -297,7 +301,7 @@ def resume_deletes_tracker() -> Iterator[Swap]:
         self._accepted = [a for a in self._accepted if self._ledger.generation(a.request.request_id) is not None]
         return emit(self, now)
 
-    yield Admissions, "end_if_preempted", end
+    yield SchedulerSide, "build_step", build_step
     yield SchedulerSide, "_emit_loads", emit_loads
 
 
@@ -305,7 +309,9 @@ def resume_deletes_tracker() -> Iterator[Swap]:
 def store_partial_blocks() -> Iterator[Swap]:
     """A block counts as full though part of it is not computed yet."""
 
-    def storable(self: Saves, request: Any, num_scheduled: int, _most: int) -> int:
+    def storable(self: Saves, admission: Admission, num_scheduled: int, _most: int) -> int:
+        admission.note_step(num_scheduled)
+        request = admission.request
         tokens: int = min(request.num_computed_tokens + num_scheduled, request.num_prompt_tokens)
         return min(self.plan.begun(tokens), len(request.block_hashes))
 
