@@ -160,6 +160,12 @@ class ConfirmedBlocks:
         self._loading.pop(request, None)
         self._admitted[request] = block_ids
 
+    def dropped_token(self, request: "Request") -> None:
+        """A streaming-input session goes on without its last sampled token, on KV that may have read that token."""
+        writer = self._writers[request]
+        if writer.first_step is not None:
+            writer.is_sound = False
+
     def loads_ended(self, finished: Collection[str], failed: Collection[str], bad_blocks: Collection[int]) -> None:
         """The loads of the `finished` request ids are over on all ranks. A failure may be told earlier."""
         self._bad_targets.update(bad_blocks)

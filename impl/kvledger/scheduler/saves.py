@@ -94,7 +94,8 @@ class Saves:
     def finished(self, admission: Admission, now: float) -> list[Job]:
         """The last saves of a request. Other requests may hit the blocks that it leaves in vLLM's cache, and store them."""
         admission.note_finish()
-        if self.plan.mixes_drafts and (names := self.names.of(admission.request)) is not None:
+        gives_names = self.plan.mixes_drafts and self.confirmed.may_save(admission.request)
+        if gives_names and (names := self.names.of(admission.request)) is not None:
             frontier, _ = self.ledger.progress(admission.request_id)
             table = self.blocks.table(admission.request_id)
             self._note_names(admission, table, names, frontier, min(len(names), len(table)))

@@ -266,6 +266,8 @@ class SchedulerSide(OldSchedulerCalls):
         state = self._state(request)
         load = self._hits.accept(state.hit, num_external_tokens, self.blocks.tables)
         self.confirmed.admitted(request)
+        if request.resumable and (self._plan.recurrent or self._plan.ahead):  # vLLM rewinds neither states nor drafts
+            self.confirmed.dropped_token(request)
         admission = self._admissions.current(request)
         # Nothing computed: a first admission, or one after a load of which nothing arrived (vLLM has freed its blocks).
         if request.num_computed_tokens == 0 or admission is None:

@@ -3,7 +3,7 @@
 import pytest
 from vllm.v1.core.kv_cache_utils import KVCacheBlockCopy, make_block_hash_with_group_id
 
-from tests.unit.scheduler.core import BLOCK, WINDOW, Core, hash_at
+from tests.unit.scheduler.core import BLOCK, STATE, WINDOW, Core, hash_at
 
 
 @pytest.fixture
@@ -151,3 +151,18 @@ def test_the_verdicts_in_the_plan_of_a_failed_step_are_told_again(core):
     core.step()
     core.step()
     assert core.last_plan.confirmed == (job.job_id,)
+
+
+@pytest.mark.parametrize(
+    ("group", "ahead", "is_right"),
+    [(WINDOW, 0, True), (STATE, 0, False), (WINDOW, 1, False)],
+    ids=["plain", "state", "draft"],
+)
+def test_a_session_goes_on_unconfirmed_if_its_kv_may_have_read_the_dropped_token(group, ahead, is_right):
+    core = Core(group, ahead=ahead)
+    session = core.add(prompt=9)
+    session.resumable = True
+    core.step(session, 2)
+    core.side.admitted(session, 0)  # the next input
+    block = promise(core, session)
+    assert (is_saved(core, session), is_cached(core, block)) == (is_right, is_right)
