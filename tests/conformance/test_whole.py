@@ -78,11 +78,11 @@ def test_nothing_is_found_in_many_runs():
 
 def test_a_hint_that_reads_behind_the_last_name_is_found(monkeypatch):
     """In 0.2.0 a short prompt ended the engine that way."""
-    right = textwrap.dedent(inspect.getsource(saves.Saves._offer))
+    right = textwrap.dedent(inspect.getsource(saves.Saves._choose_home))
     wrong, made = right.replace(", named - 1)", ")"), {}
     assert wrong != right
     exec(wrong, vars(saves), made)
-    monkeypatch.setattr(saves.Saves, "_offer", made["_offer"])
+    monkeypatch.setattr(saves.Saves, "_choose_home", made["_choose_home"])
     violation, _ = search(20, seed=ATTENTION)
     assert violation is not None
     assert (violation.name, violation.what.partition(":")[0]) == ("engine-alive", "IndexError")

@@ -1,4 +1,4 @@
-"""Real engines with a tiny model, where vLLM changes something that no hook tells of.
+"""Real engines with small models, where vLLM changes something that no hook tells of.
 
 Each engine is a process: `python -m tests.e2e.test_changed_engine FUNCTION FOLDER MASTER ARGUMENT`.
 """
@@ -12,7 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.model import default_model
 from kvledger.local_store.attachment import running_local_store
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.usefixtures("forked_engines")
 
@@ -56,7 +58,7 @@ def engine(folder, master, **arguments):
     config = {"kv_connector": "MooncakeLedgerConnector", "kv_role": "kv_both", "kv_connector_extra_config": extra}
     small = {"max_model_len": 160, "max_num_batched_tokens": 160, "max_num_seqs": 2, "kv_cache_memory_bytes": 16 << 20}
     usual = {"dtype": "bfloat16", "block_size": 32, "enforce_eager": True, "skip_tokenizer_init": True}
-    return LLM(str(folder / "model"), kv_transfer_config=config, **small, **usual, **arguments)
+    return LLM(str(folder / "model"), kv_transfer_config=config, **small | usual | arguments)
 
 
 def start(folder, master, executor):
@@ -125,6 +127,53 @@ def test_an_engine_stops_sharing_what_a_new_adapter_or_new_weights_have_changed(
     log = run(change, "")
     assert "another adapter that has the same number" in log
     assert log.count("this engine now shares with nobody") == 1
+
+
+def take_back(folder, master, _):
+    from vllm import SamplingParams
+    from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+    crowded = {"max_model_len": 448, "max_num_batched_tokens": 192, "num_gpu_blocks_override": 16}
+    by_priority = {"scheduling_policy": "priority", "long_prefill_token_threshold": 96}
+    llm = engine(folder, master, dtype="float32", skip_tokenizer_init=False, **crowded, **by_priority)
+    loop = llm.llm_engine
+    scheduler = loop.engine_core.engine_core.scheduler
+    encode = llm.get_tokenizer().encode
+    filler = encode("The weather was mild that week, and the river carried leaves past the old mill. " * 30)
+    fact = encode(" The secret number is 4817. Remember it.")
+    question = encode(" As we said above, the secret number is")
+    document = {"prompt_token_ids": [*filler[:306], *fact, *filler[:102], *question]}
+    greedy = SamplingParams(temperature=0, max_tokens=6)
+
+    loop.add_request("document", document, greedy, priority=1)
+    while not scheduler.running:
+        loop.step()
+    no_lookup = {"kv_transfer_params": {"kvledger": {"load": False}}}  # so it joins the very next step
+    urgent = SamplingParams(max_tokens=2, ignore_eos=True, extra_args=no_lookup)
+    loop.add_request("urgent", {"prompt_token_ids": list(range(1000, 1096))}, urgent)
+    answers = {}
+    while scheduler.has_requests():
+        answers |= {output.request_id: output.outputs[0].text for output in loop.step()}
+    assert "4817" in answers["document"], "wrong answer"
+    assert "step taken back" in scheduler.connector.snapshot()["faults"]
+
+    assert llm.reset_prefix_cache()
+    (again,) = llm.generate(document, greedy)
+    assert (again.num_cached_tokens, again.outputs[0].text) == (416, answers["document"]), "wrong answer"
+
+    # This engine steps only within `generate`, and the request's only step is its last step.
+    last = {"prompt_token_ids": list(range(2000, 2065))}
+    llm.generate(last, SamplingParams(max_tokens=1))
+    assert not get_kv_transfer_group().rank_side._held
+    wait_until(lambda: not loop.step() and not scheduler.has_requests())
+    assert llm.reset_prefix_cache()
+    assert llm.generate(last, greedy)[0].num_cached_tokens == 64
+    loop.engine_core.shutdown()
+
+
+def test_a_step_that_vllm_takes_back_changes_no_answer_and_the_last_step_is_saved(run, tmp_path):
+    (tmp_path / "model").symlink_to(default_model(1))
+    run(take_back, "")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """The engine of `support/live.py`, with its KV cache on the CUDA device.
 
 The suite's forward computes on the host. So a step downloads the blocks that it reads, and slow kernels write its results.
-Those kernels still run when the step's hooks have returned, as in vLLM.
+Those kernels still run when the step's output has left, as the kernels of a draft model do in vLLM.
 """
 
 import contextlib
@@ -33,8 +33,6 @@ class DeviceEngine(live.LiveEngine):
         super().__post_init__()
         self.gates = [gates.Gates(rank.connector.rank_side) for rank in self.ranks]
         self._streams = [torch.cuda.Stream() for _ in self.ranks]
-        self._forwards = {}
-        """By step: an event behind each rank's forward."""
 
     def hold_transfers(self):
         for of_rank in self.gates:
@@ -73,20 +71,13 @@ class DeviceEngine(live.LiveEngine):
             raise TimeoutError(f"rank {rank.index} still has jobs after {gates.TIMEOUT_S:g} s")
 
     def _launch_forward(self, rank, flight, attention):
+        if not self.gates[rank.index].closed:  # a download waits for the device, and would hide a missing fence
+            self._await_transfers(rank)
         _download(rank, {block for work in flight.works for table in work.tables for block in table})
         super()._launch_forward(rank, flight, attention)
         if flight.works:
             written = {block for work in flight.works for block in work.written(self.shape.block_size)}
             _write_late(rank, rank.tensors, written)
-            done = torch.cuda.Event()
-            done.record()
-            self._forwards.setdefault(flight, []).append(done)
-
-    def _land(self, flight):
-        """vLLM waits for the device when it reads a step's tokens."""
-        for done in self._forwards.pop(flight, ()):
-            done.synchronize()
-        return super()._land(flight)
 
 
 def _download(rank, blocks):

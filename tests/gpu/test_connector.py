@@ -119,8 +119,8 @@ def another_prompt_waits_for_a_copy(state):
     return waits and any(jobs[0]["st"] == "queued" for jobs in state["rk"])
 
 
-def the_step_of_the_save_is_in_flight(state):
-    return bool(state["pipe"][0]["jobs"])
+def the_job_is_a_save(state):
+    return state["job"][0]["kind"] == "store"
 
 
 def the_job_is_a_load(state):
@@ -129,7 +129,7 @@ def the_job_is_a_load(state):
 
 NEEDED_AT = {
     "pins": ("hazards", "EmptyStep", another_prompt_waits_for_a_copy),
-    "save-fence": ("hazards", "RankCopied", the_step_of_the_save_is_in_flight),
+    "save-fence": ("hazards", "RankCopied", the_job_is_a_save),
     "load-fence": ("stagedload", "DmaMove", the_job_is_a_load),
 }
 

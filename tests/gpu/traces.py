@@ -66,7 +66,7 @@ class EngineAdapter:
             case "RankAccept" | "RankStart":
                 pass  # the hooks have run with the step's launch, and the thread waits at its first gate
             case "RankForward":
-                pass  # only kvledger's fences and the step's output may wait for the device
+                pass  # only kvledger's fences and the next forward may wait for the device
             case "RankCopied" | "RankFinish":
                 rank, job_id = changed_job(before, after)
                 self.engine.gates[rank].let_pass(COPY if action == "RankCopied" else FINISH, job_id)

@@ -121,8 +121,7 @@ def test_a_request_that_is_aborted_during_its_load_has_its_line_and_leaves_nothi
     gate.open()
     engine.run_to_idle()
     assert [told(line)[-1] for line in lines] == ["too_many_loads", "request_ended"]
-    log = engine.connector.scheduler_side._request_log
-    assert (log._offered, log._loading) == ({}, {})
+    assert engine.connector.scheduler_side._requests == {}
 
 
 def test_a_window_that_is_missing_at_the_end_of_the_shared_tokens_is_the_reason(engines, lines):

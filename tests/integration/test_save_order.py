@@ -43,7 +43,7 @@ class LateRank(BareRank):
         client, caches = connect(settings, name="late"), make_caches("cpu", None, 1, SHAPE)
         super().__init__(settings, keys, client, caches, BLOCKS, record_fence=lambda _: Fence(WatchedEvent(self)))
 
-    def play(self, hooks, *, blocks=(), saves=(), load=False, samples=()):
+    def play(self, hooks, *, blocks=(), saves=(), load=False, **plan):
         """One step, with a job for each block of `saves`."""
         jobs = [job(next(self._job_ids), Kind.STORE, [block], [block]) for block in saves]
         if load:
@@ -55,9 +55,7 @@ class LateRank(BareRank):
             "fails": lambda: self.side.submit_stores(forward_failed=True),
             "poll": lambda: self.heard.extend(self.collect().reports),
         }
-        self.side.bind(
-            StepPlan(namespace=self.keys.agreement, jobs=tuple(jobs), forward="forward" in hooks, samples=samples)
-        )
+        self.side.bind(StepPlan(namespace=self.keys.agreement, jobs=tuple(jobs), forward="forward" in hooks, **plan))
         for hook in hooks.split():
             self._rest()
             actions[hook]()
@@ -119,6 +117,30 @@ def test_each_save_of_a_step_has_the_fence(rank):
     rank.side.bind(StepPlan(namespace=rank.keys.agreement, cancelled=(2,)))
     rank.run_forwards()
     assert [rank.stored(2), rank.stored(3)] == [None, [3]]
+
+
+def test_a_confirmed_save_still_waits_for_its_forward(rank):
+    """A step's output can leave while a draft model still writes."""
+    rank.play(USUAL, blocks=[1], saves=[1], holds_stores=True)
+    rank.play(STEPS["no forward"], confirmed=(1,))
+    rank.run_forwards()
+    assert rank.stored(1) == [1]
+
+
+def test_a_held_save_waits_for_its_verdict_and_is_reported_once(rank):
+    rank.play(USUAL, blocks=[1, 2, 3], saves=[1, 2, 3], holds_stores=True)
+    for _ in range(2):
+        rank.play(STEPS["no forward"], confirmed=(2,), cancelled=(3,))
+        rank.run_forwards()
+    assert [rank.stored(1), rank.stored(2), rank.stored(3)] == [None, [2], None]
+    assert sorted((report.job_id, report.result) for report in rank.heard) == [(2, Result.DONE), (3, Result.DROPPED)]
+
+
+@pytest.mark.parametrize("end", ["unregister", "close"])
+def test_a_held_save_is_dropped_when_its_memory_goes(rank, end):
+    rank.play(USUAL, blocks=[1], saves=[1], holds_stores=True)
+    getattr(rank.side, end)()
+    assert [report.result for report in rank.collect().reports] == [Result.DROPPED]
 
 
 BROKEN_STEPS = {

@@ -14,7 +14,6 @@ from kvledger.errors import ConfigError, StoreError
 from kvledger.settings.loading import load_settings
 from kvledger.worker.build import check_sleep_mode
 from tests.support.calls import with_calls
-from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
 
@@ -62,8 +61,7 @@ def test_an_engine_in_this_process_does_not_sleep_while_it_stores(make):
     held = hold(engine.clients["rank0"], "exists")
     engine.add("a", PROMPT, max_tokens=1)
     engine.run(engine.requests["a"].is_finished)
-    assert held.reached.wait(HANG_S)
-    engine.step()
+    engine.run(held.reached.is_set)
     with pytest.raises(RuntimeError, match="Failed to reset KV cache"):
         engine.core.sleep()
     assert not engine.core.model_executor.is_sleeping

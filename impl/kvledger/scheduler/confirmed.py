@@ -30,7 +30,7 @@ UNCONFIRMED = "unconfirmed blocks"
 _CAUSES = {
     TAKEN_BACK: "vLLM has cached blocks for a step, and has then preempted their request before that step",
     STEP_FAILED: "the output of a step has never arrived",
-    UNCONFIRMED: "a request has computed on blocks that no step and no load has confirmed",
+    UNCONFIRMED: "a request has computed on KV that nothing has confirmed, or on a token that vLLM has dropped",
 }
 
 
@@ -105,14 +105,14 @@ class ConfirmedBlocks:
     # -- what vLLM promises ------------------------------------------------
 
     def allocated(self, block_ids: Sequence[int]) -> None:
-        """These blocks will get other content."""
+        """`Promise` begins: these blocks will get other content."""
         for block_id in block_ids:
             self._marks.pop(block_id, None)
         if self._bad_targets:
             self._bad_targets.difference_update(block_ids)
 
     def hashed(self, request: "Request", block_ids: Sequence[int], end: int) -> None:
-        """vLLM says that these blocks hold the request's KV up to the token `end`, or that the next step will write that KV."""
+        """`Promise`: these blocks hold the request's KV up to the token `end`, or the next step will write that KV."""
         mark = self._mark(block_ids)
         writer = self._writer(request) if end <= request.num_computed_tokens else None
         if writer is None:
@@ -139,7 +139,7 @@ class ConfirmedBlocks:
         return mark
 
     def _marks_of(self, block_ids: set[int]) -> set[Mark]:
-        """A block with neither mark nor hash belongs to one admission, so its writer decides. An unseen hash proves nothing."""
+        """An unseen hash proves nothing (`KeepHash`). A block without a hash has one owner, whose `Writer` decides."""
         if unseen := self._blocks.with_hash(block_ids.difference(self._marks)):
             self._mark(unseen).rests_on = [Mark((), is_refused=True)]
         return set(filter(None, set(map(self._marks.get, block_ids))))
@@ -265,7 +265,7 @@ class ConfirmedBlocks:
         self._copies.clear()
 
     def _check_plan(self, mark: Mark, output: "SchedulerOutput") -> None:
-        """Refuse at once what no output can confirm. vLLM admits nobody in a schedule that preempts, so nobody has hit it."""
+        """`TakeBack`: refuse at once what no output can confirm, before another request can hit it (contract G34)."""
         if (request := mark.planned_for) is not None:
             mark.planned_for = None
             mark.writer = self._writer(request)
@@ -276,9 +276,9 @@ class ConfirmedBlocks:
             self._refuse(mark, UNCONFIRMED)
 
     def end_step(self, output: "SchedulerOutput | None") -> None:
-        """The output of this schedule has arrived. None stands for the oldest schedule in flight.
+        """`Confirm` and `Verdict`: the output of this schedule has arrived. None stands for the oldest schedule in flight.
 
-        Outputs arrive in order, so all earlier steps have failed. vLLM's recovery passes a schedule that we have never seen.
+        Outputs arrive in order, so all earlier steps have failed (`FailStep`). vLLM's recovery passes an unknown schedule.
         """
         while self._in_flight:
             step = self._in_flight.popleft()

@@ -266,9 +266,9 @@ class SchedulerSide(OldSchedulerCalls):
         state = self._state(request)
         load = self._hits.accept(state.hit, num_external_tokens, self.blocks.tables)
         self.confirmed.admitted(request)
-        if request.resumable and (self._plan.recurrent or self._plan.ahead):  # vLLM rewinds neither states nor drafts
-            self.confirmed.dropped_token(request)
         admission = self._admissions.current(request)
+        if request.resumable and self._has_read_dropped_token(admission):
+            self.confirmed.dropped_token(request)
         # Nothing computed: a first admission, or one after a load of which nothing arrived (vLLM has freed its blocks).
         if request.num_computed_tokens == 0 or admission is None:
             admission = self._begin_generation(state)
@@ -282,6 +282,11 @@ class SchedulerSide(OldSchedulerCalls):
             self._request_log.admitted(state, num_external_tokens, from_disk)
         self.changes.admitted(request)
         return load
+
+    def _has_read_dropped_token(self, admission: Admission | None) -> bool:
+        """For a streaming-input session's next input. vLLM rewinds neither a draft nor a recurrent state (contract G37)."""
+        went_further = admission is None or admission.planned > admission.request.num_computed_tokens
+        return bool(self._plan.ahead or (self._plan.recurrent and went_further))
 
     def build_step(self, output: "SchedulerOutput") -> StepPlan:
         """The jobs of a step: the end of `Compute`, `AdmitCompute`, `AdmitLoad`, `SiblingLoads` and `EmptyStep`.

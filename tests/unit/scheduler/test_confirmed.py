@@ -154,15 +154,16 @@ def test_the_verdicts_in_the_plan_of_a_failed_step_are_told_again(core):
 
 
 @pytest.mark.parametrize(
-    ("group", "ahead", "is_right"),
-    [(WINDOW, 0, True), (STATE, 0, False), (WINDOW, 1, False)],
-    ids=["plain", "state", "draft"],
+    ("group", "ahead", "rewound", "is_right"),
+    [(WINDOW, 0, 1, True), (STATE, 0, 1, False), (STATE, 0, 0, True), (WINDOW, 1, 0, False)],
+    ids=["plain", "state", "state that stopped in time", "draft"],
 )
-def test_a_session_goes_on_unconfirmed_if_its_kv_may_have_read_the_dropped_token(group, ahead, is_right):
+def test_a_session_goes_on_unconfirmed_if_its_kv_may_have_read_the_dropped_token(group, ahead, rewound, is_right):
     core = Core(group, ahead=ahead)
     session = core.add(prompt=9)
     session.resumable = True
     core.step(session, 2)
+    session.num_computed_tokens -= rewound
     core.side.admitted(session, 0)  # the next input
     block = promise(core, session)
     assert (is_saved(core, session), is_cached(core, block)) == (is_right, is_right)
