@@ -67,6 +67,9 @@ def _jobs(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
             yield f"job {j} is reported by rank {', '.join(map(str, sorted(entry['rep'])))}, others to come"
         if entry["verdict"] not in ("none", was["verdict"]):
             yield f"job {j} is {entry['verdict']}"
+
+
+def _trackers(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
     if old["trk"] != new["trk"]:
         for r, t in entries(new["trk"]).items():
             was = entries(old["trk"])[r]
@@ -122,7 +125,7 @@ def _changes(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
             yield f"{name} = {value}"
 
 
-NARRATORS = (_requests, _jobs, _blocks, _ranks, _bytes_move)
+NARRATORS = (_requests, _jobs, _trackers, _blocks, _ranks, _bytes_move)
 
 
 def tell(trace: list[tuple[str, str]], violated: str) -> str:
