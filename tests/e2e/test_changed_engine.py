@@ -158,16 +158,16 @@ def take_back(folder, master, _):
     assert "step taken back" in scheduler.connector.snapshot()["faults"]
 
     assert llm.reset_prefix_cache()
-    (again,) = llm.generate(document, greedy)
+    (again,) = llm.generate(document, greedy, use_tqdm=False)
     assert (again.num_cached_tokens, again.outputs[0].text) == (416, answers["document"]), "wrong answer"
 
     # This engine steps only within `generate`, and the request's only step is its last step.
     last = {"prompt_token_ids": list(range(2000, 2065))}
-    llm.generate(last, SamplingParams(max_tokens=1))
+    llm.generate(last, SamplingParams(max_tokens=1), use_tqdm=False)
     assert not get_kv_transfer_group().rank_side._held
     wait_until(lambda: not loop.step() and not scheduler.has_requests())
     assert llm.reset_prefix_cache()
-    assert llm.generate(last, greedy)[0].num_cached_tokens == 64
+    assert llm.generate(last, greedy, use_tqdm=False)[0].num_cached_tokens == 64
     loop.engine_core.shutdown()
 
 

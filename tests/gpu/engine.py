@@ -39,6 +39,8 @@ class DeviceEngine(live.LiveEngine):
             of_rank.close()
 
     def release_transfers(self):
+        """The held transfers go on behind all forwards. So a missing pin always shows."""
+        torch.cuda.synchronize()
         for of_rank in self.gates:
             of_rank.open()
         for rank in self.ranks:
