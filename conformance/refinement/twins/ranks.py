@@ -116,9 +116,15 @@ def store_when_told() -> Iterator[Swap]:
 
 @named_patch(RANK_PATCHES, "publish-after-failed-forward")
 def publish_after_failed_forward() -> Iterator[Swap]:
-    """The saves of a step whose forward raised are submitted all the same."""
+    """The saves of a step whose forward raised start all the same, without a verdict."""
     submit = RankSide.submit_stores
-    yield RankSide, "submit_stores", lambda self, **_kwargs: submit(self, forward_failed=False)
+
+    def submit_anyway(self: RankSide, *, forward_failed: bool) -> None:
+        if forward_failed:
+            self._holds_stores = False
+        submit(self, forward_failed=False)
+
+    yield RankSide, "submit_stores", submit_anyway
 
 
 @named_patch(RANK_PATCHES, "short-list-believed")
