@@ -70,7 +70,16 @@ def each_change() -> Lanes:
 
 
 def nightly() -> Lanes:
-    generate = ("./dev", "generate", "--minutes=30", "--keep-going", f"--seed={selection.seed()}")
+    generate = (
+        "./dev",
+        "generate",
+        "--vllm",
+        NEWEST,
+        "--minutes=30",
+        "--keep-going",
+        "--lines",
+        f"--seed={selection.seed()}",
+    )
     return [
         [
             PROGRAMS,

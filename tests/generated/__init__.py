@@ -2,8 +2,10 @@
 
 - `story` defines a set-up, a story and a finding. `draws` has Hypothesis's strategies for set-ups and stories.
 - `fleet` plays a story on two engines of `tests.published`. A `client` sends each request, and may disturb it.
+- `inputs` makes vLLM's requests, and `incidents` has what happens to a whole engine or to the store.
 - `sibling` is a second connector, and `pool` watches and reuses an engine's free blocks.
 - `reference` says what each request must hit, and `audit` reads each stored object back.
 - `search` builds a set-up and plays its stories. `shrink` makes a failed story short.
+- `lines` measures which of vLLM's lines run, and `share` reports that. `left_out.toml` says what does not count.
 - `found.toml` has stories that once failed, and `test_generated` replays them.
 """

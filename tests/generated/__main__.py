@@ -18,12 +18,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.generated import draws
+from tests.generated import draws, lines, share
 from tests.generated.story import Setup, Turn, as_json
 from tests.published.catalog import MODELS
 from tests.published.client import TrialError, Trials, running_trials
 
-SETUP_LIMIT_S = 120
+SETUP_LIMIT_S = 25
+"""A set-up begins no story after this time. Many set-ups reach more of vLLM's lines than a few slow set-ups."""
 
 
 def parse(argv: list[str] | None) -> argparse.Namespace:
@@ -38,6 +39,8 @@ def parse(argv: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--json", type=Path, metavar="FILE")
     parser.add_argument("--log", type=Path, metavar="FILE")
     parser.add_argument("--sum", type=Path, nargs="+", metavar="FILE")
+    parser.add_argument("--lines", action="store_true")
+    parser.add_argument("--accept-lines", action="store_true")
     options = parser.parse_args(argv)
     if options.shrink is None:
         options.shrink = 0 if options.replay else 60
@@ -54,12 +57,16 @@ def ask(trials: Trials, setup: Setup, **arguments: Any) -> dict[str, Any]:
 def features(setup: Setup) -> list[str]:
     deployment = as_json(setup.deployment)
     names = ["total: set-ups", f"models: {deployment.pop('model')}", f"roles: {' and '.join(setup.roles)}"]
-    names += [f"flags: {name}={value}" for name, value in (deployment | setup.flags).items()]
+    names += [f"flags: {name}={value}" for name, value in (deployment | setup.flags | setup.variables).items()]
     names += [f"settings: {name}={value}" for name, value in setup.settings.items()]
     if not setup.second_looks_up:
         names.append("settings: no lookups on one engine")
     if setup.full_store:
         names.append("store: full of old objects")
+    if setup.failing_store:
+        names.append("store: may fail")
+    if setup.defers_window_hits:
+        names.append("flags: deferred hits of windows")
     if setup.sibling:
         names.append(f"sibling: {setup.sibling}")
     return names
@@ -68,14 +75,14 @@ def features(setup: Setup) -> list[str]:
 def tell(finding: dict[str, Any], setup: Setup, twin: str | None) -> str:
     case = json.dumps({"setup": as_json(setup), "story": finding["story"]}, separators=(",", ":"))
     command = ["./dev", "generate", *(["--twin", twin] if twin else []), "--replay", case]
-    lines = [
+    rows = [
         f"FINDING, {finding['rule']}: {finding['details']}",
         ", ".join(name.partition(": ")[2] for name in features(setup)[1:]),
         f"tokens in a block, by cache group: {finding['blocks']}",
         *(f"turn {number}: {Turn(**turn)}" for number, turn in enumerate(finding["story"])),
         shlex.join(command),
     ]
-    return "\n    ".join(lines)
+    return "\n    ".join(rows)
 
 
 def work(options: argparse.Namespace) -> Iterator[tuple[Setup, dict[str, Any]]]:
@@ -96,19 +103,21 @@ def run(trials: Trials, options: argparse.Namespace) -> dict[str, Any]:
     began = time.monotonic()
     counts: Counter[str] = Counter()
     findings = []
+    executed: set[str] = set()
     for setup, arguments in work(options):
         print(f"{time.monotonic() - began:5.0f} s  {setup.deployment.name}: ", end="", flush=True)
         try:
             report = ask(trials, setup, shrink_s=options.shrink, twin=options.twin, **arguments)
         except TrialError as error:
             finding = {"rule": "no start", "details": str(error)[-1500:], "story": [], "blocks": None}
-            report = {"refusal": None, "counts": {}, "finding": finding}
+            report = {"refusal": None, "counts": {}, "finding": finding, "lines": []}
         if report["refusal"]:
             counts["total: set-ups that vLLM refuses"] += 1
             print(f"vLLM refuses the flags ({report['refusal']:.200})", flush=True)
             continue
         counts.update(features(setup))
         counts.update(report["counts"])
+        executed.update(report["lines"])
         print(f"{report['counts'].get('total: stories', 0)} stories", flush=True)
         if finding := report["finding"]:
             findings.append(tell(finding, setup, options.twin))
@@ -116,16 +125,17 @@ def run(trials: Trials, options: argparse.Namespace) -> dict[str, Any]:
             if not options.keep_going:
                 break
     counts["total: seconds"] = round(time.monotonic() - began)
-    return {"seeds": [options.seed], "counts": counts, "findings": findings}
+    return {"seeds": [options.seed], "counts": counts, "findings": findings, "lines": sorted(executed)}
 
 
 def add_up(files: list[Path]) -> dict[str, Any]:
-    total: dict[str, Any] = {"seeds": [], "counts": Counter(), "findings": []}
+    total: dict[str, Any] = {"seeds": [], "counts": Counter(), "findings": [], "lines": []}
     for file in files:
         piece = json.loads(file.read_text())
         total["seeds"] += piece["seeds"]
         total["counts"].update(piece["counts"])
         total["findings"] += piece["findings"]
+        total["lines"] = sorted({*total["lines"], *piece.get("lines", ())})
     return total
 
 
@@ -138,6 +148,9 @@ def print_counts(counts: Counter[str]) -> None:
 
 def main(argv: list[str] | None = None) -> int:
     options = parse(argv)
+    if options.accept_lines:
+        share.KNOWN_LINES.write_text(share.as_known(lines.all_lines()), encoding="utf-8")
+        return 0
     if options.sum:
         result = add_up(options.sum)
     else:
@@ -148,6 +161,7 @@ def main(argv: list[str] | None = None) -> int:
     if options.json:
         options.json.write_text(json.dumps(result, indent=1, sort_keys=True))
     print_counts(result["counts"])
+    print(*share.report(set(result["lines"]), with_missed=options.lines), sep="\n")
     stories = result["counts"]["total: stories"]
     print(f"stories: {stories}, findings: {len(result['findings'])}")
     return int(bool(result["findings"]) or not stories)

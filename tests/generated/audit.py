@@ -1,11 +1,15 @@
 """Reads each stored block back, also if no request has hit it. Ranks of its own load the blocks, so every format works."""
 
+import hashlib
 import itertools
 import time
+from collections import defaultdict
+from collections.abc import Container
 
 import numpy
 from vllm.v1.core.sched.output import SchedulerOutput
 
+from kvledger.identity.adapters import Adapters
 from kvledger.keys import KeySpace
 from kvledger.metadata import LedgerMetadata
 from kvledger.protocol import Job, Kind, StepPlan
@@ -15,9 +19,11 @@ from tests.published.engine import IDLE_PAUSE_S, REQUEST_LIMIT_S, Rank, start_ra
 from tests.published.marks import Span
 from tests.published.model import Model
 
-HASH_BYTES = 32
-"""A block's name begins with vLLM's hash."""
+HASH_BYTES = 16
+"""A block's name begins with vLLM's hash, which has at least so many bytes."""
 BLOCKS_PER_LOAD = 64
+Contents = dict[bytes, tuple[int, int, numpy.ndarray]]
+"""By the beginning of a name: the turn, its tokens up to the end of the block, and their digests."""
 
 
 class Audit:
@@ -25,45 +31,84 @@ class Audit:
         self._model, self._keys = model, keys
         self._ranks = start_ranks(model)
         self._job_ids = itertools.count(1)
-        self._saved: dict[bytes, None] = {}
+        self._adapters = Adapters()
+        self._jobs: dict[tuple[int, int], Job] = {}
+        self._cancelled: set[tuple[int, int]] = set()
 
-    def note(self, output: SchedulerOutput) -> None:
+    def note(self, engine: int, output: SchedulerOutput) -> None:
         """Notes the blocks that a step tells its ranks to save."""
         metadata = output.kv_connector_metadata
         for part in getattr(metadata, "metadata", [metadata]):
-            for job in part.plan.jobs if isinstance(part, LedgerMetadata) else ():
-                if job.kind is Kind.STORE:
-                    self._saved |= dict.fromkeys(job.hashes)
+            if isinstance(part, LedgerMetadata):
+                self._jobs |= {(engine, job.job_id): job for job in part.plan.jobs if job.kind is Kind.STORE}
+                self._cancelled |= {(engine, job_id) for job_id in part.plan.cancelled}
 
-    def check(self, clients: list[Client]) -> int:
-        """Returns the number of blocks that were saved since the last check. The engines must be idle."""
-        contents: dict[bytes, tuple[int, int, numpy.ndarray]] = {}
+    def check(self, clients: list[Client], *, may_refuse: Container[int], may_lose: bool) -> int:
+        """Returns the number of blocks that were saved since the last check. The engines must be idle.
+
+        The engines of `may_refuse` had a reason to cancel saves. If the store has such a block, it must be right all the same.
+        """
+        contents = self._contents(clients)
+        owed: dict[str, dict[bytes, None]] = defaultdict(dict)
+        doubtful: dict[str, dict[bytes, None]] = defaultdict(dict)
+        for (engine, job_id), job in self._jobs.items():
+            is_refused = engine in may_refuse and (engine, job_id) in self._cancelled
+            names = doubtful if may_lose or is_refused else owed
+            names[job.epoch] |= dict.fromkeys(job.hashes)
+        self._jobs.clear()
+        self._cancelled.clear()
+        found = sum(self._read(list(names), epoch, contents, is_owed=True) for epoch, names in owed.items())
+        return found + sum(self._read(list(names), epoch, contents, is_owed=False) for epoch, names in doubtful.items())
+
+    def _contents(self, clients: list[Client]) -> Contents:
+        contents: Contents = {}
         for turn, client in enumerate(clients):
-            for count, block_hash in enumerate(client.request.block_hashes, 1):
-                contents.setdefault(block_hash, (turn, count * self._model.hash_tokens, client.script.digests))
-        names, self._saved = list(self._saved), {}
+            salt = self._adapters.salt(client.request.lora_request)
+            for block_hash, (stop, digests) in client.contents.items():
+                name = hashlib.sha256(salt + block_hash).digest() if salt else block_hash
+                contents.setdefault(name[:HASH_BYTES], (turn, stop, digests))
+        return contents
+
+    def _read(self, names: list[bytes], epoch: str, contents: Contents, *, is_owed: bool) -> int:
+        found = set()
         for start in range(0, len(names), BLOCKS_PER_LOAD):
             batch = dict(enumerate(names[start : start + BLOCKS_PER_LOAD], 1))
+            # A load may end at its first missing block.
+            loads = [batch] if is_owed else [{block: name} for block, name in batch.items()]
             for number, rank in enumerate(self._ranks):
-                self._load(rank, batch)
-                for block, name in batch.items():
+                loaded = self._load(rank, loads, epoch)
+                if is_owed and not loaded:
+                    raise Finding(
+                        "lost save", f"saved blocks do not load: {rank.connector.rank_side.snapshot().faults}"
+                    )
+                for block, name in loaded.items():
                     turn, stop, digests = contents[name[:HASH_BYTES]]
                     group = self._keys.group_of(name)
                     span = Span.in_block(group, block, self._model.block_tokens[group], stop, digests)
                     if place := rank.cache.wrong(span):
                         raise Finding("wrong KV", f"stored for {stop} tokens of turn {turn}: rank {number}, {place}")
-        return len(names)
+                found.update(loaded.values())
+        return len(found)
 
-    def _load(self, rank: Rank, batch: dict[int, bytes]) -> None:
-        job_id, side = next(self._job_ids), rank.connector.rank_side
-        job = Job(job_id, Kind.LOAD, job_id, tuple(batch), tuple(batch.values()), reply_to=str(job_id))
-        rank.cache.spoil(list(batch))
-        side.bind(StepPlan(namespace=self._keys.agreement, jobs=(job,), forward=False))
+    def _load(self, rank: Rank, loads: list[dict[int, bytes]], epoch: str) -> dict[int, bytes]:
+        """Each load has the names for some blocks. Returns those of the loads that have succeeded."""
+        side = rank.connector.rank_side
+        waiting = {next(self._job_ids): load for load in loads}
+        jobs = tuple(
+            Job(job_id, Kind.LOAD, job_id, tuple(load), tuple(load.values()), reply_to=str(job_id), epoch=epoch)
+            for job_id, load in waiting.items()
+        )
+        rank.cache.spoil([block for load in loads for block in load])
+        side.bind(StepPlan(namespace=self._keys.agreement, jobs=jobs, forward=False))
         side.start_loads()
         deadline = time.monotonic() + REQUEST_LIMIT_S
-        while not (reports := side.collect().reports):
+        loaded: dict[int, bytes] = {}
+        while waiting:
             if time.monotonic() > deadline:
                 raise TimeoutError(f"the audit's load has not ended after {REQUEST_LIMIT_S} s")
             time.sleep(IDLE_PAUSE_S)
-        if reports[0].bad:
-            raise Finding("lost save", f"{len(reports[0].bad)} saved blocks do not load: {side.snapshot().faults}")
+            for report in side.collect().reports:
+                load = waiting.pop(report.job_id)
+                if not report.bad:
+                    loaded |= load
+        return loaded

@@ -36,8 +36,26 @@ SETTINGS = {
     "cache_prefix": (0.1, ["team"]),
     "log_requests": (0.2, [True]),
     "save_decode_cache": (0.7, [True]),
+    "trust_media_names": (0.3, [True]),
+    "fixed_weights": (0.7, [True]),
+    "decline_slow_loads": (0.25, [True]),
 }
-"""How often a setting leaves its default, and its other values."""
+"""How often a setting leaves its default or its value in `fleet.FIXED_SETTINGS`, and its other values."""
+RARE_RECIPES = [recipe for recipe in RECIPES if recipe.draft_model == "window" or recipe.model == "DeepSeek V4.1"]
+"""Each has a cache manager that no other recipe has."""
+INCIDENTS = {
+    "failed step/fail": 3,
+    "failed step/recompute": 5,
+    "full cache": 5,
+    "reset/idle": 1,
+    "reset/running": 2,
+    "reset/connector": 1,
+    "pause/abort": 1,
+    "pause/wait": 1,
+    "pause/keep": 1,
+}
+STORE_INCIDENTS = {"lost object": 12, "failing store/put": 3, "failing store/get": 3, "failing store/exists": 2}
+"""The weights of the incidents. `incidents.py` has a method for each part before the slash."""
 
 
 @dataclass(frozen=True)
@@ -48,6 +66,7 @@ class Sizes:
     """The sizes of blocks and hashes, ascending."""
     longest_prompt: int
     draft_tokens: int
+    cache_groups: int = 1
 
 
 def example(strategy: st.SearchStrategy, seed: str) -> Any:
@@ -98,24 +117,29 @@ def family_of(model: str) -> str:
     config = _text_config(model)
     if any(key.startswith(("linear_", "mamba_")) for key in config):
         return "recurrent state"
+    if "attention_chunk_size" in config:
+        return "chunks"
     return "sliding windows" if "sliding_window" in config else "full attention"
 
 
 @st.composite
 def deployments(draw: st.DrawFn, model: str | None) -> Deployment:
-    if model is None:
-        family = draw(weighted({"full attention": 1, "sliding windows": 3, "recurrent state": 4}))
+    rare = draw(st.sampled_from(RARE_RECIPES)) if model is None and draw(chance(0.15)) else None
+    if rare:
+        model = rare.model
+    elif model is None:
+        family = draw(weighted({"full attention": 4, "chunks": 1, "sliding windows": 6, "recurrent state": 8}))
         model = draw(st.sampled_from([name for name in MODELS if family_of(name) == family]))
     config = _text_config(model)
     recipes = [recipe for recipe in RECIPES if recipe.model == model and not recipe.state_type]
-    recipe = draw(st.sampled_from(recipes or [Deployment(model, 1)]))
+    recipe = rare or draw(st.sampled_from(recipes or [Deployment(model, 1)]))
 
     ranks = draw(weighted({1: 8, 2: 16, 4: 3, MOST_RANKS: 1}))
     # vLLM divides a block's tokens only among ranks that have the same heads.
     heads = 1 if "kv_lora_rank" in config else max(1, config["num_key_value_heads"] * ranks // MOST_RANKS)
     splits = [count for count in (2, 4, 8) if count * heads <= ranks]
     choices = {}
-    if splits and family_of(model) != "sliding windows" and recipe.draft_model != "window":
+    if splits and family_of(model) not in ("sliding windows", "chunks") and recipe.draft_model != "window":
         choices["context_ranks"] = (0.75, splits)
     if recipe.kv_type == "auto":
         choices["kv_type"] = (0.2, ["fp8"])
@@ -124,7 +148,7 @@ def deployments(draw: st.DrawFn, model: str | None) -> Deployment:
     changes = {"ranks": ranks, "context_ranks": 1} | draw(some_of(choices))
 
     own_draft = recipe.draft or ("mtp" if config.get("num_nextn_predict_layers") == 1 else None)
-    if own_draft and draw(chance(0.6)):
+    if own_draft and (rare or draw(chance(0.6))):
         counts = [recipe.draft_tokens] if own_draft == "dspark" else [1, 2, 3]
         changes |= {"draft": own_draft, "draft_tokens": draw(st.sampled_from(counts))}
     elif draw(chance(0.1)):
@@ -134,14 +158,40 @@ def deployments(draw: st.DrawFn, model: str | None) -> Deployment:
     return dataclasses.replace(recipe, **changes)
 
 
-def flags(deployment: Deployment) -> st.SearchStrategy[dict[str, Any]]:
+def flag_choices(deployment: Deployment) -> dict[str, tuple[float, list[Any]]]:
     choices = {
         "max_num_batched_tokens": (0.6, [256, 1000, 2048, 4096, 16384]),
         "async_scheduling": (0.35, [False]),
         "long_prefill_token_threshold": (0.1, [200, 1024]),
         "max_num_seqs": (0.1, [1, 2]),
-        "scheduling_policy": (0.1, ["priority"]),
+        "scheduling_policy": (0.35, ["priority"]),
+        "async_scheduling_depth": (0.15, [3]),
+        "long_prefill_token_threshold_adaptive": (0.15, [True]),
+        "max_num_scheduled_tokens": (0.08, [200]),
+        "max_num_active_seqs": (0.08, [1]),
+        "max_num_inflight_kv_loads": (0.2, [1, 2]),
+        "max_async_kv_loads_per_step": (0.1, [1]),
+        "scheduler_reserve_full_isl": (0.2, [False]),
+        "watermark": (0.1, [0.001]),
+        "prefill_schedule_interval": (0.15, [3]),
+        "cache_aware_admission_window": (0.3, [4]),
+        "cache_aware_admission_threshold": (0.8, [0.0]),
+        "pp_microbatch_min_tokens": (0.5, [128]),
+        "encoder_cache_size": (0.5, [64]),
+        "prefix_caching_hash_algo": (0.15, ["sha256_cbor", "xxhash"]),
+        "enable_kv_cache_events": (0.25, [True]),
+        "kv_cache_metrics": (0.1, [True]),
+        "enable_logging_iteration_details": (0.15, [True]),
     }
+    if family_of(deployment.model) != "recurrent state":  # a state needs a chunk that ends at its place
+        choices["enable_chunked_prefill"] = (0.1, [False])
+        choices["disable_chunked_mm_input"] = (0.3, [True])
+    if not deployment.model.startswith(("Kimi K3", "MiMo", "MiniMax-M3")):  # vLLM refuses adapters there
+        choices["enable_lora"] = (0.25, [True])
+    if deployment.model == "DeepSeek V4.1":
+        choices["swa_bounded_replay"] = (0.2, [False])
+    if deployment.model.startswith(("gpt-oss", "Llama 4")):
+        choices["disable_hybrid_kv_cache_manager"] = (0.15, [True])
     if deployment.ranks <= 2:
         choices["pipeline_parallel_size"] = (0.15, [2])
     if deployment.context_ranks > 1:
@@ -155,7 +205,29 @@ def flags(deployment: Deployment) -> st.SearchStrategy[dict[str, Any]]:
         case "sliding windows":
             choices["prefix_match_unit"] = (0.1, [4])
             choices["prefix_cache_retention_interval"] = (0.3, [None, 256, 512])
-    return some_of(choices)
+    return choices
+
+
+@st.composite
+def flags(draw: st.DrawFn, deployment: Deployment) -> dict[str, Any]:
+    """Some flags need others, or have an effect only with others."""
+    drawn = draw(some_of(flag_choices(deployment)))
+    if "scheduling_policy" in drawn and draw(chance(0.8)):  # with these, vLLM can take a step back
+        thresholds = [1024, 2048] if family_of(deployment.model) == "recurrent state" else [128, 256]
+        drawn["long_prefill_token_threshold"] = draw(st.sampled_from(thresholds))
+        drawn.pop("max_num_batched_tokens", None)
+        drawn |= draw(some_of({"async_scheduling": (0.6, [False])}))
+    if "enable_chunked_prefill" in drawn:
+        drawn["max_num_batched_tokens"] = 40_000
+        for name in ("max_num_scheduled_tokens", "encoder_cache_size", "long_prefill_token_threshold"):
+            drawn.pop(name, None)
+    if drawn.keys() & {"async_scheduling", "pipeline_parallel_size"} or deployment.draft == "ngram":
+        drawn.pop("async_scheduling_depth", None)
+    if "pipeline_parallel_size" not in drawn:
+        drawn.pop("pp_microbatch_min_tokens", None)
+    if "cache_aware_admission_window" not in drawn:
+        drawn.pop("cache_aware_admission_threshold", None)
+    return drawn
 
 
 @st.composite
@@ -165,15 +237,21 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
     if settings.keys() & {"secret_file", "compression", "disk_dir"}:  # these need staging memory and checksums
         settings.pop("transfer_mode", None)
         settings.pop("integrity", None)
-    roles = draw(weighted({"kv_both": 5, "kv_producer": 1})), draw(weighted({"kv_both": 4, "kv_consumer": 1}))
+    roles = draw(weighted({"kv_both": 3, "kv_producer": 1})), draw(weighted({"kv_both": 4, "kv_consumer": 1}))
+    variables = {}
+    if deployment.model.startswith(("Qwen3-Next", "Qwen3.5")) and not deployment.draft:
+        variables["VLLM_BATCH_INVARIANT"] = (0.4, ["1"])  # it aligns the chunks of these models
     return Setup(
         deployment=deployment,
         flags=draw(flags(deployment)),
         settings=settings,
         roles=roles,
-        second_looks_up=not draw(chance(0.4 if roles[1] == "kv_consumer" else 0.05)),
+        second_looks_up=not draw(chance(0.4 if roles[1] == "kv_consumer" else 0.2)),
         sibling=draw(weighted({None: 2, "first": 3, "last": 1})),
         full_store=draw(chance(0.5)),
+        failing_store=draw(chance(0.25)),
+        defers_window_hits=family_of(deployment.model) == "sliding windows" and draw(chance(0.25)),
+        variables=draw(some_of(variables)),
     )
 
 
@@ -220,6 +298,62 @@ def lengths(draw: st.DrawFn, setup: Setup, sizes: Sizes, earlier: Story) -> dict
 
 
 @st.composite
+def incidents(draw: st.DrawFn, setup: Setup, turn: Turn) -> dict[str, Any]:
+    incident = draw(weighted(INCIDENTS | STORE_INCIDENTS if setup.failing_store else INCIDENTS))
+    if incident in STORE_INCIDENTS:
+        return {"incident": incident, "empties": "vllm"}
+    moment = draw(weighted({"queued": 4, "loading": 2, "loaded": 1, "prefill": 4, "decoding": 2, "last token": 1}))
+    room = draw(between(0, turn.adds)) if incident == "full cache" else 0
+    return {"incident": incident, "incident_at": moment, "room": room}
+
+
+@st.composite
+def inputs(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn, earlier: Story) -> dict[str, Any]:
+    """What a request has beside its tokens. Most turns stay with the adapter and the salt of their conversation."""
+    changes = {}
+    if turn.parent is not None and draw(chance(0.7 if "enable_lora" in setup.flags else 0.9)):
+        changes |= {"adapter": earlier[turn.parent].adapter, "salt": earlier[turn.parent].salt}
+    else:
+        changes |= draw(some_of({"adapter": (0.7 * ("enable_lora" in setup.flags), [1, 2]), "salt": (0.1, [1, 2])}))
+    if "scheduling_policy" in setup.flags:
+        changes["priority"] = draw(between(0, 2))
+    if sizes.draft_tokens:
+        changes["accepts"] = tuple(draw(st.lists(between(0, sizes.draft_tokens), min_size=1, max_size=3)))
+    if draw(chance(0.15)):
+        changes["pictures"] = tuple(draw(st.lists(st.sampled_from([5, 30, 40, 60]), min_size=1, max_size=6)))
+    if any(old.pictures for old in earlier):
+        changes["swaps_pictures"] = draw(chance(0.1))
+    if turn.prompt > 1 and draw(chance(0.1)):
+        kept = draw(positions(sizes, max(1, min(turn.keeps, turn.prompt - 1)), turn.prompt - 1))
+        answer = min(kept, draw(st.sampled_from([1, 2, 5, 12])))
+        how = draw(weighted({"at once": 3, "in turn": 3, "too much": 1}))
+        changes |= {"streams": how, "first_prompt": kept - answer + 1, "first_answer": answer}
+    elif draw(chance(0.08)):
+        changes["grammar"] = "fits"
+    return changes
+
+
+@st.composite
+def openings(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
+    """First turns that chance alone would hardly ever bring together."""
+    savers = [number for number, role in enumerate(setup.roles) if role != "kv_consumer"]
+    chunk = setup.flags.get("long_prefill_token_threshold")
+    if chunk and "scheduling_policy" in setup.flags and draw(chance(0.4)):
+        # An urgent request lacks blocks while a long prompt is in its step. vLLM divides a prompt only beside other requests.
+        other = Turn(adds=3, answer=16, engine=draw(st.sampled_from(savers)))
+        long = Turn(adds=draw(positions(sizes, 5 * chunk, 7 * chunk)), engine=other.engine, starts="within", priority=2)
+        urgent = dataclasses.replace(long, adds=3 * chunk, priority=0, incident="full cache", incident_at="prefill")
+        pictures = draw(st.sampled_from([(), (), tuple(range(20, 32))]))
+        room = draw(between(chunk, 2 * chunk))
+        return [other, dataclasses.replace(long, pictures=pictures), dataclasses.replace(urgent, room=room)]
+    engine = savers[-1]
+    if "disk_dir" not in setup.settings and draw(chance(0.06 if setup.looks_up(engine) else 0.3)):
+        adds = draw(positions(sizes, sizes.longest_prompt // 3, sizes.longest_prompt // 2))
+        return [Turn(adds=adds, engine=engine, popular=True)]
+    return []
+
+
+@st.composite
 def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[str, Any]:
     changes = draw(some_of({"starts": (0.5, ["beside", "beside", "behind"])}))
     if changes:
@@ -227,10 +361,17 @@ def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[st
     if changes.get("starts") == "beside":
         changes["delay"] = draw(st.sampled_from([0, 0, 1, 2, 4, 10]))
     moments = ["queued", "looked up", "loading", "loaded", "prefill", "decoding", "last token"]
+    moments += ["tail"] * 5 * ("prefix_match_unit" in setup.flags)
     if draw(chance(0.4)):
-        changes["preempted_after"] = draw(st.just(max(0, turn.answer - 4)) | between(0, turn.answer - 1))
+        changes["preempted_after"] = draw(
+            st.sampled_from([max(0, turn.answer - 4), turn.answer - 1]) | between(0, turn.answer - 1)
+        )
     if setup.sibling and draw(chance(0.6)):
-        changes["sibling"] = draw(weighted({"early": 12, "late": 16, "in vain": 12, "within the step": 1}))
+        loads = {"early": 12, "late": 16, "in vain": 12, "within the step": 1}
+        if sizes.cache_groups == 1:
+            loads |= {"in part": 12, "in part within the step": 4}
+        changes["sibling"] = draw(weighted(loads))
+        changes["sibling_sends"] = draw(chance(0.2))
         changes["sibling_has"] = draw(weighted({"blocks": 2, "tokens": 2, "half": 1}))
         moments += ["loading"] * 6
     if draw(chance(0.3)):
@@ -243,6 +384,9 @@ def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[st
             changes["sibling"] = draw(weighted({"late": 4, "in vain": 1, "early": 1}))
             changes.pop("sibling_has", None)
         changes["aborted"] = draw(st.sampled_from([None, "loading", "loading", "loaded"]))
+    if draw(chance(0.45)):
+        changes |= draw(incidents(setup, turn))
+    changes |= draw(some_of({"skips_cache": (0.05, [True]), "grammar": (0.06, ["rejects", "invalid"])}))
     position = draw(positions(sizes, 0, turn.prompt + turn.answer))
     options = {
         "load": (0.05, [False]),
@@ -265,13 +409,16 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         "reuses_id": (0.2, [True]),
         "crowded": (0.25, [True]),
     }
-    story: Story = []
-    for _ in range(draw(between(3, MOST_TURNS))):
+    story = draw(openings(setup, sizes))
+    turns = draw(between(3, MOST_TURNS))
+    orders_queue = setup.defers_window_hits or setup.flags.keys() & {"cache_aware_admission_window", "enable_lora"}
+    burst_from = draw(between(1, turns - 2)) if draw(chance(0.3 if orders_queue else 0.1)) else turns
+    for number in range(len(story), turns):
         turn = Turn(**draw(lengths(setup, sizes, story)), **draw(some_of(choices)))
-        if sizes.draft_tokens:
-            accepts = draw(st.lists(between(0, sizes.draft_tokens), min_size=1, max_size=3))
-            turn = dataclasses.replace(turn, accepts=tuple(accepts))
+        turn = dataclasses.replace(turn, **draw(inputs(setup, sizes, turn, story)))
         if draw(chance(share_of_trouble)):
             turn = dataclasses.replace(turn, **draw(troubles(setup, sizes, turn)))
+        if number > burst_from:  # the requests queue up on one engine
+            turn = dataclasses.replace(turn, engine=story[-1].engine, starts="beside", delay=0, empties=None)
         story.append(turn)
     return story

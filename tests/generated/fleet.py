@@ -3,21 +3,26 @@
 import itertools
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
 from vllm.config import KVTransferConfig
+from vllm.v1.core.single_type_kv_cache_manager import SlidingWindowManager
 
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
 from tests.generated.audit import Audit
 from tests.generated.ballast import Ballast
 from tests.generated.client import Client
+from tests.generated.incidents import Incidents
+from tests.generated.inputs import start_engine
+from tests.generated.lines import unmeasured
 from tests.generated.pool import Pool
 from tests.generated.reference import Reference
 from tests.generated.sibling import Sibling
-from tests.generated.story import Finding, Setup, Story, Text, Turn, texts_of
+from tests.generated.story import Finding, Setup, Story, Text, Turn, is_picture, texts_of
 from tests.published.engine import REQUEST_LIMIT_S, Engine, child_of
 from tests.published.model import Model
 from tests.published.trial import Objects
@@ -32,6 +37,10 @@ FIXED_SETTINGS = {
 }
 MUTED = "another connector loads"
 """kvledger stops saving, with this fault, when a sibling loads within a step."""
+REFUSALS = ("step taken back", "step failed", "unconfirmed blocks", "dropped: not confirmed")
+NEW_EPOCH = ("reset refused", "alone after a reset")
+MOST_REPEATS = 300
+"""An engine learns of a lost prompt in the background. So many requests with that prompt take far longer."""
 
 
 def connector_config(setup: Setup, folder: Path, engine: int | None) -> KVTransferConfig:
@@ -54,8 +63,10 @@ class Fleet:
     """It needs a process of its own."""
 
     def __init__(self, model: Model, setup: Setup, folder: Path) -> None:
-        MooncakeLedgerConnector.parts = Parts(self_tests=False)
-        self.is_muted = False
+        self._objects = Objects()
+        self._incidents = Incidents(setup, self._objects)
+        MooncakeLedgerConnector.parts = Parts(self_tests=False, connect_store=self._incidents.connect_store)
+        self._is_muted = False
         self._model, self._setup = model, setup
         disk_dir = setup.settings.get("disk_dir")
         self._ballast = Ballast(disk_dir and folder / disk_dir, wanted=setup.full_store)
@@ -65,19 +76,27 @@ class Fleet:
         self._pools = [Pool(engine) for engine in self._engines]
         self._reference = Reference(model, setup)
         side = child_of(self._engines[0].scheduler.connector).scheduler_side
-        self._has_states = side._plan.slides
         self._audit = Audit(model.with_connector(connector_config(setup, folder, None)), side.keys)
-        self._objects = Objects()
         self._clients: list[Client] = []
         self._judged = 0
         """The number of clients whose requests have ended and were judged."""
         self._seen: Counter[str] = Counter()
+        self._may_refuse: set[int] = set()
+        """The engines on which vLLM has taken a step back in this story, or on which a step or a load has failed."""
+        self._may_be_wrong: set[int] = set()
+        """The engines whose own cache may have wrong KV in this story, by a mistake of vLLM."""
+        self._old_faults = [Counter(), Counter()]
+        self._declined = [0, 0]
 
     def _start(self, connector: KVTransferConfig) -> Engine:
-        engine = Engine(self._model.with_connector(connector))
+        engine = start_engine(self._model.with_connector(connector))
+        for manager in engine.scheduler.kv_cache_manager.coordinator.single_type_managers:
+            if self._setup.defers_window_hits and isinstance(manager, SlidingWindowManager):
+                manager.same_step_hits = False
         if self._setup.sibling:
             child_of(engine.scheduler.connector, Sibling).model = self._model
             for rank in engine.ranks:
+                child_of(rank.connector, Sibling).model = self._model
                 child_of(rank.connector, Sibling).cache = rank.cache
         return engine
 
@@ -85,9 +104,17 @@ class Fleet:
     def begun_turns(self) -> int:
         return len(self._clients)
 
+    @property
+    def is_spent(self) -> bool:
+        """Whether an engine has a reason to save or share less from now on. The next story then needs new engines."""
+        return self._is_muted or self._incidents.has_store_failed or self._incidents.has_new_epoch
+
     def play(self, story: Story, seed: int) -> Counter[str]:
         """Returns how often each event happened. Raises Finding. Each call needs another seed."""
         self._clients, self._judged, self._seen = [], 0, Counter()
+        self._incidents.seen = self._seen
+        self._may_refuse.clear()
+        self._may_be_wrong.clear()
         self._empty("memory")
         self._ballast.begin_story()
         self._reference.forget()
@@ -97,12 +124,14 @@ class Fleet:
         texts = texts_of(story + probes, seed)
         for turn, text in zip(story, texts, strict=False):
             self._send(turn, text)
+            if turn.popular:
+                self._lose_popular_prompt(turn, text)
         self._judge()
         for probe, text in zip(probes, texts[len(story) :], strict=True):
             self._send(probe, text)
             self._settle()
             self._judged += 1
-            if not self._audit.check(self._clients) and not self.is_muted:
+            if not self._read_back() and not self.is_spent:
                 raise Finding("saves no more", f"engine {probe.engine} saved nothing of a new prompt")
         self._check_health()
         for engine in self._engines:
@@ -118,14 +147,35 @@ class Fleet:
                 self._empty(turn.empties)
         elif turn.starts == "behind":
             self._run_until(lambda: self._clients[-1].has_left)
+        elif turn.starts == "within":
+            self._run_until(lambda: self._clients[-1].runs_with(0) or self._clients[-1].request.is_finished())
         else:
             steps = itertools.count()
             self._run_until(lambda: next(steps) >= turn.delay)
+        if any(map(is_picture, text.prompt[turn.first_prompt :])) and not self._setup.settings.get("trust_media_names"):
+            turn = replace(turn, streams=None)  # kvledger would share nothing of a session that adds a picture
         engine = self._engines[turn.engine]
         free_ids = [old.request.request_id for old in self._clients if old.engine is engine and old.has_left]
         request_id = free_ids[-1] if turn.reuses_id and free_ids else None
         self._seen["requests: with a reused id"] += request_id is not None
         self._clients.append(Client(turn, text, engine, self._pools[turn.engine], request_id))
+        self._incidents.add(self._clients[-1])
+
+    def _lose_popular_prompt(self, turn: Turn, text: Text) -> None:
+        """The reference keeps the prompt, so later turns must hit what the engine saves again."""
+        self._judge()
+        if not self._seen["blocks: stored and read back"]:
+            return
+        self._objects.remove("kvl")
+        self._seen["store: has lost a popular prompt"] += 1
+        saved = 0
+        for _ in range(MOST_REPEATS):
+            Client(turn, text, self._engines[turn.engine], self._pools[turn.engine])
+            self._settle()
+            if saved:
+                return
+            saved = self._read_back()
+        raise Finding("saves no more", f"engine {turn.engine} does not save a popular prompt that the store has lost")
 
     def _empty(self, what: str) -> None:
         for pool in self._pools:
@@ -144,14 +194,21 @@ class Fleet:
                 client.disturb()
                 if client.turn.crowded:
                     client.pool.overwrite_free_blocks()
-            for engine in self._engines:
-                if output := engine.step():
-                    self._audit.note(output)
+            self._incidents.step()
+            for number, engine in enumerate(self._engines):
+                if output := engine.step(self._incidents.before_load):
+                    self._audit.note(number, output)
+                    self._pools[number].note(output)
                     computing = sum(bool(step.sampled) for step in engine.in_flight)
                     self._seen[f"steps: {computing} in flight"] += bool(output.num_scheduled_tokens)
 
+    def _is_idle(self) -> bool:
+        """A session that waits for input does not keep its engine busy."""
+        has_work = any(engine.is_busy or engine.scheduler.requests for engine in self._engines)
+        return not has_work and self._incidents.are_over
+
     def _settle(self) -> None:
-        self._run_until(lambda: not any(engine.is_busy for engine in self._engines))
+        self._run_until(self._is_idle)
         for engine in self._engines:
             engine.wait_for_files()
 
@@ -160,31 +217,76 @@ class Fleet:
         self._settle()
         clients = dict(enumerate(self._clients[self._judged :], self._judged))
         self._judged = len(self._clients)
+        self._note_mishaps(clients.values())
+        self._seen["blocks: stored and read back"] += self._read_back()
         for number, client in clients.items():
             self._check_answer(number, client)
             self._count(client)
-            self.is_muted |= client.turn.sibling == "within the step" and bool(client.sibling_loads)
-        self._seen["blocks: stored and read back"] += self._audit.check(self._clients)
         self._check_health()
-        has_aged = self._has_states and self._ballast.states_may_be_old()
-        self._seen["hits: not judged, because states may be old"] += has_aged * len(clients)
-        for number, client in () if has_aged else clients.items():
-            hit, least = client.answer.hit_tokens, self._reference.least_hit(client)
-            if hit is not None and hit < least:
-                raise Finding("short hit", f"turn {number} hit {hit} tokens instead of {least}")
-            self._seen["hits: demanded by the reference"] += hit is not None and least > 0
-            self._seen["hits: demanded of a full store"] += hit is not None and least > 0 and self._setup.full_store
-        for client in () if self.is_muted else clients.values():
-            self._reference.learn(client, was_alone=len(clients) == 1)
-        for pool in self._pools:
+        with unmeasured():
+            self._check_hits(clients)
+            for client in () if self.is_spent else clients.values():
+                self._reference.learn(client, was_alone=len(clients) == 1)
+        for engine, pool in zip(self._engines, self._pools, strict=True):
+            engine.recoveries = 0
+            engine.aborted.clear()
+            pool.taken_back = 0
             pool.cached.clear()
             pool.starved.clear()
 
+    def _note_mishaps(self, clients: Iterable[Client]) -> None:
+        """Asks only vLLM and the second connector, so kvledger cannot excuse itself."""
+        for number, (engine, pool) in enumerate(zip(self._engines, self._pools, strict=True)):
+            self._seen["steps: failed"] += engine.recoveries
+            self._seen["steps: taken back"] += pool.taken_back
+            if engine.recoveries:  # vLLM evicts a failed step's blocks only if their request still runs
+                self._may_be_wrong.add(number)
+            if pool.taken_back:
+                self._may_refuse.add(number)
+        for client in clients:
+            load = client.turn.sibling if client.sibling_loads else ""
+            self._is_muted |= "within the step" in load
+            if load == "in part within the step":
+                self._may_be_wrong.add(client.turn.engine)
+            if client.request.has_failed_kv_load or client.keeps_dropped_token:
+                self._may_refuse.add(client.turn.engine)
+            if client.request in client.engine.aborted:
+                client.aborted_in = "by the engine"
+        self._may_refuse |= self._may_be_wrong
+
+    def _read_back(self) -> int:
+        return self._audit.check(self._clients, may_refuse=self._may_refuse, may_lose=self._incidents.has_store_failed)
+
+    def _check_hits(self, clients: dict[int, Client]) -> None:
+        before = self._declined
+        self._declined = [child_of(engine.scheduler.connector).snapshot()["loads_declined"] for engine in self._engines]
+        excuses = {
+            "states may be old": self._model.sparse_groups and self._ballast.states_may_be_old(),
+            "the store has failed": self._incidents.has_store_failed,
+            "an engine has a new epoch": self._incidents.has_new_epoch,
+        }
+        if excuse := next(filter(excuses.get, excuses), None):
+            self._seen[f"hits: not judged, because {excuse}"] += len(clients)
+            return
+        for number, client in clients.items():
+            hit, least = client.answer.hit_tokens, self._reference.least_hit(client)
+            if hit is None or least <= 0:
+                continue
+            has_declined = self._declined[client.turn.engine] > before[client.turn.engine]
+            if hit < least and has_declined and self._setup.settings.get("decline_slow_loads"):
+                self._seen["hits: declined as too slow"] += 1
+                continue
+            if hit < least:
+                raise Finding("short hit", f"turn {number} hit {hit} tokens instead of {least}")
+            self._seen["hits: demanded by the reference"] += 1
+            self._seen["hits: demanded of a full store"] += self._setup.full_store
+
     def _check_answer(self, number: int, client: Client) -> None:
-        if client.answer.wrong:
+        is_mistake_of_vllm = client.keeps_dropped_token or client.turn.engine in self._may_be_wrong
+        if client.answer.wrong and not is_mistake_of_vllm:
             raise Finding("wrong KV", f"turn {number} computed on it: {client.answer.wrong[0]}")
         request = client.request
-        if not client.aborted_in and list(request.output_token_ids) != client.text.reply:
+        if not client.was_cut_off and list(request.output_token_ids) != client.text.reply:
             raise Finding(
                 "no answer", f"turn {number} is {request.status.name} with {request.num_output_tokens} tokens"
             )
@@ -194,17 +296,31 @@ class Fleet:
             faults = Counter(child_of(engine.scheduler.connector).snapshot()["faults"])
             for rank in engine.ranks:
                 faults.update(child_of(rank.connector).rank_side.snapshot().faults)
-            if self.is_muted:
-                del faults[MUTED]
-            if faults:
-                raise Finding("fault", f"engine {number} counts {dict(faults)}")
+            new = faults - self._old_faults[number]
+            self._old_faults[number] = faults
+            if not all(self._explains(fault, number) for fault in new):
+                raise Finding("fault", f"engine {number} counts {dict(new)}")
+            self._seen.update(f"explained faults: {fault}" for fault in new)
             if pool.held_blocks:
                 raise Finding("held blocks", f"engine {number} is idle and holds {pool.held_blocks} blocks")
+
+    def _explains(self, fault: str, engine: int) -> bool:
+        if fault == MUTED:
+            return self._is_muted
+        if fault in REFUSALS:
+            return engine in self._may_refuse
+        if fault in NEW_EPOCH:
+            return self._incidents.has_new_epoch
+        return self._incidents.has_store_failed and not fault.startswith("bug in")
 
     def _count(self, client: Client) -> None:
         seen, hit = self._seen, client.answer.hit_tokens
         seen["requests: preempted"] += client.request.num_preemptions > 0
         seen[f"loads of the sibling: {client.turn.sibling}"] += len(client.sibling_loads)
+        seen["requests: with pictures"] += bool(client.request.mm_features)
+        seen["requests: with a failed load"] += client.request.has_failed_kv_load
+        seen["requests: on wrong KV of vLLM's own cache"] += bool(client.answer.wrong)
+        seen[f"sessions: {client.turn.streams}"] += client.turn.streams is not None
         if client.aborted_in:
             seen[f"aborts: {client.aborted_in}"] += 1
         if hit and not client.sibling_loads:

@@ -1,6 +1,10 @@
 """Watches vLLM's block pool, and acts as the other work that makes a real engine short of blocks."""
 
+import contextlib
+from collections.abc import Iterator
+
 from vllm.v1.core.kv_cache_utils import KVCacheBlock
+from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request, RequestStatus
 
 from tests.published.engine import Engine
@@ -14,6 +18,10 @@ class Pool:
         """Each hash, with its group, that a block had when a holder released it."""
         self.starved: set[Request] = set()
         """These requests find no room until vLLM has preempted them."""
+        self.preemptions = 0
+        self.taken_back = 0
+        """How often vLLM has preempted a request to which it had given blocks for the same step."""
+        self._allocated: set[str] = set()
         self._engine = engine
         manager = engine.scheduler.kv_cache_manager
         self._pool = manager.block_pool
@@ -23,6 +31,19 @@ class Pool:
     @property
     def held_blocks(self) -> int:
         return self._pool.num_gpu_blocks - self._pool.get_num_free_blocks() - 1  # the null block is never free
+
+    def note(self, output: SchedulerOutput) -> None:
+        self.preemptions += len(output.preempted_req_ids)
+        self.taken_back += len(self._allocated - output.num_scheduled_tokens.keys())
+        self._allocated.clear()
+
+    @contextlib.contextmanager
+    def filled(self, room_tokens: int) -> Iterator[None]:
+        """Other work holds all free blocks, but for so many tokens."""
+        room = sum(room_tokens // size for size in self._engine.model.block_tokens.values())
+        blocks = self._pool.get_new_blocks(max(0, self._pool.get_num_free_blocks() - room))
+        yield
+        self._free(blocks)
 
     def evict(self, block_ids: list[int]) -> None:
         self._pool.evict_blocks(set(block_ids))
@@ -50,4 +71,7 @@ class Pool:
     def _allocate_unless_starved(self, request, *arguments, **options):
         if request in self.starved and request.status is RequestStatus.RUNNING and not request.num_preemptions:
             return None
-        return self._allocate(request, *arguments, **options)
+        blocks = self._allocate(request, *arguments, **options)
+        if blocks is not None and request.status is RequestStatus.RUNNING:
+            self._allocated.add(request.request_id)
+        return blocks

@@ -1,20 +1,27 @@
 """What a request must hit. One engine without a connector, and with a large cache, gets the fleet's requests.
 
-That engine also checks the marks of its own hits, which is the control for the marks. All exceptions are in this file.
+That engine also checks the marks of its own hits, which is the control for the marks.
 """
 
 import dataclasses
 import math
+from collections import defaultdict
 
-from vllm import SamplingParams
 from vllm.v1.core.kv_cache_utils import KVCacheBlock, get_group_id
-from vllm.v1.request import Request
 
 from tests.generated.client import Client
+from tests.generated.inputs import make_request, start_engine
 from tests.generated.pool import Pool
-from tests.generated.story import Finding, Setup, Text, Turn
-from tests.published.engine import SAMPLED_TOKEN, Engine, child_of
+from tests.generated.story import Finding, Setup, Text, Turn, is_picture
+from tests.published.engine import SAMPLED_TOKEN
 from tests.published.model import Model
+from tests.published.shares import shares_by_layer
+
+UNCHECKED_COPIES = "saves before the check of copies"
+FORK_WITHIN_BLOCK = "a fork within a block of attention"
+NEXT_TOKEN = "another token behind the hit"
+FIRST_PICTURE = "a picture behind the hit"
+"""kvledger loses these kinds of hits. `found.toml` has a strict expected failure for each."""
 
 
 def _shared_tokens(first: list[int], second: list[int]) -> int:
@@ -22,71 +29,85 @@ def _shared_tokens(first: list[int], second: list[int]) -> int:
     return next((position for position in range(shorter) if first[position] != second[position]), shorter)
 
 
+def _has_copies(model: Model) -> bool:
+    """Whether two ranks hold the same bytes in all layers of a cache group."""
+    shares = shares_by_layer(model)
+    groups = [model.rank_cache.kv_cache_groups[number].kv_cache_specs for number in model.block_tokens]
+    return any(layers and all(len(set(shares[name])) < model.ranks for name in layers) for layers in groups)
+
+
 class Reference:
     def __init__(self, model: Model, setup: Setup) -> None:
         self._model, self._setup = model, setup
-        self._engine = Engine(model.with_connector(None))
+        self._engine = start_engine(model.with_connector(None))
         self._pool = Pool(self._engine)
         self._saves_answers = setup.settings.get("save_decode_cache", False)
-        groups = model.scheduler_cache.kv_cache_groups
-        self._sparse_groups = model.state_groups | {at for at in model.block_tokens if groups[at].sliding_window_reach}
+        self._checks_copies = setup.settings.get("store_copies_once", True) and any(map(_has_copies, model.stages))
         self._compared: set[int] = set()
         """The engines that have computed a whole block, and so could compare their ranks."""
+        self._with_pictures: set[bool] = set()
+        """Whether the story's requests have pictures."""
         self._kept: set[bytes] = set()
-        self._texts: list[list[int]] = []
-        self._answers: list[tuple[list[int], int]] = []
+        self._texts: dict[int, list[list[int]]] = defaultdict(list)
+        self._answers: dict[int, list[tuple[list[int], int]]] = defaultdict(list)
+        """Both by the turn's variant."""
 
     def forget(self) -> None:
         self._pool.overwrite_free_blocks()
         self._pool.cached.clear()
         self._kept.clear()
+        self._with_pictures.clear()
         self._texts.clear()
         self._answers.clear()
 
     def least_hit(self, client: Client) -> int:
         """Ask before `learn` of any request that ran at the same time, because no request waits for an open save."""
-        turn, prompt = client.turn, client.text.prompt
-        if not self._setup.looks_up(turn.engine) or turn.options.get("load") is False:
+        turn, prompt = client.turn, client.first.prompt
+        self._with_pictures |= {is_picture(max(prompt)), is_picture(max(client.text.prompt))}
+        if not self._setup.looks_up(turn.engine) or turn.options.get("load") is False or turn.skips_cache:
             return 0
         if 0 in client.sibling_loads:  # MultiConnector takes the first offer, and not the longest
             return 0
         scheduler = self._engine.scheduler
         most = len(prompt) - (2 if scheduler.prefill_chunk_alignment > 1 else 1)
-        most = min(most, self._named_tokens(prompt))
-        probe = Request("probe", prompt, SamplingParams(), None, block_hasher=self._engine.hasher)
+        most = min(most, self._named_tokens(prompt, turn))
+        probe = make_request(self._model, turn, prompt, self._engine.hasher)
         _, own_hit, _ = scheduler.kv_cache_manager.get_computed_blocks(probe, max(0, most))
-        hit = max([own_hit, *(end for text, end in self._answers if prompt[: len(text)] == text and end <= most)])
+        answers = self._answers[turn.variant]
+        hit = max([own_hit, *(end for text, end in answers if prompt[: len(text)] == text and end <= most)])
         if hit <= scheduler.prefix_replay_tokens:  # vLLM drops such a hit
             return 0
         return hit - max(0, self._setup.settings.get("min_load_tokens", 0) - 1)
 
-    def _named_tokens(self, prompt: list[int]) -> int:
+    def _named_tokens(self, prompt: list[int], turn: Turn) -> int:
         """With DSpark, kvledger's names cover the token behind a block, although vLLM's hashes do not."""
         config = self._model.config
-        if config.num_prefill_lookahead_tokens == config.num_hash_lookahead_tokens:
+        if config.num_prefill_lookahead_tokens == config.num_hash_lookahead_tokens or self._setup.demands == NEXT_TOKEN:
             return len(prompt)
-        shared = max((_shared_tokens(prompt, text) for text in self._texts), default=0)
+        if len(self._with_pictures) > 1 and self._setup.demands != FIRST_PICTURE:
+            return 0  # a picture anywhere in a request changes all these names
+        shared = max((_shared_tokens(prompt, text) for text in self._texts[turn.variant]), default=0)
         return shared - config.num_prefill_lookahead_tokens
 
-    def _note_text(self, text: list[int], first: int, last: float) -> None:
+    def _note_text(self, text: list[int], turn: Turn, first: int, last: float) -> None:
         """A text gives names only to the blocks that its request saves, and only if the store has the blocks before them."""
-        if first - first % self._model.common_block_tokens <= max(0, self._named_tokens(text)):
+        if first - first % self._model.common_block_tokens <= max(0, self._named_tokens(text, turn)):
             end = min(len(text), last + self._model.config.num_prefill_lookahead_tokens)
-            self._texts.append(text[: int(end)])
+            self._texts[turn.variant].append(text[: int(end)])
 
     def learn(self, client: Client, *, was_alone: bool) -> None:
         """Serves a request that the fleet has served, and keeps the blocks that the store must have now."""
-        # How far an aborted request came depends on timing.
-        if client.aborted_in or self._precedes_check_of_copies(client):
+        if self._owes_nothing(client):
             return
         twin = self._serve(client)
         first, last = self._saved_tokens(client.turn)
-        self._note_text(twin.text.prompt + twin.text.reply, first, last)
+        self._note_text(twin.text.prompt + twin.text.reply, client.turn, first, last)
         # Where vLLM records a state depends on the request's hit, and on how steps divide its prompt.
         took_same_steps = (
             was_alone
             and not client.request.num_preemptions
             and not client.sibling_loads
+            and not client.turn.streams
             and client.answer.hit_tokens == twin.answer.hit_tokens
             and self._could_find_fork(client, twin)
         )
@@ -94,7 +115,7 @@ class Reference:
         def is_owed(block: KVCacheBlock) -> bool:
             if not first < block.block_hash_num_tokens <= last:
                 return False
-            if took_same_steps or get_group_id(block.block_hash) not in self._sparse_groups:
+            if took_same_steps or get_group_id(block.block_hash) not in self._model.sparse_groups:
                 return True
             if client.request.num_preemptions and block.block_hash_num_tokens > client.turn.prompt:
                 return False  # vLLM may have cached this state only while it gave the request's blocks away
@@ -111,17 +132,25 @@ class Reference:
         if self._saves_answers and (first, last) == (0, math.inf):
             self._note_answer(client)
 
+    def _owes_nothing(self, client: Client) -> bool:
+        if client.was_cut_off:  # how far the request came depends on timing
+            return True
+        if client.answer.wrong or client.keeps_dropped_token:
+            return True
+        # vLLM may compute a failed step again while its save is still open, and no request waits for an open save.
+        return client.engine.recoveries > 0 or self._precedes_check_of_copies(client)
+
     def _precedes_check_of_copies(self, client: Client) -> bool:
         """A new engine drops the saves of groups with copies until it has compared a block that its ranks have computed."""
         turn, block = client.turn, self._model.common_block_tokens
         if turn.prompt // block > client.answer.hit_tokens // block and not client.sibling_loads:
             self._compared.add(turn.engine)
-        groups = child_of(client.engine.scheduler.connector).scheduler_side._plan.groups
-        return any(group.replicas > 1 for group in groups) and turn.engine not in self._compared
+        return self._checks_copies and turn.engine not in self._compared and self._setup.demands != UNCHECKED_COPIES
 
     def _serve(self, client: Client) -> Client:
         turn, text = client.turn, client.text
         plain = Turn(answer=turn.answer, stop_token=turn.stop_token, accepts=turn.accepts)
+        plain = dataclasses.replace(plain, adapter=turn.adapter, salt=turn.salt, skips_cache=turn.skips_cache)
         if not self._saves_answers:
             plain, text = dataclasses.replace(plain, answer=1, stop_token=False), Text(text.prompt, [SAMPLED_TOKEN])
         twin = Client(plain, text, self._engine, self._pool)
@@ -146,6 +175,7 @@ class Reference:
         own, best = client.request.shared_prefix_boundary, twin.request.shared_prefix_boundary
         # A lookup finds forks only at whole blocks of attention. With DCP, vLLM also has states within such a block.
         is_within_block = self._setup.deployment.context_ranks > 1 and 0 < best - own < self._model.common_block_tokens
+        is_within_block &= self._setup.demands != FORK_WITHIN_BLOCK
         return looks_up and own <= best and not is_within_block and "shared_prefix_tokens" not in options
 
     def _note_answer(self, client: Client) -> None:
@@ -156,4 +186,4 @@ class Reference:
         end = len(text) - 1  # no step computes the last token
         end -= end % self._model.common_block_tokens
         if end > client.turn.prompt:
-            self._answers.append((text, end))
+            self._answers[client.turn.variant].append((text, end))

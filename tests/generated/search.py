@@ -4,6 +4,7 @@ import contextlib
 import gc
 import itertools
 import multiprocessing
+import os
 import tempfile
 import time
 import traceback
@@ -12,7 +13,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from tests.generated import draws
+from vllm.config import KVEventsConfig
+
+from tests.generated import draws, lines
 from tests.generated.fleet import Fleet, connector_config
 from tests.generated.shrink import shrink
 from tests.generated.story import Finding, Setup, Story, Turn, as_json, kind_of
@@ -30,6 +33,7 @@ LONGEST_PROMPT = 30_000
 
 # Hypothesis's first example searches all imported modules, which takes a second. The server's forks inherit the result.
 draws.example(draws.setups(), "first")
+lines.measure()
 
 
 class Player:
@@ -74,10 +78,10 @@ class Player:
             try:
                 fleet = fleet or Fleet(*self._arguments)
                 seen = fleet.play(story, seed)
-                pipe.send((seen, not fleet.is_muted))
+                pipe.send((seen, not fleet.is_spent))
             except Finding as finding:
                 finding.turns = fleet.begun_turns
-                pipe.send((finding, finding.rule == "short hit" and not fleet.is_muted))
+                pipe.send((finding, finding.rule == "short hit" and not fleet.is_spent))
             except Exception as error:  # noqa: BLE001 - it would have ended a real engine
                 pipe.send((Finding(type(error).__name__, traceback.format_exc(limit=-6)), False))
 
@@ -108,6 +112,7 @@ def search(
             if type(error).__module__.startswith("kvledger"):
                 raise
             traceback.print_exc()
+            lines.take_executed()  # a refused set-up tests nothing
             return {"refusal": " ".join(f"{type(error).__name__}: {error}".split()), "finding": None, "counts": {}}
         if story is None:
             strategy = draws.stories(chosen, _sizes(model))
@@ -121,7 +126,7 @@ def search(
             finding = player.play(one)
             if finding or time.monotonic() > began + limit_s:
                 break
-        report = {"refusal": None, "finding": None, "counts": drawn + player.seen}
+        report = {"refusal": None, "finding": None, "counts": drawn + player.seen, "lines": lines.take_executed()}
         if finding:
             report["finding"] = _shrunk(player, one, finding, shrink_s) | {"blocks": model.block_tokens}
         return report
@@ -130,6 +135,10 @@ def search(
 def _build(deployment: Deployment, setup: Setup, folder: Path) -> Model:
     if name := setup.settings.get("secret_file"):
         write_secrets(folder / name, FIRST)
+    os.environ.update(setup.variables)
+    flags = dict(setup.flags)
+    if flags.pop("enable_kv_cache_events", False):  # the default publisher would open a port
+        flags["kv_events_config"] = KVEventsConfig(enable_kv_cache_events=True, publisher="null")
     model = build_model(
         deployment,
         folder,
@@ -137,7 +146,7 @@ def _build(deployment: Deployment, setup: Setup, folder: Path) -> Model:
         heads_divisor=draws.MOST_RANKS // deployment.ranks,
         kv_cache_memory_bytes=CACHE_BYTES,
         kv_transfer_config=connector_config(setup, folder, 0),
-        **setup.flags,
+        **flags,
     )
     Engine(model.with_connector(None))  # only vLLM's scheduler refuses some flags
     return model
@@ -145,10 +154,12 @@ def _build(deployment: Deployment, setup: Setup, folder: Path) -> Model:
 
 def _sizes(model: Model) -> draws.Sizes:
     window = max(group.sliding_window_reach for group in model.scheduler_cache.kv_cache_groups)
+    window = max(window, model.config.model_config.attention_chunk_size or 0)
     replayed = max(group.prefix_replay_tokens for group in model.scheduler_cache.kv_cache_groups)
     longest = min(LONGEST_PROMPT, 6 * model.common_block_tokens + 3 * window + 4 * replayed + 200)
     units = sorted({model.hash_tokens, model.common_block_tokens, *model.block_tokens.values()})
-    return draws.Sizes([*units, model.common_block_tokens], longest, model.config.num_speculative_tokens)
+    groups = len(model.scheduler_cache.kv_cache_groups)
+    return draws.Sizes([*units, model.common_block_tokens], longest, model.config.num_speculative_tokens, groups)
 
 
 def _features(story: Story) -> Counter[str]:
@@ -159,6 +170,8 @@ def _features(story: Story) -> Counter[str]:
         counts[f"answers: under {10 ** len(str(turn.answer))} tokens"] += 1
         counts["answers: with a stop token"] += turn.stop_token
         counts["requests: in a crowded cache"] += turn.crowded
+        counts["requests: with an adapter"] += turn.adapter > 0
+        counts[f"grammars: {turn.grammar}"] += turn.grammar is not None
         counts[f"emptied: {turn.empties}"] += turn.empties is not None
     return counts
 

@@ -12,12 +12,15 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorTransferResults,
     SupportsHMA,
 )
+from vllm.v1.request import RequestStatus
 
-from tests.published.marks import MarkedCache, Span, digests
+from tests.published.marks import MarkedCache, Span
 from tests.published.model import Model
 
-STEPS = {"within the step": 0, "early": 0, "in vain": 3, "late": 8}
-"""After so many steps a load ends."""
+STEPS = {"within the step": 0, "early": 0, "in part within the step": 0, "in vain": 3, "in part": 3, "late": 8}
+"""After so many steps a load ends. A load "in part" reports its last block, which vLLM takes only with one cache group."""
+SEND_STEPS = 5
+ANSWERED = (RequestStatus.FINISHED_STOPPED, RequestStatus.FINISHED_LENGTH_CAPPED)
 
 
 @dataclass(frozen=True)
@@ -30,10 +33,15 @@ class Load:
 @dataclass
 class Loads(KVConnectorMetadata):
     loads: list[Load]
+    sent: set[str]
+
+
+def _client_of(request):
+    return (request.kv_transfer_params or {}).get("sibling")
 
 
 class Sibling(KVConnectorBase_V1, SupportsHMA):
-    """The fleet gives the scheduler's connector its `model`, and a rank's connector its `cache`."""
+    """The fleet gives each connector its `model`, and a rank's connector its `cache`."""
 
     model: Model
     cache: MarkedCache
@@ -45,6 +53,8 @@ class Sibling(KVConnectorBase_V1, SupportsHMA):
         self._local_tokens: dict[str, int] = {}
         self._accepted: list[Load] = []
         self._step = 0
+        self._sending: dict[int, set[str]] = {}
+        self._bad_blocks: set[int] = set()
         self._ending: dict[int, list[Load]] = {}
         self._results = KVConnectorTransferResults()
 
@@ -53,48 +63,66 @@ class Sibling(KVConnectorBase_V1, SupportsHMA):
         return True
 
     def get_num_new_matched_tokens(self, request, num_computed_tokens):
-        order = (request.kv_transfer_params or {}).get("sibling")
-        if order is None or request.num_preemptions in order["loaded"]:
+        client = _client_of(request)
+        if client is None or client.turn.sibling is None or request.num_preemptions in client.sibling_loads:
             return 0, False
         end = request.num_tokens - max(1, self.model.config.num_hash_lookahead_tokens)
-        if order["has"] == "half":
+        if client.turn.sibling_has == "half":
             end //= 2
-        if order["has"] != "tokens":
+        if client.turn.sibling_has != "tokens":
             end -= end % self.model.common_block_tokens
         if end <= num_computed_tokens:
             return 0, False
         self._local_tokens[request.request_id] = num_computed_tokens
-        return end - num_computed_tokens, order["how"] != "within the step"
+        return end - num_computed_tokens, "within the step" not in client.turn.sibling
 
     def update_state_after_alloc(self, request, blocks, num_external_tokens):
         start = self._local_tokens.pop(request.request_id, 0)
         if not num_external_tokens:
             return
-        order = request.kv_transfer_params["sibling"]
-        order["loaded"].append(request.num_preemptions)
-        content = None if order["how"] == "in vain" else digests(list(request.all_token_ids))
+        client = _client_of(request)
+        client.sibling_loads.append(request.num_preemptions)
+        content = None if client.turn.sibling == "in vain" else client.script.at(request.num_prompt_tokens).digests
         tables, stop = blocks.get_block_ids(), start + num_external_tokens
         spans = [Span(group, numpy.array(tables[group]), start, stop, content) for group in self.model.block_tokens]
-        self._accepted.append(Load(request.request_id, order["how"], spans))
+        self._accepted.append(Load(request.request_id, client.turn.sibling, spans))
 
     def build_connector_meta(self, _output):
         loads, self._accepted = self._accepted, []
-        return Loads(loads)
+        self._step += 1
+        return Loads(loads, self._sending.pop(self._step, set()))
 
-    def request_finished_all_groups(self, _request, _block_ids):
-        return False, None
+    def request_finished_all_groups(self, request, _block_ids):
+        client = _client_of(request)
+        sends = client is not None and client.turn.sibling_sends and request.status in ANSWERED
+        if sends:
+            self._sending.setdefault(self._step + SEND_STEPS, set()).add(request.request_id)
+        return sends, None
 
     def start_load_kv(self, _context, **_):
         self._step += 1
+        self._results.finished_sending |= self._get_connector_metadata().sent
         for load in self._get_connector_metadata().loads:
             self._ending.setdefault(self._step + STEPS[load.how], []).append(load)
         for load in self._ending.pop(self._step, []):
             for span in load.spans:
                 self.cache.write(span)
-            if load.how != "within the step":
+            if "in part" in load.how:
+                self._lose_last_block(*load.spans)
+            if "within the step" not in load.how:
                 self._results.finished_recving.add(load.request_id)
             if load.how == "in vain":
                 self._results.failed_recving.add(load.request_id)
+
+    def _lose_last_block(self, span: Span) -> None:
+        block = int(span.table[(span.stop - 1) // self.model.common_block_tokens])
+        self.cache.spoil([block])
+        self._bad_blocks.add(block)
+
+    def get_block_ids_with_load_errors(self):
+        blocks = self._bad_blocks
+        self._bad_blocks = set()
+        return blocks
 
     def get_transfer_results(self, _finished):
         results, self._results = self._results, KVConnectorTransferResults()

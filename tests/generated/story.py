@@ -1,6 +1,7 @@
 """Set-ups, stories and findings as plain values. Their JSON leaves out defaults, so a short story has a short command."""
 
 import dataclasses
+import itertools
 import random
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -9,6 +10,10 @@ from tests.published.catalog import Deployment
 
 WORDS = range(100, 9000)
 STOP_TOKEN = 7
+DROPPED_TOKEN = 8
+"""The end of a session's first answer, which vLLM drops when the next input comes."""
+PICTURE_STEP = 10_000
+"""In a text, each token of a picture is the picture's length times this number, plus the picture's own number."""
 
 
 @dataclass(frozen=True)
@@ -26,6 +31,14 @@ class Setup:
     """Where a second connector stands under MultiConnector: "first" or "last"."""
     full_store: bool = False
     """The memory and the folder are full of old objects when a story begins."""
+    failing_store: bool = False
+    """An incident can make the engines' calls to the store fail."""
+    variables: dict[str, str] = field(default_factory=dict)
+    """Environment variables of vLLM."""
+    defers_window_hits: bool = False
+    """No request hits a sliding window in the step that computes it. vLLM does so for Inkling, which the catalog lacks."""
+    demands: str | None = None
+    """One of kvledger's known losses of hits, which the reference then does not excuse."""
 
     @classmethod
     def parse(cls, values: dict[str, Any]) -> "Setup":
@@ -46,7 +59,7 @@ class Turn:
     answer: int = 1
     engine: int = 0
     starts: str = "idle"
-    """When the engines are "idle", "beside" the previous turn, or right "behind" its end, while its saves are open."""
+    """When the engines are "idle", "beside" the previous turn, "within" its prefill, or right "behind" its end."""
     delay: int = 0
     """Steps before a start beside the previous turn."""
     empties: str | None = None
@@ -64,9 +77,38 @@ class Turn:
     aborted: str | None = None
     """One of `client.MOMENTS`. With a preemption, the abort comes after it."""
     sibling: str | None = None
-    """How the second connector loads: "early", "late", "in vain" or "within the step"."""
+    """How the second connector loads: "early", "late", or another key of `sibling.STEPS`."""
     sibling_has: str = "blocks"
     """"blocks" are all whole blocks, "half" is half of them, and "tokens" are all tokens but the last."""
+    sibling_sends: bool = False
+    """The second connector keeps the request's blocks for some steps after its end."""
+    priority: int = 0
+    adapter: int = 0
+    salt: int = 0
+    pictures: tuple[int, ...] = ()
+    """The lengths of the pictures among the new tokens. Pictures of equal length are the same picture."""
+    swaps_pictures: bool = False
+    """The kept text has other pictures at the same places."""
+    grammar: str | None = None
+    """One of `inputs.GRAMMARS`."""
+    skips_cache: bool = False
+    streams: str | None = None
+    """The prompt comes in two inputs of a session: "at once", "in turn", or with an input of "too much" in between."""
+    first_prompt: int = 1
+    first_answer: int = 1
+    """A session's first answer is the next part of the turn's prompt."""
+    incident: str | None = None
+    """One of `draws.INCIDENTS` or `draws.STORE_INCIDENTS`."""
+    incident_at: str = "queued"
+    room: int = 0
+    """The tokens that still fit when the incident is a full cache."""
+    popular: bool = False
+    """Only for a story's first turn. The store then loses the prompt, and further requests with that prompt follow."""
+
+    @property
+    def variant(self) -> int:
+        """Turns of different variants must share no KV."""
+        return 100 * self.adapter + self.salt
 
     @property
     def prompt(self) -> int:
@@ -121,12 +163,45 @@ def texts_of(story: Story, seed: int) -> list[Text]:
     texts: list[Text] = []
     for turn in story:
         earlier = [] if turn.parent is None else texts[turn.parent].prompt + texts[turn.parent].reply
-        prompt = earlier[: turn.keeps] + choose.choices(WORDS, k=turn.adds)
+        prompt = _kept(earlier, turn) + _with_pictures(choose.choices(WORDS, k=turn.adds), turn.pictures)
         reply = random.Random(hash((*prompt, turn.answer))).choices(WORDS, k=turn.answer)
         if turn.stop_token:
             reply[-1] = STOP_TOKEN
         texts.append(Text(prompt, reply))
     return texts
+
+
+def is_picture(token: int) -> bool:
+    return token >= PICTURE_STEP
+
+
+def _kept(earlier: list[int], turn: Turn) -> list[int]:
+    kept = earlier[: turn.keeps]
+    if kept and is_picture(kept[-1]):  # a fork within a picture has words in place of that picture
+        length = len(list(itertools.takewhile(is_picture, reversed(kept))))
+        kept[-length:] = [WORDS.start] * length
+    return [token + is_picture(token) for token in kept] if turn.swaps_pictures else kept
+
+
+def _with_pictures(words: list[int], lengths: tuple[int, ...]) -> list[int]:
+    """Each picture that fits lies in the middle of its share of the words."""
+    for number, length in enumerate(lengths):
+        share = len(words) // len(lengths)
+        if length + 2 <= share:
+            start = number * share + (share - length) // 2
+            words[start : start + length] = [length * PICTURE_STEP] * length
+    return words
+
+
+def first_input(turn: Turn, text: Text) -> Text | None:
+    """None if the turn is no session, or if that part of its prompt can be no answer."""
+    kept = turn.first_prompt + turn.first_answer - 1
+    if turn.streams is None or kept >= len(text.prompt):
+        return None
+    if any(token not in WORDS for token in text.prompt[turn.first_prompt : kept + 1]):
+        return None
+    last = STOP_TOKEN if turn.stop_token else DROPPED_TOKEN
+    return Text(text.prompt[: turn.first_prompt], [*text.prompt[turn.first_prompt : kept], last])
 
 
 def kind_of(turn: Turn, story: Story) -> str:

@@ -10,7 +10,7 @@ import pytest
 from scripts.selection import seed
 from tests.generated import draws
 from tests.generated.__main__ import ask, tell
-from tests.generated.story import Setup
+from tests.generated.story import Finding, Setup
 from tests.published.client import running_trials
 from tests.support.releases import since
 
@@ -27,9 +27,9 @@ def trials(tmp_path_factory):
 
 @pytest.fixture
 def replay(trials):
-    def finding_of(name, twin=None):
+    def finding_of(name, twin=None, demands=None):
         case = json.loads(FOUND[name]["case"])
-        report = ask(trials, Setup.parse(case["setup"]), story=case["story"], twin=twin)
+        report = ask(trials, Setup.parse(case["setup"] | {"demands": demands}), story=case["story"], twin=twin)
         assert report["refusal"] is None
         return report["finding"]
 
@@ -53,6 +53,14 @@ def test_the_stories_of_a_drawn_setup_pass(trials, number):
 def test_a_story_that_once_failed_passes(replay, name):
     finding = replay(name)
     assert finding is None, f"{finding['rule']}: {finding['details']}"
+
+
+@pytest.mark.xfail(strict=True, raises=Finding, reason="kvledger loses this hit; once mended, delete the exception")
+@pytest.mark.parametrize("name", [name for name in FOUND if "loses" in FOUND[name]])
+def test_the_story_passes_without_its_exception(replay, name):
+    if finding := replay(name, demands=FOUND[name]["loses"]):
+        assert finding["rule"] == "short hit", finding
+        raise Finding(finding["rule"], finding["details"])
 
 
 @pytest.mark.parametrize(("name", "twin"), [(name, twin) for name in FOUND for twin in FOUND[name].get("twins", {})])

@@ -9,6 +9,7 @@ Instead, each rank writes marks into the blocks that a step would fill.
 - `shares` asks the model's layers which ranks hold the same bytes. `marks` writes and checks these bytes.
 - `smaller` gives a model fewer layers and heads.
 - `runner` says what a step reads and writes. `engine` runs requests, and `trial` has the requests that each deployment gets.
+- `recovery` runs vLLM's recovery from a failed step.
 - `recipes.toml` has the engines of published recipes with Mooncake's store, and `recipes` reads that file.
 - `chat` serves one chat with a recipe, and `recipes_table` writes the table of docs/recipes.md.
 - `server` runs each trial in a process of its own, and `client` asks for trials.

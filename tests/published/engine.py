@@ -13,10 +13,10 @@ from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
-from vllm.utils.hashing import sha256
+from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.core.sched.output import SchedulerOutput
-from vllm.v1.outputs import DraftTokenIds
+from vllm.v1.outputs import DraftTokenIds, ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import copy_kv_cache_blocks_inplace
@@ -25,6 +25,7 @@ from kvledger.connector import MooncakeLedgerConnector
 from kvledger_conformance.engine import compat, hooks
 from tests.published.marks import MarkedCache
 from tests.published.model import Model, as_rank, without_layers
+from tests.published.recovery import LostPeerError, recover
 from tests.published.runner import Answer, Runner, Script
 from tests.published.shares import shares_by_layer
 
@@ -49,6 +50,7 @@ class Step:
     output: SchedulerOutput
     sampled: dict[str, list[int]]
     transfers: list[hooks.Results]
+    has_failed: bool
 
 
 def child_of(connector: Any, kind: type = MooncakeLedgerConnector) -> Any:
@@ -92,15 +94,24 @@ class Engine:
             block_size=self.block_size,
             hash_block_size=model.hash_tokens,
             collect_stats=True,
+            include_finished_set=True,
         )
         if self.scheduler.connector is not None:
             self._shake_hands()
             self._aggregator = KVOutputAggregator.from_connector(self.scheduler.connector, len(self.ranks))
-        kv_cache_utils.init_none_hash(sha256)
+        hash_function = get_hash_fn_by_name(config.cache_config.prefix_caching_hash_algo)
+        kv_cache_utils.init_none_hash(hash_function)
         lookahead = config.num_hash_lookahead_tokens
-        self.hasher = kv_cache_utils.get_request_block_hasher(model.hash_tokens, sha256, lookahead)
+        self.hasher = kv_cache_utils.get_request_block_hasher(model.hash_tokens, hash_function, lookahead)
         self.runner = Runner(model, self.scheduler.prefix_replay_tokens)
         self.in_flight: deque[Step] = deque()
+        self.has_lost_peer = False
+        """Each forward writes wrong KV, until vLLM learns of that from a step's output and recovers."""
+        self.failure_policy = "fail"
+        self.recoveries = 0
+        self.aborted: list[Request] = []
+        """The requests that the engine itself has aborted."""
+        self._forwards = 0
         self._request_ids = map(str, itertools.count())
 
     def _shake_hands(self) -> None:
@@ -132,14 +143,17 @@ class Engine:
         sampling: SamplingParams,
         reply: Sequence[int] = (),
         accepts: Sequence[int] = (1, 0),
-        request_id: str | None = None,
     ) -> tuple[Request, Answer]:
         """The model will answer with `reply`, and then with `SAMPLED_TOKEN`. `Script` explains `accepts`."""
-        request = Request(request_id or next(self._request_ids), prompt, sampling, None, block_hasher=self.hasher)
+        request = Request(next(self._request_ids), prompt, sampling, None, block_hasher=self.hasher)
         rest = [SAMPLED_TOKEN] * (sampling.max_tokens - len(reply) + SPARE_TOKENS)
-        script = self.runner.scripts[request.request_id] = Script([*prompt, *reply, *rest], accepts)
-        self.scheduler.add_request(request)
+        script = Script([*prompt, *reply, *rest], accepts)
+        self.submit(request, script)
         return request, script.answer
+
+    def submit(self, request: Request, script: Script) -> None:
+        self.runner.scripts[request.request_id] = script
+        self.scheduler.add_request(request)
 
     @property
     def is_busy(self) -> bool:
@@ -161,7 +175,9 @@ class Engine:
         """
         should_schedule = getattr(self.scheduler, "should_schedule", self.scheduler.has_requests)  # new in vLLM 0.36
         if len(self.in_flight) < self.model.config.max_concurrent_batches and should_schedule():
-            output = self.scheduler.schedule()
+            throttles = self._forwards % self.model.config.scheduler_config.prefill_schedule_interval > 0
+            output = self.scheduler.schedule(throttles)
+            self._forwards += bool(output.num_scheduled_tokens)
             for request_id, request in self.scheduler.requests.items():
                 answer = self.runner.scripts[request_id].answer
                 if request.status is RequestStatus.WAITING_FOR_REMOTE_KVS and not answer.loaded:
@@ -189,6 +205,9 @@ class Engine:
 
     def _execute(self, output: SchedulerOutput) -> Step:
         forward = self.runner.prepare(output)
+        has_failed = self.has_lost_peer and bool(forward.sampled)
+        if has_failed:
+            forward.fail()
         if not forward.sampled and not self.scheduler.running and self.scheduler.connector is not None:
             time.sleep(IDLE_PAUSE_S)  # the transfer threads need the interpreter
         transfers = []
@@ -203,14 +222,37 @@ class Engine:
             else:
                 metadata = compat.metadata_for(output, len(self.ranks))
                 transfers.append(rank.hooks.step(output, metadata, compute, lambda: None))
-        return Step(output, forward.sampled, transfers)
+        return Step(output, forward.sampled, transfers, has_failed)
 
     def _finish(self, step: Step) -> None:
-        results = [compat.runner_output(step.sampled, take()) for take in step.transfers]
-        result = self._aggregator.aggregate(results) if results else compat.runner_output(step.sampled, None)
+        if step.output.has_structured_output_requests:
+            self.scheduler.update_draft_token_ids_in_output(self._drafts(step), step.output)
+        self.scheduler.get_grammar_bitmask(step.output)
+        try:
+            result = self._result(step)
+        except LostPeerError:
+            self._recover()
+            return
         self.scheduler.update_from_output(step.output, result)
         if self.scheduler.num_spec_tokens and not self.model.config.scheduler_config.async_scheduling:
-            # The scheduler only counts draft tokens. The script decides which of them are right.
-            decoding = [request_id for request_id, tokens in step.sampled.items() if tokens]
-            drafts = [[SAMPLED_TOKEN] * self.scheduler.num_spec_tokens for _ in decoding]
-            self.scheduler.update_draft_token_ids(DraftTokenIds(decoding, drafts))
+            self.scheduler.update_draft_token_ids(self._drafts(step))
+
+    def _result(self, step: Step) -> ModelRunnerOutput:
+        transfers = [take() for take in step.transfers]
+        if step.has_failed:  # vLLM's executor keeps the connectors' reports for the next output
+            self._aggregator.ft_defer_kv_connector_outputs(transfers)
+            raise LostPeerError
+        results = [compat.runner_output(step.sampled, transfer) for transfer in transfers]
+        return self._aggregator.aggregate(results) if results else compat.runner_output(step.sampled, None)
+
+    def _recover(self) -> None:
+        later_results = [partial(self._result, step) for step in self.in_flight]
+        self.aborted += recover(self.scheduler, self.failure_policy, later_results)
+        self.in_flight.clear()
+        self.has_lost_peer = False
+        self.recoveries += 1
+
+    def _drafts(self, step: Step) -> DraftTokenIds:
+        """The scheduler only counts draft tokens. The script decides which of them are right."""
+        decoding = [request_id for request_id, tokens in step.sampled.items() if tokens]
+        return DraftTokenIds(decoding, [[SAMPLED_TOKEN] * self.scheduler.num_spec_tokens for _ in decoding])

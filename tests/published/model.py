@@ -23,6 +23,7 @@ from vllm.platforms import current_platform
 from vllm.usage.usage_lib import UsageContext
 from vllm.utils.torch_utils import set_default_torch_dtype
 from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes
+from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.kv_cache_interface import KVCacheConfig, MambaSpec
 from vllm.v1.worker.gpu import attn_utils
@@ -87,6 +88,12 @@ class Model:
             for number, group in enumerate(stage.rank_cache.kv_cache_groups)
             if any(isinstance(spec, MambaSpec) for spec in group.kv_cache_specs.values())
         }
+
+    @cached_property
+    def sparse_groups(self) -> set[int]:
+        """The groups of which a hit needs only the last blocks: states, windows and chunks."""
+        groups = self.scheduler_cache.kv_cache_groups
+        return {at for at in self.block_tokens if not issubclass(groups[at].manager_cls, FullAttentionManager)}
 
     def with_connector(self, connector: KVTransferConfig | None) -> "Model":
         """The same model and cache, for an engine with another connector."""

@@ -10,6 +10,9 @@ from vllm.v1.core.sched.output import NewRequestData, SchedulerOutput
 from tests.published.marks import NULL_BLOCK, MarkedCache, Span, digests
 from tests.published.model import Model
 
+OTHER_KV = 1_000_003
+"""Added to a digest, this gives an unrelated mark."""
+
 
 @dataclass
 class Answer:
@@ -30,11 +33,23 @@ class Answer:
 class Script:
     """A request's prompt with all that the model will answer, and how many draft tokens its steps accept in turn."""
 
-    def __init__(self, tokens: list[int], accepts: Sequence[int]) -> None:
+    def __init__(self, tokens: list[int], accepts: Sequence[int], variant: int = 0) -> None:
+        """Another `variant`, such as an adapter, has other KV for the same tokens."""
         self.tokens = tokens
-        self.digests = digests(tokens)
+        self.digests = digests(tokens) + variant * OTHER_KV
         self.accepts = itertools.cycle(accepts)
         self.answer = Answer()
+        self.sequel: Script | None = None
+        self._sequel_prompt = 0
+
+    def continue_with(self, sequel: "Script", prompt_tokens: int) -> None:
+        """A streaming-input session follows `sequel` when its prompt has grown to so many tokens."""
+        self.sequel = sequel
+        self._sequel_prompt = prompt_tokens
+        sequel.answer = self.answer
+
+    def at(self, prompt_tokens: int) -> "Script":
+        return self.sequel if self.sequel and prompt_tokens >= self._sequel_prompt else self
 
 
 @dataclass
@@ -48,28 +63,55 @@ class Running:
     prefill_tokens: int
     computed_tokens: int
     """With steps in flight, only the runner knows how many draft tokens were rejected."""
+    is_wrong: bool = False
+    """The request has computed on wrong KV, or in a step that failed. So all that it writes is wrong, too."""
+
+
+@dataclass
+class Work:
+    """What one request reads and writes in a step."""
+
+    request: Running
+    hit_states: list[Span] = field(default_factory=list)
+    hit_tokens: list[Span] = field(default_factory=list)
+    writes: list[Span] = field(default_factory=list)
+
+    def check(self, hits: list[Span], rank: int, cache: MarkedCache) -> None:
+        for span in hits:
+            if place := cache.wrong(span):
+                self.request.script.answer.wrong.append(f"rank {rank}, {place}")
+                self.request.is_wrong = True
+
+    def write(self, cache: MarkedCache) -> None:
+        for span in self.writes:
+            is_changed = self.request.is_wrong and span.digests is not None
+            cache.write(span._replace(digests=span.digests - OTHER_KV // 2) if is_changed else span)
 
 
 @dataclass
 class Forward:
     """The work of one step, which is the same for all ranks."""
 
-    hit_states: list[tuple[Answer, Span]] = field(default_factory=list)
-    writes: list[Span] = field(default_factory=list)
-    hit_tokens: list[tuple[Answer, Span]] = field(default_factory=list)
-    """Attention reads after the writes, so a request can hit what another request computes in the same step."""
+    work: dict[str, Work] = field(default_factory=dict)
     sampled: dict[str, list[int]] = field(default_factory=dict)
 
-    def run(self, rank: int, cache: MarkedCache) -> None:
-        def check(hits: list[tuple[Answer, Span]]) -> None:
-            for answer, span in hits:
-                if place := cache.wrong(span):
-                    answer.wrong.append(f"rank {rank}, {place}")
+    def fail(self) -> None:
+        """vLLM will use nothing of this step, so its hits do not count."""
+        for work in self.work.values():
+            work.request.is_wrong = True
+            work.hit_states.clear()
+            work.hit_tokens.clear()
 
-        check(self.hit_states)
-        for span in self.writes:
-            cache.write(span)
-        check(self.hit_tokens)
+    def run(self, rank: int, cache: MarkedCache) -> None:
+        """Attention reads after the writes, so a request can hit what another request computes in the same step."""
+        for work in self.work.values():
+            work.check(work.hit_states, rank, cache)
+        for work in self.work.values():
+            work.write(cache)
+        for work in self.work.values():
+            work.check(work.hit_tokens, rank, cache)
+            if work.hit_tokens and work.request.is_wrong:
+                work.write(cache)
 
 
 class Runner:
@@ -85,35 +127,40 @@ class Runner:
         for request_id in output.finished_req_ids:
             self._running.pop(request_id, None)
         for new in output.scheduled_new_reqs:
-            self._running[new.req_id] = self._admit(new, forward)
+            forward.work[new.req_id] = self._admit(new)
         cached = output.scheduled_cached_reqs
         for request_id, new_blocks in zip(cached.req_ids, cached.new_block_ids, strict=True):
+            forward.work[request_id] = Work(self._running[request_id])
             tables = self._running[request_id].tables
             for group, blocks in enumerate(new_blocks or ()):
                 tables[group] = numpy.append(tables[group], numpy.array(blocks, dtype=int))
-        forward.writes += self._checkpoints(output)
+        for request_id, span in self._checkpoints(output):
+            forward.work[request_id].writes.append(span)
         for request_id, count in output.num_scheduled_tokens.items():
             drafts = len(output.scheduled_spec_decode_tokens.get(request_id, ()))
-            forward.sampled[request_id] = self._compute(self._running[request_id], count, drafts, forward)
+            forward.sampled[request_id] = self._compute(forward.work[request_id], count, drafts)
         return forward
 
-    def _admit(self, new: NewRequestData, forward: Forward) -> Running:
-        script = self.scripts[new.req_id]
+    def _admit(self, new: NewRequestData) -> Work:
+        script = self.scripts[new.req_id].at(len(new.prompt_token_ids))
         tables = [numpy.array(table, dtype=int) for table in new.block_ids]
         # DeepSeek V4.1 computes the end of a hit again, for windows that vLLM does not cache.
         # That replay leaves the hit's blocks as they are.
-        hit = new.num_computed_tokens + (self._replay_tokens if new.replay_start else 0)
+        hit = max(new.num_computed_tokens, new.replay_start + self._replay_tokens if new.replay_start else 0)
+        self._running[new.req_id] = Running(script, tables, hit, len(new.prefill_token_ids), new.num_computed_tokens)
+        work = Work(self._running[new.req_id])
         blocks = []
         for group, size in self._model.block_tokens.items() if hit else ():
             blocks += [(group, at) for at in range(-(-hit // size)) if tables[group][at] != NULL_BLOCK]
-            hits = forward.hit_states if group in self._model.state_groups else forward.hit_tokens
-            hits.append((script.answer, Span(group, tables[group], 0, hit, script.digests)))
+            hits = work.hit_states if group in self._model.state_groups else work.hit_tokens
+            hits.append(Span(group, tables[group], 0, hit, script.digests))
         if script.answer.hit_tokens is None:
             script.answer.hit_tokens, script.answer.hit_blocks = hit, blocks
-        return Running(script, tables, hit, len(new.prefill_token_ids), new.num_computed_tokens)
+        return work
 
-    def _compute(self, request: Running, count: int, drafts: int, forward: Forward) -> list[int]:
+    def _compute(self, work: Work, count: int, drafts: int) -> list[int]:
         """Adds the writes of `count` tokens, of which the last are `drafts`. Returns the sampled tokens."""
+        request = work.request
         script, start = request.script, request.computed_tokens
         stop = start + count
         certain = stop - drafts
@@ -125,11 +172,11 @@ class Runner:
         for group in self._model.block_tokens:
             table = request.tables[group]
             if group in self._model.state_groups:
-                forward.writes += self._states(request, group, certain, right, stop)
+                work.writes += self._states(request, group, certain, right, stop)
                 continue
-            forward.writes.append(Span(group, table, max(start, request.hit_tokens), right, script.digests))
+            work.writes.append(Span(group, table, max(start, request.hit_tokens), right, script.digests))
             if right < stop:
-                forward.writes.append(Span(group, table, right, stop, None))
+                work.writes.append(Span(group, table, right, stop, None))
         return script.tokens[certain : right + 1] if certain >= request.prefill_tokens else []
 
     def _states(self, request: Running, group: int, certain: int, right: int, stop: int) -> Iterator[Span]:
@@ -139,14 +186,14 @@ class Runner:
         """
         size, table = self._model.block_tokens[group], request.tables[group]
         for tokens, block in zip(range(certain, stop + 1), table[(stop - 1) // size :], strict=False):
-            # A state without a hash can never hit, so it needs no whole mark.
-            can_hit = tokens <= right and tokens % self._model.hash_tokens == 0
+            # A state without a hash can never hit, so it needs no whole mark. But a session may go on from any state.
+            can_hit = tokens <= right and (tokens % self._model.hash_tokens == 0 or request.script.sequel is not None)
             yield Span.in_block(group, block, size, tokens, request.script.digests if can_hit else None)
         boundary = right // size * size
         if certain < stop and certain <= boundary:
             yield Span(group, table, 0, boundary, request.script.digests)
 
-    def _checkpoints(self, output: SchedulerOutput) -> Iterator[Span]:
+    def _checkpoints(self, output: SchedulerOutput) -> Iterator[tuple[str, Span]]:
         """A step may write a state from within its tokens. From vLLM 0.36 on, that block is in no block table."""
         if not hasattr(output, "mamba_prefill_checkpoints"):
             yield from self._checkpoints_in_tables(output)
@@ -155,13 +202,14 @@ class Runner:
             for request_id, (offset, block) in by_request.items():
                 request = self._running[request_id]
                 tokens = request.computed_tokens + offset
-                yield Span.in_block(group, block, self._model.block_tokens[group], tokens, request.script.digests)
+                size = self._model.block_tokens[group]
+                yield request_id, Span.in_block(group, block, size, tokens, request.script.digests)
 
-    def _checkpoints_in_tables(self, output: SchedulerOutput) -> Iterator[Span]:
+    def _checkpoints_in_tables(self, output: SchedulerOutput) -> Iterator[tuple[str, Span]]:
         for request_id, count in output.num_scheduled_tokens.items():
             request = self._running[request_id]
             for group in self._model.state_groups:
                 size, table = self._model.block_tokens[group], request.tables[group]
                 boundary = (request.computed_tokens + count - 1) // size * size
                 if request.computed_tokens < boundary < request.prefill_tokens:
-                    yield Span(group, table, 0, boundary, request.script.digests)
+                    yield request_id, Span(group, table, 0, boundary, request.script.digests)

@@ -1,4 +1,4 @@
-"""Faults that `./dev generate --twin NAME` must find by itself. Release 0.5.0 had the first four."""
+"""Faults that `./dev generate --twin NAME` must find by itself. Release 0.5.0 had the first four, and 0.6.0 the last four."""
 
 import contextlib
 import dataclasses
@@ -7,7 +7,9 @@ from unittest import mock
 from kvledger import sides
 from kvledger.protocol import NO_BLOCK
 from kvledger.scheduler.answer_windows import AnswerWindows
+from kvledger.scheduler.confirmed import TAKEN_BACK, ConfirmedBlocks
 from kvledger.scheduler.end_saves import EndSaves
+from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.vllm_glue import reach
 
@@ -18,8 +20,10 @@ def aborted_load():
 
     def note_finish(self, request):
         has_answer = self._plan.slides and self._plan.floor(request.num_computed_tokens) > request.num_prompt_tokens
-        if has_answer and self._ledger.open_load(request.request_id) is None:
-            self._saves._evidence.note_step(request, 0)
+        admission = self._admissions.current(request)
+        if has_answer and admission and self._ledger.open_load(request.request_id) is None:
+            admission.note_step(0)
+            self.confirmed.loads_ended({request.request_id}, (), ())
         finished(self, request)
 
     finished = SchedulerSide.finished
@@ -71,9 +75,9 @@ def wrong_tail():
     """A partly filled block of attention is saved from the request's first block."""
     sources = EndSaves._sources
 
-    def with_first_block(self, request, pieces, states):
-        found = sources(self, request, pieces, states)
-        tables = self.tables(request.request_id)
+    def with_first_block(self, admission, pieces, states):
+        found = sources(self, admission, pieces, states)
+        tables = self.tables(admission)
         for number, source in enumerate(found):
             if not source.piece.is_whole and not source.piece.group.slides:
                 found[number] = source._replace(block_id=tables[source.piece.group.index][0])
@@ -92,7 +96,51 @@ def superseded_first():
     return mock.patch("kvledger.disk.candidates.goes_first", return_value=True)
 
 
+def taken_back_step():
+    """A block counts as computed although vLLM has preempted its request before the step."""
+    refuse = ConfirmedBlocks._refuse
+
+    def trust_plan(self, mark, fault):
+        if fault != TAKEN_BACK:
+            refuse(self, mark, fault)
+
+    return mock.patch.object(ConfirmedBlocks, "_refuse", trust_plan)
+
+
+def failed_step():
+    """The blocks of a step are saved although its output has never arrived."""
+
+    def trust_forward(self, step):
+        for job_id in step.saves:  # in 0.6.0, a fast save ended before vLLM evicted its blocks
+            self._blocks.stop_watching(job_id)
+        self._confirm(step)
+
+    return mock.patch.object(ConfirmedBlocks, "_fail", trust_forward)
+
+
+def never_again():
+    """An engine without lookups never learns that the store has lost a popular prompt."""
+    return mock.patch.object(Hits, "recheck")
+
+
+def dropped_token():
+    """A streaming-input session is saved although its state or its draft has read a token that vLLM has dropped."""
+    return mock.patch.object(ConfirmedBlocks, "dropped_token")
+
+
 TWINS = {
     twin.__name__: twin
-    for twin in (aborted_load, freed_window, own_hit_as_foreign, no_tails, wrong_tail, kept_window, superseded_first)
+    for twin in (
+        aborted_load,
+        freed_window,
+        own_hit_as_foreign,
+        no_tails,
+        wrong_tail,
+        kept_window,
+        superseded_first,
+        taken_back_step,
+        failed_step,
+        never_again,
+        dropped_token,
+    )
 }

@@ -1,0 +1,134 @@
+"""What happens to a whole engine or to the store while a request lives. Each incident is a generator that yields for a step."""
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from vllm.v1.core.sched.interface import PauseState
+from vllm.v1.request import RequestStatus
+
+from harness.faults import Fault, FaultyStore
+from kvledger.mooncake.codes import Code
+from kvledger.mooncake.native import MooncakeClient
+from tests.generated.client import MOMENTS, Client
+from tests.generated.story import Setup
+from tests.published.trial import Objects
+
+FULL_STEPS = 30
+"""Other work fills the cache until vLLM preempts a request, but at most for so many steps."""
+Steps = Iterator[None]
+
+
+class Incidents:
+    def __init__(self, setup: Setup, objects: Objects) -> None:
+        self.seen: Counter[str] = Counter()
+        self.has_store_failed = False
+        self.has_new_epoch = False
+        """A reset has reached kvledger, which takes it for a sign of new weights."""
+        self._setup, self._objects = setup, objects
+        self._stores: list[FaultyStore] = []
+        self._open: list[Steps] = []
+        self._before_loads: list[Callable[[], None]] = []
+
+    def connect_store(self, *arguments: Any, **options: Any) -> Any:
+        client = MooncakeClient.connect(*arguments, **options)
+        if not self._setup.failing_store:
+            return client
+        self._stores.append(FaultyStore(client))
+        return self._stores[-1]
+
+    @property
+    def are_over(self) -> bool:
+        return not self._open
+
+    def add(self, client: Client) -> None:
+        if client.turn.incident:
+            self._open.append(self._happen(client))
+
+    def step(self) -> None:
+        self._open = [steps for steps in self._open if next(steps, "over") is None]
+
+    def before_load(self) -> None:
+        for action in self._before_loads:
+            action()
+
+    def _happen(self, client: Client) -> Steps:
+        while not MOMENTS[client.turn.incident_at](client):
+            if client.request.is_finished():
+                return
+            yield
+        self.seen[f"incidents: {client.turn.incident}"] += 1
+        kind, _, how = client.turn.incident.partition("/")
+        yield from getattr(self, f"_{kind.replace(' ', '_')}")(client, how)
+
+    def _failed_step(self, client: Client, policy: str) -> Steps:
+        client.engine.failure_policy = policy
+        client.engine.has_lost_peer = True
+        while client.engine.has_lost_peer and client.engine.is_busy:
+            yield
+        client.engine.has_lost_peer = False
+
+    def _full_cache(self, client: Client, _how: str) -> Steps:
+        before = client.pool.preemptions
+        with client.pool.filled(client.turn.room):
+            for _ in range(FULL_STEPS):
+                yield
+                if client.pool.preemptions > before:
+                    break
+
+    def _reset(self, client: Client, how: str) -> Steps:
+        self._reset_cache(client, preempts=how == "running", tells_connector=how == "connector")
+        yield
+
+    def _pause(self, client: Client, mode: str) -> Steps:
+        engine, scheduler = client.engine, client.engine.scheduler
+        if mode == "abort":
+            engine.aborted += scheduler.finish_requests(None, RequestStatus.FINISHED_ABORTED)
+        scheduler.set_pause_state(PauseState.PAUSED_ALL if mode == "keep" else PauseState.PAUSED_NEW)
+        while engine.is_busy:
+            yield
+        if self._reset_cache(client, preempts=True, tells_connector=True):
+            scheduler.reset_encoder_cache()
+        scheduler.set_pause_state(PauseState.UNPAUSED)
+
+    def _reset_cache(self, client: Client, *, preempts: bool, tells_connector: bool) -> bool:
+        try:
+            is_reset = client.engine.scheduler.reset_prefix_cache(preempts, tells_connector)
+        except RuntimeError as error:  # the operator gets this error, and the engine goes on
+            if "Failed to reset KV cache" not in str(error):
+                raise
+            is_reset = False
+        else:
+            self.has_new_epoch |= tells_connector and not self._setup.settings.get("fixed_weights")
+        self.seen[f"resets: {'done' if is_reset else 'refused'}"] += 1
+        return is_reset
+
+    def _failing_store(self, client: Client, operation: str) -> Steps:
+        """Some keys of each call fail, and so a job can succeed in part."""
+        self.has_store_failed = True
+        with contextlib.ExitStack() as stack:
+            for store in self._stores:
+                store.add(Fault(operation=operation, code=Code.INTERNAL_ERROR, positions=frozenset({1, 4})))
+                stack.callback(store.clear)
+            while client.engine.is_busy:
+                yield
+
+    def _lost_object(self, client: Client, _how: str) -> Steps:
+        """The store loses the objects of a load's last block between the lookup and the load."""
+
+        def lose() -> None:
+            if client.request.status is not RequestStatus.WAITING_FOR_REMOTE_KVS:
+                return
+            last = client.request.num_computed_tokens // client.engine.model.hash_tokens
+            for block_hash in client.request.block_hashes[last - 1 : last]:
+                for keys in self._objects.keys_by_group().values():
+                    for key in filter(lambda key, name=block_hash: name.hex() in key, keys):
+                        self._objects.remove(key)
+                        self.has_store_failed = True
+                        self.seen["store: objects lost before their load"] += 1
+
+        self._before_loads.append(lose)
+        while not client.request.is_finished():
+            yield
+        self._before_loads.remove(lose)
