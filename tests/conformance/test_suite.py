@@ -53,7 +53,7 @@ def test_a_finding_shows_the_blocks_that_it_is_about(no_pins):
     assert line.steps[-1].kind == "broken"
     assert violation.what in line.steps[-1].said
     (unsafe, *_) = [held for held in line._since if held.what == "unsafe"]
-    assert f"{unsafe.row} is free" in violation.what
+    assert f"{unsafe.row}, which is free" in violation.what
     assert unsafe._replace(what="queued") in line._since
     assert Held("owned", unsafe.row, "x") in [held for held, _, _ in line.spans]
 

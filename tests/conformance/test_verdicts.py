@@ -19,6 +19,7 @@ from kvledger_conformance.properties import PROPERTIES
 from kvledger_conformance.suite import driver, loading, runner, targets, verdicts
 from kvledger_conformance.suite.scenarios import SCENARIOS
 from tests.conformance import strangers
+from tests.twins.edits import Edit
 
 RECALL = "a prompt is computed, forgotten and asked for again"
 NEVER_RESUMES = "a preempted request never resumes"
@@ -144,9 +145,10 @@ def test_kvledger_named_as_a_class_breaks_nothing(run):
 
 
 def test_any_target_can_have_late_forwards():
-    """On CPU tensors kvledger waits for no event, which is wrong if a forward is late."""
+    """On CPU tensors kvledger waits for no event, which is wrong if a forward is late and the save is not held."""
     target = dataclasses.replace(loading.target_for(KVLEDGER_AS_CLASS, None), late_forwards=True)
-    assert broken(judged(target, LATE_FORWARD)) == "stored-bytes-right"
+    with Edit("worker.side:RankSide.bind", "plan.holds_stores", "False").applied():
+        assert broken(judged(target, LATE_FORWARD)) == "stored-bytes-right"
 
 
 def test_any_target_can_follow_the_clock():
