@@ -11,7 +11,7 @@ from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.properties import WRONG_KV
 from tests.support.live import PROMPT
-from tests.support.releases import since
+from tests.support.releases import since, until
 
 DOCUMENT = list(range(100, 154))
 KINDS = {
@@ -20,7 +20,7 @@ KINDS = {
     "two ranks": {"ranks": 2},
     "window": {"windows": (None, 6)},
     "state": {"windows": (None, STATE)},
-    "draft": {"draft": True},
+    "draft": pytest.param({"draft": True}, marks=until(33)),  # later releases refuse a draft on a CPU
 }
 each_kind = pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
 

@@ -119,7 +119,7 @@ def test_what_the_table_of_checks_names_exists():
 
 def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):
     assert hypothesis.core.global_force_seed is not None
-    config = SimpleNamespace(option=SimpleNamespace(hypothesis_seed=None))
+    config = SimpleNamespace(option=SimpleNamespace(hypothesis_seed=None), addinivalue_line=lambda *_: None)
     monkeypatch.setenv(selection.SEED_VARIABLE, "7")
     conftest.pytest_configure(config)
     assert config.option.hypothesis_seed == "7"

@@ -72,7 +72,8 @@ class Verdicts:
 
 class _Step(NamedTuple):
     number: int
-    output: "SchedulerOutput"
+    scheduled: dict[str, int]
+    """This very object identifies the schedule, even if a plugin's scheduler copies the schedule into its own class."""
     marks: list[Mark]
     """A mark comes after the marks that it rests on."""
     saves: dict[int, Mark]
@@ -232,7 +233,7 @@ class ConfirmedBlocks:
             saves[job.job_id] = Mark((), self._savers.pop(job.job_id, None), self._marks_of(set(job.block_ids)))
         for mark in self._new_marks:
             self._check_plan(mark, output)
-        step = _Step(self._last_step, output, self._new_marks, saves, self._verdicts)
+        step = _Step(self._last_step, output.num_scheduled_tokens, self._new_marks, saves, self._verdicts)
         self._in_flight.append(step)
         self._new_marks = []
         self._verdicts = Verdicts()
@@ -282,7 +283,7 @@ class ConfirmedBlocks:
         """
         while self._in_flight:
             step = self._in_flight.popleft()
-            if output is None or step.output is output:
+            if output is None or step.scheduled is output.num_scheduled_tokens:
                 self._confirm(step)
                 return
             self._fail(step)
@@ -315,7 +316,7 @@ class ConfirmedBlocks:
         return not mark.rests_on or all(earlier.is_confirmed for earlier in mark.rests_on)
 
     def _fail(self, step: _Step) -> None:
-        if step.output.num_scheduled_tokens:
+        if step.scheduled:
             self._last_failed_step = step.number
         for mark in step.marks:
             self._refuse(mark, STEP_FAILED)

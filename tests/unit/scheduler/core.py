@@ -79,7 +79,7 @@ class Core:
         if tokens:
             output.num_scheduled_tokens = {request.request_id: tokens}
         self.last_plan = self.side.build_step(output)
-        self.in_flight.append(output)
+        self.in_flight.append(replace(output))  # a plugin's scheduler may pass a copy on
         if tokens:
             request.num_computed_tokens += tokens
             request.num_in_flight_tokens += tokens
