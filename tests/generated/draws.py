@@ -192,7 +192,7 @@ def flag_choices(deployment: Deployment) -> dict[str, tuple[float, list[Any]]]:
         choices["swa_bounded_replay"] = (0.2, [False])
     if deployment.model.startswith(("gpt-oss", "Llama 4")):
         choices["disable_hybrid_kv_cache_manager"] = (0.15, [True])
-    if deployment.ranks <= 2:
+    if deployment.ranks <= 2 and deployment.model != "DeepSeek V4.1":
         choices["pipeline_parallel_size"] = (0.15, [2])
     if deployment.context_ranks > 1:
         choices["cp_kv_cache_interleave_size"] = (0.2, [16])
@@ -238,12 +238,15 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
         settings.pop("transfer_mode", None)
         settings.pop("integrity", None)
     roles = draw(weighted({"kv_both": 3, "kv_producer": 1})), draw(weighted({"kv_both": 4, "kv_consumer": 1}))
+    drawn_flags = draw(flags(deployment))
     variables = {}
-    if deployment.model.startswith(("Qwen3-Next", "Qwen3.5")) and not deployment.draft:
-        variables["VLLM_BATCH_INVARIANT"] = (0.4, ["1"])  # it aligns the chunks of these models
+    aligns_chunks = deployment.model.startswith(("Qwen3-Next", "Qwen3.5")) and deployment.kv_type == "auto"
+    if aligns_chunks and not deployment.draft and draw(chance(0.5)):
+        variables["VLLM_BATCH_INVARIANT"] = "1"
+        drawn_flags["prefix_match_unit"] = 64
     return Setup(
         deployment=deployment,
-        flags=draw(flags(deployment)),
+        flags=drawn_flags,
         settings=settings,
         roles=roles,
         second_looks_up=not draw(chance(0.4 if roles[1] == "kv_consumer" else 0.2)),
@@ -251,7 +254,7 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
         full_store=draw(chance(0.5)),
         failing_store=draw(chance(0.25)),
         defers_window_hits=family_of(deployment.model) == "sliding windows" and draw(chance(0.25)),
-        variables=draw(some_of(variables)),
+        variables=variables,
     )
 
 
@@ -328,6 +331,8 @@ def inputs(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn, earlier: Sto
         answer = min(kept, draw(st.sampled_from([1, 2, 5, 12])))
         how = draw(weighted({"at once": 3, "in turn": 3, "too much": 1}))
         changes |= {"streams": how, "first_prompt": kept - answer + 1, "first_answer": answer}
+        if "trust_media_names" in setup.settings:
+            changes["pictures"] = (5,) * 6
     elif draw(chance(0.08)):
         changes["grammar"] = "fits"
     return changes
@@ -338,7 +343,7 @@ def openings(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     """First turns that chance alone would hardly ever bring together."""
     savers = [number for number, role in enumerate(setup.roles) if role != "kv_consumer"]
     chunk = setup.flags.get("long_prefill_token_threshold")
-    if chunk and "scheduling_policy" in setup.flags and draw(chance(0.4)):
+    if chunk and "scheduling_policy" in setup.flags and draw(chance(0.5)):
         # An urgent request lacks blocks while a long prompt is in its step. vLLM divides a prompt only beside other requests.
         other = Turn(adds=3, answer=16, engine=draw(st.sampled_from(savers)))
         long = Turn(adds=draw(positions(sizes, 5 * chunk, 7 * chunk)), engine=other.engine, starts="within", priority=2)
@@ -350,6 +355,13 @@ def openings(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     if "disk_dir" not in setup.settings and draw(chance(0.06 if setup.looks_up(engine) else 0.3)):
         adds = draw(positions(sizes, sizes.longest_prompt // 3, sizes.longest_prompt // 2))
         return [Turn(adds=adds, engine=engine, popular=True)]
+    if "prefix_match_unit" in setup.flags and "async_scheduling" in setup.flags and draw(chance(0.3)):
+        # Only this abort makes vLLM hand a state over at a request's end.
+        return [Turn(adds=draw(between(100, sizes.longest_prompt // 2)), engine=engine, aborted="tail")]
+    if "encoder_cache_size" in setup.flags and draw(chance(0.1)):
+        # The second prompt begins with a picture that does not fit beside the first prompt's picture.
+        first = Turn(adds=60, pictures=(60,), engine=engine)
+        return [first, dataclasses.replace(first, adds=40, pictures=(40,), starts="beside")]
     return []
 
 

@@ -45,9 +45,13 @@ def _path(file: str) -> Path:
     return Path(importlib.util.find_spec("vllm").origin).parent / "v1" / "core" / file
 
 
-def _demands(test: ast.expr) -> list[str]:
-    is_conjunction = isinstance(test, ast.BoolOp) and isinstance(test.op, ast.And)
-    return [ast.unparse(part) for part in (test.values if is_conjunction else [test])]
+def _demands(node: ast.AST, part: str) -> list[str]:
+    if not isinstance(node, ast.If):
+        return []
+    if part == "orelse":
+        return [ast.unparse(ast.UnaryOp(ast.Not(), node.test))]
+    is_conjunction = isinstance(node.test, ast.BoolOp) and isinstance(node.test.op, ast.And)
+    return [ast.unparse(demand) for demand in (node.test.values if is_conjunction else [node.test])]
 
 
 class Source:
@@ -69,9 +73,9 @@ class Source:
         for clause in getattr(node, "handlers", []) + getattr(node, "cases", []):
             self._add_notes(clause, function, conditions)
         for part in ("body", "orelse", "finalbody"):
-            inner = (*conditions, *_demands(node.test)) if isinstance(node, ast.If) and part == "body" else conditions
-            statements = getattr(node, part, [])
-            statements[:] = [new for old in statements for new in self._with_note(old, function, inner)]
+            if statements := getattr(node, part, []):
+                inner = (*conditions, *_demands(node, part))
+                statements[:] = [new for old in statements for new in self._with_note(old, function, inner)]
 
     def _with_note(self, statement: ast.stmt, function: str, conditions: tuple[str, ...]) -> list[ast.stmt]:
         is_docstring = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)

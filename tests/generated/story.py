@@ -187,7 +187,7 @@ def _with_pictures(words: list[int], lengths: tuple[int, ...]) -> list[int]:
     """Each picture that fits lies in the middle of its share of the words."""
     for number, length in enumerate(lengths):
         share = len(words) // len(lengths)
-        if length + 2 <= share:
+        if length + 2 <= share or length == len(words) == share:
             start = number * share + (share - length) // 2
             words[start : start + length] = [length * PICTURE_STEP] * length
     return words

@@ -254,5 +254,11 @@ class Engine:
 
     def _drafts(self, step: Step) -> DraftTokenIds:
         """The scheduler only counts draft tokens. The script decides which of them are right."""
-        decoding = [request_id for request_id, tokens in step.sampled.items() if tokens]
+        # In a pipeline, vLLM would schedule the drafts of a session's ended answer right behind its next input.
+        waiting = {
+            request.request_id
+            for request in self.scheduler.requests.values()
+            if not request.num_output_tokens or request.status is RequestStatus.WAITING_FOR_STREAMING_REQ
+        }
+        decoding = [request_id for request_id, tokens in step.sampled.items() if tokens and request_id not in waiting]
         return DraftTokenIds(decoding, [[SAMPLED_TOKEN] * self.scheduler.num_spec_tokens for _ in decoding])
