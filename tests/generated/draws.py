@@ -15,6 +15,8 @@ MOST_RANKS = 8
 """However many ranks are drawn, each has the heads that it has among so many ranks."""
 MOST_TURNS = 8
 LONG_ANSWER = 1000
+POPULAR_SALT = 3
+"""Of a lost prompt, an engine saves again only what that same prompt hits. So no other turn gets this salt."""
 PERCENT = st.sampled_from(range(100))
 FRACTIONS = st.builds(lambda high, low: (100 * high + low) / 10_000, PERCENT, PERCENT)
 SETTINGS = {
@@ -314,7 +316,8 @@ def incidents(draw: st.DrawFn, setup: Setup, turn: Turn) -> dict[str, Any]:
 def inputs(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn, earlier: Story) -> dict[str, Any]:
     """What a request has beside its tokens. Most turns stay with the adapter and the salt of their conversation."""
     changes = {}
-    if turn.parent is not None and draw(chance(0.7 if "enable_lora" in setup.flags else 0.9)):
+    may_stay = turn.parent is not None and earlier[turn.parent].salt != POPULAR_SALT
+    if may_stay and draw(chance(0.7 if "enable_lora" in setup.flags else 0.9)):
         changes |= {"adapter": earlier[turn.parent].adapter, "salt": earlier[turn.parent].salt}
     else:
         changes |= draw(some_of({"adapter": (0.7 * ("enable_lora" in setup.flags), [1, 2]), "salt": (0.1, [1, 2])}))
@@ -354,7 +357,8 @@ def openings(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     engine = savers[-1]
     if "disk_dir" not in setup.settings and draw(chance(0.06 if setup.looks_up(engine) else 0.3)):
         adds = draw(positions(sizes, sizes.longest_prompt // 3, sizes.longest_prompt // 2))
-        return [Turn(adds=adds, engine=engine, popular=True)]
+        popular = Turn(adds=adds, engine=engine, salt=POPULAR_SALT, popular=True)
+        return [popular, Turn(parent=0, keeps=adds, salt=POPULAR_SALT, empties="vllm")]
     if "prefix_match_unit" in setup.flags and "async_scheduling" in setup.flags and draw(chance(0.3)):
         # Only this abort makes vLLM hand a state over at a request's end.
         return [Turn(adds=draw(between(100, sizes.longest_prompt // 2)), engine=engine, aborted="tail")]

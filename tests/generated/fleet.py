@@ -162,7 +162,7 @@ class Fleet:
         self._incidents.add(self._clients[-1])
 
     def _lose_popular_prompt(self, turn: Turn, text: Text) -> None:
-        """The reference keeps the prompt, so later turns must hit what the engine saves again."""
+        """The reference keeps the prompt, so a retry must hit what the engine saves again."""
         self._judge()
         if not self._seen["blocks: stored and read back"]:
             return
