@@ -43,6 +43,15 @@ SETTINGS = {
     "decline_slow_loads": (0.25, [True]),
 }
 """How often a setting leaves its default or its value in `fleet.FIXED_SETTINGS`, and its other values."""
+AGAINST_SHARED_STEPS = (
+    "max_num_batched_tokens",
+    "max_num_scheduled_tokens",
+    "max_num_seqs",
+    "max_num_active_seqs",
+    "long_prefill_token_threshold_adaptive",
+    "enable_chunked_prefill",
+)
+"""With these flags, two long prompts seldom have chunks in the same step."""
 RARE_RECIPES = [recipe for recipe in RECIPES if recipe.draft_model == "window" or recipe.model == "DeepSeek V4.1"]
 """Each has a cache manager that no other recipe has."""
 INCIDENTS = {
@@ -166,7 +175,7 @@ def flag_choices(deployment: Deployment) -> dict[str, tuple[float, list[Any]]]:
         "async_scheduling": (0.35, [False]),
         "long_prefill_token_threshold": (0.1, [200, 1024]),
         "max_num_seqs": (0.1, [1, 2]),
-        "scheduling_policy": (0.35, ["priority"]),
+        "scheduling_policy": (0.4, ["priority"]),
         "async_scheduling_depth": (0.15, [3]),
         "long_prefill_token_threshold_adaptive": (0.15, [True]),
         "max_num_scheduled_tokens": (0.08, [200]),
@@ -217,8 +226,8 @@ def flags(draw: st.DrawFn, deployment: Deployment) -> dict[str, Any]:
     if "scheduling_policy" in drawn and draw(chance(0.8)):  # with these, vLLM can take a step back
         thresholds = [1024, 2048] if family_of(deployment.model) == "recurrent state" else [128, 256]
         drawn["long_prefill_token_threshold"] = draw(st.sampled_from(thresholds))
-        drawn.pop("max_num_batched_tokens", None)
-        drawn |= draw(some_of({"async_scheduling": (0.6, [False])}))
+        drawn = {name: value for name, value in drawn.items() if name not in AGAINST_SHARED_STEPS}
+        drawn |= draw(some_of({"async_scheduling": (0.8, [False])}))
     if "enable_chunked_prefill" in drawn:
         drawn["max_num_batched_tokens"] = 40_000
         for name in ("max_num_scheduled_tokens", "encoder_cache_size", "long_prefill_token_threshold"):
@@ -348,7 +357,7 @@ def openings(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     chunk = setup.flags.get("long_prefill_token_threshold")
     if chunk and "scheduling_policy" in setup.flags and draw(chance(0.5)):
         # An urgent request lacks blocks while a long prompt is in its step. vLLM divides a prompt only beside other requests.
-        other = Turn(adds=3, answer=16, engine=draw(st.sampled_from(savers)))
+        other = Turn(adds=3, answer=30, engine=draw(st.sampled_from(savers)))
         long = Turn(adds=draw(positions(sizes, 5 * chunk, 7 * chunk)), engine=other.engine, starts="within", priority=2)
         urgent = dataclasses.replace(long, adds=3 * chunk, priority=0, incident="full cache", incident_at="prefill")
         pictures = draw(st.sampled_from([(), (), tuple(range(20, 32))]))
