@@ -46,6 +46,8 @@ MOST_REPEATS = 300
 def connector_config(setup: Setup, folder: Path, engine: int | None) -> KVTransferConfig:
     """Without an engine's number, kvledger is alone and may do everything."""
     settings = FIXED_SETTINGS | setup.settings
+    if setup.failing_store:  # a failed direct transfer would keep its engine busy for minutes
+        settings["quarantine_s"] = 1
     for name in settings.keys() & {"disk_dir", "record_dir", "secret_file"}:
         settings[name] = str(folder / settings[name])
     if engine is not None and not setup.looks_up(engine):
