@@ -295,7 +295,9 @@ class Fleet:
 
     def _check_health(self) -> None:
         for number, (engine, pool) in enumerate(zip(self._engines, self._pools, strict=True)):
-            faults = Counter(child_of(engine.scheduler.connector).snapshot()["faults"])
+            snapshot = child_of(engine.scheduler.connector).snapshot()
+            faults = Counter(snapshot["faults"])
+            faults.update(snapshot["lookups"].get("faults", {}))
             for rank in engine.ranks:
                 faults.update(child_of(rank.connector).rank_side.snapshot().faults)
             new = faults - self._old_faults[number]
@@ -313,7 +315,7 @@ class Fleet:
             return engine in self._may_refuse
         if fault in NEW_EPOCH:
             return self._incidents.has_new_epoch
-        return self._incidents.has_store_failed and not fault.startswith("bug in")
+        return self._incidents.has_store_failed and not fault.startswith(("bug in", "lookup thread"))
 
     def _count(self, client: Client) -> None:
         seen, hit = self._seen, client.answer.hit_tokens

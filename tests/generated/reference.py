@@ -21,6 +21,7 @@ UNCHECKED_COPIES = "saves before the check of copies"
 FORK_WITHIN_BLOCK = "a fork within a block of attention"
 NEXT_TOKEN = "another token behind the hit"
 FIRST_PICTURE = "a picture behind the hit"
+LATE_FREE = "an answer whose blocks another connector keeps"
 """kvledger loses these kinds of hits. `found.toml` has a strict expected failure for each."""
 
 
@@ -125,12 +126,18 @@ class Reference:
         for number, block in self._pool.released.items():
             if block.block_hash is None or block.block_hash in self._kept:
                 continue
-            if is_owed(block):
+            if is_owed(block) and not self._is_cached_late(client.turn, block):
                 self._kept.add(block.block_hash)
             else:
                 self._pool.evict([number])
         if self._saves_answers and (first, last) == (0, math.inf):
             self._note_answer(client)
+
+    def _is_cached_late(self, turn: Turn, block: KVCacheBlock) -> bool:
+        """vLLM caches an answer's state when it frees the request, and kvledger waits only for the next schedule."""
+        if not (self._setup.sibling and turn.sibling_sends) or self._setup.demands == LATE_FREE:
+            return False
+        return block.block_hash_num_tokens > turn.prompt and get_group_id(block.block_hash) in self._model.state_groups
 
     def _owes_nothing(self, client: Client) -> bool:
         if client.was_cut_off:  # how far the request came depends on timing

@@ -90,6 +90,8 @@ class BlockNames:
         if salt is None or is_unshared(request) or (salt and self._adapters.may_mix_media(request)):
             return None
         hashes: Sequence[bytes] = request.block_hashes
+        if request.resumable:  # vLLM empties and refills a session's list, while the lookup thread may be reading it
+            hashes = list(hashes)
         return Mapped(lambda block_hash: hashlib.sha256(salt + block_hash).digest(), hashes) if salt else hashes
 
     def of_pieces(self, request: "Request") -> NameOf | None:

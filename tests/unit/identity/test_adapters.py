@@ -19,7 +19,7 @@ PLAN = make_plan()
 
 
 def names(adapters: Adapters, lora: LoRARequest | None) -> Sequence[bytes] | None:
-    request = SimpleNamespace(block_hashes=HASHES, lora_request=lora)
+    request = SimpleNamespace(resumable=False, block_hashes=HASHES, lora_request=lora)
     return BlockNames(PLAN, adapters).of(request)
 
 

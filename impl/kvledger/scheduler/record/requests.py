@@ -131,7 +131,8 @@ class RequestRecord:
         (name,) = self._keys.note_keys(Note.FORK, [b"record"], epoch)
         # Equal hashes must give equal ids, which is just what ECB does.
         cipher = Cipher(algorithms.AES(hashlib.sha256(name.encode()).digest()), modes.ECB()).encryptor()
-        words = np.frombuffer(cipher.update(b"".join(hashes)), "<u8").reshape(len(hashes), -1)
+        blocks = b"".join([one[:16] for one in hashes])  # one block of AES each, whatever the hash function
+        words = np.frombuffer(cipher.update(blocks), "<u8").reshape(len(hashes), -1)
         ids: list[int] = (words[:, 0] >> (64 - ID_BITS)).tolist()
         return ids
 

@@ -512,3 +512,15 @@ def test_no_step_waits_for_a_recheck_and_only_one_step_for_a_lookup(make, local,
         e.hits.new_step()
     e.store.gate.open()
     assert (e.service.counters.asked, sum(allowed)) == (1, waits)
+
+
+def test_the_lookup_of_a_session_goes_on_while_vllm_makes_its_hashes_again(make):
+    e = make(make_plan(full(), sliding()), lookup_wait_s=0.0)
+    e.a.resumable = True
+    e.store.gate.close()
+    assert e.match(e.a) == LATER
+    e.a.block_hashes.clear()
+    e.store.gate.open()
+    e.await_answers()
+    e.a.block_hashes.extend(HASHES)
+    assert e.match(e.a) == HIT

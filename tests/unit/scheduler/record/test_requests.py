@@ -164,3 +164,12 @@ def test_a_burst_pushes_out_only_half_of_the_examples(recorder):
             made.add(prompt)
         made.write()
     assert [call.args[0] for call in made.measure.call_args_list] == [10, 11, 12, 13, 30, 31, 32, 33]
+
+
+def test_hashes_of_two_lengths_keep_their_ids_in_one_write(recorder):
+    """xxhash gives 16 bytes, and the name of a request with an adapter has 32."""
+    made = recorder()
+    for hashes in (HASHES, [one[:16] for one in HASHES[9:]], HASHES):
+        made.add(4, hashes=hashes)
+    first, short, last = made.lines()
+    assert first.hash_ids == last.hash_ids != short.hash_ids
