@@ -137,6 +137,7 @@ class Sides:
             clock=parts.clock or running_time,
             attachment=parts.local_store,
         )
+        self.scheduler.hears_of_outputs = True
         bind_engine(self.scheduler, self._vllm_config, engine_core)
 
     def _build_rank(self) -> None:

@@ -233,11 +233,15 @@ class ConfirmedBlocks:
             saves[job.job_id] = Mark((), self._savers.pop(job.job_id, None), self._marks_of(set(job.block_ids)))
         for mark in self._new_marks:
             self._check_plan(mark, output)
-        step = _Step(self._last_step, output.num_scheduled_tokens, self._new_marks, saves, self._verdicts)
+        step = _Step(self._last_step, output.num_scheduled_tokens, self._new_marks, saves, self.take_verdicts())
         self._in_flight.append(step)
         self._new_marks = []
-        self._verdicts = Verdicts()
         return step.told
+
+    def take_verdicts(self) -> Verdicts:
+        verdicts = self._verdicts
+        self._verdicts = Verdicts()
+        return verdicts
 
     def _start_writers(self, output: "SchedulerOutput") -> None:
         scheduled = output.num_scheduled_tokens

@@ -110,6 +110,8 @@ class SchedulerSide(OldSchedulerCalls):
         self._requests: dict[Request, RequestState] = {}
         self._admissions = Admissions()
         self.confirmed = ConfirmedBlocks(self.blocks, self.observer.faults)
+        self.hears_of_outputs = False
+        """Whether the caller calls `step_ended` and `loads_ended`. The hooks of an earlier program do not."""
         if plan.groups:
             self.blocks.watcher = self.confirmed
         self._copy_check = CopyCheck(plan, keys.group_of)
@@ -326,6 +328,7 @@ class SchedulerSide(OldSchedulerCalls):
         if dropped or unproven:
             self._drop([*dropped, *unproven])
         verdicts = self.confirmed.begin_step(output, stores)
+        stores = stores if self.hears_of_outputs else self._trust_step(output, stores)
         cancelled = (*self._cancelled, *verdicts.refused)
         self._cancelled.clear()
         discard, self._saves.discard = tuple(self._saves.discard), []
@@ -338,9 +341,16 @@ class SchedulerSide(OldSchedulerCalls):
             forward=forward,
             samples=samples,
             uses=() if self._uses is None else self._take_uses(self._uses),
-            holds_stores=True,
+            holds_stores=self.hears_of_outputs,
             confirmed=tuple(verdicts.confirmed),
         )
+
+    def _trust_step(self, output: "SchedulerOutput", stores: Sequence[Job]) -> list[Job]:
+        """Nobody will tell of this step's output, so the step counts as computed. Returns the stores that may start."""
+        self.confirmed.end_step(output)
+        refused = self.confirmed.take_verdicts().refused
+        self._drop([job for job in stores if job.job_id in refused])
+        return [job for job in stores if job.job_id not in refused]
 
     def step_ended(self, output: "SchedulerOutput | None" = None) -> None:
         """The output of this schedule has arrived; by default, that of the oldest schedule. Call this before `apply_reports`."""
@@ -449,6 +459,9 @@ class SchedulerSide(OldSchedulerCalls):
             self._loaded(failed)
 
     def _loaded(self, settled: Settled) -> None:
+        if not self.hears_of_outputs and settled.current:
+            bad_blocks = [settled.job.block_ids[position] for position in settled.bad]
+            self.confirmed.loads_ended([settled.request_id], (), bad_blocks)
         load = self._hits.loaded(settled)
         if load is not None and self._request_log is not None and (state := self._requests.get(load.request)):
             self._request_log.loaded(state, settled)
