@@ -156,8 +156,8 @@ class BenchEngine(WithoutModel):
         Raises:
             TimeoutError: that took too long.
         """
-        keeper = self._rank.rank_side.keeper if self.side == KVLEDGER else None
-        if keeper is not None and not keeper.wait_idle(BOUND_S):
+        keepers = self._rank.rank_side.keepers if self.side == KVLEDGER else []
+        if not all(keeper.wait_idle(BOUND_S) for keeper in keepers):
             raise TimeoutError(f"{self.side}: still writes files after {BOUND_S:g} s")
 
     def forget(self) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 from unittest import mock
 
 from bench.harness import Findings, Options
-from kvledger.disk.folder import Folder, NewFile
+from kvledger.disk.folder import Folder, Stored
 from kvledger.disk.usage import OWN_BYTES, cost
 
 FILES, BLOCKS, STATE_FILES, TURNS = 24_000, 60, 6, 4
@@ -76,7 +76,7 @@ def _write(folders: Sequence[Folder], turns: range) -> float:
     seconds = 0.0
     for turn in turns:
         folder = folders[turn % len(folders)]
-        files = [NewFile(key, CONTENT, len(CONTENT)) for key in _keys(turn, 0, BLOCKS) + _keys(turn, 1, STATE_FILES)]
+        files = [Stored(key, CONTENT, len(CONTENT)) for key in _keys(turn, 0, BLOCKS) + _keys(turn, 1, STATE_FILES)]
         begin = time.perf_counter()
         folder.write_all(files)
         seconds += time.perf_counter() - begin

@@ -154,7 +154,9 @@ class Node(WithoutModel):
     def drain(self) -> None:
         """End all requests, transfers and work on the folder."""
         self.run_until(lambda: not self.scheduler.has_requests() and not self._in_flight)
-        keepers = [rank.rank_side.keeper for rank in self._ranks if self.side == KVLEDGER]
+        sides = [rank.rank_side for rank in self._ranks if self.side == KVLEDGER]
+        # `--against` runs earlier releases, which have at most one keeper.
+        keepers = [one for side in sides for one in (side.keepers if hasattr(side, "keepers") else [side.keeper])]
         if not all(keeper.wait_idle(BOUND_S) for keeper in keepers if keeper):
             raise TimeoutError(f"{self.side}: still writes files after {BOUND_S:g} s")
 

@@ -27,9 +27,9 @@ SIZES = (
     "memory.layout.DEVICE_BYTES",
     "transfer.threads.staged.PIECE_BYTES",
     "transfer.save.staged.PIECE_BYTES",
-    "transfer.threads.folder.BATCH_BYTES",
+    "transfer.threads.readers.BATCH_BYTES",
     "transfer.keeper.errands.COPY_BYTES",
-    "transfer.keeper.file_writes.BYTES_AT_ONCE",
+    "transfer.keeper.writes.BYTES_AT_ONCE",
 )
 BYTE_S = 1 / 10e9 + 1 / 50e9
 """A loading thread copies 10 GB/s on a core of its own, and PCIe moves 50 GB/s."""

@@ -61,7 +61,6 @@ class LedgerAdapter(Adapter):
             clock=lambda: self.now,
             recheck_s=0.0,  # at each admission, as in the model
         )
-        self.side._uses = None  # noqa: SLF001 - it asks for one more step after a request, which this model lacks
         self.side.hears_of_outputs = True
         self.side.blocks.bind(self.pool)
         self.side.blocks.tables = lambda request_id: [self.tables.get(request_id, [])]

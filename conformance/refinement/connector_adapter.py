@@ -158,7 +158,8 @@ class ConnectorAdapter(core.Adapter):
         self.pins = core.TourPins(build.pin_budget(given["settings"], given["plan"]))
         self.ledger = given["ledger"] = build.make_ledger(given["settings"], given["plan"], pins=self.pins)
         side = SchedulerSide(**given)
-        side._uses = None  # noqa: SLF001 - as in adapter.py
+        # The upkeep asks for one more step after a request, which this model lacks.
+        side.use_tiers = lambda _: None  # type: ignore[assignment, method-assign]
         return side
 
     def _table(self, request_id: str) -> SimpleNamespace:

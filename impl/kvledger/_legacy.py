@@ -23,6 +23,11 @@ if TYPE_CHECKING:
 
 BREAKER_OPEN_MAX_S = 60.0
 FORMAT = "kvl1"
+IN_OLD_STORE = 2
+STORED = frozenset({1, IN_OLD_STORE})
+OLD_STORE_SHARE = 0.1
+TRIAL_OBJECTS = 64
+UNAVAILABLE = "old store unavailable"
 MEANING = {code: code.meaning for code in Code}
 MINIMUM_VERSION = (0, 3, 13)
 CAPACITY = 1 << 20

@@ -40,12 +40,10 @@ STARVED_S = 3 * LEASE_S
 
 # -- shares of a setting ---------------------------------------------------
 
-OLD_STORE_SHARE = 0.1
-"""The share of `lookup_timeout_s` that a lookup waits for an answer of the old store."""
 ANSWER_SHARE = 0.125
 """The share of `lookup_timeout_s` in which a healthy tier answers. Only longer waits count towards that limit."""
 MASTER_SILENCE_SHARE = 0.5
-"""The share of `lookup_timeout_s` after which a silent master counts as away. The rest is for the folder."""
+"""The share of `lookup_timeout_s` after which a silent master counts as away. The rest is for the other tiers."""
 FENCE_SHARE = 0.9
 """The share of `transfer_timeout_s` that a job waits for the device. The job then fails before the rank gives it up."""
 SLOT_SHARE = 0.5

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from kvledger.worker.transfer.tiers.store import StoreTier
+from kvledger.worker.transfer.store.batches import StoreBatches
 from kvledger_conformance import __main__ as cli
 from kvledger_conformance.suite import machines, runner, targets
 from kvledger_conformance.suite.damage import DAMAGES
@@ -46,7 +46,7 @@ def test_damage_breaks_no_other_property():
 
 def test_a_connector_that_leaves_a_damaged_object_in_the_store_is_found(monkeypatch):
     (scenario,) = (s for s in SCENARIOS if s.name == "a damaged object is replaced")
-    monkeypatch.setattr(StoreTier, "remove", lambda _self, _names: None)
+    monkeypatch.setattr(StoreBatches, "remove", lambda _self, _names: None)
     assert broken(targets.KVLEDGER, scenario) == scenario.breaks
 
 

@@ -16,6 +16,7 @@ from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
 from tests.support.fleets import keys_in, random_prompt
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine
+from tests.support.watched import file_of
 
 HIT, BLOCKS = 16, 5
 LONG = {"num_blocks": 257, "max_model_len": 512, "max_num_batched_tokens": 512}
@@ -152,14 +153,19 @@ class TestRemoval:
         key, other = (
             next(k for k in keys_in(folder) if k.endswith(h.hex())) for h in first.requests["a"].block_hashes[1:3]
         )
-        right = folder.read(key)
-        wrong = {"zeros": bytes(len(right)), "cut": right[:-1], "longer": right + b"x", "swapped": folder.read(other)}
+        right = file_of(folder, key)
+        wrong = {
+            "zeros": bytes(len(right)),
+            "cut": right[:-1],
+            "longer": right + b"x",
+            "swapped": file_of(folder, other),
+        }
         with open(folder.path(key), "wb") as file:
             file.write(wrong[damage])
         first.forget_objects()
         serve(second := with_folder(), PROMPT)
         second.assert_right()
-        assert folder.read(key) == right
+        assert file_of(folder, key) == right
 
     @pytest.mark.parametrize("torn", [bytes, lambda size: b"x" * (size // 2)], ids=["zeros", "cut"])
     def test_after_a_power_cut_one_request_heals_all_files_of_its_prompt(self, with_folder, folder, torn):
@@ -198,7 +204,7 @@ class TestBadDisk:
         first.forget_objects()
         serve(first, random_prompt(2))
         engine = with_folder()
-        disk = engine.connector.scheduler_side._hits._cost(from_disk=True)
+        disk = engine.connector.scheduler_side._hits._cost(engine.connector.scheduler_side.tiers[0].tier)
         disk.begin(HIT, float("inf"))
         for _ in range(SLOW_IN_A_ROW):
             disk.took(HIT, 100.0)
@@ -217,9 +223,9 @@ class TestBadDisk:
 def test_files_are_not_touched_until_a_loaded_request_has_had_time_for_its_first_token(with_folder, monkeypatch):
     serve(with_folder(), PROMPT)
     engine, touched, touch = with_folder(), [], Folder.touch
-    keepers = [rank.connector.rank_side.keeper for rank in engine.ranks]
+    keepers = [rank.connector.rank_side.keepers[0] for rank in engine.ranks]
     monkeypatch.setattr(Folder, "touch", lambda self, key, *at: touched.append(key) or touch(self, key, *at))
-    monkeypatch.setattr("kvledger.worker.transfer.keeper.file_writes.LONGEST_PAUSE_S", 60.0)
+    monkeypatch.setattr("kvledger.worker.transfer.keeper.writes.LONGEST_PAUSE_S", 60.0)
     monkeypatch.setattr("kvledger.worker.side.AFTER_LOAD_S", 60.0)
     assert engine.serve("hit", PROMPT[: HIT + 1]) == HIT  # this request saves nothing
     assert not keepers[0].wait_idle(0.3)

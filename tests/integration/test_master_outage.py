@@ -52,7 +52,7 @@ def serve(engine, prompts):
     requests = [engine.add(f"r{len(engine.requests)}", prompt, 1) for prompt in prompts]
     engine.run(lambda: all(request.is_finished() for request in requests))
     engine.run_to_idle(timeout_s=RECOVERED_S)
-    assert all(rank.connector.rank_side.keeper._writes.wait(HANG_S) for rank in engine.ranks)
+    assert all(rank.connector.rank_side.keepers[0].writes.wait(HANG_S) for rank in engine.ranks)
     assert engine.scheduler.reset_prefix_cache()
     return [len(one.prompt_token_ids) - engine.computed[one.request_id] for one in requests]
 

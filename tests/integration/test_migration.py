@@ -21,6 +21,7 @@ from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import python, wait_until
 from tests.support.stores import files_in
+from tests.support.watched import file_of
 
 RELEASE_0_3_0 = "a9fd6cd"
 SIZE = 70_000
@@ -88,7 +89,7 @@ def bytes_of(keys):
 
 def objects_in(root):
     folder = Folder(root)
-    return {entry.key: folder.read(entry.key) for entry in folder.entries()}
+    return {entry.key: file_of(folder, entry.key) for entry in folder.entries()}
 
 
 def bucket_of(key, root):

@@ -16,6 +16,7 @@ from tests.support.fleets import keys_in, random_prompt
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
+from tests.support.watched import file_of
 
 HIT, BLOCKS, PAGE = 16, 5, 4096
 HERE, THERE = HOSTS = 0, 1
@@ -138,7 +139,7 @@ def test_a_use_on_one_host_keeps_a_prompt_while_the_other_host_trims(engine_on, 
 def test_a_clear_on_one_host_is_final_for_the_other(engine_on, folders, stores):
     here, there = engine_on(HERE), engine_on(THERE)
     keys = new_files(here, folders[HERE], 0)
-    assert all(folders[THERE].read(key) for key in keys)  # the other host's caches now have the names and the bytes
+    assert all(file_of(folders[THERE], key) for key in keys)  # the other host's caches now have the names and the bytes
     namespace = f"{here.cache_prefix}@{here.connector.snapshot()['namespace']}"
     command = ["clear", namespace, "--yes", "--force", "--disk-dir", str(folders[HERE].root)]
     result = kvledger(*command, KVLEDGER_EMBEDDED_DIR=str(stores[HERE].directory))

@@ -43,7 +43,7 @@ def space(used, written):
 
 def test_the_age_of_evictions_is_followed_down_and_up(client, keys):
     """The test evicts in the master's place."""
-    notes, born = Notes(client, None, keys), {}
+    notes, born = Notes(client, (), keys), {}
     write = notes.write
     notes.write = lambda key: (born.setdefault(key, written), write(key))
     estimate = EvictionAge(notes, keys)

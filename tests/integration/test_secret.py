@@ -37,6 +37,7 @@ from tests.support.fleets import (
 from tests.support.formats import writing_format_1
 from tests.support.live import FaultyConnector
 from tests.support.secret_files import FIRST, SECOND, write_secrets
+from tests.support.watched import file_of
 
 OBJECTS = BLOCKS * len(PROMPTS)
 SHAPES = {"attention": {}, "window": {"windows": (None, 6)}, "recurrent": {"windows": (None, STATE)}}
@@ -60,7 +61,7 @@ def objects_of(engine):
 
 
 def files_in(folder):
-    return {entry.key: folder.read(entry.key) for entry in folder.entries()}
+    return {entry.key: file_of(folder, entry.key) for entry in folder.entries()}
 
 
 class TestSharing:

@@ -17,6 +17,7 @@ from kvledger.worker.memory.sealing import SEAL_BYTES, seal, unseal
 from tests.support import fleets
 from tests.support.fleets import ALL_HIT, BLOCKS, HIT, NO_HIT, PROMPTS, faults_of, fleet, serve_all
 from tests.support.secret_files import FIRST, SECOND
+from tests.support.watched import file_of
 
 SHAPE = {"ranks": 2, "windows": (None, 32)}
 """Two groups with objects of one size. The window is longer than the prompts, so a hit needs each object."""
@@ -77,7 +78,7 @@ class Scene:
         )
 
     def read(self, key: str) -> bytes:
-        return self.folder.read(key) if self.folder else fleets.read_object(self.engine, key)
+        return file_of(self.folder, key) if self.folder else fleets.read_object(self.engine, key)
 
     def write(self, key: str, data: bytes) -> None:
         if self.folder:

@@ -6,6 +6,7 @@ import types
 from typing import Any
 
 import pytest
+from kvledger.mooncake.old_store import UNAVAILABLE
 
 from harness.cluster import Cluster, running_cluster, running_master
 from harness.faults import Fault
@@ -13,7 +14,6 @@ from kvledger.cli import doctor, stored
 from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
-from kvledger.mooncake.old_store import UNAVAILABLE
 from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_mooncake_releases import NEWEST, python_with

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from kvledger.mooncake.two_stores import TwoStoreLookups, TwoStores
 
 from conformance.tla import graph, tlc
 from kvledger.mooncake.codes import IN_OLD_STORE, Code, is_indeterminate, is_missing
-from kvledger.mooncake.two_stores import TwoStoreLookups, TwoStores
 from tests.support.two_stores import KEYS, SIZE, TARGET, OneKey, old_store
 
 State = dict[str, Any]

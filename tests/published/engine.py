@@ -191,8 +191,8 @@ class Engine:
 
     def wait_for_files(self) -> None:
         """Until the ranks have ended all copies between memory and folder."""
-        keepers = [child_of(rank.connector).rank_side.keeper for rank in self.ranks]
-        if not all(keeper.wait_idle(REQUEST_LIMIT_S) for keeper in keepers if keeper is not None):
+        keepers = [keeper for rank in self.ranks for keeper in child_of(rank.connector).rank_side.keepers]
+        if not all(keeper.wait_idle(REQUEST_LIMIT_S) for keeper in keepers):
             raise TimeoutError(f"a rank still works on the folder after {REQUEST_LIMIT_S} s")
 
     def forget(self) -> None:

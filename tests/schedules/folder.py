@@ -1,16 +1,15 @@
 """The simulated folder of a seeded schedule: its files are missing or wrong, and its reads fail, hang and end late."""
 
 import errno
-from types import SimpleNamespace
 
+from kvledger.tier import Tier
 from tests.schedules.store import HANG_S, Transfer, block_of
 
 
-class Folder:
-    """Has the methods of `kvledger.disk.folder.Folder` that a load calls."""
-
-    root = "the simulated folder"
-    distance = SimpleNamespace(each=lambda call, items, **_: [*map(call, items)])
+class Folder(Tier):
+    name = "disk"
+    setting = "disk_dir"
+    place = "the simulated folder"
 
     def __init__(self, run):
         self.run, self.store, self.rng = run, run.store, run.rng
@@ -23,20 +22,23 @@ class Folder:
         if (data := self.rng.choices([right, None, *wrong], weights=[16, 3, *[1] * len(wrong)])[0]) is not None:
             self.files[block] = data
 
-    def read_leading(self, _keys, _rows):
-        return []
+    def has_each(self, keys):
+        return [block_of(key) in self.files for key in keys]
 
-    def read_into(self, key, row):
+    def read_each(self, keys, rows):
+        return [self._read(key, rows.row(number), rows.address(number)) for number, key in enumerate(keys)]
+
+    def _read(self, key, row, address):
         block, odds = block_of(key), self.store.odds
         self.run.check_call()
-        transfer = Transfer("file", block, row.obj.ctypes.data, self.run.turns.current.number)
+        transfer = Transfer("file", block, address, self.run.turns.current.number)
         self.store.moving.append(transfer)
         self.run.turns.sleep(self.rng.uniform(0, 2 * HANG_S if self.rng.random() < 2 * odds else 0.03))
         self.store.moving.remove(transfer)
         if block not in self.files:
-            raise FileNotFoundError
+            return FileNotFoundError()
         if self.rng.random() < odds:
-            raise OSError(errno.EIO, "the seed says so")
+            return OSError(errno.EIO, "the seed says so")
         data = self.files[block]
         row[: len(data)] = data
         self.run.recorder.read_into_row(transfer.address, block, self.store.right(block))

@@ -33,7 +33,6 @@ from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.transfer.save import staged as staged_save
 from kvledger.worker.transfer.threads.staged import StagedThreads
-from kvledger.worker.transfer.tiers.folder import FolderTier
 from tests.schedules.folder import Folder
 from tests.schedules.recorder import ROWS_PER_AREA, Recorder, Silent, around
 from tests.schedules.store import (
@@ -49,12 +48,12 @@ from tests.schedules.store import (
     kv,
 )
 from tests.schedules.turns import Turns
+from tests.support.watched import for_rank
 
-IN_TRANSFER = """base load.into_blocks load.loads load.pieces load.queue load_times locked_ledger save.direct save.send_queue
-save.staged threads.base threads.direct threads.folder threads.staged tiers.folder tiers.locations tiers.shared tiers.silence
-tiers.store"""
+IN_TRANSFER = """base load.into_blocks load.loads load.pieces load.queue load_times locked_ledger save.direct send_queue
+save.staged threads.base threads.direct threads.readers threads.staged store.batches store.locations store.shared tier_reads"""
 ELSEWHERE = """background local_store.memory_server local_store.shared_memory worker.memory.one_pass worker.memory.sealing
-worker.memory.staging worker.side"""
+worker.memory.staging worker.side silence tiers.watched"""
 CONCURRENT = [*ELSEWHERE.split(), *(f"worker.transfer.{name}" for name in IN_TRANSFER.split())]
 MODULES = [importlib.import_module(f"kvledger.{name}") for name in CONCURRENT]
 """Their threads, locks and clocks are virtual, and a thread may lose its turn at each of their lines."""
@@ -92,8 +91,8 @@ class Forward(Fence):
 
 
 def _threads_with(folder, settings, context, *arguments, **options):
-    tier = FolderTier(folder, context.store.calls, settings.silence_timeout_s)
-    return StagedThreads(settings, replace(context, folder=tier), *arguments, **options)
+    tier = for_rank(folder, context, settings)
+    return StagedThreads(settings, replace(context, tiers=[tier]), *arguments, **options)
 
 
 class Run:

@@ -11,7 +11,7 @@ from kvledger.keys import OLD_SECRET
 from kvledger.protocol import Kind
 from kvledger.worker.memory import private_rows, sealing
 from kvledger.worker.transfer import codec
-from kvledger.worker.transfer.tiers.shared import SharedSource
+from kvledger.worker.transfer.store.shared import SharedSource
 from tests.schedules.recorder import around
 from tests.schedules.run import EARLIER_OWNER, LATER_OWNER, MODES, Run
 from tests.schedules.sealed_store import SealedStore

@@ -34,7 +34,7 @@ from tests.schedules.turns import Turns
 from tests.support.tiers import TieredRank, Tiers, damaged, key, kv, stored
 
 OF_TIERS = """health work_queue mooncake.reconnecting mooncake.selftest disk.locks worker.transfer.keeper.copies
-worker.transfer.keeper.errands worker.transfer.keeper.file_writes"""
+worker.transfer.keeper.errands worker.transfer.keeper.writes"""
 TRACED = [importlib.import_module(f"kvledger.{name}") for name in OF_TIERS.split()]
 """A thread may lose its turn at each of their lines. In the modules that `Run` traces, it does so only at locks and waits."""
 TIMES = {
@@ -43,8 +43,8 @@ TIMES = {
     "disk.locks._LONGEST_PAUSE_S": 0.1,
     "mooncake.reconnecting.JOIN_AGAIN_S": 0.2,
     "worker.transfer.keeper.errands.POLL_S": 0.1,
-    "worker.transfer.keeper.file_writes.POLL_S": 0.1,
-    "worker.transfer.tiers.folder.REST_S": 0.2,
+    "worker.transfer.keeper.writes.POLL_S": 0.1,
+    "tiers.watched.WRITE_REST_S": 0.2,
 }
 """Shorter waits and fewer polls, so that a run is short."""
 TIERS = ("memory", "folder")
@@ -280,7 +280,7 @@ class TierRun:
         self.wrong(finding)
 
     def _is_idle(self):
-        has_work = any(rank.threads.running() or not rank.side.keeper.wait_idle(0.0) for rank in self.ranks)
+        has_work = any(rank.threads.running() or not rank.side.keepers[0].wait_idle(0.0) for rank in self.ranks)
         return not (has_work or self._jobs or self._is_clearing or self.rows_in_use)
 
     def _calm_down(self):

@@ -118,8 +118,7 @@ class LiveEngine(Engine):
     def await_files(self) -> None:
         """Wait until the folder is up to date, if the engine has a folder."""
         for rank in self.ranks:
-            keeper = rank.connector.rank_side.keeper
-            assert keeper is None or keeper.wait_idle(HANG_S)
+            assert all(keeper.wait_idle(HANG_S) for keeper in rank.connector.rank_side.keepers)
 
     def forget_objects(self) -> None:
         """Remove this engine's objects from the store's memory. Their files stay."""

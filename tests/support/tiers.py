@@ -22,6 +22,7 @@ from kvledger.mooncake.selftest import self_test
 from kvledger.protocol import Job, Kind, StepPlan, Use
 from kvledger.settings.loading import load_settings
 from kvledger.worker.memory.checksum import make_checksum
+from tests.support.watched import file_of
 
 KEYS = KeySpace(namespace="n")
 KV_BYTES, CACHE_BLOCKS, ROWS = 256, 64, 16
@@ -104,7 +105,7 @@ class Tiers:
         """The tier's objects by their names."""
         found = self.objects.copy()
         if tier == "folder":
-            found = {entry.key: self.folder.read(entry.key) for entry in self.folder.entries()}
+            found = {entry.key: file_of(self.folder, entry.key) for entry in self.folder.entries()}
         return {int(text[-2:], 16): data for text, data in found.items() if "@g0@" in text}
 
     def clear(self, *more_folders, force=True) -> bool:
@@ -137,12 +138,20 @@ class TieredRank(BareRank):
             name="rank0",
             late_test=lambda joined: self_test(joined, KEYS),
             health=health,
+            has_tiers=True,
         )
         cache = torch.zeros((CACHE_BLOCKS, 2, KV_BYTES // 2), dtype=torch.uint8)
         self.blocks = cache.numpy().reshape(CACHE_BLOCKS, KV_BYTES)
         self._job_ids, self._block_ids = itertools.count(1), itertools.count(1)
         super().__init__(
-            settings, KEYS, client, {"layer": cache}, CACHE_BLOCKS, clock=clock, health=health, folder=settings.folder()
+            settings,
+            KEYS,
+            client,
+            {"layer": cache},
+            CACHE_BLOCKS,
+            clock=clock,
+            health=health,
+            tiers=[settings.folder()],
         )
 
     def _job(self, kind, names, **fields) -> Job:

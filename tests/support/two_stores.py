@@ -2,8 +2,9 @@
 
 from typing import Any
 
-from kvledger.mooncake.codes import Code
 from kvledger.mooncake.old_store import OldStore
+
+from kvledger.mooncake.codes import Code
 from kvledger.mooncake.reconnecting import Route
 
 KEYS = ["key"]

@@ -15,18 +15,19 @@ from kvledger.disk.folder import Folder
 from kvledger.faults import Faults
 from kvledger.health import Health
 from kvledger.keys import KeySpace
-from kvledger.mooncake import join, old_store, selftest
+from kvledger.mooncake import join, selftest
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.reconnecting import ReconnectingClient
-from kvledger.observe import folder as observed_folder
-from kvledger.scheduler.lookup import files
 from kvledger.scheduler.lookup.memory import ask_store
 from kvledger.scheduler.retention.holds import Hold
 from kvledger.scheduler.retention.renewer import LeaseRenewer
 from kvledger.settings.loading import load_settings
+from kvledger.tiers import old_store
+from kvledger.tiers import watched as watched_module
+from kvledger.tiers.kinds import tiers_of
 from kvledger.times import LONGEST_BREAK_S, WATCH_EVERY_S
-from kvledger.worker.transfer.tiers import folder as folder_tier
 from tests.support.limits import HANG_S
+from tests.support.watched import for_lookups
 
 KEYS = KeySpace(namespace="n")
 
@@ -44,7 +45,7 @@ def limits(monkeypatch):
         seen.append(limit_s)
         return call_within(name, call, HANG_S, *more, **options)
 
-    for module in (health_module, old_store, selftest, observed_folder, disk_check):
+    for module in (health_module, watched_module, selftest, disk_check):
         monkeypatch.setattr(module, "call_within", watched)
     return seen
 
@@ -63,10 +64,9 @@ def master(monkeypatch):
 def now(monkeypatch):
     """The clock of each `Health` that the folder's users make."""
     time = [0.0]
-    for module in (files, folder_tier):
-        monkeypatch.setattr(
-            module, "Health", lambda faults, clock=None, **limits: Health(faults, lambda: time[0], **limits)
-        )
+    monkeypatch.setattr(
+        watched_module, "Health", lambda faults, clock=None, **limits: Health(faults, lambda: time[0], **limits)
+    )
     return time
 
 
@@ -87,43 +87,40 @@ def test_the_store_pauses_as_its_settings_say_and_never_longer_than_the_longest_
 
 
 def test_a_folder_rests_equally_long_after_each_failed_write(now, tmp_path):
-    tier = folder_tier.FolderTier(Folder(tmp_path), mock.Mock(faults=Faults("rank 0"), clock=lambda: now[0]), 60.0)
+    tier = for_lookups(Folder(tmp_path), Faults("rank 0"))
     for _ in range(3):
-        tier.failed(OSError())
-        now[0] += folder_tier.REST_S - 0.25
-        assert not tier.is_well()
+        tier.keep_up(mock.Mock(side_effect=OSError))
+        now[0] += watched_module.WRITE_REST_S - 0.25
+        assert tier.rests()
         now[0] += 0.25
-        assert tier.is_well()
+        assert not tier.rests()
 
 
 def test_a_silent_folder_gets_two_silences_and_then_rests_for_ten(now, tmp_path, monkeypatch):
     late = mock.Mock(side_effect=LateError(mock.Mock(add_done_callback=lambda done: done(late.side_effect.answer)), 0))
     monkeypatch.setattr(health_module, "call_within", late)
-    questions = files.FileQuestions(Folder(tmp_path), KEYS, 3.0, Faults("lookups"), lambda: None)
+    questions = for_lookups(Folder(tmp_path), Faults("lookups"), 24.0)
     asked_at = []
     for now[0] in range(70):
-        questions.add([mock.Mock()], [[[0]]])
+        questions.search(mock.Mock(), mock.Mock())
         asked_at += [now[0]] * (late.call_count - len(asked_at))
     assert (asked_at, late.call_args.args[2]) == ([0, 30, 60], 6.0)
 
 
-def test_a_folder_that_raises_is_a_miss_and_a_folder_that_answers_ends_its_pause(now, tmp_path, monkeypatch):
-    questions = files.FileQuestions(Folder(tmp_path), KEYS, 3.0, faults := Faults("lookups"), lambda: None)
-    monkeypatch.setattr(questions, "_find", find := mock.Mock(side_effect=[OSError, None, None, None]))
-    questions.add([mock.Mock()], [[[0]]])
-    questions._health.failed(files.DISK_LOOKUP)
+def test_a_folder_that_raises_is_a_miss_and_a_folder_that_answers_ends_its_pause(now, tmp_path):
+    questions = for_lookups(Folder(tmp_path), faults := Faults("lookups"), 24.0)
+    find = mock.Mock(side_effect=[OSError, None, None, None])
+    questions.search(find, mock.Mock())
+    questions.health.failed("disk lookup")
     now[0] = 30
     for _ in range(3):
-        questions.add([mock.Mock()], [[[0]]])
-    assert (find.call_count, faults.counts()) == (4, {"asking the folder OSError": 1})
+        questions.search(find, mock.Mock())
+    assert (find.call_count, faults.counts()) == (4, {"disk lookup OSError": 1})
 
 
-def test_a_folders_tier_passes_its_silence_on_and_remembers_few_damaged_jobs(tmp_path, monkeypatch):
-    monkeypatch.setattr(folder_tier, "Silence", silence := mock.Mock())
-    tier = folder_tier.FolderTier(Folder(tmp_path), calls := mock.Mock(), 7.0)
-    tier.damaged_jobs.extend(range(1000))
-    assert (silence.call_args, tier.silence_timeout_s) == (mock.call(calls.clock, 7.0), 7.0)
-    assert len(tier.damaged_jobs) == folder_tier.MOST_DAMAGED_JOBS
+def test_a_tier_gets_the_silence_of_the_settings(tmp_path):
+    tier = watched_module.WatchedTier(Folder(tmp_path), settings(silence_timeout_s=7), Faults("rank 0"), mock.Mock())
+    assert tier.silence.timeout_s == 7
 
 
 # -- waits -----------------------------------------------------------------
@@ -147,13 +144,14 @@ def test_each_question_of_the_watch_waits_half_of_the_lookups_limit_but_at_least
     assert master.mock_calls == [mock.call.check("new:1", silence_s), mock.call.start(), asked, asked]
 
 
-def test_the_old_store_has_its_limits_for_the_start_the_watch_and_each_question(limits, master):
+def test_the_old_store_has_its_limits_for_the_start_and_the_watch(limits, master, monkeypatch):
+    monkeypatch.setattr(old_store, "master_answers", master.answers)
     given = settings(master_server_address="old:1 to new:1", lookup_timeout_s=8.0, breaker_open_s=7.0)
-    connect = mock.Mock(return_value=MemoryStore())
-    old = join.join_old_store(connect, given, buffer_bytes=64, wait_s=3.0, name="rank0")
-    assert old.ask(lambda store: store.exists(["a"])) == [0]
-    assert (limits, master.mock_calls) == ([8.0, 3.0, 3.0], [mock.call.answers("old:1", 8.0), mock.call.start(7.0)])
-    assert connect.call_args.kwargs == {"segment_bytes": 0, "buffer_bytes": 64, "name": "rank0 old"}
+    old = watched_module.WatchedTier(*tiers_of(given, lambda _: MemoryStore()), given, Faults("rank 0"), mock.Mock())
+    old.start()
+    old._ended = master.ended
+    old._watch()
+    assert (limits, master.mock_calls) == ([8.0], [mock.call.answers("old:1", 8.0), mock.call.ended.wait(7.0)])
 
 
 @pytest.mark.parametrize(("wait_s", "expected"), [(3.0, [3.0]), (None, [])])
@@ -168,8 +166,8 @@ def test_a_self_test_waits_as_long_as_its_caller_says(limits):
 
 
 def test_the_start_waits_only_briefly_for_the_folder(limits, tmp_path):
-    observed_folder.open_folder(settings(disk_dir=str(tmp_path)))
-    assert limits == [observed_folder.WAIT_S]
+    for_lookups(Folder(tmp_path), Faults("lookups"), 3.0).start()
+    assert limits == [3.0]
 
 
 def test_a_command_waits_for_a_folder_only_so_long(limits, tmp_path, monkeypatch):

@@ -1,6 +1,7 @@
 """Bugs in the check of a loaded object: what the checksum covers, and when it is compared."""
 
 from collections.abc import Iterator
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -44,7 +45,8 @@ def checksum_without_bytes() -> Iterator[Swap]:
 def checked_after_use() -> Iterator[Swap]:
     """A load fills its blocks and counts them as loaded. The check comes later, and can only remove the object."""
 
-    def late(self: StagedLoad, batch: Batch) -> None:
+    def late(self: StagedLoad, *parts: Any) -> None:
+        batch = Batch(*parts)
         whole = list(decode(batch, self.context.store.read(batch)))
         self._writer.fill(batch, whole)
         outcome = batch.run.outcome
@@ -53,4 +55,4 @@ def checked_after_use() -> Iterator[Swap]:
         self.context.store.reject(batch, [position for position in whole if position not in right])
         outcome.result = result
 
-    yield StagedLoad, "_load_by_get", late
+    yield StagedLoad, "_move_batch", late

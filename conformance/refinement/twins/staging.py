@@ -13,8 +13,8 @@ from kvledger.worker.transfer.batch import Batch
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.load.into_blocks import BlockWriter
 from kvledger.worker.transfer.objects import ObjectGroup
-from kvledger.worker.transfer.save.send_queue import SaveProgress, SlotBatch
 from kvledger.worker.transfer.save.staged import StagedSave
+from kvledger.worker.transfer.send_queue import SaveProgress, SlotBatch
 
 STAGING_PATCHES: dict[str, Patch] = {}
 

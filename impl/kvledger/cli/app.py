@@ -203,7 +203,7 @@ def keys(
     if as_json:
         console.print(json.dumps({"namespaces": rows, "other_keys": others}))
     else:
-        columns = ["ranks", "blocks", "whole", "objects", *["files"] * bool(files.folders)]
+        columns = ["ranks", "blocks", "whole", "objects", *["files"] * bool(files.tiers)]
         shown = Table("namespace", *columns, "MiB", "read back", *["model"] * bool(engine))
         for row in rows:
             whole = f"{row['read_back']} of {row['sampled']}" if sample else ""
@@ -211,7 +211,7 @@ def keys(
             models = [", ".join(row["models"])] if engine else []
             shown.add_row(row["namespace"], *counts, f"{row['bytes'] / (1 << 20):.1f}", whole, *models)
         wide_console.print(shown)
-        if files.folders:
+        if files.tiers:
             console.print(f"the files are in {files.describe()}")
         if others:
             console.print(f"{others} other keys")

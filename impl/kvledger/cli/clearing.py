@@ -116,7 +116,7 @@ def _has_ssd_tier(settings: Settings) -> bool:
 
 
 def _say_rest(namespace: str, files: stored_files.Files, removed_files: int, *, has_left: bool, has_tier: bool) -> None:
-    if files.folders:
+    if files.tiers:
         console.print(f"{removed_files} files removed from {files.describe()}")
         console.print(
             "if another store shares the folder and has these objects in memory, its engines write them again; "
@@ -139,6 +139,8 @@ def _say_doubts(namespace: str, given: Settings, files: stored_files.Files) -> N
 
 def _doubts(given: Settings, files: stored_files.Files, *, again: str) -> Iterator[str]:
     """The places that this command cannot check, each with its remedy."""
+    for tier in files.unlocked:
+        yield f"{tier.place} has no lock, so an engine may have copied objects meanwhile. Stop the engines, and clear once more"
     if not given.uses_local_store:
         yield (
             "a master does not know the folders of its engines, and an engine with disk_dir loads the objects from its "

@@ -70,7 +70,7 @@ def client(settings: Settings, buffer_bytes: int = 0) -> contextlib.AbstractCont
 
 def only_files(settings: Settings, master_http: str | None, files: Files) -> bool:
     """Whether the command has a folder, and no store to ask."""
-    return bool(files.folders) and not master_http and settings.uses_local_store and not show_local_store(settings)
+    return bool(files.tiers) and not master_http and settings.uses_local_store and not show_local_store(settings)
 
 
 @contextlib.contextmanager
@@ -79,7 +79,7 @@ def noting_failure(files: Files, failures: list[StoreError]) -> Iterator[None]:
     try:
         yield
     except StoreError as error:
-        if not files.folders:
+        if not files.tiers:
             raise
         failures.append(error)
 

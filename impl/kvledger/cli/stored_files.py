@@ -1,8 +1,10 @@
-"""Finds the folders, lists their objects for `kvledger keys`, and removes objects. No store has to run."""
+"""Finds the folders and other tiers, lists their objects for `kvledger keys`, and removes objects. No store has to run."""
 
 import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from kvledger.cli.stored import key_prefixes
@@ -14,8 +16,11 @@ from kvledger.keys import CHECKED, FORMATS
 from kvledger.local_store import known_folders, migration, restart
 from kvledger.local_store.attachment import show_local_store, store_directory
 from kvledger.mooncake import ssd_folder
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.ssd_files import Bucket, StoredObject
 from kvledger.settings.config import Settings
+from kvledger.tier import Rows, Tier
+from kvledger.tiers.kinds import tiers_of
 
 _MOST_PARTS = 1 << 16
 
@@ -29,7 +34,10 @@ def find(settings: Settings, flags: Mapping[str, Sequence[str]], *, master_http:
     roots += [folder_path(text) for text in (settings.disk_dir, settings.ssd_tier_dir) if text]
     known = local_store_folders(settings) if settings.uses_local_store and master_http is None else []
     missing = [root for root in known if not has_files(root)]
-    return Files(distinct([*roots, *(root for root in known if root not in missing)]), missing)
+    join = partial(MooncakeClient.connect, segment_bytes=0, buffer_bytes=0, name="command")
+    # `roots` have the folder already, and the commands ask the old store's master themselves.
+    others = tiers_of(replace(settings, disk_dir=None, old_master_address=None), join)
+    return Files(distinct([*roots, *(root for root in known if root not in missing)]), missing, others)
 
 
 def _named_by(flag: str, text: str) -> Path:
@@ -77,8 +85,11 @@ def shared_folder(settings: Settings) -> str | None:
 class Files:
     """The objects in these folders, with those that still wait for their migration. Each method may raise ConfigError."""
 
-    def __init__(self, roots: Sequence[Path], missing: Sequence[Path] = ()) -> None:
+    def __init__(self, roots: Sequence[Path], missing: Sequence[Path] = (), others: Sequence[Tier] = ()) -> None:
         self.folders = [Folder(root) for root in roots]
+        self.tiers = [*self.folders, *others]
+        self.unlocked: list[Tier] = []
+        """The tiers that could not keep copies out during `clearing`."""
         self.missing = missing
         """Folders that engines have used, and that this process does not find."""
         self.sizes: dict[str, int] = {}
@@ -86,15 +97,17 @@ class Files:
         self._old: dict[str, tuple[Bucket, StoredObject]] = {}
 
     def describe(self) -> str:
-        return " and ".join(str(folder.root) for folder in self.folders)
+        return " and ".join(tier.place for tier in self.tiers)
 
     def scan(self) -> None:
         for folder in self.folders:
-            with _told(folder):
+            with _told(folder.root):
                 for bucket, stored in migration.old_objects(folder.root):
                     self._old[stored.key] = bucket, stored
                     self.sizes[stored.key] = stored.size
-                self.sizes.update((entry.key, entry.size) for entry in folder.entries())
+        for tier in self.tiers:
+            with _told(tier.place):
+                self.sizes.update((entry.key, entry.size) for entry in tier.entries())
 
     def is_broken(self, key: str) -> bool:
         """Whether a file of this object cannot be read, or is cut off. A file that has gone since the scan is not broken."""
@@ -104,9 +117,13 @@ class Files:
             return True
 
     def _copies(self, key: str) -> Iterator[bytes]:
-        for folder in self.folders:
-            with contextlib.suppress(FileNotFoundError):
-                yield folder.read(key)
+        rows = Rows.new(1, self.sizes.get(key, 0))
+        for tier in self.tiers:
+            (answer,) = tier.read_each([key], rows)
+            if isinstance(answer, int):
+                yield bytes(rows.memory[:answer])
+            elif not isinstance(answer, FileNotFoundError):
+                raise answer
         if key in self._old:
             bucket, stored = self._old[key]
             with contextlib.suppress(FileNotFoundError):
@@ -116,36 +133,39 @@ class Files:
     def clearing(self) -> Iterator[None]:
         """No engine copies objects between memory and these folders meanwhile."""
         with contextlib.ExitStack() as locks:
-            for folder in self.folders:
-                with _told(folder):
-                    locks.enter_context(folder.clearing())
+            for tier in self.tiers:
+                with _told(tier.place):
+                    if not locks.enter_context(tier.clearing()):
+                        self.unlocked.append(tier)
             yield
 
     def remove(self, namespace: str) -> int:
         """Delete the namespace's files, and return their number. Call this within `clearing`."""
         prefixes, removed = key_prefixes(namespace), 0
         for folder in self.folders:
-            with _told(folder):
+            with _told(folder.root):
                 removed += migration.remove_old_objects(folder.root, prefixes)
-                removed += sum(folder.clear(prefix) for prefix in prefixes)
+        for tier in self.tiers:
+            with _told(tier.place):
+                removed += sum(tier.clear(prefix) for prefix in prefixes)
         return removed
 
     def has_running_tier(self) -> bool:
         """Whether a memory owner serves Mooncake's SSD tier from one of these directories. `remove` leaves its files."""
         for folder in self.folders:
-            with _told(folder):
+            with _told(folder.root):
                 if any(map(ssd_folder.is_served, ssd_folder.folders_in(folder.root))):
                     return True
         return False
 
 
 @contextlib.contextmanager
-def _told(folder: Folder) -> Iterator[None]:
+def _told(place: Path | str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
         remedy = f"{error}; repair that, or run the command as a user who may write this folder"
-        raise ConfigError("disk_dir", str(folder.root), remedy) from error
+        raise ConfigError("disk_dir", str(place), remedy) from error
 
 
 def _has_its_end(key: str, data: bytes) -> bool:

@@ -11,23 +11,23 @@ import os
 import re
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
-from typing import NamedTuple
 
 from kvledger.clock import real_time
-from kvledger.disk import layout
+from kvledger.disk import layout, place
 from kvledger.disk.access import Access
 from kvledger.disk.candidates import SUPERSEDED_NS, Candidate
-from kvledger.disk.distance import Call, Distance
+from kvledger.disk.distance import Call, Distance, Helpers
 from kvledger.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP
-from kvledger.disk.limit import PAGE, Figures, Limit
+from kvledger.disk.limit import PAGE, Limit
 from kvledger.disk.locks import locked
 from kvledger.disk.read_loop import read_files
 from kvledger.disk.space import FULL
 from kvledger.errors import ConfigError
+from kvledger.tier import Answer, Entry, Figures, Rows, Stored, Tier
 
 CLEAR_WAIT_S = 30.0
 TIDY_EVERY_S = 60.0
@@ -36,31 +36,20 @@ ABANDONED_S = 600.0
 _UNFINISHED = re.compile(r"[0-9a-f]{32}\.part")
 
 
-class Entry(NamedTuple):
-    key: str
-    size: int
-    used_at: float
-
-
 class _RefusedError(OSError):
     """The file system itself has no room for a file."""
 
 
-class NewFile(NamedTuple):
-    """The first `size` bytes of the row."""
-
-    key: str
-    row: memoryview
-    size: int
-
-
-class Folder:
+class Folder(Tier):
     """Thread-safe. Each method may raise OSError, and may hang as long as the disk does. `size` is the setting `disk_size`."""
+
+    name = "disk"
+    setting = "disk_dir"
 
     def __init__(self, root: Path, size: int | None = None) -> None:
         self.root = root
-        self.limit_bytes = 0
-        """Known after `open`."""
+        self.place = str(root)
+        self._for_questions = Helpers()  # a rank in this process may keep the other helpers busy
         self.distance = Distance(root)
         self._size = size
         self._volume: tuple[int, int] | None = None
@@ -75,14 +64,17 @@ class Folder:
     def _limit(self) -> Limit:
         return Limit(self._top, self._access, self._size, self.distance)
 
-    def open(self) -> None:
+    def open(self) -> list[str]:
         """Make the folder if need be, and set its limit. This looks at no object's file."""
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._volume = self._volume or self._identity()
         self._make_folders()
         self._limit.announce()
-        self.limit_bytes = self.figures().limit_bytes
         self._remove_unfinished()
+        return place.warnings(self.root)
+
+    def is_far(self) -> bool:
+        return self.distance.is_far()
 
     def _identity(self) -> tuple[int, int]:
         facts = self.root.stat()
@@ -113,6 +105,9 @@ class Folder:
     def has(self, key: str) -> bool:
         return os.access(self.path(key), os.R_OK)
 
+    def has_each(self, keys: Sequence[str]) -> list[bool]:
+        return self.distance.each(self.has, keys, self._for_questions)
+
     def size(self, key: str) -> int | None:
         """None if there is no such file."""
         try:
@@ -132,25 +127,29 @@ class Folder:
             return False
         return True
 
+    def touch_each(self, keys: Sequence[str], times_ns: Iterable[int]) -> list[bool]:
+        return self.distance.each(lambda use: self.touch(*use), list(zip(keys, times_ns, strict=False)))
+
     def supersede(self, key: str) -> bool:
         """Let this file age faster, until it is used again. False if that has changed nothing."""
-        place = self.path(key), layout.subfolder_of(key)
-        file = Candidate.at(*place)
+        where = self.path(key), layout.subfolder_of(key)
+        file = Candidate.at(*where)
         if file is None or file.is_superseded:
             return False
         try:
             os.utime(file.path, ns=(SUPERSEDED_NS, file.used_ns))
         except (FileNotFoundError, PermissionError):  # only a file's owner may name a time
             return False
-        file = Candidate.at(*place)  # the file system may keep no access time
+        file = Candidate.at(*where)  # the file system may keep no access time
         if file is None or not file.is_superseded:
             return False
         self._limit.candidates.add_superseded([file])
         return True
 
-    def evict_superseded(self) -> None:
-        """Whoever supersedes files calls this now and then."""
+    def demote(self, keys: Sequence[str]) -> int:
+        changed = sum(self.distance.each(self.supersede, keys))
         self._limit.evict_superseded()
+        return changed
 
     def read_into(self, key: str, row: memoryview) -> int:
         """Read as much of the file as fits. Returns the file's size. Raises FileNotFoundError.
@@ -163,17 +162,21 @@ class Folder:
         finally:
             os.close(file)
 
-    def read_leading(self, keys: Sequence[str], rows: range) -> list[int]:
-        """A faster `read_into` for many files, and for rows at these addresses. It returns the sizes of the leading files that
-        it could read. A distant folder gains more from many calls in flight, so there it reads none."""
-        if self.distance.in_flight(Call.READ) > 1:
-            return []
-        paths = [self.path(key) for key in keys]
-        return self.distance.timed(lambda: read_files(paths, rows), Call.READ, rows.step, calls=len(paths))
+    def read_each(self, keys: Sequence[str], rows: Rows) -> list[Answer]:
+        """One call reads the leading files (`read_loop.py`). A distant folder gains more from many calls in flight."""
 
-    def read(self, key: str) -> bytes:
-        with open(os.open(self.path(key), os.O_RDONLY | os.O_NOFOLLOW), "rb", buffering=0) as file:
-            return file.readall()
+        def read_one(number: int) -> Answer:
+            try:
+                return self.read_into(keys[number], rows.row(number))
+            except OSError as error:
+                return error
+
+        leading = []
+        if len(keys) > 1 and rows.size % PAGE and not rows.pitch % PAGE and self.distance.in_flight(Call.READ) == 1:
+            paths = [self.path(key) for key in keys]
+            addresses = range(rows.address(0), rows.address(0) + len(rows.memory), rows.pitch)
+            leading = self.distance.timed(lambda: read_files(paths, addresses), Call.READ, rows.size, len(keys))
+        return [*leading, *self.distance.each(read_one, range(len(leading), len(keys)), kind=Call.READ, size=rows.size)]
 
     def entries(self) -> Iterator[Entry]:
         """All objects. This looks at every file."""
@@ -190,9 +193,17 @@ class Folder:
 
     def write(self, key: str, row: memoryview, size: int, *, durable: bool = False) -> None:
         """Store the first `size` bytes of the row; see `write_all`."""
-        self.write_all([NewFile(key, row, size)], durable=durable)
+        self.write_all([Stored(key, row, size)], durable=durable)
 
-    def write_all(self, files: Sequence[NewFile], *, durable: bool = False) -> None:
+    def write_new(self, objects: Sequence[Stored], *, durable: bool = False) -> Sequence[Stored]:
+        """A file that is there stays, and counts as used. A file of another size may be torn, and is replaced."""
+        there = self.distance.each(lambda one: self.size(one.key) == one.size and self.touch(one.key), objects)
+        new = [one for one, is_there in zip(objects, there, strict=True) if not is_there]
+        if new:
+            self.write_all(new, durable=durable)
+        return new
+
+    def write_all(self, files: Sequence[Stored], *, durable: bool = False) -> None:
         """Each file appears whole or not at all. The files share the calls for their room.
 
         After a power cut a file may be torn, which the object's checksum shows. An object without one must be `durable`.
@@ -212,7 +223,7 @@ class Folder:
                     raise
                 may_repeat = False
 
-    def _write_first(self, left: list[NewFile], *, durable: bool) -> None:
+    def _write_first(self, left: list[Stored], *, durable: bool) -> None:
         """Write as many files as get room at once, and take them out of `left`."""
         for cache_prefix in {layout.cache_prefix_of(file.key) for file in left} - {""}:
             self._note_prefix(cache_prefix)
@@ -304,13 +315,13 @@ class Folder:
         return removed
 
     @contextmanager
-    def clearing(self) -> Iterator[None]:
+    def clearing(self) -> Iterator[bool]:
         """Nobody copies between memory and folder meanwhile, so no copy brings a removed object back. Raises TimeoutError.
 
         The first lock keeps new copies from starting. Without it, a busy fleet would never let go of the second lock.
         """
         if not os.path.isdir(self._top):  # the root may be the mount point of an absent volume, so it gets no lock file
-            yield
+            yield True
             if os.path.isdir(self._top):
                 remedy = "an engine began to use this folder during the clear, so objects may be back; clear once more"
                 raise ConfigError("disk_dir", str(self.root), remedy)
@@ -320,10 +331,9 @@ class Folder:
             locked(f"{self._top}/copy.lock", self._access, CLEAR_WAIT_S),
         ):
             os.pwrite(lock, uuid.uuid4().hex.encode(), 0)
-            yield
+            yield True
 
     def last_clear(self) -> bytes:
-        """A value that changes with each `clearing`."""
         try:
             return Path(self._top, "clear.lock").read_bytes()
         except FileNotFoundError:

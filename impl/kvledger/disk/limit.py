@@ -25,8 +25,9 @@ from kvledger.disk.layout import SUBFOLDERS
 from kvledger.disk.locks import locked
 from kvledger.disk.space import Space
 from kvledger.disk.usage import OWN_BYTES, PAGE, Files, Usage, cost
+from kvledger.tier import Figures
 
-__all__ = ["OWN_BYTES", "PAGE", "Figures", "Limit", "cost"]
+__all__ = ["OWN_BYTES", "PAGE", "Limit", "cost"]
 
 SAMPLE_FILES = 1024
 """One look covers subfolders until they have so many files. A smaller folder is seen whole, so its order is exact."""
@@ -39,14 +40,6 @@ MOST_ROUNDS = SUBFOLDERS // 8
 QUOTA_SHARE, QUOTA_S = 0.9, 600.0
 """After the file system has refused a write, the limit is this share of the usage, for so long."""
 LOCK_WAIT_S = 10.0
-
-
-class Figures(NamedTuple):
-    used_bytes: int
-    limit_bytes: int
-    written_bytes: int
-    evicted_after_s: float
-    """How long the last evicted file was unused; 0 before the first eviction."""
 
 
 class _Look(NamedTuple):

@@ -239,4 +239,5 @@ def _format(settings: Settings) -> int:
         return SEALED
     if settings.integrity == "off":
         return UNCHECKED
-    return COMPRESSED if settings.compression == "zstd" and not settings.is_direct else CHECKED
+    stays_staged = settings.transfer_mode != "direct" or settings.disk_dir  # also after an upgrade of the store
+    return COMPRESSED if settings.compression == "zstd" and stays_staged else CHECKED

@@ -7,11 +7,6 @@ exists 1 or 0; below zero a code of this table. Invariant: a code that this tabl
 from enum import IntEnum
 from typing import Self
 
-IN_OLD_STORE = 2
-"""During an upgrade, a lookup's answer for an object that only the old store has."""
-STORED = frozenset({1, IN_OLD_STORE})
-"""The answers of a lookup that say that an object is there."""
-
 
 class Code(IntEnum):
     """The codes that kvledger can meet (Mooncake 0.3.13), and one of its own."""

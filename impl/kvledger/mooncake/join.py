@@ -1,4 +1,4 @@
-"""Joins a store, or the old store of an upgrade, through a function that a program may replace (`Parts.connect_store`)."""
+"""Joins a store through a function that a program may replace (`Parts.connect_store`)."""
 
 import logging
 from collections.abc import Callable
@@ -12,7 +12,6 @@ from kvledger.health import Health
 from kvledger.mooncake.client import StoreClient, completed
 from kvledger.mooncake.host.addresses import check_master, master_answers
 from kvledger.mooncake.native import MooncakeClient
-from kvledger.mooncake.old_store import OldStore
 from kvledger.mooncake.reconnecting import ReconnectingClient, Route
 from kvledger.mooncake.trial import try_set_up
 from kvledger.settings.config import Settings
@@ -30,7 +29,7 @@ class ConnectStore(Protocol):
 
 
 def join_store(
-    connect: ConnectStore, settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str
+    connect: ConnectStore, settings: Settings, *, segment_bytes: int = 0, buffer_bytes: int = 0, name: str
 ) -> StoreClient:
     """A new client. `connect` may be a program's own, which does not know the newer methods."""
     return completed(connect(settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name))
@@ -46,21 +45,22 @@ def join_for_engine(
     connect: ConnectStore,
     settings: Settings,
     *,
-    segment_bytes: int,
-    buffer_bytes: int,
+    segment_bytes: int = 0,
+    buffer_bytes: int = 0,
     name: str,
     late_test: Callable[[StoreClient], object] = lambda _: None,
     health: Health | None = None,
+    has_tiers: bool = False,
     local_store_runs: Callable[[], bool] | None = None,
 ) -> StoreClient:
-    """The client of a rank or of the lookups. It has a watch with the local store, a folder, or a possible late join.
+    """The client of a rank or of the lookups. It has a watch with the local store, lower tiers, or a possible late join.
 
     Raises StoreError unless the engine may join late. `late_test` then runs before the first transfer.
     """
     join = partial(join_store, connect, settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
     address = str(settings.master_server_address)
     silence_s = max(MASTER_SILENCE_SHARE * settings.lookup_timeout_s, WATCH_EVERY_S)
-    if not (local_store_runs or settings.disk_dir or settings.may_join_late):
+    if not (local_store_runs or has_tiers or settings.may_join_late):
         return join()
     try:
         if settings.may_join_late:
@@ -70,7 +70,7 @@ def join_for_engine(
         if not settings.may_join_late:
             raise
         client = None
-        meanwhile = "uses only its folder" if settings.disk_dir else "computes every prompt"
+        meanwhile = "uses only its other tiers" if has_tiers else "computes every prompt"
         logger.warning("kvledger %s starts without its store, and %s until it has joined: %s", name, meanwhile, error)
 
     def join_while_serving() -> StoreClient:
@@ -90,19 +90,3 @@ def join_for_engine(
     watched = ReconnectingClient(client, route, health or store_health(settings, name))
     watched.start()
     return watched
-
-
-def join_old_store(
-    connect: ConnectStore, settings: Settings, *, buffer_bytes: int, wait_s: float, name: str
-) -> OldStore:
-    """The old store of an upgrade. It gets no memory, and it may be absent."""
-    address, there = str(settings.old_master_address), settings.of_old_store()
-    route = Route(
-        name=f"{name} old",
-        join=lambda: join_store(connect, there, segment_bytes=0, buffer_bytes=buffer_bytes, name=f"{name} old"),
-        answers=lambda: master_answers(address, settings.lookup_timeout_s),
-        wait_s=wait_s,
-    )
-    old = OldStore(address, route)
-    old.watch(settings.breaker_open_s, first_wait_s=settings.lookup_timeout_s)
-    return old

@@ -1,4 +1,4 @@
-"""The client that outlives its store: the local store, a remote store, or the old store of an upgrade.
+"""The client that outlives its store, be that the local store or a remote store.
 
 A call to a dead master takes seconds, and a call to a frozen master half a minute. So one thread, the *watch*, keeps asking the
 master, and tells the store's `Health`. While the store is away, every other call fails at once. The watch also joins the store
@@ -148,9 +148,9 @@ class ReconnectingClient(ForwardingClient):
 
     # -- the watch -------------------------------------------------------------
 
-    def start(self, every_s: float = WATCH_EVERY_S) -> None:
+    def start(self) -> None:
         def watch() -> None:
-            while not self._closed.wait(every_s):
+            while not self._closed.wait(WATCH_EVERY_S):
                 with self._health.faults.contained("the watch of the master"):
                     self.check()
 
@@ -166,7 +166,8 @@ class ReconnectingClient(ForwardingClient):
             try:
                 self._recover()
             except KvledgerError as error:
-                self._not_joined(error)
+                self._join_at = real_time() + JOIN_AGAIN_S
+                self._health.faults.record("store not joined", f"{error}; the next try is in {JOIN_AGAIN_S:g} s")
 
     def _recover(self) -> None:
         if (client := self._handle() or self._replace_handle()) is None:
@@ -188,21 +189,15 @@ class ReconnectingClient(ForwardingClient):
         except Exception as error:  # noqa: BLE001 - any failure of a store only costs hits
             why = str(error) or type(error).__name__
         else:
-            if not (why := self._failure_in(codes)):
+            why = next((describe(code) for code in codes if is_store_down(code)), "")
+            if not why:
                 return codes
         if client is self._handle() and not self._closed.is_set():  # the failure of an ended store says nothing
             self._failed(why)
         return None
-
-    def _failure_in(self, codes: list[int]) -> str:
-        return next((describe(code) for code in codes if is_store_down(code)), "")
 
     def _failed(self, why: str) -> None:
         if not self._health.is_lost:
             meaning = f"{why}; the store's memory is left out until the master answers; check the master"
             self._health.faults.record("master away", meaning)
         self._health.lose()
-
-    def _not_joined(self, error: KvledgerError) -> None:
-        self._join_at = real_time() + JOIN_AGAIN_S
-        self._health.faults.record("store not joined", f"{error}; the next try is in {JOIN_AGAIN_S:g} s")

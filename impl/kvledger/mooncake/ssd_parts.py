@@ -20,7 +20,7 @@ REFUSED = frozenset({Code.INVALID_PARAMS, Code.NO_AVAILABLE_HANDLE})
 
 
 class Part(NamedTuple):
-    """`size` bytes from `offset` on in the object `key` go to `address` in host memory."""
+    """`size` bytes from `offset` on in the object `key` go to `address`."""
 
     key: str
     address: int
@@ -64,7 +64,7 @@ class PartReader:
     def _read_object(self, client: StoreClient, size: int, parts: list[Part]) -> int:
         if size <= 0:
             return size
-        buffer = self._take(client, size)
+        buffer = self.take(client, size)
         if buffer is None:
             return int(Code.NO_AVAILABLE_HANDLE)
         address = ctypes.addressof(buffer.memory)
@@ -75,10 +75,10 @@ class PartReader:
                 if _answer(part, code) > 0:
                     ctypes.memmove(part.address, address + part.offset, part.size)
         finally:
-            self._give_back(buffer, code)
+            self.give_back(buffer, code)
         return code
 
-    def _take(self, client: StoreClient, size: int) -> _Buffer | None:
+    def take(self, client: StoreClient, size: int) -> _Buffer | None:
         with self._lock:
             for buffer in self._buffers:
                 if buffer.free_at <= self._clock() and len(buffer.memory) >= size:
@@ -95,7 +95,7 @@ class PartReader:
             self._buffers.append(buffer)
             return buffer
 
-    def _give_back(self, buffer: _Buffer, code: int) -> None:
+    def give_back(self, buffer: _Buffer, code: int) -> None:
         if is_indeterminate(code):
             _NEVER_FREED.add(buffer)
             buffer.free_at = self._clock() + self._quarantine_s

@@ -1,4 +1,4 @@
-"""How full the store is and how fast it evicts. A thread asks the master, so the scheduler never waits for these figures."""
+"""How full the store and the tiers are, and how fast they evict. A thread asks, so the scheduler never waits for these figures."""
 
 import logging
 import socket
@@ -6,18 +6,20 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future, wait
 from functools import partial
 
+from kvledger.ageing import WriteHistory
+from kvledger.background import call_in_thread
 from kvledger.clock import real_time
-from kvledger.disk.folder import Folder
 from kvledger.errors import StoreError
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.master_metrics import Space, http_address, read_space
 from kvledger.observe import metrics
-from kvledger.observe.folder import FolderUsage
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
 from kvledger.settings.place import is_loopback
+from kvledger.tier import Figures
 from kvledger.times import STORE_READ_EVERY_S
 
 logger = logging.getLogger(__name__)
@@ -28,13 +30,46 @@ _UNKNOWN = (
     "kvledger: the store's fullness and evictions are not shown: %s. Superseded states then stay in memory until they "
     "are evicted. Set master_http to host:port of the master's --metrics_port, or to off"
 )
+WAIT_S = 2.0
+DAY_S = 86_400.0
+Usage = Callable[[], Figures | None]
+
+
+class TierUsage:
+    """A tier that hangs keeps only one thread."""
+
+    def __init__(self, usage: Usage) -> None:
+        self._usage = usage
+        self._reading: Future[Figures | None] | None = None
+        self._history = WriteHistory()
+
+    def figures(self) -> Figures | None:
+        if self._reading is None or self._reading.done():
+            self._reading = call_in_thread("kvledger-tier", self._usage)
+        has_answered = wait([self._reading], WAIT_S).done and self._reading.exception() is None
+        return self._reading.result() if has_answered else None
+
+    def read(self, store: str, tier: str, now: float) -> dict[str, float]:
+        """The tier's series. Empty if the tier does not say."""
+        if (figures := self.figures()) is None:
+            return {}
+        readings: dict[str, float] = {
+            metrics.STORE_USED.series(store, tier): figures.used_bytes,
+            metrics.STORE_CAPACITY.series(store, tier): figures.limit_bytes,
+        }
+        if figures.evicted_after_s:
+            readings[metrics.DISK_EVICTED_AGE.series(store)] = figures.evicted_after_s
+        self._history.add(now, figures.written_bytes)
+        if seconds := min(DAY_S, now - self._history.begins_at):
+            readings[metrics.DISK_WRITES.series(store)] = self._history.age(now - seconds) * DAY_S / seconds
+        return readings
 
 
 class StoreWatch:
     """`store` is a name that all engines of a store agree on. `address` may change: a local store comes back elsewhere."""
 
-    def __init__(self, store: str, address: Callable[[], str | None], folder: Folder | None = None) -> None:
-        self._folder = None if folder is None else FolderUsage(folder)
+    def __init__(self, store: str, address: Callable[[], str | None], tiers: Mapping[str, Usage] = {}) -> None:
+        self._tiers = {name: TierUsage(usage) for name, usage in tiers.items()}
         self.readings: Mapping[str, float] = {}
         """Without the figures of a tier that does not answer. Replaced as a whole, so readers need no lock."""
         self.uses_disks = False
@@ -52,8 +87,10 @@ class StoreWatch:
 
     def poll(self, now: float) -> None:
         """Renew `readings`."""
-        of_folder = {} if self._folder is None else self._folder.read(self._store, now)
-        self.readings = self._read_master(now) | of_folder
+        readings = self._read_master(now)
+        for name, usage in self._tiers.items():
+            readings |= usage.read(self._store, name, now)
+        self.readings = readings
 
     def _read_master(self, now: float) -> dict[str, float]:
         """Logs one line for each outage."""
@@ -84,12 +121,14 @@ class StoreWatch:
         self._closed.set()
 
 
-def watch_store(settings: Settings, attachment: LocalStore | None) -> StoreWatch | None:
-    """Start to watch the engine's store, if it has a folder or the address of its metrics is known."""
+def watch_store(
+    settings: Settings, attachment: LocalStore | None, tiers: Mapping[str, Usage] = {}
+) -> StoreWatch | None:
+    """Start to watch the engine's store, if it has tiers or the address of its metrics is known."""
     if not has_metrics(settings, attachment):
         if settings.master_http != "off":
             logger.info(_UNKNOWN, "the master is not at its default port, so the port of its metrics is unknown")
-        if settings.disk_dir is None:
+        if not tiers:
             return None
     if attachment is not None:
         name = f"{socket.gethostname()}:{attachment.directory}"
@@ -97,7 +136,7 @@ def watch_store(settings: Settings, attachment: LocalStore | None) -> StoreWatch
         name = store_name(http_address(settings) or "unknown")
     else:
         name = store_name(master)
-    watch = StoreWatch(name, partial(_metrics_address, settings, attachment), settings.folder())
+    watch = StoreWatch(name, partial(_metrics_address, settings, attachment), tiers)
     threading.Thread(target=watch.run, name="kvledger-store-watch", daemon=True).start()
     return watch
 

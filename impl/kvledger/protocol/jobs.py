@@ -96,7 +96,9 @@ class Job(Struct, frozen=True, gc=False):
     sync: bool = False
     """Only programs for 0.1 set this: the forward of the same step reads the blocks."""
     from_disk: tuple[int, ...] = ()
-    """Loads: the positions of which the lookup found a shard only in the folder. A hint for where to read first."""
+    """Loads: the positions of which the lookup found a shard only below the store's memory. A hint for where to read first."""
+    tiers: tuple[str, ...] = ()
+    """The name of the tier for each of `from_disk`. Empty means the disk tier."""
 
     def __post_init__(self) -> None:
         if not self.block_ids or len(self.block_ids) != len(self.hashes):
@@ -147,12 +149,12 @@ class Report(Struct, frozen=True, gc=False):
 
 
 class Use(Struct, frozen=True, gc=False):
-    """A request has used these blocks, in this order. A hint for the folder (`worker/transfer/keeper/errands.py`)."""
+    """A request has used these blocks, in this order. A hint for the tiers (`worker/transfer/keeper/errands.py`)."""
 
     epoch: str
     names: tuple[bytes, ...]
     from_disk: tuple[bytes, ...] = ()
-    """Those that were loaded from the folder, and shall return to the store's memory."""
+    """Those that were loaded from a lower tier, and shall return to the store's memory."""
     forms: tuple[tuple[bytes, int, int], ...] = ()
     """Name and `keys.Form` of those that were loaded in another form than this engine writes."""
 

@@ -3,7 +3,7 @@
 import inspect
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
@@ -13,23 +13,23 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.cache.mapped import Mapped
 from kvledger.disk.place import folder_path
 from kvledger.errors import StoreError
+from kvledger.health import Health
 from kvledger.identity import hash_seed
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.host.devices import without_transfers
-from kvledger.mooncake.join import ConnectStore, join_for_engine, join_old_store, store_health
-from kvledger.mooncake.two_stores import TwoStoreLookups
+from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, store_health
 from kvledger.observe.events import StoreEvents
-from kvledger.observe.folder import open_folder
 from kvledger.observe.meter import Meter
 from kvledger.observe.store_size import say_store_size
-from kvledger.observe.store_watch import has_metrics, space_of, watch_store
+from kvledger.observe.store_watch import TierUsage, has_metrics, space_of, watch_store
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Ledger, PinTable
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
-from kvledger.times import OLD_STORE_SHARE
+from kvledger.tiers.kinds import tiers_of
+from kvledger.tiers.watched import WatchedTier
 from kvledger.vllm_glue import compat, reach
 
 if TYPE_CHECKING:
@@ -57,18 +57,21 @@ def make_scheduler_side(
     say_secrets(settings, keys)
     if settings.start_without_store and settings.is_direct:
         logger.warning("kvledger: start_without_store has no effect, because direct transfers are tested at the start")
-    disk_bytes = open_folder(settings) or (attachment.info.disk_bytes if attachment and attachment.info.ssd_tier else 0)
+    meter = Meter(clock)
+    health = store_health(settings, "lookups", clock)
+    tiers = start_tiers(connect, settings, health, meter)
+    limits = [usage.limit_bytes for watched in tiers if (usage := TierUsage(watched.tier.figures).figures())]
+    disk_bytes = sum(limits) or (attachment.info.disk_bytes if attachment and attachment.info.ssd_tier else 0)
     say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
     if settings.trace_dir is not None:
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
-    meter = Meter(clock)
     writes_back = config.kv_role == "kv_consumer" and settings.save_decode_cache
     may_save = settings.saves_as(config.kv_role)
     saves_prompts = may_save and not writes_back
     lookups = None
     if settings.enable_lookup or saves_prompts:  # an engine that only saves needs rechecks
         try:
-            lookups = make_lookups(connect, settings, plan, keys, meter, clock, local=attachment)
+            lookups = make_lookups(connect, settings, plan, keys, meter, clock, attachment, health, tiers)
         except StoreError as error:
             if settings.enable_lookup:
                 raise
@@ -76,7 +79,7 @@ def make_scheduler_side(
     # A program's own scheduler side may require arguments that only earlier releases gave.
     earlier: dict[str, Any] = {"from_old_store": None, "steps_in_flight": steps_in_flight}
     named = inspect.signature(side_class).parameters
-    return side_class(
+    side = side_class(
         **{name: value for name, value in earlier.items() if name in named},
         settings=settings,
         plan=plan,
@@ -89,6 +92,20 @@ def make_scheduler_side(
         clock=clock,
         meter=meter,
     )
+    side.use_tiers(tiers)
+    return side
+
+
+def start_tiers(connect: ConnectStore, settings: Settings, health: Health, meter: Meter) -> list[WatchedTier]:
+    """Only this process logs what is wrong with a tier at the start."""
+    join = partial(join_store, connect, name="lookup old")
+    tiers = [WatchedTier(tier, settings, health.faults, meter) for tier in tiers_of(without_transfers(settings), join)]
+    for watched in tiers:
+        if settings.transfer_mode == "direct":
+            logger.warning("kvledger: transfer_mode = 'direct' has no effect, because %s needs staging", watched.place)
+        for line in watched.start():
+            logger.warning("kvledger: %s", line)
+    return tiers
 
 
 def bind_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: object) -> None:
@@ -118,7 +135,8 @@ def bind_manager(
     meter.on = compat.collects_stats(manager)
     if meter.on and observer.store is None:
         observer.count_savings(manager, asks_for_disks=settings.has_disks)
-        observer.store = watch_store(settings, attachment)
+        usages = {one.tier.name: one.tier.figures for one in side.tiers if one.tier.is_disk}
+        observer.store = watch_store(settings, attachment, usages)
     if manager.block_pool.enable_kv_cache_events:
         observer.events = StoreEvents(manager, plan)
     block_ids = partial(Mapped, attrgetter("block_id"))
@@ -162,25 +180,21 @@ def make_lookups(
     meter: Meter,
     clock: Callable[[], float],
     local: LocalStore | None = None,
+    health: Health | None = None,
+    tiers: Sequence[WatchedTier] = (),
 ) -> LookupService:
     """The lookup thread with a store client of its own."""
-    health = store_health(settings, "lookups", clock)
+    health = health or store_health(settings, "lookups", clock)
     own = without_transfers(settings)
     runs = local.alive if local else None
-    client = join_for_engine(
-        connect, own, segment_bytes=0, buffer_bytes=0, name="lookup", health=health, local_store_runs=runs
-    )
-    if settings.old_master_address:
-        wait_s = OLD_STORE_SHARE * settings.lookup_timeout_s
-        old = join_old_store(connect, own, buffer_bytes=0, wait_s=wait_s, name="lookup")
-        client = TwoStoreLookups(client, old)
+    client = join_for_engine(connect, own, name="lookup", health=health, has_tiers=bool(tiers), local_store_runs=runs)
     return LookupService(
         client=client,
         keys=keys,
         shards=plan.num_shards,
         chunk_blocks=settings.lookup_chunk_blocks,
         has_disks=settings.has_disks,
-        folder=settings.folder(),
+        tiers=tiers,
         timeout_s=settings.lookup_timeout_s,
         health=health,
         clock=clock,

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.samples import Sample
-from kvledger.clock import real_clock
+from kvledger.clock import real_clock, real_time
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.changes import Changes
 from kvledger.identity.media import Media
@@ -50,7 +50,9 @@ from kvledger.scheduler.retention.requests import Retention
 from kvledger.scheduler.saves import Handed, Saves
 from kvledger.scheduler.uses import Uses
 from kvledger.settings.config import Settings
+from kvledger.tiers.watched import WatchedTier
 from kvledger.vllm_glue import reach
+from kvledger.vllm_glue.shutdown import shutdown_budget_s
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
@@ -140,14 +142,10 @@ class SchedulerSide(OldSchedulerCalls):
             soft_pin=self._retention.soft_pin,
             saves_ends=recorder is None,  # a recording, like the main model, knows only the jobs of steps
         )
-        self.superseder = None
-        saves_prompts = may_save and not decoded_only  # the prefill engine sees each turn of a decode engine
-        if plan.slides and (saves_prompts or lookups is not None):
-            self.superseder = Superseder(plan, keys, settings.folder(), self.meter, self.observer.faults)
-        has_files = bool(settings.disk_dir and plan.groups)
-        self._uses = None
-        if has_files or self.superseder:
-            self._uses = Uses(ledger, keys.form, self.superseder if saves_prompts else None, has_files=has_files)
+        self._saves_prompts = may_save and not decoded_only  # the prefill engine sees each turn of a decode engine
+        self.tiers: Sequence[WatchedTier] = ()
+        self.superseder: Superseder | None = None
+        self._uses: Uses | None = None
         self._record: RequestRecord | None = None
         asked = None
         if lookups is not None:
@@ -179,6 +177,16 @@ class SchedulerSide(OldSchedulerCalls):
         self._accepted: list[AcceptedLoad] = []
         self._cancelled: list[int] = []
 
+    def use_tiers(self, tiers: Sequence[WatchedTier]) -> None:
+        """Begin the upkeep of the store's memory and of these tiers. Call this before the first request."""
+        self.tiers = tiers
+        if self._plan.slides and (self._saves_prompts or self._lookups is not None):
+            writable = [watched.tier for watched in tiers if watched.tier.is_writable]
+            self.superseder = Superseder(self._plan, self.keys, writable, self.meter, self.observer.faults)
+        if self._plan.groups and (tiers or self.superseder):
+            superseder = self.superseder if self._saves_prompts else None
+            self._uses = Uses(self._ledger, self.keys.form, superseder, has_keepers=bool(tiers))
+
     def hear_of_space(self, read_space: Callable[[], Space | None]) -> None:
         """The master tells how full its memory is, so superseded states can leave that memory in time."""
         if self.superseder is not None and self._client is not None:
@@ -186,7 +194,8 @@ class SchedulerSide(OldSchedulerCalls):
 
     def record_requests(self, directory: Path, read_space: Callable[[], Space | None]) -> None:
         """For `kvledger plan`."""
-        facts = EngineFacts(self._settings, self._plan, self.keys, self._client, read_space)
+        disks = [watched.tier for watched in self.tiers if watched.tier.is_disk]
+        facts = EngineFacts(self._settings, self._plan, self.keys, self._client, read_space, disks)
         if self._record is None:
             self._record = RequestRecord(directory, self._plan, self.keys, self._turns, facts, self.observer.faults)
 
@@ -416,8 +425,8 @@ class SchedulerSide(OldSchedulerCalls):
         accepted, self._accepted, jobs = self._accepted, [], []
         for load in accepted:
             job = self._ledger.emit_load(load.request.request_id, load.blocks, load.names, now=now, forms=load.forms)
-            if from_disk := load.from_disk:
-                job = replace(job, from_disk=from_disk)
+            if tiers := load.tiers:
+                job = replace(job, from_disk=tuple(tiers), tiers=tuple(tiers.values()))
             self._hits.emitted(load, job)
             if state := self._requests.get(load.request):
                 state.last_load = job
@@ -614,6 +623,7 @@ class SchedulerSide(OldSchedulerCalls):
 
     def close(self) -> None:
         """End the lookup thread and its client, within a time limit."""
+        deadline = real_time() + shutdown_budget_s(self._settings.shutdown_timeout_s)
         self._retention.close()
         if self._record is not None:
             self._record.close()
@@ -622,4 +632,6 @@ class SchedulerSide(OldSchedulerCalls):
         if self._lookups is not None:
             self._lookups.close(self._settings.shutdown_timeout_s)
             self._lookups = None
+        for tier in self.tiers:
+            tier.close(max(0.0, deadline - real_time()))
         self.observer.close()

@@ -1,4 +1,4 @@
-"""Passes on what each request has used: to the ranks for the folder (`worker/transfer/keeper/errands.py`), and to the superseder.
+"""Passes on what each request has used: to the ranks for the tiers (`worker/transfer/keeper/errands.py`), and to the superseder.
 
 A request counts when it ends, whether its blocks came from vLLM's own cache, from the store, or were computed. It waits for the
 saves that are open then. Otherwise the files of its last blocks would be newer than the files of its first blocks, and an old
@@ -28,11 +28,11 @@ class _Ended(NamedTuple):
 class Uses:
     """`form` is the form that this engine writes. An engine that saves no prompts with states has no `superseder`."""
 
-    def __init__(self, ledger: Ledger, form: Form, superseder: Superseder | None, *, has_files: bool) -> None:
+    def __init__(self, ledger: Ledger, form: Form, superseder: Superseder | None, *, has_keepers: bool) -> None:
         self._ledger = ledger
         self._form = form
         self._superseder = superseder
-        self._has_files = has_files
+        self._has_keepers = has_keepers
         self._open_saves: dict[int, None] = {}  # job ids, the oldest first
         self._waiting: deque[_Ended] = deque(maxlen=MOST_WAITING)
 
@@ -56,7 +56,7 @@ class Uses:
             ended = self._waiting.popleft()
             if self._superseder is not None and ended.epoch == self._ledger.epoch:
                 self._supersede(self._superseder, ended)
-            if self._has_files and (names := ended.turn.used()):
+            if self._has_keepers and (names := ended.turn.used()):
                 uses.append(self._use(ended, names))
         return tuple(uses)
 

@@ -236,8 +236,8 @@ class Settings:
         "auto",
         config_values.choice("auto", "staged", "direct"),
         "`staged` copies KV through host memory. `direct` saves that copy, but checks less and has not run on a GPU. "
-        "`auto` means `staged`, and an engine with `disk_dir` is always staged. With RDMA, `auto` orders the bytes of "
-        "an object as `direct` does. Set `staged` there to share with engines that use `tcp`.",
+        "`auto` means `staged`, and an engine with `disk_dir` or two stores is always staged. With RDMA, `auto` orders "
+        "the bytes of an object as `direct` does. Set `staged` there to share with engines that use `tcp`.",
     )
     shared_memory: bool = _setting(
         True,
@@ -454,9 +454,11 @@ class Settings:
     def resolved_transfer_mode(self) -> Literal["staged", "direct"]:
         """`transfer_mode` with `auto` decided. Direct transfers have not run on a GPU, so they are never the default.
 
-        Files are written from staging memory and read into it, so an engine with a folder is always staged.
+        Lower tiers take only host memory, so an engine with such a tier is always staged.
         """
-        return "staged" if self.transfer_mode == "auto" or self.disk_dir is not None else self.transfer_mode
+        return (
+            "staged" if self.transfer_mode == "auto" or self.disk_dir or self.old_master_address else self.transfer_mode
+        )
 
     @property
     def objects_by_layer(self) -> bool:

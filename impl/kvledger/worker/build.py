@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
@@ -19,12 +20,12 @@ from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.host.devices import for_current_gpu
 from kvledger.mooncake.host.installed import check_direct, installed_distribution
-from kvledger.mooncake.join import ConnectStore, join_for_engine, join_old_store, store_health
+from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, store_health
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.placement import UNPLACED, Placement
 from kvledger.mooncake.selftest import self_test
-from kvledger.mooncake.two_stores import TwoStores
 from kvledger.settings.config import Settings
+from kvledger.tiers.kinds import tiers_of
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 from kvledger.worker.fence import Fence
 from kvledger.worker.side import RankSide
@@ -62,6 +63,7 @@ def make_rank_side(
     settings, name = for_current_gpu(settings), f"rank{rank}"
     buffer_bytes = settings.rank_buffer_bytes
     health = store_health(settings, f"rank {rank}", clock)
+    tiers = tiers_of(settings, partial(join_store, connect, buffer_bytes=buffer_bytes, name=f"{name} old"))
     client = join_for_engine(
         connect,
         settings,
@@ -70,17 +72,13 @@ def make_rank_side(
         name=name,
         late_test=lambda joined: self_tests and self_test(joined, keys),
         health=health,
+        has_tiers=bool(tiers),
         local_store_runs=attachment.alive if attachment else None,
     )
     began_without = not client.has_joined()
     try:
         if rank == 0 and self_tests and not began_without:
             self_test(client, keys)
-        if settings.old_master_address:
-            old = join_old_store(
-                connect, settings, buffer_bytes=buffer_bytes, wait_s=settings.lookup_timeout_s, name=name
-            )
-            client = TwoStores(client, old, loads_store=plan.recurrent)
         shared = share_memory(attachment, settings, client, rank)
         return RankSide(
             settings=settings,
@@ -93,7 +91,7 @@ def make_rank_side(
             clock=clock,
             record_fence=record_fence,
             shared=shared,
-            folder=settings.folder(),
+            tiers=tiers,
             state_groups=frozenset(group.index for group in plan.groups if group.slides),
             placement=make_placement(attachment, settings, client, rank // plan.replicas, shared),
             load_threads=load_threads(settings, plan.num_ranks),

@@ -7,7 +7,7 @@ Hook → action: `bind` (jobs told; held stores start or are dropped), `start_lo
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import takewhile
 from typing import Any
@@ -17,7 +17,6 @@ import torch
 from kvledger.background import WorkerThread
 from kvledger.cache.samples import LayerSample, Sample
 from kvledger.clock import real_time, running_time
-from kvledger.disk.folder import Folder
 from kvledger.errors import ConfigError
 from kvledger.health import Health
 from kvledger.keys import KeySpace
@@ -29,6 +28,9 @@ from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Figures, Meter
 from kvledger.protocol import Abandoned, Copied, Job, Kind, RankLedger, RankSnapshot, RankView, Report, StepPlan
 from kvledger.settings.config import Settings
+from kvledger.silence import Silence
+from kvledger.tier import Tier
+from kvledger.tiers.watched import WatchedTier
 from kvledger.times import FENCE_SHARE, SLOT_SHARE
 from kvledger.vllm_glue.compat import StateParts
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
@@ -41,24 +43,22 @@ from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.sampling import since, take_sample
 from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.keeper.errands import FolderKeeper
+from kvledger.worker.transfer.keeper.errands import Keeper
 from kvledger.worker.transfer.load_times import LoadTimes
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 from kvledger.worker.transfer.objects import RankObjects
+from kvledger.worker.transfer.store.batches import StoreBatches
+from kvledger.worker.transfer.store.calls import RANGES_PER_CALL, StoreCalls
+from kvledger.worker.transfer.store.locations import Locations
+from kvledger.worker.transfer.store.shared import SharedReads
 from kvledger.worker.transfer.threads.base import LOAD_THREADS, TransferThreads, running_jobs
 from kvledger.worker.transfer.threads.direct import DirectThreads
 from kvledger.worker.transfer.threads.staged import StagedThreads
-from kvledger.worker.transfer.tiers.calls import RANGES_PER_CALL, StoreCalls
-from kvledger.worker.transfer.tiers.folder import FolderTier
-from kvledger.worker.transfer.tiers.locations import Locations
-from kvledger.worker.transfer.tiers.shared import SharedTier
-from kvledger.worker.transfer.tiers.silence import Silence
-from kvledger.worker.transfer.tiers.store import StoreTier
 
 logger = logging.getLogger(__name__)
 
 AFTER_LOAD_S = 0.05
-"""So long after a load, the work on the folder still pauses. The loaded request makes its first token in this time."""
+"""So long after a load, the work on the tiers still pauses. The loaded request makes its first token in this time."""
 IDLE_WAIT_S = 5e-3
 """Longest wait for a report in a step without a forward. vLLM makes such steps back to back while a transfer is all that
 it waits for, and each takes the interpreter away from the transfer's thread. A new request may wait so long."""
@@ -128,7 +128,7 @@ class RankSide:
         shared: SharedMemory | None = None,
         placement: Placement | None = None,
         load_threads: int = LOAD_THREADS,
-        folder: Folder | None = None,
+        tiers: Sequence[Tier] = (),
         state_groups: frozenset[int] = frozenset(),
         saves: bool = True,
         ranks: int = 1,
@@ -136,8 +136,7 @@ class RankSide:
         self._ranks = ranks
         self._saves = saves
         self._state_groups = state_groups
-        self._folder = folder
-        self.keeper: FolderKeeper | None = None
+        self.keepers: list[Keeper] = []
         self._placement = placement
         self._shared = shared
         self._load_threads = load_threads
@@ -150,8 +149,10 @@ class RankSide:
         self._clock = clock = clock or running_time
         self._record_fence = record_fence
         self._direct = settings.is_direct
-        if self._direct and keys.secrets:
-            raise ConfigError("transfer_mode", "direct", "direct transfers cannot seal objects; set it to staged")
+        if self._direct and (keys.secrets or tiers):
+            raise ConfigError(
+                "transfer_mode", "direct", "direct transfers cannot seal objects or use tiers; set it to staged"
+            )
         stuck_after_s = settings.transfer_timeout_s + (settings.quarantine_s if self._direct else 0.0)
         self._ledger = LockedRankLedger(
             RankLedger(rank=rank, stuck_after_s=stuck_after_s, quarantine_s=settings.quarantine_s), clock
@@ -160,6 +161,7 @@ class RankSide:
         self._faults = self._health.faults
         client.count_faults_in(self._faults)
         self.meter = Meter(clock)
+        self.tiers = [WatchedTier(tier, settings, self._faults, self.meter, str(rank), clock) for tier in tiers]
         self._threads: TransferThreads | None = None
         self._device = torch.device("cpu")
         self._layouts: dict[int, CacheLayout] = {}
@@ -216,16 +218,16 @@ class RankSide:
         if self._direct:
             self._threads = DirectThreads(settings, context, self._take_fence)
         else:
-            folder_bytes = 0
+            tier_bytes = 0
             if context.objects.largest.via_buffer:
-                settings, folder_bytes = beside_gpu(settings, self._ranks, has_folder=self._folder is not None)
+                settings, tier_bytes = beside_gpu(settings, self._ranks, tiers=len(self.tiers))
             self._threads = threads = StagedThreads(
-                settings, context, self._take_fence, self._load_threads, saves=self._saves, folder_bytes=folder_bytes
+                settings, context, self._take_fence, self._load_threads, saves=self._saves, tier_bytes=tier_bytes
             )
-            if context.folder is not None:
-                self.keeper = FolderKeeper(context, context.folder, threads.save.staging, self._is_loading)
-                threads.save.lend = self.keeper.take_over
-                threads.save.lend_instead = self.keeper.take_instead
+            for tier in self.tiers:
+                tier.start()
+                self.keepers.append(Keeper(context, tier, threads.save.staging, self._is_loading))
+            threads.save.keepers = self.keepers
         if self._shared is not None:
             self._shared.start()
         for group, layout in layouts.items():
@@ -275,10 +277,10 @@ class RankSide:
         return RankContext(
             ledger=self._ledger,
             objects=objects,
-            store=StoreTier(calls),
+            store=StoreBatches(calls),
             store_health=self._health,
-            shared=SharedTier(calls, self._locations),
-            folder=None if self._folder is None else FolderTier(self._folder, calls, settings.silence_timeout_s),
+            shared=SharedReads(calls, self._locations),
+            tiers=self.tiers,
             faults=self._faults,
             clock=self._clock,
             fence_timeout_s=FENCE_SHARE * settings.transfer_timeout_s,
@@ -369,11 +371,11 @@ class RankSide:
             self._ledger.cancel(job_id)  # no fault: a client has hung up
         if plan.discard and self._threads is not None:
             self._threads.discard(plan.discard)
-        if self.keeper is not None:
+        for keeper in self.keepers:
             for job in plan.discard:
-                self.keeper.discard(job)
+                keeper.discard(job)
             for use in plan.uses:
-                self.keeper.used(use)
+                keeper.used(use)
 
     def _apply_verdicts(self, plan: StepPlan) -> None:
         if not self._held:
@@ -509,8 +511,8 @@ class RankSide:
         load, _ = self._loads.pop(report.job_id)
         self._load_ended_at = real_time()
         self._locations.close(load.job_id)
-        if self.keeper is not None and report.bad:
-            self.keeper.load_failed(load, report.bad)
+        for keeper in self.keepers if report.bad else ():
+            keeper.load_failed(load, report.bad)
         self._results.load_seconds.append((load.job_id, self._load_times.close(load.job_id)))
         if not self._whole_loads:
             self._results.bad_blocks.update(load.block_ids[position] for position in report.bad)
@@ -623,11 +625,13 @@ class RankSide:
                 if not thread.join(max(0.1, deadline - real_time())):
                     self._leave(thread)
             self._threads.end_waiting()
-        if self.keeper is not None:
-            self.keeper.close(max(0.0, deadline - real_time()) / 2)  # the client needs the rest
+        for keeper in self.keepers:
+            keeper.close(max(0.0, deadline - real_time()) / 2)  # the client needs the rest
         if self._shared is not None:
             self._shared.close()
         self._client.close(max(0.1, deadline - real_time()))
+        for tier in self.tiers:
+            tier.close(max(0.0, deadline - real_time()))
         self._faults.flush()
 
     def _leave(self, thread: WorkerThread[Any]) -> None:

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from kvledger.disk import candidates, place
-from kvledger.disk.folder import Folder, NewFile
+from kvledger.disk.folder import Folder, Stored
 from kvledger.disk.limit import OWN_BYTES, cost
 
 PROMPT = 40
@@ -19,7 +19,7 @@ def keys(prompt, group=0, count=PROMPT):
 
 
 def write(folder, new):
-    folder.write_all([NewFile(key, memoryview(b""), 0) for key in new])
+    folder.write_all([Stored(key, memoryview(b""), 0) for key in new])
     now_ns = time.time_ns()
     for position, key in enumerate(new):
         folder.touch(key, now_ns - position)
@@ -44,7 +44,7 @@ def test_a_superseded_state_outlives_old_files_and_goes_before_young_files(tmp_p
     stays = []
     for prompt in range(32, 38):
         write(writing, keys(prompt))
-        folder.evict_superseded()
+        folder.demote([])
         stays.append(folder.has(state))
     assert (stays[:2], stays[-1]) == ([True, True], False)
     assert (any(map(folder.has, keys(0))), all(map(folder.has, [*keys(10), used_again]))) == (False, True)
@@ -93,7 +93,7 @@ def test_a_busy_folder_holds_whole_prompts_and_needs_few_calls(tmp_path, monkeyp
         write(folder, keys(prompt) + keys(prompt, group=1, count=4))
         for key in keys(prompt - 2, group=1, count=4):
             folder.supersede(key)
-        folder.evict_superseded()
+        folder.demote([])
         if prompt % 10 == 9:
             whole.append(sum(all(map(first.has, keys(one))) for one in range(prompt + 1)) / room)
     assert sum(whole) / len(whole) >= 0.85

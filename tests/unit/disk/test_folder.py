@@ -29,6 +29,7 @@ from kvledger.disk.read_loop import read_files
 from kvledger.errors import ConfigError
 from kvledger.settings.loading import load_settings
 from tests.support.limits import HANG_S
+from tests.support.watched import file_of
 
 LIMIT, SIZE = 16 << 20, 65_552
 
@@ -77,7 +78,7 @@ def test_a_file_has_exactly_the_objects_bytes(folder, monkeypatch, offset, has_d
     source, target = row(1)[offset:], row(2)[offset:]
     folder.write(key(1), source, SIZE)
     assert folder.read_into(key(1), target) == SIZE
-    assert target[:SIZE] == source[:SIZE] == folder.read(key(1))
+    assert target[:SIZE] == source[:SIZE] == file_of(folder, key(1))
     assert folder.read_into(key(1), memoryview(bytearray(10))) == SIZE
 
 
@@ -273,7 +274,7 @@ def test_two_writers_share_the_limit_and_kills_leave_only_whole_files(folder):
                 writer.communicate()
         assert 0.8 * LIMIT < taken(folder.root) <= 1.05 * LIMIT
         for entry in folder.entries():
-            assert folder.read(entry.key) == int(entry.key.rpartition("@")[2], 16).to_bytes(8) * 32768
+            assert file_of(folder, entry.key) == int(entry.key.rpartition("@")[2], 16).to_bytes(8) * 32768
         for left in folder.root.glob("*/new/*"):
             os.utime(left, (0, time.time() - module.ABANDONED_S - 5))
         folder.open()

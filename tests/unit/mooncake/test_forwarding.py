@@ -5,6 +5,7 @@ import functools
 import itertools
 
 import pytest
+from kvledger.mooncake.two_stores import TwoStores
 
 from harness.memory_store import MemoryStore
 from kvledger.errors import StoreError
@@ -12,7 +13,6 @@ from kvledger.faults import Faults
 from kvledger.health import Health
 from kvledger.mooncake.codes import Code, is_indeterminate
 from kvledger.mooncake.reconnecting import ReconnectingClient, Route
-from kvledger.mooncake.two_stores import TwoStores
 from tests.support.two_stores import old_store
 
 ROW = 4096

@@ -3,10 +3,10 @@
 from typing import Any
 
 import pytest
+from kvledger.mooncake.two_stores import TwoStores
 
 from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.two_stores import TwoStores
 from kvledger.settings.loading import load_settings
 from kvledger.settings.place import decided, settings_here
 from tests.support.two_stores import KEYS, SIZE, TARGET, OneKey, old_store

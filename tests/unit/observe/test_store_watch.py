@@ -96,7 +96,7 @@ def test_the_eviction_rate_starts_again_after_a_restart_or_an_outage(caplog, mon
 
 def test_a_folder_tells_its_wear_and_the_age_of_evicted_files_without_a_master(tmp_path):
     (folder := Folder(tmp_path, 16 << 20)).open()
-    watch = store_watch.StoreWatch("a", lambda: None, Folder(tmp_path))
+    watch = store_watch.StoreWatch("a", lambda: None, {"disk": Folder(tmp_path).figures})
     watch.poll(0)
     assert metrics.DISK_EVICTED_AGE.series("a") not in watch.readings
     for number in range(20):

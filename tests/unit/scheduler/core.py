@@ -51,6 +51,7 @@ class Core:
             recorder=recorder,
             clock=lambda: 0.0,
         )
+        self.side.use_tiers(())
         self.side.hears_of_outputs = True
         self.side.blocks.bind(self.pool)
         self.side.blocks.tables = self.tables.__getitem__

@@ -35,7 +35,7 @@ class KeptRank(TieredRank):
         with mock.patch.object(ReconnectingClient, "start"):
             super().__init__(self.tiers.settings, self.store, lambda: self.now)
         exits.callback(self.side.close)
-        self.side.keeper._writes.open()  # otherwise a test would race with the start of the writer
+        self.side.keepers[0].writes.wait(HANG_S)  # otherwise a test would race with the start of the writer
 
     def report(self):
         """Waits for the report of the only open job."""
@@ -46,7 +46,7 @@ class KeptRank(TieredRank):
     def settle(self):
         """Waits until neither a job nor the keeper has work."""
         wait_until(lambda: self.side.wait_idle(0.0) and not self.threads.running(), pause_s=0.002)
-        assert self.side.keeper.wait_idle(HANG_S)
+        assert self.side.keepers[0].wait_idle(HANG_S)
 
     def watch(self, owner, name, *, before=lambda *_: None, after=lambda *_: None):
         """The actions get the arguments of each call, and run in the caller's thread."""

@@ -14,7 +14,6 @@ from harness.ranks import BareRank
 from kvledger.faults import Faults
 from kvledger.health import Health
 from kvledger.keys import Heads, KeySpace
-from kvledger.mooncake.two_stores import TwoStores
 from kvledger.protocol import Job, Kind, Result
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
@@ -24,7 +23,6 @@ from kvledger.worker.memory.compression import pack
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.threads.base import TransferThreads
 from tests.support.ledgers import make_job
-from tests.support.two_stores import old_store
 
 SETTINGS = load_settings({"staging_bytes": "1MiB", "max_batch_bytes": "8KiB", "transfer_timeout_s": 10}, {})
 DIRECT = replace(SETTINGS, transfer_mode="direct")
@@ -101,17 +99,6 @@ class Rank:
             self.staging = StagingArea(**sizes, pin_memory=False, quarantine_s=600.0)
         self.staging.buffer.zero_()
         self.staging.register(self.store.register)
-
-    def upgrade_store(self, *, loads_store: bool = False) -> tuple[FaultyStore, MemoryStore]:
-        """The rank's store becomes the old store of an upgrade. Returns the client and the backend of the new store."""
-        backend = MemoryStore()
-        backend.registered = self.backend.registered
-        new = faulty(backend)
-        self.store.exists = self.backend.exists  # the question whether the old store answers names no block
-        old = old_store(self.store, answers=lambda: True)
-        old.read = lambda _keys, get: get(self.store)  # without the trial read, which needs a thread
-        self.context.store.calls.client = TwoStores(new, old, loads_store=loads_store)
-        return new, backend
 
     def calls(self) -> list[tuple[str, list[int]]]:
         """The operation and the blocks of each question, put and get."""

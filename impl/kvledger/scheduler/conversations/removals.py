@@ -40,7 +40,7 @@ class Removals:
         self, client: StoreClient, keys: KeySpace, read_space: Callable[[], Space | None], object_bytes: int
     ) -> None:
         self._client = client
-        self._notes = Notes(client, None, keys)
+        self._notes = Notes(client, (), keys)
         self._read_space = read_space
         self._object_bytes = max(1, object_bytes)
         self._waiting: list[Superseded] = []  # a heap

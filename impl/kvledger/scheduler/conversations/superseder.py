@@ -11,7 +11,6 @@ from functools import partial
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.clock import real_time
-from kvledger.disk.folder import Folder
 from kvledger.errors import StoreError
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace, Note
@@ -23,25 +22,26 @@ from kvledger.scheduler.conversations.last_uses import LastUses
 from kvledger.scheduler.conversations.notes import Notes
 from kvledger.scheduler.conversations.removals import Removals
 from kvledger.scheduler.conversations.turns import Turn
+from kvledger.tier import Tier
 from kvledger.work_queue import WorkQueue
 
 MOST_TURNS = 512
-"""While the store or the folder hangs, the oldest turns above this number are dropped."""
+"""While the store or a tier hangs, the oldest turns above this number are dropped."""
 FARTHEST = 2048
 """The previous turn is searched among so many positions. The state before a longer turn ages like any block."""
 FIRST_QUESTION = 8
 
 
 class Superseder:
-    """The thread starts with the first turn. Without a folder and without `use_memory` there is nothing to do."""
+    """The thread starts with the first turn. Without a writable tier and without `use_memory` there is nothing to do."""
 
-    def __init__(self, plan: GroupPlan, keys: KeySpace, folder: Folder | None, meter: Meter, faults: Faults) -> None:
+    def __init__(self, plan: GroupPlan, keys: KeySpace, tiers: Sequence[Tier], meter: Meter, faults: Faults) -> None:
         self._plan = plan
         self._keys = keys
-        self._folder = folder
+        self._tiers = tiers
         self._meter = meter
         self._faults = faults
-        self._notes = Notes(None, folder, keys)
+        self._notes = Notes(None, self._tiers, keys)
         self._removals: Removals | None = None
         self._last_uses = LastUses()
         self._unit = plan.hit_unit
@@ -52,7 +52,7 @@ class Superseder:
 
     def use_memory(self, client: StoreClient, read_space: Callable[[], Space | None]) -> None:
         """Call this before the first turn."""
-        self._notes = Notes(client, self._folder, self._keys)
+        self._notes = Notes(client, self._tiers, self._keys)
         self._removals = Removals(client, self._keys, read_space, self._plan.shard_bytes)
 
     def hit(self, turn: Turn, epoch: str) -> None:
@@ -64,7 +64,7 @@ class Superseder:
         self._queue(partial(self._follow, turn, written, epoch))
 
     def _queue(self, task: Callable[[], None]) -> None:
-        if self._folder is not None or self._removals is not None:
+        if self._tiers or self._removals is not None:
             self._turns.put(task)
 
     def wait_idle(self, timeout_s: float) -> bool:
@@ -115,12 +115,13 @@ class Superseder:
         passed = self._noted(Note.PASSED, turn, epoch, self._positions(first, turn.resumed))
         hashes = turn.hash_at(previous) if previous else None, turn.hash_at(turn.resumed)
         used_at = self._last_uses.next_turn(*hashes, real_time())
+        superseded = []
         for position in sorted({previous, *passed} - {0}):
             if position != previous:
                 self._write(Note.CONTINUED, turn, epoch, position)
-            self._supersede(turn, epoch, position, used_at)
-        if self._folder is not None:
-            self._folder.evict_superseded()
+            superseded += self._supersede(turn, epoch, position, used_at)
+        for tier in self._tiers:
+            self._count(tier.demote(superseded), tier.name)
 
     def _previous(self, turn: Turn, epoch: str) -> int:
         """Where the previous turn has resumed, or 0."""
@@ -131,8 +132,8 @@ class Superseder:
             left, count = left[count:], 2 * count
         return 0
 
-    def _supersede(self, turn: Turn, epoch: str, position: int, used_at: float) -> None:
-        """Windows overlap, so each block stays that a newer state or a fork needs."""
+    def _supersede(self, turn: Turn, epoch: str, position: int, used_at: float) -> list[str]:
+        """Returns the state's keys. Windows overlap, so each block stays that a newer state or a fork needs."""
         reach = self._plan.looks_back
         near = self._positions(position - reach + 1, min(position + reach, turn.resumed))
         forks = self._noted(Note.FORK, turn, epoch, near)
@@ -142,11 +143,10 @@ class Superseder:
         shards = range(self._plan.num_shards)
         by_shard = (self._keys.object_keys(shard=shard, names=names, epoch=epoch) for shard in shards)
         keys = list(dict.fromkeys(key for of_shard in by_shard for key in of_shard))  # copies have one key
-        if self._folder is not None:
-            self._count(sum(self._folder.distance.each(self._folder.supersede, keys)), "disk")
         if self._removals is not None and keys:
             notes = [key for note in (Note.FORK, Note.PASSED) for key in self._notes.keys(note, turn, near, epoch)]
             self._removals.add(keys, notes, used_at, real_time())
+        return keys
 
     def _positions(self, first: int, stop: int) -> range:
         """Where a hit can end, from `first` on and before `stop`."""

@@ -5,7 +5,7 @@ The scheduler side calls only `hits.Hits` for each request. A lookup passes thes
 - `hits.py` answers vLLM's question "how many tokens can you load?".
 - `request_lookups.py` starts one lookup for each waiting request, and keeps the answer until vLLM admits the request.
 - `service.py` is the thread of the lookups. It puts the questions of many lookups into one call.
-- `memory.py` asks the store, and `files.py` asks the folder for what the store's memory lacks.
+- `memory.py` asks the store, and `below.py` asks the tiers for what the store's memory lacks.
 - `recent.py` lets the lookups of a burst share their answers.
 - `questions.py` decides which blocks a lookup asks for next, and where its hit ends.
 

@@ -1,6 +1,6 @@
 """The part of a request's state that the lookups use."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -8,6 +8,7 @@ if TYPE_CHECKING:
 
     from kvledger.scheduler.lookup.loads_in_flight import LoadInFlight
     from kvledger.scheduler.lookup.request_lookups import PendingLookup
+    from kvledger.tier import Tier
 
 
 @dataclass(slots=True, eq=False)
@@ -16,8 +17,8 @@ class HitState:
 
     request: "Request"
     lookup: "PendingLookup | None" = None
-    tokens_with_folder: int | None = None
-    """The tokens of a hit that was declined, because the disk is too slow. The next lookup leaves the folder out."""
+    slow_tiers: "dict[Tier, int]" = field(default_factory=dict)
+    """The next lookup leaves these tiers out. Each has the tokens of the hit that was declined because of it."""
     held_since: float | None = None
     """When the request began to wait for another request's load."""
     load_in_flight: "LoadInFlight | None" = None

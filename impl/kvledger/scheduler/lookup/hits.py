@@ -3,7 +3,7 @@
 Spec: `match` answers `ExternalHit`, and a missed block leads to `Relearned`. The answer "ask again later" is `MayIdle`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvledger.cache.groups import GroupPlan
@@ -13,13 +13,14 @@ from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import NO_BLOCK, Job, Ledger, Settled
 from kvledger.scheduler.lookup.hit_state import HitState
-from kvledger.scheduler.lookup.load_cost import SLOW_DISK, LoadCost
+from kvledger.scheduler.lookup.load_cost import SLOW_DISK, SLOW_STORE, LoadCost
 from kvledger.scheduler.lookup.loads_in_flight import LoadsInFlight
 from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import PendingLookup, RequestLookups
 from kvledger.scheduler.lookup.stored_again import StoredAgain
 from kvledger.settings.config import Settings
+from kvledger.tier import Tier
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -59,12 +60,19 @@ class AcceptedLoad(NamedTuple):
         """How many of the tokens come from a disk, by the share of the blocks there. None if the store did not say."""
         if any(place.on_ssd_tier is None for place in self.places):
             return None
-        return self.tokens * sum(bool(place.on_ssd_tier or place.in_folder) for place in self.places) // len(self.names)
+        blocks = sum(place.tier.is_disk if place.tier else bool(place.on_ssd_tier) for place in self.places)
+        return self.tokens * blocks // len(self.names)
 
     @property
-    def from_disk(self) -> tuple[int, ...]:
-        """The positions in `names` that are read from the folder."""
-        return tuple(position for position, place in enumerate(self.places) if place.in_folder)
+    def tiers(self) -> dict[int, str]:
+        """The positions in `names` that are read from a lower tier, each with that tier's name."""
+        return {position: place.tier.name for position, place in enumerate(self.places) if place.tier}
+
+
+def _slowest(places: Iterable[Place]) -> Tier | None:
+    """The tier by which a load is judged. None is the store's memory."""
+    tiers = {place.tier for place in places if place.tier}
+    return max(tiers, key=lambda tier: (tier.is_disk, tier.name), default=None)
 
 
 class Hits:
@@ -98,7 +106,8 @@ class Hits:
         self._meter = meter
         self._forget = forget
         self._in_flight = LoadsInFlight(settings.shared_load_wait_s)
-        self._memory_cost, self._disk_cost = LoadCost(token_s), LoadCost(token_s, SLOW_DISK)
+        self._token_s = token_s
+        self._costs: dict[Tier | None, LoadCost] = {}
         self._open: dict[int, tuple[AcceptedLoad, float]] = {}
         """By job: its load, and the seconds of the slowest rank so far."""
         self._unused: list[PendingLookup] = []
@@ -129,7 +138,7 @@ class Hits:
 
         `num_computed_tokens` includes that connector's hit only after `accept`, so this waits for the step's end.
         """
-        stored = max(asked.tokens(self._plan), asked.tokens_with_folder)
+        stored = max(asked.tokens(self._plan), asked.tokens_in_all_tiers)
         stored_end = self._plan.end(asked.local) + stored
         computed = min(stored, stored_end - asked.request.num_computed_tokens)
         if computed > 0:
@@ -190,10 +199,10 @@ class Hits:
             shared = self._plan.end(asked.first + asked.lookup.reach)
             request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
         tokens = asked.tokens(self._plan)
-        needs_folder = asked.needs_folder()
-        asked.declined = not self._pays(tokens, from_disk=needs_folder)
-        if asked.declined and needs_folder and tokens >= self._settings.min_load_tokens:
-            self._asked.leave_out_folder(state, tokens)
+        tier = _slowest(map(asked.lookup.place, asked.found())) if asked.lookup.places else None
+        asked.declined = not self._pays(tokens, tier)
+        if asked.declined and tier and tokens >= self._settings.min_load_tokens:
+            self._asked.leave_out(state, tier, tokens)
             return self.match(state, num_computed_tokens, accepted)
         return Offer(0 if asked.declined else tokens, self._why_lookup_ends(asked, most - num_computed_tokens))
 
@@ -203,8 +212,8 @@ class Hits:
             return Reason.TOO_SHORT if tokens < self._settings.min_load_tokens else Reason.TOO_SLOW
         if tokens >= wanted_tokens:
             return Reason.FULL_HIT
-        if not lookup.asks_folder:
-            return Reason.DISK_TOO_SLOW
+        if lookup.left_out:
+            return Reason.DISK_TOO_SLOW if lookup.left_out[-1].is_disk else Reason.TOO_SLOW
         if lookup.missed is None and lookup.found < len(lookup.hashes):
             return Reason.NO_ANSWER
         return Reason.NO_STATE if lookup.reach > lookup.found else Reason.NOT_STORED
@@ -228,7 +237,7 @@ class Hits:
             end = asked.first + lookup.found
             not_asked = [names[i] for i in self._plan.not_seen(asked.first, end)]
             self._forget([*names[end:], *not_asked], lookup.asked_at, [lookup.missed])
-        if lookup.asks_folder:  # otherwise this is the request's second lookup, and the first has counted the rest
+        if not lookup.left_out:  # otherwise this is the request's second lookup, and the first has counted the rest
             rest = "no_answer" if lookup.missed is None else "miss"
             self._meter.add(metrics.LOOKUP_TOKENS, self._plan.end(len(lookup.hashes) - lookup.found), rest)
 
@@ -236,15 +245,17 @@ class Hits:
         limit = self._settings.max_loads_in_flight
         return limit is None or self._ledger.loads_in_flight() + accepted < limit
 
-    def _cost(self, *, from_disk: bool) -> LoadCost:
+    def _cost(self, tier: Tier | None) -> LoadCost:
         """Each tier is judged alone, so that a slow disk does not stop the hits from memory."""
-        return self._disk_cost if from_disk else self._memory_cost
+        if tier not in self._costs:
+            self._costs[tier] = LoadCost(self._token_s, SLOW_DISK if tier and tier.is_disk else SLOW_STORE)
+        return self._costs[tier]
 
-    def _pays(self, tokens: int, *, from_disk: bool) -> bool:
+    def _pays(self, tokens: int, tier: Tier | None) -> bool:
         """Whether a hit of this length is better loaded than computed."""
         if tokens < self._settings.min_load_tokens:
             return False
-        return not self._settings.decline_slow_loads or self._cost(from_disk=from_disk).pays(tokens, self._clock())
+        return not self._settings.decline_slow_loads or self._cost(tier).pays(tokens, self._clock())
 
     def accept(
         self, state: HitState, tokens: int, tables: Callable[[str], Sequence[Sequence[int]]]
@@ -287,7 +298,7 @@ class Hits:
         load = AcceptedLoad(
             request, tokens, first, [i for i in indices if i < whole], blocks, loaded, forms, places, state
         )
-        self._cost(from_disk=bool(load.from_disk)).begin(tokens, self._clock())
+        self._cost(_slowest(load.places)).begin(tokens, self._clock())
         return load
 
     def emitted(self, load: AcceptedLoad, job: Job) -> None:
@@ -315,7 +326,7 @@ class Hits:
             if settled.current and self._asked is not None:
                 self._asked.forget()  # earlier answers may promise the same missing blocks
         elif load is not None:
-            self._cost(from_disk=bool(load.from_disk)).took(load.tokens, seconds)
+            self._cost(_slowest(load.places)).took(load.tokens, seconds)
         if again := self._again.end(settled, load.places if load else (), now):
             self._forget(again, now, ())
         return load

@@ -6,7 +6,7 @@ from kvledger.background import LateError
 from kvledger.health import Health
 from kvledger.mooncake.answers import count_bad_answers
 from kvledger.mooncake.client import StoreClient
-from kvledger.mooncake.codes import STORED, Code
+from kvledger.mooncake.codes import Code
 
 
 def ask_store(client: StoreClient, health: Health, wait_s: float | None, keys: list[str], *, lease: bool) -> list[int]:
@@ -16,12 +16,12 @@ def ask_store(client: StoreClient, health: Health, wait_s: float | None, keys: l
     try:
         answers = ask() if wait_s is None else health.call(ask, wait_s)
     except LateError as late:
-        health.faults.record("lookup call silent", f"{late} (half of lookup_timeout_s); the disk tier is asked")
+        health.faults.record("lookup call silent", f"{late} (half of lookup_timeout_s); the other tiers are asked")
         return [int(Code.RPC_TIMEOUT)] * len(keys)
     except Exception as error:  # noqa: BLE001 - a lookup must never end the thread: it is a miss
         health.faults.raised("exists", error)
         return [int(Code.TRANSFER_FAIL)] * len(keys)
-    count_bad_answers(health.faults, "exists", [a for a in answers if a != 0 and a not in STORED])
+    count_bad_answers(health.faults, "exists", [a for a in answers if a not in (0, 1)])
     if len(distinct) == len(keys):
         return answers
     by_key = dict(zip(distinct, answers, strict=True))

@@ -7,14 +7,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kvledger.keys import Form, KeySpace, by_form
-from kvledger.mooncake.codes import IN_OLD_STORE, STORED
 from kvledger.scheduler.lookup.questions import IN_MEMORY, Lookup, Place, leading
+from kvledger.tier import Tier
 
 Forms = Mapping[Form, range]
 """The forms that this engine can read, each with its shards. The engine's own form comes first (`KeySpace.forms`)."""
-IN_FOLDER = IN_OLD_STORE + 1
-"""The answer for an object that only the folder has (`files.py`)."""
-_THERE = STORED | {IN_FOLDER}
 
 
 @dataclass(slots=True, eq=False)
@@ -29,6 +26,7 @@ class KeyQuery:
     """For each name: 1 if the store has every shard, 0 if it lacks a shard, and a negative code after an error."""
     places: dict[bytes, Place] = field(default_factory=dict)
     """Like `Lookup.places`, but without the form."""
+    in_memory: Sequence[Sequence[int]] = ()
 
     def keys(self, space: KeySpace) -> list[str]:
         """The keys to ask for: all names for the first shard, then all names for the next shard, and so on."""
@@ -36,18 +34,21 @@ class KeyQuery:
         return [key for s in self.shards for key in self.form.keys(space, self.names, shard=s, epoch=epoch)]
 
     def on_answer(self, answers: Sequence[Sequence[int]]) -> None:
-        """Fill `found`, and note where the blocks are. `answers` has one list for each shard, with an answer for each name."""
-        blocks = list(zip(*answers, strict=True))
-        self.found = [1 if _THERE.issuperset(each) else min(0, *each) for each in blocks]
-        if any(IN_OLD_STORE in shard or IN_FOLDER in shard for shard in answers):
-            self.places = {
-                name: Place(in_old_store=IN_OLD_STORE in each, in_folder=IN_FOLDER in each)
-                for name, each, found in zip(self.names, blocks, self.found, strict=True)
-                if found == 1
-            }
+        """`answers` come from the store's memory: one list for each shard, with an answer for each name."""
+        self.in_memory = answers
+        self.found = [1 if each.count(1) == len(each) else min(0, *each) for each in zip(*answers, strict=True)]
+
+    def add(self, tier: Tier, blocks: Sequence[int]) -> None:
+        """A tier completes these blocks. If a save could put the others there, they are misses, even if the memory has failed."""
+        if tier.is_writable:
+            self.found = [max(0, found) for found in self.found]
+        place = Place(tier=tier)
+        for index in blocks:
+            self.found[index] = 1
+            self.places[self.names[index]] = place
 
     def note(self, name: bytes) -> None:
-        """Tell the lookup that the load must read this block in this query's form, and from which store."""
+        """Tell the lookup that the load must read this block in this query's form, and from which tier."""
         self.lookup.places[name] = self.places.get(name, IN_MEMORY)._replace(form=self.form)
 
     @property

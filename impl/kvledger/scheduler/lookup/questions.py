@@ -16,6 +16,7 @@ from typing import NamedTuple
 from kvledger.cache.groups import GroupPlan, Piece
 from kvledger.identity.names import NameOf
 from kvledger.keys import Form
+from kvledger.tier import Tier
 
 SCAN_SHARE = 4
 """A scan's next question covers a quarter as many ends as the scan has passed.
@@ -34,10 +35,8 @@ class Place(NamedTuple):
 
     form: Form | None = None
     """Set if the store has the block only in another form than this engine writes."""
-    in_old_store: bool = False
-    """During an upgrade of the store: the new store lacks the block."""
-    in_folder: bool = False
-    """The store's memory lacks the block, and the folder has it."""
+    tier: Tier | None = None
+    """Set if the store's memory lacks the block."""
     on_ssd_tier: bool | None = False
     """Only Mooncake's SSD tier has the block. None if the store did not say."""
 
@@ -62,7 +61,7 @@ class Lookup:
     failed: bool = False
     places: dict[bytes, Place] = field(default_factory=dict)
     """Where the found blocks lie. A block without an entry is `IN_MEMORY`, so the usual hit leaves this empty."""
-    asks_folder: bool = True
+    left_out: tuple[Tier, ...] = ()
     begun: bool = False
     """Whether the store has been asked about any of the hashes."""
     done: bool = False
@@ -96,9 +95,9 @@ class Lookup:
         if other.places:
             self.places |= {name: other.places[name] for name in names if name in other.places}
 
-    def outside_folder(self, names: Sequence[bytes]) -> Sequence[bytes]:
+    def in_store(self, names: Sequence[bytes]) -> Sequence[bytes]:
         """Of these found blocks, those that the store itself has."""
-        return [name for name in names if not self.place(name).in_folder] if self.places else names
+        return [name for name in names if self.place(name).tier is None] if self.places else names
 
     def needed(self) -> Sequence[bytes]:
         """The names that a load of the hit reads."""

@@ -40,7 +40,7 @@ class RecentAnswers:
 
     def answer(self, lookup: Lookup, most: int, now: float) -> bool:
         """Answer the lookup's next questions as long as all their blocks were found. True if the lookup has its result."""
-        if lookup.keeps or not lookup.asks_folder or not self._covers(lookup, now):
+        if lookup.keeps or lookup.left_out or not self._covers(lookup, now):
             return False
         while (names := lookup.next(most)) and self._found.issuperset(names):
             lookup.take_places(self._places, names)
@@ -51,7 +51,7 @@ class RecentAnswers:
 
     def without_lease(self, lookup: Lookup, now: float) -> Sequence[bytes]:
         """The blocks of the hit that need a lease. From now on they count as leased."""
-        names = lookup.outside_folder(lookup.needed())
+        names = lookup.in_store(lookup.needed())
         if self._covers(lookup, now):
             names = [name for name in names if name not in self._leased]
             self._leased.update(names)

@@ -25,6 +25,7 @@ from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.request_options import Options
 from kvledger.settings.config import Settings
+from kvledger.tier import Tier
 from kvledger.times import ANSWER_VALID_S
 from kvledger.vllm_glue.compat import skips_hits
 
@@ -54,8 +55,8 @@ class PendingLookup:
     """Whether a step has waited for the answer."""
     declined: bool = False
     """Whether the hit was last judged not to be worth a load."""
-    tokens_with_folder: int = 0
-    """If this lookup leaves out the folder: the tokens of the declined hit that needed the folder."""
+    tokens_in_all_tiers: int = 0
+    """If this lookup leaves out a slow tier: the tokens of the hit that was declined."""
 
     def fits(self, local: int, epoch: str, really_now: float) -> bool:
         """Whether this lookup can still serve the request, of which vLLM's own cache has `local` blocks now."""
@@ -83,10 +84,6 @@ class PendingLookup:
         pieces = [piece for piece in reversed(plan.end_pieces(end)) if piece.end > plan.floor(end)]
         return {piece: lookup.name_of(piece) for piece in pieces}
 
-    def needs_folder(self) -> bool:
-        """Whether a load of the hit reads files."""
-        return bool(self.lookup.places) and any(self.lookup.place(name).in_folder for name in self.found())
-
     def tokens(self, plan: GroupPlan) -> int:
         """The number of tokens that the store adds to vLLM's own hit."""
         whole = plan.end(self.first + self.lookup.found - self.local)
@@ -96,7 +93,7 @@ class PendingLookup:
         """The number of tokens that are stored, but that vLLM was not offered."""
         found = self.tokens(plan)
         offered = 0 if self.declined else found
-        return max(found, self.tokens_with_folder) - offered
+        return max(found, self.tokens_in_all_tiers) - offered
 
 
 class RequestLookups:
@@ -229,12 +226,12 @@ class RequestLookups:
         if self._plan.slides and (name_of := self._names.of_pieces(request)):
             plan = self._plan.for_request(request.num_tokens)
             make = partial(WholeLookup, plan=plan, first=first, most=most, name_of=name_of)
-        if state.tokens_with_folder is not None:
-            make = partial(make, asks_folder=False)
+        if state.slow_tiers:
+            make = partial(make, left_out=tuple(state.slow_tiers))
         self._end(state)
         lookup = self._lookups.ask(names[first : self._plan.hit(most)], self._ledger.epoch, make)
         asked = PendingLookup(request, request.num_preemptions, first, lookup, local=first)
-        asked.tokens_with_folder = state.tokens_with_folder or 0
+        asked.tokens_in_all_tiers = max(state.slow_tiers.values(), default=0)
         state.lookup = asked
         self._asking.add(state)
         return asked
@@ -267,15 +264,15 @@ class RequestLookups:
             return 0
         return bisect_left(range(last // width), True, key=is_missing) * width
 
-    def leave_out_folder(self, state: HitState, tokens: int) -> None:
-        """The disk is too slow for this request's hit of `tokens`. Its next lookup finds what the memory alone has."""
-        state.tokens_with_folder = tokens
+    def leave_out(self, state: HitState, tier: Tier, tokens: int) -> None:
+        """The tier is too slow for this request's hit of `tokens`. Its next lookup finds what the other tiers have."""
+        state.slow_tiers[tier] = tokens
         self._end(state)
 
     def take(self, state: HitState) -> PendingLookup | None:
         """Remove and return the lookup of a request that vLLM has admitted, or that has ended."""
         asked = state.lookup
-        state.tokens_with_folder = None
+        state.slow_tiers.clear()
         self._arrived.pop(state, None)
         self._end(state)
         return asked

@@ -6,8 +6,8 @@ burst of requests costs only a few calls.
 The oldest lookup is finished first. Rechecks (`rechecks.py`) ask only while no lookup waits, and in short calls.
 
 `lookup_timeout_s` limits silence, and not work: the time in which the tiers keep answering does not count. A lookup that fails
-or runs out of time offers what it has found. While the store is paused or away (`health.py`), a lookup asks only the folder,
-or is a miss at once. A pause of this process is no silence either, but answers age during it, as their leases do.
+or runs out of time offers what it has found. While the store is paused or away (`health.py`), a lookup asks only the tiers
+below it, or is a miss at once. A pause of this process is no silence either, but answers age during it, as leases do.
 """
 
 import logging
@@ -23,18 +23,19 @@ from typing import Any
 
 from kvledger.background import WorkerThread
 from kvledger.clock import real_clock, real_time, running_time, wait_running
-from kvledger.disk.folder import Folder
 from kvledger.health import Health
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Meter
-from kvledger.scheduler.lookup.files import FileQuestions
+from kvledger.scheduler.lookup.below import ask_tiers
 from kvledger.scheduler.lookup.memory import ask_store
 from kvledger.scheduler.lookup.other_writers import KeyQuery, as_found, find_elsewhere
 from kvledger.scheduler.lookup.questions import Lookup, MakeLookup
 from kvledger.scheduler.lookup.recent import RecentAnswers
 from kvledger.scheduler.lookup.tiers import note_tiers
+from kvledger.tiers.watched import WatchedTier
 from kvledger.times import ANSWER_SHARE, MASTER_SILENCE_SHARE
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 
@@ -80,7 +81,7 @@ class LookupService:
         clock: Callable[[], float] = running_time,
         meter: Meter | None = None,
         has_disks: bool = False,
-        folder: Folder | None = None,
+        tiers: Sequence[WatchedTier] = (),
     ) -> None:
         self._client = client
         self._keys = keys
@@ -102,12 +103,9 @@ class LookupService:
         self._answer_s = ANSWER_SHARE * timeout_s
         self._work_s = 0.0  # all time in which the tiers have answered
         self._work_since = 0.0
-        wait_s = None if folder is None else MASTER_SILENCE_SHARE * timeout_s
+        self._tiers = tiers
+        wait_s = MASTER_SILENCE_SHARE * timeout_s if tiers else None  # the last to be asked may take all the time
         self._ask_store = partial(ask_store, client, health, wait_s)
-        self._files = (
-            None if folder is None else FileQuestions(folder, keys, self._answer_s, self._faults, self._worked)
-        )
-        self._asks_memory = self._memory_failed = False  # of the present round
         self._recent = RecentAnswers()
         self._meter = meter or Meter(clock)
         self._thread = WorkerThread("lookup", take=self._take, run=self._serve, prepare=lambda: None, lost=self._lost)
@@ -123,11 +121,10 @@ class LookupService:
         if not self.alive():
             self._miss_of_the_dead([lookup])
             return lookup
-        if self._files is None:
-            if not self._health.allow(LOOKUP):
-                self._refuse(lookup)
-                return lookup
-            lookup.is_trial = not self._health.is_up(LOOKUP)
+        lookup.is_trial = not self._health.is_up(LOOKUP) and self._health.allow(LOOKUP)
+        if not (lookup.is_trial or self._has_tier()):
+            self._refuse(lookup)
+            return lookup
         self._queue.put(lookup)
         if not self.alive():  # the thread died meanwhile, and may have emptied the queue before this put
             self._miss_of_the_dead([lookup])
@@ -175,7 +172,7 @@ class LookupService:
         return lookup.found if lookup.done else None
 
     def _has_tier(self) -> bool:
-        return self._files is not None or self._health.is_up(LOOKUP)
+        return self._health.is_up(LOOKUP) or any(not tier.health.is_away for tier in self._tiers)
 
     def _refuse(self, lookup: Lookup) -> None:
         self.counters.refused += 1
@@ -194,7 +191,7 @@ class LookupService:
         self.counters.timed_out += 1
         meaning = f"answers were late by {self._timeout_s:g} s (lookup_timeout_s); the hit ends with what was found"
         self._faults.record("lookup timed out", meaning)
-        if self._files is None and self._heard_at <= self._clock() - self._timeout_s:
+        if self._heard_at <= self._clock() - self._timeout_s:
             self._health.failed(LOOKUP, silent=True)
         self._end([lookup])
 
@@ -266,14 +263,8 @@ class LookupService:
         """Ask one round of questions. A lookup that has further questions keeps its place in the queue."""
         begun = self._work_since = self._clock()
         really_begun = self._real_clock()
-        self._asks_memory, self._memory_failed = self._files is None or self._health.allow(LOOKUP), False
         answers = self._ask_all_forms(batch)
         now = self._clock()
-        if self._memory_failed or any(one.failed for one in answers):
-            self._health.failed(LOOKUP, silent=self._health.hangs)
-        elif self._asks_memory and now - begun < self._timeout_s:  # a late answer must not close the breaker
-            self._heard_at = now
-            self._health.worked(LOOKUP)
         if now - begun < self._timeout_s:
             self._worked()
         is_shared = len(batch) > 1 or bool(self._open) or not self._queue.empty()
@@ -371,28 +362,29 @@ class LookupService:
         for one in asked:
             one.lookup.places |= one.places
         find_elsewhere(asked, self._forms, self._ask)
-        if self._has_disks and self._meter.on and self._asks_memory:
+        if self._has_disks and self._meter.on and not self._health.has_failed(LOOKUP):
             note_tiers(self._client, self._keys, asked, self._forms)
         return asked
 
     def _ask(self, queries: Sequence[KeyQuery]) -> None:
         """Ask for the keys of all queries in one call, and give each query its answers."""
-        keys = [key for one in queries for key in one.keys(self._keys)]
-        answers = iter(self._ask_memory(keys, lease=any(one.lookup.keeps for one in queries)))
-        by_query = [[list(islice(answers, len(one.names))) for _ in one.shards] for one in queries]
-        if self._files is not None:
-            self._files.add(queries, by_query)
-        for one, its_answers in zip(queries, by_query, strict=True):
-            one.on_answer(its_answers)
+        answers = iter(self._ask_memory(queries))
+        for one in queries:
+            one.on_answer([list(islice(answers, len(one.names))) for _ in one.shards])
+            one.lookup.is_trial = False
+        ask_tiers(self._tiers, self._keys, queries, self._worked)
 
-    def _ask_memory(self, keys: list[str], *, lease: bool) -> list[int]:
-        """Beside a folder, an error of the store only means that the memory lacks the object."""
-        if not (keys and self._asks_memory):
-            return [0] * len(keys)
+    def _ask_memory(self, queries: Sequence[KeyQuery]) -> list[int]:
+        keys = [key for one in queries for key in one.keys(self._keys)]
+        if not (keys and (self._health.is_up(LOOKUP) or any(one.lookup.is_trial for one in queries))):
+            return [int(Code.RPC_FAIL)] * len(keys)
         self.counters.keys += len(keys)
         self.counters.calls += 1
-        answers = self._ask_store(keys, lease=lease)
-        if self._files is None or min(answers) >= 0:
-            return answers
-        self._asks_memory, self._memory_failed = False, True
-        return [max(0, answer) for answer in answers]
+        begun = self._clock()
+        answers = self._ask_store(keys, lease=any(one.lookup.keeps for one in queries))
+        if min(answers) < 0:
+            self._health.failed(LOOKUP, silent=self._health.hangs)
+        elif self._clock() - begun < self._timeout_s:  # a late answer must not close the breaker
+            self._heard_at = self._clock()
+            self._health.worked(LOOKUP)
+        return answers

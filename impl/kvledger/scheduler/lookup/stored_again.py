@@ -1,6 +1,6 @@
-"""Loaded blocks that must be stored again, because the store has them only in format 1, under the old secret, or in the old store.
+"""Loaded blocks that must be stored again, because they exist only in format 1, under the old secret, or in a read-only tier.
 
-It also tells the operator how many such blocks are still loaded. Model: `StoresAgain` of `TwoStores`.
+It also tells the operator how many such blocks are still loaded. Model: `StoresAgain` of `DiskTier`.
 """
 
 import logging
@@ -35,19 +35,19 @@ class StoredAgain:
     def end(self, settled: Settled, places: Sequence[Place], now: float) -> list[bytes]:
         """The load from these `AcceptedLoad.places` is over. Returns the blocks that arrived and must be stored again."""
         job, bad = settled.job, set(settled.bad)
-        if not job.forms and not self._upgrades:
+        if not (job.forms or places or self._upgrades):
             return []
         arrived = [p for p in range(len(job.hashes)) if p not in bad]
         retired = {p for p in arrived if job.forms and Form(*job.forms[p]).format == RETIRED}
         of_old_secret = {p for p in arrived if job.forms and Form(*job.forms[p]).format == OLD_SECRET}
-        moving = {p for p in arrived if places and places[p].in_old_store}
+        read_only = {p: tier for p in arrived if places and (tier := places[p].tier) and not tier.is_writable}
         if retired:
             self._count_format_1(len(retired))
         if of_old_secret:
             self._meter.add(metrics.OLD_SECRET_BLOCKS, len(of_old_secret))
         if self._upgrades:
-            self._count_upgrade(len(moving), len(arrived), now)
-        return [job.hashes[p] for p in sorted(retired | of_old_secret | moving)]
+            self._count_upgrade(sum(not tier.is_disk for tier in read_only.values()), len(arrived), now)
+        return [job.hashes[p] for p in sorted(retired | of_old_secret | read_only.keys())]
 
     def _count_format_1(self, blocks: int) -> None:
         self._meter.add(metrics.FORMAT_1_BLOCKS, blocks)

@@ -19,7 +19,7 @@ def note_tiers(client: StoreClient, space: KeySpace, answers: Sequence[KeyQuery]
         lookup = answer.lookup
         if lookup.keeps or lookup.done or lookup.scanning:  # no load follows
             continue
-        in_store = lookup.outside_folder(answer.names[: answer.leading])
+        in_store = lookup.in_store(answer.names[: answer.leading])
         for alike in as_found(lookup, in_store, forms):
             asked += [(key, name, lookup) for key, name in zip(alike.keys(space), cycle(alike.names))]
     if not asked:

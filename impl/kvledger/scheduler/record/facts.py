@@ -2,7 +2,7 @@
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from kvledger.cache.groups import GroupPlan, Piece
 from kvledger.keys import KeySpace
@@ -11,6 +11,7 @@ from kvledger.mooncake.master_metrics import Space
 from kvledger.scheduler.conversations.turns import Turn
 from kvledger.settings.config import Settings
 from kvledger.sizing.format import Facts
+from kvledger.tier import Rows, Tier
 
 
 class EngineFacts:
@@ -23,12 +24,13 @@ class EngineFacts:
         keys: KeySpace,
         client: StoreClient | None,
         read_space: Callable[[], Space | None],
+        disks: Sequence[Tier] = (),
     ) -> None:
         self._plan = plan
         self._keys = keys
         self._client = client
         self._read_space = read_space
-        self._folder = settings.folder()
+        self._disks = disks
         self._is_compressed = settings.compression != "off"
         self._block_bytes: dict[int, int] = {}  # by cache group
 
@@ -47,9 +49,12 @@ class EngineFacts:
         shards = range(self._plan.num_shards)
         keys = list({self._keys.object_key(shard=shard, name=name, epoch=epoch) for shard in shards})
         sizes = [0] if self._client is None else [location.size for location in self._client.locate(keys)]
-        if not all(sizes) and self._folder is not None:
+        for tier in self._disks:
             with contextlib.suppress(OSError):
-                sizes = [self._folder.size(key) or 0 for key in keys]
+                if not all(sizes):
+                    sizes = [
+                        size if isinstance(size, int) else 0 for size in tier.read_each(keys, Rows.new(len(keys), 0))
+                    ]
         return sum(sizes) if all(sizes) else 0
 
     def _facts(self) -> Facts:
@@ -60,9 +65,10 @@ class EngineFacts:
         state_blocks = Counter(piece.group.index for piece in plan.end_pieces(length))
         space = self._read_space()
         capacities = {} if space is None else dict(space.capacity)
-        if self._folder is not None:
+        for tier in self._disks:
             with contextlib.suppress(OSError):
-                capacities["disk"] = self._folder.figures().limit_bytes
+                if usage := tier.figures():
+                    capacities[tier.name] = usage.limit_bytes
         return Facts(
             token_bytes=sum(self._block_bytes[group.index] / group.block_size for group in full),
             state_bytes=sum(self._block_bytes[group] * count for group, count in state_blocks.items()),

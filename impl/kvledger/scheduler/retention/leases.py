@@ -6,7 +6,6 @@ A soft pin cannot do this job on Mooncake 0.3.13: only a write of the whole obje
 from collections.abc import Callable, Collection, Sequence
 
 from kvledger.keys import OLD_SECRET, Form, KeySpace, by_form
-from kvledger.mooncake.codes import STORED
 
 KEYS_PER_CALL = 4096
 
@@ -53,6 +52,6 @@ class Leases:
             for shard in self._forms[form]:
                 keys = form.keys(self._keys, left, shard=shard, epoch=self._epoch)
                 answers = self._exists(keys) if keys else []
-                left = [name for name, answer in zip(left, answers, strict=True) if answer in STORED]
+                left = [name for name, answer in zip(left, answers, strict=True) if answer == 1]
             whole += left
         return whole

@@ -8,19 +8,19 @@ from kvledger.mooncake.host.memory import memory_available
 from kvledger.settings.config import Settings
 
 RANK_BYTES = 1 << 30
-"""For saves, loads and the folder together."""
-FOLDER_SHARE = 4
-"""A folder gets a quarter of `RANK_BYTES`."""
+"""For saves, loads and the tiers together."""
+TIERS_SHARE = 4
+"""The tiers together get a quarter of `RANK_BYTES`."""
 HOST_SHARE = 4
 """All ranks together take at most a quarter of the memory that the host, or the container, has left."""
 
 
-def beside_gpu(settings: Settings, ranks: int, *, has_folder: bool) -> tuple[Settings, int]:
-    """The settings with larger defaults, and the bytes for the folder's reads. 0: the folder takes the least."""
+def beside_gpu(settings: Settings, ranks: int, *, tiers: int) -> tuple[Settings, int]:
+    """The settings with larger defaults, and the bytes for the reads of each tier. 0: a tier takes the least."""
     if memory_available() < HOST_SHARE * ranks * RANK_BYTES:
         return settings, 0
-    for_folder = RANK_BYTES // FOLDER_SHARE if has_folder else 0
-    for_others = RANK_BYTES - for_folder
+    for_tier = RANK_BYTES // TIERS_SHARE // max(1, tiers)
+    for_others = RANK_BYTES - tiers * for_tier
     if "staging_bytes" in settings.sources:  # an operator who gives less wants to save memory
-        return settings, for_folder if settings.staging_bytes >= for_others else 0
-    return settings.grown_to(staging_bytes=for_others, max_batch_bytes=RANK_BYTES // 8), for_folder
+        return settings, for_tier if settings.staging_bytes >= for_others else 0
+    return settings.grown_to(staging_bytes=for_others, max_batch_bytes=RANK_BYTES // 8), for_tier

@@ -17,7 +17,7 @@ from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.batch import JobRun
 from kvledger.worker.transfer.context import GivenUpError, NoSlotError, RankContext
 from kvledger.worker.transfer.objects import ObjectGroup
-from kvledger.worker.transfer.tiers.calls import StoreCallError
+from kvledger.worker.transfer.store.calls import StoreCallError
 
 
 class Transfer(abc.ABC):
@@ -58,8 +58,8 @@ class Transfer(abc.ABC):
         run.outcome.worsen(Result.UNAVAILABLE)
 
     def _needs_store(self, job: Job) -> bool:
-        """A load that only reads files is not held back by the breaker, and its success says nothing about the store."""
-        return len(self.context.in_files(job)) < len(job.hashes)
+        """A load that only reads lower tiers is not held back by the breaker, and its success says nothing about the store."""
+        return len(self.context.below_memory(job)) < len(job.hashes)
 
     def attempt(self, run: JobRun) -> None:
         """Move the objects, and note in `run` what went wrong."""

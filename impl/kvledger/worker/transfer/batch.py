@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from msgspec import Struct
 
 from kvledger.protocol import Job, Result
+from kvledger.tier import Stored
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.one_pass import Objects
@@ -25,6 +26,10 @@ class Staged(Struct, frozen=True, gc=False):
     row: int
     size: int
 
+    @property
+    def stored(self) -> Stored:
+        return Stored(self.key, self.slot.memory(self.row), self.size)
+
 
 @dataclass(slots=True)
 class JobRun:
@@ -42,8 +47,8 @@ class JobRun:
     has_passed_fence: bool = False
     store_down: bool = False
     given_up: bool = False
-    without_file: set[int] = field(default_factory=set)
-    """Positions that the folder lacks. They have not failed yet, because the store's memory may have them."""
+    absent: set[int] = field(default_factory=set)
+    """Positions that the piece's tier lacks. They have not failed yet, because the store's memory may have them."""
 
     def __post_init__(self) -> None:
         self.outcome = Outcome({position for group in self.groups for position in group.positions})
@@ -51,7 +56,7 @@ class JobRun:
     @property
     def has_failed(self) -> bool:
         """Of a piece that has ended."""
-        return self.outcome.result is not Result.DONE or not self.outcome.unproven <= self.without_file
+        return self.outcome.result is not Result.DONE or not self.outcome.unproven <= self.absent
 
     def absorb(self, piece: "JobRun") -> None:
         """Take over the results of a piece that has ended."""
@@ -96,12 +101,3 @@ class Batch:
         """What has arrived in each row, unless no object can have that size."""
         rows = zip(self.positions, self.slot.rows.numpy(), strict=True)
         return {p: row[: arrived[p]] for p, row in rows if arrived.get(p, 0) in self.group.stored_sizes}
-
-    def only(self, positions: Sequence[int]) -> "Batch":
-        """A smaller batch. It uses the first rows of the slot, whatever they have held so far."""
-        return Batch(self.run, self.group, positions, self.slot.subslot(0, len(positions)))
-
-    def staged(self, sizes: Sizes) -> list[Staged]:
-        """The objects at these positions."""
-        rows = enumerate(self.positions)
-        return [Staged(self.run.keys[p], self.slot, row, sizes[p]) for row, p in rows if p in sizes]

@@ -15,7 +15,7 @@ from kvledger.secret import Secret
 from kvledger.worker.memory.compression import Row, pack, unpack
 from kvledger.worker.memory.sealing import seal, unseal
 from kvledger.worker.memory.staging import Slot
-from kvledger.worker.transfer.batch import Batch, Sizes
+from kvledger.worker.transfer.batch import Batch, Sizes, Staged
 from kvledger.worker.transfer.objects import ObjectGroup, RankObjects
 
 MOST_THREADS = 4
@@ -130,20 +130,18 @@ def check_rows(objects: RankObjects, batch: Batch, positions: Sequence[int], *, 
     return list(compress(positions, proven))
 
 
-def check_stored(objects: RankObjects, batch: Batch, arrived: Sizes, *, settled: bool) -> Sizes:
-    """The part of `arrived` that a load would take. The rows stay as a tier stores them, so another tier can take them."""
-    group, stored = batch.group, batch.stored_bytes(arrived)
-    right = {}
-    for (position, row), key in zip(stored.items(), objects.block_keys(batch.run.job, list(stored)), strict=True):
-        whole = _unpacked(group, batch.run.keys[position], row)
-        if whole is None:
-            continue
-        if group.checksum.proves(whole, key):
-            right[position] = len(row)
-        elif settled and not group.checksum.wrong(torch.from_numpy(whole)[None], [key]):
-            group.checksum.sign(whole, key)  # a direct transfer writes no sum, and a file needs one
-            right[position] = len(row)
-    return right
+def is_right(group: ObjectGroup, one: Staged, block_key: str, *, settled: bool) -> bool:
+    """Whether a load would take the object. Its row stays as a tier stores it, so another tier can take the row."""
+    stored = one.slot.rows.numpy()[one.row, : one.size]
+    whole = _unpacked(group, one.key, stored) if one.size in group.stored_sizes else None
+    if whole is None:
+        return False
+    if group.checksum.proves(whole, block_key):
+        return True
+    if not settled or group.checksum.wrong(torch.from_numpy(whole)[None], [block_key]):
+        return False
+    group.checksum.sign(whole, block_key)  # a direct transfer writes no sum, and a file needs one
+    return True
 
 
 def _unpacked(group: ObjectGroup, key: str, stored: Row) -> Row | None:

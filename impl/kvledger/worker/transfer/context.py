@@ -1,19 +1,21 @@
 """What every transfer of a rank works with."""
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import repeat
 
 from kvledger.faults import Faults
 from kvledger.health import Health
 from kvledger.protocol import Job
+from kvledger.tiers.watched import WatchedTier
 from kvledger.worker.memory.private_rows import PrivateRows
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.load_times import LoadTimes
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 from kvledger.worker.transfer.objects import RankObjects
-from kvledger.worker.transfer.tiers.folder import FolderTier
-from kvledger.worker.transfer.tiers.shared import SharedTier
-from kvledger.worker.transfer.tiers.store import StoreTier
+from kvledger.worker.transfer.store.batches import StoreBatches
+from kvledger.worker.transfer.store.shared import SharedReads
 
 
 class GivenUpError(Exception):
@@ -36,10 +38,10 @@ class RankContext:
 
     ledger: LockedRankLedger
     objects: RankObjects
-    store: StoreTier
+    store: StoreBatches
     store_health: Health
-    shared: SharedTier
-    folder: FolderTier | None
+    shared: SharedReads
+    tiers: Sequence[WatchedTier]
     faults: Faults
     clock: Callable[[], float]
     fence_timeout_s: float
@@ -47,6 +49,8 @@ class RankContext:
     slot_timeout_s: float
     """The longest wait for staging memory. It is below `transfer_timeout_s`, and at most `stall_timeout_s`."""
     load_times: LoadTimes
+    damaged_loads: deque[int] = field(default_factory=lambda: deque(maxlen=256))
+    """The ids of the latest jobs that have read a wrong object from a lower tier."""
     _private_rows: PrivateRows = field(default_factory=PrivateRows)
 
     def private_slot(self) -> Slot:
@@ -54,9 +58,11 @@ class RankContext:
         object_bytes = self.objects.largest.object_bytes + self.objects.checksum.trailer_bytes
         return self._private_rows.slot(object_bytes, pin_memory=self.objects.device.type == "cuda")
 
-    def in_files(self, job: Job) -> Sequence[int]:
-        """The positions that this rank reads from the folder. A rank without a folder asks the store for them."""
-        return () if self.folder is None else job.from_disk
+    def below_memory(self, job: Job) -> dict[int, WatchedTier]:
+        """The tier of each position that has one. A rank that lacks such a tier asks the store's memory."""
+        own = {watched.tier.name: watched for watched in self.tiers}
+        names = zip(job.from_disk, job.tiers or repeat("disk"), strict=False)
+        return {position: own[name] for position, name in names if name in own}
 
     def check_active(self, job: Job, *, guarded: bool = False) -> None:
         """Ask before each stage of a job; see `RankLedger.proceed`.

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import torch
 
@@ -15,6 +16,20 @@ from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.sealing import SEAL_BYTES
 from kvledger.worker.memory.staging import Slot
+
+
+class UsedBlocks(NamedTuple):
+    """The blocks of an ended request. The fields are those with which a `Job` names its objects."""
+
+    hashes: Sequence[bytes]
+    epoch: str
+    forms: Sequence[tuple[int, int]]
+    home: bytes
+    beside: bytes = b""
+
+
+Named = Job | UsedBlocks
+Sources = Iterator[tuple[str, Piece, int]]
 
 
 @dataclass(slots=True)
@@ -111,30 +126,35 @@ class RankObjects:
         return max(self.layouts.values(), key=lambda layout: layout.object_bytes)
 
     def share(self, job: Job) -> Sequence[int]:
-        """The positions in the job that this rank moves. Every rank loads all positions.
+        """The positions in the job that this rank moves. Every rank loads all positions."""
+        return range(len(job.hashes)) if job.kind is Kind.LOAD else self.share_to_save(job, job.job_id)
 
-        If n ranks hold the same bytes of a group, each saves every n-th block of that group. The rank that takes the first
+    def share_to_save(self, blocks: Named, first_rank: int = 0) -> Sequence[int]:
+        """If n ranks hold the same bytes of a group, each saves every n-th block of that group. The rank that takes the first
         block changes from job to job, because most jobs have only one block.
         """
-        positions, turn = range(len(job.hashes)), self.rank - job.job_id
-        if job.kind is Kind.LOAD:
-            return positions
+        positions = range(len(blocks.hashes))
+        turn = self.rank - first_rank
         if not self.key_space.copies:
             return positions[turn % self.replicas :: self.replicas]
         mine: list[int] = []
-        for group, alike in self._by_group(job, positions).items():
+        for group, alike in self._by_group(blocks, positions).items():
             replicas = self.replicas * self.key_space.copies_in(group)
             mine += alike[turn % replicas :: replicas]
         return sorted(mine)
 
     def object_groups(self, job: Job) -> list[ObjectGroup]:
-        """This rank's share of the job, by cache group and form."""
-        share = self.share(job)
-        forms = by_form(share, (self.form_of(job, p) for p in share)) if job.forms else {self.key_space.form: share}
+        return self.grouped(job, self.share(job))
+
+    def grouped(self, blocks: Named, share: Sequence[int]) -> list[ObjectGroup]:
+        """These positions, by cache group and form."""
+        forms = (
+            by_form(share, (self.form_of(blocks, p) for p in share)) if blocks.forms else {self.key_space.form: share}
+        )
         return [
             self._object_group(group, form, positions)
             for form, alike in forms.items()
-            for group, positions in self._by_group(job, alike).items()
+            for group, positions in self._by_group(blocks, alike).items()
         ]
 
     def _object_group(self, group: int, form: Form, positions: Sequence[int]) -> ObjectGroup:
@@ -142,12 +162,12 @@ class RankObjects:
         checksum = self.old_checksum if form.format == RETIRED else self.checksums_of_copies.get(group, self.checksum)
         return ObjectGroup(positions, layout, checksum, form, self.one_pass.get(layout), self.key_space.secret_of(form))
 
-    def _by_group(self, job: Job, positions: Sequence[int]) -> Mapping[int, Sequence[int]]:
+    def _by_group(self, blocks: Named, positions: Sequence[int]) -> Mapping[int, Sequence[int]]:
         if len(self.layouts) == 1:
             return dict.fromkeys(self.layouts, positions)
         groups: defaultdict[int, list[int]] = defaultdict(list)
         for position in positions:
-            groups[self.key_space.group_of(job.hashes[position])].append(position)
+            groups[self.key_space.group_of(blocks.hashes[position])].append(position)
         return groups
 
     @property
@@ -155,37 +175,39 @@ class RankObjects:
         """Which objects of a block are this rank's."""
         return self.rank // self.replicas
 
-    def form_of(self, job: Job, position: int) -> Form:
+    def form_of(self, blocks: Named, position: int) -> Form:
         """The form in which the store has this block, or will have it."""
-        return Form(*job.forms[position]) if job.forms else self.key_space.form
+        return Form(*blocks.forms[position]) if blocks.forms else self.key_space.form
 
-    def object_keys(self, job: Job) -> list[str]:
-        """The job's object keys on this rank, one per position. For a block of another tensor parallel size see `sources`."""
-        if not job.forms:
-            return self.key_space.object_keys(shard=self.shard, names=job.hashes, epoch=job.epoch)
-        return [self.object_key(job, position) for position in range(len(job.hashes))]
+    def object_keys(self, blocks: Named) -> list[str]:
+        """The object keys on this rank, one per position. For a block of another tensor parallel size see `sources`."""
+        if not blocks.forms:
+            return self.key_space.object_keys(shard=self.shard, names=blocks.hashes, epoch=blocks.epoch)
+        return [self.object_key(blocks, position) for position in range(len(blocks.hashes))]
 
-    def object_key(self, job: Job, position: int) -> str:
-        form, name = self.form_of(job, position), job.hashes[position]
-        return form.keys(self.key_space, [name], shard=self.shard, epoch=job.epoch)[0]
+    def object_key(self, blocks: Named, position: int) -> str:
+        form, name = self.form_of(blocks, position), blocks.hashes[position]
+        return form.keys(self.key_space, [name], shard=self.shard, epoch=blocks.epoch)[0]
 
-    def block_keys(self, job: Job, positions: Sequence[int]) -> list[str]:
+    def block_keys(self, blocks: Named, positions: Sequence[int]) -> list[str]:
         """The keys that the checksums start with. They are the same on every rank of every tensor parallel size."""
         if not positions:
             return []
-        whole = Form(self.form_of(job, positions[0]).format, of=1)
-        return whole.keys(self.key_space, [job.hashes[p] for p in positions], shard=0, epoch=job.epoch)
+        whole = Form(self.form_of(blocks, positions[0]).format, of=1)
+        return whole.keys(self.key_space, [blocks.hashes[p] for p in positions], shard=0, epoch=blocks.epoch)
 
-    def sources(self, job: Job, position: int) -> Iterator[tuple[str, Piece, int]]:
+    def sources(self, blocks: Named, position: int) -> Sources:
         """The objects that hold this rank's heads of a block: key, which heads, and how many heads the object has."""
-        form = self.form_of(job, position)
+        form = self.form_of(blocks, position)
         of = form.of or self.heads.shards
         for piece in self.heads.pieces(self.shard, of):
-            (key,) = form.keys(self.key_space, [job.hashes[position]], shard=piece.shard, epoch=job.epoch)
+            (key,) = form.keys(self.key_space, [blocks.hashes[position]], shard=piece.shard, epoch=blocks.epoch)
             yield key, piece, self.heads.total // of
 
-    def stored_keys(self, job: Job, keys: Sequence[str], group: ObjectGroup, positions: Sequence[int]) -> list[str]:
+    def stored_keys(
+        self, blocks: Named, keys: Sequence[str] | Mapping[int, str], group: ObjectGroup, positions: Sequence[int]
+    ) -> list[str]:
         """The objects from which these positions are read. A block of another tensor parallel size may need several."""
         if group.form.of:
-            return [key for position in positions for key, _, _ in self.sources(job, position)]
+            return [key for position in positions for key, _, _ in self.sources(blocks, position)]
         return [keys[position] for position in positions]

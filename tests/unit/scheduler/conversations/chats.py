@@ -56,7 +56,9 @@ class DictFolder:
 def superseding(folder, faults=None):
     """The superseder's thread has ended after the block."""
     before = set(threading.enumerate())
-    with contextlib.closing(Superseder(PLAN, KEYS, folder, mock.Mock(), faults or Faults("test"))) as superseder:
+    with contextlib.closing(
+        Superseder(PLAN, KEYS, [folder] if folder else [], mock.Mock(), faults or Faults("test"))
+    ) as superseder:
         yield superseder
     for thread in set(threading.enumerate()) - before:
         if thread.name == "kvledger-superseder":

@@ -5,13 +5,14 @@ import time
 
 import pytest
 
-from kvledger.disk.folder import Folder, NewFile
+from kvledger.disk.folder import Folder, Stored
 from kvledger.faults import Faults
 from kvledger.health import Health
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler.lookup.service import LookupService
 from tests.support.limits import HANG_S
 from tests.support.lookups import KEYS, Store
+from tests.support.watched import for_lookups
 
 SHARDS = 4
 NAMES = [bytes([100, block]) * 16 for block in range(200)]
@@ -24,7 +25,7 @@ def key(block, shard):
 @pytest.fixture
 def folder(tmp_path):
     (made := Folder(tmp_path)).open()
-    made.write_all([NewFile(key(b, s), memoryview(b""), 0) for b in range(len(NAMES)) for s in range(SHARDS)])
+    made.write_all([Stored(key(b, s), memoryview(b""), 0) for b in range(len(NAMES)) for s in range(SHARDS)])
     return Folder(tmp_path)
 
 
@@ -38,8 +39,9 @@ def store():
 @pytest.fixture
 def service(store, folder):
     health = Health(Faults("lookups"), failures=3, pause_s=60.0)
+    tiers = [for_lookups(folder, health.faults, 4.0)]
     made = LookupService(
-        client=store, keys=KEYS, shards=SHARDS, chunk_blocks=256, timeout_s=4.0, health=health, folder=folder
+        client=store, keys=KEYS, shards=SHARDS, chunk_blocks=256, timeout_s=4.0, health=health, tiers=tiers
     )
     yield made
     store.gate.open()

@@ -50,7 +50,7 @@ class Engine:
         self.meter.on = True
         self.forgotten: list[tuple[Any, ...]] = []
         self.a, self.b = make_request("a"), make_request("b")
-        self.service = make_service(self.store, lambda: self.now, folder=folder)
+        self.service = make_service(self.store, lambda: self.now, tiers=[folder] if folder else [])
         self.folder = folder
         self.state = cache(HitState)
         plan, settings = plan or make_plan(), {"lookup_wait_s": HANG_S, **settings}
@@ -297,7 +297,7 @@ def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, found, forms):
     e.lookups.result(e.state(e.a), HASHES, 1, 20).lookup.places = {HASHES[i]: Place(form) for i, form in found.items()}
     accepted = e.accept(e.a, 12, (11, 0, 13, 14, 15))
     assert accepted[:-2] == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms)
-    assert (accepted.on_disk, accepted.from_disk) == (0, ())
+    assert (accepted.on_disk, tuple(accepted.tiers)) == (0, ())
 
 
 @pytest.mark.parametrize(("tokens", "on_disk"), [(8, 4), (12, None)])
@@ -417,7 +417,7 @@ def test_a_load_names_the_blocks_that_come_from_the_folder(make, folder):
     e.move_to_folder(2, 4)
     assert e.match(e.a, 4) == (16, True)
     accepted = e.accept(e.a, 16)
-    assert (accepted.from_disk, accepted.on_disk, accepted.forms) == ((1, 3), 8, ())
+    assert (tuple(accepted.tiers), accepted.on_disk, accepted.forms) == ((1, 3), 8, ())
 
 
 @pytest.mark.parametrize(("least", "answer"), [(0, (16, True)), (20, NO_HIT)])

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from kvledger.mooncake.two_stores import TwoStoreLookups
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
@@ -22,7 +23,6 @@ from kvledger.identity.adapters import Adapters
 from kvledger.identity.names import BlockNames, group_names
 from kvledger.keys import Heads, KeySpace
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.two_stores import TwoStoreLookups
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled

@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from kvledger._legacy import OldHits, needed_by_writer, other_writers
+from kvledger.disk.folder import Folder
 from kvledger.keys import Form, Heads, KeySpace
-from kvledger.mooncake.codes import IN_OLD_STORE
 from kvledger.observe.meter import Meter
-from kvledger.scheduler.lookup.other_writers import IN_FOLDER, KeyQuery, find_elsewhere
+from kvledger.scheduler.lookup.other_writers import KeyQuery, find_elsewhere
 from kvledger.scheduler.lookup.questions import Lookup, Place
 
 KEYS = KeySpace(namespace="n", heads=Heads(4, 2), reads_old=True)
@@ -60,14 +60,15 @@ def test_a_scan_asks_each_other_writer_once_for_the_last_shard_of_all_blocks():
     assert calls == [[f"kvl2@n.e@{shard}@g0@{block:02}" for shard in ("r0of1", "r3of4") for block in range(4)]]
 
 
-@pytest.mark.parametrize(("place", "answer"), [("in_old_store", IN_OLD_STORE), ("in_folder", IN_FOLDER)])
-def test_the_last_answer_about_a_block_says_where_it_is(place, answer):
-    lookup = Lookup(NAMES, "e", 0.0, places=dict.fromkeys([NAMES[0], NAMES[2]], Place(**{place: True})))
+def test_the_last_answer_about_a_block_says_where_it_is(tmp_path):
+    tier = Folder(tmp_path)
+    lookup = Lookup(NAMES, "e", 0.0, places=dict.fromkeys([NAMES[0], NAMES[2]], Place(tier=tier)))
     query = KeyQuery(lookup, NAMES[:2], Form(of=1), range(1))
-    query.on_answer([[1, answer]])
+    query.on_answer([[1, 0]])
+    query.add(tier, [1])
     for name in query.names:
         query.note(name)
-    assert [name for name in NAMES if getattr(lookup.place(name), place)] == NAMES[1:3]
+    assert [name for name in NAMES if lookup.place(name).tier] == NAMES[1:3]
 
 
 def test_the_names_of_an_earlier_release_still_work():

@@ -37,8 +37,10 @@ def measure(memory=None, files=None, *, ends=(4, 12), tokens=20, space=None, com
         size=mock.Mock(side_effect=error or (lambda key: len(files[key]) if key in files else None)),
         figures=mock.Mock(side_effect=error, return_value=SimpleNamespace(limit_bytes=7000)),
     )
-    settings = SimpleNamespace(folder=lambda: folder, compression=compression)
-    facts = EngineFacts(settings, plan, KEYS, None if memory is None else MemoryStore(memory), lambda: space)
+    settings = SimpleNamespace(compression=compression)
+    facts = EngineFacts(
+        settings, plan, KEYS, None if memory is None else MemoryStore(memory), lambda: space, [folder] if folder else []
+    )
     turn = SimpleNamespace(ends=ends, tokens=tokens, name_of=lambda piece: bytes([piece.group.index, piece.end]))
     return facts.measure(turn, "e")
 

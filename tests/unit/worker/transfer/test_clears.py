@@ -17,7 +17,8 @@ from kvledger.disk.folder import Folder
 from kvledger.disk.layout import TOP
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.native import MooncakeClient
-from kvledger.worker.transfer.keeper import copies, file_writes
+from kvledger.worker.transfer.keeper import copies
+from kvledger.worker.transfer.keeper import writes as slot_writes
 from tests.support.limits import HANG_S
 from tests.support.tiers import stored
 from tests.unit.worker.kept_rank import kept_rank
@@ -137,7 +138,7 @@ def test_a_clear_waits_for_a_running_copy_and_no_new_copy_passes_the_clear(rank,
 
 
 def test_no_save_that_waits_for_the_disk_outlives_a_clear_and_later_saves_get_their_files(rank, monkeypatch):
-    monkeypatch.setattr(file_writes, "FILES_AT_ONCE", 1)
+    monkeypatch.setattr(slot_writes, "FILES_AT_ONCE", 1)
     rank.save(9)
     rank.settle()
     rank.collect()

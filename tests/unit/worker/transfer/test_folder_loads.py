@@ -13,12 +13,12 @@ from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
-from kvledger.worker.transfer.threads.folder import FOLDER_THREADS
+from kvledger.worker.transfer.threads.readers import READERS
 from kvledger.worker.transfer.threads.staged import StagedThreads
-from kvledger.worker.transfer.tiers.folder import FolderTier
 from tests.support.ledgers import make_job
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
+from tests.support.watched import for_rank
 from tests.unit.worker.ranks import PASSED, SETTINGS, before
 from tests.unit.worker.two_layers import OWN, TwoLayerRank, stored
 
@@ -32,8 +32,8 @@ class FolderRank(TwoLayerRank):
         self.by_layer, self.fifos, self.jobs = by_layer, [], 0
         self.folder = Folder(root, 1 << 30)
         self.folder.open()
-        tier = FolderTier(self.folder, self.context.store.calls, SETTINGS.silence_timeout_s)
-        self.context = replace(self.context, folder=tier if with_folder else None, slot_timeout_s=HANG_S)
+        tier = for_rank(self.folder, self.context)
+        self.context = replace(self.context, tiers=[tier] if with_folder else [], slot_timeout_s=HANG_S)
         self.context.store.calls.meter.on = True
         self.cache.zero_()
         self.threads = StagedThreads(SETTINGS, self.context, lambda _: PASSED, 2)
@@ -71,7 +71,7 @@ class FolderRank(TwoLayerRank):
 
     def load(self, *blocks, **options):
         self.submit(*blocks, **options)
-        wait_until(lambda: self.jobs in self.ledger.view().over)
+        wait_until(lambda: (self.threads.silent_loads(), self.jobs in self.ledger.view().over)[1])  # as each step does
         (report,) = self.reports()
         return report
 
@@ -175,22 +175,22 @@ def test_a_disk_that_hangs_costs_only_its_own_hits(make_rank):
     rank.backend.objects |= stored(7)
     rank.write(6)
     reads = before(rank.folder, "read_into", lambda: None)
-    for block in range(FOLDER_THREADS):
+    for block in range(READERS):
         assert rank.load(6) == DONE, "the threads that hang leave rows to the other threads"
         reads.clear()
         rank.hang(block)
         rank.submit(block)
         wait_until(lambda: reads)
-        if block == FOLDER_THREADS - 1:
+        if block == READERS - 1:
             rank.submit(6)  # it waits for a thread
             wait_until(lambda: not rank.ledger.queued_blocks(Kind.LOAD))
         assert rank.load(7, in_memory=[7]) == DONE
         rank.give_up_silent_loads()
-        waiting = [(Result.FAILED, (0,))] if block == FOLDER_THREADS - 1 else []
+        waiting = [(Result.FAILED, (0,))] if block == READERS - 1 else []
         assert sorted(rank.reports()) == [*waiting, (Result.INDETERMINATE, (0,))]
 
     assert rank.load(7, 6, in_memory=[7]) == (Result.FAILED, (1,)), "without any time passing"
-    assert rank.faults.counts() == {"read_file call silent": FOLDER_THREADS, "read_file not tried": 2}
+    assert rank.faults.counts() == {"read_file call silent": READERS, "read_file not tried": 2}
     assert (rank.threads.breakers()["load"], rank.context.store.calls.silence.threads()) == (False, set())
     assert rank.threads.obstacle(Kind.LOAD, range(rank.jobs + 1)) == ""
 
@@ -202,7 +202,7 @@ def test_all_threads_of_the_folder_serve_one_job(make_rank):
     rank = make_rank()
     for block in range(8):
         rank.write(block)
-    everybody = threading.Barrier(FOLDER_THREADS, timeout=HANG_S)
+    everybody = threading.Barrier(READERS, timeout=HANG_S)
     before(rank.folder, "read_into", everybody.wait)
     assert rank.load(*range(8)) == DONE
 

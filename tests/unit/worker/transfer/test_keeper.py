@@ -11,7 +11,8 @@ from kvledger.disk import folder as folder_module
 from kvledger.disk.folder import Folder
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
-from kvledger.worker.transfer.keeper import errands, file_writes
+from kvledger.worker.transfer.keeper import errands
+from kvledger.worker.transfer.keeper import writes as slot_writes
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 from tests.support.tiers import ROWS, damaged, key, stored
@@ -102,7 +103,7 @@ def test_a_save_needs_no_master(rank):
 
 @SOURCES
 def test_a_discard_also_removes_what_a_running_copy_brings(rank, monkeypatch, source):
-    monkeypatch.setattr(rank.side.keeper._errands, "_limit", 1)
+    monkeypatch.setattr(rank.side.keepers[0]._errands, "_limit", 1)
     rank.tiers.place(source, 1)
     gate = rank.hold(os, "rename") if source == "memory" else rank.hold(rank.store, "put")
     removals = []
@@ -147,7 +148,7 @@ def test_a_keeper_that_hangs_drops_the_oldest_errands_above_its_limit_of_blocks(
         gate.open()
         rank.settle()
         assert sorted(rank.tiers.held("folder")) == [1, 4, 5, 6, 7]
-        assert rank.side.keeper._context.faults.counts() == {"disk behind": 2}
+        assert rank.side.keepers[0]._context.faults.counts() == {"disk behind": 2}
 
 
 @contextlib.contextmanager
@@ -167,7 +168,7 @@ def hanging_writer(rank, saves):
 
 @pytest.mark.parametrize(("limit", "value"), [("FILES_AT_ONCE", 2), ("BYTES_AT_ONCE", 2 * len(stored(1)))])
 def test_waiting_saves_share_a_write_up_to_its_limits(rank, monkeypatch, limit, value):
-    monkeypatch.setattr(file_writes, limit, value)
+    monkeypatch.setattr(slot_writes, limit, value)
     with hanging_writer(rank, 4) as writes:
         pass
     rank.settle()
@@ -175,7 +176,7 @@ def test_waiting_saves_share_a_write_up_to_its_limits(rank, monkeypatch, limit, 
 
 
 def test_each_round_of_the_writer_gives_its_rows_back_before_the_next_round(rank, monkeypatch):
-    monkeypatch.setattr(file_writes, "FILES_AT_ONCE", 2)
+    monkeypatch.setattr(slot_writes, "FILES_AT_ONCE", 2)
     all_rows, lent = rank.free_rows(), []
     with hanging_writer(rank, 4):
         rank.watch(Folder, "write_all", before=lambda *_: lent.append(len(all_rows - rank.free_rows())))
@@ -185,15 +186,15 @@ def test_each_round_of_the_writer_gives_its_rows_back_before_the_next_round(rank
 
 def test_a_writer_that_hangs_keeps_a_third_of_the_rows(rank):
     all_rows = rank.free_rows()
-    rank.hold(rank.side.keeper._marks, "mark")  # otherwise the keeper would borrow rows, too
+    rank.hold(rank.side.keepers[0]._marks, "mark")  # otherwise the keeper would borrow rows, too
     with hanging_writer(rank, ROWS):
         assert len(all_rows - rank.free_rows()) == ROWS // 3
 
 
 def test_a_closed_keeper_takes_no_row_and_writes_no_file(rank):
     all_rows = rank.free_rows()
-    rank.side.keeper.close(0.0)
-    rank.side.keeper.close(0.0)
+    rank.side.keepers[0].close(0.0)
+    rank.side.keepers[0].close(0.0)
     rank.save(1)
     assert rank.report().result is Result.DONE
     rank.settle()
@@ -201,7 +202,7 @@ def test_a_closed_keeper_takes_no_row_and_writes_no_file(rank):
 
 
 def test_a_keeper_is_not_idle_while_a_write_hangs_and_closes_all_the_same(rank):
-    keeper = rank.side.keeper
+    keeper = rank.side.keepers[0]
     with hanging_writer(rank, 0):
         assert not keeper.wait_idle(0.0)
         keeper.close(0.0)
@@ -209,9 +210,9 @@ def test_a_keeper_is_not_idle_while_a_write_hangs_and_closes_all_the_same(rank):
 
 
 def test_a_close_gives_errands_and_writes_one_time_together_before_it_ends_them(rank, monkeypatch):
-    keeper, parts = rank.side.keeper, mock.Mock()
+    keeper, parts = rank.side.keepers[0], mock.Mock()
     monkeypatch.setattr(errands, "real_time", iter([100.0, 103.0]).__next__)
-    with mock.patch.multiple(keeper, _errands=parts.errands, _writes=parts.writes):
+    with mock.patch.multiple(keeper, _errands=parts.errands, writes=parts.writes):
         keeper.close(7.0)
     monkeypatch.undo()
     call = mock.call

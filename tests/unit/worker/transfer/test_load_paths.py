@@ -17,7 +17,7 @@ from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import pack
 from kvledger.worker.transfer.head_ranges import source_bytes
 from kvledger.worker.transfer.load.loads import StagedLoad
-from kvledger.worker.transfer.tiers.shared import NO_PROOF
+from kvledger.worker.transfer.store.shared import NO_PROOF
 from tests.unit.worker.ranks import PASSED, before
 from tests.unit.worker.two_layers import OWN, WAYS, TwoLayerRank, stored
 

@@ -3,7 +3,7 @@
 import weakref
 
 from kvledger.protocol import Kind
-from kvledger.worker.transfer.tiers import locations
+from kvledger.worker.transfer.store import locations
 from tests.support.ledgers import make_job
 
 

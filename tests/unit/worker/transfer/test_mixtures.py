@@ -17,8 +17,8 @@ from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import unpack
 from kvledger.worker.transfer.load.loads import DirectLoad, StagedLoad
 from kvledger.worker.transfer.load.queue import LoadQueue
-from kvledger.worker.transfer.save.send_queue import SendQueue
 from kvledger.worker.transfer.save.staged import StagedSave
+from kvledger.worker.transfer.send_queue import SendQueue
 from tests.support.ledgers import make_job
 from tests.unit.worker.ranks import PASSED, Rank, block_of, objects
 

@@ -16,12 +16,12 @@ from kvledger.secret import Secret
 from kvledger.worker.memory import private_rows
 from kvledger.worker.memory.sealing import SEAL_BYTES, unseal
 from kvledger.worker.transfer.codec import Sealers, decode
-from kvledger.worker.transfer.load.loads import FolderLoad, StagedLoad
+from kvledger.worker.transfer.load.loads import StagedLoad, TierLoad
 from kvledger.worker.transfer.save import staged as staged_save
-from kvledger.worker.transfer.save.send_queue import SendQueue
 from kvledger.worker.transfer.save.staged import StagedSave
-from kvledger.worker.transfer.tiers.folder import FolderTier
+from kvledger.worker.transfer.send_queue import SendQueue
 from tests.support.secret_files import FIRST
+from tests.support.watched import for_rank
 from tests.unit.worker.ranks import PASSED, before
 from tests.unit.worker.two_layers import KV, TwoLayerRank
 
@@ -59,11 +59,7 @@ class SealedRank(TwoLayerRank):
 
     def load(self, folder: Folder | None = None) -> list[Any]:
         parts = self.context, self.staging
-        load = (
-            StagedLoad(*parts)
-            if folder is None
-            else FolderLoad(*parts, FolderTier(folder, self.context.store.calls, 1.0))
-        )
+        load = StagedLoad(*parts) if folder is None else TierLoad(*parts, for_rank(folder, self.context))
         load.run(self.start(Kind.LOAD, BLOCKS, job_id=2), PASSED)
         return self.reports()
 

@@ -4,7 +4,7 @@ import torch
 
 from kvledger.protocol import Result
 from kvledger.worker.memory.staging import Slot
-from kvledger.worker.transfer.save.send_queue import SaveProgress, SendQueue, SlotBatch
+from kvledger.worker.transfer.send_queue import SaveProgress, SendQueue, SlotBatch
 from tests.support.ledgers import make_job
 
 SLOT = Slot(0, 0, torch.empty(2, 8), 8)

@@ -4,6 +4,7 @@ from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -13,8 +14,8 @@ from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.save import staged as staged_save
-from kvledger.worker.transfer.save.send_queue import SendQueue
 from kvledger.worker.transfer.save.staged import StagedSave
+from kvledger.worker.transfer.send_queue import SendQueue
 from tests.unit.worker.ranks import HUNG, PASSED, Rank, before, objects
 from tests.unit.worker.two_layers import WAYS, TwoLayerRank, stored
 
@@ -37,9 +38,10 @@ class Storer(Rank):
         self.save.send(self.queue.drain())
         return self.reports()
 
-    def add_folder(self, *, is_well: bool = True) -> None:
-        folder: Any = SimpleNamespace(is_well=lambda: is_well)
-        self.save.context = replace(self.context, folder=folder, slot_timeout_s=10.0)
+    def add_folder(self, *, is_well: bool = True, borrow=lambda _: False, take_instead=lambda _: False) -> None:
+        keeper = mock.Mock(takes_objects=lambda: is_well, take_instead=take_instead, writes=mock.Mock(borrow=borrow))
+        self.save.keepers = [keeper]
+        self.save.context = replace(self.context, slot_timeout_s=10.0)
 
     def note_waits(self) -> list[float]:
         """From now on the list gets the longest wait for each slot."""
@@ -258,7 +260,7 @@ def test_a_lane_that_dies_in_its_call_leaves_that_slot_in_quarantine_and_ends_ea
 
 def test_a_slot_that_the_folder_takes_over_is_not_given_back():
     rank = Storer()
-    rank.save.lend = lambda batch: len(batch.keys) == 1
+    rank.add_folder(borrow=lambda batch: len(batch.keys) == 1)
     rank.gather()
     assert (rank.send(), len(rank.given_back)) == ([(Result.DONE, ())], 1)
 
@@ -267,8 +269,7 @@ def test_a_slot_that_the_folder_takes_over_is_not_given_back():
 def test_while_the_store_is_away_the_folder_alone_ends_a_save_and_blocks_may_wait_long_for_slots(answer):
     """The first job meets the failed call, and the second job meets the open breaker."""
     rank, lent = Storer(), []
-    rank.add_folder()
-    rank.save.lend_instead = lambda batch: lent.append(batch) or True
+    rank.add_folder(take_instead=lambda batch: lent.append(batch) or True)
     rank.store.answers["exists", 5] = answer
     waits = rank.note_waits()
     for job_id in (1, 2):
@@ -282,9 +283,7 @@ def test_while_the_store_is_away_the_folder_alone_ends_a_save_and_blocks_may_wai
 @pytest.mark.parametrize("is_well", [False, True], ids=["the folder is not well", "nobody takes the slots"])
 def test_while_the_store_is_away_a_save_fails_if_the_folder_cannot_take_it(is_well):
     rank = Storer()
-    rank.add_folder(is_well=is_well)
-    if not is_well:
-        rank.save.lend_instead = lambda _batch: True
+    rank.add_folder(is_well=is_well, take_instead=lambda _: not is_well)
     rank.store.answers["exists", 5] = OSError()
     rank.gather()
     assert (rank.send(), len(rank.given_back)) == ([(Result.UNAVAILABLE, ALL)], 2)

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -10,10 +11,10 @@ from kvledger.keys import COMPRESSED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind
 from kvledger.worker.transfer import codec
-from kvledger.worker.transfer.batch import Batch, JobRun, Staged
+from kvledger.worker.transfer.batch import Staged
 from kvledger.worker.transfer.codec import Sealers
-from kvledger.worker.transfer.keeper.copies import copy
-from tests.unit.worker.ranks import PASSED, Rank
+from kvledger.worker.transfer.keeper.copies import copy_down
+from tests.unit.worker.ranks import Rank
 from tests.unit.worker.transfer.test_load_paths import Loader
 from tests.unit.worker.transfer.test_sealed_transfers import SealedRank, flipped
 from tests.unit.worker.two_layers import OWN, stored
@@ -23,16 +24,16 @@ def copied(rank: Rank, source: str, blocks: tuple[int, ...], **fields: Any) -> d
     """What another tier gets of these blocks from the rank's tier `source`."""
     written, objects = {}, rank.context.objects
 
-    def write(staged: list[Staged], **_: Any) -> list[int]:
-        written.update({one.key: bytes(one.slot.memory(one.row)[: one.size]) for one in staged})
-        return [0] * len(staged)
+    def write(stored, **_: Any) -> None:
+        written.update({one.key: bytes(one.row[: one.size]) for one in stored})
 
     target: Any = SimpleNamespace(write=write)
     job = rank.start(Kind.LOAD, blocks, job_id=2, **fields)
-    run = JobRun(job, PASSED, objects.object_keys(job), objects.object_groups(job))
     slot = rank.staging.take(len(blocks), 0.0)
     assert slot is not None
-    copy(objects, [getattr(rank.context, source)], target, (), Batch(run, run.groups[0], range(len(blocks)), slot))
+    other = rank.context.store if source == "shared" else rank.context.shared
+    with mock.patch.object(type(other), "read_keys", lambda _, keys, *__: [Code.OBJECT_NOT_FOUND] * len(keys)):
+        copy_down(rank.context, target, job, objects.object_groups(job)[0], slot)
     return written
 
 

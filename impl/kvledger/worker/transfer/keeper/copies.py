@@ -1,4 +1,4 @@
-"""Copies objects between the store's memory and the folder. No KV block takes part.
+"""Copies objects between the store's memory and a tier. No job and no KV block takes part.
 
 Each object is checked on its way, so a damaged object never reaches the other tier. Model: `DiskTier`.
 """
@@ -7,40 +7,71 @@ import time
 from collections.abc import Sequence
 
 from kvledger.mooncake.codes import is_no_space
-from kvledger.worker.transfer.batch import Batch, Sizes, Staged
-from kvledger.worker.transfer.codec import check_stored
-from kvledger.worker.transfer.objects import RankObjects
-from kvledger.worker.transfer.tiers.interface import Tier
+from kvledger.tier import Answer
+from kvledger.tiers.watched import WatchedTier
+from kvledger.worker.memory.staging import Slot
+from kvledger.worker.transfer.batch import Staged
+from kvledger.worker.transfer.codec import is_right
+from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.objects import Named, ObjectGroup, RankObjects
+from kvledger.worker.transfer.outcome import says_store_down
+from kvledger.worker.transfer.store.calls import StoreCallError
+from kvledger.worker.transfer.tier_reads import read_tier
 
 PAUSES_S = (0.0, 0.01, 0.03, 0.1)
-"""Before each try of a write. A full store makes room within milliseconds after it has refused an object."""
+"""Before each try of a put. A full store makes room within milliseconds after it has refused an object."""
 
 
-def read_checked(objects: RankObjects, source: Tier, batch: Batch) -> Sizes:
-    """The objects that have arrived and are right. The source hears of the wrong objects."""
-    arrived = source.read(batch)
-    right = check_stored(objects, batch, arrived, settled=source.is_settled)
-    source.reject(batch, [position for position in arrived if position not in right])
+def read_checked(
+    objects: RankObjects, tier: WatchedTier, blocks: Named, group: ObjectGroup, slot: Slot
+) -> list[Staged]:
+    """The group's objects that have arrived and are right. The tier loses the wrong objects."""
+    keys = {position: objects.object_key(blocks, position) for position in group.positions}
+    answers = read_tier(objects, tier, blocks, group, keys, slot)
+    right, wrong = _sort(group, slot, keys, objects.block_keys(blocks, list(keys)), answers, settled=True)
+    tier.reject(objects.stored_keys(blocks, keys, group, wrong), len(wrong))
     return right
 
 
-def copy(objects: RankObjects, sources: Sequence[Tier], target: Tier, owners: Sequence[str], batch: Batch) -> None:
-    """Each source is asked for what the sources before it have not given."""
-    for source in sources:
-        right = read_checked(objects, source, batch)
-        _write(target, batch.staged(right), owners)
-        left = [position for position in batch.positions if position not in right]
-        if not left or batch.slot.motion.goes_on:
-            return
-        batch = batch.only(left)
-
-
-def _write(target: Tier, staged: Sequence[Staged], owners: Sequence[str]) -> None:
+def copy_up(context: RankContext, tier: WatchedTier, blocks: Named, group: ObjectGroup, slot: Slot) -> None:
+    staged = read_checked(context.objects, tier, blocks, group, slot)
     for pause_s in PAUSES_S:
-        if not staged:
+        if not staged or slot.motion.goes_on:
             return
         time.sleep(pause_s)
-        codes = target.write(staged, owners=owners)
-        staged = [
-            one for one, code in zip(staged, codes, strict=True) if is_no_space(code) and not one.slot.motion.goes_on
-        ]
+        codes = context.store.write(staged, owners=context.store.calls.owners_for(blocks))
+        staged = [one for one, code in zip(staged, codes, strict=True) if is_no_space(code)]
+
+
+def copy_down(context: RankContext, tier: WatchedTier, blocks: Named, group: ObjectGroup, slot: Slot) -> None:
+    """A get reads what shared memory has not given. Only a get is settled, because shared memory may change during a read."""
+    objects = context.objects
+    keys = {position: objects.object_key(blocks, position) for position in group.positions}
+    for source, settled in ((context.shared, False), (context.store, True)):
+        codes = source.read_keys(list(keys.values()), group, slot)
+        right, wrong = _sort(group, slot, keys, objects.block_keys(blocks, list(keys)), codes, settled)
+        if settled:
+            context.store.reject_keys([keys[position] for position in wrong], len(wrong))
+        tier.write([one.stored for one in right], durable=not group.checksum.can_prove)
+        if any(map(says_store_down, codes)):
+            raise StoreCallError
+        done = {one.key for one in right}
+        keys = {position: key for position, key in keys.items() if key not in done}
+        if not keys:
+            return
+
+
+def _sort(
+    group: ObjectGroup, slot: Slot, keys: dict[int, str], block_keys: list[str], sizes: Sequence[Answer], settled: bool
+) -> tuple[list[Staged], list[int]]:
+    """Of what has arrived in the slot's first rows: the right objects, and the positions of the wrong objects."""
+    right: list[Staged] = []
+    wrong: list[int] = []
+    for row, (position, size) in enumerate(zip(keys, sizes, strict=True)):
+        if isinstance(size, int) and size >= 0:
+            one = Staged(keys[position], slot, row, size)
+            if is_right(group, one, block_keys[row], settled=settled):
+                right.append(one)
+            else:
+                wrong.append(position)
+    return right, wrong

@@ -1,33 +1,30 @@
 """The thread that follows up the blocks which a request has used.
 
-It marks their files (`marks.py`), writes missing files again, and returns what was loaded from the folder to the store's memory
-(`copies.py`). It may hang in a call to the store, so the files of saves have their own thread (`file_writes.py`).
+It marks their objects in its tier (`marks.py`), writes missing objects again, and returns what was loaded from the tier to the
+store's memory (`copies.py`). It may hang in a call to the store, so the writes of saves have their own thread (`writes.py`).
 """
 
+import contextlib
 import time
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field, replace
-from functools import cache, partial
-from typing import Literal
+from dataclasses import replace
+from functools import partial
 
-from kvledger.cache.mapped import Mapped
 from kvledger.clock import real_time, running_time
-from kvledger.protocol import Job, Kind, Use
+from kvledger.protocol import Job, Use
+from kvledger.tiers.watched import WatchedTier
 from kvledger.work_queue import WorkQueue
-from kvledger.worker.fence import Fence
 from kvledger.worker.memory.staging import Slot, StagingArea
-from kvledger.worker.transfer.batch import Batch, JobRun
 from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.keeper.copies import copy, read_checked
-from kvledger.worker.transfer.keeper.file_writes import POLL_S, SLOW_S, FileWrites
+from kvledger.worker.transfer.keeper.copies import copy_down, copy_up, read_checked
 from kvledger.worker.transfer.keeper.marks import Marks
-from kvledger.worker.transfer.objects import ObjectGroup
-from kvledger.worker.transfer.save.send_queue import SlotBatch
-from kvledger.worker.transfer.tiers.calls import StoreCallError
-from kvledger.worker.transfer.tiers.folder import FolderTier
+from kvledger.worker.transfer.keeper.writes import POLL_S, SLOW_S, SlotWrites
+from kvledger.worker.transfer.objects import Named, ObjectGroup, UsedBlocks
+from kvledger.worker.transfer.send_queue import SlotBatch
+from kvledger.worker.transfer.store.calls import StoreCallError
 
 MOST_WAITING_BLOCKS = 1 << 18
-"""Above this the oldest errands are dropped, so that a hung disk does not fill the rank's memory."""
+"""Above this the oldest errands are dropped, so that a hung tier does not fill the rank's memory."""
 COPY_BYTES = 16 << 20
 """Of one batch of copies between the tiers."""
 KEYS_PER_QUESTION = 512
@@ -37,164 +34,141 @@ SPARE_ROWS_WAIT_S = 5.0
 """Longest wait of a copy for staging rows that the saves do not need."""
 
 
-@dataclass(slots=True)
-class _Errand:
-    """Blocks whose files shall be brought up to date, checked or removed. `job` only names the blocks."""
-
-    job: Job
-    positions: Collection[int] | None = None
-    """None: this rank's whole share of the job."""
-    from_disk: Collection[bytes] = ()
-    task: Literal["use", "check", "remove"] = "use"
-    given_at: float = field(default_factory=running_time)
-
-
-class FolderKeeper:
+class Keeper:
     """Thread-safe. `staging` is the memory of the rank's saves. `is_loading` says whether hits are on their way."""
 
     def __init__(
-        self, context: RankContext, tier: FolderTier, staging: StagingArea, is_loading: Callable[[], bool]
+        self, context: RankContext, tier: WatchedTier, staging: StagingArea, is_loading: Callable[[], bool]
     ) -> None:
         self._context = context
+        self._objects = context.objects
         self._tier = tier
         self._staging = staging
         self._is_loading = is_loading
-        self._writes = FileWrites(tier, staging, context.faults, is_loading)
-        self._marks = Marks(tier.folder, context.objects)
+        self._loads_first_until = 0.0
+        self.writes = SlotWrites(tier, staging, context.faults, is_loading)
+        self._marks = Marks(tier.tier, context.objects)
         guard = context.faults.contained("the keeper of the folder")
         self._errands = WorkQueue("keeper", self._work, guard, limit=MOST_WAITING_BLOCKS)
 
     # -- other threads ---------------------------------------------------------
 
-    def take_over(self, batch: SlotBatch) -> bool:
-        """A save is done with this batch. True if the keeper has taken its slot, and will give the slot back."""
-        if self._writes.borrow(batch):
-            return True
-        self._add(_Errand(batch.job, positions=frozenset(batch.positions)))
-        return False
+    def takes_objects(self) -> bool:
+        return self._tier.tier.is_writable and not self._tier.rests()
 
     def take_instead(self, batch: SlotBatch) -> bool:
-        """The same if no other tier has the objects. The save then waits for a disk that is only busy."""
-        return self._writes.borrow(batch, self._tier.silence_timeout_s)
+        """Take over the slot of objects that no other tier has. The save waits for a tier that is only busy."""
+        return self.writes.borrow(batch, self._tier.silence.timeout_s)
+
+    def write_later(self, batch: SlotBatch) -> None:
+        groups = [replace(batch.group, positions=batch.positions)]
+        self._add(partial(self._write_missing, batch.job, groups), len(batch.positions))
 
     def load_failed(self, load: Job, bad: Collection[int]) -> None:
-        """A power cut tears many files, and a load stops at the first. So the files that it has left out are checked now."""
-        if load.job_id in self._tier.damaged_jobs:
-            self._add(_Errand(load, positions=set(bad).intersection(load.from_disk), task="check"))
+        """A power cut tears many files, and a load stops at the first. So the objects that it has left out are checked now."""
+        if load.job_id in self._context.damaged_loads:
+            tiers = self._context.below_memory(load)
+            self._add(partial(self._check, load, [p for p in bad if tiers.get(p) is self._tier]), len(bad))
 
     def used(self, use: Use) -> None:
-        others = {name: (number, of) for name, number, of in use.forms}
-        own = self._context.objects.key_space.form
-        forms = tuple(others.get(name, own) for name in use.names) if others else ()
-        job = Job(0, Kind.STORE, 0, (0,) * len(use.names), use.names, use.epoch, forms=forms, home=use.names[0])
-        self._add(_Errand(job, from_disk=frozenset(use.from_disk)))
+        self._add(partial(self._use, use), len(use.names))
 
     def discard(self, job: Job) -> None:
-        """Remove the files of a save. No write of them that still waits is made."""
-        self._writes.remove(self._context.objects.object_keys(job))
-        self._errands.put(_Errand(job, task="remove"), size=0)
+        """Remove the objects of a save. No write of them that still waits is made."""
+        keys = self._objects.object_keys(job)
+        self.writes.remove(keys)
+        for remove in (self._tier.remove, self._context.store.remove):  # an earlier errand may copy the objects
+            self._errands.put((partial(remove, keys), running_time()), size=0)
 
-    def _add(self, errand: _Errand) -> None:
-        if dropped := self._errands.put(errand, size=len(errand.positions or errand.job.hashes)):
-            meaning = "the disk is too slow, so some blocks get no file"
-            self._context.faults.record("disk behind", meaning, count=len(dropped))
+    def _add(self, work: Callable[[], bool | None], blocks: int) -> None:
+        if dropped := self._errands.put((partial(self._tier.keep_up, work), running_time()), size=blocks):
+            meaning = f"{self._tier.place} is too slow, so some blocks are not copied"
+            self._context.faults.record(f"{self._tier.tier.name} behind", meaning, count=len(dropped))
 
     def wait_idle(self, timeout_s: float) -> bool:
         """Wait until all work that the keeper has been given is done."""
         deadline = real_time() + timeout_s
         is_idle = self._errands.wait(timeout_s)
-        return self._writes.wait(max(0.0, deadline - real_time())) and is_idle
+        return self.writes.wait(max(0.0, deadline - real_time())) and is_idle
 
     def close(self, timeout_s: float) -> None:
-        """Give the last files so much time. The thread is not waited for, because the disk may hang."""
+        """Give the last writes so much time. The thread is not waited for, because the tier may hang."""
         self.wait_idle(timeout_s)
-        self._writes.close()
+        self.writes.close()
         self._errands.close()
 
     # -- the keeper's thread ---------------------------------------------------
 
-    def _work(self, errands: list[_Errand]) -> None:
-        (errand,) = errands
-        self._writes.wait(SLOW_S)  # else the errand finds the files of the last saves missing, and writes them, too
-        job, objects = errand.job, self._context.objects
-        keys = Mapped(cache(partial(objects.object_key, job)), range(len(job.hashes)))  # a turn needs few of its keys
-        run = JobRun(job, Fence(None), keys, objects.object_groups(job))
-        if errand.positions is not None:
-            run.groups = [_only(group, [p for p in group.positions if p in errand.positions]) for group in run.groups]
-        if errand.task == "remove":  # once more, because an earlier errand may have copied the objects
-            self._tier.remove(keys[:])
-            self._context.store.remove(keys[:])
-            return
-        try:
-            if self._tier.is_well():
-                self._writes.open()
-                (self._check if errand.task == "check" else self._use)(errand, run)
-        except StoreCallError:  # counted there
-            return
-        except OSError as error:
-            self._tier.failed(error)
+    def _work(self, errands: list[tuple[Callable[[], object], float]]) -> None:
+        ((errand, given_at),) = errands
+        self._loads_first_until = given_at + LOADS_FIRST_S
+        self.writes.wait(SLOW_S)  # else the errand finds the objects of the last saves missing, and writes them, too
+        with contextlib.suppress(StoreCallError):  # counted there
+            errand()
 
-    def _check(self, errand: _Errand, run: JobRun) -> None:
+    def _check(self, load: Job, positions: Sequence[int]) -> None:
         self._marks.forget()
-        for group in run.groups:
-            self._each_batch(errand, run, group, partial(read_checked, self._context.objects, self._tier))
+        for group in self._objects.grouped(load, positions):
+            self._each_batch(group, group.positions, partial(read_checked, self._objects, self._tier, load))
 
-    def _use(self, errand: _Errand, run: JobRun) -> None:
-        job, context = run.job, self._context
-        self._writes.let_loads_pass()
-        missing = self._marks.mark(job, run.keys, run.groups)
-        if not missing and not errand.from_disk:
-            return
-        written = 0
-        for group in (group for group in run.groups if group.form == context.objects.key_space.form):
-            in_memory = self._with_answer(1, run, [p for p in group.positions if p in missing])
-            to_folder = partial(copy, context.objects, [context.shared, context.store], self._tier, ())
-            self._each_batch(errand, run, _only(group, in_memory), to_folder)
-            written += len(in_memory)
-            loaded = [p for p in group.positions if job.hashes[p] in errand.from_disk and p not in missing]
-            if only_files := self._with_answer(0, run, loaded):
-                owners = context.store.calls.owners_for(job)
-                to_memory = partial(copy, context.objects, [self._tier], context.store, owners)
-                self._each_batch(errand, run, _only(group, only_files), to_memory)
-        if written and errand.positions is None:
-            self._marks.mark(job, run.keys, run.groups)
+    def _use(self, use: Use) -> None:
+        own = self._objects.key_space.form
+        others = {name: (number, of) for name, number, of in use.forms}
+        forms = [others.get(name, own) for name in use.names] if others else []
+        blocks = UsedBlocks(use.names, use.epoch, forms, home=use.names[0])
+        groups = self._objects.grouped(blocks, self._objects.share_to_save(blocks))
+        if self._tier.tier.is_writable and self._write_missing(blocks, groups):
+            self._marks.mark(blocks, groups)
+        loaded = set(use.from_disk)
+        for group in groups:
+            if loaded and group.form == own:
+                positions = [p for p in group.positions if use.names[p] in loaded]
+                only_below = self._ask_memory(blocks, positions, has=False)
+                self._each_batch(group, only_below, partial(copy_up, self._context, self._tier, blocks))
 
-    def _with_answer(self, wanted: int, run: JobRun, positions: Sequence[int]) -> list[int]:
-        """The positions whose objects the store's memory has (1), or lacks (0). None of them while the store is away."""
+    def _write_missing(self, blocks: Named, groups: Sequence[ObjectGroup]) -> bool:
+        """Mark the objects, and copy those that only the store's memory has. False if there were no such objects."""
+        self.writes.let_loads_pass()
+        missing = self._marks.mark(blocks, groups)
+        has_copied = False
+        for group in groups:
+            if missing and group.form == self._objects.key_space.form:
+                only_above = self._ask_memory(blocks, [p for p in group.positions if p in missing], has=True)
+                self._each_batch(group, only_above, partial(copy_down, self._context, self._tier, blocks))
+                has_copied |= bool(only_above)
+        return has_copied
+
+    def _ask_memory(self, blocks: Named, positions: Sequence[int], *, has: bool) -> list[int]:
+        """The positions whose objects the store's memory has, or lacks. None of them while the store is away."""
         found: list[int] = []
         for first in range(0, len(positions), KEYS_PER_QUESTION):
             if self._context.store_health.is_away:
                 break
             some = positions[first : first + KEYS_PER_QUESTION]
-            answers = self._context.store.has([run.keys[p] for p in some])
-            found += [p for p, answer in zip(some, answers, strict=True) if answer == wanted]
+            answers = self._context.store.has([self._objects.object_key(blocks, p) for p in some])
+            found += [p for p, answer in zip(some, answers, strict=True) if answer == int(has)]
         return found
 
-    def _each_batch(self, errand: _Errand, run: JobRun, group: ObjectGroup, work: Callable[[Batch], object]) -> None:
-        """A copy reads and writes within `Folder.copying`, so it cannot bring back what `kvledger clear` has removed."""
-        left = group.positions
+    def _each_batch(self, group: ObjectGroup, left: Sequence[int], work: Callable[[ObjectGroup, Slot], object]) -> None:
+        """A copy reads and writes within `Tier.copying`, so it cannot bring back what `kvledger clear` has removed."""
         most = max(1, min(COPY_BYTES // group.layout.object_bytes, self._staging.batch_objects))
-        while left and (slot := self._spare_rows(min(most, len(left)), errand)) is not None:
-            positions, left = left[: len(slot.rows)], left[len(slot.rows) :]
+        while left and (slot := self._spare_rows(min(most, len(left)))) is not None:
             try:
-                with self._tier.folder.copying() as allowed:
+                with self._tier.tier.copying() as allowed:
                     if allowed:
-                        work(Batch(run, group, positions, slot))
+                        work(replace(group, positions=left[: len(slot.rows)]), slot)
             finally:
                 self._staging.release(slot)
-            if slot.motion.goes_on or run.store_down:
+            if slot.motion.goes_on:
                 raise StoreCallError
+            left = left[len(slot.rows) :]
 
-    def _spare_rows(self, most: int, errand: _Errand) -> Slot | None:
+    def _spare_rows(self, most: int) -> Slot | None:
         """The slots of new saves come first."""
         deadline = running_time() + SPARE_ROWS_WAIT_S
         while not self._errands.is_closed and running_time() < deadline:
-            loads_first = self._is_loading() and running_time() < errand.given_at + LOADS_FIRST_S
+            loads_first = self._is_loading() and running_time() < self._loads_first_until
             if not loads_first and (slot := self._staging.take_spare(most)) is not None:
                 return slot
             time.sleep(POLL_S)
         return None
-
-
-def _only(group: ObjectGroup, positions: Sequence[int]) -> ObjectGroup:
-    return replace(group, positions=positions)

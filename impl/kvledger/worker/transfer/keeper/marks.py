@@ -1,6 +1,6 @@
-"""Marks files as used. A conversation needs the same files in each turn, so a rank repeats a mark only when it has aged.
+"""Marks objects as used. A conversation needs the same objects in each turn, so a rank repeats a mark only when it has aged.
 
-A mark ages with the bytes that all engines write into the folder, because only those bytes push a file towards deletion.
+A mark ages with the bytes that all engines write into the tier, because only those bytes push an object towards deletion.
 """
 
 import math
@@ -8,12 +8,11 @@ import time
 from collections.abc import Sequence
 
 from kvledger.clock import real_time
-from kvledger.disk.folder import Folder
-from kvledger.protocol import Job
-from kvledger.worker.transfer.objects import ObjectGroup, RankObjects
+from kvledger.tier import Figures, Tier
+from kvledger.worker.transfer.objects import Named, ObjectGroup, RankObjects
 
 AGED_SHARE, AGED_SHARE_IF_FAR = 1 / 64, 1 / 16
-"""Of the folder's limit. So much of the room may go to files that are older than their marks say."""
+"""Of the tier's limit. So much of the room may go to objects that are older than their marks say."""
 AGED_S = 600.0
 """Engines of 0.4.0 do not count their writes."""
 FEW = 32
@@ -25,8 +24,8 @@ MOST_REMEMBERED = 1 << 17
 class Marks:
     """For one thread. Each method may raise OSError."""
 
-    def __init__(self, folder: Folder, objects: RankObjects) -> None:
-        self._folder = folder
+    def __init__(self, tier: Tier, objects: RankObjects) -> None:
+        self._tier = tier
         self._objects = objects
         self._fresh: dict[int, int] = {}
         """The time of each mark, by Python's hash of the block's name, which takes less memory. A collision costs one mark."""
@@ -36,60 +35,60 @@ class Marks:
         self._since = -math.inf
 
     def forget(self) -> None:
-        """The next use marks all its files, and so finds those that are missing."""
+        """The next use marks all its objects, and so finds those that are missing."""
         self._fresh.clear()
 
-    def mark(self, job: Job, keys: Sequence[str], groups: Sequence[ObjectGroup]) -> set[int]:
-        """Returns the positions without a file.
+    def mark(self, blocks: Named, groups: Sequence[ObjectGroup]) -> set[int]:
+        """Returns the positions without an object.
 
         A block is of no use without the blocks before it. So the first block gets the latest time, and is deleted last.
         """
-        if job.epoch != self._epoch or len(self._fresh) > self._most_fresh:
+        if blocks.epoch != self._epoch or len(self._fresh) > self._most_fresh:
             self.forget()
-            self._epoch = job.epoch
+            self._epoch = blocks.epoch
         if sum(len(group.positions) for group in groups) > FEW:
             self._age()
         now_ns = time.time_ns()
         missing: set[int] = set()
         for group in groups:
-            if self._may_skip(job, group):
-                missing |= self._mark_aged(job, keys, now_ns, group)
+            if self._may_skip(blocks, group):
+                missing |= self._mark_aged(blocks, now_ns, group)
             else:
-                missing |= self._touch(job, keys, now_ns, group, group.positions)
+                missing |= self._touch(blocks, now_ns, group, group.positions)
         for position in missing:
-            self._fresh.pop(hash(job.hashes[position]), None)
+            self._fresh.pop(hash(blocks.hashes[position]), None)
         return missing
 
-    def _mark_aged(self, job: Job, keys: Sequence[str], at_ns: int, group: ObjectGroup) -> set[int]:
+    def _mark_aged(self, blocks: Named, at_ns: int, group: ObjectGroup) -> set[int]:
         """New blocks get the time of the fresh marks before them, so a prompt's end is never younger than its beginning."""
         due = group.positions
-        fresh = [position for position in due if hash(job.hashes[position]) in self._fresh]
-        # The two ends show whether the folder was cleared or emptied.
-        if len(fresh) > FEW and self._folder.has(keys[fresh[0]]) and self._folder.has(keys[fresh[-1]]):
+        fresh = [position for position in due if hash(blocks.hashes[position]) in self._fresh]
+        # The two ends show whether the tier was cleared or emptied.
+        if len(fresh) > FEW and all(self._tier.has_each([self._objects.object_key(blocks, fresh[i]) for i in (0, -1)])):
             due = sorted(set(due).difference(fresh))
-            at_ns = self._fresh[hash(job.hashes[fresh[-1]])]
-        self._fresh.update((hash(job.hashes[position]), at_ns) for position in due)
-        return self._touch(job, keys, at_ns, group, due)
+            at_ns = self._fresh[hash(blocks.hashes[fresh[-1]])]
+        self._fresh.update((hash(blocks.hashes[position]), at_ns) for position in due)
+        return self._touch(blocks, at_ns, group, due)
 
-    def _may_skip(self, job: Job, group: ObjectGroup) -> bool:
+    def _may_skip(self, blocks: Named, group: ObjectGroup) -> bool:
         """Another engine may supersede a state at any time, and only a new mark undoes that."""
         space = self._objects.key_space
         if not group.positions or group.form != space.form:
             return False
-        return space.group_of(job.hashes[group.positions[0]]) not in self._objects.state_groups
+        return space.group_of(blocks.hashes[group.positions[0]]) not in self._objects.state_groups
 
-    def _touch(
-        self, job: Job, keys: Sequence[str], now_ns: int, group: ObjectGroup, positions: Sequence[int]
-    ) -> set[int]:
-        """Returns the positions without a file."""
-        files = [(key, p) for p in positions for key in self._objects.stored_keys(job, keys, group, [p])]
-        found = self._folder.distance.each(lambda file: self._folder.touch(file[0], now_ns - file[1]), files)
-        return {position for (_, position), is_there in zip(files, found, strict=True) if not is_there}
+    def _touch(self, blocks: Named, now_ns: int, group: ObjectGroup, positions: Sequence[int]) -> set[int]:
+        """Returns the positions without an object."""
+        keys = {position: self._objects.object_key(blocks, position) for position in positions}
+        objects = [(key, p) for p in positions for key in self._objects.stored_keys(blocks, keys, group, [p])]
+        found = self._tier.touch_each([key for key, _ in objects], [now_ns - position for _, position in objects])
+        return {position for (_, position), is_there in zip(objects, found, strict=True) if not is_there}
 
     def _age(self) -> None:
-        figures = self._folder.figures()
-        share = AGED_SHARE_IF_FAR if self._folder.distance.is_far() else AGED_SHARE
+        figures = self._tier.figures() or Figures(0, 0, 0, 0)
+        share = AGED_SHARE_IF_FAR if self._tier.is_far() else AGED_SHARE
         is_young = 0 <= figures.written_bytes - self._since_bytes <= share * figures.limit_bytes
         if not is_young or real_time() > self._since + AGED_S:
             self.forget()
-            self._since_bytes, self._since = figures.written_bytes, real_time()
+            self._since_bytes = figures.written_bytes
+            self._since = real_time()

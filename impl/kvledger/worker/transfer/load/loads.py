@@ -14,7 +14,9 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
+from kvledger.protocol import Result
 from kvledger.secret import Secret
+from kvledger.tiers.watched import WatchedTier
 from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.gpudirect import no_flush
 from kvledger.worker.memory.head_layouts import HeadsByLayer
@@ -25,11 +27,10 @@ from kvledger.worker.transfer.batch import Batch, JobRun, Sizes
 from kvledger.worker.transfer.codec import check_rows, decode, open_sealed
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.load.into_blocks import BlockWriter, await_blocks
-from kvledger.worker.transfer.load.upgrade import store_again
 from kvledger.worker.transfer.objects import ObjectGroup
-from kvledger.worker.transfer.tiers.interface import Tier
-from kvledger.worker.transfer.tiers.shared import SharedSource
-from kvledger.worker.transfer.tiers.store import StoreTier
+from kvledger.worker.transfer.store.batches import StoreBatches
+from kvledger.worker.transfer.store.shared import SharedSource
+from kvledger.worker.transfer.tier_reads import read_tier
 
 LONG_COPIES = 4
 """So many threads copy large batches out of shared memory for a GPU. They outrun PCIe, and more would need smaller batches."""
@@ -63,7 +64,9 @@ class StagedLoad(Transfer):
         super()._move(run)
 
     def _move_batch(self, run: JobRun, group: ObjectGroup, positions: Sequence[int], slot: Slot) -> None:
-        self._load_by_get(Batch(run, group, positions, slot))
+        batch = Batch(run, group, positions, slot)
+        wrong = _into_blocks(self._writer, batch, self.context.store.read(batch))
+        self.context.store.reject(batch, wrong)
 
     def _load_shared_by_loop(self, source: SharedSource, run: JobRun, group: ObjectGroup, loop: OnePass) -> None:
         """The fastest way: nothing needs decoding, so one pass reads, checks and writes. All objects are planned at once."""
@@ -101,24 +104,32 @@ class StagedLoad(Transfer):
         source.count(whole, right)
         run.outcome.prove(right)
 
-    def _load_by_get(self, batch: Batch) -> None:
-        arrived, right = _load_from(self.context.store, self._writer, batch)
-        batch.run.outcome.prove(store_again(self, batch, right, arrived))
 
-
-class FolderLoad(Transfer):
-    """Loads from files, and never calls the store. `LoadQueue` hands a position without a file to `StagedLoad`."""
+class TierLoad(Transfer):
+    """Loads from a lower tier, and never calls the store. `LoadQueue` hands what the tier lacks to `StagedLoad`."""
 
     touches_blocks = False
 
-    def __init__(self, context: RankContext, staging: StagingArea, tier: Tier) -> None:
+    def __init__(self, context: RankContext, staging: StagingArea, tier: WatchedTier) -> None:
         super().__init__(context, staging)
         self._tier = tier
         self._writer = BlockWriter(context)
 
     def _move_batch(self, run: JobRun, group: ObjectGroup, positions: Sequence[int], slot: Slot) -> None:
-        _, right = _load_from(self._tier, self._writer, Batch(run, group, positions, slot))
-        run.outcome.prove(right)
+        objects = self.context.objects
+        answers = read_tier(objects, self._tier, run.job, group, {p: run.keys[p] for p in positions}, slot)
+        arrived = {}
+        for position, answer in zip(positions, answers, strict=True):
+            if isinstance(answer, int):
+                arrived[position] = answer
+            elif isinstance(answer, FileNotFoundError):
+                run.absent.add(position)
+            else:
+                run.outcome.worsen(Result.FAILED)
+        if wrong := _into_blocks(self._writer, Batch(run, group, positions, slot), arrived):
+            run.outcome.worsen(Result.FAILED)
+            self.context.damaged_loads.append(run.job.job_id)
+            self._tier.reject(objects.stored_keys(run.job, run.keys, group, wrong), len(wrong))
 
 
 class DirectLoad(Transfer):
@@ -128,7 +139,7 @@ class DirectLoad(Transfer):
 
     def __init__(self, context: RankContext, staging: StagingArea, flush: Callable[[], None] = no_flush) -> None:
         super().__init__(context, staging)
-        self._store = StoreTier(context.store.calls, into_blocks=True)
+        self._store = StoreBatches(context.store.calls, into_blocks=True)
         self._flush = flush
 
     def _move(self, run: JobRun) -> None:
@@ -145,18 +156,17 @@ class DirectLoad(Transfer):
         whole = decode(batch, arrived)
         right = check_rows(self.context.objects, batch, list(whole), settled=True)
         self._store.reject(batch, _others(arrived, set(right)))
-        run.outcome.prove(store_again(self, batch, right, arrived))
+        run.outcome.prove(right)
 
 
-def _load_from(tier: Tier, writer: BlockWriter, batch: Batch) -> tuple[Sizes, list[int]]:
-    """All four steps, through staging rows. Returns what has arrived, and the positions whose blocks are right."""
-    arrived = tier.read(batch)
+def _into_blocks(writer: BlockWriter, batch: Batch, arrived: Sizes) -> list[int]:
+    """Steps 2 and 3, for objects in staging rows. Returns the positions of the wrong objects."""
     if batch.group.secret is not None:
         right = _sealed_into_blocks(writer, batch, batch.group.secret, batch.stored_bytes(arrived))
     else:
-        right = writer.from_rows(batch, list(decode(batch, arrived)), settled=tier.is_settled)
-    tier.reject(batch, _others(arrived, set(right)))
-    return arrived, right
+        right = writer.from_rows(batch, list(decode(batch, arrived)), settled=True)
+    batch.run.outcome.prove(right)
+    return _others(arrived, set(right))
 
 
 def _sealed_into_blocks(writer: BlockWriter, batch: Batch, secret: Secret, sealed: Mapping[int, Row]) -> list[int]:

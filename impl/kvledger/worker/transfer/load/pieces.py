@@ -1,4 +1,4 @@
-"""The pieces that wait for the threads of one tier: the store's memory, or the folder.
+"""The pieces that wait for the threads of one tier, or of the store's memory.
 
 A job is cut into pieces, and each free thread takes the next piece. So one thread fetches while another checks or copies into
 blocks, and a short hit passes a long one. `queue.py` holds the lock for everything here.

@@ -1,14 +1,14 @@
-"""Starts staged loads, divides each between the store's memory and the folder, and reports it when its last piece has ended.
+"""Starts staged loads, divides each between the store's memory and the tiers, and reports it when its last piece has ended.
 
 Each tier has its own threads and pieces (`pieces.py`), so a slow disk keeps no hit from memory waiting. After a failed piece
-its tier starts no further piece of that job. The other tier goes on, because vLLM can use the blocks before the first bad block.
+its tier starts no further piece of that job. The other tiers go on, because vLLM can use the blocks before the first bad block.
 """
 
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from kvledger.protocol import Job, Kind, Result
+from kvledger.tiers.watched import WatchedTier
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.batch import JobRun
@@ -18,36 +18,19 @@ LOOK_AHEAD = 32
 """Most jobs that a short job passes. Each of them must start first, and then vLLM cannot cancel it any more."""
 
 
-@dataclass(frozen=True, slots=True)
-class FolderPieces:
-    """`is_stuck` says whether none of the folder's threads can take a piece."""
-
-    pieces: Pieces
-    is_stuck: Callable[[], bool]
-
-
 class LoadQueue:
-    """Thread-safe. The threads of the store's memory start all jobs, also those that only read files."""
+    """Thread-safe. The threads of the store's memory start all jobs, also those that only read lower tiers."""
 
-    def __init__(
-        self,
-        load: Transfer,
-        fence_of: Callable[[int], Fence],
-        *,
-        threads: int,
-        batch_bytes: int,
-        folder: FolderPieces | None = None,
-    ) -> None:
+    def __init__(self, load: Transfer, fence_of: Callable[[int], Fence], *, threads: int, batch_bytes: int) -> None:
         self._load = load
         self._context = load.context
         self._ledger = load.context.ledger
         self._fence_of = fence_of
         # A job on a slow memory owner leaves a thread to the other jobs.
         self._memory = Pieces(load, threads_per_job=max(2, threads - 1), batch_bytes=batch_bytes)
-        self._folder = folder
-        self._tiers = [self._memory] if folder is None else [self._memory, folder.pieces]
+        self.below: dict[WatchedTier, Pieces] = {}
         self._lock = threading.Lock()
-        self._files_wait = threading.Condition(self._lock)
+        self._readers_wait = threading.Condition(self._lock)
         self._wakes = 0
 
     def take(self, stopping: Callable[[], bool]) -> LoadPiece | None:
@@ -61,19 +44,19 @@ class LoadQueue:
             self._ledger.wait_queued(Kind.LOAD, lambda seen=wakes: stopping() or self._wakes != seen)  # type: ignore[misc]
         return None
 
-    def take_files(self, stopping: Callable[[], bool]) -> LoadPiece | None:
-        """Wait for the next piece from the folder. None when `stopping()`."""
-        with self._files_wait:
-            while self._folder is not None and not stopping():
-                if (piece := self._folder.pieces.next_piece()) is not None:
+    def take_from(self, tier: WatchedTier, stopping: Callable[[], bool]) -> LoadPiece | None:
+        """Wait for the next piece from a lower tier. None when `stopping()`."""
+        with self._readers_wait:
+            while not stopping():
+                if (piece := self.below[tier].next_piece()) is not None:
                     return piece
-                self._files_wait.wait(timeout=1.0)
+                self._readers_wait.wait(timeout=1.0)
         return None
 
-    def wake_folder_threads(self) -> None:
+    def wake_readers(self) -> None:
         """Make them look whether they shall stop."""
-        with self._files_wait:
-            self._files_wait.notify_all()
+        with self._readers_wait:
+            self._readers_wait.notify_all()
 
     def run(self, piece: LoadPiece) -> None:
         piece.pieces.load.attempt(piece.run)
@@ -84,23 +67,15 @@ class LoadQueue:
         piece.run.outcome.worsen(Result.INDETERMINATE)
         self._end(piece)
 
-    def give_up_waiting(self) -> None:
-        """No thread will take the pieces that wait for the store's memory, so their jobs fail."""
+    def give_up_waiting(self, tier: WatchedTier | None = None) -> int:
+        """No thread will take the pieces that wait for this tier, or for the memory. Their jobs fail. Returns their blocks."""
+        pieces = self._memory if tier is None else self.below[tier]
         with self._lock:
-            self._drop_waiting(self._memory)
-
-    def give_up_waiting_files(self) -> None:
-        """The same for the folder."""
-        if self._folder is None:
-            return
-        with self._lock:
-            self._note_unread(sum(part.blocks for part in self._folder.pieces.parts.values()))
-            self._drop_waiting(self._folder.pieces)
-
-    def _drop_waiting(self, tier: Pieces) -> None:
-        for part in list(tier.parts.values()):
-            part.drop_waiting()
-            self._close_if_over(tier, part)
+            blocks = sum(part.blocks for part in pieces.parts.values())
+            for part in list(pieces.parts.values()):
+                part.drop_waiting()
+                self._close_if_over(pieces, part)
+            return blocks
 
     # -- the start of a job ----------------------------------------------------
 
@@ -118,26 +93,15 @@ class LoadQueue:
         except BaseException:
             self._ledger.give_up(job.job_id)
             raise
-        in_files = set(self._context.in_files(job))
+        tiers = self._context.below_memory(job)
         if run.outcome.result is Result.DONE:  # otherwise the store's breaker is open
-            self._memory.add(run, run.outcome.unproven - in_files)
-        if in_files:
-            self._add_files(run, in_files)
+            self._memory.add(run, run.outcome.unproven - tiers.keys())
+        for tier in set(tiers.values()):
+            self.below[tier].add(run, {position for position in tiers if tiers[position] is tier})
+            self._readers_wait.notify_all()
         self._report_if_over(run)
         if sum(len(part.waiting) for part in self._memory.parts.values()) > 1:
             self._wake_memory_threads()
-
-    def _add_files(self, run: JobRun, positions: set[int]) -> None:
-        if self._folder is None or self._folder.is_stuck():
-            self._note_unread(len(positions))
-            return
-        self._folder.pieces.add(run, positions)
-        self._files_wait.notify_all()
-
-    def _note_unread(self, blocks: int) -> None:
-        if blocks:
-            meaning = "no thread can read the folder now, so these blocks are computed; check the disk of disk_dir"
-            self._context.faults.record("read_file not tried", meaning, count=blocks)
 
     def _wake_memory_threads(self) -> None:
         self._wakes += 1
@@ -154,8 +118,8 @@ class LoadQueue:
             piece.part.run.absorb(piece.run)
             if piece.run.has_failed:
                 piece.part.drop_waiting()
-            if piece.run.without_file:
-                self._ask_memory(piece.part.run, piece.run.without_file)
+            if piece.run.absent:
+                self._ask_memory(piece.part.run, piece.run.absent)
             # `proceed` also ends the thread's guard, and shows that the jobs which wait for a thread are not stuck.
             for part in [part for part in piece.pieces.parts.values() if part is piece.part or not part.running]:
                 part.run.given_up |= not self._ledger.proceed(part.run.job.job_id)
@@ -164,7 +128,7 @@ class LoadQueue:
                 self._close_if_over(piece.pieces, part)
 
     def _ask_memory(self, run: JobRun, positions: set[int]) -> None:
-        """The folder lacks these files. It may have had only the shard of another rank, or it was trimmed since the lookup."""
+        """A tier lacks these objects. It may have had only the shard of another rank, or it was trimmed since the lookup."""
         if self._context.store_health.rests(run.job.kind.value):
             self._load.leave_store_alone(run)
             return
@@ -177,5 +141,5 @@ class LoadQueue:
             self._report_if_over(part.run)
 
     def _report_if_over(self, run: JobRun) -> None:
-        if not any(run.job.job_id in tier.parts for tier in self._tiers):
+        if not any(run.job.job_id in tier.parts for tier in (self._memory, *self.below.values())):
             self._load.end(run)

@@ -7,7 +7,7 @@ the store has no room for waits in its slot, not in a KV block.
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from kvledger.errors import ProtocolError
@@ -18,10 +18,11 @@ from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.codec import Sealers, fill_rows
 from kvledger.worker.transfer.context import GivenUpError, NoSlotError, RankContext
+from kvledger.worker.transfer.keeper.errands import Keeper
 from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.outcome import classify_exists, classify_put, says_store_down
-from kvledger.worker.transfer.save.send_queue import SaveProgress, SendQueue, SlotBatch
-from kvledger.worker.transfer.tiers.calls import StoreCallError
+from kvledger.worker.transfer.send_queue import SaveProgress, SendQueue, SlotBatch
+from kvledger.worker.transfer.store.calls import StoreCallError
 
 FIRST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.1
@@ -59,10 +60,7 @@ class StagedSave:
         self._retry_budget_s = refused_retry_s
         """How long all refused batches together may still wait. Each stored object gives a part back."""
         self._careful_until = -math.inf
-        self.lend: Callable[[SlotBatch], bool] = lambda _batch: False
-        """Offers the slot of a batch that is over to the folder (`FolderKeeper.take_over`)."""
-        self.lend_instead: Callable[[SlotBatch], bool] = lambda _batch: False
-        """The same for a batch that only the folder can take (`FolderKeeper.take_instead`)."""
+        self.keepers: Sequence[Keeper] = ()
 
     # -- blocks to slots -----------------------------------------------------
 
@@ -75,7 +73,7 @@ class StagedSave:
         progress = SaveProgress(job, self.context.objects.share(job))
         faults = self.context.faults
         try:
-            if self.context.store_health.rests(NAME) and not self._has_folder():
+            if self.context.store_health.rests(NAME) and not self._takers():
                 self._leave_alone(progress)
             else:
                 fence.wait(self.context.fence_timeout_s)
@@ -97,8 +95,9 @@ class StagedSave:
         self.context.ledger.copied(job.job_id)
         self._end_batch(progress)
 
-    def _has_folder(self) -> bool:
-        return self.context.folder is not None and self.context.folder.is_well()
+    def _takers(self) -> list[Keeper]:
+        """The keepers whose tiers take objects now."""
+        return [keeper for keeper in self.keepers if keeper.takes_objects()]
 
     def _leave_alone(self, progress: SaveProgress) -> None:
         self.context.faults.record(f"{NAME} not tried", "the store is away, or its breaker is open")
@@ -109,15 +108,16 @@ class StagedSave:
         for group in self.context.objects.object_groups(progress.job):
             left = group.positions
             while left and progress.goes_well:
-                left = left[self._copy_some(progress, group, left, keys) :]
+                copied = self._copy_some(progress, group, left, keys)
+                left = left[copied:]
 
     def _copy_some(self, progress: SaveProgress, group: ObjectGroup, left: Sequence[int], keys: Sequence[str]) -> int:
         """`RankCopySlot`: copy as many of these positions as there is room for now; how many that were."""
         job = progress.job
         self.context.check_active(job)
         # The job holds KV blocks while it waits, so it waits long only for a tier that works.
-        folder_frees_slots = self._has_folder() and not self.staging.quarantined()
-        is_failing = self.context.store_health.has_failed(NAME) and not folder_frees_slots
+        tier_frees_slots = self._takers() and not self.staging.quarantined()
+        is_failing = self.context.store_health.has_failed(NAME) and not tier_frees_slots
         timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if is_failing else math.inf)
         most = min(len(left), self.staging.batch_objects, self._slot_rows(group))
         slot = self.staging.take(most, timeout_s)
@@ -177,7 +177,7 @@ class StagedSave:
         health = self.context.store_health
         if not health.allow(NAME):
             for batch in mine:
-                if not self._to_folder_alone(batch):
+                if not self._to_tier_alone(batch):
                     self._leave_alone(batch.progress)
                     self._end(batch, Result.UNAVAILABLE)
             return
@@ -214,13 +214,13 @@ class StagedSave:
 
     def _end_after_failed_call(self, batch: SlotBatch) -> None:
         may_move = batch.slot.motion.goes_on
-        if may_move or not self._to_folder_alone(batch):
+        if may_move or not self._to_tier_alone(batch):
             failed = Result.INDETERMINATE if may_move else Result.UNAVAILABLE
             self._end(batch, failed if batch.rows else Result.DONE)
 
-    def _to_folder_alone(self, batch: SlotBatch) -> bool:
-        """The store is away. A file is then enough, so that the engine does not save these blocks again in each turn."""
-        if not (self._has_folder() and self.lend_instead(batch)):
+    def _to_tier_alone(self, batch: SlotBatch) -> bool:
+        """The store is away. One tier is then enough, so that the engine does not save these blocks again in each turn."""
+        if not any(keeper.take_instead(batch) for keeper in self._takers()[:1]):
             return False
         batch.over = True
         batch.prove(set(batch.rows))
@@ -239,7 +239,7 @@ class StagedSave:
         new = dict.fromkeys(batch.progress for batch in batches if not batch.progress.stored)
         keys = [progress.keys[position] for progress in new for position in progress.share]
         answers = self.context.store.has(keys) if keys else []
-        if self._has_folder() and any(map(says_store_down, set(answers))):
+        if self._takers() and any(map(says_store_down, set(answers))):
             raise StoreCallError
         left = iter(answers)
         for progress in new:  # all at once, because a spare thread may be sending another batch of this job
@@ -291,7 +291,9 @@ class StagedSave:
             elif batch.slot.motion.goes_on or not batch.progress.goes_well or pause_s > self._retry_budget_s:
                 self._end(batch, Result.REFUSED)
             else:
-                batch.pause_s, batch.due, waits = pause_s, self.context.clock() + pause_s, True
+                batch.pause_s = pause_s
+                batch.due = self.context.clock() + pause_s
+                waits = True
                 self.send_queue.add(batch)
         self._retry_budget_s -= pause_s * waits
 
@@ -315,9 +317,17 @@ class StagedSave:
             return
         batch.over = True
         batch.progress.worsen(result)
-        if batch.slot.motion.goes_on or not self.lend(batch):
+        if batch.slot.motion.goes_on or not self._lend(batch):
             self.staging.release(batch.slot)
         self._end_batch(batch.progress)
+
+    def _lend(self, batch: SlotBatch) -> bool:
+        """Whether the first tier has taken the slot over. A tier without the slot copies from the store's memory later."""
+        takers = self._takers()
+        is_lent = bool(takers) and takers[0].writes.borrow(batch)
+        for keeper in takers[1:] if is_lent else takers:
+            keeper.write_later(batch)
+        return is_lent
 
     def _end_batch(self, progress: SaveProgress) -> None:
         """`RankFinish` with the last batch. What may still move is a slot, not a KV block."""

@@ -1,11 +1,12 @@
 """The threads of a rank with staged transfers.
 
 The thread `store` copies blocks into slots, and `put` sends the slots. Two or more threads load pieces of jobs (`load/queue.py`).
-A new thread takes the place of a thread whose call has gone silent (`tiers/silence.py`). Loads from the folder have their own
-threads (`folder.py`).
+A new thread takes the place of a thread whose call has gone silent (`silence.py`). Each lower tier has its own
+threads (`readers.py`).
 """
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from kvledger.background import WorkerThread
@@ -18,8 +19,8 @@ from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.load.loads import StagedLoad
 from kvledger.worker.transfer.load.pieces import LoadPiece
 from kvledger.worker.transfer.load.queue import LoadQueue
-from kvledger.worker.transfer.save.send_queue import SendQueue, SlotBatch
 from kvledger.worker.transfer.save.staged import StagedSave
+from kvledger.worker.transfer.send_queue import SendQueue, SlotBatch
 from kvledger.worker.transfer.threads.base import (
     LOAD_THREADS,
     Stage,
@@ -27,7 +28,7 @@ from kvledger.worker.transfer.threads.base import (
     load_thread_name,
     ranges_in_flight,
 )
-from kvledger.worker.transfer.threads.folder import FOLDER_THREADS, FolderThreads
+from kvledger.worker.transfer.threads.readers import Readers
 
 PIECE_BYTES = 32 << 20
 """Of a load that is not long (`load/pieces.py`). Smaller pieces spread better over the threads, but cost more calls."""
@@ -46,18 +47,18 @@ class StagedThreads(TransferThreads):
         load_threads: int,
         *,
         saves: bool = True,
-        folder_bytes: int = 0,
+        tier_bytes: int = 0,
     ) -> None:
-        """`saves`: whether the engine's role lets it save. `folder_bytes`: memory for reads of the folder."""
+        """`saves`: whether the engine's role lets it save. `tier_bytes`: memory for the reads of each tier."""
         super().__init__(settings, context, fence_of)
         self._areas: list[StagingArea] = []
         self._replaced: dict[Kind, Stage] = {kind: [] for kind in Kind}
         """Threads that end when their present work does."""
         shared = context.store.calls.shared
-        has_folder = context.folder is not None  # copies between the tiers use the rows of saves
+        copies = bool(context.tiers)  # copies between the tiers use the rows of saves
         self.save = StagedSave(
             context,
-            self._staging(shared.allocate if shared else None, is_used=saves or has_folder, page_aligned=has_folder),
+            self._staging(shared.allocate if shared else None, is_used=saves or copies, page_aligned=copies),
             SendQueue(context.clock),
             refused_retry_s=settings.refused_retry_s,
             sealers=Sealers(load_threads, compress=settings.compression == "zstd"),
@@ -67,19 +68,10 @@ class StagedThreads(TransferThreads):
         rows = len(load.staging) // (2 * load_threads)
         ranges = ranges_in_flight(settings) // 3 // load_threads
         load.batch_objects = max(1, min(load.batch_objects, rows, ranges))
-        self._folder = (
-            None if context.folder is None else FolderThreads(settings, context, context.folder, folder_bytes)
-        )
-        self._load_queue = LoadQueue(
-            load,
-            fence_of,
-            threads=load_threads,
-            batch_bytes=PIECE_BYTES,
-            folder=self._folder.pieces if self._folder else None,
-        )
-        if self._folder is not None:
-            self._areas.append(self._folder.staging)
-            self._folder.threads += [self._folder_thread(f"read {number + 1}") for number in range(FOLDER_THREADS)]
+        self._load_queue = queue = LoadQueue(load, fence_of, threads=load_threads, batch_bytes=PIECE_BYTES)
+        new_reader = partial(WorkerThread, run=queue.run, prepare=self._prepare, lost=self._piece_lost)
+        self._readers = [Readers(settings, context, tier, queue, new_reader, tier_bytes) for tier in context.tiers]
+        self._areas += [readers.staging for readers in self._readers]
         self.stages = {
             Kind.STORE: [[self._job_thread("store", Kind.STORE, self.save.gather)], [self._put_thread()]],
             Kind.LOAD: [[self._load_thread(load_thread_name(number)) for number in range(load_threads)]],
@@ -115,10 +107,6 @@ class StagedThreads(TransferThreads):
     def _load_thread(self, name: str) -> WorkerThread[LoadPiece]:
         queue = self._load_queue
         return WorkerThread(name, take=queue.take, run=queue.run, prepare=self._prepare, lost=self._load_thread_died)
-
-    def _folder_thread(self, name: str) -> WorkerThread[LoadPiece]:
-        queue = self._load_queue
-        return WorkerThread(name, take=queue.take_files, run=queue.run, prepare=self._prepare, lost=self._piece_lost)
 
     def _piece_lost(
         self, thread: WorkerThread[LoadPiece], piece: LoadPiece | None, error: BaseException, for_good: bool
@@ -160,18 +148,13 @@ class StagedThreads(TransferThreads):
         return sum(area.quarantined() for area in self._areas)
 
     def current(self) -> Iterator[WorkerThread[Any]]:
-        # The folder's threads are no stage, because loads from memory go on without them.
+        # The readers are no stage, because loads from memory go on without them.
         yield from super().current()
-        if self._folder is not None:
-            yield from self._folder.threads
+        for readers in self._readers:
+            yield from readers.threads
 
     def silent_loads(self) -> set[int]:
-        silent = super().silent_loads()
-        if self._folder is not None:
-            silent |= self._folder.silent_loads()
-            if self._folder.is_stuck():
-                self._load_queue.give_up_waiting_files()
-        return silent
+        return super().silent_loads().union(*map(Readers.silent_loads, self._readers))
 
     def every(self) -> list[WorkerThread[Any]]:
         return [*self.current(), *(thread for replaced in self._replaced.values() for thread in replaced)]
@@ -195,12 +178,13 @@ class StagedThreads(TransferThreads):
         for area in self._areas:
             area.close()
         self.save.send_queue.wake()
-        self._load_queue.wake_folder_threads()
+        self._load_queue.wake_readers()
 
     def end_waiting(self) -> None:
         self.save.sealers.close()
         self._load_queue.give_up_waiting()
-        self._load_queue.give_up_waiting_files()
+        for readers in self._readers:
+            readers.give_up_waiting()
         self._end_waiting_saves()
 
     def _end_waiting_saves(self) -> None:

@@ -1,4 +1,4 @@
-"""Finds a rank's calls to the store that have gone silent, and keeps further calls away from the same memory owner.
+"""Finds a rank's calls to a tier that have gone silent, and keeps further calls away from the same memory owner.
 
 A host that hangs or loses power closes no connection, and Mooncake waits 60 s for it. While all calls answer, nobody asks which
 owner a call goes to. While a call is silent, each read goes to one known owner, and `turn` decides whether it may start.
@@ -31,7 +31,7 @@ class Silence:
 
     def __init__(self, clock: Callable[[], float], timeout_s: float) -> None:
         self._clock = clock
-        self._timeout_s = timeout_s
+        self.timeout_s = timeout_s
         self._changed = threading.Condition()
         self._calls: dict[int, _Call] = {}  # by thread
         self._answered: set[str] = set()
@@ -44,7 +44,7 @@ class Silence:
         thread, now = threading.get_ident(), self._clock()
         with self._changed:
             owner = owner or self._turns.get(thread, "")
-            self._calls[thread] = _Call(now, now + self._timeout_s + size / SLOWEST_BYTES_PER_S, owner)
+            self._calls[thread] = _Call(now, now + self.timeout_s + size / SLOWEST_BYTES_PER_S, owner)
         try:
             yield
         finally:

@@ -4,18 +4,18 @@ import contextlib
 from collections.abc import Sequence
 
 from kvledger.mooncake.codes import Code
+from kvledger.mooncake.ssd_parts import Part
 from kvledger.protocol import Result
+from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Batch, Sizes, Staged
-from kvledger.worker.transfer.head_ranges import Range, ranges_into_block, ranges_into_row
+from kvledger.worker.transfer.head_ranges import ranges_into_block, ranges_into_row
+from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.outcome import classify_get
-from kvledger.worker.transfer.tiers.calls import StoreCallError, StoreCalls
-from kvledger.worker.transfer.tiers.interface import Tier
+from kvledger.worker.transfer.store.calls import StoreCallError, StoreCalls
 
 
-class StoreTier(Tier):
+class StoreBatches:
     """Reads into staging rows. With `into_blocks` the KV goes into the blocks, and only the trailers go into the rows."""
-
-    is_settled = True
 
     def __init__(self, calls: StoreCalls, *, into_blocks: bool = False) -> None:
         self.calls = calls
@@ -28,6 +28,11 @@ class StoreTier(Tier):
     def read(self, batch: Batch) -> Sizes:
         return self._get_heads(batch) if batch.group.form.of else self._get_objects(batch)
 
+    def read_keys(self, keys: list[str], group: ObjectGroup, slot: Slot) -> list[int]:
+        """Read whole objects into the slot's first rows. For each key its size, or a code."""
+        pointers = [slot.pointer(row) for row in range(len(keys))]
+        return self.calls.get(keys, pointers, [[group.most_stored_bytes]] * len(keys), group.stored_sizes, slot.motion)
+
     def write(self, objects: Sequence[Staged], *, keep: bool = False, owners: Sequence[str] = ()) -> list[int]:
         keys, sizes = [one.key for one in objects], [[one.size] for one in objects]
         pointers, motions = [one.slot.pointer(one.row) for one in objects], [one.slot.motion for one in objects]
@@ -38,22 +43,25 @@ class StoreTier(Tier):
             self.calls.call("remove", (0, int(Code.OBJECT_NOT_FOUND)), lambda: self.calls.client.remove(keys))
 
     def reject(self, batch: Batch, positions: Sequence[int]) -> None:
-        """The store returned other bytes than were stored. Nobody shall read these objects again."""
-        if not positions:
-            return
+        if positions:
+            batch.run.outcome.worsen(Result.FAILED)
+            keys = self._objects.stored_keys(batch.run.job, batch.run.keys, batch.group, positions)
+            self.reject_keys(keys, len(positions))
+
+    def reject_keys(self, keys: list[str], blocks: int) -> None:
+        """The store returned other bytes than were stored for so many blocks. Nobody shall read these objects again."""
         meaning = "the store returned a changed object, or the object of another key; it is removed and computed again"
-        self.calls.faults.record("get wrong checksum", meaning, count=len(positions))
-        batch.run.outcome.worsen(Result.FAILED)
-        self.remove(self._objects.stored_keys(batch.run.job, batch.run.keys, batch.group, positions))
+        if keys:
+            self.calls.faults.record("get wrong checksum", meaning, count=blocks)
+            self.remove(keys)
 
     def _get_objects(self, batch: Batch) -> Sizes:
-        run, group, count = batch.run, batch.group, len(batch.positions)
+        keys = [batch.run.keys[p] for p in batch.positions]
         if self._into_blocks:
-            pointers, sizes = group.segments([run.job.block_ids[p] for p in batch.positions], batch.slot)
+            pointers, sizes = batch.group.segments([batch.run.job.block_ids[p] for p in batch.positions], batch.slot)
+            codes = self.calls.get(keys, pointers, sizes, batch.group.stored_sizes, batch.slot.motion)
         else:
-            pointers, sizes = [batch.slot.pointer(row) for row in range(count)], [[group.most_stored_bytes]] * count
-        keys = [run.keys[p] for p in batch.positions]
-        codes = self.calls.get(keys, pointers, sizes, group.stored_sizes, batch.slot.motion)
+            codes = self.read_keys(keys, batch.group, batch.slot)
         answers = dict(zip(batch.positions, codes, strict=True))
         failed = {position: code for position, code in answers.items() if code <= 0}
         self.reject(batch, self._unreadable(batch, failed))
@@ -74,10 +82,10 @@ class StoreTier(Tier):
     def _get_heads(self, batch: Batch) -> Sizes:
         """Read this rank's heads from objects of another tensor parallel size."""
         ranges_of = ranges_into_block if self._into_blocks else ranges_into_row
-        ranges: list[Range] = []
+        ranges: list[Part] = []
         positions: list[int] = []
         for row, position in enumerate(batch.positions):
-            of_row = ranges_of(self._objects, batch, row)
+            of_row = ranges_of(self._objects, batch.run.job, batch.group, position, batch.address(row))
             ranges += of_row
             positions += [position] * len(of_row)
         codes = self.calls.get_ranges(ranges, batch.slot.motion)

@@ -12,13 +12,12 @@ from kvledger.mooncake.answers import answer_name, count_bad_answers
 from kvledger.mooncake.client import NOWHERE, Location, StoreClient
 from kvledger.mooncake.codes import Code, is_indeterminate
 from kvledger.mooncake.placement import Placement
+from kvledger.mooncake.ssd_parts import Part
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
-from kvledger.protocol import Job
+from kvledger.silence import Silence
 from kvledger.worker.memory.staging import Motion
-from kvledger.worker.transfer.head_ranges import Range
-from kvledger.worker.transfer.objects import RankObjects
-from kvledger.worker.transfer.tiers.silence import Silence
+from kvledger.worker.transfer.objects import Named, RankObjects
 
 RANGES_PER_CALL = 512
 """Over TCP a client that queues some 2,048 ranges for one peer is stuck (contract S-11)."""
@@ -92,12 +91,12 @@ class StoreCalls:
             moved = sum(answer or sum(size) for answer, size in zip(answers, sizes, strict=True) if answer in good)
             self.meter.add(metrics.BYTES, moved, rank, operation)
 
-    def owners_for(self, job: Job) -> tuple[str, ...]:
-        """The memory owners that the job's puts prefer. Every rank follows shard 0, so that the ranks agree."""
+    def owners_for(self, blocks: Named) -> tuple[str, ...]:
+        """The memory owners that the puts of these blocks prefer. Every rank follows shard 0, so that the ranks agree."""
         if self.placement is None:
             return ()
-        beside = job.beside and self.objects.key_space.object_key(shard=0, name=job.beside, epoch=job.epoch)
-        home = job.home
+        beside = blocks.beside and self.objects.key_space.object_key(shard=0, name=blocks.beside, epoch=blocks.epoch)
+        home = blocks.home
         if home and self.objects.key_space.secrets:  # the choice of the owner would tell some bits of a block's hash
             (home,) = self.objects.key_space.secrets[0].hide_blocks("home", [home])
         try:
@@ -196,7 +195,7 @@ class StoreCalls:
                 codes[index] = code
         return codes
 
-    def get_ranges(self, ranges: Sequence[Range], motion: Motion) -> list[int]:
+    def get_ranges(self, ranges: Sequence[Part], motion: Motion) -> list[int]:
         """For each range 0 if it was read, or a code."""
 
         def read_all() -> list[int]:

@@ -14,12 +14,12 @@ from kvledger.local_store.shared_memory import Located, SharedMemory
 from kvledger.worker.memory.checksum import ENTRY_BYTES
 from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.one_pass import Objects
+from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Batch, JobRun, Sizes
 from kvledger.worker.transfer.head_ranges import head_bytes, ranges_into_row, source_bytes
 from kvledger.worker.transfer.objects import ObjectGroup
-from kvledger.worker.transfer.tiers.calls import StoreCalls
-from kvledger.worker.transfer.tiers.locations import Locations
-from kvledger.worker.transfer.tiers.store import StoreTier
+from kvledger.worker.transfer.store.calls import StoreCalls
+from kvledger.worker.transfer.store.locations import Locations
 
 NO_PROOF = "objects without a matching checksum of their bytes are read over TCP"
 ABSENT = (0, 0)
@@ -28,7 +28,7 @@ ABSENT = (0, 0)
 
 @dataclass(slots=True)
 class SharedSource:
-    """Serves the positions for which `SharedTier.locate` has made it."""
+    """Serves the positions for which `SharedReads.locate` has made it."""
 
     calls: StoreCalls
     shared: SharedMemory
@@ -40,7 +40,7 @@ class SharedSource:
         sizes = {}
         for row, position in enumerate(batch.positions):
             if batch.group.form.of:
-                ranges = ranges_into_row(self.calls.objects, batch, row)
+                ranges = ranges_into_row(self.calls.objects, batch.run.job, batch.group, position, batch.address(row))
                 size = sum(self.located.read(*one) for one in ranges)
             else:
                 size = self.located.read(batch.run.keys[position], batch.address(row), batch.group.most_stored_bytes)
@@ -96,21 +96,18 @@ class SharedSource:
             self.shared.say_once(NO_PROOF)
 
 
-class SharedTier(StoreTier):
-    """These are the store's own objects, so only the way of reading differs. `StoreCalls.put` also uses this memory."""
+@dataclass(slots=True)
+class SharedReads:
+    calls: StoreCalls
+    locations: Locations
 
-    is_settled = False
-
-    def __init__(self, calls: StoreCalls, locations: Locations) -> None:
-        super().__init__(calls)
-        self.locations = locations
-
-    def read(self, batch: Batch) -> Sizes:
-        source = self.locate(batch.run, batch.group, batch.positions)
-        return {} if source is None else source.read(batch)
-
-    def reject(self, batch: Batch, positions: Sequence[int]) -> None:
-        """The get that follows decides."""
+    def read_keys(self, keys: list[str], group: ObjectGroup, slot: Slot) -> list[int]:
+        """Read whole objects into the slot's first rows. For each key its size, or 0."""
+        shared = self.calls.shared
+        with self.calls.silence.call():
+            located = shared.locate(keys) if shared is not None and group.checksum.can_prove else None
+        rows = zip(keys, slot.addresses, strict=False)
+        return [located.read(key, row, group.most_stored_bytes) if located else 0 for key, row in rows]
 
     def locate(self, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> SharedSource | None:
         """Ask where the objects lie. None if shared memory cannot serve them."""
@@ -120,7 +117,7 @@ class SharedTier(StoreTier):
         if not group.checksum.can_prove:
             shared.say_once(NO_PROOF)
             return None
-        keys = self._objects.stored_keys(run.job, run.keys, group, positions)
+        keys = self.calls.objects.stored_keys(run.job, run.keys, group, positions)
         with self.calls.silence.call():
-            located = self.locations.of(run.job.job_id, keys, shared.locate, self._objects.object_keys)
+            located = self.locations.of(run.job.job_id, keys, shared.locate, self.calls.objects.object_keys)
         return None if located is None else SharedSource(self.calls, shared, located, begun)

@@ -1,6 +1,6 @@
-"""The thread that writes the files of saves, straight from their staging slots. It never calls the store.
+"""The thread that writes saves to a tier, straight from their staging slots. It never calls the store.
 
-A save lends its slot when the store's memory has had its turn. So the disk holds no KV block and delays no put. Only a third of
+A save lends its slot when the store's memory has had its turn. So the tier holds no KV block and delays no put. Only a third of
 the rows may be lent. What does not fit is written later from the store's memory (`errands.py`).
 """
 
@@ -11,29 +11,28 @@ from collections.abc import Callable, Sequence
 
 from kvledger.clock import running_time
 from kvledger.faults import Faults
+from kvledger.tiers.watched import WatchedTier
 from kvledger.work_queue import WorkQueue
 from kvledger.worker.memory.staging import StagingArea
-from kvledger.worker.transfer.save.send_queue import SlotBatch
-from kvledger.worker.transfer.tiers.folder import FolderTier
+from kvledger.worker.transfer.send_queue import SlotBatch
 
 LENT_SHARE = 3
 FILES_AT_ONCE, BYTES_AT_ONCE = 256, 8 << 20
-"""So many files share the calls for locks and room. Loads may pass between two such writes."""
+"""So many objects share the calls for locks and room. Loads may pass between two such writes."""
 LONGEST_PAUSE_S = 0.25
 """The longest pause for loads. Pauses take at most half of the time, so constant loads stop no write."""
 POLL_S = 0.01
 SLOW_S = 10.0
 
 _Work = SlotBatch | list[str]
-"""A batch to write, or the keys of files to remove."""
+"""A batch to write, or the keys of objects to remove."""
 
 
-class FileWrites:
+class SlotWrites:
     """Thread-safe. `is_loading` says whether hits are on their way."""
 
-    def __init__(self, tier: FolderTier, staging: StagingArea, faults: Faults, is_loading: Callable[[], bool]) -> None:
+    def __init__(self, tier: WatchedTier, staging: StagingArea, faults: Faults, is_loading: Callable[[], bool]) -> None:
         self._tier = tier
-        self._folder = tier.folder
         self._staging = staging
         self._faults = faults
         self._is_loading = is_loading
@@ -43,16 +42,14 @@ class FileWrites:
         self._moved_at = running_time()
         """When the thread last made progress; infinite while it has no work."""
         self._next_pause_at = 0.0
-        self._opening = threading.Lock()
         self._last_clear: bytes | None = None
-        """None until the folder is open."""
         self._queue = WorkQueue("writer", self._work, faults.contained("the writer of the folder"), round_size=1.0)
-        self._queue.put([], size=0)  # opens the folder before the first save
+        self._queue.put([], size=0)  # learns of the last clear before the first save
 
     # -- other threads ---------------------------------------------------------
 
     def borrow(self, batch: SlotBatch, silence_s: float = 0.0) -> bool:
-        """Take over the batch's slot. Waits for room until the disk has been silent for `silence_s`. False without room."""
+        """Take over the batch's slot. Waits for room until the tier has been silent for `silence_s`. False without room."""
         most = max(len(self._staging) // LENT_SHARE, min(len(batch.keys), len(self._staging) - 1) if silence_s else 0)
         self._say_if_slow()
         with self._changed:
@@ -70,13 +67,11 @@ class FileWrites:
 
     def _say_if_slow(self) -> None:
         if running_time() > self._moved_at + SLOW_S:
-            meaning = (
-                f"a write to {self._folder.root} has taken more than {SLOW_S:g} s; this costs hits; check that disk"
-            )
-            self._faults.record("disk slow", meaning)
+            meaning = f"a write has taken more than {SLOW_S:g} s; this costs hits; check {self._tier.place}"
+            self._faults.record(f"{self._tier.tier.name} slow", meaning)
 
     def remove(self, keys: list[str]) -> None:
-        """Remove these files after the write that is running. No write that still waits is made."""
+        """Remove these objects after the write that is running. No write that still waits is made."""
         with self._changed:  # no batch may slip in before the removal
             dropped = self._queue.drop_waiting()
             self._queue.put(keys, size=0)
@@ -85,13 +80,6 @@ class FileWrites:
     def wait(self, timeout_s: float) -> bool:
         """Wait for all that the thread has been given so far."""
         return self._queue.wait(timeout_s)
-
-    def open(self) -> None:
-        """Raises OSError."""
-        with self._opening:
-            if self._last_clear is None:
-                self._folder.open()
-                self._last_clear = self._folder.last_clear()
 
     def let_loads_pass(self) -> None:
         """Pause while the rank loads. Each system call takes the interpreter lock from the engine's threads."""
@@ -113,15 +101,10 @@ class FileWrites:
     def _work(self, work: list[_Work]) -> None:
         self._moved_at = running_time()
         batches = [one for one in work if isinstance(one, SlotBatch)]
-        is_current = False
+        is_current: bool | None = False
         try:
             self._tier.remove([key for one in work if isinstance(one, list) for key in one])
-            if self._tier.is_well():
-                self.open()
-                is_current = not batches or self._write_unless_cleared(batches)
-                self._folder.tidy()
-        except OSError as error:
-            self._tier.failed(error)
+            is_current = self._tier.keep_up(lambda: self._write_unless_cleared(batches))
         finally:
             if not is_current:
                 self._give_back(self._queue.drop_waiting())
@@ -130,15 +113,22 @@ class FileWrites:
 
     def _write_unless_cleared(self, batches: Sequence[SlotBatch]) -> bool:
         """A slot that is older than a `kvledger clear` may have the very bytes that were removed."""
-        with self._folder.copying() as allowed:
-            before, self._last_clear = self._last_clear, self._folder.last_clear()
+        tier = self._tier.tier
+        if self._last_clear is None:
+            self._last_clear = tier.last_clear()
+        if not (batches and tier.is_writable):
+            return True
+        with tier.copying() as allowed:
+            before = self._last_clear
+            self._last_clear = tier.last_clear()
             if not allowed or before != self._last_clear:
                 return False
             staged = [batch.staged(row) for batch in batches for row in range(len(batch.keys))]
             count = max(1, min(FILES_AT_ONCE, BYTES_AT_ONCE // max(one.size for one in staged)))
             for first in range(0, len(staged), count):
                 self.let_loads_pass()
-                self._tier.write(staged[first : first + count])
+                objects = [one.stored for one in staged[first : first + count]]
+                self._tier.write(objects, durable=not batches[0].group.checksum.can_prove)
                 self._moved_at = running_time()
             return True
 

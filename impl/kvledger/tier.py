@@ -1,0 +1,124 @@
+"""The interface of a tier. A tier takes keys and host memory. It knows no job, checksum, thread or metric. Model: `DiskTier`."""
+
+# ruff: noqa: ARG002, B027 - the defaults do nothing
+import abc
+import ctypes
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import NamedTuple, Self
+
+Answer = int | OSError
+"""The size of an object, or why it was not read. FileNotFoundError means that the tier lacks the object."""
+
+
+class Stored(NamedTuple):
+    """An object: the first `size` bytes of the row."""
+
+    key: str
+    row: memoryview
+    size: int
+
+
+class Entry(NamedTuple):
+    key: str
+    size: int
+    used_at: float = 0.0
+
+
+class Figures(NamedTuple):
+    used_bytes: int
+    limit_bytes: int
+    written_bytes: int
+    evicted_after_s: float
+    """How long the last evicted file was unused; 0 before the first eviction."""
+
+
+class Rows(NamedTuple):
+    """Host memory for objects of up to `size` bytes. The rows are `pitch` bytes apart, and a read may write a whole row."""
+
+    memory: memoryview
+    pitch: int
+    size: int
+
+    @classmethod
+    def new(cls, count: int, size: int) -> Self:
+        return cls(memoryview(bytearray(count * size)), size, size)
+
+    def address(self, number: int) -> int:
+        return ctypes.addressof(ctypes.c_char.from_buffer(self.memory)) + number * self.pitch
+
+    def row(self, number: int) -> memoryview:
+        return self.memory[number * self.pitch : (number + 1) * self.pitch]
+
+
+class Tier(abc.ABC):
+    """Thread-safe. Each method may hang, and may raise OSError. After a ConnectionError the tier is away until `open` works."""
+
+    name: str
+    """Unique among the tiers. The kinds of the tier's faults begin with it."""
+    setting: str
+    place: str
+    """The setting that names the tier, and its value. Messages show both."""
+    is_disk = True
+    """False for another store's memory. Its hits count as hits from memory, and one silent call means that it is away."""
+    is_writable = True
+    """A tier that is not writable needs neither `write_new` nor the methods below it."""
+
+    @abc.abstractmethod
+    def has_each(self, keys: Sequence[str]) -> list[bool]: ...
+
+    @abc.abstractmethod
+    def read_each(self, keys: Sequence[str], rows: Rows) -> list[Answer]:
+        """Copy as much of each object as fits into its row. No byte may move after this call has ended."""
+
+    @abc.abstractmethod
+    def remove(self, key: str) -> object:
+        """Remove a wrong object. An absent object is no error."""
+
+    def open(self) -> list[str]:
+        """Returns warnings for the operator. May be repeated. A StoreError ends the use of the tier."""
+        return []
+
+    def close(self, timeout_s: float) -> None:
+        """End all use."""
+
+    def is_far(self) -> bool:
+        """Whether each key of a question costs a round trip."""
+        return False
+
+    def write_new(self, objects: Sequence[Stored], *, durable: bool = False) -> Sequence[Stored]:
+        """Returns the objects that were new. Each appears whole or not at all; if `durable`, also after a power cut."""
+        raise NotImplementedError
+
+    def entries(self) -> Iterable[Entry]:
+        raise NotImplementedError
+
+    def touch_each(self, keys: Sequence[str], times_ns: Iterable[int]) -> list[bool]:
+        """Like `has_each`, and notes a use at each time."""
+        return self.has_each(keys)
+
+    def demote(self, keys: Sequence[str]) -> int:
+        """Let these objects age faster (`ageing.py`). Returns the number of objects for which that is new."""
+        return 0
+
+    def figures(self) -> Figures | None:
+        return None
+
+    def tidy(self) -> None:
+        """The ranks call this after each round of their upkeep."""
+
+    def clear(self, prefix: str) -> int:
+        """Remove the objects whose keys begin with `prefix`, and return their number."""
+        raise NotImplementedError
+
+    def clearing(self) -> AbstractContextManager[bool]:
+        """Around a clear: whether no process is within `copying`. Otherwise the command says that it is not final."""
+        return nullcontext(False)
+
+    def copying(self) -> AbstractContextManager[bool]:
+        """Around a copy between the store's memory and this tier: whether the copy may begin."""
+        return nullcontext(True)
+
+    def last_clear(self) -> bytes:
+        """A value that changes with each `clearing`."""
+        return b""

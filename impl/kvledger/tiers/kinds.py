@@ -1,0 +1,17 @@
+"""The list of tiers, for the scheduler, the ranks and the commands."""
+
+from collections.abc import Callable
+
+from kvledger.settings.config import Settings
+from kvledger.tier import Tier
+from kvledger.tiers.old_store import Join, OldStore
+
+KINDS: list[Callable[[Settings, Join], Tier | None]] = [
+    lambda settings, join: OldStore(settings.of_old_store(), join) if settings.old_master_address else None,
+    lambda settings, _: settings.folder(),
+]
+"""Each makes its tier without waiting, if the settings ask for it. A lookup asks the tiers in this order."""
+
+
+def tiers_of(settings: Settings, join: Join) -> list[Tier]:
+    return [tier for kind in KINDS if (tier := kind(settings, join))]

@@ -1,0 +1,238 @@
+"""The wrapper of each tier: its health, deadlines, counters and watch. A bad tier costs only its own hits."""
+
+import contextlib
+import errno
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+
+from kvledger.background import LateError, call_in_thread, call_within
+from kvledger.clock import running_time
+from kvledger.errors import KvledgerError
+from kvledger.faults import Faults
+from kvledger.health import Health
+from kvledger.observe import metrics
+from kvledger.observe.meter import Meter
+from kvledger.settings.config import Settings
+from kvledger.silence import Silence
+from kvledger.tier import Answer, Rows, Stored, Tier
+from kvledger.times import ANSWER_SHARE
+
+WRITE_REST_S = 5.0
+"""After a failed write. A copy leases its objects in the store, so copies that fail must not follow each other."""
+LOOKUP_REST = 10
+"""After a question that came too late, lookups pause for so many times the allowed silence."""
+SLOWEST_KEY_S = 0.002
+"""A tier is too slow if its answers are farther apart, with all questions that are in flight."""
+KEYS_PER_QUESTION = 128
+KEYS_PER_READ = 32
+"""Calls are short, so that a tier that works can be told from a silent tier."""
+Clock = Callable[[], float]
+
+
+class WatchedTier:
+    """Thread-safe. `rank` is the label of the counters."""
+
+    def __init__(
+        self, tier: Tier, settings: Settings, faults: Faults, meter: Meter, rank: str = "", clock: Clock = running_time
+    ) -> None:
+        self.tier = tier
+        self.place = f"{tier.setting} = {tier.place}"
+        self.silence = Silence(clock, settings.silence_timeout_s)
+        self.operation = "read_file" if tier.is_disk else "get"
+        """The label of reads in the metrics, and the first word of their faults."""
+        self._settings = settings
+        self._faults = faults
+        self._meter = meter
+        self._rank = rank
+        self._answer_s = ANSWER_SHARE * settings.lookup_timeout_s
+        self.health = Health(faults, pause_s=LOOKUP_REST * self._answer_s)
+        self._writes = Health(faults, pause_s=WRITE_REST_S)
+        self._answers = 0
+        self._warnings: list[str] | None = None
+        self._opening = threading.Lock()
+        self._has_watch = threading.Lock()
+        self._ended = threading.Event()
+
+    def start(self) -> list[str]:
+        """Open the tier, so that the first requests have their hits. Returns warnings for the operator."""
+        try:
+            return call_within("kvledger-tier", self.open, self._settings.lookup_timeout_s)
+        except OSError as error:  # a TimeoutError is one, too
+            return [f"{self.place} cannot be used now ({error}); this costs hits; repair that {self.tier.name}"]
+
+    def open(self) -> list[str]:
+        """Does nothing after its first success. Raises OSError."""
+        with self._opening, self._judged():
+            if self._warnings is None:
+                self._warnings = self.tier.open()
+            return self._warnings
+
+    def close(self, timeout_s: float) -> None:
+        self._ended.set()
+        self.tier.close(0.0 if self.health.is_away else timeout_s)
+
+    # -- lookups, from one thread ----------------------------------------------
+
+    def search(self, questions: Callable[[], None], worked: Callable[[], None]) -> None:
+        """Another thread runs `questions`, which call `has`. This waits as long as answers keep coming, and tells `worked`."""
+        kind = f"{self.tier.name} lookup"
+        if not self.health.allow(kind):
+            return
+        self._answers = seen = 0
+
+        def advances() -> bool:
+            nonlocal seen
+            recent = self._answers - seen
+            seen += recent
+            worked()
+            return recent * SLOWEST_KEY_S >= self._answer_s
+
+        try:
+            self.health.call(questions, 2 * self._answer_s, advances)
+            self.health.worked(kind)
+        except LateError:
+            what = f"has answered for only {seen} objects" if seen else "has not answered"
+            self._is_late(f"{self.tier.name} slow", f"{what} in time (lookup_timeout_s)")
+            self.health.failed(kind)
+        except ConnectionError:  # counted where it was raised
+            return
+        except Exception as error:  # noqa: BLE001 - a lookup must never end the thread: it is a miss
+            self._faults.raised(kind, error)
+
+    def has(self, keys: Sequence[str]) -> Iterator[bool]:
+        for first in range(0, len(keys), KEYS_PER_QUESTION):
+            with self._judged():
+                answers = self.tier.has_each(keys[first : first + KEYS_PER_QUESTION])
+            self._answers += len(answers)
+            yield from answers
+
+    # -- transfers -------------------------------------------------------------
+
+    def read(self, keys: Sequence[str], rows: Rows) -> list[Answer]:
+        """Like `Tier.read`, but does not raise. After an error, the remaining keys get that error without a call."""
+        begun = running_time()
+        answers: list[Answer] = []
+        errors: list[OSError] = []
+        while len(answers) < len(keys) and not errors:
+            some = keys[len(answers) : len(answers) + KEYS_PER_READ]
+            try:
+                with self._judged(), self.silence.call(len(some) * rows.size):
+                    answers += self.tier.read_each(some, rows._replace(memory=rows.memory[len(answers) * rows.pitch :]))
+            except OSError as error:
+                answers.append(error)
+            errors = [one for one in answers[-len(some) :] if not isinstance(one, int | FileNotFoundError)]
+        for failure in errors:
+            meaning = f"{failure}; the block is computed; check {self.place}"
+            self._faults.record(f"{self.operation} {_name(failure)}", meaning)
+        self._count(self.operation, answers, begun)
+        return answers + errors[:1] * (len(keys) - len(answers))
+
+    def note_silence(self) -> None:
+        for _ in self.silence.newly_silent():
+            limit_s = self._settings.silence_timeout_s
+            self._is_late(f"{self.operation} call silent", f"gave no answer within {limit_s:g} s (silence_timeout_s)")
+
+    def rests(self) -> bool:
+        """Whether all upkeep pauses, after a failure."""
+        return self.health.is_lost or self._writes.rests(f"{self.tier.name} write")
+
+    def write(self, objects: Sequence[Stored], *, durable: bool) -> None:
+        """Raises OSError."""
+        begun = running_time()
+        with self._judged():
+            new = self.tier.write_new(objects, durable=durable)
+        if new:
+            self._writes.worked(f"{self.tier.name} write")
+            self._count("write_file", [size for _, _, size in new], begun)
+
+    def keep_up(self, work: Callable[[], bool | None]) -> bool | None:
+        """Do work that no request waits for, and return its result. None if the tier rests. An OSError begins such a rest."""
+        try:
+            if not self.rests():
+                self.open()
+                result = work()
+                self.tier.tidy()
+                return result
+        except OSError as error:
+            self._writes.failed(f"{self.tier.name} write")
+            meaning = f"{self.place} takes no new blocks ({error}); this costs hits; repair that {self.tier.name}"
+            self._faults.record(f"{self.tier.name} error", meaning)
+        return None
+
+    def reject(self, keys: Sequence[str], blocks: int) -> None:
+        """The objects of so many blocks have failed their check. The objects in other tiers stay."""
+        if keys:
+            meaning = f"an object in {self.place} was changed or cut off; it is deleted, and its block is computed"
+            self._faults.record(f"{self.operation} wrong checksum", meaning, count=blocks)
+            self.remove(keys)
+
+    def remove(self, keys: Sequence[str]) -> None:
+        """`OwesRemoval`: if the tier is away, the keys are removed before this process reads there again."""
+        for key in keys:
+            try:
+                with self._judged(), self.silence.call():
+                    self.tier.remove(key)
+            except ConnectionError:
+                self.health.lose([key])
+            except OSError as error:
+                meaning = f"{error}; a wrong object stays, and its block is computed each time; delete the object"
+                self._faults.record(f"remove_file {_name(error)}", meaning)
+
+    def _count(self, operation: str, answers: Sequence[Answer], begun: float) -> None:
+        self._meter.observe(metrics.CALL_TIME, running_time() - begun, self._rank, operation)
+        self._meter.add(metrics.BYTES, sum(one for one in answers if isinstance(one, int)), self._rank, operation)
+        for code, count in Counter("OK" if isinstance(one, int) else _name(one) for one in answers).items():
+            self._meter.add(metrics.OBJECTS, count, self._rank, operation, code)
+
+    # -- a tier that is away ---------------------------------------------------
+
+    @contextlib.contextmanager
+    def _judged(self, *, is_watch: bool = False) -> Iterator[None]:
+        if self.health.is_lost and not is_watch:
+            raise ConnectionError("it is away")
+        try:
+            yield
+        except ConnectionError as error:
+            self._lose(str(error))
+            raise
+        except KvledgerError as error:
+            self.health.lose()
+            self._ended.set()
+            meaning = f"{self.place} is not used until the engine restarts: {error}"
+            self._faults.record(f"{self.tier.name} refused", meaning)
+            raise ConnectionError(meaning) from error
+
+    def _is_late(self, fault: str, what: str) -> None:
+        if self.tier.is_disk:
+            self._faults.record(fault, f"{self.place} {what}; blocks are computed; check it, or raise that limit")
+        else:
+            self._lose(f"it {what}")
+
+    def _lose(self, why: str) -> None:
+        if not self.health.is_lost:
+            self._faults.record(f"{self.tier.name} unavailable", f"{self.place}: {why}; its objects count as misses")
+        self.health.lose()
+        if self._has_watch.acquire(blocking=False):
+            call_in_thread("kvledger-tier-watch", self._watch)
+
+    def _watch(self) -> None:
+        while not self._ended.wait(self._settings.breaker_open_s):
+            with self._faults.contained("the watch of a tier"):
+                self.check()
+
+    def check(self) -> None:
+        """One round of the watch. So no request waits for a trial."""
+        with contextlib.suppress(OSError), self._opening, self._judged(is_watch=True):
+            if self.health.is_lost and not (self.silence.threads() or self._ended.is_set()):
+                self._warnings = self.tier.open()
+                owed = list(self.health.owed)
+                for key in owed:
+                    self.tier.remove(key)
+                self.health.regain(len(owed))
+
+
+def _name(error: OSError) -> str:
+    if isinstance(error, FileNotFoundError):
+        return "OBJECT_NOT_FOUND"
+    return errno.errorcode.get(error.errno or 0, type(error).__name__)

@@ -1,0 +1,24 @@
+"""Short ways to a tier's wrapper, and to its objects."""
+
+from dataclasses import replace
+from pathlib import Path
+
+from kvledger.observe.meter import Meter
+from kvledger.settings.loading import load_settings
+from kvledger.tiers.watched import WatchedTier
+
+DEFAULTS = load_settings({}, {})
+
+
+def for_lookups(tier, faults, timeout_s=DEFAULTS.lookup_timeout_s) -> WatchedTier:
+    return WatchedTier(tier, replace(DEFAULTS, lookup_timeout_s=timeout_s), faults, Meter())
+
+
+def for_rank(tier, context, settings=DEFAULTS) -> WatchedTier:
+    return WatchedTier(
+        tier, settings, context.faults, context.store.calls.meter, str(context.objects.rank), context.clock
+    )
+
+
+def file_of(folder, key) -> bytes:
+    return Path(folder.path(key)).read_bytes()
