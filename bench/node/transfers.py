@@ -85,7 +85,9 @@ def measure(stack: ExitStack, case: Case) -> Iterator[Figure]:
         shrink(stack, case.model.shrink)
         settings = {"load_threads": MOST_LOAD_THREADS, "decline_slow_loads": False}
     if case.folder:
-        settings["disk_dir"] = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
+        # An engine does not wait for its disk at the end, so a late thread may still make a file.
+        folder = tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True)
+        settings["disk_dir"] = stack.enter_context(folder)
     shape = shape_of(case.model, ranks=1, block=case.block, longest=case.tokens + 1024, cached=1)
     node, model = Node(stack, case.side, shape, **settings), ModelThread()
     client, objects = store_client(node.master_address), case.tokens // case.block
