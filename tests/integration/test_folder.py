@@ -15,7 +15,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
 from tests.support.fleets import keys_in, random_prompt
 from tests.support.limits import HANG_S
-from tests.support.live import PROMPT, live_engine
+from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.watched import file_of
 
 HIT, BLOCKS = 16, 5
@@ -93,6 +93,17 @@ def test_a_hit_may_begin_in_memory_and_go_on_in_the_folder(with_folder):
     second = with_folder()
     assert serve(second, PROMPT) == HIT
     second.assert_right()
+
+
+def test_a_healthy_hit_from_both_tiers_logs_no_error(with_folder, tmp_path_factory, capfd):
+    serve(with_folder(), PROMPT)
+    engine = with_folder(around=on_embedded(tmp_path_factory.mktemp("local"), embedded_linger_s=0))
+    assert serve(engine, PROMPT[:9]) == 8  # these blocks go to the local store's memory
+    assert engine.scheduler.reset_prefix_cache()
+    capfd.readouterr()
+    assert serve(engine, PROMPT) == HIT
+    engine.assert_outputs()
+    assert "OBJECT_NOT_FOUND" not in capfd.readouterr().err
 
 
 def test_what_a_full_store_refuses_still_gets_its_files(with_folder, folder):

@@ -48,7 +48,9 @@ class EngineFacts:
         """Of all shards together; 0 if one is missing."""
         shards = range(self._plan.num_shards)
         keys = list({self._keys.object_key(shard=shard, name=name, epoch=epoch) for shard in shards})
-        sizes = [0] if self._client is None else [location.size for location in self._client.locate(keys)]
+        sizes = [0]
+        if self._client is not None and set(self._client.probe(keys)) == {1}:  # `locate` logs each miss as an error
+            sizes = [location.size for location in self._client.locate(keys)]
         for tier in self._disks:
             with contextlib.suppress(OSError):
                 if not all(sizes):

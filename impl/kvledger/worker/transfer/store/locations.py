@@ -35,7 +35,7 @@ class Locations:
     def open(self, job: Job) -> None:
         """This load will come. If it is long, or reads other forms than the rank's own, each of its pieces asks alone.
 
-        Nobody asks ahead for a load that only reads files.
+        Nobody asks ahead for a load that only reads lower tiers.
         """
         if not job.forms and len(job.from_disk) < len(job.hashes) <= KEYS_PER_CALL:
             with self._lock:
@@ -69,8 +69,14 @@ class Locations:
         taken = []
         while most > 0 and self._unasked:
             load = next(iter(self._unasked.values()))
-            load.unasked = load.unasked or iter(keys_of(load.job))
+            load.unasked = load.unasked or _in_memory(load.job, keys_of(load.job))
             taken.append((load, keys := list(islice(load.unasked, most))))
             if most := most - len(keys):
                 del self._unasked[load.job.job_id]
         return taken
+
+
+def _in_memory(job: Job, keys: list[str]) -> Iterator[str]:
+    """Mooncake logs an error for each key that it cannot locate."""
+    below = set(job.from_disk)
+    return (key for position, key in enumerate(keys) if position not in below)
