@@ -14,8 +14,9 @@ from typing import Any
 from unittest import mock
 
 from bench.harness import Findings, Options
-from kvledger.disk.folder import Folder, Stored
+from kvledger.disk.folder import Folder
 from kvledger.disk.usage import OWN_BYTES, cost
+from kvledger.tier import Stored
 
 FILES, BLOCKS, STATE_FILES, TURNS = 24_000, 60, 6, 4
 """A turn writes so many blocks and one state, and a prompt has so many turns."""

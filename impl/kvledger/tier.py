@@ -12,7 +12,7 @@ Answer = int | OSError
 
 
 class Stored(NamedTuple):
-    """An object: the first `size` bytes of the row."""
+    """An object: the first `size` bytes of the row, which is valid only during the call. An object may be empty."""
 
     key: str
     row: memoryview
@@ -62,21 +62,21 @@ class Tier(abc.ABC):
     is_disk = True
     """False for another store's memory. Its hits count as hits from memory, and one silent call means that it is away."""
     is_writable = True
-    """A tier that is not writable needs neither `write_new` nor the methods below it."""
+    """A tier that is not writable needs neither `write_new` nor `clear`."""
 
     @abc.abstractmethod
     def has_each(self, keys: Sequence[str]) -> list[bool]: ...
 
     @abc.abstractmethod
     def read_each(self, keys: Sequence[str], rows: Rows) -> list[Answer]:
-        """Copy as much of each object as fits into its row. No byte may move after this call has ended."""
+        """Copy as much of each object as fits into its row, and answer its whole size. No byte may move after this call."""
 
     @abc.abstractmethod
     def remove(self, key: str) -> object:
         """Remove a wrong object. An absent object is no error."""
 
     def open(self) -> list[str]:
-        """Returns warnings for the operator. May be repeated. A StoreError ends the use of the tier."""
+        """Returns warnings for the operator. A StoreError ends the tier's use. After another error, other calls still come."""
         return []
 
     def close(self, timeout_s: float) -> None:
@@ -94,7 +94,7 @@ class Tier(abc.ABC):
         raise NotImplementedError
 
     def touch_each(self, keys: Sequence[str], times_ns: Iterable[int]) -> list[bool]:
-        """Like `has_each`, and notes a use at each time."""
+        """Like `has_each`, and notes a use at each time. The times may be endless."""
         return self.has_each(keys)
 
     def demote(self, keys: Sequence[str]) -> int:

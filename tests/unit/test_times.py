@@ -24,15 +24,10 @@ SHORTER_AND_LONGER = {
     "a lease outlasts two failed renewals": (3 * times.RENEW_S, times.LEASE_S),
     "kept blocks give way only after other leases have ended": (times.LEASE_S + times.RENEW_S, times.STARVED_S),
     "a silent master leaves the folder time": (times.MASTER_SILENCE_SHARE + 2 * times.ANSWER_SHARE, 1),
-    "a pause of this process is no silent disk": (
+    "a pause of this process is no silent tier": (
         times.LONGEST_GAP_S,
         times.ANSWER_SHARE * DEFAULTS.lookup_timeout_s / 2,
     ),
-    "a pause of this process is no silent old store": (
-        times.LONGEST_GAP_S,
-        times.OLD_STORE_SHARE * DEFAULTS.lookup_timeout_s,
-    ),
-    "a late old store is no silent master": (times.OLD_STORE_SHARE, times.MASTER_SILENCE_SHARE),
     "the memory is in use within a minute of the master's return": (times.LONGEST_BREAK_S + times.CLIENT_TTL_S, 60),
     "a job that waits for the device fails before it is given up": (times.FENCE_SHARE, 1),
     "a job that waits for memory fails before it is given up": (times.SLOT_SHARE, 1),

@@ -154,9 +154,10 @@ class Use(Struct, frozen=True, gc=False):
     epoch: str
     names: tuple[bytes, ...]
     from_disk: tuple[bytes, ...] = ()
-    """Those that were loaded from a lower tier, and shall return to the store's memory."""
+    """Those that were loaded from a lower tier, and shall return to the store's memory. `tiers` is as in `Job`."""
     forms: tuple[tuple[bytes, int, int], ...] = ()
     """Name and `keys.Form` of those that were loaded in another form than this engine writes."""
+    tiers: tuple[str, ...] = ()
 
 
 class StepPlan(Struct, frozen=True, gc=False):

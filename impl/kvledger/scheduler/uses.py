@@ -78,6 +78,7 @@ class Uses:
             tuple(dict.fromkeys([*names, *load.hashes])),  # a request may end before it has computed behind its hit
             from_disk=tuple(load.hashes[position] for position in load.from_disk),
             forms=tuple((name, *form) for name, form in forms if form != self._form),
+            tiers=load.tiers,
         )
 
     @property

@@ -7,7 +7,7 @@ from itertools import repeat
 
 from kvledger.faults import Faults
 from kvledger.health import Health
-from kvledger.protocol import Job
+from kvledger.protocol import Job, Use
 from kvledger.tiers.watched import WatchedTier
 from kvledger.worker.memory.private_rows import PrivateRows
 from kvledger.worker.memory.staging import Slot
@@ -58,11 +58,11 @@ class RankContext:
         object_bytes = self.objects.largest.object_bytes + self.objects.checksum.trailer_bytes
         return self._private_rows.slot(object_bytes, pin_memory=self.objects.device.type == "cuda")
 
-    def below_memory(self, job: Job) -> dict[int, WatchedTier]:
-        """The tier of each position that has one. A rank that lacks such a tier asks the store's memory."""
+    def below_memory(self, job: Job | Use) -> dict[object, WatchedTier]:
+        """The tier of each entry of `from_disk`. A rank that lacks such a tier asks the store's memory."""
         own = {watched.tier.name: watched for watched in self.tiers}
         names = zip(job.from_disk, job.tiers or repeat("disk"), strict=False)
-        return {position: own[name] for position, name in names if name in own}
+        return {entry: own[name] for entry, name in names if name in own}
 
     def check_active(self, job: Job, *, guarded: bool = False) -> None:
         """Ask before each stage of a job; see `RankLedger.proceed`.

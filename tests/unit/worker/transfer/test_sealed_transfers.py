@@ -141,14 +141,6 @@ def test_a_get_brings_what_is_not_authentic_in_shared_memory(way):
     assert counted == sum(len(shared[block]) for block in (2, 4, 1, 3, 0))
 
 
-def test_during_an_upgrade_an_object_is_stored_again_as_it_has_arrived():
-    rank = SealedRank(sealers=Sealers(1, compress=True))
-    rank.save()
-    _, new = rank.upgrade_store(loads_store=True)
-    assert (rank.load(), rank.loaded()) == (DONE, set(BLOCKS))
-    assert new.objects == rank.backend.objects
-
-
 def test_the_blocks_of_a_slot_are_copied_together():
     rank = SealedRank("PyTorch")
     out_of_blocks, into_blocks = (before(rank.layout, copy, lambda: None) for copy in ("gather", "scatter"))

@@ -112,6 +112,7 @@ class Keeper:
             self._each_batch(group, group.positions, partial(read_checked, self._objects, self._tier, load))
 
     def _use(self, use: Use) -> None:
+        """No save can read a loaded state. So a model with states also copies objects of other formats as they are."""
         own = self._objects.key_space.form
         others = {name: (number, of) for name, number, of in use.forms}
         forms = [others.get(name, own) for name in use.names] if others else []
@@ -119,9 +120,9 @@ class Keeper:
         groups = self._objects.grouped(blocks, self._objects.share_to_save(blocks))
         if self._tier.tier.is_writable and self._write_missing(blocks, groups):
             self._marks.mark(blocks, groups)
-        loaded = set(use.from_disk)
+        loaded = {name for name, tier in self._context.below_memory(use).items() if tier is self._tier}
         for group in groups:
-            if loaded and group.form == own:
+            if loaded and (group.form == own or (self._objects.state_groups and not group.form.of)):
                 positions = [p for p in group.positions if use.names[p] in loaded]
                 only_below = self._ask_memory(blocks, positions, has=False)
                 self._each_batch(group, only_below, partial(copy_up, self._context, self._tier, blocks))

@@ -97,7 +97,7 @@ class LoadQueue:
         if run.outcome.result is Result.DONE:  # otherwise the store's breaker is open
             self._memory.add(run, run.outcome.unproven - tiers.keys())
         for tier in set(tiers.values()):
-            self.below[tier].add(run, {position for position in tiers if tiers[position] is tier})
+            self.below[tier].add(run, {position for position in job.from_disk if tiers.get(position) is tier})
             self._readers_wait.notify_all()
         self._report_if_over(run)
         if sum(len(part.waiting) for part in self._memory.parts.values()) > 1:
