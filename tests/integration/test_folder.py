@@ -13,9 +13,10 @@ from kvledger.disk.folder import Folder
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
-from tests.support.fleets import keys_in, random_prompt
+from tests.support.fleets import faults_of, keys_in, random_prompt
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
+from tests.support.volumes import small_volume
 from tests.support.watched import file_of
 
 HIT, BLOCKS = 16, 5
@@ -111,6 +112,19 @@ def test_what_a_full_store_refuses_still_gets_its_files(with_folder, folder):
     engine.clients["rank0"].add(Fault(operation="put", code=int(Code.NO_AVAILABLE_HANDLE)))
     serve(engine, PROMPT)
     assert (engine.stored_keys(), len(keys_in(folder))) == ([], BLOCKS)
+
+
+def test_on_a_full_volume_four_ranks_hit_the_last_30_prompts(with_folder, folder):
+    """The volume holds 48 prompts."""
+    prompts = [random_prompt(seed) for seed in range(80)]
+    with small_volume(folder.root, 4 << 20):
+        engine = with_folder(ranks=4, heads=4, disk_size="1GiB")
+        for prompt in prompts:
+            serve(engine, prompt)
+        engine.forget_objects()
+        assert [serve(engine, prompt) for prompt in prompts[-30:]] == [HIT] * 30
+        assert faults_of(engine) == {}
+        engine.assert_outputs()
 
 
 def test_an_engine_that_moves_nothing_notes_no_use(with_folder, folder):

@@ -12,7 +12,7 @@ from kvledger.clock import real_time
 from kvledger.disk.distance import round_trip_s
 from kvledger.disk.folder import Folder, fill_file, read_file
 from kvledger.disk.layout import SUBFOLDERS, TOP
-from kvledger.disk.limit import PAGE
+from kvledger.disk.limit import OWN_BYTES, PAGE
 from kvledger.disk.space import FULL, Space
 
 TIMEOUT_S = 10.0
@@ -58,7 +58,7 @@ def _look(root: Path, size: int) -> State:
         if nearest == root / TOP:
             used, size = Folder(root).usage()
         size = size or space.default_limit()
-        if space.is_nearly_full():
+        if space.room + max(0, used - OWN_BYTES) < 0:  # the folder's old files make room for new files
             problem = "its file system is full; make room there, or name another disk_dir"
         elif space.free_inodes <= SUBFOLDERS:
             problem = "its file system has too few free inodes; name another disk_dir"

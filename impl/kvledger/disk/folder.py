@@ -225,10 +225,9 @@ class Folder(Tier):
 
     def _write_first(self, left: list[Stored], *, durable: bool) -> None:
         """Write as many files as get room at once, and take them out of `left`."""
-        for cache_prefix in {layout.cache_prefix_of(file.key) for file in left} - {""}:
-            self._note_prefix(cache_prefix)
         places = [(layout.subfolder_of(file.key), file.size) for file in left]
-        reserved, written = range(self._limit.reserve(places)), set()
+        reserved = range(self._limit.reserve(places))
+        written = set()
 
         def publish(index: int) -> None:
             key, row, size = left[index]
@@ -238,6 +237,8 @@ class Folder(Tier):
                 self.touch(key)
 
         try:
+            for cache_prefix in {layout.cache_prefix_of(file.key) for file in left} - {""}:
+                self._note_prefix(cache_prefix)
             self.distance.each(publish, reserved, kind=Call.WRITE, size=max(size for _, size in places))
         except OSError as error:
             self._limit.release([places[index] for index in reserved if index not in written])

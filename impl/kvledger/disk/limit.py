@@ -39,6 +39,8 @@ MOST_ROUNDS = SUBFOLDERS // 8
 """For one write. A folder that is far above its limit comes down a little with each write, so no writer waits for long."""
 QUOTA_SHARE, QUOTA_S = 0.9, 600.0
 """After the file system has refused a write, the limit is this share of the usage, for so long."""
+WRITERS = 8
+"""A file system does not show the writes in flight. Those of so many writers fit into the room that stays free."""
 LOCK_WAIT_S = 10.0
 
 
@@ -87,37 +89,40 @@ class Limit:
             return Figures(usage.used, self._limit(usage, space), usage.written, usage.evicted_after_ms / 1000)
 
     def reserve(self, files: Files) -> int:
-        """Make room for the first of these files, as many as a sixteenth of the limit holds. Returns their number."""
+        """Make room for the first few of these files, within the limit, the free space and the inodes. Returns their number."""
         space = Space.of(self._top)
-        if space.is_nearly_full(files[0][1]):  # other programs have filled it, so one round must be enough
-            lacking = space.left_free_bytes - space.free_bytes + sum(cost(size) for _, size in files)
-            self.release(_places(self._evict(2 * lacking)))
-            if (space := Space.of(self._top)).is_nearly_full(files[0][1]):
-                raise OSError(errno.ENOSPC, "the file system is full; free some of it, or lower disk_size")
+        room_at_start = space.room
+        freed = 0
         rounds = 0
         gone: list[Candidate] = []
         while True:
+            room = max(space.room, room_at_start + freed)  # some file systems show a deletion only later
             with self._usage() as usage:
                 self._note_eviction(usage, gone)
                 limit = self._limit(usage, space)
-                taken = _first_within(files, limit // 16)
+                taken = _first_within(files, min(limit // 16, space.left_free_bytes // WRITERS or limit))
                 size = sum(cost(one) for _, one in taken)
-                if OWN_BYTES + size > limit:
+                count = sum(usage.files)
+                has_inodes = count + SUBFOLDERS < space.free_inodes  # half of the inodes that others have left
+                is_empty = rounds > 0 and not count
+                is_stuck = rounds == MOST_ROUNDS and freed < size
+                if size > room and (is_empty or is_stuck):
+                    raise OSError(errno.ENOSPC, "the file system is full; free some of it")
+                if size <= room and OWN_BYTES + size > limit:
                     raise OSError(
                         errno.ENOSPC, f"a block has {size} bytes, which is more than the limit; raise disk_size"
                     )
-                count = sum(usage.files)
-                has_inodes = count + SUBFOLDERS < space.free_inodes  # half of the inodes that others have left
-                if rounds and not (has_inodes or count):
+                if is_empty and not has_inodes:
                     raise OSError(errno.ENOSPC, "the file system has too few free inodes; use another folder")
-                if (has_inodes and usage.used + size <= limit) or rounds == MOST_ROUNDS:
+                excess = max(usage.used + size - limit, size - room, 0 if has_inodes else size)
+                if excess <= 0 or rounds == MOST_ROUNDS:
                     usage.count(taken, 1)
                     usage.written += size
                     self.candidates.note_writes(time.time_ns(), usage.written, usage.used)
                     return len(taken)
-            excess = max(usage.used + size - limit, 0 if has_inodes else size)
             spare_files = min(SPARE_FILES, int(SPARE_SHARE * count))
             gone = self._evict(excess + spare_files * sum(usage.sizes) / max(1, count))
+            freed += sum(cost(file.size) for file in gone)
             space = Space.of(self._top)
             rounds += 1
 
@@ -125,7 +130,7 @@ class Limit:
         """A full folder loses the superseded candidates whose turn has come. Other writers' samples would find them late."""
         space = Space.of(self._top)
         with self._usage() as usage:
-            excess = usage.used - FULL_FROM * self._limit(usage, space)
+            excess = usage.used - FULL_FROM * min(self._limit(usage, space), usage.used + space.room)
         due = self.candidates.take_superseded(excess, usage.oldest_ms * 10**6) if usage.oldest_ms else []
         if due:
             self.release(_places(self._delete(due)))
@@ -150,12 +155,12 @@ class Limit:
 
     def _evict(self, wanted_bytes: float) -> list[Candidate]:
         """Delete candidates, after a look if none is due. Returns the deleted files, which the counters still have."""
-        chosen = self.candidates.take(wanted_bytes, has_new_sample=False)
-        if not chosen:
-            look = self._look()
-            self.candidates.add_sample(look.files, is_whole_folder=look.is_whole_folder)
-            chosen = self.candidates.take(wanted_bytes - look.bytes_gone, has_new_sample=True)
-        return self._delete(chosen)
+        while chosen := self.candidates.take(wanted_bytes, has_new_sample=False):
+            if gone := self._delete(chosen):  # otherwise other writers have deleted or used them
+                return gone
+        look = self._look()
+        self.candidates.add_sample(look.files, is_whole_folder=look.is_whole_folder)
+        return self._delete(self.candidates.take(wanted_bytes - look.bytes_gone, has_new_sample=True))
 
     def _delete(self, files: Sequence[Candidate]) -> list[Candidate]:
         def delete_unless_used(file: Candidate) -> bool:

@@ -35,5 +35,7 @@ class Space(NamedTuple):
         """Without `disk_size`. The folder's own files count as room, or the limit would shrink while the folder fills."""
         return int(min(MOST_BY_DEFAULT, (self.free_bytes + used_bytes) / 2))
 
-    def is_nearly_full(self, size: int = 0) -> bool:
-        return self.free_bytes < self.left_free_bytes + size
+    @property
+    def room(self) -> float:
+        """The bytes that a folder may still take. Negative if too little is left free."""
+        return self.free_bytes - self.left_free_bytes

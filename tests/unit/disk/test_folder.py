@@ -126,7 +126,7 @@ class TestLimit:
     def test_the_last_limit_that_somebody_sets_holds_for_all(self, folder):
         Folder(folder.root, 2 * LIMIT).open()
         (without := Folder(folder.root)).open()
-        assert folder.usage()[1] == without.limit_bytes == 2 * LIMIT
+        assert folder.usage()[1] == without.usage()[1] == 2 * LIMIT
 
     def test_a_folder_far_above_a_new_limit_takes_new_files_and_comes_down(self, tmp_path):
         (large := Folder(tmp_path, 4 * LIMIT)).open()
