@@ -5,6 +5,7 @@ are idle. The oldest object goes first, and a superseded state ages faster than 
 """
 
 from bisect import bisect_left
+from collections.abc import Sequence
 from itertools import pairwise
 
 SUPERSEDED_FACTOR = 8
@@ -14,6 +15,16 @@ MOST_READINGS = 1024
 def goes_first(superseded_age: float, oldest_age: float) -> bool:
     """Whether a superseded state goes before the oldest other object."""
     return SUPERSEDED_FACTOR * superseded_age >= oldest_age
+
+
+def in_the_past(times: Sequence[int], now: int) -> list[int]:
+    """Stored times of use, for an order of eviction. A time after `now` is from another clock, or from before a step back.
+
+    Such times keep their order, and the latest counts as far behind `now` as it is ahead. So a small error changes little,
+    and after a large step these files go before the files that were used since.
+    """
+    lead = max(times, default=now) - now
+    return [at - 2 * lead if at > now else at for at in times]
 
 
 class WriteHistory:

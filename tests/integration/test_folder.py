@@ -4,6 +4,7 @@ import contextlib
 import os
 import random
 import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -168,6 +169,14 @@ class TestUse:
         folder.clear("")
         serve(engine, chat)
         assert len(keys_in(folder)) == 100, "fresh marks hide no missing files"
+
+    def test_after_the_clock_was_set_back_a_turn_marks_all_its_files_again(self, with_folder, folder, monkeypatch):
+        engine = with_folder(**LONG)
+        chat = random.Random(0).choices(range(100, 400), k=401)
+        serve(engine, chat[:361])
+        monkeypatch.setattr(time, "time_ns", lambda real=time.time_ns: real() - 3600 * 10**9)
+        serve(engine, chat)
+        assert max(entry.used_at for entry in folder.entries()) <= time.time_ns() / 10**9
 
 
 class TestRemoval:

@@ -28,6 +28,8 @@ class Candidate(NamedTuple):
     subfolder: int
     size: int
     is_superseded: bool
+    ahead_ns: int = 0
+    """The file's own time is so much later than `used_ns` (`in_the_past`)."""
 
     @classmethod
     def at(cls, path: str, subfolder: int) -> "Candidate | None":
@@ -37,6 +39,12 @@ class Candidate(NamedTuple):
             return None
         return cls(facts.st_mtime_ns, path, subfolder, facts.st_size, facts.st_atime_ns == SUPERSEDED_NS)
 
+    def dated(self, used_ns: int) -> "Candidate":
+        return self if used_ns == self.used_ns else self._replace(used_ns=used_ns, ahead_ns=self.used_ns - used_ns)
+
+    def is_unchanged(self) -> bool:
+        return self.at(self.path, self.subfolder) == self._replace(used_ns=self.used_ns + self.ahead_ns, ahead_ns=0)
+
 
 class Candidates:
     """Thread-safe, and makes no call to the disk. A candidate may have been used or deleted since somebody saw it."""
@@ -44,8 +52,8 @@ class Candidates:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._history = WriteHistory()
-        self._unseen_writes: int | None = None
-        """The bytes that the folder had at this process's start, until the history covers them."""
+        self._unseen_writes = 0
+        """The bytes that the folder had when the history began, until the history covers them."""
         self._plain: list[Candidate] = []  # a heap
         self._superseded: list[Candidate] = []  # a heap
         self._known: set[Candidate] = set()
@@ -54,7 +62,7 @@ class Candidates:
     def note_writes(self, now_ns: int, written_bytes: int, used_bytes: int) -> None:
         with self._lock:
             self._history.add(now_ns, written_bytes)
-            if self._unseen_writes is None:
+            if self._history.begins_at == now_ns:
                 self._unseen_writes = used_bytes
 
     def add_sample(self, files: Sequence[Candidate], *, is_whole_folder: bool) -> None:

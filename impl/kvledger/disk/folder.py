@@ -286,7 +286,7 @@ class Folder(Tier):
         with os.scandir(f"{self._top}/{NEW}") as files:
             for file in files:
                 with contextlib.suppress(FileNotFoundError):
-                    if _UNFINISHED.fullmatch(file.name) and file.stat().st_mtime < now - ABANDONED_S:
+                    if _UNFINISHED.fullmatch(file.name) and abs(now - file.stat().st_mtime) > ABANDONED_S:
                         os.unlink(file.path)
 
     # -- removing --------------------------------------------------------------

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from kvledger.ageing import in_the_past
 from kvledger.clock import real_time
 from kvledger.disk import layout
 from kvledger.disk.access import Access
@@ -131,7 +132,8 @@ class Limit:
         space = Space.of(self._top)
         with self._usage() as usage:
             excess = usage.used - FULL_FROM * min(self._limit(usage, space), usage.used + space.room)
-        due = self.candidates.take_superseded(excess, usage.oldest_ms * 10**6) if usage.oldest_ms else []
+        oldest_ns = usage.oldest_ms * 10**6
+        due = self.candidates.take_superseded(excess, oldest_ns) if 0 < oldest_ns <= time.time_ns() else []
         if due:
             self.release(_places(self._delete(due)))
 
@@ -165,7 +167,7 @@ class Limit:
     def _delete(self, files: Sequence[Candidate]) -> list[Candidate]:
         def delete_unless_used(file: Candidate) -> bool:
             with contextlib.suppress(FileNotFoundError, PermissionError):
-                if Candidate.at(file.path, file.subfolder) == file:
+                if file.is_unchanged():
                     os.unlink(file.path)
                     return True
             return False
@@ -180,7 +182,7 @@ class Limit:
         last = gone[-1]
         oldest_ns = self.candidates.oldest_ns() if last.is_superseded else last.used_ns
         usage.oldest_ms = max(0, oldest_ns // 10**6)
-        if not last.is_superseded:
+        if not (last.is_superseded or last.ahead_ns):
             usage.evicted_after_ms = max(1, time.time_ns() // 10**6 - usage.oldest_ms)
 
     def _look(self, subfolders: Sequence[int] | None = None) -> _Look:
@@ -203,7 +205,9 @@ class Limit:
             return []
 
         paths = [path for some in self._distance.each(paths_in, subfolders) for path in some]
-        return [file for file in self._distance.each(lambda path: Candidate.at(*path), paths) if file is not None]
+        files = [file for file in self._distance.each(lambda path: Candidate.at(*path), paths) if file is not None]
+        times_ns = in_the_past([file.used_ns for file in files], time.time_ns())
+        return [file.dated(used_ns) for file, used_ns in zip(files, times_ns, strict=True)]
 
 
 def _places(files: Sequence[Candidate]) -> Files:

@@ -93,10 +93,17 @@ def test_a_file_that_is_gone_or_forbidden_is_no_candidate(error):
 def test_only_the_first_second_of_2000_marks_a_file_and_a_link_is_not_followed(tmp_path, read_at, is_superseded):
     (link := tmp_path / "link").symlink_to("absent")
     os.utime(link, (read_at, 5), follow_symlinks=False)
-    assert Candidate.at(str(link), 3) == (5 * 10**9, str(link), 3, len("absent"), is_superseded)
+    assert Candidate.at(str(link), 3) == (5 * 10**9, str(link), 3, len("absent"), is_superseded, 0)
 
 
 def test_only_the_usage_at_the_start_stands_for_unseen_writes():
     made = sampled([500], [900], begins_at=900)
     made.note_writes(NOW, NOW, 10**6)
     assert take(made, 1) == [900]
+
+
+def test_after_a_step_back_of_the_clock_the_usage_stands_for_unseen_writes_again():
+    made = sampled([500], [900])
+    made.note_writes(900, NOW, 10**6)
+    made.note_writes(NOW, NOW + 100, 10**6)
+    assert take(made, 1) == [500]

@@ -98,3 +98,38 @@ def test_a_busy_folder_holds_whole_prompts_and_needs_few_calls(tmp_path, monkeyp
             whole.append(sum(all(map(first.has, keys(one))) for one in range(prompt + 1)) / room)
     assert sum(whole) / len(whole) >= 0.85
     assert len(calls) <= 25 * room * PROMPT
+
+
+def move_dates(folder, moved, seconds):
+    for key in moved:
+        folder.touch(key, os.stat(folder.path(key)).st_mtime_ns + seconds * 10**9)
+
+
+@pytest.mark.parametrize("room", [16, 64], ids=["seen whole", "seen in samples"])
+def test_after_the_clock_was_set_back_new_prompts_replace_the_oldest_prompts(tmp_path, room):
+    folder = full_folder(tmp_path, room)
+    for prompt in range(room):
+        move_dates(folder, keys(prompt), 86_400 + 60 * prompt)
+    new = range(room, room + room // 2)
+    for prompt in new:
+        write(folder, keys(prompt))
+    assert all(folder.has(key) for prompt in (room - 1, *new) for key in keys(prompt))
+    assert not any(folder.has_each(keys(0)))
+
+
+def test_the_new_files_of_a_host_whose_clock_is_a_little_ahead_outlive_old_files(tmp_path):
+    folder = full_folder(tmp_path, 4)
+    for prompt, seconds in enumerate((-7200, -3600, 600)):
+        move_dates(folder, keys(prompt), seconds)
+    write(folder, keys(4))
+    assert (any(folder.has_each(keys(0))), all(folder.has_each(keys(2)))) == (False, True)
+
+
+def test_an_eviction_from_before_a_step_back_makes_no_young_state_due(tmp_path, monkeypatch):
+    folder = full_folder(tmp_path, 4)
+    write(folder, keys(4))
+    monkeypatch.setattr(time, "time_ns", lambda real=time.time_ns: real() - 3600 * 10**9)
+    state = keys(4)[0]
+    folder.touch(state)
+    assert folder.demote([state]) == 1
+    assert folder.has(state)

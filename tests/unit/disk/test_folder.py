@@ -281,11 +281,12 @@ def test_two_writers_share_the_limit_and_kills_leave_only_whole_files(folder):
         assert list(folder.root.glob("*/new/*")) == []
 
 
-def test_only_old_unfinished_files_are_removed(folder):
+@pytest.mark.parametrize("sign", [-1, 1], ids=["old", "from before a step back"])
+def test_only_old_unfinished_files_are_removed(folder, sign):
     old, new = (folder.root / "kvledger-files-1/new" / f"{digit * 32}.part" for digit in "01")
     old.touch()
     new.touch()
-    os.utime(old, (0, time.time() - module.ABANDONED_S - 5))
+    os.utime(old, (0, time.time() + sign * 2 * module.ABANDONED_S))
     folder.open()
     assert (old.exists(), new.exists()) == (False, True)
 

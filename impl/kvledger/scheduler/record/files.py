@@ -3,7 +3,10 @@
 import contextlib
 import os
 import re
+import time
 from pathlib import Path
+
+from kvledger.ageing import in_the_past
 
 MOST_BYTES = 1 << 30
 FILE_BYTES = 8 << 20
@@ -45,14 +48,14 @@ class RecordFiles:
             self._number += 1
 
     def _delete_oldest(self) -> None:
-        files = []
+        files = {}
         for path in self._directory.iterdir():
             if _NAME.fullmatch(path.name):
                 with contextlib.suppress(FileNotFoundError):
-                    facts = path.lstat()
-                    files.append((facts.st_mtime_ns, path, facts.st_size))
+                    files[path] = path.lstat()
+        times_ns = in_the_past([facts.st_mtime_ns for facts in files.values()], time.time_ns())
         room = MOST_BYTES - FILE_BYTES
-        for _, path, size in sorted(files, reverse=True):
-            room -= size
+        for _, path in sorted(zip(times_ns, files, strict=True), reverse=True):
+            room -= files[path].st_size
             if room < 0:
                 path.unlink(missing_ok=True)

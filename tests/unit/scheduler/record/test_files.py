@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+import time
 from pathlib import Path
 from unittest import mock
 
@@ -67,12 +68,13 @@ def test_a_deleted_directory_costs_one_write(record, directory):
     assert contents(directory) == [b"c\n"]
 
 
-def test_the_oldest_records_of_any_engine_make_room_for_a_whole_new_file(record, directory):
+@pytest.mark.parametrize("hours", [(-4, -3, -2, -1), (1, 2, 3, 0)], ids=["steady clock", "clock set back"])
+def test_the_oldest_records_of_any_engine_make_room_for_a_whole_new_file(record, directory, hours):
     directory.mkdir(parents=True)
     names = ["requests-00000000-1.jsonl.gz", *(f"requests-{engine * 8}-1.jsonl" for engine in "fed")]
-    for at, name in enumerate(names):
+    for hour, name in zip(hours, names, strict=True):
         (directory / name).write_bytes(bytes(10))
-        os.utime(directory / name, (at, at))
+        os.utime(directory / name, (0, time.time() + 3600 * hour))
     record.append(b"a\n")
     assert [(directory / name).exists() for name in names] == [True, False, True, True]
 

@@ -62,7 +62,8 @@ class Marks:
     def _mark_aged(self, blocks: Named, at_ns: int, group: ObjectGroup) -> set[int]:
         """New blocks get the time of the fresh marks before them, so a prompt's end is never younger than its beginning."""
         due = group.positions
-        fresh = [position for position in due if hash(blocks.hashes[position]) in self._fresh]
+        # A mark from before a step back of the clock is not fresh.
+        fresh = [position for position in due if self._fresh.get(hash(blocks.hashes[position]), math.inf) <= at_ns]
         # The two ends show whether the tier was cleared or emptied.
         if len(fresh) > FEW and all(self._tier.has_each([self._objects.object_key(blocks, fresh[i]) for i in (0, -1)])):
             due = sorted(set(due).difference(fresh))
