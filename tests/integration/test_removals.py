@@ -37,6 +37,23 @@ def test_a_superseded_state_goes_unless_it_has_a_reason_to_stay(client, keys, re
     assert client.exists([state]) == [int(reason != "none")]
 
 
+@pytest.mark.parametrize("news", ["writes", "a turn"])
+def test_beside_a_full_store_the_master_is_asked_rarely_until_something_happens(client, keys, news):
+    written = 0
+    removals = Removals(client, keys, lambda: space(100, written), object_bytes=1)
+    removals.add(["state"], [], used_at=0.0, now=0.0)
+    looks = []
+    while (now := removals.due_at) < 20:
+        removals.make_room(now)
+        looks.append(now)
+    assert sum(at >= 10 for at in looks) == 2
+    written = int(news == "writes")
+    removals.make_room(now)
+    if news == "a turn":
+        removals.add(["next state"], [], used_at=now, now=now)
+    assert removals.due_at == now + 0.25
+
+
 def space(used, written):
     return Space({"memory": used}, {"memory": 100}, evicted=0, written=written)
 

@@ -22,6 +22,8 @@ from kvledger.times import LEASE_S, STORE_READ_EVERY_S
 MOST_KEYS = 1 << 18
 """Above this the oldest states are forgotten here. The master's own eviction takes them."""
 SHORTEST_PAUSE_S = 0.25
+QUIET_SHARE = 1 / 256
+"""Only writes let a state age. So the pause doubles while less than this share of the memory is written in each pause."""
 
 
 class Superseded(NamedTuple):
@@ -48,16 +50,19 @@ class Removals:
         self._history = WriteHistory()
         self._eviction_age = EvictionAge(self._notes, keys)
         self._evicted = math.inf
-        self._look_at = 0.0
+        self._earliest_at = 0.0
+        self._quiet_until = 0.0
+        self._pause_s = SHORTEST_PAUSE_S
 
     @property
     def due_at(self) -> float:
-        return self._look_at if self._waiting else math.inf
+        return max(self._earliest_at, self._quiet_until) if self._waiting else math.inf
 
     def add(self, keys: list[str], notes: list[str], used_at: float, now: float) -> None:
         """A state with these keys is superseded. A hit on the state writes one of the `notes`. Raises StoreError."""
         renewals = [note for note, is_there in zip(notes, self._notes.exist(notes), strict=True) if not is_there]
         heapq.heappush(self._waiting, Superseded(used_at, keys, renewals, since=now))
+        self._quiet_until = now  # a turn has just written
         self._keys += len(keys) + len(renewals)
         while self._keys > MOST_KEYS:
             self._drop_oldest()
@@ -68,7 +73,7 @@ class Removals:
 
     def make_room(self, now: float) -> int:
         """Returns the number of removed objects. Raises StoreError."""
-        self._look_at = now + STORE_READ_EVERY_S
+        self._earliest_at = now + STORE_READ_EVERY_S
         space = self._read_space()
         if space is None or space.used.get("disk"):  # a removal would also delete the copy on the SSD tier
             return 0
@@ -90,13 +95,16 @@ class Removals:
         return removed
 
     def _lacking_bytes(self, space: Space, now: float) -> float:
-        """This also plans the next look: the fuller the store, the sooner."""
+        """This also plans the next look: the fuller and the busier the store, the sooner."""
         capacity = space.capacity["memory"]
         lacking = space.used["memory"] - EVICTS_FROM * capacity
         if space.evicted > self._evicted:  # the master has a lower mark, or its free memory is in small pieces
             lacking = max(lacking, space.evicted - self._evicted)
         self._evicted = space.evicted
-        self._look_at = now + max(SHORTEST_PAUSE_S, STORE_READ_EVERY_S * -lacking / capacity)
+        self._earliest_at = now + max(SHORTEST_PAUSE_S, STORE_READ_EVERY_S * -lacking / capacity)
+        is_quiet = self._history.age(now - self._pause_s) < QUIET_SHARE * capacity
+        self._pause_s = min(2 * self._pause_s, STORE_READ_EVERY_S) if is_quiet else SHORTEST_PAUSE_S
+        self._quiet_until = now + self._pause_s
         return lacking
 
     def _remove(self, state: Superseded) -> list[int]:
