@@ -95,7 +95,7 @@ def make_rank_side(
             state_groups=frozenset(group.index for group in plan.groups if group.slides),
             placement=make_placement(attachment, settings, client, rank // plan.replicas, shared),
             load_threads=load_threads(settings, plan.num_ranks),
-            ranks=plan.num_ranks,
+            ranks=plan.num_ranks * max(1, vllm_config.parallel_config.data_parallel_size_local),
             saves=settings.saves_as(vllm_config.kv_transfer_config.kv_role),
         )
     except BaseException:

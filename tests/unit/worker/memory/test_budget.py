@@ -23,3 +23,13 @@ def test_sizes_of_one_of_eight_ranks(monkeypatch, free_gib, given, tiers, mib):
     monkeypatch.setattr(budget, "memory_available", lambda: free_gib << 30)
     settings, for_folder = budget.beside_gpu(load_settings(given, {}), 8, tiers=tiers)
     assert (settings.staging_bytes >> 20, settings.max_batch_bytes >> 20, for_folder >> 20) == mib
+
+
+@pytest.mark.parametrize(("free_gib", "gpus", "mib"), [(6, 1, 1024), (6, 8, 384), (32, 8, 1024)])
+def test_an_engine_with_one_rank_leaves_room_for_the_other_gpus(monkeypatch, tmp_path, free_gib, gpus, mib):
+    for name in ("ctl", "-uvm", *range(gpus)):
+        (tmp_path / f"nvidia{name}").touch()
+    monkeypatch.setattr(budget, "DEVICES", tmp_path)
+    monkeypatch.setattr(budget, "memory_available", lambda: free_gib << 30)
+    settings, _ = budget.beside_gpu(load_settings({}, {}), 1, tiers=0)
+    assert settings.staging_bytes >> 20 == mib
