@@ -44,6 +44,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("kvledger.connector")  # users know the start lines under this name
 
+INHERITS = (
+    "kvledger: this engine has no disk_dir, so it inherits the local store's disk tier in %s, and may write its KV there. "
+    "To use no files, set inherit_disk_dir to false. To keep the folder without this warning, name it in disk_dir"
+)
+
 
 class Sides:
     """What one connector holds: either `scheduler` or `rank`.
@@ -85,6 +90,8 @@ class Sides:
                 connect = rejoining(parts.connect_store, self.attachment, settings)
                 self._parts = dataclasses.replace(parts, connect_store=connect, local_store=self.attachment)
             self.settings = with_disks(self.settings, self.attachment)
+            if is_scheduler and self.settings.disk_dir and not settings.disk_dir:
+                logger.warning(INHERITS, self.settings.disk_dir)
             self.joined = Joined(self.settings.master_server_address, settings.uses_local_store, HostId.here())
             check_sleep_mode(self.settings, vllm_config, tells=compat.tells_of_sleep())
             engine_core = reach.engine_core() if is_scheduler else None

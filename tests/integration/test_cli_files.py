@@ -147,6 +147,15 @@ def test_an_engine_inherits_the_folder_of_the_stores_starter_and_clear_is_final(
     assert serve(start_store(disk_dir=str(folder.root)), weights_version="1") == 0
 
 
+def test_only_an_engine_that_inherits_a_folder_warns_and_does_so_once(start_store, tmp_path, caplog):
+    root = str(tmp_path / "disk")
+    store = start_store(disk_dir=root)
+    serve(store, disk_dir=root)
+    serve(store)
+    (said,) = [record for record in caplog.records if "set inherit_disk_dir to false" in record.message]
+    assert (said.levelname, root in said.message) == ("WARNING", True)
+
+
 def test_an_engine_can_decline_a_folder_and_the_store_command_replaces_the_starters(start_store, tmp_path):
     of_engine, of_command = Folder(tmp_path / "engine"), Folder(tmp_path / "command")
     small = {"global_segment_size": "16MiB"}

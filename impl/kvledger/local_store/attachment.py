@@ -392,13 +392,7 @@ def _say_state(store: LocalStore, settings: Settings, role: Role) -> None:
     info = store.info
     if role == "engine" and not info.ssd_tier:
         info = _with_engines_disk(info, settings)
-        if settings.disk_dir is None and info.disk:
-            logger.info(
-                "kvledger: this engine has no disk_dir, so it inherits the local store's disk tier in %s; "
-                "to use no files, set inherit_disk_dir to false",
-                info.disk,
-            )
-        elif not info.disk and store.info.folders and settings.inherit_disk_dir:
+        if not info.disk and store.info.folders and settings.inherit_disk_dir:
             logger.info("kvledger: other engines have a disk tier, but this engine has none; to use it, set disk_dir")
     logger.info(
         "kvledger: local store at %s, %s, daemon pid %d, log %s",
