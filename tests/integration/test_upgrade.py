@@ -258,3 +258,35 @@ def test_0_5_and_today_share_a_full_folder(tmp_path, tmp_path_factory):
     write(range(120, 160))
     assert {number for number in range(90, 160) if not folder.has(key(number))} == {99, 119}
     assert folder.usage()[0] == OWN_BYTES + sum(cost(entry.size) for entry in folder.entries()) <= 16 << 20
+
+
+@until(36)
+def test_0_6_and_today_hit_each_others_files_in_a_full_folder(store, tmp_path, tmp_path_factory):
+    folder = Folder(tmp_path / "disk", 16 << 20)
+    folder.open()
+    for number in range(500):
+        folder.write(f"kvl2@ballast@r0@g0@{number:04x}", memoryview(bytes(32_000)), 32_000)
+    secret = write_secrets(tmp_path / "secret", FIRST)
+
+    def facts(writer, name):
+        common = {"cache_prefix": f"{writer}, {name}", "num_blocks": 257, "disk_dir": str(folder.root)}
+        return common | OF_0_4[name] | ({"secret_file": secret} if "secret_file" in OF_0_4[name] else {})
+
+    def ballast():
+        return sum("@ballast@" in entry.key for entry in folder.entries())
+
+    at_start = ballast()
+    for name in OF_0_4:
+        with live_engine(store, **facts("today", name)) as engine:
+            assert serve_all(engine) == NO_HIT
+            engine.forget_objects()
+    after_today = ballast()
+    work = [(facts(writer, name), hits) for writer, hits in (("0.6", NO_HIT), ("today", ALL_HIT)) for name in OF_0_4]
+    run_with("44b12d83", tmp_path_factory.mktemp("old"), "-c", ENGINES_OF_0_4, store.master_address, repr(work))
+    assert at_start > after_today > ballast()
+
+    for name in OF_0_4:
+        with live_engine(store, **facts("0.6", name)) as engine:
+            engine.forget_objects()
+            assert serve_all(engine) == ALL_HIT, name
+    assert OWN_BYTES + sum(cost(entry.size) for entry in folder.entries()) <= folder.usage()[1] == 16 << 20
