@@ -210,7 +210,7 @@ def with_disks(settings: Settings, attachment: LocalStore | None) -> Settings:
     if info.ssd_tier:
         # A running store of 0.3.0 has that tier in `disk_dir`, and files beside it would take the room twice.
         return dataclasses.replace(settings, found_disks=True, disk_dir=None)
-    return dataclasses.replace(settings, disk_dir=info.disk, disk_size=settings.disk_size or info.disk_bytes or None)
+    return dataclasses.replace(settings, disk_dir=info.disk, inherited_disk_size=info.disk_bytes or None)
 
 
 def moves_nothing(settings: Settings, config: "KVTransferConfig") -> bool:

@@ -156,6 +156,16 @@ def test_only_an_engine_that_inherits_a_folder_warns_and_does_so_once(start_stor
     assert (said.levelname, root in said.message) == ("WARNING", True)
 
 
+def test_only_a_process_with_its_own_disk_size_changes_the_limit(start_store, tmp_path):
+    folder = Folder(tmp_path / "disk", 1 << 30)
+    store = start_store(disk_dir=str(folder.root), disk_size="32MiB")
+    folder.open()  # as an engine on another host does
+    serve(store)
+    assert folder.usage()[1] == 1 << 30
+    with store_service(tmp_path / "log", disk_dir=str(folder.root), disk_size="64MiB", global_segment_size="16MiB"):
+        assert folder.usage()[1] == 64 << 20
+
+
 def test_an_engine_can_decline_a_folder_and_the_store_command_replaces_the_starters(start_store, tmp_path):
     of_engine, of_command = Folder(tmp_path / "engine"), Folder(tmp_path / "command")
     small = {"global_segment_size": "16MiB"}

@@ -13,6 +13,7 @@ from typing import Annotated
 
 import typer
 
+from kvledger.background import call_within
 from kvledger.cli import disk_check, stored_files
 from kvledger.cli.common import DEFAULT, AsJson, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import ours, read_config
@@ -100,7 +101,7 @@ def _hold(settings: Settings, status_file: Path | None) -> None:
         info = attachment.info
         with _status(status_file, attachment.alive) as renew_status:
             ending = f"lets it go: it ends {settings.embedded_linger_s:g} s after the last engine that uses it"
-            _say_up(_with_folder_checked(info), ending, *differences(info, settings, "service"))
+            _say_up(_with_folder_checked(info, settings), ending, *differences(info, settings, "service"))
             while signal.sigpending().isdisjoint(ENDS):  # `sigtimedwait` invents a signal when a paused process goes on
                 time.sleep(LOOK_S)
                 renew_status()
@@ -111,10 +112,13 @@ def _hold(settings: Settings, status_file: Path | None) -> None:
         attachment.release()
 
 
-def _with_folder_checked(info: DaemonInfo) -> DaemonInfo:
-    """The local store only remembers its folder, so the command looks at the folder itself."""
+def _with_folder_checked(info: DaemonInfo, settings: Settings) -> DaemonInfo:
+    """The local store only remembers its folder, so the command sets the folder's limit, and looks at the folder."""
     if not info.disk or info.ssd_tier:
         return info
+    if settings.disk_size and (folder := settings.folder()):
+        with contextlib.suppress(OSError):  # the check names the problem
+            call_within("disk check", lambda: (folder.root / TOP).is_dir() and folder.open(), disk_check.TIMEOUT_S)
     return dataclasses.replace(info, disk_problem=disk_check.examine(Path(info.disk)).problem)
 
 

@@ -41,17 +41,21 @@ class _RefusedError(OSError):
 
 
 class Folder(Tier):
-    """Thread-safe. Each method may raise OSError, and may hang as long as the disk does. `size` is the setting `disk_size`."""
+    """Thread-safe. Each method may raise OSError, and may hang as long as the disk does.
+
+    `size` is the setting `disk_size`, and replaces the folder's limit. `default_size` holds only if the folder has no limit.
+    """
 
     name = "disk"
     setting = "disk_dir"
 
-    def __init__(self, root: Path, size: int | None = None) -> None:
+    def __init__(self, root: Path, size: int | None = None, *, default_size: int | None = None) -> None:
         self.root = root
         self.place = str(root)
         self._for_questions = Helpers()  # a rank in this process may keep the other helpers busy
         self.distance = Distance(root)
         self._size = size
+        self._default_size = default_size
         self._volume: tuple[int, int] | None = None
         self._top = str(root / TOP)
         self._tidied_at = real_time()
@@ -62,14 +66,14 @@ class Folder(Tier):
 
     @cached_property
     def _limit(self) -> Limit:
-        return Limit(self._top, self._access, self._size, self.distance)
+        return Limit(self._top, self._access, self._size or self._default_size, self.distance)
 
     def open(self) -> list[str]:
         """Make the folder if need be, and set its limit. This looks at no object's file."""
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._volume = self._volume or self._identity()
         self._make_folders()
-        self._limit.announce()
+        self._limit.announce(self._size)
         self._remove_unfinished()
         return place.warnings(self.root)
 

@@ -53,7 +53,7 @@ class _Look(NamedTuple):
 
 
 class Limit:
-    """Thread-safe. `size` is this process's `disk_size`. Each method may raise OSError."""
+    """Thread-safe. `size` holds if the folder has no limit. Each method may raise OSError."""
 
     def __init__(self, top: str, access: Access, size: int | None, distance: Distance) -> None:
         self._top = top
@@ -79,10 +79,10 @@ class Limit:
         limit = usage.given_limit or space.default_limit(usage.used)
         return min(limit, self._quota) if real_time() < self._quota_until else limit
 
-    def announce(self) -> None:
+    def announce(self, size: int | None) -> None:
         """This process's `disk_size` holds for all writers from now on."""
         with self._usage() as usage:
-            usage.given_limit = self._size or usage.given_limit
+            usage.given_limit = size or usage.given_limit
 
     def figures(self) -> Figures:
         space = Space.of(self._top)

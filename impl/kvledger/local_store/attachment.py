@@ -382,8 +382,7 @@ def differences(info: DaemonInfo, settings: Settings, role: Role = "engine") -> 
 def _with_engines_disk(info: DaemonInfo, settings: Settings) -> DaemonInfo:
     """An engine's log must not name a folder that only other engines use."""
     disk = _own_folder(settings) or (info.disk if settings.inherit_disk_dir else "")
-    limit = settings.disk_size or (info.disk_bytes if disk == info.disk else 0)
-    return dataclasses.replace(info, disk=disk, disk_bytes=limit, folders=())
+    return dataclasses.replace(info, disk=disk, disk_bytes=settings.disk_size or 0, folders=())
 
 
 def _say_state(store: LocalStore, settings: Settings, role: Role) -> None:

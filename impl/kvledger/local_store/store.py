@@ -139,9 +139,10 @@ class Store:
         """An engine uses this folder. Engines without a `disk_dir` get the folder only if it `is_shared`."""
         if name not in self._folders:
             self._folders.add(name)
+            folder = Folder(Path(name), default_size=size)
             # Nobody waits for this thread: the disk may hang, and the migration may end at any point.
-            threading.Thread(target=migrate, args=(Folder(Path(name), size),), name="migration", daemon=True).start()
-        # With an outdated limit, the next engine that inherits the folder could shrink it.
+            threading.Thread(target=migrate, args=(folder,), name="migration", daemon=True).start()
+        # With an outdated limit, an engine of 0.6.0 that inherits the folder could shrink it.
         has_new_limit = name == self._settings.disk_dir and size is not None
         if (is_shared or has_new_limit) and self.disk is None:
             self._settings = replace(self._settings, disk_dir=name, disk_size=size)

@@ -439,6 +439,8 @@ class Settings:
     )
     old_master_address: str | None = None
     """The first address of "OLD to NEW". `master_server_address` then holds only the second address."""
+    inherited_disk_size: int | None = None
+    """The local store's `disk_size`. It may be outdated, so it holds only for a folder that has no limit."""
     found_disks: bool = False
     """Whether the store has said at the engine's start that it has Mooncake's SSD tier."""
     sources: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False, compare=False)
@@ -497,7 +499,9 @@ class Settings:
 
     def folder(self) -> Folder | None:
         """The folder behind the store's memory, if `disk_dir` is set. Does not touch the disk."""
-        return None if self.disk_dir is None else Folder(folder_path(self.disk_dir), self.disk_size)
+        if self.disk_dir is None:
+            return None
+        return Folder(folder_path(self.disk_dir), self.disk_size, default_size=self.inherited_disk_size)
 
     @property
     def rank_buffer_bytes(self) -> int:
