@@ -54,6 +54,12 @@ class Note(enum.IntEnum):
     PASSED = 1002
 
 
+TEST_GROUP = 1003
+"""In the key of an object that tests the store."""
+ABSENT_GROUP = 1004
+"""In a key that is only asked for. A program's own client may read each key, so these keys have the usual form, too."""
+
+
 def group_in(key: str) -> int:
     """The cache group in a key of kvledger."""
     return int(key.rsplit("@", 2)[1].removeprefix("g"))
@@ -243,6 +249,10 @@ class KeySpace:
     def object_keys(self, *, shard: int, names: Iterable[bytes], epoch: str = "", of: int = 0) -> list[str]:
         """Keys of one rank's shard of each block; of an engine that divides the heads in `of` shards, if that is given."""
         return Form(self.format, of).keys(self, names, shard=shard, epoch=epoch)
+
+    def absent_key(self) -> str:
+        """No object has this key."""
+        return f"{self.prefix()}r0@g{ABSENT_GROUP}@{bytes(32).hex()}"
 
     def note_keys(self, note: Note, hashes: Iterable[bytes], epoch: str) -> list[str]:
         """The key of this note at each of vLLM's hashes. Engines of all tensor parallel sizes share their notes."""

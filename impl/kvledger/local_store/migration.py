@@ -182,11 +182,12 @@ def _is_block(stored: StoredObject) -> bool:
         layout.file_name(stored.key)
     except ValueError:
         return False
-    return stored.has_default_tenant
+    return stored.has_default_tenant and not _is_self_test(stored)
 
 
 def _is_self_test(stored: StoredObject) -> bool:
-    return stored.key.partition("@")[0] in FORMATS and f"@{MARK}" in stored.key
+    marks = f"@{MARK}", "@selftest-"  # releases up to 0.6.0 wrote the second mark
+    return stored.key.partition("@")[0] in FORMATS and any(mark in stored.key for mark in marks)
 
 
 def _sync_folder(path: str) -> None:

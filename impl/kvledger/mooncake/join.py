@@ -9,10 +9,11 @@ from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.faults import Faults
 from kvledger.health import Health
+from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient, completed
 from kvledger.mooncake.host.addresses import check_master, master_answers
 from kvledger.mooncake.native import MooncakeClient
-from kvledger.mooncake.reconnecting import ReconnectingClient, Route
+from kvledger.mooncake.reconnecting import NO_ENGINE, ReconnectingClient, Route
 from kvledger.mooncake.trial import try_set_up
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
@@ -48,6 +49,7 @@ def join_for_engine(
     segment_bytes: int = 0,
     buffer_bytes: int = 0,
     name: str,
+    keys: KeySpace = NO_ENGINE,
     late_test: Callable[[StoreClient], object] = lambda _: None,
     health: Health | None = None,
     has_tiers: bool = False,
@@ -84,6 +86,7 @@ def join_for_engine(
         join=join_while_serving,
         answers=lambda: address_changes or master_answers(address, silence_s),
         wait_s=silence_s,
+        keys=keys,
         test=late_test,
         has_ended=lambda: local_store_runs is not None and not local_store_runs(),
     )

@@ -14,6 +14,7 @@ from kvledger.clock import real_time
 from kvledger.errors import KvledgerError
 from kvledger.faults import Faults
 from kvledger.health import Health
+from kvledger.keys import KeySpace
 from kvledger.mooncake.client import HEALTHY, UNREACHABLE, StoreClient
 from kvledger.mooncake.codes import describe, is_store_down
 from kvledger.mooncake.forwarding import ForwardingClient
@@ -21,7 +22,7 @@ from kvledger.times import JOIN_AGAIN_S, REJOIN_CLOSE_TIMEOUT_S, WATCH_EVERY_S
 
 logger = logging.getLogger(__name__)
 
-_ANY_KEY = "kvledger-master-check"
+NO_ENGINE = KeySpace(namespace="none")
 
 Question = Callable[[StoreClient], list[int]]
 
@@ -36,6 +37,8 @@ class Route:
     """Asks the master through a plain socket, because a call that hangs in Mooncake delays the engine's end."""
     wait_s: float
     """The limit of each question."""
+    keys: KeySpace = NO_ENGINE
+    """The watch asks for a key of this space."""
     test: Callable[[StoreClient], object] = lambda _: None
     """Must pass before the first transfer of a client that joins late."""
     has_ended: Callable[[], bool] = lambda: False
@@ -48,6 +51,7 @@ class ReconnectingClient(ForwardingClient):
     def __init__(self, client: StoreClient | None, route: Route, health: Health) -> None:
         self._client = client
         self._route = route
+        self._any_key = route.keys.absent_key()
         self._health = health
         self._has_joined = client is not None
         self._join_at = 0.0
@@ -161,7 +165,7 @@ class ReconnectingClient(ForwardingClient):
         if self._health.hangs:
             return
         if not self._health.is_lost:
-            self._ask(lambda store: store.exists([_ANY_KEY]))
+            self._ask(lambda store: store.exists([self._any_key]))
         elif real_time() >= self._join_at and self._route.answers():
             try:
                 self._recover()
@@ -176,7 +180,7 @@ class ReconnectingClient(ForwardingClient):
             self._route.test(client)
             self._has_joined = True
         owed = list(self._health.owed)
-        if self._ask(lambda store: store.remove(owed) if owed else store.exists([_ANY_KEY])) is not None:
+        if self._ask(lambda store: store.remove(owed) if owed else store.exists([self._any_key])) is not None:
             self._health.regain(len(owed))
             logger.info("kvledger %s: the master answers, and the store's memory is in use", self._route.name)
 

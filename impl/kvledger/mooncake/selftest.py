@@ -14,7 +14,7 @@ import time
 from kvledger.background import LateError, call_within
 from kvledger.clock import running_time
 from kvledger.errors import StoreError
-from kvledger.keys import KeySpace
+from kvledger.keys import TEST_GROUP, KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, describe, is_missing, is_no_space
 from kvledger.times import DEAD_OWNER_S, SELF_TEST_TIMEOUT_S
@@ -24,8 +24,8 @@ logger = logging.getLogger(__name__)
 RETRY_FOR_S = 2.0
 RETRY_PAUSE_S = 0.25
 OBJECT_BYTES = 4096
-MARK = "selftest-"
-"""Stands behind the prefix in the keys of these objects."""
+MARK = f"r0@g{TEST_GROUP}@"
+"""Stands behind the prefix in the keys of these objects. Only hex digits may follow."""
 
 UNREACHABLE = (
     "the master answers, but this host does not reach the memory that it names: on the host of each memory owner, TCP ports "

@@ -187,7 +187,9 @@ def make_lookups(
     health = health or store_health(settings, "lookups", clock)
     own = without_transfers(settings)
     runs = local.alive if local else None
-    client = join_for_engine(connect, own, name="lookup", health=health, has_tiers=bool(tiers), local_store_runs=runs)
+    client = join_for_engine(
+        connect, own, name="lookup", keys=keys, health=health, has_tiers=bool(tiers), local_store_runs=runs
+    )
     return LookupService(
         client=client,
         keys=keys,

@@ -70,6 +70,7 @@ def make_rank_side(
         segment_bytes=settings.rank_segment_bytes,
         buffer_bytes=buffer_bytes,
         name=name,
+        keys=keys,
         late_test=lambda joined: self_tests and self_test(joined, keys),
         health=health,
         has_tiers=bool(tiers),

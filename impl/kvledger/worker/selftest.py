@@ -113,7 +113,7 @@ class _RoundTrip:
 
     def _choose_keys(self) -> None:
         prefix = f"{self._context.objects.key_space.prefix()}{MARK}{secrets.token_hex(8)}"
-        self._keys = [f"{prefix}-{block}" for block in self._blocks]
+        self._keys = [f"{prefix}{block:08x}" for block in self._blocks]
 
     def _store_and_load(self, out: Slot, back: Slot) -> int:
         # A new cache holds only zeros, so a transfer that moves nothing would pass without a pattern.
