@@ -11,11 +11,14 @@ import pytest
 import torch
 
 from kvledger.cli import disk_check, doctor
+from kvledger.cli.verify.store import config_for_check
 from kvledger.disk.folder import Folder
 from kvledger.keys import Heads, KeySpace, parse_key
 from kvledger.local_store import known_folders
 from kvledger.local_store.attachment import list_keys, running_local_store
+from kvledger.plugin import NAME
 from kvledger.settings.loading import load_settings
+from kvledger.settings.place import decided, settings_here
 from kvledger.worker.memory.checksum import make_checksum
 from tests.support.commands import kvledger
 from tests.support.earlier import run_with
@@ -23,6 +26,7 @@ from tests.support.fleets import keys_in
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.stores import client_of, put_bytes, store_service
+from tests.support.volumes import read_only_view
 
 NAMES = [bytes([number]) * 8 for number in range(4)]
 OURS = KeySpace(namespace="ns", cache_prefix="team", heads=Heads(8, 2))
@@ -259,3 +263,34 @@ def test_the_check_does_not_wait_for_a_disk_that_hangs(tmp_path, monkeypatch):
     monkeypatch.setattr("os.statvfs", lambda _: returns.wait(HANG_S))
     assert "does not answer" in disk_check.examine(tmp_path, timeout_s=0.05).problem
     returns.set()
+
+
+class TestReadOnly:
+    @pytest.fixture
+    def view(self, folder, tmp_path):
+        with read_only_view(folder.root, tmp_path / "view") as root:
+            yield str(root)
+
+    def test_the_local_store_and_the_commands_accept_the_folder(self, view, start_store):
+        start_store(disk_dir=view)
+        assert our_row(kvledger("keys", "--json", "--sample", "5"))["read_back"] == 3
+        assert json.loads(kvledger("store", "show", "--json").stdout)["disk_problem"] is None
+        assert f"{view} (read-only)" in kvledger("store", "show").stdout
+        (finding,) = doctor.disk(load_settings({}, os.environ))
+        assert (finding.well, "is read-only" in finding.text) == (True, True)
+
+    def test_verify_leaves_the_folder_out(self, view, tmp_path):
+        environ = {"KVLEDGER_DISK_DIR": view}
+        extra = config_for_check({"kv_connector": NAME}, environ, tmp_path, private=False)["kv_connector_extra_config"]
+        assert settings_here(decided(extra, environ), environ).disk_dir is None
+
+    @pytest.mark.parametrize("flags", [[], ["--force"]])
+    @pytest.mark.parametrize("has_namespace", [False, True])
+    def test_clear_takes_the_rest_and_fails_only_if_files_stay(self, folder, view, tmp_path, flags, has_namespace):
+        other = Folder(shutil.copytree(folder.root, tmp_path / "other"))
+        if not has_namespace:
+            folder.clear(OURS.prefix())
+        result = kvledger("clear", "team@ns", "--yes", *flags, "--disk-dir", view, "--disk-dir", other.root)
+        assert (result.exit_code, len(keys_in(other))) == (int(has_namespace), 3)
+        assert (f"3 files stay in the read-only folder {view}" in result.output) == has_namespace
+        assert flags or f"{0 if has_namespace else 3} of 3 objects removed" in result.output

@@ -22,3 +22,8 @@ def mounted(place: Path, *arguments: str | Path) -> Iterator[Path]:
 
 def small_volume(place: Path, size: int, inodes: int = 10**6) -> contextlib.AbstractContextManager[Path]:
     return mounted(place, "-t", "tmpfs", "-o", f"size={size},nr_inodes={inodes}", "none")
+
+
+def read_only_view(source: Path, place: Path) -> contextlib.AbstractContextManager[Path]:
+    """`source` stays writable, as for another host."""
+    return mounted(place, "-o", "bind,ro", source)

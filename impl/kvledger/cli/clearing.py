@@ -60,17 +60,24 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
                     removed += stored.clear(client, space, choices.timeout_s, force=choices.force)
             # Counting removals would not do: meanwhile the master evicts objects, and engines store new objects.
             left = {key for one in listings for key in list_keys(one.port, host=one.host) if key in wanted}
+        staying = files.staying(namespace)
         has_tier = files.has_running_tier() or any(map(_has_ssd_tier, stores))
-        if not (wanted or removed or removed_files or has_tier):
+        if not (wanted or removed or removed_files or has_tier or staying):
             masters.end_if_failed(failures)
             raise typer.BadParameter(f"the store has no object of {namespace!r}; `kvledger keys` lists the namespaces")
         if not failures and wanted:
-            console.print(f"{len(wanted) - len(left)} of {len(wanted)} objects removed")
+            console.print(f"{len(wanted.difference(left, *staying.values()))} of {len(wanted)} objects removed")
         elif not failures and stores:
             console.print(f"{removed} objects removed")
         _say_rest(namespace, files, removed_files, has_left=bool(left), has_tier=has_tier)
+        for place, keys in staying.items():
+            console.print(
+                f"but {len(keys)} files stay in the read-only folder {place}, and engines load them again. Replace that "
+                f"folder, or run this where it can be written: {_command(namespace)} --disk-dir FOLDER",
+                style="red",
+            )
     masters.end_if_failed(failures)
-    if left or has_tier:
+    if left or has_tier or staying:
         raise typer.Exit(1)
 
 
@@ -116,8 +123,8 @@ def _has_ssd_tier(settings: Settings) -> bool:
 
 
 def _say_rest(namespace: str, files: stored_files.Files, removed_files: int, *, has_left: bool, has_tier: bool) -> None:
-    if files.tiers:
-        console.print(f"{removed_files} files removed from {files.describe()}")
+    if places := " and ".join(tier.place for tier in files.writable):
+        console.print(f"{removed_files} files removed from {places}")
         console.print(
             "if another store shares the folder and has these objects in memory, its engines write them again; "
             "stop that store, and clear once more"

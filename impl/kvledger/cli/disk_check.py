@@ -1,4 +1,4 @@
-"""Says whether engines can write a `disk_dir`, and how full it is. It leaves nothing behind, and does not wait for long."""
+"""Says whether engines can use a `disk_dir`, and how full it is. It leaves nothing behind, and does not wait for long."""
 
 import fcntl
 import mmap
@@ -26,6 +26,7 @@ class State:
     used_bytes: int = 0
     problem: str = ""
     """What is wrong with the folder, and the remedy. Empty if nothing is wrong."""
+    is_read_only: bool = False
 
 
 def examine(root: Path, size: int = 0, timeout_s: float = TIMEOUT_S) -> State:
@@ -58,6 +59,8 @@ def _look(root: Path, size: int) -> State:
         if nearest == root / TOP:
             used, size = Folder(root).usage()
         size = size or space.default_limit()
+        if Folder(root).is_read_only():
+            return State(str(root), size, used, is_read_only=True)
         if space.room + max(0, used - OWN_BYTES) < 0:  # the folder's old files make room for new files
             problem = "its file system is full; make room there, or name another disk_dir"
         elif space.free_inodes <= SUBFOLDERS:

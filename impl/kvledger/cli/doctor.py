@@ -489,8 +489,12 @@ def disk(settings: Settings) -> Findings:
     if name is None:
         return
     root = place.folder_path(name)
-    if problem := disk_check.examine(root).problem:
-        yield _wrong(f"disk_dir = {root}: {problem}")
+    state = disk_check.examine(root)
+    if state.problem:
+        yield _wrong(f"disk_dir = {root}: {state.problem}")
+        return
+    if state.is_read_only:
+        yield Finding(True, f"the folder {root} is read-only: engines load its files, and write none")
         return
     yield Finding(True, f"the folder {root} can be written: {disk_check.speed(root)}")
     for warning in place.warnings(root):

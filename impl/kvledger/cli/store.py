@@ -258,7 +258,8 @@ def _folders(info: DaemonInfo, settings: Settings) -> list[disk_check.State]:
 def _describe(folder: disk_check.State) -> str:
     size = f"{readable(folder.limit_bytes)} " if folder.limit_bytes else ""
     state = f": {folder.problem}" if folder.problem else f", {readable(folder.used_bytes)} used"
-    return f"{size}in {folder.path}{state}"
+    kind = " (read-only)" if folder.is_read_only else ""
+    return f"{size}in {folder.path}{kind}{state}"
 
 
 @store.command()

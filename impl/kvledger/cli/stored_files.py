@@ -88,6 +88,8 @@ class Files:
     def __init__(self, roots: Sequence[Path], missing: Sequence[Path] = (), others: Sequence[Tier] = ()) -> None:
         self.folders = [Folder(root) for root in roots]
         self.tiers = [*self.folders, *others]
+        self.read_only = [folder for folder in self.folders if folder.is_read_only()]
+        self.writable = [tier for tier in self.tiers if tier not in self.read_only]
         self.unlocked: list[Tier] = []
         """The tiers that could not keep copies out during `clearing`."""
         self.missing = missing
@@ -133,7 +135,7 @@ class Files:
     def clearing(self) -> Iterator[None]:
         """No engine copies objects between memory and these folders meanwhile."""
         with contextlib.ExitStack() as locks:
-            for tier in self.tiers:
+            for tier in self.writable:
                 with _told(tier.place):
                     if not locks.enter_context(tier.clearing()):
                         self.unlocked.append(tier)
@@ -141,14 +143,25 @@ class Files:
 
     def remove(self, namespace: str) -> int:
         """Delete the namespace's files, and return their number. Call this within `clearing`."""
-        prefixes, removed = key_prefixes(namespace), 0
-        for folder in self.folders:
-            with _told(folder.root):
-                removed += migration.remove_old_objects(folder.root, prefixes)
-        for tier in self.tiers:
+        prefixes = key_prefixes(namespace)
+        removed = 0
+        for tier in self.writable:
             with _told(tier.place):
+                if isinstance(tier, Folder):
+                    removed += migration.remove_old_objects(tier.root, prefixes)
                 removed += sum(tier.clear(prefix) for prefix in prefixes)
         return removed
+
+    def staying(self, namespace: str) -> dict[str, set[str]]:
+        """The namespace's keys in each read-only folder that has some."""
+        prefixes = key_prefixes(namespace)
+        found = {}
+        for folder in self.read_only:
+            files = Files([folder.root])
+            files.scan()
+            if keys := {key for key in files.sizes if key.startswith(prefixes)}:
+                found[folder.place] = keys
+        return found
 
     def has_running_tier(self) -> bool:
         """Whether a memory owner serves Mooncake's SSD tier from one of these directories. `remove` leaves its files."""

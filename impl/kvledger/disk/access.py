@@ -64,13 +64,13 @@ class Access:
             raise
         return file
 
-    def open_or_create(self, path: str) -> int:
+    def open_or_create(self, path: str, flags: int) -> int:
         with contextlib.suppress(FileNotFoundError):
-            return os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+            return os.open(path, flags | os.O_NOFOLLOW)
         try:
             return self.create(path)
         except FileExistsError:
-            return os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+            return os.open(path, flags | os.O_NOFOLLOW)
 
     def _grant(self, file: int, mode: int) -> None:
         with contextlib.suppress(PermissionError):

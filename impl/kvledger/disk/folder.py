@@ -72,10 +72,24 @@ class Folder(Tier):
         """Make the folder if need be, and set its limit. This looks at no object's file."""
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._volume = self._volume or self._identity()
+        self.is_writable = not self.is_read_only()
+        if not self.is_writable:
+            return []
         self._make_folders()
         self._limit.announce(self._size)
         self._remove_unfinished()
         return place.warnings(self.root)
+
+    def is_read_only(self) -> bool:
+        """Whether engines have used the folder, and this process may read it but not write it."""
+        return self._may(os.R_OK) and not self._may(os.W_OK)
+
+    def _may(self, mode: int) -> bool:
+        return os.access(f"{self._top}/usage", mode)
+
+    def _open_if_repaired(self) -> None:
+        if not self.is_writable and self._may(os.W_OK):
+            self.open()
 
     def is_far(self) -> bool:
         return self.distance.is_far()
@@ -110,6 +124,7 @@ class Folder(Tier):
         return os.access(self.path(key), os.R_OK)
 
     def has_each(self, keys: Sequence[str]) -> list[bool]:
+        self._open_if_repaired()  # the scheduler never calls `tidy`
         return self.distance.each(self.has, keys, self._for_questions)
 
     def size(self, key: str) -> int | None:
@@ -280,7 +295,8 @@ class Folder(Tier):
 
     def tidy(self) -> None:
         """Remove what killed writers have left, and correct some counters. A writer calls this often; it acts once a minute."""
-        if real_time() >= self._tidied_at + TIDY_EVERY_S:
+        self._open_if_repaired()
+        if self.is_writable and real_time() >= self._tidied_at + TIDY_EVERY_S:
             self._tidied_at = real_time()
             self._limit.correct()
             self._remove_unfinished()
@@ -300,6 +316,8 @@ class Folder(Tier):
         path = self.path(key)
         try:
             size = os.lstat(path).st_size
+            if not self.is_writable:
+                raise OSError(errno.EROFS, "the folder is read-only", path)
             os.unlink(path)
         except FileNotFoundError:
             return False

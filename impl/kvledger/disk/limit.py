@@ -65,15 +65,16 @@ class Limit:
         self._quota_until = -math.inf
 
     @contextmanager
-    def _usage(self) -> Iterator[Usage]:
-        with locked(f"{self._top}/usage", self._access, LOCK_WAIT_S) as file:
+    def _usage(self, *, only_reads: bool = False) -> Iterator[Usage]:
+        with locked(f"{self._top}/usage", self._access, LOCK_WAIT_S, shared=only_reads) as file:
             usage = Usage.read(file)
             usage.given_limit = usage.given_limit or self._size or 0
             self.candidates.note_writes(time.time_ns(), usage.written, usage.used)
             try:
                 yield usage
             finally:
-                usage.write(file)
+                if not only_reads:
+                    usage.write(file)
 
     def _limit(self, usage: Usage, space: Space) -> int:
         limit = usage.given_limit or space.default_limit(usage.used)
@@ -86,7 +87,7 @@ class Limit:
 
     def figures(self) -> Figures:
         space = Space.of(self._top)
-        with self._usage() as usage:
+        with self._usage(only_reads=True) as usage:
             return Figures(usage.used, self._limit(usage, space), usage.written, usage.evicted_after_ms / 1000)
 
     def reserve(self, files: Files) -> int:

@@ -15,8 +15,8 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.0002, 0.01
 
 @contextmanager
 def locked(path: str, access: Access, wait_s: float, *, shared: bool = False) -> Iterator[int]:
-    """The open file, while it is locked. Raises TimeoutError."""
-    file = access.open_or_create(path)
+    """The open file, while it is locked. A shared lock needs no right to write. Raises TimeoutError."""
+    file = access.open_or_create(path, os.O_RDONLY if shared else os.O_RDWR)
     try:
         deadline, pause_s = running_time() + wait_s, _FIRST_PAUSE_S
         while not _try_lock(file, fcntl.LOCK_SH if shared else fcntl.LOCK_EX):

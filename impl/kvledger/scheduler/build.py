@@ -105,6 +105,8 @@ def start_tiers(connect: ConnectStore, settings: Settings, health: Health, meter
             logger.warning("kvledger: transfer_mode = 'direct' has no effect, because %s needs staging", watched.place)
         for line in watched.start():
             logger.warning("kvledger: %s", line)
+        if not watched.tier.is_writable:
+            logger.info("kvledger: %s is read-only; its hits are copied into the store's memory", watched.place)
     return tiers
 
 

@@ -16,9 +16,9 @@ from typing import Any
 
 from kvledger.cli import stored
 from kvledger.cli.doctor import ours, round_trip, settings_in
+from kvledger.cli.verify.report import say
 from kvledger.cli.verify.server import PREFIX
 from kvledger.cli.verify.stopping import NotChecked, stop_if_wrong
-from kvledger.disk.place import folder_path
 from kvledger.errors import StoreError
 from kvledger.keys import FORMATS
 from kvledger.local_store.attachment import ensure_local_store
@@ -66,7 +66,11 @@ def config_for_check(
     """
     settings, own = settings_in(config, environ), ours(config)
     prefix = PREFIX + secrets.token_hex(8)
-    disk_dir = None if settings.disk_dir is None else str(folder_path(settings.disk_dir) / prefix)
+    disk = settings.folder()
+    if disk is not None and disk.is_read_only():
+        say(f"the folder {disk.root} is read-only, so the check leaves it out")
+        disk = None
+    disk_dir = None if disk is None else str(disk.root / prefix)
     extra = {**(own.get(EXTRA_CONFIG) or {}), **_FOR_THE_CHECK, "cache_prefix": prefix, "disk_dir": disk_dir}
     if private or settings.uses_local_store:
         extra |= _TEMPORARY_STORE | {"embedded_dir": str(folder / "store")}

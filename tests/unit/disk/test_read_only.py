@@ -1,0 +1,84 @@
+"""A folder that a mount or the files' modes make read-only."""
+
+import contextlib
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from kvledger.disk import folder as module
+from kvledger.disk.folder import Folder
+from tests.support.volumes import read_only_view
+from tests.support.watched import file_of
+
+KEY = "kvl2@team@ns@r0@g0@00"
+NOBODY = 65534
+
+
+@pytest.fixture
+def writer(tmp_path):
+    folder = Folder(tmp_path / "disk", 16 << 20)
+    folder.open()
+    with folder.copying():
+        folder.write(KEY, memoryview(b"kv"), 2)
+    return folder
+
+
+@pytest.fixture
+def reader(writer, tmp_path):
+    with read_only_view(writer.root, tmp_path / "view") as root:
+        folder = Folder(root, 32 << 20)
+        assert folder.open() == []
+        yield folder
+
+
+@contextlib.contextmanager
+def as_nobody(root):
+    """Yields the folder under a relative path, because pytest's directories are private."""
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    with contextlib.chdir(root):
+        os.setresuid(NOBODY, NOBODY, 0)
+        try:
+            yield Folder(Path())
+        finally:
+            os.setresuid(0, 0, 0)
+
+
+def test_a_reader_has_the_writers_figures_and_no_upkeep(reader, writer, monkeypatch):
+    monkeypatch.setattr(module, "TIDY_EVERY_S", 0.0)
+    reader.tidy()
+    assert (reader.is_writable, reader.figures()) == (False, writer.figures())
+
+
+def test_a_writers_clear_and_a_readers_copy_exclude_each_other(reader, writer, monkeypatch):
+    monkeypatch.setattr(module, "CLEAR_WAIT_S", 0.01)
+    with writer.clearing(), reader.copying() as allowed:
+        assert not allowed
+    with reader.copying() as allowed, pytest.raises(TimeoutError), writer.clearing():
+        pass
+    assert allowed
+
+
+@pytest.mark.parametrize("call", [Folder.tidy, lambda folder: folder.has_each([KEY])], ids=["rank", "scheduler"])
+def test_a_folder_that_becomes_writable_is_opened_again(reader, call):
+    subprocess.run(["mount", "-o", "remount,bind,rw", reader.root], check=True)
+    call(reader)
+    assert (reader.is_writable, reader.usage()[1]) == (True, 32 << 20)
+
+
+def test_a_read_only_folder_that_nobody_has_used_is_an_error(tmp_path):
+    with read_only_view(tmp_path, tmp_path / "view") as root, pytest.raises(OSError, match="Read-only"):
+        Folder(root).open()
+
+
+def test_another_user_needs_the_chmod_of_the_manual(writer):
+    writer.root.chmod(0o755)
+    with as_nobody(writer.root) as folder, pytest.raises(PermissionError):
+        folder.open()
+    subprocess.run(["chmod", "-R", "a+rX", writer.root], check=True)
+    with as_nobody(writer.root) as folder:
+        folder.open()
+        with folder.copying() as allowed:
+            assert (folder.is_writable, allowed, file_of(folder, KEY)) == (False, True, b"kv")
