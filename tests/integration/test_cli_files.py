@@ -232,6 +232,12 @@ def test_clear_reaches_the_folder_and_fails_if_the_master_does_not_answer(folder
     assert (result.exit_code, "not the store's memory" in result.output, len(keys_in(folder))) == (1, True, 3)
 
 
+def test_a_clear_during_an_upgrade_says_that_the_old_store_has_no_lock(folder, store, bare_master):
+    asked = "clear", "team@ns", "--yes", "--force", "--disk-dir", folder.root
+    result = kvledger(*asked, MOONCAKE_MASTER=f"{bare_master} to {store.master_address}")
+    assert (result.exit_code, "not final: the old store has no lock" in result.stderr) == (0, True)
+
+
 def test_clear_removes_nothing_while_a_copy_runs(folder, monkeypatch):
     monkeypatch.setattr("kvledger.disk.folder.CLEAR_WAIT_S", 0.05)
     with folder.copying():

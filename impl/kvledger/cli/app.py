@@ -188,7 +188,7 @@ def keys(
     failures: list[StoreError] = []
     with told(), contextlib.ExitStack() as stack:
         settings = settings_of(kv_transfer_config)
-        files = stored_files.find(settings, _named_folders(disk_dir, ssd_tier_dir), master_http=master_http)
+        files = stored_files.find(stack, settings, _named_folders(disk_dir, ssd_tier_dir), master_http=master_http)
         memory = None
         if not masters.only_files(settings, master_http, files):
             with masters.noting_failure(files, failures):

@@ -39,8 +39,9 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
     """With `force` this lists no keys, so it also works for any tenant, and where the master's HTTP port is closed."""
     failures: list[StoreError] = []
     removed = 0
-    files = stored_files.find(given, choices.folders, master_http=None if choices.force else choices.master_http)
     with contextlib.ExitStack() as stack:
+        master_http = None if choices.force else choices.master_http
+        files = stored_files.find(stack, given, choices.folders, master_http=master_http)
         stack.callback(_say_doubts, namespace, given, files)
         stores, listings = _reach(stack, given, choices, files, failures)
         wanted = set() if choices.force else _listed(namespace, listings, files, failures)
@@ -146,8 +147,11 @@ def _say_doubts(namespace: str, given: Settings, files: stored_files.Files) -> N
 
 def _doubts(given: Settings, files: stored_files.Files, *, again: str) -> Iterator[str]:
     """The places that this command cannot check, each with its remedy."""
-    for tier in files.unlocked:
-        yield f"{tier.place} has no lock, so an engine may have copied objects meanwhile. Stop the engines, and clear once more"
+    unlocked = [tier.place for tier in files.unlocked]
+    if given.old_master_address:
+        unlocked.append("the old store")
+    for place in unlocked:
+        yield f"{place} has no lock, so an engine may have copied objects meanwhile. Stop the engines, and clear once more"
     if not given.uses_local_store:
         yield (
             "a master does not know the folders of its engines, and an engine with disk_dir loads the objects from its "

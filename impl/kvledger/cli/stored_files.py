@@ -22,13 +22,16 @@ from kvledger.settings.config import Settings
 from kvledger.tier import Rows, Tier
 from kvledger.tiers.kinds import tiers_of
 
+CLOSE_WAIT_S = 5.0
 _MOST_PARTS = 1 << 16
 
 
-def find(settings: Settings, flags: Mapping[str, Sequence[str]], *, master_http: str | None) -> "Files":
+def find(
+    stack: contextlib.ExitStack, settings: Settings, flags: Mapping[str, Sequence[str]], *, master_http: str | None
+) -> "Files":
     """The folders that flags and settings name, and those of the local store unless the command is for another store.
 
-    Raises ConfigError if a flag names no folder.
+    The other tiers stay open until `stack` ends. Raises ConfigError if a flag names no folder.
     """
     roots = [_named_by(flag, text) for flag, texts in flags.items() for text in texts]
     roots += [folder_path(text) for text in (settings.disk_dir, settings.ssd_tier_dir) if text]
@@ -37,6 +40,10 @@ def find(settings: Settings, flags: Mapping[str, Sequence[str]], *, master_http:
     join = partial(MooncakeClient.connect, segment_bytes=0, buffer_bytes=0, name="command")
     # `roots` have the folder already, and the commands ask the old store's master themselves.
     others = tiers_of(replace(settings, disk_dir=None, old_master_address=None), join)
+    for tier in others:
+        stack.callback(tier.close, CLOSE_WAIT_S)
+        with _told(tier):
+            tier.open()
     return Files(distinct([*roots, *(root for root in known if root not in missing)]), missing, others)
 
 
@@ -88,8 +95,9 @@ class Files:
     def __init__(self, roots: Sequence[Path], missing: Sequence[Path] = (), others: Sequence[Tier] = ()) -> None:
         self.folders = [Folder(root) for root in roots]
         self.tiers = [*self.folders, *others]
-        self.read_only = [folder for folder in self.folders if folder.is_read_only()]
-        self.writable = [tier for tier in self.tiers if tier not in self.read_only]
+        for folder in self.folders:  # `open` would make the folder
+            folder.is_writable = not folder.is_read_only()
+        self.writable = [tier for tier in self.tiers if tier.is_writable]
         self.unlocked: list[Tier] = []
         """The tiers that could not keep copies out during `clearing`."""
         self.missing = missing
@@ -103,12 +111,12 @@ class Files:
 
     def scan(self) -> None:
         for folder in self.folders:
-            with _told(folder.root):
+            with _told(folder):
                 for bucket, stored in migration.old_objects(folder.root):
                     self._old[stored.key] = bucket, stored
                     self.sizes[stored.key] = stored.size
         for tier in self.tiers:
-            with _told(tier.place):
+            with _told(tier):
                 self.sizes.update((entry.key, entry.size) for entry in tier.entries())
 
     def is_broken(self, key: str) -> bool:
@@ -136,7 +144,7 @@ class Files:
         """No engine copies objects between memory and these folders meanwhile."""
         with contextlib.ExitStack() as locks:
             for tier in self.writable:
-                with _told(tier.place):
+                with _told(tier):
                     if not locks.enter_context(tier.clearing()):
                         self.unlocked.append(tier)
             yield
@@ -146,39 +154,39 @@ class Files:
         prefixes = key_prefixes(namespace)
         removed = 0
         for tier in self.writable:
-            with _told(tier.place):
+            with _told(tier):
                 if isinstance(tier, Folder):
                     removed += migration.remove_old_objects(tier.root, prefixes)
                 removed += sum(tier.clear(prefix) for prefix in prefixes)
         return removed
 
     def staying(self, namespace: str) -> dict[str, set[str]]:
-        """The namespace's keys in each read-only folder that has some."""
+        """The namespace's keys in each read-only tier that has some."""
         prefixes = key_prefixes(namespace)
         found = {}
-        for folder in self.read_only:
-            files = Files([folder.root])
-            files.scan()
-            if keys := {key for key in files.sizes if key.startswith(prefixes)}:
-                found[folder.place] = keys
+        for tier in self.tiers:
+            if tier not in self.writable:
+                with _told(tier):
+                    if keys := {entry.key for entry in tier.entries() if entry.key.startswith(prefixes)}:
+                        found[tier.place] = keys
         return found
 
     def has_running_tier(self) -> bool:
         """Whether a memory owner serves Mooncake's SSD tier from one of these directories. `remove` leaves its files."""
         for folder in self.folders:
-            with _told(folder.root):
+            with _told(folder):
                 if any(map(ssd_folder.is_served, ssd_folder.folders_in(folder.root))):
                     return True
         return False
 
 
 @contextlib.contextmanager
-def _told(place: Path | str) -> Iterator[None]:
+def _told(tier: Tier) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        remedy = f"{error}; repair that, or run the command as a user who may write this folder"
-        raise ConfigError("disk_dir", str(place), remedy) from error
+        remedy = f"{error}; repair that, or run the command as a user who may write there"
+        raise ConfigError(tier.setting, tier.place, remedy) from error
 
 
 def _has_its_end(key: str, data: bytes) -> bool:
