@@ -63,6 +63,8 @@ def features(setup: Setup) -> list[str]:
         names.append("settings: no lookups on one engine")
     if setup.full_store:
         names.append("store: full of old objects")
+    if setup.tier:
+        names.append(f"tiers: {setup.tier}")
     if setup.failing_store:
         names.append("store: may fail")
     if setup.defers_window_hits:

@@ -43,6 +43,7 @@ SETTINGS = {
     "decline_slow_loads": (0.25, [True]),
 }
 """How often a setting leaves its default or its value in `fleet.FIXED_SETTINGS`, and its other values."""
+TIERS = ("database", "read-only database", "old store")
 AGAINST_SHARED_STEPS = (
     "max_num_batched_tokens",
     "max_num_scheduled_tokens",
@@ -256,7 +257,7 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
         variables["VLLM_BATCH_INVARIANT"] = "1"
         drawn_flags["prefix_match_unit"] = 64
         drawn_flags.pop("encoder_cache_size", None)  # vLLM itself would never end some prompts (T24 of docs/found.md)
-    return Setup(
+    setup = Setup(
         deployment=deployment,
         flags=drawn_flags,
         settings=settings,
@@ -268,6 +269,9 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
         defers_window_hits=family_of(deployment.model) == "sliding windows" and draw(chance(0.25)),
         variables=variables,
     )
+    if "transfer_mode" not in settings and draw(chance(0.35)):
+        return dataclasses.replace(setup, tier=draw(st.sampled_from(TIERS)))
+    return setup
 
 
 @st.composite
@@ -365,7 +369,7 @@ def openings(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         room = draw(between(chunk, 2 * chunk))
         return [other, dataclasses.replace(long, pictures=pictures), dataclasses.replace(urgent, room=room)]
     engine = savers[-1]
-    if "disk_dir" not in setup.settings and draw(chance(0.06 if setup.looks_up(engine) else 0.3)):
+    if not setup.has_tiers and draw(chance(0.06 if setup.looks_up(engine) else 0.3)):
         adds = draw(positions(sizes, sizes.longest_prompt // 3, sizes.longest_prompt // 2))
         popular = Turn(adds=adds, engine=engine, salt=POPULAR_SALT, popular=True)
         return [popular, Turn(parent=0, keeps=adds, salt=POPULAR_SALT, empties="vllm")]
@@ -430,7 +434,7 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     share_of_trouble = draw(st.sampled_from([0, 0.4, 0.8]))
     choices = {
         "engine": (0.5, [1]),
-        "empties": (0.3, ["vllm", "memory"] if "disk_dir" in setup.settings else ["vllm"]),
+        "empties": (0.3, ["vllm", "memory"] if setup.has_tiers else ["vllm"]),
         "stop_token": (0.4, [True]),
         "reuses_id": (0.2, [True]),
         "crowded": (0.25, [True]),
@@ -447,4 +451,9 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         if number > burst_from:  # the requests queue up on one engine
             turn = dataclasses.replace(turn, engine=story[-1].engine, starts="beside", delay=0, empties=None)
         story.append(turn)
+    if setup.has_tiers:  # few drawn turns are owed a hit that only a lower tier can give
+        parent = draw(between(0, len(story) - 1))
+        old = story[parent]
+        retry = Turn(parent=parent, keeps=old.prompt, adapter=old.adapter, salt=old.salt)
+        story += [retry, dataclasses.replace(retry, empties="memory")]  # the first saves what a disturbed turn has not
     return story

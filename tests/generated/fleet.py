@@ -19,6 +19,7 @@ from tests.generated.client import Client
 from tests.generated.incidents import Incidents
 from tests.generated.inputs import start_engine
 from tests.generated.lines import unmeasured
+from tests.generated.lower_tier import LowerTier
 from tests.generated.pool import Pool
 from tests.generated.reference import Reference
 from tests.generated.sibling import Sibling
@@ -69,7 +70,11 @@ class Fleet:
         self._incidents = Incidents(setup, self._objects)
         MooncakeLedgerConnector.parts = Parts(self_tests=False, connect_store=self._incidents.connect_store)
         self._is_muted = False
-        self._model, self._setup = model, setup
+        self._model = model
+        self._tier = LowerTier(setup.tier, folder) if setup.tier else None
+        if self._tier:
+            setup = replace(setup, settings=setup.settings | self._tier.settings)
+        self._setup = setup
         disk_dir = setup.settings.get("disk_dir")
         self._ballast = Ballast(disk_dir and folder / disk_dir, wanted=setup.full_store)
         with mock.patch("kvledger.worker.memory.layout.HOST_DEVICES", ()):  # this engine copies as if beside a GPU
@@ -117,7 +122,7 @@ class Fleet:
         self._incidents.seen = self._seen
         self._may_refuse.clear()
         self._may_be_wrong.clear()
-        self._empty("memory")
+        self._empty("all")
         self._ballast.begin_story()
         self._reference.forget()
         # At the end, each engine that saves prompts must still do so.
@@ -182,7 +187,11 @@ class Fleet:
     def _empty(self, what: str) -> None:
         for pool in self._pools:
             pool.overwrite_free_blocks()
-        if what == "memory":
+        if self._tier and what == "memory":
+            self._tier.fill_from_memory()
+        if self._tier and what == "all":
+            self._tier.empty()
+        if what != "vllm":
             self._objects.remove("kvl")
 
     def _run_until(self, is_done: Callable[[], bool]) -> None:
@@ -282,6 +291,9 @@ class Fleet:
                 raise Finding("short hit", f"turn {number} hit {hit} tokens instead of {least}")
             self._seen["hits: demanded by the reference"] += 1
             self._seen["hits: demanded of a full store"] += self._setup.full_store
+            if client.turn.empties == "memory":
+                tiers = filter(None, [self._setup.tier, "disk_dir" in self._setup.settings and "folder"])
+                self._seen[f"hits: demanded of the {' or '.join(tiers)}"] += 1
 
     def _check_answer(self, number: int, client: Client) -> None:
         is_mistake_of_vllm = client.keeps_dropped_token or client.turn.engine in self._may_be_wrong

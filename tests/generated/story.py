@@ -31,6 +31,8 @@ class Setup:
     """Where a second connector stands under MultiConnector: "first" or "last"."""
     full_store: bool = False
     """The memory and the folder are full of old objects when a story begins."""
+    tier: str | None = None
+    """A further tier below the memory: one of `draws.TIERS`."""
     failing_store: bool = False
     """An incident can make the engines' calls to the store fail."""
     variables: dict[str, str] = field(default_factory=dict)
@@ -43,6 +45,10 @@ class Setup:
     @classmethod
     def parse(cls, values: dict[str, Any]) -> "Setup":
         return cls(**values | {"deployment": Deployment(**values["deployment"])})
+
+    @property
+    def has_tiers(self) -> bool:
+        return self.tier is not None or "disk_dir" in self.settings
 
     def looks_up(self, engine: int) -> bool:
         return engine == 0 or self.second_looks_up
@@ -63,7 +69,7 @@ class Turn:
     delay: int = 0
     """Steps before a start beside the previous turn."""
     empties: str | None = None
-    """Before a start on idle engines: "vllm" empties their caches, and "memory" also leaves only the store's folder."""
+    """Before a start on idle engines: "vllm" empties their caches, and "memory" also leaves only the lower tiers."""
     stop_token: bool = False
     """The answer ends with a stop token, so vLLM cannot foresee its end."""
     accepts: tuple[int, ...] = (0,)

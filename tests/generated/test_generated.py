@@ -49,6 +49,18 @@ def test_the_stories_of_a_drawn_setup_pass(trials, number):
     assert report["counts"]["total: stories"] > 0
 
 
+@pytest.mark.parametrize("tier", [*draws.TIERS, None])
+def test_a_hit_from_an_emptied_memory_is_demanded_of_the_lower_tier(trials, tier):
+    setup = Setup.parse({"deployment": {"model": "gpt-oss 120B", "ranks": 1}, "tier": tier})
+    story = [{"adds": 200}, {"parent": 0, "keeps": 200, "adds": 1, "engine": 1, "empties": "memory"}]
+    report = ask(trials, setup, story=story)
+    if tier is None:
+        assert report["finding"]["rule"] == "short hit"
+    else:
+        assert report["finding"] is None
+        assert report["counts"][f"hits: demanded of the {tier}"] == 1
+
+
 @pytest.mark.parametrize("name", FOUND)
 def test_a_story_that_once_failed_passes(replay, name):
     finding = replay(name)
