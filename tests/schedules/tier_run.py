@@ -5,6 +5,7 @@ The store and vLLM are simulated. A finding begins with the name of the model's 
 """
 
 import contextlib
+import ctypes
 import errno
 import importlib
 import io
@@ -25,7 +26,6 @@ from kvledger.protocol import Kind
 from kvledger.worker.memory.copy_loop import compiled_loop
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import NoSlotError
-from kvledger.worker.transfer.keeper import errands
 from tests.schedules.recorder import around
 from tests.schedules.run import MODULES
 from tests.schedules.store import HANG_S, QUARANTINE_S
@@ -120,11 +120,10 @@ class TierRun:
             self.ranks.append(TieredRank(settings, client, lambda: self.turns.now))
 
     def _patches(self):
-        turns, errand = self.turns, errands._Errand
+        turns = self.turns
         for name, virtual in turns.modules().items():
             yield from (mock.patch.object(one, name, virtual) for one in MODULES + TRACED if hasattr(one, name))
         yield from (mock.patch(f"kvledger.{name}", seconds) for name, seconds in TIMES.items())
-        yield mock.patch.object(errands, "_Errand", lambda *a, **k: errand(*a, **k, given_at=turns.now))
         yield contextlib.redirect_stdout(io.StringIO())
         yield contextlib.redirect_stderr(io.StringIO())
         for name in ("read_file", "fill_file"):
@@ -145,13 +144,14 @@ class TierRun:
         return answer
 
     def _move_file(self, real, file, row, *size):
-        self.rows_in_use.append(row.obj.ctypes.data)
+        address = ctypes.addressof(ctypes.c_char.from_buffer(row))
+        self.rows_in_use.append(address)
         try:
             if self.rng.random() < self.odds:
                 raise OSError(errno.EIO, "the seed says so")
             return self._disk_call(real, file, row, *size)
         finally:
-            self.rows_in_use.remove(row.obj.ctypes.data)
+            self.rows_in_use.remove(address)
 
     # -- checks while the threads run ------------------------------------------------
 

@@ -4,7 +4,6 @@ import contextlib
 import hashlib
 import threading
 from dataclasses import replace
-from types import SimpleNamespace
 from unittest import mock
 
 from kvledger.faults import Faults
@@ -35,21 +34,21 @@ def turn(prompt: bytes, resumed: int, forks=()) -> Turn:
 class DictFolder:
     """A real folder would evict notes, and would need real time to tell the order of uses."""
 
-    distance = SimpleNamespace(each=lambda call, keys: list(map(call, keys)))
+    name = "disk"
 
     def __init__(self):
         self.notes, self.superseded = set(), set()
-        self.touch = self.has = self.notes.__contains__
+        self.touch = self.notes.__contains__
 
-    def write(self, key, *_):
-        self.notes.add(key)
+    def touch_each(self, keys, _times):
+        return [self.touch(key) for key in keys]
 
-    def supersede(self, key):
-        self.superseded.add(key)
-        return True
+    def write_new(self, objects):
+        self.notes.update(one.key for one in objects)
 
-    def evict_superseded(self):
-        pass
+    def demote(self, keys):
+        self.superseded.update(keys)
+        return len(keys)
 
 
 @contextlib.contextmanager

@@ -1,20 +1,25 @@
 """The sizes in a record. Two ranks have full attention in blocks of 4 tokens, and a window of 8 tokens."""
 
+import tempfile
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from harness.memory_store import MemoryStore
+from kvledger.disk.folder import Folder
 from kvledger.keys import KeySpace
 from kvledger.mooncake.master_metrics import Space
 from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.sizing.format import Facts
+from kvledger.tier import Stored
 from tests.support import plans
 
 KEYS = KeySpace(namespace="n")
 PLAN = replace(plans.make_plan(plans.full(), plans.sliding(window=8)), num_ranks=2)
+DISK_BYTES = 7 << 20
 SIZES = {
     "token_bytes": 2 * 100 / 4,
     "state_bytes": 2 * 2 * 30,
@@ -33,16 +38,16 @@ def objects(end=12):
 
 
 def measure(memory=None, files=None, *, ends=(4, 12), tokens=20, space=None, compression="off", error=None, plan=PLAN):
-    folder = files and mock.Mock(
-        size=mock.Mock(side_effect=error or (lambda key: len(files[key]) if key in files else None)),
-        figures=mock.Mock(side_effect=error, return_value=SimpleNamespace(limit_bytes=7000)),
-    )
     settings = SimpleNamespace(compression=compression)
-    facts = EngineFacts(
-        settings, plan, KEYS, None if memory is None else MemoryStore(memory), lambda: space, [folder] if folder else []
-    )
     turn = SimpleNamespace(ends=ends, tokens=tokens, name_of=lambda piece: bytes([piece.group.index, piece.end]))
-    return facts.measure(turn, "e")
+    client = None if memory is None else MemoryStore(memory)
+    with tempfile.TemporaryDirectory() as root:
+        folder = Folder(Path(root), DISK_BYTES)
+        folder.open()
+        folder.write_all([Stored(key, memoryview(data), len(data)) for key, data in (files or {}).items()])
+        if error:
+            folder.read_each = folder.figures = mock.Mock(side_effect=error)
+        return EngineFacts(settings, plan, KEYS, client, lambda: space, [folder] if files else []).measure(turn, "e")
 
 
 def test_the_sizes_are_those_of_the_stored_objects_of_all_ranks():
@@ -53,7 +58,7 @@ def test_the_sizes_are_those_of_the_stored_objects_of_all_ranks():
 
 @pytest.mark.parametrize("memory", [None, {}], ids=["no client", "empty memory"])
 def test_the_folder_tells_what_the_memory_lacks(memory):
-    assert measure(memory, objects()) == Facts(**SIZES, disk_bytes=7000)
+    assert measure(memory, objects()) == Facts(**SIZES, disk_bytes=DISK_BYTES)
 
 
 @pytest.mark.parametrize("tier", ["memory", "files"])
@@ -73,7 +78,7 @@ def test_a_turn_without_a_state_is_measured_at_its_last_whole_block_if_it_has_on
 
 
 def test_the_memory_is_enough_beside_a_folder_without_the_files():
-    assert measure(objects(), {"other": b""}) == Facts(**SIZES, disk_bytes=7000)
+    assert measure(objects(), objects(end=99)) == Facts(**SIZES, disk_bytes=DISK_BYTES)
 
 
 @pytest.mark.parametrize(("end", "of_attention"), [(14, 12), (2, 2)])

@@ -40,6 +40,7 @@ def test_a_damaged_object_is_removed_and_never_reaches_the_other_tier(rank, sour
     rank.use(1, 2)
     rank.settle()
     assert rank.tiers.held("memory") == rank.tiers.held("folder") == {2: stored(2)}
+    assert sum(rank.side.snapshot().faults.values()) == 1
 
 
 def test_a_file_appears_whole_also_while_a_second_writer_has_begun(rank):
