@@ -22,6 +22,7 @@ from unittest import mock
 from kvledger.disk import folder as folder_module
 from kvledger.disk.folder import Folder
 from kvledger.faults import Faults
+from kvledger.health import Health
 from kvledger.protocol import Kind
 from kvledger.worker.memory.copy_loop import compiled_loop
 from kvledger.worker.memory.staging import StagingArea
@@ -124,6 +125,7 @@ class TierRun:
         for name, virtual in turns.modules().items():
             yield from (mock.patch.object(one, name, virtual) for one in MODULES + TRACED if hasattr(one, name))
         yield from (mock.patch(f"kvledger.{name}", seconds) for name, seconds in TIMES.items())
+        yield mock.patch("kvledger.tiers.watched.Health", partial(Health, clock=lambda: turns.now))
         yield contextlib.redirect_stdout(io.StringIO())
         yield contextlib.redirect_stderr(io.StringIO())
         for name in ("read_file", "fill_file"):
