@@ -1,6 +1,6 @@
 ------------------------------ MODULE DiskTier ------------------------------
 (***************************************************************************)
-(* A folder of files behind the store's memory.                            *)
+(* A tier behind the store's memory: a folder, or a read-only tier.        *)
 (*                                                                         *)
 (* There is one key, and two engines that share the memory and the folder. *)
 (* Engine 1 has requests, which save and load through its staging rows.    *)
@@ -20,12 +20,14 @@
 (***************************************************************************)
 EXTENDS Naturals, FiniteSets
 
-CONSTANTS Rows,           \* the staging rows of engine 1; with none it has no requests
+CONSTANTS Kind,           \* "folder", "read-only folder" or "old store"
+          Rows,           \* the staging rows of engine 1; with none it has no requests
           Copiers,        \* the engines whose keepers copy between the tiers
           Outages         \* whether the master may be away
 
 Engines == {1, 2}
 NoRow == 0
+Buffer == 0               \* the old store's own memory for gets, which is no row
 Key == 0                  \* the name of the key's file; 1 and 2 are temporary names
 Names == {Key} \cup Engines
 Sound == {"right", "wrong"}                     \* bytes whose checksum is right
@@ -40,15 +42,26 @@ VARIABLES memory,         \* for each store, the bytes of its object
           loadRow,        \* the row for which the running load waits
           reader,         \* for each row, the thread that reads into it: "none", "reading", "read" or "checked"
           keeper,         \* for each engine, the keeper's step, its source, its bytes, and the row that it was lent
-          clear,          \* "not yet", "locked", "memory done", "memory failed" or "done"
+          clear,          \* "not yet", "locked", "memory done", "memory failed", "half done" or "done"
           away,           \* whether the master answers nobody
           discard,        \* "not yet", "owed" to the memory, or "done"
           harm            \* what fills have done wrong: "unsound" bytes, or too "late"
 
+(* Only a read-only tier changes these variables.                          *)
+VARIABLES hit,            \* the bytes in the KV block of a load, until a save has had its turn
+          tierAway,       \* whether the tier answers nobody
+          owed,           \* whether engine 1 still has to remove the key from the tier
+          removed,        \* history: the tier's object has outlived its removal
+          moving,         \* the memory that a get may still write, although its call has ended
+          buffer          \* "free" or in "quarantine"
+
+removalVars == <<owed, removed>>
+getVars == <<moving, buffer>>
+readOnlyVars == <<hit, tierAway, removalVars, getVars>>
 saveVars == <<save, saveRow>>
 loadVars == <<load, loadRow, reader, harm>>
 tierVars == <<memory, files, rows, saveVars, loadVars, keeper, clear>>
-vars == <<tierVars, away, discard>>
+vars == <<tierVars, away, discard, readOnlyVars>>
 
 Idle == [step |-> "idle", source |-> "none", bytes |-> "none", row |-> NoRow]
 KeeperSteps == {"idle", "begun", "read", "checked", "created", "written"}
@@ -79,6 +92,19 @@ UsesMemory(e) == ~away /\ (e = 1 => discard # "owed")        \* an owed removal 
 AsksFolder == ~UsesMemory(1) \/ memory[1] = "none"
 SaveGoesOn == TRUE                              \* to the folder, also without the master
 
+(* Decisions for a read-only tier.                                         *)
+CopySources == {"file"}                         \* the keeper copies only upwards
+StoresAgain == TRUE                             \* a loaded block does not count as stored
+SkipsPut == memory[1] # "none"                  \* a save asks only the memory
+UsesTier == ~tierAway /\ ~owed
+RemovesInTier == TRUE
+OwesTier == tierAway
+GetTarget(r) == Buffer
+BufferAfterTimeout == "quarantine"
+TierFailsMemory == FALSE                        \* each tier has its own health
+ClearedFirst == "tier"
+ClearWithoutTier == "not yet"                   \* the command says that it has failed
+
 (* The last two assumptions.                                               *)
 SavedBytes == {"right"}
 StoreOf(e) == 1
@@ -94,6 +120,7 @@ Init ==
   /\ save = "idle" /\ saveRow = NoRow /\ load = "idle" /\ loadRow = NoRow
   /\ keeper = [e \in Engines |-> Idle] /\ clear = "not yet" /\ harm = {}
   /\ away = FALSE /\ discard = "not yet"
+  /\ hit = "none" /\ tierAway = FALSE /\ owed = FALSE /\ removed = FALSE /\ moving = {} /\ buffer = "free"
 
 (* The store keeps the object that it has.                                 *)
 AfterPut(e, bytes) ==
@@ -280,9 +307,91 @@ TierStep ==
   \/ Lookup \/ BeginRead \/ GiveUp
   \/ \E r \in Rows : Read(r) \/ Check(r) \/ Fill(r)
   \/ Clear \/ Evict \/ Trim \/ Sweep \/ Damage
-Next ==
+FolderNext ==
   \/ TierStep /\ UNCHANGED <<away, discard>>
   \/ Outages /\ (Discard \/ OwesRemoval \/ MasterLeavesOrReturns)
+
+(***************************************************************************)
+(* A read-only tier has the same loads and the same keeper.  `files[Key]`  *)
+(* is its object.  The old store of an upgrade may be away, and its gets   *)
+(* may write late.  A read-only folder cannot remove an object.            *)
+(* To keep the model small, requests and the keeper take turns.            *)
+(*                                                                         *)
+(* ASSUMED  a quarantine lasts longer than a late write.                   *)
+(*          No engine holds the wrong bytes when the clear reaches the     *)
+(*          memory.  No lock ensures that.                                 *)
+(***************************************************************************)
+NothingOnItsWay == "wrong" \notin {hit, keeper[1].bytes} \cup {rows[r] : r \in Rows}
+CanRemove == Kind = "old store" /\ ~tierAway
+EngineRests == load = "idle" /\ hit = "none" /\ keeper[1] = Idle /\ \A r \in Rows : reader[r] = "none"
+IsRejected(r) == rows[r] # "none" /\ ~LoadAccepts(rows[r])
+
+AsInFolder ==
+  /\ \/ EngineRests /\ UsesTier /\ (Lookup \/ \E source \in CopySources : BeginCopy(1, source))
+     \/ UsesTier /\ (ReadSource(1) \/ \E r \in Rows : Read(r))
+     \/ \E r \in Rows : ~IsRejected(r) /\ Check(r)
+     \/ BeginRead \/ GiveUp \/ CheckCopy(1) \/ PutBack(1) \/ Create(1) \/ Kill(1)
+     \/ Evict \/ Trim \/ SetFile(Key, "damaged on disk")
+  /\ UNCHANGED readOnlyVars
+
+Hit(r) ==
+  /\ Fill(r) /\ hit' = IF MayFill(r) THEN rows[r] ELSE hit
+  /\ UNCHANGED <<tierAway, removalVars, getVars>>
+
+EndHit == hit # "none" /\ hit' = "none" /\ UNCHANGED <<files, rows, saveVars, loadVars, keeper, clear, tierAway, removalVars, getVars>>
+StoreAgain == EndHit /\ memory' = IF StoresAgain /\ ~SkipsPut THEN AfterPut(1, hit) ELSE memory
+(* A consumer saves nothing, and the next step overwrites a loaded state.  *)
+LeaveToKeeper == EndHit /\ UNCHANGED memory
+
+Reject(r) ==
+  /\ reader[r] = "read" /\ IsRejected(r) /\ EndRead(r)
+  /\ files' = IF RemovesInTier /\ CanRemove THEN AfterFailedCheck ELSE files
+  /\ owed' = (owed \/ OwesTier) /\ removed' = (files'[Key] # "none")
+  /\ UNCHANGED <<memory, saveVars, harm, keeper, clear, hit, tierAway, getVars>>
+
+RemoveLater ==
+  /\ owed /\ ~tierAway
+  /\ owed' = FALSE /\ removed' = FALSE /\ files' = AfterFailedCheck
+  /\ UNCHANGED <<memory, rows, saveVars, loadVars, keeper, clear, hit, tierAway, getVars>>
+
+GetTimesOut(r) ==
+  /\ reader[r] = "reading" /\ EndRead(r)
+  /\ moving' = moving \cup {GetTarget(r)} /\ buffer' = BufferAfterTimeout
+  /\ UNCHANGED <<memory, files, saveVars, harm, keeper, clear, hit, tierAway, removalVars>>
+
+LateWrite ==
+  /\ moving # {} /\ moving' = {} /\ buffer' = "free"
+  /\ rows' = [r \in Rows |-> IF r \in moving THEN "part" ELSE rows[r]]
+  /\ UNCHANGED <<memory, files, saveVars, loadVars, keeper, clear, hit, tierAway, removalVars>>
+
+(* An engine that has not been upgraded, or the maker of the folder.       *)
+AnotherWrites ==
+  /\ files[Key] = "none" /\ files' = [files EXCEPT ![Key] = "right"] /\ removed' = FALSE
+  /\ UNCHANGED <<memory, rows, saveVars, loadVars, keeper, clear, hit, tierAway, owed, getVars>>
+
+TierLeavesOrReturns ==
+  /\ tierAway' = ~tierAway /\ away' = (tierAway' /\ TierFailsMemory)
+  /\ UNCHANGED <<tierVars, hit, removalVars, getVars>>
+
+ClearWithoutLock ==
+  LET next == IF clear = "not yet" THEN "half done" ELSE "done"
+      isTiersTurn == (clear = "not yet") = (ClearedFirst = "tier")
+  IN /\ clear # "done"
+     /\ \/ isTiersTurn /\ CanRemove /\ clear' = next /\ files' = FilesAfterClear /\ UNCHANGED memory
+        \/ isTiersTurn /\ ~CanRemove /\ clear' = ClearWithoutTier /\ UNCHANGED <<memory, files>>
+        \/ ~isTiersTurn /\ NothingOnItsWay /\ clear' = next /\ memory' = [memory EXCEPT ![1] = "none"] /\ UNCHANGED files
+     /\ UNCHANGED <<rows, saveVars, loadVars, keeper, readOnlyVars>>
+
+ReadOnlyNext ==
+  \/ /\ \/ AsInFolder \/ StoreAgain \/ LeaveToKeeper \/ AnotherWrites \/ ClearWithoutLock
+        \/ \E r \in Rows : Hit(r) \/ Reject(r)
+        \/ Kind = "old store" /\ (RemoveLater \/ LateWrite \/ \E r \in Rows : GetTimesOut(r))
+     /\ UNCHANGED away
+  \/ Kind = "old store" /\ TierLeavesOrReturns
+
+Next ==
+  \/ Kind = "folder" /\ FolderNext /\ UNCHANGED readOnlyVars
+  \/ Kind # "folder" /\ ReadOnlyNext /\ UNCHANGED discard
 Spec == Init /\ [][Next]_vars
 
 TypeOK ==
@@ -291,8 +400,10 @@ TypeOK ==
   /\ {saveRow, loadRow} \subseteq Rows \cup {NoRow}
   /\ reader \in [Rows -> {"none", "reading", "read", "checked"}]
   /\ \A e \in Engines : keeper[e].step \in KeeperSteps /\ keeper[e].bytes \in Bytes
-  /\ clear \in {"not yet", "locked", "memory done", "memory failed", "done"} /\ harm \subseteq {"unsound", "late"}
+  /\ clear \in {"not yet", "locked", "memory done", "memory failed", "half done", "done"} /\ harm \subseteq {"unsound", "late"}
   /\ away \in BOOLEAN /\ discard \in {"not yet", "owed", "done"}
+  /\ hit \in Bytes /\ {tierAway, owed, removed} \subseteq BOOLEAN
+  /\ moving \subseteq Rows \cup {Buffer} /\ buffer \in {"free", "quarantine"}
 
 (* No request gets bytes that fail the check.                              *)
 OnlySoundBytesUsed == "unsound" \notin harm
@@ -327,4 +438,21 @@ NoFillAfterGiveUp == "late" \notin harm
 DiskHoldsNoBlock ==
   /\ SaveHoldsBlock => save = "waiting" /\ WithDisk # Rows
   /\ load # "idle" => MayGiveUp
+
+(* No engine begins a write in a read-only tier.                           *)
+NothingWritten == \A e \in Engines : files[TempName(e)] = "none"
+
+(* A save brings a hit to the memory.  Without a save, the keeper can.     *)
+HitsMove ==
+  /\ ~ENABLED (StoreAgain /\ memory'[1] = "none")
+  /\ EngineRests /\ UsesTier /\ memory[1] = "none" => ENABLED (AsInFolder /\ keeper'[1].source = "file")
+
+(* Nobody gets a buffer that a get may still write.                        *)
+MovingMemoryHeld == Buffer \in moving => buffer = "quarantine"
+
+(* The engine never reads an object again that it has removed.             *)
+RemovedStaysRemoved == removed /\ files[Key] # "none" => ~UsesTier
+
+(* A tier that is away does not keep the engine from the memory.           *)
+CostsOnlyItsHits == tierAway => UsesMemory(1)
 =============================================================================

@@ -26,4 +26,14 @@ OnlyWithMaster == ~away
 AnyRow(r) == TRUE
 UntilWritten == save = "waiting" \/ keeper[1].source = "row"
 NotWhileReading == load = "found" \/ (load = "running" /\ reader[loadRow] # "reading")
+Never == FALSE
+Always == TRUE
+TheRow(r) == r
+FreeAtOnce == "free"
+WheneverTierAnswers == ~tierAway
+InEitherTier == memory[1] # "none" \/ (UsesTier /\ files[Key] # "none")
+NoSources == {}
+BothSources == {"memory", "file"}
+TheMemory == "memory"
+AsIfHalfDone == "half done"
 =============================================================================

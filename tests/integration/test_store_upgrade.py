@@ -6,29 +6,28 @@ import types
 from typing import Any
 
 import pytest
-from kvledger.mooncake.old_store import UNAVAILABLE
 
 from harness.cluster import Cluster, running_cluster, running_master
-from harness.faults import Fault
+from harness.faults import Fault, Gate
 from kvledger.cli import doctor, stored
+from kvledger.disk.folder import Folder
 from kvledger.local_store.attachment import list_keys
-from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
 from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_mooncake_releases import NEWEST, python_with
 from tests.support import clients
 from tests.support.commands import kvledger
-from tests.support.fleets import write_object
+from tests.support.fleets import faults_of, write_object
 from tests.support.formats import writing_format_1
 from tests.support.live import PROMPT, live_engine
 
 HIT = 16
 OTHERS = [list(range(start, start + 20)) for start in range(200, 320, 20)]
 HYBRID: dict[str, Any] = {"windows": (None, STATE)}
-PATIENT = {
-    "lookup_timeout_s": 20.0
-}  # the old master gets a tenth, and on a busy host that process needs more than 0.2 s
+CONSUMER: dict[str, Any] = {"role": "kv_consumer"}
+PATIENT = {"lookup_timeout_s": 20.0}
+"""The old master gets a quarter, and on a busy host that process needs more than 0.5 s."""
 
 
 @pytest.fixture(scope="module")
@@ -64,12 +63,22 @@ def loaded(engine, prompt=PROMPT) -> int:
     assert engine.scheduler.reset_prefix_cache()
     before = engine.connector.snapshot()["load_jobs"]["done"]
     tokens: int = engine.serve(str(len(engine.requests)), prompt)
+    engine.await_files()
     engine.assert_outputs()
     return tokens * int(engine.connector.snapshot()["load_jobs"]["done"] - before)
 
 
 def old_stores(engine):
-    return engine.connector.scheduler_side._lookups._client.old, engine.ranks[0].connector.rank_side._client.old
+    return engine.connector.scheduler_side.tiers[0], engine.ranks[0].connector.rank_side.tiers[0]
+
+
+def uses_old_store(engine) -> bool:
+    return not any(one.health.is_away for one in old_stores(engine))
+
+
+def clear(writer, old, new, *options):
+    namespace = f"{writer.cache_prefix}@{writer.connector.snapshot()['namespace']}"
+    return kvledger("clear", namespace, "--yes", *options, MOONCAKE_MASTER=both(old, new))
 
 
 @pytest.mark.parametrize(
@@ -93,6 +102,7 @@ def test_a_hit_in_the_old_store_reaches_the_new_store(start, old, before, change
     assert list_keys(old.metrics_port) == in_old
     gets = engine.clients["rank0 old"].calls("get")
     assert (loaded(engine), engine.clients["rank0 old"].calls("get")) == (HIT, gets)
+    assert not faults_of(engine)
 
 
 @pytest.mark.parametrize(("mode", "unit", "hit"), [("staged", 0, 16), ("direct", 1, 18)])
@@ -104,22 +114,72 @@ def test_a_recurrent_state_reaches_the_new_store(start, old, mode, unit, hit):
     assert loaded(start(**facts), PROMPT[:19] + OTHERS[1]) == hit
 
 
-def test_a_request_does_not_get_a_state_that_a_put_may_still_read(start, old):
-    facts = HYBRID | {"transfer_mode": "direct", "quarantine_s": 0.2}
+@pytest.mark.parametrize(
+    ("facts", "changes"),
+    [
+        pytest.param({}, CONSUMER, id="consumer"),
+        pytest.param(HYBRID, {"compression": "zstd"}, id="other format"),
+    ],
+)
+def test_a_hit_that_no_save_stores_reaches_the_new_store(start, old, facts, changes):
     start(old, enable_lookup=False, **facts).serve("a", PROMPT[: HIT + 1])
-    engine = start(old=old, **facts)
-    engine.clients["rank0"].add(Fault(operation="put", call=1, code=Code.TRANSFER_FAIL))
-    assert loaded(engine) == 0
-    assert engine.connector.snapshot()["load_jobs"]["indeterminate"] == 1
-    engine.assert_idle()
+    assert loaded(start(old=old, **facts | changes)) == HIT
+    assert loaded(start(**facts | changes)) == HIT
 
 
-@pytest.mark.parametrize("facts", [{}, HYBRID], ids=["attention", "recurrent"])
-def test_a_wrong_object_of_the_old_store_is_removed_and_does_not_move(start, old, facts):
+def test_a_request_does_not_wait_for_the_copy_of_its_state(start, old):
+    start(old, enable_lookup=False, **HYBRID).serve("a", PROMPT[: HIT + 1])
+    engine = start(old=old, **HYBRID)
+    gate = Gate()
+    engine.clients["rank0"].add(Fault(operation="put", gate=gate))
+    engine.run(engine.add("a", PROMPT[: HIT + 1]).is_finished)
+    assert (engine.computed["a"] < HIT, engine.stored_keys()) == (True, [])
+    gate.open()
+    engine.assert_right()
+
+
+def test_a_prompt_may_change_between_memory_old_store_and_folder(start, old, tmp_path):
+    places = ["folder", "old", "memory", "old", "folder", "old", "folder", "memory", "folder", "old"]
+    prompt = list(range(100, 101 + 4 * len(places)))
+    earlier = start(old, enable_lookup=False, ranks=2)
+    later = start(enable_lookup=False, ranks=2, disk_dir=str(tmp_path))
+    for writer in (earlier, later):
+        writer.serve("a", prompt, 1)
+        writer.await_files()
+    keys = later.stored_keys()
+    place_of = dict(zip(later.requests["a"].block_hashes, places, strict=True))
+    lacks = {place: [key for key in keys if place_of[later.hash_in(key)] != place] for place in places}
+    earlier.clients["rank0"].remove(lacks["old"])
+    later.clients["rank0"].remove(lacks["memory"])
+    for key in lacks["folder"]:
+        Folder(tmp_path).remove(key)
+
+    engine = start(old=old, ranks=2, disk_dir=str(tmp_path))
+    assert loaded(engine, prompt) == len(prompt) - 1
+    engine.assert_right()
+    assert not faults_of(engine)
+    assert set(keys) <= set(engine.stored_keys())
+    assert set(earlier.stored_keys()) == set(keys) - set(lacks["old"])
+
+
+def test_the_old_store_hits_while_the_new_master_is_dead(start, old, prefix, tmp_path):
+    start(old, enable_lookup=False).serve("a", PROMPT)
+    new: Any
+    with (
+        running_cluster(tmp_path, 32 << 20) as new,
+        live_engine(new, cache_prefix=prefix, master_server_address=both(old, new), lookup_timeout_s=4.0) as engine,
+    ):
+        new.kill_master()
+        assert [loaded(engine, prompt) for prompt in (PROMPT, OTHERS[0], PROMPT)] == [HIT, 0, HIT]
+        engine.assert_idle()
+
+
+@pytest.mark.parametrize(("facts", "surplus"), [({}, 0), (HYBRID, 0), ({}, 8)], ids=["attention", "recurrent", "too long"])
+def test_a_wrong_object_of_the_old_store_is_removed_and_does_not_move(start, old, facts, surplus):
     writer = start(old, enable_lookup=False, **facts)
     writer.serve("a", PROMPT[: HIT + 1])
     key = writer.stored_keys()[0]
-    write_object(writer, key, bytes(stored.sizes("127.0.0.1", old.metrics_port, [key])[key]))
+    write_object(writer, key, bytes(stored.sizes("127.0.0.1", old.metrics_port, [key])[key] + surplus))
     engine = start(old=old, **facts)
     assert loaded(engine) == 0
     assert key not in writer.stored_keys()
@@ -144,19 +204,20 @@ def test_a_bad_old_store_costs_only_its_own_hits(start, prefix, tmp_path, troubl
         # One failure of the new store would open a breaker for the rest of the test.
         engine = start(old=old, breaker_failures=1, breaker_open_s=60.0, lookup_timeout_s=4.0)
         assert loaded(engine) == HIT
+        name, operation = ("lookup old", "exists") if "master" in trouble else ("rank0 old", "get")
+        calls = engine.clients[name].calls(operation)
         if trouble.startswith("frozen"):
             during.enter_context(old.frozen(master="master" in trouble))
         else:
             (old.kill_master if "master" in trouble else old.kill_owner)()
         assert [loaded(engine, prompt) for prompt in OTHERS[1:]] == [0] * 5
         assert [loaded(engine, prompt) for prompt in [PROMPT, *OTHERS[1:]]] == [HIT] * 6
-        engine.run(lambda: not all(one.usable for one in old_stores(engine)))
-        waited = sum(one._health.faults.counts().get(UNAVAILABLE, 0) for one in old_stores(engine))
-        assert waited <= 1 + (trouble == "frozen owner"), "one call waits, and one more after a silent get"
+        engine.run(lambda: not uses_old_store(engine))
+        assert engine.clients[name].calls(operation) == calls + 1, "only one call waits"
         during.close()
         if trouble == "frozen master":
             lookups, _ = old_stores(engine)
-            engine.run(lambda: lookups.check() or lookups.usable)
+            engine.run(lambda: lookups.check() or uses_old_store(engine))
             assert loaded(engine, OTHERS[0]) == HIT
 
 
@@ -165,7 +226,7 @@ def test_an_engine_starts_without_the_old_store_and_joins_it_later(start, old):
     with old.frozen(master=True):
         engine = start(old=old, breaker_open_s=0.1, lookup_timeout_s=2.0)
         assert [loaded(engine, OTHERS[0]) for _ in range(2)] == [0, HIT]
-    engine.run(lambda: all(one.usable for one in old_stores(engine)))
+    engine.run(lambda: uses_old_store(engine))
     assert loaded(engine) == HIT
 
 
@@ -216,14 +277,38 @@ def test_the_doctor_tests_the_old_store(old, store, tmp_path):
         assert (finding.well, there.master_address in finding.text) == (well, True)
 
 
-def test_clear_empties_both_stores(start, old, store, prefix):
+def test_clear_empties_both_stores(start, old, store):
     writers = [start(on, enable_lookup=False) for on in (old, store)]
     for writer in writers:
         writer.serve("a", PROMPT)
-    namespace = f"{prefix}@{writers[0].connector.snapshot()['namespace']}"
-    command = ["clear", namespace, "--yes", "--master-http", f"127.0.0.1:{store.metrics_port}"]
     for more, code, left in (([], 2, 5), (["--old-master-http", f"127.0.0.1:{old.metrics_port}"], 0, 0)):
-        result = kvledger(*command, *more, MOONCAKE_MASTER=both(old, store))
+        result = clear(writers[0], old, store, "--master-http", f"127.0.0.1:{store.metrics_port}", *more)
         assert (result.exit_code, [len(writer.stored_keys()) for writer in writers]) == (code, [left, left]), (
             result.output
         )
+
+
+def test_a_request_between_the_two_halves_of_a_clear_brings_nothing_back(start, old, store, monkeypatch):
+    writer = start(old, enable_lookup=False)
+    writer.serve("a", PROMPT)
+    engine = start(old=old, **CONSUMER)
+    clear_one_store = stored.clear
+
+    def clear_and_serve(*arguments, **options):
+        removed = clear_one_store(*arguments, **options)
+        loaded(engine)
+        return removed
+
+    monkeypatch.setattr(stored, "clear", clear_and_serve)
+    result = clear(writer, old, store, "--force")
+    assert (result.exit_code, len(engine.requests)) == (0, 2), result.output
+    assert writer.stored_keys() + engine.stored_keys() == []
+
+
+def test_a_clear_fails_without_the_old_master(start, store, tmp_path):
+    writer = start(enable_lookup=False)
+    writer.serve("a", PROMPT)
+    absent = Cluster(tmp_path, 0)
+    options = ["--master-http", f"127.0.0.1:{store.metrics_port}"]
+    options += ["--old-master-http", f"127.0.0.1:{absent.metrics_port}"]
+    assert clear(writer, absent, store, *options).exit_code == 1

@@ -5,7 +5,6 @@ import functools
 import itertools
 
 import pytest
-from kvledger.mooncake.two_stores import TwoStores
 
 from harness.memory_store import MemoryStore
 from kvledger.errors import StoreError
@@ -13,7 +12,6 @@ from kvledger.faults import Faults
 from kvledger.health import Health
 from kvledger.mooncake.codes import Code, is_indeterminate
 from kvledger.mooncake.reconnecting import ReconnectingClient, Route
-from tests.support.two_stores import old_store
 
 ROW = 4096
 TRANSFERS = {
@@ -27,7 +25,7 @@ ERRORS = (RuntimeError(), TimeoutError(), ConnectionError(), StoreError("transfe
 
 
 class Unsure(MemoryStore):
-    """Each transfer of `ROW` ends with `end`, after `meanwhile` has run."""
+    """Each transfer ends with `end`, after `meanwhile` has run."""
 
     def __init__(self, end):
         super().__init__()
@@ -36,9 +34,7 @@ class Unsure(MemoryStore):
     def exists(self, keys):
         return [0 if self.up else int(Code.RPC_FAIL)] * len(keys)
 
-    def put(self, _keys, pointers, *_, **__):
-        if pointers not in ([ROW], [[ROW]]):  # the trial read of an old store
-            return [1]
+    def put(self, *_, **__):
         self.transfers += 1
         self.meanwhile()
         if isinstance(self.end, Exception):
@@ -57,30 +53,16 @@ def rejoining(store):
     return watched(store, has_ended=lambda: not store.up)
 
 
-def as_new_store(store):
-    return TwoStores(watched(store), old_store(Unsure(8)))
-
-
-def as_old_store(store):
-    return TwoStores(watched(MemoryStore()), old_store(store))
-
-
 def lose_master(store, client):
     store.up = False
-    getattr(client, "new", client).check()
+    client.check()
 
 
 EVENTS = {"nothing": lambda *_: None, "outage": lose_master, "close": lambda _, client: client.close(0.0)}
 
 
-@pytest.mark.parametrize(
-    ("wrap", "transfer"),
-    [
-        *itertools.product([watched, rejoining, as_new_store], TRANSFERS),
-        (as_old_store, "get"),
-        (as_old_store, "get_parts"),
-    ],
-)
+@pytest.mark.parametrize("transfer", TRANSFERS)
+@pytest.mark.parametrize("wrap", [watched, rejoining])
 def test_an_unfinished_transfer_gets_no_final_answer_and_no_second_try(wrap, transfer):
     for end, event in itertools.product([*CODES, *ERRORS], EVENTS):
         store = Unsure(end)

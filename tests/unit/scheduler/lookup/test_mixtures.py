@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kvledger.mooncake.two_stores import TwoStoreLookups
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
@@ -36,8 +35,9 @@ from kvledger.settings.loading import load_settings
 from tests.support.ledgers import make_job, make_ledger
 from tests.support.limits import HANG_S
 from tests.support.lookups import Store
+from tests.support.old_store import JoinedStore
 from tests.support.plans import full, make_plan, sliding
-from tests.support.two_stores import old_store
+from tests.support.watched import for_lookups
 
 ROUNDS, BLOCK = 5, 4
 PLANS = {
@@ -128,7 +128,6 @@ class World:
             self._put(name, block)
         group = 0 if len(self.plan.groups) == 1 else None
         self.keys = KeySpace(namespace="n", group=group, heads=Heads(4, 2), reads_old=True)
-        self.client = TwoStoreLookups(self.clients["new"], old_store(self.clients["old"], answers=lambda: True))
 
     def _put(self, name: bytes, block: Block) -> None:
         for store in self.stores.values():
@@ -165,8 +164,10 @@ class World:
         self.meter, self.forgotten, ledger, new = Meter(), [], make_ledger(), self.clients["new"]
         self.meter.on = True
         ledger.reset("e")
+        old = for_lookups(JoinedStore(self.clients["old"]), Faults("lookups"), HANG_S)
         self.service = LookupService(
-            client=self.client,
+            client=new,
+            tiers=[old],
             keys=self.keys,
             shards=2,
             chunk_blocks=self.chunk_blocks,
@@ -198,6 +199,7 @@ class World:
             yield hits
         finally:
             self.service.close(HANG_S)
+            old.close(0.0)
 
 
 def make_request(number: int) -> Request:
@@ -267,7 +269,8 @@ def test_the_longest_hit_is_found_leased_and_stored_again_where_it_lies(world):
             assert all(form == (2, 2) for name, form in found.items() if (2, 2) in world.whole(name))
             wanted.update(key for name, form in found.items() for key in keys_of(name, *form))
             if load is not None:
-                assert load.on_disk == load.tokens * sum(world.blocks[name].on_disk for name in found) // len(found)
+                in_new = [name for name, form in found.items() if form in world.whole(name, ["new"])]
+                assert load.on_disk == load.tokens * sum(world.blocks[name].on_disk for name in in_new) // len(found)
                 check_stored_again(world, hits, load, found)
     assert world.stores["new"].leased == wanted & world.stores["new"].objects.keys()
 
@@ -291,13 +294,12 @@ def test_a_fault_costs_only_the_hits_that_it_touches(world):
 
 
 @generated(st.none())
-def test_kept_blocks_are_leased_in_the_form_and_store_that_they_have(world):
-    leases = Leases(world.client.exists, world.keys, 2, "e")
+def test_kept_blocks_are_leased_in_the_form_that_they_have(world):
+    leases = Leases(world.clients["new"].exists, world.keys, 2, "e")
     leases.search(world.blocks)
-    assert leases.found == {name for name in world.blocks if world.whole(name)}
+    assert leases.found == {name for name in world.blocks if world.whole(name, ["new"])}
     kept = {name for name in leases.found if world.blocks[name].arrives}
-    for store in world.stores.values():
-        store.leased.clear()
+    world.stores["new"].leased.clear()
     leases.renew(kept)
-    wanted = {key for name in kept for key in keys_of(name, *world.whole(name)[0])}
-    assert (leases.found, world.stores["new"].leased | world.stores["old"].leased) == (kept, wanted)
+    wanted = {key for name in kept for key in keys_of(name, *world.whole(name, ["new"])[0])}
+    assert (leases.found, world.stores["new"].leased) == (kept, wanted)

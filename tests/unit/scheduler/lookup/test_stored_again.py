@@ -2,7 +2,9 @@
 
 import pytest
 
+from kvledger.disk.folder import Folder
 from kvledger.keys import Form
+from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled
 from kvledger.scheduler.lookup import stored_again
@@ -10,6 +12,7 @@ from kvledger.scheduler.lookup.questions import IN_MEMORY, Place
 from kvledger.scheduler.lookup.stored_again import LOG_EVERY_S, StoredAgain
 from kvledger.settings.loading import load_settings
 from tests.support.ledgers import make_job
+from tests.support.old_store import JoinedStore
 
 
 def loaded(*forms):
@@ -34,8 +37,19 @@ def test_the_first_block_of_format_1_gives_a_warning(lines, integrity, warnings)
     assert ["read_format_1" in line for line in lines] == [True] * warnings
 
 
+@pytest.mark.parametrize("masters", ["127.0.0.1:2", "127.0.0.1:1 to 127.0.0.1:2"])
+def test_only_a_read_only_folders_blocks_are_stored_again_and_no_folder_counts_as_the_old_store(tmp_path, masters):
+    read_only = Folder(tmp_path)
+    read_only.is_writable = False
+    meter = Meter()
+    meter.on = True
+    again = StoredAgain(load_settings({"master_server_address": masters}, {}), meter, 0.0)
+    assert again.end(loaded(), [Place(tier=read_only), Place(tier=Folder(tmp_path))], 0.0) == [b"a"]
+    assert not meter.take({}).get(metrics.UPGRADE_BLOCKS.series("old"))
+
+
 def test_an_upgrade_has_one_line_a_minute(lines):
     again = StoredAgain(load_settings({"master_server_address": "127.0.0.1:1 to 127.0.0.1:2"}, {}), Meter(), 0.0)
-    loads = [([Place(in_old_store=True), IN_MEMORY], 1.0), ((), LOG_EVERY_S), ((), LOG_EVERY_S + 1)]
+    loads = [([Place(tier=JoinedStore(None)), IN_MEMORY], 1.0), ((), LOG_EVERY_S), ((), LOG_EVERY_S + 1)]
     assert [again.end(loaded(), places, now) for places, now in loads] == [[b"a"], [], []]
     assert lines == ["kvledger: store upgrade: 1 of 4 loaded blocks came from the old store in the last 60 s"]

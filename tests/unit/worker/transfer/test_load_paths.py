@@ -149,15 +149,6 @@ def test_the_loop_writes_no_block_of_a_load_that_was_given_up(fate):
     assert (rank.load(), bool(rank.cache.any())) == ([(Result.INDETERMINATE, (0,))], False)
 
 
-@pytest.mark.parametrize("way", ["loop", "PyTorch"])
-def test_during_an_upgrade_the_right_objects_of_the_old_store_are_stored_again(way):
-    rank = Loader(way, OWN, {5: "wrong", 2: "elsewhere"})
-    _, new = rank.upgrade_store(loads_store=True)
-    rank.context.store.calls.shared = None
-    assert rank.load() == [(Result.FAILED, (0,))]
-    assert new.objects == dict([stored(2).popitem()])
-
-
 @pytest.mark.parametrize("form", [Form(CHECKED, 1), Form(CHECKED, 4), Form(RETIRED, 4)], ids=str)
 def test_the_size_of_another_engines_object_is_known(form):
     rank = Loader("loop", form, {})

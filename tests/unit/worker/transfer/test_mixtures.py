@@ -3,6 +3,8 @@
 The rules: a block that counts has the right bytes, memory that may move is not free, and a fault costs only what it must.
 """
 
+import random
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -11,16 +13,20 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.memory_store import MemoryStore
 from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import unpack
-from kvledger.worker.transfer.load.loads import DirectLoad, StagedLoad
+from kvledger.worker.transfer.load.loads import DirectLoad, StagedLoad, TierLoad
+from kvledger.worker.transfer.load.pieces import Pieces
 from kvledger.worker.transfer.load.queue import LoadQueue
 from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger.worker.transfer.send_queue import SendQueue
 from tests.support.ledgers import make_job
-from tests.unit.worker.ranks import PASSED, Rank, block_of, objects
+from tests.support.old_store import JoinedStore
+from tests.support.watched import for_rank
+from tests.unit.worker.ranks import PASSED, Rank, block_of, faulty, objects
 
 LATE = (Code.TRANSFER_FAIL, Code.RPC_TIMEOUT, -12345, "raises")
 """After these answers bytes may still move."""
@@ -83,23 +89,24 @@ def loads(draw):
         # Format 1 has no checksum, and a direct load checks only the tag.
         damage = () if form.format == RETIRED else ("foreign",) if direct else DAMAGE[:2] if form.of else DAMAGE
         outcome = draw(st.sampled_from(["right"] * 12 + ["missing", *LATE, *FINAL, *damage, *damage]))
-        blocks.append(Block(number, form, draw(st.booleans()), outcome))
+        blocks.append(Block(number, form, not direct and draw(st.booleans()), outcome))
     return direct, blocks
 
 
-def loading_rank(direct, blocks, late):
-    """The rank, and the client and the backend of its new store."""
-    rank = Rank(shards=2, direct=direct)
-    new, new_backend = rank.upgrade_store()
-    note_late_memory(new, late)
+def loading_rank(direct, blocks, late, **key_fields):
+    """The rank, and the backend of its old store. `late` is for the new store, because the old store gets no rows."""
+    rank = Rank(shards=2, direct=direct, **key_fields)
+    old_backend = MemoryStore()
+    old = faulty(old_backend)
+    rank.context = replace(rank.context, tiers=[for_rank(JoinedStore(old), rank.context)])
     note_late_memory(rank.store, late)
     rank.cache.zero_()
     for block in blocks:
-        store, backend = (rank.store, rank.backend) if block.in_old_store else (new, new_backend)
+        store, backend = (old, old_backend) if block.in_old_store else (rank.store, rank.backend)
         backend.objects |= stored(block)
-        if block.outcome in (*LATE, *FINAL):
+        if block.outcome in (*LATE, *FINAL, Code.CHECKSUM_MISMATCH):
             store.answers["get", block.number] = OSError() if block.outcome == "raises" else block.outcome
-    return rank, new, new_backend
+    return rank, old_backend
 
 
 def run_load(rank, direct, blocks, order):
@@ -110,18 +117,27 @@ def run_load(rank, direct, blocks, order):
     load = StagedLoad(rank.context, rank.staging)
     queue = LoadQueue(load, lambda _: PASSED, threads=4, batch_bytes=1 << 20)
     names = tuple(bytes([number]) for number in numbers)
-    rank.ledger.accept(make_job(1, Kind.LOAD, block_ids=numbers, hashes=names, epoch="e", forms=forms))
+    (old,) = rank.context.tiers
+    queue.below[old] = Pieces(TierLoad(rank.context, rank.staging, old), threads_per_job=4, batch_bytes=1 << 20)
+    in_old = tuple(position for position, block in enumerate(blocks) if block.in_old_store)
+    places = {"forms": forms, "from_disk": in_old, "tiers": (old.tier.name,) * len(in_old)}
+    rank.ledger.accept(make_job(1, Kind.LOAD, block_ids=numbers, hashes=names, epoch="e", **places))
+
+    def next_piece():
+        return queue.take(iter([False, True, True, True]).__next__) or queue.below[old].next_piece()
+
     running = []
-    while running := running + list(iter(lambda: queue.take(iter([False, True, True, True]).__next__), None)):
+    while running := running + list(iter(next_piece, None)):
         assert rank.ledger.is_open(1)
         queue.run(running.pop(order.randrange(len(running))))
+    old.close(0.0)
 
 
 @settings(max_examples=400, database=None)
 @given(loads(), st.randoms(use_true_random=False))
 def test_a_mixed_load(case, order):
     (direct, blocks), late = case, []
-    rank, _, new = loading_rank(direct, blocks, late)
+    rank, old = loading_rank(direct, blocks, late)
     run_load(rank, direct, blocks, order)
 
     if direct and late:
@@ -131,17 +147,27 @@ def test_a_mixed_load(case, order):
     assert not any(is_free(rank, address) for address in late)
     assert bool(rank.staging.quarantined()) == bool(late)
     ((result, bad),) = rank.reports()
-    faulty = {position for position, block in enumerate(blocks) if block.outcome != "right"}
-    assert faulty <= set(bad)
-    assert (result is Result.DONE) == (not bad) == (not faulty)
+    failing = {position for position, block in enumerate(blocks) if block.outcome != "right"}
+    assert failing <= set(bad)
+    assert (result is Result.DONE) == (not bad) == (not failing)
     for position, block in enumerate(blocks):
         is_right = torch.equal(rank.cache[block.number], rank.kv[block.number])
         assert is_right or (position in bad and (direct or not rank.cache[block.number].any()))
-        gone = stored(block).keys() - new.objects.keys() - rank.backend.objects.keys()
+        gone = stored(block).keys() - old.objects.keys() - rank.backend.objects.keys()
         assert not gone or block.outcome in DAMAGE, "only a wrong object is removed"
-    if len(faulty) == 1 and (block := blocks[min(faulty)]).outcome in ("flipped", "foreign"):
-        assert stored(block).keys() - new.objects.keys() - rank.backend.objects.keys()
+    if len(failing) == 1 and (block := blocks[min(failing)]).outcome in ("flipped", "foreign"):
+        assert stored(block).keys() - old.objects.keys() - rank.backend.objects.keys()
         assert rank.faults.counts()["get wrong checksum"] == 1
+    if all(blocks[position].in_old_store for position in failing):
+        assert rank.health.is_up("load")
+
+
+def test_an_object_of_the_old_store_that_fails_mooncakes_own_check_is_removed():
+    blocks = [Block(2, Form(), True, Code.CHECKSUM_MISMATCH)]
+    rank, old = loading_rank(False, blocks, [])
+    run_load(rank, False, blocks, random.Random(0))
+    assert (rank.reports(), rank.faults.counts()) == ([(Result.FAILED, (0,))], {"get wrong checksum": 1})
+    assert len(old.objects) == 1, "the other rank's object stays"
 
 
 SAVES = st.dictionaries(

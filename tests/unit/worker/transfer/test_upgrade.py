@@ -1,49 +1,63 @@
-"""Generated loads during an upgrade of the store, whose objects are stored again. Each block draws its own origin and fate."""
+"""Copies from the old store of an upgrade to the new store. Each block draws its own fate."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.memory_store import MemoryStore
 from kvledger.keys import CHECKED, COMPRESSED, Form
 from kvledger.mooncake.codes import Code
+from kvledger.protocol import Use
+from kvledger.worker.transfer.codec import Sealers
+from kvledger.worker.transfer.keeper.errands import Keeper
+from tests.support.limits import HANG_S
+from tests.support.old_store import JoinedStore
+from tests.support.watched import for_rank
 from tests.unit.worker.ranks import block_of
-from tests.unit.worker.transfer.test_mixtures import LATE, Block, is_free, loading_rank, run_load, stored, unpacked
+from tests.unit.worker.transfer.test_mixtures import LATE, Block, is_free, loading_rank, stored
+from tests.unit.worker.transfer.test_sealed_transfers import BLOCKS, SealedRank
 
 FATES = st.tuples(
-    st.sampled_from([Form(CHECKED), Form(COMPRESSED)]),
     st.sampled_from([True, True, True, False]),
-    st.sampled_from(["right"] * 8 + ["missing", "foreign", Code.TRANSFER_FAIL, Code.LEASE_EXPIRED]),
-    st.sampled_from([0] * 6 + [Code.NO_AVAILABLE_HANDLE, Code.RPC_FAIL, *LATE]),
+    st.sampled_from(["right"] * 8 + ["missing", "foreign", "flipped", Code.TRANSFER_FAIL, Code.LEASE_EXPIRED]),
+    st.sampled_from([0] * 6 + [Code.INVALID_PARAMS, *LATE]),
 )
-"""The form, whether the old store has the object, what its get brings, and the answer to its put."""
+"""Whether the old store has the object, what its get brings, and the answer to its put."""
 
 
-@settings(max_examples=200)
-@given(
-    st.booleans(), st.dictionaries(st.integers(0, 7), FATES, min_size=2, max_size=5), st.randoms(use_true_random=False)
-)
-def test_only_right_objects_are_stored_again_and_a_late_put_keeps_its_memory(direct, fates, order):
-    blocks = [Block(number, Form(CHECKED) if direct else form, *rest) for number, (form, *rest, _) in fates.items()]
-    rank, new, backend = loading_rank(direct, blocks, late := [])
-    rank.context.store.calls.client.loads_store = True
-    for number, (*_, answer) in fates.items():
+def end_request(rank, old, numbers):
+    """The request has loaded these blocks from the old store."""
+    names = tuple(bytes([number]) for number in numbers)
+    keeper = Keeper(rank.context, old, rank.staging, lambda: False)
+    keeper.used(Use("e", names, from_disk=names))
+    keeper.close(HANG_S)
+    old.close(0.0)
+    assert not [fault for fault in rank.faults.counts() if fault.startswith("bug")]
+
+
+@settings(max_examples=200, database=None)
+@given(st.sampled_from([CHECKED, COMPRESSED]), st.dictionaries(st.integers(0, 7), FATES, min_size=2, max_size=5))
+def test_only_right_objects_are_copied_and_a_late_put_keeps_its_memory(number, fates):
+    blocks = [Block(block, Form(number), *origin) for block, (*origin, _) in fates.items()]
+    rank, _ = loading_rank(False, blocks, late := [], format=number)
+    for block, (*_, answer) in fates.items():
         if answer:
-            new.answers["put", number] = OSError() if answer == "raises" else answer
-    run_load(rank, direct, blocks, order)
+            rank.store.answers["put", block] = OSError() if answer == "raises" else answer
+    before = set(rank.backend.objects)
+    end_request(rank, *rank.context.tiers, fates)
 
-    put = [block_of(key) for operation, keys in new.asked if operation == "put" for key in keys]
-    assert set(put) <= {block.number for block in blocks if block.in_old_store and block.outcome == "right"}
+    # The rank has the last shard.
+    right = dict(stored(block).popitem() for block in blocks if block.in_old_store and block.outcome == "right")
+    copied = {key: data for key, data in rank.backend.objects.items() if key not in before}
+    assert copied.items() <= right.items(), "wrong KV"
     assert not any(is_free(rank, address) for address in late)
-    if direct and late:
-        assert rank.reports() == []
-        return
-    ((_, bad),) = rank.reports()
-    size = rank.layout.object_bytes + rank.context.objects.checksum.trailer_bytes
-    for position, block in enumerate(blocks):
-        key, right = stored(block._replace(outcome="right")).popitem()  # the rank has the last shard
-        if block.number in put and key in backend.objects:
-            assert unpacked(backend.objects[key], size) == unpacked(right, size)
-        if position not in bad:
-            assert rank.cache[block.number].equal(rank.kv[block.number])
-            assert key in backend.objects or fates[block.number][-1] or late
-    if all(outcome == "right" and answer not in LATE for *_, outcome, answer in fates.values()):
-        assert bad == (), "a refused put costs no hit"
+    if not late and all(block.outcome not in LATE for block in blocks):
+        assert copied.keys() == {key for key in right if not fates[block_of(key)][-1]}
+
+
+def test_a_sealed_object_is_copied_as_it_has_arrived():
+    rank = SealedRank(sealers=Sealers(1, compress=True))
+    rank.save()
+    old = MemoryStore(rank.backend.objects.copy())
+    rank.backend.objects.clear()
+    end_request(rank, for_rank(JoinedStore(old), rank.context), BLOCKS)
+    assert (rank.backend.objects, len(old.objects)) == (old.objects, len(BLOCKS))
