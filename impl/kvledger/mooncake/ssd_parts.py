@@ -95,6 +95,9 @@ class PartReader:
             self._buffers.append(buffer)
             return buffer
 
+    def quarantined_bytes(self) -> int:
+        return sum(len(buffer.memory) for buffer in self._buffers if self._clock() < buffer.free_at < math.inf)
+
     def give_back(self, buffer: _Buffer, code: int) -> None:
         if is_indeterminate(code):
             _NEVER_FREED.add(buffer)

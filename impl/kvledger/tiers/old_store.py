@@ -3,7 +3,7 @@
 import ctypes
 import sys
 from collections.abc import Callable, Sequence
-from errno import EIO, ENOENT
+from errno import ENOENT
 
 from kvledger.errors import StoreError
 from kvledger.mooncake.client import StoreClient
@@ -33,6 +33,8 @@ class OldStore(Tier):
         """A plain socket asks first, because a set-up that fails stops every thread of the process for seconds."""
         if not master_answers(self.place, self._settings.lookup_timeout_s):
             raise ConnectionError("its master does not answer")
+        if self._buffers.quarantined_bytes() >= self._settings.staging_bytes:
+            raise ConnectionError("its failed reads hold too much memory")
         self._client = self._client or self._join(self._settings)
         return []
 
@@ -41,7 +43,7 @@ class OldStore(Tier):
 
     def read_each(self, keys: Sequence[str], rows: Rows) -> list[Answer]:
         """Mooncake may write after a failed call has returned. So it writes into a buffer that can go to quarantine."""
-        size = 1 << (len(keys) * rows.size).bit_length()  # few different sizes, so that buffers are used again
+        size = rows.size << (len(keys) - 1).bit_length()  # few different sizes, so that buffers are used again
         if (buffer := self._buffers.take(self._joined(), size)) is None:
             raise StoreError("register", None, "the memory for reads was refused; raise the limit of locked memory")
         pointers = [[ctypes.addressof(buffer.memory) + number * rows.size] for number in range(len(keys))]
@@ -53,7 +55,14 @@ class OldStore(Tier):
                 ctypes.memmove(rows.address(number), pointers[number][0], min(max(code, 0), rows.size))
         finally:
             self._buffers.give_back(buffer, outcome)
-        return [code if code >= 0 else OSError(ENOENT if is_missing(code) else EIO, describe(code)) for code in codes]
+        return [self._answer(key, code, rows) for key, code in zip(keys, codes, strict=True)]
+
+    def _answer(self, key: str, code: int, rows: Rows) -> Answer:
+        """A damaged object gets a size that fails the caller's check."""
+        if code >= 0 or code == Code.CHECKSUM_MISMATCH:
+            return max(code, 0)
+        size = self._joined().locate([key])[0].size if code == Code.INVALID_PARAMS else 0
+        return size if size > rows.size else OSError(ENOENT if is_missing(code) else code, describe(code))
 
     def remove(self, key: str) -> None:
         self._ask(lambda client: client.remove([key]))

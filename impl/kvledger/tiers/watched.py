@@ -11,6 +11,7 @@ from kvledger.clock import running_time
 from kvledger.errors import KvledgerError
 from kvledger.faults import Faults
 from kvledger.health import Health
+from kvledger.mooncake.answers import answer_name
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.settings.config import Settings
@@ -64,9 +65,13 @@ class WatchedTier:
     def open(self) -> list[str]:
         """Does nothing after its first success. Raises OSError."""
         with self._opening, self._judged():
-            if self._warnings is None:
-                self._warnings = self.tier.open()
-            return self._warnings
+            return self._open() if self._warnings is None else self._warnings
+
+    def _open(self) -> list[str]:
+        self._warnings = self.tier.open()
+        if self._ended.is_set():  # `close` does not wait for an opening
+            self.tier.close(0.0)
+        return self._warnings
 
     def close(self, timeout_s: float) -> None:
         self._ended.set()
@@ -110,7 +115,7 @@ class WatchedTier:
     # -- transfers -------------------------------------------------------------
 
     def read(self, keys: Sequence[str], rows: Rows) -> list[Answer]:
-        """Like `Tier.read`, but does not raise. After an error, the remaining keys get that error without a call."""
+        """Like `Tier.read_each`, but does not raise. After an error, the remaining keys get that error without a call."""
         begun = running_time()
         answers: list[Answer] = []
         errors: list[OSError] = []
@@ -119,6 +124,8 @@ class WatchedTier:
             try:
                 with self._judged(), self.silence.call(len(some) * rows.size):
                     answers += self.tier.read_each(some, rows._replace(memory=rows.memory[len(answers) * rows.pitch :]))
+            except ConnectionError:  # counted as one fault; the store's memory may have the objects by now
+                answers += [FileNotFoundError()] * len(some)
             except OSError as error:
                 answers.append(error)
             errors = [one for one in answers[-len(some) :] if not isinstance(one, int | FileNotFoundError)]
@@ -154,6 +161,8 @@ class WatchedTier:
                 result = work()
                 self.tier.tidy()
                 return result
+        except ConnectionError as error:
+            self._lose(str(error))
         except OSError as error:
             self._writes.failed(f"{self.tier.name} write")
             meaning = f"{self.place} takes no new blocks ({error}); this costs hits; repair that {self.tier.name}"
@@ -167,14 +176,15 @@ class WatchedTier:
             self._faults.record(f"{self.operation} wrong checksum", meaning, count=blocks)
             self.remove(keys)
 
-    def remove(self, keys: Sequence[str]) -> None:
+    def remove(self, keys: Sequence[str], *, is_watch: bool = False) -> None:
         """`OwesRemoval`: if the tier is away, the keys are removed before this process reads there again."""
-        for key in keys:
+        for number, key in enumerate(keys):
             try:
-                with self._judged(), self.silence.call():
+                with self._judged(is_watch=is_watch), self.silence.call():
                     self.tier.remove(key)
             except ConnectionError:
-                self.health.lose([key])
+                self.health.lose(keys[number:])
+                return
             except OSError as error:
                 meaning = f"{error}; a wrong object stays, and its block is computed each time; delete the object"
                 self._faults.record(f"remove_file {_name(error)}", meaning)
@@ -202,6 +212,8 @@ class WatchedTier:
             meaning = f"{self.place} is not used until the engine restarts: {error}"
             self._faults.record(f"{self.tier.name} refused", meaning)
             raise ConnectionError(meaning) from error
+        except Exception as error:  # a tier's library may have its own errors
+            raise error if isinstance(error, OSError) else OSError(repr(error)) from None
 
     def _is_late(self, fault: str, what: str) -> None:
         if self.tier.is_disk:
@@ -218,21 +230,23 @@ class WatchedTier:
 
     def _watch(self) -> None:
         while not self._ended.wait(self._settings.breaker_open_s):
-            with self._faults.contained("the watch of a tier"):
-                self.check()
+            self.check()
 
     def check(self) -> None:
         """One round of the watch. So no request waits for a trial."""
         with contextlib.suppress(OSError), self._opening, self._judged(is_watch=True):
             if self.health.is_lost and not (self.silence.threads() or self._ended.is_set()):
-                self._warnings = self.tier.open()
+                self._open()
                 owed = list(self.health.owed)
-                for key in owed:
-                    self.tier.remove(key)
+                self.remove(owed, is_watch=True)  # what fails is owed anew
                 self.health.regain(len(owed))
+                if not self.health.is_lost:
+                    self._faults.transition(f"{self.tier.name} back", f"{self.place} answers, and is in use")
 
 
 def _name(error: OSError) -> str:
     if isinstance(error, FileNotFoundError):
         return "OBJECT_NOT_FOUND"
+    if error.errno and error.errno < 0:  # a code of Mooncake
+        return answer_name(error.errno)
     return errno.errorcode.get(error.errno or 0, type(error).__name__)

@@ -28,7 +28,7 @@ def end_request(rank, old, numbers):
     """The request has loaded these blocks from the old store."""
     names = tuple(bytes([number]) for number in numbers)
     keeper = Keeper(rank.context, old, rank.staging, lambda: False)
-    keeper.used(Use("e", names, from_disk=names))
+    keeper.used(Use("e", names, from_disk=names, tiers=(old.tier.name,) * len(names)))
     keeper.close(HANG_S)
     old.close(0.0)
     assert not [fault for fault in rank.faults.counts() if fault.startswith("bug")]
