@@ -174,7 +174,9 @@ def test_the_old_store_hits_while_the_new_master_is_dead(start, old, prefix, tmp
         engine.assert_idle()
 
 
-@pytest.mark.parametrize(("facts", "surplus"), [({}, 0), (HYBRID, 0), ({}, 8)], ids=["attention", "recurrent", "too long"])
+@pytest.mark.parametrize(
+    ("facts", "surplus"), [({}, 0), (HYBRID, 0), ({}, 8)], ids=["attention", "recurrent", "too long"]
+)
 def test_a_wrong_object_of_the_old_store_is_removed_and_does_not_move(start, old, facts, surplus):
     writer = start(old, enable_lookup=False, **facts)
     writer.serve("a", PROMPT[: HIT + 1])

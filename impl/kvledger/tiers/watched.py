@@ -212,7 +212,7 @@ class WatchedTier:
             meaning = f"{self.place} is not used until the engine restarts: {error}"
             self._faults.record(f"{self.tier.name} refused", meaning)
             raise ConnectionError(meaning) from error
-        except Exception as error:  # a tier's library may have its own errors
+        except Exception as error:  # noqa: BLE001 - a tier's library may have its own errors
             raise error if isinstance(error, OSError) else OSError(repr(error)) from None
 
     def _is_late(self, fault: str, what: str) -> None:

@@ -266,13 +266,16 @@ def test_the_longest_hit_is_found_leased_and_stored_again_where_it_lies(world):
             rounds, load, found = admit(world, hits, number)
             assert rounds == world.longest(number)
             assert not any(world.whole(name) for _, _, gone in world.forgotten for name in gone)
-            assert all(form == (2, 2) for name, form in found.items() if (2, 2) in world.whole(name))
-            wanted.update(key for name, form in found.items() for key in keys_of(name, *form))
+            # A tier is asked only up to its first gap. Behind that gap, another form may be found first.
+            first = list(found)[:1] if len(world.plan.groups) == 1 else []
+            assert all(found[name] == (2, 2) for name in first if (2, 2) in world.whole(name))
+            assert all(form == (2, 2) for name, form in found.items() if (2, 2) in world.whole(name, ["new"]))
+            in_new = [name for name, form in found.items() if form in world.whole(name, ["new"])]
+            wanted.update(key for name in in_new for key in keys_of(name, *found[name]))
             if load is not None:
-                in_new = [name for name, form in found.items() if form in world.whole(name, ["new"])]
                 assert load.on_disk == load.tokens * sum(world.blocks[name].on_disk for name in in_new) // len(found)
                 check_stored_again(world, hits, load, found)
-    assert world.stores["new"].leased == wanted & world.stores["new"].objects.keys()
+    assert world.stores["new"].leased == wanted
 
 
 @generated(st.sampled_from([None] * 60 + FAULTS))

@@ -1,5 +1,7 @@
 """Copies from the old store of an upgrade to the new store. Each block draws its own fate."""
 
+from dataclasses import replace
+
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -27,7 +29,7 @@ FATES = st.tuples(
 def end_request(rank, old, numbers):
     """The request has loaded these blocks from the old store."""
     names = tuple(bytes([number]) for number in numbers)
-    keeper = Keeper(rank.context, old, rank.staging, lambda: False)
+    keeper = Keeper(replace(rank.context, tiers=[old]), old, rank.staging, lambda: False)
     keeper.used(Use("e", names, from_disk=names, tiers=(old.tier.name,) * len(names)))
     keeper.close(HANG_S)
     old.close(0.0)
