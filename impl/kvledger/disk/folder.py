@@ -365,6 +365,9 @@ class Folder(Tier):
     @contextmanager
     def copying(self) -> Iterator[bool]:
         """Whether the caller may copy objects between memory and folder. A copy must read and write within this block."""
+        if not self.is_writable and not os.path.exists(f"{self._top}/copy.lock"):
+            yield True  # the folder was shipped without its lock files, and no writer has used it since
+            return
         with contextlib.ExitStack() as held:
             allowed = False
             if not os.path.isdir(self._top):

@@ -68,6 +68,13 @@ def test_a_folder_that_becomes_writable_is_opened_again(reader, call):
     assert (reader.is_writable, reader.usage()[1]) == (True, 32 << 20)
 
 
+def test_a_folder_that_was_shipped_without_its_lock_files_allows_copies(reader, writer):
+    for path in writer.root.glob("*/*.lock"):
+        path.unlink()
+    with reader.copying() as allowed:
+        assert allowed
+
+
 def test_a_read_only_folder_that_nobody_has_used_is_an_error(tmp_path):
     with read_only_view(tmp_path, tmp_path / "view") as root, pytest.raises(OSError, match="Read-only"):
         Folder(root).open()
