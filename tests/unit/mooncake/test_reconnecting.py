@@ -245,10 +245,11 @@ def test_a_close_waits_for_a_join_only_as_long_as_its_caller_allows(backend):
     assert (lock.mock_calls, backend.closed_in) == ([mock.call.acquire(timeout=7.0)], 7.0)
 
 
-def test_the_watch_outlives_a_bug_and_ends_with_its_client():
+def test_the_watch_outlives_a_bug_and_ends_with_its_client(monkeypatch):
+    monkeypatch.setattr("kvledger.mooncake.reconnecting.WATCH_EVERY_S", 0.001)
     before = set(threading.enumerate())
     client = watch(None, answers=lambda: 1 / 0)
-    client.start(0.001)
+    client.start()
     try:
         (thread,) = (one for one in set(threading.enumerate()) - before if one.name == "kvledger-master-watch")
         wait_until(lambda: faults_of(client).get("bug in the watch of the master", 0) > 1)
@@ -258,12 +259,11 @@ def test_the_watch_outlives_a_bug_and_ends_with_its_client():
     assert (thread.daemon, thread.is_alive()) == (True, False)
 
 
-@pytest.mark.parametrize(("given", "every_s"), [((), WATCH_EVERY_S), ((7.0,), 7.0)])
-def test_the_watch_pauses_between_its_rounds(backend, given, every_s):
+def test_the_watch_pauses_between_its_rounds(backend):
     client = watch(backend)
     client._closed = closed = mock.Mock(**{"wait.return_value": True})
-    client.start(*given)
-    wait_until(lambda: closed.wait.call_args_list == [mock.call(every_s)])
+    client.start()
+    wait_until(lambda: closed.wait.call_args_list == [mock.call(WATCH_EVERY_S)])
 
 
 def test_a_store_that_another_thread_has_just_joined_is_not_joined_again(backend):
