@@ -240,7 +240,7 @@ class WatchedTier:
                 owed = list(self.health.owed)
                 self.remove(owed, is_watch=True)  # what fails is owed anew
                 self.health.regain(len(owed))
-                if not self.health.is_lost:
+                if not self.health.is_away:
                     self._faults.transition(f"{self.tier.name} back", f"{self.place} answers, and is in use")
 
 
