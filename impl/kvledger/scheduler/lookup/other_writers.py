@@ -99,6 +99,7 @@ def find_elsewhere(queries: Sequence[KeyQuery], forms: Forms, ask: Callable[[Seq
         ]
         ask([there for writers in more for there in writers])
         ends = [one for one, writers in zip(ends, more, strict=True) if _add(one, writers)]
+        others = list(forms)  # a lower tier was asked for the own form only up to the first gap
 
 
 def _add(one: KeyQuery, writers: Sequence[KeyQuery]) -> bool:
