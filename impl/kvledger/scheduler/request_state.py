@@ -73,4 +73,6 @@ class Admission:
 
     def note_finish(self) -> None:
         """The request has ended. Its steps in flight no longer count, because vLLM does not check their draft tokens."""
-        self.planned = min(self.planned, self.request.num_computed_tokens - self.request.num_in_flight_tokens)
+        # vLLM has taken stale steps out of `num_computed_tokens` already, as it does when a session's answer stops.
+        in_flight = self.request.num_in_flight_tokens - self.request.num_stale_output_tokens
+        self.planned = min(self.planned, self.request.num_computed_tokens - in_flight)
