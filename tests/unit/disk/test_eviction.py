@@ -110,7 +110,7 @@ def test_after_the_clock_was_set_back_new_prompts_replace_the_oldest_prompts(tmp
     folder = full_folder(tmp_path, room)
     for prompt in range(room):
         move_dates(folder, keys(prompt), 86_400 + 60 * prompt)
-    new = range(room, room + room // 2)
+    new = range(room, room + room * 3 // 4)
     for prompt in new:
         write(folder, keys(prompt))
     assert all(folder.has(key) for prompt in (room - 1, *new) for key in keys(prompt))

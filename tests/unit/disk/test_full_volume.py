@@ -59,6 +59,7 @@ def test_a_file_system_that_shows_deletions_late_does_not_lose_all_files(folder,
 
 
 def test_an_old_superseded_state_leaves_a_full_volume(folder):
-    state = write(folder, range(FILES))[FILES // 2]
+    keys = [key for first in range(0, FILES, 4) for key in write(folder, range(first, first + 4))]
+    state = keys[FILES // 2]
     assert folder.demote([state]) == 1
     assert not folder.has(state)
