@@ -32,8 +32,8 @@ def test_a_later_piece_does_not_erase_the_mark_of_an_earlier_piece(mark):
     assert getattr(run, mark)
 
 
-@pytest.mark.parametrize(("without_file", "result"), [({0, 1}, Result.DONE), ({1}, Result.FAILED)])
-def test_an_unproven_position_fails_the_job_unless_it_only_lacks_a_file(without_file, result):
+@pytest.mark.parametrize(("absent", "result"), [({0, 1}, Result.DONE), ({1}, Result.FAILED)])
+def test_an_unproven_position_fails_the_job_unless_it_only_lacks_a_file(absent, result):
     run = make_run(0, 1, 2)
-    run.absorb(make_run(0, 1, without_file=without_file))
+    run.absorb(make_run(0, 1, absent=absent))
     assert (run.outcome.result, run.outcome.unproven) == (result, {0, 1, 2})
