@@ -27,6 +27,7 @@ SIZES = (
     "memory.layout.DEVICE_BYTES",
     "transfer.threads.staged.PIECE_BYTES",
     "transfer.save.staged.PIECE_BYTES",
+    "transfer.threads.staged.BATCH_BYTES",
     "transfer.threads.readers.BATCH_BYTES",
     "transfer.keeper.errands.COPY_BYTES",
     "transfer.keeper.writes.BYTES_AT_ONCE",

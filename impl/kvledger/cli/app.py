@@ -212,7 +212,7 @@ def keys(
             shown.add_row(row["namespace"], *counts, f"{row['bytes'] / (1 << 20):.1f}", whole, *models)
         wide_console.print(shown)
         if files.tiers:
-            console.print(f"the files are in {files.describe()}")
+            console.print(f"the files are in {' and '.join(tier.place for tier in files.tiers)}")
         if others:
             console.print(f"{others} other keys")
         if len(rows) > 1 and not engine:

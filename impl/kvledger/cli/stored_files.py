@@ -106,9 +106,6 @@ class Files:
         """The bytes of each object, after `scan`."""
         self._old: dict[str, tuple[Bucket, StoredObject]] = {}
 
-    def describe(self) -> str:
-        return " and ".join(tier.place for tier in self.tiers)
-
     def scan(self) -> None:
         for folder in self.folders:
             with _told(folder):

@@ -197,11 +197,8 @@ class ReconnectingClient(ForwardingClient):
             if not why:
                 return codes
         if client is self._handle() and not self._closed.is_set():  # the failure of an ended store says nothing
-            self._failed(why)
+            if not self._health.is_lost:
+                meaning = f"{why}; the store's memory is left out until the master answers; check the master"
+                self._health.faults.record("master away", meaning)
+            self._health.lose()
         return None
-
-    def _failed(self, why: str) -> None:
-        if not self._health.is_lost:
-            meaning = f"{why}; the store's memory is left out until the master answers; check the master"
-            self._health.faults.record("master away", meaning)
-        self._health.lose()

@@ -137,7 +137,7 @@ class WatchedTier:
 
     def note_silence(self) -> None:
         for _ in self.silence.newly_silent():
-            limit_s = self._settings.silence_timeout_s
+            limit_s = self.silence.timeout_s
             self._is_late(f"{self.operation} call silent", f"gave no answer within {limit_s:g} s (silence_timeout_s)")
 
     def rests(self) -> bool:

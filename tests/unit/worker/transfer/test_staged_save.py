@@ -39,7 +39,8 @@ class Storer(Rank):
         return self.reports()
 
     def add_folder(self, *, is_well: bool = True, borrow=lambda _: False, take_instead=lambda _: False) -> None:
-        keeper = mock.Mock(takes_objects=lambda: is_well, take_instead=take_instead, writes=mock.Mock(borrow=borrow))
+        keeper = mock.Mock(takes_objects=lambda: is_well)
+        keeper.writes.borrow = lambda batch, waits=False: take_instead(batch) if waits else borrow(batch)
         self.save.keepers = [keeper]
         self.save.context = replace(self.context, slot_timeout_s=10.0)
 

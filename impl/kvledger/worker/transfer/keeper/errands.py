@@ -48,17 +48,13 @@ class Keeper:
         self._loads_first_until = 0.0
         self.writes = SlotWrites(tier, staging, context.faults, is_loading)
         self._marks = Marks(tier.tier, context.objects)
-        guard = context.faults.contained("the keeper of the folder")
+        guard = context.faults.contained("the keeper of a tier")
         self._errands = WorkQueue("keeper", self._work, guard, limit=MOST_WAITING_BLOCKS)
 
     # -- other threads ---------------------------------------------------------
 
     def takes_objects(self) -> bool:
         return self._tier.tier.is_writable and not self._tier.rests()
-
-    def take_instead(self, batch: SlotBatch) -> bool:
-        """Take over the slot of objects that no other tier has. The save waits for a tier that is only busy."""
-        return self.writes.borrow(batch, self._tier.silence.timeout_s)
 
     def write_later(self, batch: SlotBatch) -> None:
         groups = [replace(batch.group, positions=batch.positions)]

@@ -43,13 +43,14 @@ class SlotWrites:
         """When the thread last made progress; infinite while it has no work."""
         self._next_pause_at = 0.0
         self._last_clear: bytes | None = None
-        self._queue = WorkQueue("writer", self._work, faults.contained("the writer of the folder"), round_size=1.0)
+        self._queue = WorkQueue("writer", self._work, faults.contained("the writer of a tier"), round_size=1.0)
         self._queue.put([], size=0)  # learns of the last clear before the first save
 
     # -- other threads ---------------------------------------------------------
 
-    def borrow(self, batch: SlotBatch, silence_s: float = 0.0) -> bool:
-        """Take over the batch's slot. Waits for room until the tier has been silent for `silence_s`. False without room."""
+    def borrow(self, batch: SlotBatch, *, waits: bool = False) -> bool:
+        """Take over the batch's slot. False without room. A caller that `waits` gives up only if the tier is silent."""
+        silence_s = self._tier.silence.timeout_s if waits else 0.0
         most = max(len(self._staging) // LENT_SHARE, min(len(batch.keys), len(self._staging) - 1) if silence_s else 0)
         self._say_if_slow()
         with self._changed:

@@ -220,7 +220,7 @@ class StagedSave:
 
     def _to_tier_alone(self, batch: SlotBatch) -> bool:
         """The store is away. One tier is then enough, so that the engine does not save these blocks again in each turn."""
-        if not any(keeper.take_instead(batch) for keeper in self._takers()[:1]):
+        if not any(keeper.writes.borrow(batch, waits=True) for keeper in self._takers()[:1]):
             return False
         batch.over = True
         batch.prove(set(batch.rows))

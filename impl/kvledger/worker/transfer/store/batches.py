@@ -75,7 +75,7 @@ class StoreBatches:
         """
         changed = [p for p, code in failed.items() if code == Code.CHECKSUM_MISMATCH]
         suspects = [p for p, code in failed.items() if code in (Code.INVALID_PARAMS, Code.TRANSFER_FAIL)]
-        sizes = self.calls.stored_sizes([batch.run.keys[p] for p in suspects])
+        sizes = [one.size for one in self.calls.locate([batch.run.keys[p] for p in suspects])] if suspects else []
         right_sizes = batch.group.stored_sizes
         return changed + [p for p, size in zip(suspects, sizes, strict=True) if size and size not in right_sizes]
 

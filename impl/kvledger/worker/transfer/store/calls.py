@@ -181,7 +181,7 @@ class StoreCalls:
         if not self.silence.threads():
             return read(*columns)
         by_owner: defaultdict[str, list[int]] = defaultdict(list)
-        for index, location in enumerate(self._locate(columns[0])):
+        for index, location in enumerate(self.locate(columns[0])):
             by_owner[location.endpoint].append(index)
         codes = [int(Code.OBJECT_NOT_FOUND)] * len(columns[0])
         for owner, indices in by_owner.items():
@@ -214,11 +214,7 @@ class StoreCalls:
 
         return self.call("get", (0,), call, [[size] for size in sizes])
 
-    def stored_sizes(self, keys: list[str]) -> list[int]:
-        """The size of each object in the store's memory; 0 if it is unknown."""
-        return [location.size for location in self._locate(keys)] if keys else []
-
-    def _locate(self, keys: list[str]) -> list[Location]:
+    def locate(self, keys: list[str]) -> list[Location]:
         try:
             with self.silence.call():
                 return self.client.locate(keys)

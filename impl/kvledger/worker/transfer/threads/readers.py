@@ -1,16 +1,14 @@
-"""The threads that load from a lower tier, and their staging memory. Hits from the store's memory use neither.
+"""The threads that load from a lower tier. Hits from the store's memory use neither these threads nor their staging memory.
 
 A thread whose read hangs is not replaced, because its successor would hang on the same tier. Its job is given up after
 `silence_timeout_s`, and the thread keeps its rows until the read returns.
 """
 
-import mmap
 from collections.abc import Callable
 from functools import partial
 
 from kvledger.background import WorkerThread
 from kvledger.disk.read_loop import compiled_reads
-from kvledger.settings.config import Settings
 from kvledger.tiers.watched import WatchedTier
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import RankContext
@@ -23,26 +21,20 @@ READERS = 4
 """They mostly wait for their tier, so their number does not depend on the cores."""
 BATCH_BYTES = 4 << 20
 """Batches are small, so that one thread reads while another copies and checks. Beside a GPU, long hits have larger batches."""
+NewThread = Callable[..., WorkerThread[LoadPiece]]
 
 
 class Readers:
     def __init__(
-        self,
-        settings: Settings,
-        context: RankContext,
-        tier: WatchedTier,
-        queue: LoadQueue,
-        new_thread: Callable[..., WorkerThread[LoadPiece]],
-        total_bytes: int,
+        self, context: RankContext, tier: WatchedTier, staging: StagingArea, queue: LoadQueue, new_thread: NewThread
     ) -> None:
         self._faults = context.faults
         self._tier = tier
         self._queue = queue
-        self.staging = _staging(settings, context, max(BATCH_BYTES, total_bytes // READERS))
         numbers = range(READERS * len(queue.below), READERS * (len(queue.below) + 1))
         self.threads = [new_thread(f"read {number + 1}", take=partial(queue.take_from, tier)) for number in numbers]
         compiled_reads()  # now, so that the first hit need not wait for it
-        load = TierLoad(context, self.staging, tier)
+        load = TierLoad(context, staging, tier)
         queue.below[tier] = Pieces(load, threads_per_job=READERS, batch_bytes=BATCH_BYTES)
 
     def silent_loads(self) -> set[int]:
@@ -57,20 +49,3 @@ class Readers:
         if blocks := self._queue.give_up_waiting(self._tier):
             meaning = f"no thread can read now, so these blocks are computed; check {self._tier.place}"
             self._faults.record(f"{self._tier.operation} not tried", meaning, count=blocks)
-
-
-def _staging(settings: Settings, context: RankContext, batch_bytes: int) -> StagingArea:
-    """One batch for each thread, so that threads which hang leave rows to the others. The store never sees this memory."""
-    object_bytes, trailer_bytes = context.objects.largest.object_bytes, context.objects.bytes_beside_kv
-    batch_rows = max(1, min(batch_bytes, settings.max_batch_bytes) // max(object_bytes, mmap.PAGESIZE))
-    pages_per_row = -(-(object_bytes + trailer_bytes) // mmap.PAGESIZE)
-    return StagingArea(
-        total_bytes=READERS * batch_rows * pages_per_row * mmap.PAGESIZE,
-        batch_bytes=batch_rows * object_bytes,
-        object_bytes=object_bytes,
-        trailer_bytes=trailer_bytes,
-        pin_memory=context.objects.device.type == "cuda",
-        quarantine_s=settings.quarantine_s,
-        clock=context.clock,
-        page_aligned=True,
-    )

@@ -7,6 +7,7 @@ threads (`readers.py`).
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from mmap import PAGESIZE
 from typing import Any
 
 from kvledger.background import WorkerThread
@@ -28,7 +29,7 @@ from kvledger.worker.transfer.threads.base import (
     load_thread_name,
     ranges_in_flight,
 )
-from kvledger.worker.transfer.threads.readers import Readers
+from kvledger.worker.transfer.threads.readers import BATCH_BYTES, READERS, Readers
 
 PIECE_BYTES = 32 << 20
 """Of a load that is not long (`load/pieces.py`). Smaller pieces spread better over the threads, but cost more calls."""
@@ -58,7 +59,7 @@ class StagedThreads(TransferThreads):
         copies = bool(context.tiers)  # copies between the tiers use the rows of saves
         self.save = StagedSave(
             context,
-            self._staging(shared.allocate if shared else None, is_used=saves or copies, page_aligned=copies),
+            self._staging(is_used=saves or copies, allocate_shared=shared and shared.allocate, page_aligned=copies),
             SendQueue(context.clock),
             refused_retry_s=settings.refused_retry_s,
             sealers=Sealers(load_threads, compress=settings.compression == "zstd"),
@@ -69,44 +70,43 @@ class StagedThreads(TransferThreads):
         ranges = ranges_in_flight(settings) // 3 // load_threads
         load.batch_objects = max(1, min(load.batch_objects, rows, ranges))
         self._load_queue = queue = LoadQueue(load, fence_of, threads=load_threads, batch_bytes=PIECE_BYTES)
-        new_reader = partial(WorkerThread, run=queue.run, prepare=self._prepare, lost=self._piece_lost)
-        self._readers = [Readers(settings, context, tier, queue, new_reader, tier_bytes) for tier in context.tiers]
-        self._areas += [readers.staging for readers in self._readers]
+        new_thread = partial(WorkerThread, run=queue.run, prepare=self._prepare, lost=self._piece_lost)
+        self._readers = [Readers(context, one, self._for_reads(tier_bytes), queue, new_thread) for one in context.tiers]
         self.stages = {
             Kind.STORE: [[self._job_thread("store", Kind.STORE, self.save.gather)], [self._put_thread()]],
-            Kind.LOAD: [[self._load_thread(load_thread_name(number)) for number in range(load_threads)]],
+            Kind.LOAD: [[new_thread(load_thread_name(number), take=queue.take) for number in range(load_threads)]],
         }
 
-    def _staging(
-        self,
-        allocate_shared: Callable[[int], Any] | None = None,
-        *,
-        is_used: bool,
-        threads: int = 1,
-        page_aligned: bool = False,
-    ) -> StagingArea:
+    def _staging(self, *, is_used: bool, **options: Any) -> StagingArea:
         """An area that no job uses has one row, for the self-test."""
         object_bytes = self._context.objects.largest.object_bytes
         ranges = max(1, ranges_in_flight(self._settings) // (1 + LOAD_THREADS))  # a staged object is one range
+        total_bytes = self._settings.staging_bytes // len(Kind) if is_used else object_bytes
+        area = self._area(total_bytes, min(self._settings.max_batch_bytes, ranges * object_bytes), **options)
+        area.register(self._context.store.calls.client.register)
+        return area
+
+    def _for_reads(self, total_bytes: int) -> StagingArea:
+        """One batch for each reader, so that threads which hang leave rows to the others. The store never sees this memory."""
+        object_bytes = self._context.objects.largest.object_bytes
+        batch_bytes = min(max(BATCH_BYTES, total_bytes // READERS), self._settings.max_batch_bytes)
+        rows = max(1, batch_bytes // max(object_bytes, PAGESIZE))
+        pages_per_row = -(-(object_bytes + self._context.objects.bytes_beside_kv) // PAGESIZE)
+        return self._area(READERS * rows * pages_per_row * PAGESIZE, rows * object_bytes, page_aligned=True)
+
+    def _area(self, total_bytes: int, batch_bytes: int, **options: Any) -> StagingArea:
         area = StagingArea(
-            total_bytes=self._settings.staging_bytes // len(Kind) if is_used else object_bytes,
-            batch_bytes=min(self._settings.max_batch_bytes, ranges * object_bytes),
-            object_bytes=object_bytes,
+            total_bytes=total_bytes,
+            batch_bytes=batch_bytes,
+            object_bytes=self._context.objects.largest.object_bytes,
             trailer_bytes=self._context.objects.bytes_beside_kv,
             pin_memory=self._context.objects.device.type == "cuda",
             quarantine_s=self._settings.quarantine_s,
             clock=self._context.clock,
-            allocate_shared=allocate_shared,
-            threads=threads,
-            page_aligned=page_aligned,
+            **options,
         )
-        area.register(self._context.store.calls.client.register)
         self._areas.append(area)
         return area
-
-    def _load_thread(self, name: str) -> WorkerThread[LoadPiece]:
-        queue = self._load_queue
-        return WorkerThread(name, take=queue.take, run=queue.run, prepare=self._prepare, lost=self._load_thread_died)
 
     def _piece_lost(
         self, thread: WorkerThread[LoadPiece], piece: LoadPiece | None, error: BaseException, for_good: bool
@@ -114,11 +114,6 @@ class StagedThreads(TransferThreads):
         if piece is not None:
             self._load_queue.lost(piece)
         self._died(Kind.LOAD, thread, error, for_good)
-
-    def _load_thread_died(
-        self, thread: WorkerThread[LoadPiece], piece: LoadPiece | None, error: BaseException, for_good: bool
-    ) -> None:
-        self._piece_lost(thread, piece, error, for_good)
         if not any(other.alive for other in self.stages[Kind.LOAD][0]):
             self._load_queue.give_up_waiting()
 
