@@ -127,6 +127,10 @@ class Blocks:
         """The job will read nothing, so its blocks may lose their hashes."""
         self._hashes.pop(job_id, None)
 
+    def stop_watching_all(self) -> None:
+        """vLLM's recovery from a failed step may also evict the hashes of confirmed blocks. Their bytes stay."""
+        self._hashes.clear()
+
     def release(self, released: Sequence[Released]) -> None:
         if released:
             blocks = self.pool.blocks

@@ -322,6 +322,7 @@ class ConfirmedBlocks:
     def _fail(self, step: _Step) -> None:
         if step.scheduled:
             self._last_failed_step = step.number
+        self._blocks.stop_watching_all()
         for mark in step.marks:
             self._refuse(mark, STEP_FAILED)
         for job_id in step.saves:

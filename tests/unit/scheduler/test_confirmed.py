@@ -3,6 +3,7 @@
 import pytest
 from vllm.v1.core.kv_cache_utils import KVCacheBlockCopy, make_block_hash_with_group_id
 
+from tests.support import ledgers
 from tests.unit.scheduler.core import BLOCK, STATE, WINDOW, Core, hash_at
 
 
@@ -75,6 +76,21 @@ def test_a_hit_block_counts_only_if_its_step_has_run(core, fate):
         core.step()
     is_right = fate in ("computed", "in flight")
     assert (is_saved(core, hit(core, block)), is_cached(core, block)) == (is_right, is_right)
+
+
+@pytest.mark.parametrize("has_failed", [True, False])
+def test_only_the_recovery_from_a_failed_step_may_take_the_hash_of_a_running_save(core, has_failed):
+    block = promise(core, writer := core.add())
+    (job,) = core.schedule(writer, 6)
+    core.step()
+    core.schedule(writer, 1)
+    if has_failed:
+        core.in_flight.clear()
+    core.pool.evict_blocks({block})
+    core.step()
+    core.side.apply_reports([ledgers.done(job)])
+    core.step()
+    assert [one.job_id for one in core.last_plan.discard] == ([] if has_failed else [job.job_id])
 
 
 def test_a_block_loses_its_mark_when_it_is_allocated_again(core):
