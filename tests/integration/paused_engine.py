@@ -40,7 +40,7 @@ def in_the_memory(engine):
 
 def in_the_folder(engine):
     engine.forget_objects()
-    pause_in_next_call(engine.connector.scheduler_side._lookups._files._folder, "has", OVER_THE_LIMIT_S)
+    pause_in_next_call(engine.connector.scheduler_side.tiers[0].tier, "has", OVER_THE_LIMIT_S)
 
 
 def longer_than_an_answer_holds(engine):

@@ -32,7 +32,7 @@ ALIVE = WORK.parent / "alive.txt"
 """mutmut's names of the mutants that survived their last run."""
 SURVIVORS = HERE / "survivors.toml"
 GETTER = "_property_"
-LOAD_STEPS = ("loads", "batch", "head_ranges", "shared", "store", "codec", "into_blocks")
+LOAD_STEPS = ("loads", "batch", "head_ranges", "shared", "batches", "codec", "into_blocks")
 """These modules are tested together, by whole loads, saves and copies between tiers."""
 LOAD_TESTS = ("loads", "load_paths", "batch", "sealed_transfers", "mixtures", "upgrade")
 SAVE_TESTS = ("staged_save", "sealers", "tier_copies")
