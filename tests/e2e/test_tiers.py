@@ -108,7 +108,7 @@ def test_a_hot_prompt_and_two_chats_hit_as_in_vllms_own_cache(tmp_path, environm
 
             assert hot_comes_from(metrics.DISK)
             assert joined(served) == [0, 0]
-            assert "starts without its store, and uses only its folder" in served.log.read_text()
+            assert "starts without its store, and uses only its other tiers" in served.log.read_text()
 
             cluster.start_master()
             wait_until(lambda: hot_comes_from(metrics.MEMORY), ANSWER_TIMEOUT_S, 0.5)

@@ -9,6 +9,7 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 from kvledger.cache.plan import plan_groups
 from kvledger.cli.verify.prompts import Shape
 from kvledger.cli.verify.watch import Watch
+from kvledger.worker.side import RankSide
 
 
 def _kv_cache_config() -> Any:
@@ -57,8 +58,8 @@ class Extension:
 
     def kvledger_is_copying(self: Any) -> bool:
         """Whether this rank still writes files, or copies from files back into the store's memory."""
-        keeper = get_kv_transfer_group().rank_side.keeper
-        return keeper is not None and not keeper.wait_idle(0.0)
+        side: RankSide = get_kv_transfer_group().rank_side
+        return not all(keeper.wait_idle(0.0) for keeper in side.keepers)
 
     def kvledger_erase(self: Any) -> dict[str, int]:
         """Fill the KV cache with zeros, as it is after a restart. Call this only while no request has a block.
