@@ -129,6 +129,7 @@ class CacheGroup:
     state_mode: str | None = None
     """Recurrent state only: "align" if vLLM caches the states at the ends of blocks."""
     extra_states: int = 0
+    aligns_chunks: bool = False
     heads: int = 0
     latent: bool = False
     has_draft: bool = False
@@ -286,6 +287,7 @@ def _translated(group: Any, kinds: list[str], spec: Any, values: dict[str, Any],
         chunk=values["attention_chunk_size"] if back == "chunk" else None,
         state_mode=values["mamba_cache_mode"] if state else None,
         extra_states=values["num_speculative_blocks"] + values["num_prefill_checkpoint_blocks"] if state else 0,
+        aligns_chunks=values.get("prefill_chunk_alignment", 1) > 1,  # only newer releases have this
         heads=spec.num_heads,
         latent=not state and values["max_tp_shards"] == 1,
         facts={"kind": kinds[0]} | {name: str(value) for name, value in values.items()},

@@ -89,7 +89,8 @@ class Turns:
 
     def _shared(self, request: "Request") -> int:
         """The last block's end that depends only on shared tokens. A draft model reads tokens behind a block."""
-        tokens = min(self._options.of(request).shared_prefix_tokens, request.num_prompt_tokens)
+        most = request.num_prompt_tokens - self._plan.last_chunk
+        tokens = min(self._options.of(request).shared_prefix_tokens, most)
         return self._plan.floor(tokens - self._plan.ahead)
 
     def of(self, state: TurnState, tokens: int) -> Turn | None:

@@ -164,7 +164,7 @@ class RequestLookups:
         return names, self._longest_hit(request)
 
     def _longest_hit(self, request: "Request") -> int:
-        left = max(1, self._plan.ahead)
+        left = max(1, self._plan.ahead, self._plan.last_chunk)
         known = len(request.block_hashes) * self._plan.hash_block_size
         return self._plan.longest_hit(min(request.num_tokens - left, known))
 
