@@ -41,7 +41,9 @@ def test_engines_with_different_secrets_share_a_local_store_that_knows_of_none(l
             assert b"secret-0" not in Path(f"/proc/{pid}/{part}").read_bytes()
     caplog.set_level(logging.WARNING)
     for secret in ({"secret_file": secret_file(tmp_path, 1)}, {"secret_file": secret_file(tmp_path, 2)}, {}):
-        with live_engine(local, around=on_embedded(tmp_path / "store"), inherit_disk_dir=False, **secret) as engine:
+        with live_engine(
+            local, around=on_embedded(tmp_path / "store"), disk_dir=str(tmp_path / "disk"), **secret
+        ) as engine:
             engine.serve("a", PROMPT)
     assert len({key.split("@")[1] for key in list_keys(local.metrics_port)}) == 3
     assert [line for line in caplog.messages if re.search("local store|secret", line.replace(str(tmp_path), ""))] == []
