@@ -221,6 +221,16 @@ class ConfirmedBlocks:
 
     # -- steps -------------------------------------------------------------
 
+    @property
+    def last_step(self) -> int:
+        """The number of the newest schedule. The first schedule has the number 1."""
+        return self._last_step
+
+    @property
+    def awaits_output(self) -> bool:
+        """Whether the output of the newest schedule has yet to arrive."""
+        return bool(self._in_flight)
+
     def begin_step(self, output: "SchedulerOutput", stores: Iterable[Job]) -> Verdicts:
         """This schedule goes to the ranks, with these store jobs. Returns the verdicts on the jobs of earlier steps."""
         self._last_step += 1

@@ -54,7 +54,7 @@ NEEDED: Mapping[str, str] = {
     "vllm.v1.core.sched.output:KVConnectorBlockState": "boundary_state_offloads",
     "vllm.v1.core.sched.output:SchedulerOutput": """
         num_scheduled_tokens preempted_req_ids kv_connector_block_state has_sync_kv_loads total_num_scheduled_tokens
-        scheduled_spec_decode_tokens kv_cache_block_copies""",
+        scheduled_spec_decode_tokens kv_cache_block_copies new_block_ids_to_zero""",
     "vllm.v1.kv_cache_interface:KVCacheConfig": """
         num_blocks kv_cache_groups kv_cache_tensors kv_cache_layout hash_block_size cache_hit_alignment_tokens kv_tp_replicas""",
     "vllm.v1.metrics.cache_hit_source:CacheHitSource": "HOST DISK",

@@ -132,6 +132,20 @@ def step_after_last_request(core: Any, needs_step: Callable[[], bool], most: int
 # -- the scheduler's objects -----------------------------------------------
 
 
+def is_only_connector(vllm_scheduler: Any, connector: object) -> bool:
+    """False under MultiConnector and any other wrapper. A child's configuration does not show its siblings."""
+    return getattr(vllm_scheduler, "connector", None) is connector
+
+
+def defers_frees(vllm_scheduler: Any) -> bool:
+    """Whether no step in flight uses a free block (contract G10). A scheduler that does not say so only makes loads wait.
+
+    With `defer_async_loads`, steps go on reading free blocks.
+    """
+    reads_free_blocks = getattr(vllm_scheduler, "defer_async_loads", False)
+    return getattr(vllm_scheduler, "defer_block_free", False) is True and not reads_free_blocks
+
+
 class PoolWatcher(Protocol):
     """See `ConfirmedBlocks`."""
 

@@ -1,15 +1,17 @@
-"""The compute fence: a store job reads its blocks only after the forward that fills them.
+"""Fences: a save reads its blocks only after their forward, and a load writes its blocks only after their last use.
 
-On an accelerator an event recorded on the compute stream when the job is handed over (never the transfer thread's own stream,
-which orders nothing). On CPU the forward has returned when vLLM hands the job over.
+On an accelerator a fence is an event on the compute stream. The transfer thread's own stream would order nothing.
+On a CPU all earlier work has ended when the fence is recorded.
 """
 
 import time
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
 from kvledger.clock import running_time
+from kvledger.protocol import Job, Kind, StepPlan
 
 __all__ = ["Fence"]
 
@@ -56,3 +58,26 @@ def record_fence(device: torch.device) -> Fence:
     event = accelerator.Event()
     event.record(accelerator.current_stream(device))
     return Fence(event)
+
+
+class LoadFences:
+    """The fences of a rank's last two binds. `scheduler/early_loads.py` decides which of them a load waits for."""
+
+    def __init__(self) -> None:
+        self._step = 0
+        self._own = Fence(None)
+        self._previous = Fence(None)
+        self._early: tuple[int, ...] = ()
+
+    def bind(self, plan: StepPlan, record: Callable[[], Fence]) -> None:
+        """vLLM has launched the step's zeroing and copies, but not its forward (contract H-23)."""
+        has_previous = self._step > 0 and plan.step == self._step + 1  # a step that raises may never bind its plan
+        self._early = plan.early_loads if has_previous else ()
+        self._previous = self._own
+        if plan.step or any(job.kind is Kind.LOAD for job in plan.jobs):
+            self._own = record()
+        self._step = plan.step
+
+    def of(self, load: Job) -> Fence:
+        """For a load of the plan that was bound last."""
+        return self._previous if load.job_id in self._early else self._own

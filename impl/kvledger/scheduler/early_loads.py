@@ -1,0 +1,47 @@
+"""Decides which loads need not wait for the previous step's forward (model `EarlyLoad`).
+
+A rank records a fence when it binds a plan. That fence lies behind all earlier steps, and behind the zeroing and the copies of
+its own step. A load waits for the fence of its own step. An *early* load waits only for the fence of the previous step.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from kvledger.protocol import Job
+
+if TYPE_CHECKING:
+    from vllm.v1.core.sched.output import SchedulerOutput
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EarlyLoads:
+    """The facts of one engine. The defaults allow nothing."""
+
+    is_alone: bool = False
+    """vLLM has no other connector. Such a connector may use a freed block until its hooks of the next step have run."""
+    defers_frees: bool = False
+    """vLLM frees a block only after the outputs of the steps that use the block (contract G10, G38)."""
+    has_one_stage: bool = False
+    """A pipeline stage may copy a request's state several steps later, and no schedule shows that (contract H-25)."""
+
+    @property
+    def are_possible(self) -> bool:
+        return self.is_alone and self.defers_frees and self.has_one_stage
+
+    @property
+    def start_at_bind(self) -> bool:
+        """`StartsAtBind`, for all loads. The forward of a load's own step never uses the targets (contract G1)."""
+        return self.is_alone
+
+    def among(self, loads: Sequence[Job], output: "SchedulerOutput", *, previous_in_flight: bool) -> tuple[int, ...]:
+        """`IsEarly`: the ids of this schedule's early loads.
+
+        Once the previous step's output has arrived, vLLM frees that step's blocks, although a draft may still write them.
+        """
+        if not (loads and self.are_possible and previous_in_flight):
+            return ()
+        prepared = set(output.new_block_ids_to_zero or ())
+        for copy in output.kv_cache_block_copies or ():
+            prepared.update((copy.src_block_id, copy.dst_block_id))
+        return tuple(job.job_id for job in loads if prepared.isdisjoint(job.block_ids))
