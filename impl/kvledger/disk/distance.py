@@ -26,6 +26,8 @@ CALL_CPU_S = 30e-6
 MEASURE_EVERY_S = 1.0
 SLOW_CALLS = 32
 """So many calls in a row must be slow. Beside a busy thread, three calls in a row often wait for the interpreter lock."""
+UNTIMED_CALLS = 15
+"""So many calls of the kind `NAME` follow a fast call without a clock. Timing such a call costs as much as the call."""
 MOST_IN_FLIGHT = 32
 """More threads would mostly wait for Python's interpreter lock."""
 IDLE_S = 60.0
@@ -127,13 +129,15 @@ class Distance:
         Each call moves `size` bytes. A call is timed only if it runs alone, because threads wait for each other.
         """
         answers: list[Answer] = []
-        for item in items:
+        while (done := len(answers)) < len(items):
             if (in_flight := self.in_flight(kind)) > 1 and not self._wants_time(kind):
-                left = items[len(answers) :]
+                left = items[done:]
                 calls = _Calls(call, left)
                 helpers.ask(calls.work, min(in_flight, len(left)) - 1)
                 return answers + calls.finish()
-            answers.append(self.timed(partial(call, item), kind, size))
+            answers.append(self.timed(partial(call, items[done]), kind, size))
+            if kind is Call.NAME and not self._paces[kind].slow_calls:
+                answers += map(call, items[done + 1 : done + 1 + UNTIMED_CALLS])
         return answers
 
     def _wants_time(self, kind: Call) -> bool:

@@ -2,11 +2,12 @@
 
 import threading
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from kvledger.disk import distance as module
-from kvledger.disk.distance import MOST_IN_FLIGHT, SLOW_CALLS, Call, Distance
+from kvledger.disk.distance import MOST_IN_FLIGHT, SLOW_CALLS, UNTIMED_CALLS, Call, Distance
 from tests.support.limits import HANG_S
 
 
@@ -46,6 +47,15 @@ def test_a_short_round_trip_gets_few_calls_and_a_disk_that_is_fast_again_gets_no
     disk.now += 2
     assert set(disk.distance.each(lambda _: threading.get_ident(), range(99))) == {threading.get_ident()}
     assert not disk.distance.is_far()
+
+
+def test_fast_questions_are_seldom_timed_and_a_folder_that_turns_slow_is_still_noticed(disk):
+    items = range(4 * UNTIMED_CALLS)
+    with mock.patch.object(disk.distance, "timed", wraps=disk.distance.timed) as timed:
+        assert disk.distance.each(str, items) == list(map(str, items))
+    assert timed.call_count == 4
+    disk.distance.each(disk.call, [0.0, *[0.001] * (UNTIMED_CALLS + SLOW_CALLS)])
+    assert disk.distance.is_far()
 
 
 def test_some_slow_calls_do_not_make_a_folder_distant(disk):
