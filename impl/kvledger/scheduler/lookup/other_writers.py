@@ -36,6 +36,9 @@ class KeyQuery:
     def on_answer(self, answers: Sequence[Sequence[int]]) -> None:
         """`answers` come from the store's memory: one list for each shard, with an answer for each name."""
         self.in_memory = answers
+        if all(shard.count(1) == len(shard) for shard in answers):
+            self.found = list(answers[0])
+            return
         self.found = [1 if each.count(1) == len(each) else min(0, *each) for each in zip(*answers, strict=True)]
 
     def add(self, tier: Tier, blocks: Sequence[int]) -> None:

@@ -27,6 +27,8 @@ Mooncake 0.3.13 renews each object that a question finds. So a scan must not rea
 
 def leading(found: Sequence[int]) -> int:
     """The number of answers before the first answer that is not 1 ("the store has this block")."""
+    if found.count(1) == len(found):  # the usual answer for a hit, in a fraction of the time
+        return len(found)
     return next((i for i, one in enumerate(found) if one != 1), len(found))
 
 
