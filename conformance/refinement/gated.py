@@ -75,6 +75,7 @@ class Deployment:
             "refused_retry_s": 0,
             "lookup_async": False,
             "lookup_timeout_s": 30,
+            "hit_wait_s": 0,
             "shared_load_wait_s": 0,
             "decline_slow_loads": False,
         }

@@ -71,6 +71,7 @@ class Bounds:
             stall_timeout_s=STALL_S,
             retry_backoff_s=0.0,
             breaker_open_s=0.0,
+            hit_wait_s=0.0,
             shared_load_wait_s=0.0,  # the model admits at any time; that an admission may wait is MayIdle's
         )
 

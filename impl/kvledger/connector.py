@@ -33,6 +33,7 @@ from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata, RankHandshak
 from kvledger.observe import metrics
 from kvledger.observe.stats import LedgerPromMetrics, LedgerStats, Summary
 from kvledger.plugin import share_vllm_logging
+from kvledger.scheduler.early_loads import EarlyLoads
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.place import check_hosts, check_one_store, decide_in, is_decided_here, settings_here
 from kvledger.sides import Sides
@@ -175,6 +176,11 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         if not self._hears_of_steps and (scheduler := reach.scheduler()) is not None:
             reach.on_step_output(scheduler, self.scheduler_side.step_ended)
             self._hears_of_steps = True
+            self.scheduler_side.early_loads = EarlyLoads(
+                is_alone=reach.is_only_connector(scheduler, self),
+                defers_frees=reach.defers_frees(scheduler),
+                has_one_stage=self._vllm_config.parallel_config.pipeline_parallel_size == 1,
+            )
 
     def bind_gpu_block_pool(self, gpu_block_pool: "BlockPool") -> None:
         self.scheduler_side.blocks.bind(gpu_block_pool)

@@ -14,7 +14,7 @@
 (* frozen or cut off.  Engine 1 may then discard the object, too.          *)
 (*                                                                         *)
 (* ASSUMED  the checksum is ideal, and a rename is atomic.                 *)
-(*          Saves bring right bytes: the engine at fault has ended.        *)
+(*          Saves bring right bytes: engines with wrong KV have ended.     *)
 (*          The clear reaches the memory of every engine of the folder.    *)
 (*          A put that has ended without an answer makes no object later.  *)
 (***************************************************************************)
@@ -162,7 +162,8 @@ Becomes(e, state) ==
   /\ UNCHANGED <<saveVars, loadVars, clear>>
 GoesTo(e, step) == Becomes(e, [keeper[e] EXCEPT !.step = step])
 
-(* A request has used the block, and one tier lacks the object.            *)
+(* A request waits for the block or has used it, and one tier lacks the    *)
+(* object.  A load that shares its read takes these steps beside its own.  *)
 BeginCopy(e, source) ==
   /\ e \in Copiers /\ keeper[e] = Idle
   /\ IF source = "memory" THEN files[Key] = "none" ELSE memory[StoreOf(e)] = "none"

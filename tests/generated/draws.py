@@ -33,6 +33,8 @@ SETTINGS = {
     "lookup_wait_s": (0.15, [0]),
     "lookup_chunk_blocks": (0.15, [1, 3]),
     "shared_load_wait_s": (0.1, [0]),
+    "hit_wait_s": (0.4, [0, 3600, 3600, 3600]),  # with an hour, a wait that only its limit would end is a finding
+    "max_prefetch_bytes": (0.2, [0, "256KiB", "8MiB"]),
     "read_format_1": (0.1, [False]),
     "min_load_tokens": (0.1, [40, 500]),
     "cache_prefix": (0.1, ["team"]),
@@ -429,6 +431,20 @@ def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[st
 
 
 @st.composite
+def busy_queues(draw: st.DrawFn, setup: Setup, sizes: Sizes, hit: Turn) -> Story:
+    """A hit waits behind a long prompt or for blocks, so it can prefetch. Another long prompt could overtake the hit."""
+    long = Turn(adds=draw(between(sizes.longest_prompt // 2, sizes.longest_prompt)))
+    changes = {
+        "incident": (0.5, ["full cache"]),
+        "aborted": (0.15, ["looked up", "loading", "loaded"]),
+        "priority": (0.5 * ("scheduling_policy" in setup.flags), [1]),
+    }
+    hits = [dataclasses.replace(hit, **draw(some_of(changes))) for _ in range(draw(weighted({1: 3, 2: 1})))]
+    first, *others = [long] * draw(chance(0.5)) + hits + [long]
+    return [first, *(dataclasses.replace(turn, starts="beside", delay=draw(between(0, 1))) for turn in others)]
+
+
+@st.composite
 def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     """Some stories have no trouble at all, because the most is known about the hits of such stories."""
     share_of_trouble = draw(st.sampled_from([0, 0.4, 0.8]))
@@ -451,9 +467,12 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         if number > burst_from:  # the requests queue up on one engine
             turn = dataclasses.replace(turn, engine=story[-1].engine, starts="beside", delay=0, empties=None)
         story.append(turn)
-    if setup.has_tiers:  # few drawn turns are owed a hit that only a lower tier can give
+    is_busy = draw(chance(0.6 if setup.has_tiers else 0.2))
+    if setup.has_tiers or is_busy:  # few drawn turns are owed a hit that only a lower tier can give
         parent = draw(between(0, len(story) - 1))
         old = story[parent]
         retry = Turn(parent=parent, keeps=old.prompt, adapter=old.adapter, salt=old.salt)
-        story += [retry, dataclasses.replace(retry, empties="memory")]  # the first saves what a disturbed turn has not
+        story.append(retry)  # this saves what a disturbed turn has not
+        first, *others = draw(busy_queues(setup, sizes, retry)) if is_busy else [retry]
+        story += [dataclasses.replace(first, empties="memory" if setup.has_tiers else "vllm"), *others]
     return story

@@ -212,6 +212,13 @@ class Fleet:
                     self._pools[number].note(output)
                     computing = sum(bool(step.sampled) for step in engine.in_flight)
                     self._seen[f"steps: {computing} in flight"] += bool(output.num_scheduled_tokens)
+                    self._count_waits(engine)
+
+    def _count_waits(self, engine: Engine) -> None:
+        """Only for the statistics."""
+        hits = [state.hit for state in child_of(engine.scheduler.connector).scheduler_side._requests.values()]
+        self._seen["steps: a prefill waits for a hit"] += any(hit.yields_since for hit in hits)
+        self._seen["steps: a waiting hit prefetches"] += any(hit.prefetched_since for hit in hits)
 
     def _is_idle(self) -> bool:
         """A session that waits for input does not keep its engine busy."""

@@ -59,6 +59,15 @@ def test_a_request_that_cannot_load_does_not_hold_back_the_loads_of_others(engin
     assert not may_load(engines(enable_lookup=False))
 
 
+def test_only_a_hit_joins_vllms_queue_of_loads(engines):
+    engines().serve("stored", PROMPT)
+    answers = []
+    for prompt in (PROMPT, PROMPT[::-1]):
+        engine = engines(lookup_wait_s=2.0)
+        answers.append(engine.connector.may_load_async(engine.add("new", prompt)))
+    assert answers == [True, False]
+
+
 def polling(engine: LiveEngine, monkeypatch: pytest.MonkeyPatch) -> Any:
     """The part of vLLM's GPU runner that calls the hooks, around the engine's rank."""
     connector = engine.ranks[0].connector

@@ -35,7 +35,7 @@ from tests.schedules.turns import Turns
 from tests.support.tiers import TieredRank, Tiers, damaged, key, kv, stored
 
 OF_TIERS = """health work_queue mooncake.reconnecting mooncake.selftest disk.locks worker.transfer.keeper.copies
-worker.transfer.keeper.errands worker.transfer.keeper.writes"""
+worker.transfer.keeper.errands worker.transfer.keeper.prefetcher worker.transfer.keeper.writes"""
 TRACED = [importlib.import_module(f"kvledger.{name}") for name in OF_TIERS.split()]
 """A thread may lose its turn at each of their lines. In the modules that `Run` traces, it does so only at locks and waits."""
 TIMES = {
@@ -44,6 +44,7 @@ TIMES = {
     "disk.locks._LONGEST_PAUSE_S": 0.1,
     "mooncake.reconnecting.JOIN_AGAIN_S": 0.2,
     "worker.transfer.keeper.errands.POLL_S": 0.1,
+    "worker.transfer.keeper.prefetcher.POLL_S": 0.1,
     "worker.transfer.keeper.writes.POLL_S": 0.1,
     "tiers.watched.WRITE_REST_S": 0.2,
 }
@@ -205,13 +206,16 @@ class TierRun:
                 return
 
     def _request(self, rank, names):
-        action = self.rng.choice(["use", "use", "use", "save", "load"])
+        action = self.rng.choice(["use", "use", "use", "save", "load", "prefetch"])
         if action == "use":
             rank.use(*names)
         elif action == "save":
             self._note(rank, rank.save(*names))
+        elif action == "prefetch":
+            rank.prefetch(names, NAMES)
         else:
-            self._note(rank, rank.load(self.rng.choice([*TIERS, "folder"]), *names))
+            tier = self.rng.choice([*TIERS, "folder"])
+            self._note(rank, rank.load(tier, *names, copies_up=self.rng.random() < 0.5))
 
     def _note(self, rank, job):
         self._jobs[rank, job.job_id] = job

@@ -19,7 +19,7 @@ from kvledger.errors import ConfigError, StoreError
 from kvledger.keys import KeySpace
 from kvledger.mooncake.join import join_for_engine, store_health
 from kvledger.mooncake.selftest import self_test
-from kvledger.protocol import Job, Kind, StepPlan, Use
+from kvledger.protocol import Job, Kind, Prefetches, StepPlan, Use
 from kvledger.settings.loading import load_settings
 from kvledger.worker.memory.checksum import make_checksum
 from tests.support.watched import file_of
@@ -165,10 +165,10 @@ class TieredRank(BareRank):
         self.submit(job)
         return job
 
-    def load(self, tier, *names) -> Job:
+    def load(self, tier, *names, copies_up=False) -> Job:
         """The lookup has found the blocks in this tier."""
         from_disk = tuple(range(len(names))) if tier == "folder" else ()
-        job = self._job(Kind.LOAD, names, from_disk=from_disk)
+        job = self._job(Kind.LOAD, names, from_disk=from_disk, copy_up=frozenset(from_disk if copies_up else ()))
         self.submit(job)
         return job
 
@@ -176,6 +176,11 @@ class TieredRank(BareRank):
         """A request has used the blocks. The keeper copies each object to the tier that lacks it."""
         use = Use("", _hashes(names), from_disk=_hashes(names))
         self.side.bind(StepPlan(namespace=KEYS.agreement, uses=(use,)))
+
+    def prefetch(self, *hits):
+        """From now on, only these hits wait in vLLM's queue. Each is a sequence of names."""
+        new = {next(self._job_ids): Use("", _hashes(names), from_disk=_hashes(names)) for names in hits}
+        self.side.bind(StepPlan(namespace=KEYS.agreement, prefetches=Prefetches(tuple(new), tuple(new.items()))))
 
     def discard(self, *names):
         self.side.bind(StepPlan(namespace=KEYS.agreement, discard=(self._job(Kind.STORE, names),)))

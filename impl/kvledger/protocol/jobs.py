@@ -99,6 +99,8 @@ class Job(Struct, frozen=True, gc=False):
     """Loads: the positions of which the lookup found a shard only below the store's memory. A hint for where to read first."""
     tiers: tuple[str, ...] = ()
     """The name of the tier for each of `from_disk`. Empty means the disk tier."""
+    copy_up: frozenset[int] = frozenset()
+    """Of `from_disk`, the positions that no save will bring into the store's memory. The ranks put what they read of them."""
 
     def __post_init__(self) -> None:
         if not self.block_ids or len(self.block_ids) != len(self.hashes):
@@ -149,15 +151,23 @@ class Report(Struct, frozen=True, gc=False):
 
 
 class Use(Struct, frozen=True, gc=False):
-    """A request has used these blocks, in this order. A hint for the tiers (`worker/transfer/keeper/errands.py`)."""
+    """A request has used these blocks in this order, or waits to load them. A hint for the tiers (`worker/transfer/keeper/`)."""
 
     epoch: str
     names: tuple[bytes, ...]
     from_disk: tuple[bytes, ...] = ()
-    """Those that were loaded from a lower tier, and shall return to the store's memory. `tiers` is as in `Job`."""
+    """Those that come from a lower tier, and shall return to the store's memory. `tiers` is as in `Job`."""
     forms: tuple[tuple[bytes, int, int], ...] = ()
     """Name and `keys.Form` of those that were loaded in another form than this engine writes."""
     tiers: tuple[str, ...] = ()
+
+
+class Prefetches(Struct, frozen=True, gc=False):
+    """The hits that wait in vLLM's queue, and that shall lie in the store's memory. A hint: no rule depends on it."""
+
+    order: tuple[int, ...]
+    """The numbers of these hits, in the order of the queue. The prefetch of any other hit ends."""
+    new: tuple[tuple[int, Use], ...] = ()
 
 
 class StepPlan(Struct, frozen=True, gc=False):
@@ -178,3 +188,11 @@ class StepPlan(Struct, frozen=True, gc=False):
     """Whether the ranks hold this step's store jobs until a later plan confirms or cancels them. The connector always asks so."""
     confirmed: tuple[int, ...] = ()
     """The ids of held stores that may start, because all their blocks are confirmed. A plan may repeat a verdict."""
+    prefetches: Prefetches | None = None
+    """None if nothing has changed."""
+    step: int = 0
+    """The step's number in an engine that can have early loads, and otherwise 0. A rank keeps a numbered step's fence."""
+    early_loads: tuple[int, ...] = ()
+    """The ids of the loads that wait only for the fence of the previous step (`scheduler/early_loads.py`)."""
+    loads_at_bind: bool = False
+    """Whether the loads start when a rank binds this plan. Otherwise they start in `start_load_kv`, after the forward."""

@@ -21,7 +21,7 @@ from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, store_health
 from kvledger.observe.events import StoreEvents
 from kvledger.observe.meter import Meter
-from kvledger.observe.store_size import say_store_size
+from kvledger.observe.store_size import capacities, say_store_size
 from kvledger.observe.store_watch import TierUsage, has_metrics, space_of, watch_store
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Ledger, PinTable
@@ -37,6 +37,9 @@ if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
 
 logger = logging.getLogger("kvledger.assembly")  # logging configurations know this name
+
+PREFETCH_SHARE = 0.25
+UNKNOWN_STORE_BYTES = 4 << 30
 
 
 def make_scheduler_side(
@@ -92,8 +95,18 @@ def make_scheduler_side(
         clock=clock,
         meter=meter,
     )
-    side.use_tiers(tiers)
+    side.use_tiers(tiers, prefetch_blocks(settings, plan, attachment) if tiers else 0)
     return side
+
+
+def prefetch_blocks(settings: Settings, plan: GroupPlan, attachment: LocalStore | None) -> int:
+    """The budget of the prefetches. The master cannot evict these blocks, so they must leave room for saves."""
+    block_bytes = max(1, plan.stored_bytes)
+    if settings.max_prefetch_bytes is not None:
+        return settings.max_prefetch_bytes // block_bytes
+    memory = attachment.info.segment_bytes if attachment else capacities(settings).get("memory")
+    memory = memory or settings.global_segment_size or UNKNOWN_STORE_BYTES
+    return min(plan.num_blocks, int(PREFETCH_SHARE * memory / block_bytes))
 
 
 def start_tiers(connect: ConnectStore, settings: Settings, health: Health, meter: Meter) -> list[WatchedTier]:
@@ -114,7 +127,8 @@ def bind_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: obj
     """The second step of the start. `engine_core` is None where a scheduler runs without vLLM's engine, as in tests."""
     scheduler = vllm_config.scheduler_config
     places = getattr(scheduler, "max_num_active_seqs", None) or scheduler.max_num_seqs
-    side.fit_to(vllm_config.max_concurrent_batches, places if scheduler.policy == "priority" else None)
+    step_tokens = getattr(scheduler, "max_num_scheduled_tokens", None) or scheduler.max_num_batched_tokens
+    side.fit_to(vllm_config.max_concurrent_batches, places if scheduler.policy == "priority" else None, step_tokens)
     side.sharing.hash_seed = hash_seed.label(str(vllm_config.cache_config.prefix_caching_hash_algo), os.environ)
     if engine_core is not None:
         side.version.follow(engine_core)

@@ -168,6 +168,10 @@ class Saves:
             return False
         return self._left_to_prefill(request) < end <= self._most(request)
 
+    def saves_prompt(self, request: "Request") -> bool:
+        """Whether this engine may store the request's whole prompt."""
+        return self.prompts and bool(self._most(request) >= request.num_prompt_tokens)
+
     def _most(self, request: "Request") -> int:
         """How many of the request's tokens this engine may store."""
         tokens: int = request.num_prompt_tokens + (request.max_tokens if self.decoded else 0)

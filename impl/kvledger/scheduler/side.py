@@ -5,6 +5,7 @@ Hook → action: `on_new_request`, `get_num_new_matched_tokens` → lookup; `upd
 `ApplyCopied`, `ApplyAbandoned`, `ApplyReport`; `request_finished` → `EndGeneration`; `reset_cache` → `Reset`, `ResetRefused`.
 """
 
+import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
@@ -35,6 +36,7 @@ from kvledger.scheduler.confirmed import ConfirmedBlocks
 from kvledger.scheduler.conversations.superseder import Superseder
 from kvledger.scheduler.conversations.turns import Turns, TurnState
 from kvledger.scheduler.copy_check import NOT_COPIES, CopyCheck
+from kvledger.scheduler.early_loads import EarlyLoads
 from kvledger.scheduler.epochs import Epoch, Epochs, ToldVersion
 from kvledger.scheduler.lookup.hits import LATER, AcceptedLoad, Hits, Offer
 from kvledger.scheduler.lookup.reasons import Reason
@@ -112,6 +114,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._requests: dict[Request, RequestState] = {}
         self._admissions = Admissions()
         self.confirmed = ConfirmedBlocks(self.blocks, self.observer.faults)
+        self.early_loads = EarlyLoads()
         self.hears_of_outputs = False
         """Whether the caller calls `step_ended` and `loads_ended`. The hooks of an earlier program do not."""
         if plan.groups:
@@ -174,12 +177,14 @@ class SchedulerSide(OldSchedulerCalls):
         self._request_log = RequestLog(plan, clock) if settings.log_requests else None
         self._contained = self.observer.faults.contained
         self._places: int | None = None
+        self._arrivals = itertools.count()
         self._accepted: list[AcceptedLoad] = []
         self._cancelled: list[int] = []
 
-    def use_tiers(self, tiers: Sequence[WatchedTier]) -> None:
+    def use_tiers(self, tiers: Sequence[WatchedTier], prefetch_blocks: int = 0) -> None:
         """Begin the upkeep of the store's memory and of these tiers. Call this before the first request."""
         self.tiers = tiers
+        self._hits.prefetches.most_blocks = prefetch_blocks
         if self._plan.slides and (self._saves_prompts or self._lookups is not None):
             writable = [watched.tier for watched in tiers if watched.tier.is_writable]
             self.superseder = Superseder(self._plan, self.keys, writable, self.meter, self.observer.faults)
@@ -199,15 +204,19 @@ class SchedulerSide(OldSchedulerCalls):
         if self._record is None:
             self._record = RequestRecord(directory, self._plan, self.keys, self._turns, facts, self.observer.faults)
 
-    def fit_to(self, steps_in_flight: int, places: int | None) -> None:
+    def fit_to(self, steps_in_flight: int, places: int | None, step_tokens: int = 8192) -> None:
         """Facts of vLLM's scheduler. `places`: how many requests run at once; None unless it schedules by priority."""
         self.observer.token_time = TokenTime(steps_in_flight)
         self._places = places
+        self._hits.overtaking.steps_in_flight = steps_in_flight
+        self._hits.overtaking.step_tokens = step_tokens
 
     def _state(self, request: "Request") -> RequestState:
         state = self._requests.get(request)
         if state is None:
             state = self._requests[request] = RequestState(request)
+            by_priority = self._places is not None
+            state.hit.order = (request.priority, request.arrival_time) if by_priority else (0, next(self._arrivals))
         return state
 
     def arrived(self, request: "Request") -> None:
@@ -224,7 +233,10 @@ class SchedulerSide(OldSchedulerCalls):
 
     def may_load(self, request: "Request") -> bool:
         """Whether `match` may offer a hit."""
-        return Kind.LOAD not in self._never and self._hits.may_hit(request)
+        state = self._requests.get(request)
+        with self._contained("lookups"):
+            return Kind.LOAD not in self._never and self._hits.may_hit(request, state.hit if state else None)
+        return False
 
     def match(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         """`ExternalHit`: the tokens of `Hits.match`, and whether the request must wait for their load."""
@@ -307,8 +319,10 @@ class SchedulerSide(OldSchedulerCalls):
         """
         now = self._clock()
         self._follow_weights(admitting=False)
+        prefetches = None
         with self._contained("lookups"):
             self._hits.new_step()
+            prefetches = self._hits.prefetches.take(now)
         for request_id in output.preempted_req_ids or ():
             admission = self._admissions.get(request_id)
             if admission is not None and admission.is_preempted:
@@ -336,6 +350,7 @@ class SchedulerSide(OldSchedulerCalls):
         stores, dropped = self._copy_check.sort(stores)
         if dropped or unproven:
             self._drop([*dropped, *unproven])
+        early_loads = self.early_loads.among(loads, output, previous_in_flight=self.confirmed.awaits_output)
         verdicts = self.confirmed.begin_step(output, stores)
         stores = stores if self.hears_of_outputs else self._trust_step(output, stores)
         cancelled = (*self._cancelled, *verdicts.refused)
@@ -352,6 +367,10 @@ class SchedulerSide(OldSchedulerCalls):
             uses=() if self._uses is None else self._take_uses(self._uses),
             holds_stores=self.hears_of_outputs,
             confirmed=tuple(verdicts.confirmed),
+            prefetches=prefetches,
+            step=self.confirmed.last_step if self.early_loads.are_possible else 0,
+            early_loads=early_loads,
+            loads_at_bind=self.early_loads.start_at_bind,
         )
 
     def _trust_step(self, output: "SchedulerOutput", stores: Sequence[Job]) -> list[Job]:
@@ -426,13 +445,25 @@ class SchedulerSide(OldSchedulerCalls):
         for load in accepted:
             job = self._ledger.emit_load(load.request.request_id, load.blocks, load.names, now=now, forms=load.forms)
             if tiers := load.tiers:
-                job = replace(job, from_disk=tuple(tiers), tiers=tuple(tiers.values()))
+                job = replace(job, from_disk=tuple(tiers), tiers=tuple(tiers.values()), copy_up=self._not_saved(load))
             self._hits.emitted(load, job)
             if state := self._requests.get(load.request):
                 state.last_load = job
             self.observer.emit_load(load.request, job, load.indices, load.tokens)
             jobs.append(job)
         return jobs
+
+    def _not_saved(self, load: AcceptedLoad) -> frozenset[int]:
+        """For `Job.copy_up`. A save after a prefetch, or without a master, would copy KV blocks in vain."""
+        has_memory = self._lookups is not None and self._lookups.memory_answers
+        may_save = Kind.STORE not in self._never and self._saves.saves_prompt(load.request)
+        if load.was_prefetched or not (has_memory and may_save):
+            return frozenset(load.tiers)
+        if not self._plan.slides:
+            return frozenset()
+        # The request's first step overwrites a loaded state, and fills a tail.
+        saved = [position for position, index in enumerate(load.indices) if not self._plan.place(index)[0].slides]
+        return frozenset(load.tiers).difference(saved)
 
     def time_loads(self, load_seconds: Iterable[tuple[int, float]]) -> None:
         """The time that ranks have needed for the loads which they report with this step."""
@@ -576,6 +607,7 @@ class SchedulerSide(OldSchedulerCalls):
     def has_open_jobs(self) -> bool:
         """`HasPendingPushWork`: while this holds vLLM makes an `EmptyStep` even without requests."""
         has_news = bool(self._saves.discard) or (self._uses is not None and self._uses.are_ready)
+        has_news |= self._hits.prefetches.have_news
         return self._ledger.has_open_jobs() or has_news or self._copy_check.awaits_samples
 
     def reset(self, *, refused: bool) -> bool:

@@ -370,6 +370,19 @@ class Settings:
         "If another request is loading the same prefix, a request waits at most this long to get that prefix from the "
         "local prefix cache. Set 0 to let each request load for itself.",
     )
+    hit_wait_s: float = _setting(
+        0.3,
+        config_values.seconds(may_be_0=True),
+        "A long prefill waits about this long at most for [an earlier hit](how-it-works.md#on-a-busy-engine), so that "
+        "the hit need not wait for the whole prefill. Set 0 if only throughput counts.",
+    )
+    max_prefetch_bytes: int | None = _setting(
+        None,
+        config_values.optional(config_values.size(at_least=0)),
+        "The waiting requests of one engine may [prefetch](disk.md#prefetching) this many bytes into the store's "
+        "memory. The default is a quarter of that memory at the engine's start, and at most the size of the KV cache. "
+        "Lower it if many engines share a small store. Set 0 if the disk is faster than the network to the store.",
+    )
     max_loads_in_flight: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),

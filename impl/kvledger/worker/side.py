@@ -34,7 +34,7 @@ from kvledger.tiers.watched import WatchedTier
 from kvledger.times import FENCE_SHARE, SLOT_SHARE
 from kvledger.vllm_glue.compat import StateParts
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
-from kvledger.worker.fence import Fence, record_fence
+from kvledger.worker.fence import Fence, LoadFences, record_fence
 from kvledger.worker.memory.budget import beside_gpu
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.copy_loop import Unusable
@@ -169,7 +169,7 @@ class RankSide:
         self._to_sample: list[tuple[int, int, tuple[LayerSample, ...]]] = []
         """Each group and block that this step samples, with the sample from before its forward."""
         self._fences: dict[int, Fence] = {}
-        self._before_forward = Fence(None)
+        self._load_fences = LoadFences()
         self._told: dict[int, Job] = {}
         self._holds_stores = False
         self._held: dict[int, Job] = {}
@@ -221,13 +221,18 @@ class RankSide:
             tier_bytes = 0
             if context.objects.largest.via_buffer:
                 settings, tier_bytes = beside_gpu(settings, self._ranks, tiers=len(self.tiers))
-            self._threads = threads = StagedThreads(
-                settings, context, self._take_fence, self._load_threads, saves=self._saves, tier_bytes=tier_bytes
-            )
             for tier in self.tiers:
                 tier.start()
-                self.keepers.append(Keeper(context, tier, threads.save.staging, self._is_loading))
-            threads.save.keepers = self.keepers
+            self._threads = threads = StagedThreads(
+                settings,
+                context,
+                self._take_fence,
+                self._load_threads,
+                saves=self._saves,
+                tier_bytes=tier_bytes,
+                is_loading=self._is_loading,
+            )
+            self.keepers = list(threads.save.keepers)
         if self._shared is not None:
             self._shared.start()
         for group, layout in layouts.items():
@@ -359,9 +364,7 @@ class RankSide:
         self._told = {job.job_id: job for job in plan.jobs}
         if plan.jobs:
             self.meter.note_work()
-        if any(job.kind is Kind.LOAD for job in plan.jobs):
-            # vLLM asks for loads when it has launched the forward, which their blocks have no part in.
-            self._before_forward = self._record_fence(self._device)
+        self._load_fences.bind(plan, lambda: self._record_fence(self._device))
         late = self._clock() + self._settings.load_timeout_s
         for job in (job for job in plan.jobs if job.kind is Kind.LOAD):
             self._loads[job.job_id] = job, late
@@ -372,10 +375,9 @@ class RankSide:
         if plan.discard and self._threads is not None:
             self._threads.discard(plan.discard)
         for keeper in self.keepers:
-            for job in plan.discard:
-                keeper.discard(job)
-            for use in plan.uses:
-                keeper.used(use)
+            keeper.follow(plan)
+        if plan.loads_at_bind:
+            self._accept(Kind.LOAD)
 
     def _apply_verdicts(self, plan: StepPlan) -> None:
         if not self._held:
@@ -389,7 +391,7 @@ class RankSide:
         return [self._held.pop(job_id) for job_id in sorted(self._held.keys() & job_ids)]
 
     def start_loads(self) -> None:
-        """`RankAccept` for the step's loads (vLLM hook `start_load_kv`)."""
+        """`RankAccept` for the step's loads, unless `bind` has started them (vLLM hook `start_load_kv`)."""
         self._accept(Kind.LOAD)
 
     def submit_stores(self, *, forward_failed: bool) -> None:
@@ -422,7 +424,7 @@ class RankSide:
         if not jobs:
             return
         obstacle = self._obstacle(kind)
-        fence = self._before_forward
+        fence = None
         if kind is Kind.STORE and not obstacle:
             # A confirmed store needs its fence, too: a step's output can leave before a draft model's forward has ended.
             fence = self._record_fence(self._device)
@@ -432,7 +434,7 @@ class RankSide:
             self._drop(jobs, obstacle)
             return
         for job in jobs:
-            self._fences[job.job_id] = fence
+            self._fences[job.job_id] = fence if fence is not None else self._load_fences.of(job)
         if kind is Kind.STORE and self._holds_stores:
             self._held.update({job.job_id: job for job in jobs})
         else:
@@ -511,8 +513,8 @@ class RankSide:
         load, _ = self._loads.pop(report.job_id)
         self._load_ended_at = real_time()
         self._locations.close(load.job_id)
-        for keeper in self.keepers if report.bad else ():
-            keeper.load_failed(load, report.bad)
+        for keeper in self.keepers:
+            keeper.load_ended(load, report.bad)
         self._results.load_seconds.append((load.job_id, self._load_times.close(load.job_id)))
         if not self._whole_loads:
             self._results.bad_blocks.update(load.block_ids[position] for position in report.bad)

@@ -1,7 +1,7 @@
 """The part of a request's state that the lookups use."""
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -9,6 +9,11 @@ if TYPE_CHECKING:
     from kvledger.scheduler.lookup.loads_in_flight import LoadInFlight
     from kvledger.scheduler.lookup.request_lookups import PendingLookup
     from kvledger.tier import Tier
+
+
+class Moment(NamedTuple):
+    seconds: float
+    step: int
 
 
 @dataclass(slots=True, eq=False)
@@ -22,3 +27,10 @@ class HitState:
     held_since: float | None = None
     """When the request began to wait for another request's load."""
     load_in_flight: "LoadInFlight | None" = None
+    order: tuple[int, float] = (0, 0.0)
+    """The request's place in vLLM's queue. The lowest value comes first."""
+    yields_since: Moment | None = None
+    """When the request's prefill began to wait for an earlier hit."""
+    prefetched_since: float | None = None
+    has_loaded: bool = False
+    """Whether its load has succeeded, and its next admission is its first step."""

@@ -3,6 +3,7 @@
 Spec: `match` answers `ExternalHit`, and a missed block leads to `Relearned`. The answer "ask again later" is `MayIdle`.
 """
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -15,6 +16,8 @@ from kvledger.protocol import NO_BLOCK, Job, Ledger, Settled
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.load_cost import SLOW_DISK, SLOW_STORE, LoadCost
 from kvledger.scheduler.lookup.loads_in_flight import LoadsInFlight
+from kvledger.scheduler.lookup.overtaking import Overtaking
+from kvledger.scheduler.lookup.prefetches import WaitingHits
 from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import PendingLookup, RequestLookups
@@ -54,6 +57,7 @@ class AcceptedLoad(NamedTuple):
     places: Sequence[Place]
     """Where each of `names` lies. This may be empty if all are `IN_MEMORY`."""
     state: HitState
+    was_prefetched: bool = False
 
     @property
     def on_disk(self) -> int | None:
@@ -73,6 +77,12 @@ def _slowest(places: Iterable[Place]) -> Tier | None:
     """The tier by which a load is judged. None is the store's memory."""
     tiers = {place.tier for place in places if place.tier}
     return max(tiers, key=lambda tier: (tier.is_disk, tier.name), default=None)
+
+
+def _is_prefilled_elsewhere(request: "Request") -> bool:
+    """On a decode engine, another connector brings the prompt's KV."""
+    parameters = request.kv_transfer_params
+    return isinstance(parameters, dict) and bool(parameters.get("do_remote_prefill"))
 
 
 class Hits:
@@ -106,6 +116,8 @@ class Hits:
         self._meter = meter
         self._forget = forget
         self._in_flight = LoadsInFlight(settings.shared_load_wait_s)
+        self.overtaking = Overtaking(settings.hit_wait_s, clock, token_s)
+        self.prefetches = WaitingHits(self._in_flight.has)
         self._token_s = token_s
         self._costs: dict[Tier | None, LoadCost] = {}
         self._open: dict[int, tuple[AcceptedLoad, float]] = {}
@@ -120,11 +132,16 @@ class Hits:
     def arrived(self, state: HitState) -> None:
         if self._asked is not None:
             self._asked.arrived(state)
+            self.prefetches.waits(state)
 
-    def may_hit(self, request: "Request") -> bool:
-        return self._asked is not None and self._asked.obstacle(request) is None
+    def may_hit(self, request: "Request", state: HitState | None) -> bool:
+        """With `--max-num-inflight-kv-loads`, a miss in vLLM's queue of loads would hold back all hits behind it."""
+        if self._asked is None or self._asked.obstacle(request) is not None:
+            return False
+        return state is None or not self._asked.is_miss(state)
 
     def new_step(self) -> None:
+        self.overtaking.new_step()
         if self._asked is not None:
             while self._may_have_tail:
                 self._asked.recheck_tail(self._may_have_tail.pop())
@@ -168,8 +185,16 @@ class Hits:
     def match(self, state: HitState, num_computed_tokens: int, accepted: int) -> Offer:
         """`ExternalHit`: what the store can add to `num_computed_tokens`. `accepted` counts this step's loads without a job.
 
-        The answer is `LATER` if the lookup is not finished, or if another request is loading these blocks.
+        The answer is `LATER` if the lookup is not finished, if another request is loading these blocks, or if a long
+        prefill would overtake an earlier hit.
         """
+        offer = self._offer(state, num_computed_tokens, accepted)
+        if offer.tokens is None or _is_prefilled_elsewhere(state.request):
+            return offer
+        tokens_to_compute = state.request.num_tokens - num_computed_tokens - offer.tokens
+        return LATER if self.overtaking.holds_back(state, tokens_to_compute) else offer
+
+    def _offer(self, state: HitState, num_computed_tokens: int, accepted: int) -> Offer:
         if self._asked is None:
             return Offer(0, Reason.LOADS_OFF)
         request = state.request
@@ -188,7 +213,7 @@ class Hits:
             return LATER
         if not self._may_load(accepted):
             return Offer(0, Reason.TOO_MANY_LOADS)
-        asked = self._asked.result(state, names, local, most)
+        asked = self._answer(self._asked, state, names, local, most)
         if asked is None:
             return LATER
         self._note(asked, names)
@@ -203,8 +228,17 @@ class Hits:
         asked.declined = not self._pays(tokens, tier)
         if asked.declined and tier and tokens >= self._settings.min_load_tokens:
             self._asked.leave_out(state, tier, tokens)
-            return self.match(state, num_computed_tokens, accepted)
+            return self._offer(state, num_computed_tokens, accepted)
         return Offer(0 if asked.declined else tokens, self._why_lookup_ends(asked, most - num_computed_tokens))
+
+    def _answer(
+        self, lookups: RequestLookups, state: HitState, names: Sequence[bytes], local: int, most: int
+    ) -> PendingLookup | None:
+        asked = lookups.result(state, names, local, most)
+        self.prefetches.waits(state, only_for_lookup=asked is None)
+        if asked is None and lookups.memory_answers:
+            self.overtaking.goes_first(state)
+        return asked
 
     def _why_lookup_ends(self, asked: PendingLookup, wanted_tokens: int) -> Reason:
         lookup, tokens = asked.lookup, asked.tokens(self._plan)
@@ -266,7 +300,8 @@ class Hits:
         """
         request = state.request
         request_id = request.request_id
-        state.held_since = None
+        prefetched_since = state.prefetched_since
+        self._leave_queue(state)
         asked = self._asked.take(state) if self._asked is not None else None
         if asked is not None and asked.noted:
             self._meter.add(metrics.LOOKUP_TOKENS, tokens, "hit")
@@ -295,11 +330,31 @@ class Hits:
         places = list(map(asked.lookup.place, loaded)) if asked.lookup.places else []
         forms = tuple(place.form or self._form for place in places) if any(place.form for place in places) else ()
         whole = first + min(count, self._plan.count(tokens))
-        load = AcceptedLoad(
-            request, tokens, first, [i for i in indices if i < whole], blocks, loaded, forms, places, state
-        )
-        self._cost(_slowest(load.places)).begin(tokens, self._clock())
+        full = [index for index in indices if index < whole]
+        was_prefetched = prefetched_since is not None
+        load = AcceptedLoad(request, tokens, first, full, blocks, loaded, forms, places, state, was_prefetched)
+        self._begin(load, prefetched_since)
         return load
+
+    def _leave_queue(self, state: HitState) -> None:
+        if state.has_loaded:
+            self.overtaking.goes_first(state, state.request.num_tokens - state.request.num_computed_tokens)
+        self.prefetches.has_left(state)
+        state.has_loaded = False
+        state.held_since = None
+        state.yields_since = None
+        state.prefetched_since = None
+
+    def _begin(self, load: AcceptedLoad, prefetched_since: float | None) -> None:
+        """Only the memory counts as fast before its first load."""
+        now = self._clock()
+        tier = _slowest(load.places)
+        self._cost(tier).begin(load.tokens, now)
+        expected_s = self._cost(tier).expected_s(load.tokens, unknown_s=math.inf if tier else 0.0)
+        if tier and prefetched_since is not None:
+            expected_s -= now - prefetched_since
+        tokens_to_compute = load.request.num_tokens - self._plan.end(load.first) - load.tokens
+        self.overtaking.loads(load.state, tokens_to_compute, expected_s, tier)
 
     def emitted(self, load: AcceptedLoad, job: Job) -> None:
         """The scheduler side has made `job` for this load."""
@@ -321,12 +376,15 @@ class Hits:
         load, seconds = self._open.pop(settled.job.job_id, (None, 0.0))
         if load is not None:
             self._in_flight.end(load.state)
+            self.overtaking.has_loaded(load.state)
+            load.state.has_loaded = not bad
+            self._cost(_slowest(load.places)).has_failed = bool(bad) and settled.current
         if bad:
             self._forget(bad, now, bad)
             if settled.current and self._asked is not None:
                 self._asked.forget()  # earlier answers may promise the same missing blocks
         elif load is not None:
-            self._cost(_slowest(load.places)).took(load.tokens, seconds)
+            self._cost(_slowest(load.places)).took(load.tokens, seconds, was_prefetched=load.was_prefetched)
         if again := self._again.end(settled, load.places if load else (), now):
             self._forget(again, now, ())
         return load
@@ -334,11 +392,14 @@ class Hits:
     def ended(self, state: HitState) -> None:
         """The request has ended. Drop its lookup, and let no other request wait for its load."""
         self._in_flight.end(state)
+        self.overtaking.has_loaded(state)
+        self.prefetches.has_left(state)
         if self._asked is not None:
             self._asked.take(state)
 
     def reset(self) -> None:
         """After a cache reset, drop all earlier lookups, and let no request wait for an earlier load."""
         self._in_flight.clear()
+        self.prefetches.clear()
         if self._asked is not None:
             self._asked.forget()

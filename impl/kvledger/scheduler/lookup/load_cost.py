@@ -50,14 +50,24 @@ class LoadCost:
         self._token_s = token_s
         self._by_size: defaultdict[int, _Recent] = defaultdict(_Recent)
         self._warned = -math.inf
+        self.has_failed = False
+        """Whether the tier's last load has failed."""
 
     def begin(self, tokens: int, now: float) -> None:
         """Note that a load of `tokens` tokens begins."""
         self._by_size[tokens.bit_length()].begun = now
 
-    def took(self, tokens: int, seconds: float) -> None:
-        """Note the time that the slowest rank needed for a successful load."""
-        self._by_size[tokens.bit_length()].loads.append((tokens, seconds))
+    def took(self, tokens: int, seconds: float, *, was_prefetched: bool = False) -> None:
+        """Note the time that the slowest rank needed for a successful load. A prefetch can make a slow tier seem fast."""
+        if not was_prefetched or seconds > self._compute_s(tokens):
+            self._by_size[tokens.bit_length()].loads.append((tokens, seconds))
+
+    def expected_s(self, tokens: int, unknown_s: float) -> float:
+        """How long a load should take, by the last load of this size."""
+        if self.has_failed:
+            return math.inf
+        loads = self._by_size[tokens.bit_length()].loads
+        return loads[-1][1] if loads else unknown_s
 
     def pays(self, tokens: int, now: float) -> bool:
         """Whether a hit of `tokens` tokens should be loaded now, because it is fast enough or as a trial."""

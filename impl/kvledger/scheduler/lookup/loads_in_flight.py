@@ -49,6 +49,9 @@ class LoadsInFlight:
                 del self._by_name[name]
         self._priorities -= Counter([load.priority])
 
+    def has(self, name: bytes) -> bool:
+        return name in self._by_name
+
     def most_urgent(self) -> float:
         """The priority of the most urgent request that loads. In vLLM, a lower number is more urgent."""
         return min(self._priorities, default=math.inf)

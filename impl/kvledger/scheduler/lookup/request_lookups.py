@@ -142,6 +142,18 @@ class RequestLookups:
         """Note a new request. Its lookup starts later, together with the lookups of other new requests."""
         self._arrived[state] = None
 
+    @property
+    def memory_answers(self) -> bool:
+        return self._lookups.memory_answers
+
+    def is_miss(self, state: HitState) -> bool:
+        """Whether a new request is known to load nothing. This waits for its lookup, within the step's allowance."""
+        if state not in self._arrived:
+            return False
+        self._ask_ahead()
+        asked = state.lookup
+        return asked is None or (self._wait(asked.lookup) is not None and not asked.tokens(self._plan))
+
     def obstacle(self, request: "Request") -> Reason | None:
         """Why the request may have no hit, whatever the store holds."""
         if not self._loads:

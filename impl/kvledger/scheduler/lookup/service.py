@@ -139,6 +139,10 @@ class LookupService:
         """The thread's store client. Other threads may use it until `close`."""
         return self._client
 
+    @property
+    def memory_answers(self) -> bool:
+        return not self._health.has_failed(LOOKUP)
+
     def alive(self) -> bool:
         """Whether the thread answers lookups."""
         return self._thread.alive

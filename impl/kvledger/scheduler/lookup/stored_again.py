@@ -1,4 +1,4 @@
-"""Loaded blocks that must be stored again, because they exist only in format 1, under the old secret, or in a read-only tier.
+"""Loaded blocks that must be stored again, because they exist only in format 1, under the old secret, or in a lower tier.
 
 It also tells the operator how many such blocks are still loaded. Model: `StoresAgain` of `DiskTier`.
 """
@@ -33,7 +33,10 @@ class StoredAgain:
         self._from_old = self._total = 0
 
     def end(self, settled: Settled, places: Sequence[Place], now: float) -> list[bytes]:
-        """The load from these `AcceptedLoad.places` is over. Returns the blocks that arrived and must be stored again."""
+        """The load from these `AcceptedLoad.places` is over. Returns the blocks that arrived and must be stored again.
+
+        A save out of the KV blocks brings a hit into the memory without a second read, and without slowing down its load.
+        """
         job, bad = settled.job, set(settled.bad)
         if not (job.forms or places or self._upgrades):
             return []
@@ -41,13 +44,14 @@ class StoredAgain:
         retired = {p for p in arrived if job.forms and Form(*job.forms[p]).format == RETIRED}
         of_old_secret = {p for p in arrived if job.forms and Form(*job.forms[p]).format == OLD_SECRET}
         read_only = {p: tier for p in arrived if places and (tier := places[p].tier) and not tier.is_writable}
+        only_below = {p for p in arrived if places and places[p].tier and not places[p].form} - job.copy_up
         if retired:
             self._count_format_1(len(retired))
         if of_old_secret:
             self._meter.add(metrics.OLD_SECRET_BLOCKS, len(of_old_secret))
         if self._upgrades:
             self._count_upgrade(sum(not tier.is_disk for tier in read_only.values()), len(arrived), now)
-        return [job.hashes[p] for p in sorted(retired | of_old_secret | read_only.keys())]
+        return [job.hashes[p] for p in sorted(retired | of_old_secret | only_below | read_only.keys())]
 
     def _count_format_1(self, blocks: int) -> None:
         self._meter.add(metrics.FORMAT_1_BLOCKS, blocks)

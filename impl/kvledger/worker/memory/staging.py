@@ -170,13 +170,15 @@ class StagingArea:
             return None
 
     def take_spare(self, most: int) -> Slot | None:
-        """Rows for work in the background: at most an eighth of all, and only while more than half are free. Never waits."""
+        """Rows for work in the background: at most an eighth of all, and half of all rows stay free. Never waits."""
         with self._changed:
             stretches, _ = self._free()
-            if 2 * sum(map(len, stretches)) <= self._count:
+            reserve = min(self._count - 1, math.ceil(self._count / 2))
+            spare = sum(map(len, stretches)) - reserve
+            if spare <= 0:
                 return None
             last = max(reversed(stretches), key=len)
-            count = min(most, len(last), max(1, self._count // 8))
+            count = min(most, spare, len(last), max(1, self._count // 8))
             return self._take(last.stop - count, count)
 
     def _free(self) -> tuple[list[range], int]:

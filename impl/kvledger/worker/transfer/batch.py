@@ -49,6 +49,8 @@ class JobRun:
     given_up: bool = False
     absent: set[int] = field(default_factory=set)
     """Positions that the piece's tier lacks. They have not failed yet, because the store's memory may have them."""
+    prefetched: set[int] = field(default_factory=set)
+    """Positions that a prefetch has brought into the store's memory. If the memory fails them, their tier is read."""
 
     def __post_init__(self) -> None:
         self.outcome = Outcome({position for group in self.groups for position in group.positions})
@@ -63,6 +65,7 @@ class JobRun:
         self.outcome.prove(p for group in piece.groups for p in group.positions if p not in piece.outcome.unproven)
         self.outcome.worsen(Result.FAILED if piece.has_failed else Result.DONE)
         self.outcome.worsen(piece.outcome.result)
+        self.prefetched |= piece.prefetched
         self.store_down |= piece.store_down
         self.given_up |= piece.given_up
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 
 from kvledger.keys import COMPRESSED, RETIRED, Form, Heads, KeySpace, Piece, by_form
-from kvledger.protocol import Job, Kind
+from kvledger.protocol import Job, Kind, Use
 from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import Checksum, Crc32c
 from kvledger.worker.memory.head_layouts import HeadsByLayer
@@ -19,7 +19,7 @@ from kvledger.worker.memory.staging import Slot
 
 
 class UsedBlocks(NamedTuple):
-    """The blocks of an ended request. The fields are those with which a `Job` names its objects."""
+    """The blocks of a `Use`. The fields are those with which a `Job` names its objects."""
 
     hashes: Sequence[bytes]
     epoch: str
@@ -125,6 +125,11 @@ class RankObjects:
         """The layout of the largest objects."""
         return max(self.layouts.values(), key=lambda layout: layout.object_bytes)
 
+    def used_blocks(self, use: Use) -> UsedBlocks:
+        others = {name: (number, of) for name, number, of in use.forms}
+        forms = [others.get(name, self.key_space.form) for name in use.names] if others else []
+        return UsedBlocks(use.names, use.epoch, forms, home=next(iter(use.names), b""))
+
     def share(self, job: Job) -> Sequence[int]:
         """The positions in the job that this rank moves. Every rank loads all positions."""
         return range(len(job.hashes)) if job.kind is Kind.LOAD else self.share_to_save(job, job.job_id)
@@ -203,6 +208,12 @@ class RankObjects:
         for piece in self.heads.pieces(self.shard, of):
             (key,) = form.keys(self.key_space, [blocks.hashes[position]], shard=piece.shard, epoch=blocks.epoch)
             yield key, piece, self.heads.total // of
+
+    def keys_at(self, blocks: Named, position: int) -> list[str]:
+        """Like `stored_keys`, for one position."""
+        if self.form_of(blocks, position).of:
+            return [key for key, _, _ in self.sources(blocks, position)]
+        return [self.object_key(blocks, position)]
 
     def stored_keys(
         self, blocks: Named, keys: Sequence[str] | Mapping[int, str], group: ObjectGroup, positions: Sequence[int]

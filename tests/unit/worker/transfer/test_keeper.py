@@ -212,7 +212,7 @@ def test_a_keeper_is_not_idle_while_a_write_hangs_and_closes_all_the_same(rank):
 
 def test_a_close_gives_errands_and_writes_one_time_together_before_it_ends_them(rank, monkeypatch):
     keeper, parts = rank.side.keepers[0], mock.Mock()
-    monkeypatch.setattr(errands, "real_time", iter([100.0, 103.0]).__next__)
+    monkeypatch.setattr(errands, "real_time", iter([100.0, 102.0, 103.0]).__next__)
     with mock.patch.multiple(keeper, _errands=parts.errands, writes=parts.writes):
         keeper.close(7.0)
     monkeypatch.undo()

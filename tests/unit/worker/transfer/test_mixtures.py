@@ -18,6 +18,7 @@ from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import unpack
+from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import DirectLoad, StagedLoad, TierLoad
 from kvledger.worker.transfer.load.pieces import Pieces
 from kvledger.worker.transfer.load.queue import LoadQueue
@@ -118,7 +119,9 @@ def run_load(rank, direct, blocks, order):
     queue = LoadQueue(load, lambda _: PASSED, threads=4, batch_bytes=1 << 20)
     names = tuple(bytes([number]) for number in numbers)
     (old,) = rank.context.tiers
-    queue.below[old] = Pieces(TierLoad(rank.context, rank.staging, old), threads_per_job=4, batch_bytes=1 << 20)
+    prefetcher = Prefetcher(rank.context, old, rank.staging)
+    load = TierLoad(rank.context, rank.staging, old, prefetcher)
+    queue.add_tier(old, Pieces(load, threads_per_job=4, batch_bytes=1 << 20), prefetcher)
     in_old = tuple(position for position, block in enumerate(blocks) if block.in_old_store)
     places = {"forms": forms, "from_disk": in_old, "tiers": (old.tier.name,) * len(in_old)}
     rank.ledger.accept(make_job(1, Kind.LOAD, block_ids=numbers, hashes=names, epoch="e", **places))

@@ -16,6 +16,7 @@ from kvledger.secret import Secret
 from kvledger.worker.memory import private_rows
 from kvledger.worker.memory.sealing import SEAL_BYTES, unseal
 from kvledger.worker.transfer.codec import Sealers, decode
+from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import StagedLoad, TierLoad
 from kvledger.worker.transfer.save import staged as staged_save
 from kvledger.worker.transfer.save.staged import StagedSave
@@ -59,7 +60,8 @@ class SealedRank(TwoLayerRank):
 
     def load(self, folder: Folder | None = None) -> list[Any]:
         parts = self.context, self.staging
-        load = StagedLoad(*parts) if folder is None else TierLoad(*parts, for_rank(folder, self.context))
+        tier = folder and for_rank(folder, self.context)
+        load = TierLoad(*parts, tier, Prefetcher(self.context, tier, self.staging)) if tier else StagedLoad(*parts)
         load.run(self.start(Kind.LOAD, BLOCKS, job_id=2), PASSED)
         return self.reports()
 

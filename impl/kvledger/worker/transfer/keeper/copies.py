@@ -1,4 +1,4 @@
-"""Copies objects between the store's memory and a tier. No job and no KV block takes part.
+"""Copies objects between the store's memory and a tier. No KV block takes part.
 
 Each object is checked on its way, so a damaged object never reaches the other tier. Model: `DiskTier`.
 """
@@ -7,19 +7,36 @@ import time
 from collections.abc import Sequence
 
 from kvledger.mooncake.codes import is_no_space
+from kvledger.protocol import Job
 from kvledger.tier import Answer
 from kvledger.tiers.watched import WatchedTier
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Staged
 from kvledger.worker.transfer.codec import is_right
 from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.objects import Named, ObjectGroup, RankObjects
+from kvledger.worker.transfer.objects import Named, ObjectGroup, RankObjects, UsedBlocks
 from kvledger.worker.transfer.outcome import says_store_down
 from kvledger.worker.transfer.store.calls import StoreCallError
 from kvledger.worker.transfer.tier_reads import read_tier
 
 PAUSES_S = (0.0, 0.01, 0.03, 0.1)
 """Before each try of a put. A full store makes room within milliseconds after it has refused an object."""
+KEYS_PER_QUESTION = 512
+
+
+def ask_memory(context: RankContext, blocks: Named, positions: Sequence[int], *, has: bool) -> list[int]:
+    """The positions whose objects the store's memory has, or lacks. None of them while the store is away."""
+    objects = context.objects
+    found: list[int] = []
+    for first in range(0, len(positions), KEYS_PER_QUESTION):
+        if context.store_health.is_away:
+            break
+        some = positions[first : first + KEYS_PER_QUESTION]
+        keys = [(position, key) for position in some for key in objects.keys_at(blocks, position)]
+        answers = context.store.has([key for _, key in keys])
+        others = {position for (position, _), answer in zip(keys, answers, strict=True) if answer != int(has)}
+        found += [position for position in some if position not in others]
+    return found
 
 
 def read_checked(
@@ -34,7 +51,18 @@ def read_checked(
 
 
 def copy_up(context: RankContext, tier: WatchedTier, blocks: Named, group: ObjectGroup, slot: Slot) -> None:
-    staged = read_checked(context.objects, tier, blocks, group, slot)
+    _put(context, blocks, read_checked(context.objects, tier, blocks, group, slot), slot)
+
+
+def put_right(context: RankContext, load: Job, group: ObjectGroup, slot: Slot, answers: Sequence[Answer]) -> None:
+    """The slot has a copy of what the load has read. That load removes the wrong objects."""
+    objects = context.objects
+    keys = {position: objects.object_key(load, position) for position in group.positions}
+    right, _ = _sort(group, slot, keys, objects.block_keys(load, list(keys)), answers, settled=True)
+    _put(context, UsedBlocks(load.hashes, load.epoch, load.forms, home=load.hashes[0]), right, slot)
+
+
+def _put(context: RankContext, blocks: Named, staged: Sequence[Staged], slot: Slot) -> None:
     for pause_s in PAUSES_S:
         if not staged or slot.motion.goes_on:
             return

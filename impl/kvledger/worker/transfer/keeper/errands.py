@@ -1,7 +1,8 @@
 """The thread that follows up the blocks which a request has used.
 
-It marks their objects in its tier (`marks.py`), writes missing objects again, and returns what was loaded from the tier to the
-store's memory (`copies.py`). It may hang in a call to the store, so the writes of saves have their own thread (`writes.py`).
+It marks their objects in its tier (`marks.py`), and writes missing objects again (`copies.py`). It also returns a loaded object
+to the store's memory, if neither a save nor `prefetcher.py` has done so. It may hang in a call to the store, so the writes of
+saves have their own thread (`writes.py`).
 """
 
 import contextlib
@@ -11,15 +12,17 @@ from dataclasses import replace
 from functools import partial
 
 from kvledger.clock import real_time, running_time
-from kvledger.protocol import Job, Use
+from kvledger.protocol import Job, StepPlan, Use
 from kvledger.tiers.watched import WatchedTier
+from kvledger.times import PUT_TIMEOUT_S
 from kvledger.work_queue import WorkQueue
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.keeper.copies import copy_down, copy_up, read_checked
+from kvledger.worker.transfer.keeper.copies import ask_memory, copy_down, copy_up, read_checked
 from kvledger.worker.transfer.keeper.marks import Marks
+from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.keeper.writes import POLL_S, SLOW_S, SlotWrites
-from kvledger.worker.transfer.objects import Named, ObjectGroup, UsedBlocks
+from kvledger.worker.transfer.objects import Named, ObjectGroup
 from kvledger.worker.transfer.send_queue import SlotBatch
 from kvledger.worker.transfer.store.calls import StoreCallError
 
@@ -27,7 +30,6 @@ MOST_WAITING_BLOCKS = 1 << 18
 """Above this the oldest errands are dropped, so that a hung tier does not fill the rank's memory."""
 COPY_BYTES = 16 << 20
 """Of one batch of copies between the tiers."""
-KEYS_PER_QUESTION = 512
 LOADS_FIRST_S = 2.0
 """So long after a request has ended, its copies wait while the rank loads for other requests."""
 SPARE_ROWS_WAIT_S = 5.0
@@ -47,6 +49,7 @@ class Keeper:
         self._is_loading = is_loading
         self._loads_first_until = 0.0
         self.writes = SlotWrites(tier, staging, context.faults, is_loading)
+        self.prefetcher = Prefetcher(context, tier, staging)
         self._marks = Marks(tier.tier, context.objects)
         guard = context.faults.contained("the keeper of a tier")
         self._errands = WorkQueue("keeper", self._work, guard, limit=MOST_WAITING_BLOCKS)
@@ -60,9 +63,17 @@ class Keeper:
         groups = [replace(batch.group, positions=batch.positions)]
         self._add(partial(self._write_missing, batch.job, groups), len(batch.positions))
 
-    def load_failed(self, load: Job, bad: Collection[int]) -> None:
+    def follow(self, plan: StepPlan) -> None:
+        for job in plan.discard:
+            self.discard(job)
+        for use in plan.uses:
+            self.used(use)
+        self.prefetcher.follow(plan.prefetches, plan.jobs)
+
+    def load_ended(self, load: Job, bad: Collection[int]) -> None:
         """A power cut tears many files, and a load stops at the first. So the objects that it has left out are checked now."""
-        if load.job_id in self._context.damaged_loads:
+        self.prefetcher.forget(load)
+        if bad and load.job_id in self._context.damaged_loads:
             tiers = self._context.below_memory(load)
             self._add(partial(self._check, load, [p for p in bad if tiers.get(p) is self._tier]), len(bad))
 
@@ -73,8 +84,13 @@ class Keeper:
         """Remove the objects of a save. No write of them that still waits is made."""
         keys = self._objects.object_keys(job)
         self.writes.remove(keys)
-        for remove in (self._tier.remove, self._context.store.remove):  # an earlier errand may copy the objects
-            self._errands.put((partial(remove, keys), running_time()), size=0)
+        # An earlier errand, or a running prefetch, may copy the objects.
+        for step in (
+            partial(self._tier.remove, keys),
+            partial(self.prefetcher.await_copies, job.hashes, PUT_TIMEOUT_S),
+            partial(self._context.store.remove, keys),
+        ):
+            self._errands.put((step, running_time()), size=0)
 
     def _add(self, work: Callable[[], bool | None], blocks: int) -> None:
         if dropped := self._errands.put((partial(self._tier.keep_up, work), running_time()), size=blocks):
@@ -85,10 +101,12 @@ class Keeper:
         """Wait until all work that the keeper has been given is done."""
         deadline = real_time() + timeout_s
         is_idle = self._errands.wait(timeout_s)
+        is_idle = self.prefetcher.wait_idle(max(0.0, deadline - real_time())) and is_idle
         return self.writes.wait(max(0.0, deadline - real_time())) and is_idle
 
     def close(self, timeout_s: float) -> None:
         """Give the last writes so much time. The thread is not waited for, because the tier may hang."""
+        self.prefetcher.close()
         self.wait_idle(timeout_s)
         self.writes.close()
         self._errands.close()
@@ -110,17 +128,16 @@ class Keeper:
     def _use(self, use: Use) -> None:
         """No save can read a loaded state. So a model with states also copies objects of other formats as they are."""
         own = self._objects.key_space.form
-        others = {name: (number, of) for name, number, of in use.forms}
-        forms = [others.get(name, own) for name in use.names] if others else []
-        blocks = UsedBlocks(use.names, use.epoch, forms, home=use.names[0])
+        blocks = self._objects.used_blocks(use)
         groups = self._objects.grouped(blocks, self._objects.share_to_save(blocks))
         if self._tier.tier.is_writable and self._write_missing(blocks, groups):
             self._marks.mark(blocks, groups)
         loaded = {name for name, tier in self._context.below_memory(use).items() if tier is self._tier}
+        self.prefetcher.await_copies(use.from_disk, SLOW_S)
         for group in groups:
             if loaded and (group.form == own or (self._objects.state_groups and not group.form.of)):
                 positions = [p for p in group.positions if use.names[p] in loaded]
-                only_below = self._ask_memory(blocks, positions, has=False)
+                only_below = ask_memory(self._context, blocks, positions, has=False)
                 self._each_batch(group, only_below, partial(copy_up, self._context, self._tier, blocks))
 
     def _write_missing(self, blocks: Named, groups: Sequence[ObjectGroup]) -> bool:
@@ -130,21 +147,10 @@ class Keeper:
         has_copied = False
         for group in groups:
             if missing and group.form == self._objects.key_space.form:
-                only_above = self._ask_memory(blocks, [p for p in group.positions if p in missing], has=True)
+                only_above = ask_memory(self._context, blocks, [p for p in group.positions if p in missing], has=True)
                 self._each_batch(group, only_above, partial(copy_down, self._context, self._tier, blocks))
                 has_copied |= bool(only_above)
         return has_copied
-
-    def _ask_memory(self, blocks: Named, positions: Sequence[int], *, has: bool) -> list[int]:
-        """The positions whose objects the store's memory has, or lacks. None of them while the store is away."""
-        found: list[int] = []
-        for first in range(0, len(positions), KEYS_PER_QUESTION):
-            if self._context.store_health.is_away:
-                break
-            some = positions[first : first + KEYS_PER_QUESTION]
-            answers = self._context.store.has([self._objects.object_key(blocks, p) for p in some])
-            found += [p for p, answer in zip(some, answers, strict=True) if answer == int(has)]
-        return found
 
     def _each_batch(self, group: ObjectGroup, left: Sequence[int], work: Callable[[ObjectGroup, Slot], object]) -> None:
         """A copy reads and writes within `Tier.copying`, so it cannot bring back what `kvledger clear` has removed."""

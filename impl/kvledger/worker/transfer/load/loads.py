@@ -16,6 +16,7 @@ from functools import partial
 
 from kvledger.protocol import Result
 from kvledger.secret import Secret
+from kvledger.tier import Answer
 from kvledger.tiers.watched import WatchedTier
 from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.gpudirect import no_flush
@@ -26,6 +27,7 @@ from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.batch import Batch, JobRun, Sizes
 from kvledger.worker.transfer.codec import check_rows, decode, open_sealed
 from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.into_blocks import BlockWriter, await_blocks
 from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.store.batches import StoreBatches
@@ -110,14 +112,19 @@ class TierLoad(Transfer):
 
     touches_blocks = False
 
-    def __init__(self, context: RankContext, staging: StagingArea, tier: WatchedTier) -> None:
+    def __init__(self, context: RankContext, staging: StagingArea, tier: WatchedTier, prefetcher: Prefetcher) -> None:
         super().__init__(context, staging)
         self._tier = tier
+        self._prefetcher = prefetcher
         self._writer = BlockWriter(context)
 
     def _move_batch(self, run: JobRun, group: ObjectGroup, positions: Sequence[int], slot: Slot) -> None:
         objects = self.context.objects
-        answers = read_tier(objects, self._tier, run.job, group, {p: run.keys[p] for p in positions}, slot)
+        positions = self._not_prefetched(run, positions)
+        if not positions:
+            return
+        slot = slot.subslot(0, len(positions))
+        answers = self._read(run, replace(group, positions=positions), slot)
         arrived = {}
         for position, answer in zip(positions, answers, strict=True):
             if isinstance(answer, int):
@@ -130,6 +137,21 @@ class TierLoad(Transfer):
             run.outcome.worsen(Result.FAILED)
             self.context.damaged_loads.append(run.job.job_id)
             self._tier.reject(objects.stored_keys(run.job, run.keys, group, wrong), len(wrong))
+
+    def _not_prefetched(self, run: JobRun, positions: Sequence[int]) -> list[int]:
+        """A prefetch may have been reading some of these objects when the load began."""
+        self._prefetcher.await_copies([run.job.hashes[position] for position in positions])
+        arrived = self._prefetcher.arrived(run.job, positions)
+        run.absent |= arrived
+        run.prefetched |= arrived
+        return [position for position in positions if position not in arrived]
+
+    def _read(self, run: JobRun, group: ObjectGroup, slot: Slot) -> list[Answer]:
+        keys = {position: run.keys[position] for position in group.positions}
+        read = partial(read_tier, self.context.objects, self._tier, run.job, group, keys, slot)
+        if group.form.of or run.job.copy_up.isdisjoint(keys):
+            return read()
+        return self._prefetcher.share_read(run.job, group, slot, read)
 
 
 class DirectLoad(Transfer):

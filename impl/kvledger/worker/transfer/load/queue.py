@@ -12,6 +12,7 @@ from kvledger.tiers.watched import WatchedTier
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.batch import JobRun
+from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.pieces import LoadPiece, Part, Pieces
 
 LOOK_AHEAD = 32
@@ -29,9 +30,15 @@ class LoadQueue:
         # A job on a slow memory owner leaves a thread to the other jobs.
         self._memory = Pieces(load, threads_per_job=max(2, threads - 1), batch_bytes=batch_bytes)
         self.below: dict[WatchedTier, Pieces] = {}
+        self._prefetchers: dict[WatchedTier, Prefetcher] = {}
         self._lock = threading.Lock()
         self._readers_wait = threading.Condition(self._lock)
         self._wakes = 0
+
+    def add_tier(self, tier: WatchedTier, pieces: Pieces, prefetcher: Prefetcher) -> None:
+        self.below[tier] = pieces
+        self._prefetchers[tier] = prefetcher
+        prefetcher.loads_read = lambda: bool(pieces.parts)
 
     def take(self, stopping: Callable[[], bool]) -> LoadPiece | None:
         """Wait for the next piece from the store's memory. None when `stopping()`."""
@@ -97,8 +104,12 @@ class LoadQueue:
         if run.outcome.result is Result.DONE:  # otherwise the store's breaker is open
             self._memory.add(run, run.outcome.unproven - tiers.keys())
         for tier in set(tiers.values()):
-            self.below[tier].add(run, {position for position in job.from_disk if tiers.get(position) is tier})
+            positions = {position for position in job.from_disk if tiers.get(position) is tier}
+            run.prefetched |= self._prefetchers[tier].arrived(job, positions)
+            self.below[tier].add(run, positions - run.prefetched)
             self._readers_wait.notify_all()
+        if run.prefetched:
+            self._memory.add(run, run.prefetched)
         self._report_if_over(run)
         if sum(len(part.waiting) for part in self._memory.parts.values()) > 1:
             self._wake_memory_threads()
@@ -138,7 +149,19 @@ class LoadQueue:
     def _close_if_over(self, tier: Pieces, part: Part) -> None:
         if not part.waiting and not part.running:
             del tier.parts[part.run.job.job_id]
+            if tier is self._memory and not part.run.given_up:
+                self._read_lost_prefetches(part.run)
             self._report_if_over(part.run)
+
+    def _read_lost_prefetches(self, run: JobRun) -> None:
+        """The memory has lost these objects, or has failed. A prefetch must not cost the hit that its tier can give."""
+        lost = run.prefetched & run.outcome.unproven
+        run.prefetched.clear()
+        tiers = self._context.below_memory(run.job) if lost else {}
+        for tier in {tiers[position] for position in lost}:
+            self._prefetchers[tier].forget(run.job)
+            self.below[tier].add(run, {position for position in lost if tiers[position] is tier})
+            self._readers_wait.notify_all()
 
     def _report_if_over(self, run: JobRun) -> None:
         if not any(run.job.job_id in tier.parts for tier in (self._memory, *self.below.values())):

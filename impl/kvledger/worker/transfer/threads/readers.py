@@ -12,6 +12,7 @@ from kvledger.disk.read_loop import compiled_reads
 from kvledger.tiers.watched import WatchedTier
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import TierLoad
 from kvledger.worker.transfer.load.pieces import LoadPiece, Pieces
 from kvledger.worker.transfer.load.queue import LoadQueue
@@ -26,7 +27,13 @@ NewThread = Callable[..., WorkerThread[LoadPiece]]
 
 class Readers:
     def __init__(
-        self, context: RankContext, tier: WatchedTier, staging: StagingArea, queue: LoadQueue, new_thread: NewThread
+        self,
+        context: RankContext,
+        tier: WatchedTier,
+        staging: StagingArea,
+        queue: LoadQueue,
+        new_thread: NewThread,
+        prefetcher: Prefetcher,
     ) -> None:
         self._faults = context.faults
         self._tier = tier
@@ -34,8 +41,8 @@ class Readers:
         numbers = range(READERS * len(queue.below), READERS * (len(queue.below) + 1))
         self.threads = [new_thread(f"read {number + 1}", take=partial(queue.take_from, tier)) for number in numbers]
         compiled_reads()  # now, so that the first hit need not wait for it
-        load = TierLoad(context, staging, tier)
-        queue.below[tier] = Pieces(load, threads_per_job=READERS, batch_bytes=BATCH_BYTES)
+        load = TierLoad(context, staging, tier, prefetcher)
+        queue.add_tier(tier, Pieces(load, threads_per_job=READERS, batch_bytes=BATCH_BYTES), prefetcher)
 
     def silent_loads(self) -> set[int]:
         """Ids of the loads that are in a read which has taken too long. If no thread is left, the waiting loads fail."""

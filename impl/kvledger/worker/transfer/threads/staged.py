@@ -17,6 +17,7 @@ from kvledger.worker.fence import Fence
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.codec import Sealers
 from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.keeper.errands import Keeper
 from kvledger.worker.transfer.load.loads import StagedLoad
 from kvledger.worker.transfer.load.pieces import LoadPiece
 from kvledger.worker.transfer.load.queue import LoadQueue
@@ -49,6 +50,7 @@ class StagedThreads(TransferThreads):
         *,
         saves: bool = True,
         tier_bytes: int = 0,
+        is_loading: Callable[[], bool] = lambda: False,
     ) -> None:
         """`saves`: whether the engine's role lets it save. `tier_bytes`: memory for the reads of each tier."""
         super().__init__(settings, context, fence_of)
@@ -71,7 +73,11 @@ class StagedThreads(TransferThreads):
         load.batch_objects = max(1, min(load.batch_objects, rows, ranges))
         self._load_queue = queue = LoadQueue(load, fence_of, threads=load_threads, batch_bytes=PIECE_BYTES)
         new_thread = partial(WorkerThread, run=queue.run, prepare=self._prepare, lost=self._piece_lost)
-        self._readers = [Readers(context, one, self._for_reads(tier_bytes), queue, new_thread) for one in context.tiers]
+        self.save.keepers = [Keeper(context, tier, self.save.staging, is_loading) for tier in context.tiers]
+        self._readers = [
+            Readers(context, tier, self._for_reads(tier_bytes), queue, new_thread, keeper.prefetcher)
+            for tier, keeper in zip(context.tiers, self.save.keepers, strict=True)
+        ]
         self.stages = {
             Kind.STORE: [[self._job_thread("store", Kind.STORE, self.save.gather)], [self._put_thread()]],
             Kind.LOAD: [[new_thread(load_thread_name(number), take=queue.take) for number in range(load_threads)]],

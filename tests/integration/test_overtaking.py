@@ -1,0 +1,126 @@
+"""A hit beside a later, long prefill, behind vLLM's scheduler. The tests count steps."""
+
+import random
+
+import pytest
+from vllm import SamplingParams
+from vllm.v1.request import Request
+
+from harness.faults import Fault, Gate
+from kvledger.mooncake.codes import Code
+from tests.integration.test_folder import hanging
+from tests.support.fleets import random_prompt
+from tests.support.limits import HANG_S
+
+SIZES = {"num_blocks": 257, "max_model_len": 256, "max_num_batched_tokens": 32}
+STEPS = 20
+"""Enough for a long prefill."""
+
+
+def add(engine, name, prompt, priority=0, **transfer):
+    params = SamplingParams(temperature=0, max_tokens=2, ignore_eos=True, extra_args={"kv_transfer_params": transfer})
+    request = Request(name, list(prompt), params, None, priority=priority, block_hasher=engine.hasher)
+    engine.submit(request)
+    return request
+
+
+def add_long(engine, name="long", **options):
+    return add(engine, name, random.Random(name).choices(range(100, 400), k=200), **options)
+
+
+def steps(engine, count=STEPS):
+    for _ in range(count):
+        engine.step()
+
+
+@pytest.fixture
+def loading(engines):
+    """Makes an engine whose request "hit" loads until `engine.gate` opens. Only a test's own `hit_wait_s` ends a wait."""
+    gate = Gate()
+
+    def make(*, priority=0, code=None, **facts):
+        facts = SIZES | {"hit_wait_s": HANG_S, "silence_timeout_s": HANG_S} | facts
+        engine = engines(**facts)
+        for seed in (1, 2):
+            engine.serve(f"stored {seed}", random_prompt(seed))
+        assert engine.scheduler.reset_prefix_cache()
+        engine.gate = gate
+        engine.clients["rank0"].add(Fault(operation="get", gate=gate, code=code))
+        add(engine, "hit", random_prompt(1), priority)
+        engine.run(gate.reached.is_set)
+        return engine
+
+    yield make
+    gate.open()
+
+
+@pytest.mark.parametrize("facts", [{}, {"depth": 2}, {"ranks": 2}, {"policy": "priority"}], ids=str)
+def test_a_hit_has_its_first_step_before_later_long_prefills_which_keep_their_order(loading, facts):
+    engine = loading(**facts)
+    first, second = add_long(engine), add_long(engine, "second")
+    steps(engine)
+    engine.gate.open()
+    engine.run(lambda: engine.requests["hit"] in engine.scheduler.running)
+    assert (first.num_computed_tokens, second.num_computed_tokens) == (0, 0)
+    steps(engine, 2)
+    assert (first.num_computed_tokens > 0, second.num_computed_tokens) == (True, 0)
+    engine.assert_right()
+
+
+@pytest.mark.parametrize(
+    ("policy", "later", "waits"),
+    [
+        ("fcfs", lambda engine: add(engine, "short", random_prompt(3)), False),
+        ("fcfs", lambda engine: add_long(engine, do_remote_prefill=True), False),
+        ("fcfs", lambda engine: add_long(engine, priority=0), True),
+        ("priority", lambda engine: add_long(engine, priority=0), False),
+        ("priority", lambda engine: add_long(engine, priority=2), True),
+    ],
+    ids=["short", "prefilled elsewhere", "a priority that vLLM ignores", "more urgent", "less urgent"],
+)
+def test_who_waits(loading, policy, later, waits):
+    engine = loading(policy=policy, priority=1)
+    request = later(engine)
+    steps(engine)
+    assert request.is_finished() != waits
+
+
+def test_a_store_that_hangs_holds_back_one_prefill_for_a_moment_and_then_nobody(loading):
+    engine = loading(hit_wait_s=0.3)
+    engine.run(add_long(engine).is_finished)
+    assert not engine.requests["hit"].is_finished()
+    add(engine, "second hit", random_prompt(2))
+    later = add_long(engine, "later")
+    steps(engine, 1)
+    assert later.num_computed_tokens
+
+
+@pytest.mark.parametrize("end", [lambda e: e.abort("hit"), lambda e: e.gate.open()], ids=["abort", "failure"])
+def test_the_wait_ends_with_the_hit(loading, end):
+    engine = loading(code=int(Code.OBJECT_NOT_FOUND), hit_wait_s=10 * HANG_S)
+    request = add_long(engine)
+    steps(engine)
+    assert not request.num_computed_tokens
+    end(engine)
+    engine.run(request.is_finished)
+
+
+def test_the_setting_0_lets_nobody_wait(loading):
+    engine = loading(hit_wait_s=0)
+    request = add_long(engine)
+    steps(engine, 1)
+    assert request.num_computed_tokens
+
+
+def test_a_disk_that_has_not_proved_fast_holds_nobody_back(engines, folder, monkeypatch):
+    engine = engines(**SIZES, disk_dir=str(folder.root))
+    engine.serve("stored", random_prompt(1))
+    engine.await_files()
+    engine.forget_objects()
+    assert engine.scheduler.reset_prefix_cache()
+    with hanging(monkeypatch, "read_each"):
+        add(engine, "hit", random_prompt(1))
+        request = add_long(engine)
+        steps(engine, 1)
+        assert (engine.connector.snapshot()["loads_accepted"], request.num_computed_tokens > 0) == (1, True)
+    engine.assert_right()
