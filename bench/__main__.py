@@ -5,16 +5,16 @@ import contextlib
 import gc
 import importlib
 import os
-import subprocess
 import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from bench import report
+from bench import commits, report
+from bench.busy_gpu import cases as busy_cases
 from bench.harness import Findings, Options
 from bench.node import cases
 from bench.replay.models import MODELS
@@ -38,6 +38,7 @@ BENCHMARKS = {
     "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector",
     "hung_owner": "one of two owners hangs for 200 s under traffic with hits: longest wait, hits of the other owner",
     "node": "the counts of a GPU node: interpreter lock of hits and saves, turns of long conversations, a full master",
+    "busy_gpu": "a simulated GPU with long prefills: first token of hits from memory and from a busy disk",
     "replay": "a request trace (--trace) with published models' shapes: tokens computed by store size; cost when nothing hits",
     "folder": "the folder on a disk: its hits against Mooncake's SSD tier, what writing costs, a start beside many files",
     "eviction": "a full folder, near and far: its room in whole prompts, and the calls and time of its evictions",
@@ -47,6 +48,7 @@ BENCHMARKS = {
 }
 APART = {
     "node": "bench.node.runs",
+    "busy_gpu": "bench.busy_gpu.runs",
     "replay": "bench.replay.runs",
     "folder": "bench.folder.runs",
     "eviction": "bench.eviction",
@@ -60,8 +62,13 @@ PARTS = {
     "folder": ("hits", "writes", "busy", "start"),
     "peers": ("kvledger", "lmcache", "offloading"),
     "replay": ("memory", "folder", "compression", "cost"),
+    "busy_gpu": tuple(busy_cases.CASES),
 }
 """What `--only` can choose."""
+BY_PART = ("busy_gpu",)
+"""Each part of these benchmarks has its own subfolder for results, so a run of one part keeps the results of the others."""
+SIDES = {"busy_gpu": tuple(busy_cases.TITLES)}
+"""What `--sides` can choose."""
 REQUESTS, QUICK_REQUESTS = 2000, 50
 REMOVED = ("objects", "observing", "prefill", "rank", "slow_stores")
 """Benchmarks of earlier releases. Their names are accepted, and nothing is measured."""
@@ -89,11 +96,11 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--warm-up", type=float, default=0.0, metavar="SHARE", help="count no hits in this part of a replay"
     )
-    parser.add_argument("--against", metavar="COMMIT", help="also replay with the kvledger of this commit")
+    parser.add_argument("--against", metavar="COMMIT", help="for replay and busy_gpu: compare with this commit")
+    parser.add_argument("--sides", metavar="A,B", help=f"only these sides of {', '.join(SIDES)}")
+    parser.add_argument("--seeds", metavar="A,B", help="the seeds of busy_gpu (default: 1,2,3,4)")
     parser.add_argument("--rounds", type=int, metavar="N", help="repeat each measurement N times")
-    parser.add_argument(
-        "--only", metavar="A,B", help="these systems of peers, or these parts of node, folder or replay"
-    )
+    parser.add_argument("--only", metavar="A,B", help="these systems of peers, or these parts of another benchmark")
     parser.add_argument("--files", type=int, metavar="N", help="for folder: start beside N files (default: 1000000)")
     parser.add_argument("--list", action="store_true", help="name the benchmarks and do nothing")
     return parser
@@ -111,26 +118,41 @@ def main() -> int:
         arguments.names, arguments.only, arguments.models = ["replay"], "folder", arguments.models or "llama"
     names = _names(parser, arguments)
     of_replay = _replay_options(parser, arguments)
-    only = _only(parser, arguments.only, names)
+    only = _chosen(parser, "--only", arguments.only, names, PARTS)
+    sides = _chosen(parser, "--sides", arguments.sides, names, SIDES)
+    seeds = _seeds(parser, arguments.seeds, names)
     trace = _trace(parser, arguments, names)
     if not names:
         return 0
     if arguments.results and names[0] in APART:
         arguments.results /= names[0]
+    chosen = {"quick": arguments.quick, "rounds": arguments.rounds, "files": arguments.files, **of_replay}
+    chosen |= {"only": only, "sides": sides, "seeds": seeds}
+    if names[0] not in BY_PART:
+        return _run(names, chosen, trace, arguments.results, arguments.json)
+    parts = only or PARTS[names[0]]
+    if arguments.json and len(parts) > 1:
+        parser.error(f"--json takes one part of {names[0]}; name that part with --only, or use --results")
+    code = 0
+    for part in parts:
+        folder = arguments.results and arguments.results / part
+        code |= _run(names, chosen | {"only": (part,)}, trace, folder, arguments.json)
+        print(flush=True)
+    return code
 
-    results = Results(arguments.results) if arguments.results else None
+
+def _run(names: list[str], chosen: dict[str, Any], trace: Trace | None, folder: Path | None, file: Path | None) -> int:
+    """Measure, show and write one result. `chosen` has fields of `Options`. Returns the exit code."""
+    results = Results(folder) if folder else None
 
     def keep(found: Findings) -> None:
-        if arguments.json:
-            report.write_json(arguments.json, found)
+        if file:
+            report.write_json(file, found)
         if results:
             results.keep(found)
 
-    with logged(arguments.results) as say:
-        options = Options(
-            quick=arguments.quick, say=say, rounds=arguments.rounds, only=only, files=arguments.files, **of_replay
-        )
-        found = measure(names, options=options, keep=keep, trace=trace)
+    with logged(folder) as say:
+        found = measure(names, options=Options(say=say, **chosen), keep=keep, trace=trace)
         if results:
             say(f"the figures are in {results.finish(found)}")
     print(report.page(found))
@@ -160,16 +182,32 @@ def _names(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> li
     return names
 
 
-def _only(parser: argparse.ArgumentParser, text: str | None, names: list[str]) -> tuple[str, ...]:
-    """The systems or parts that `--only` names."""
+def _chosen(
+    parser: argparse.ArgumentParser,
+    option: str,
+    text: str | None,
+    names: list[str],
+    choices: Mapping[str, Sequence[str]],
+) -> tuple[str, ...]:
+    """The sides or parts that the option names."""
     if text is None:
         return ()
-    if not names or names[0] not in PARTS:
-        parser.error(f"--only is for {', '.join(PARTS)}; leave it out")
-    only = tuple(dict.fromkeys(text.split(",")))
-    if not set(only) <= set(PARTS[names[0]]):
-        parser.error(f"--only is {text!r}; give some of {','.join(PARTS[names[0]])}")
-    return only
+    if not names or names[0] not in choices:
+        parser.error(f"{option} is for {', '.join(choices)}; leave it out")
+    chosen = tuple(dict.fromkeys(text.split(",")))
+    if not set(chosen) <= set(choices[names[0]]):
+        parser.error(f"{option} is {text!r}; give some of {','.join(choices[names[0]])}")
+    return chosen
+
+
+def _seeds(parser: argparse.ArgumentParser, text: str | None, names: list[str]) -> tuple[int, ...]:
+    if text is None:
+        return ()
+    if names != ["busy_gpu"]:
+        parser.error("--seeds is for busy_gpu; leave it out")
+    if not all(seed.isdecimal() for seed in text.split(",")):
+        parser.error(f"--seeds is {text!r}; give whole numbers, such as 1,2")
+    return tuple(dict.fromkeys(map(int, text.split(","))))
 
 
 def _replay_options(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> dict[str, Any]:
@@ -180,10 +218,8 @@ def _replay_options(parser: argparse.ArgumentParser, arguments: argparse.Namespa
     sizes = arguments.sizes.split(",") if arguments.sizes else []
     if not all(size.isdecimal() and int(size) > 0 for size in sizes):
         parser.error(f"--sizes is {arguments.sizes!r}; give whole numbers of GiB, such as 64,256")
-    if arguments.against:
-        check = ["git", "cat-file", "-e", "--end-of-options", f"{arguments.against}:impl"]
-        if subprocess.run(check, cwd=Path(__file__).parent, capture_output=True, check=False).returncode:
-            parser.error(f"--against is {arguments.against!r}; give a commit of this checkout")
+    if arguments.against and not commits.exists(arguments.against):
+        parser.error(f"--against is {arguments.against!r}; give a commit of this checkout")
     if not 0 <= arguments.warm_up < 1:
         parser.error(f"--warm-up is {arguments.warm_up}; give a share from 0 to below 1, such as 0.5")
     ascending = tuple(sorted(set(map(int, sizes))))

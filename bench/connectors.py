@@ -1,4 +1,4 @@
-"""The two connectors, and the stores on which they are measured."""
+"""The connectors, and the stores on which they are measured."""
 
 import contextlib
 import itertools
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from bench.harness import EMPTY, IN_TREE, KVLEDGER
+from bench.harness import EMPTY, IN_TREE, KVLEDGER, OFFLOADING
 from bench.stores import LONG_QUEUE
 from harness.cluster import Cluster, running_cluster
 from kvledger.local_store.attachment import LocalStore, running_local_store
@@ -28,6 +28,7 @@ _numbers = itertools.count(1)
 CONNECTORS = {
     IN_TREE: (f"{compat.IN_TREE}.connector", "MooncakeStoreConnector"),
     KVLEDGER: ("kvledger.connector", "MooncakeLedgerConnector"),
+    OFFLOADING: ("vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector", "OffloadingConnector"),
     EMPTY: ("bench.replay.empty", "EmptyConnector"),
 }
 """Module and class of each side."""

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 IN_TREE, KVLEDGER, RAW, EMPTY = "in_tree", "kvledger", "raw", "empty"
 """`RAW` has no connector, and `EMPTY` has a connector that does nothing."""
+OFFLOADING = "offloading"
 SIDES = (IN_TREE, KVLEDGER)
 
 
@@ -90,7 +91,10 @@ class Options:
     warm_up: float = 0.0
     """The share of a replay's requests whose hits do not count."""
     against: str | None = None
-    """A commit whose kvledger a replay runs, too."""
+    """A commit whose kvledger runs, too."""
+    sides: tuple[str, ...] = ()
+    """The sides to measure; all, if none is named."""
+    seeds: tuple[int, ...] = ()
 
     def repetitions(self, thorough: int, quick: int = 2) -> int:
         """How often to repeat."""

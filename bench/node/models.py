@@ -15,6 +15,8 @@ class Model:
     cell_bytes: int
     latent: bool = False
     window: int | None = None
+    state: bool = False
+    """Whether each second layer has a recurrent state, which is as large as a block."""
 
     @property
     def shrink(self) -> int:

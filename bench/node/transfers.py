@@ -1,14 +1,11 @@
 """What one rank's saves and hits cost its model's thread. Bytes and the limits of batches are shrunk together."""
 
-import pkgutil
 import statistics
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import Any
-from unittest import mock
 
 import torch
 from vllm.v1.request import RequestStatus
@@ -17,44 +14,12 @@ from bench.harness import KVLEDGER
 from bench.node import lock_time
 from bench.node.cases import Case, Figure
 from bench.node.engine import Node, shape_of, tokens
+from bench.node.shrinking import shrink
 from harness.audit import store_client
-from kvledger.settings.config import Settings
-from kvledger.worker.memory.budget import beside_gpu
-from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.transfer.threads.base import MOST_LOAD_THREADS
 
-SIZES = (
-    "memory.layout.DEVICE_BYTES",
-    "transfer.threads.staged.PIECE_BYTES",
-    "transfer.save.staged.PIECE_BYTES",
-    "transfer.threads.staged.BATCH_BYTES",
-    "transfer.threads.readers.BATCH_BYTES",
-    "transfer.keeper.errands.COPY_BYTES",
-    "transfer.keeper.writes.BYTES_AT_ONCE",
-)
-BYTE_S = 1 / 10e9 + 1 / 50e9
-"""A loading thread copies 10 GB/s on a core of its own, and PCIe moves 50 GB/s."""
 BUSY_S, WAITING_S = 0.002, 0.008
 """Of each step, the model's thread launches kernels, and then waits for the GPU."""
-
-
-def shrink(stack: ExitStack, factor: int) -> None:
-    """Each batch gets as many objects as with real sizes, and takes about as long."""
-    for name in (f"kvledger.worker.{name}" for name in SIZES):
-        stack.enter_context(mock.patch(name, pkgutil.resolve_name(name) // factor))
-    scatter = CacheLayout.scatter
-
-    def smaller(*arguments: Any, **options: Any) -> tuple[Settings, int]:
-        real, folder_bytes = beside_gpu(*arguments, **options)
-        staging, batch = real.staging_bytes // factor, real.max_batch_bytes // factor
-        return replace(real, staging_bytes=staging, max_batch_bytes=batch), folder_bytes // factor
-
-    def slower(layout: CacheLayout, block_ids: Sequence[int], rows: torch.Tensor) -> None:
-        time.sleep(len(block_ids) * layout.object_bytes * factor * BYTE_S)
-        scatter(layout, block_ids, rows)
-
-    stack.enter_context(mock.patch("kvledger.worker.side.beside_gpu", smaller))
-    stack.enter_context(mock.patch.object(CacheLayout, "scatter", slower))
 
 
 class ModelThread:

@@ -1,7 +1,6 @@
 """Which replays run, and the tables and plots of the prompt tokens that they computed."""
 
 import os
-import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from bench import commits
 from bench.harness import IN_TREE, KVLEDGER, Curve, Findings, Options
 from bench.replay import cost
 from bench.replay.arrival import BLOCK_TOKENS
@@ -21,7 +21,6 @@ from harness.children import ChildError, run_module
 from kvledger.sizing.fleet import Fleet
 from kvledger.sizing.format import Facts
 
-ROOT = Path(__file__).parents[2]
 PLANNED, ENDLESS = CALCULATED = "plan, memory", "plan, endless store"
 """The columns that `kvledger plan` calculates."""
 
@@ -75,21 +74,17 @@ def _replay_all(runs: Sequence[Run], trace: Trace, options: Options) -> list[dic
     """A replay counts hits and measures no time, so each core runs one."""
     arrivals = [(one.at_s, list(one.blocks)) for one in trace.arrivals]
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        if options.against:  # with its own harness, which imports modules that later commits may have moved
-            archive = subprocess.run(
-                ["git", "archive", options.against, "impl", "harness"], cwd=ROOT, capture_output=True, check=True
-            )
-            subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+        if options.against:
+            commits.unpack(options.against, Path(folder))
 
         def replay(number: int, one: Run) -> dict[str, Any]:
             title = f"  {number + 1} of {len(runs)}, {one.case.model}, {one.gib} GiB, {one.column}"
-            paths = [*([f"{folder}/impl", folder] if one.commit else []), str(ROOT), str(ROOT / "conformance")]
             start = partial(
                 run_module,
                 "bench.replay.fleet",
                 {"case": asdict(one.case), "arrivals": arrivals},
                 Path(folder, f"replay{number}"),
-                {**os.environ, "PYTHONPATH": os.pathsep.join(paths), "PYTHONSAFEPATH": "1"},
+                commits.variables(Path(folder) if one.commit else commits.ROOT),
                 lambda event: options.say(f"{title}: {event['requests']:,} of {len(arrivals):,} requests"),
             )
             try:

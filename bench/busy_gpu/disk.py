@@ -1,0 +1,34 @@
+"""The simulated disk. It delays and counts the reads of `Folder`, whichever thread makes them."""
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any
+from unittest import mock
+
+from bench.node.gpu import Timetable, sleep_until
+from kvledger.disk.folder import Folder
+
+
+class Disk:
+    """Reads wait for each other. Writes take no simulated time."""
+
+    def __init__(self, stack: ExitStack, bytes_per_s: float) -> None:
+        self.reads: list[str] = []
+        """The key of each file that was read."""
+        self._bytes_per_s = bytes_per_s
+        self._timetable = Timetable()
+        of_0_6 = ("read_into", "read_leading")
+        for name in ("read_each",) if hasattr(Folder, "read_each") else of_0_6:
+            stack.enter_context(mock.patch.object(Folder, name, self._delayed(getattr(Folder, name))))
+
+    def _delayed(self, read: Any) -> Any:
+        def delayed(folder: Folder, keys: str | Sequence[str], rows: Any) -> Any:
+            answers = read(folder, keys, rows)
+            pairs = [(keys, answers)] if isinstance(keys, str) else zip(keys, answers, strict=False)
+            sizes = {key: size for key, size in pairs if isinstance(size, int)}
+            if sizes:
+                self.reads.extend(sizes)
+                sleep_until(self._timetable.launch(sum(sizes.values()) / self._bytes_per_s))
+            return answers
+
+        return delayed

@@ -1,0 +1,24 @@
+"""Lets a child process run this checkout's benchmarks with the kvledger of another commit."""
+
+import os
+import subprocess
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+
+
+def exists(commit: str) -> bool:
+    check = ["git", "cat-file", "-e", "--end-of-options", f"{commit}:impl"]
+    return subprocess.run(check, cwd=ROOT, capture_output=True, check=False).returncode == 0
+
+
+def unpack(commit: str, folder: Path) -> None:
+    """The commit brings its own harness, which imports modules that later commits may have moved."""
+    archive = subprocess.run(["git", "archive", commit, "impl", "harness"], cwd=ROOT, capture_output=True, check=True)
+    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
+
+
+def variables(folder: Path = ROOT) -> dict[str, str]:
+    """The environment of a child that runs the kvledger in `folder`."""
+    paths = dict.fromkeys([folder / "impl", folder, ROOT, ROOT / "conformance"])
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths)), "PYTHONSAFEPATH": "1"}

@@ -1,0 +1,47 @@
+"""Objects are shrunk, so kvledger's limits in bytes must shrink by the same factor."""
+
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any
+from unittest import mock
+
+import torch
+
+from bench.node.gpu import PCIE_BYTES_PER_S
+from kvledger.settings.config import Settings
+from kvledger.worker import side
+from kvledger.worker.memory.budget import beside_gpu
+from kvledger.worker.memory.layout import CacheLayout
+
+SIZES = {"DEVICE_BYTES", "PIECE_BYTES", "BATCH_BYTES", "COPY_BYTES", "BYTES_AT_ONCE"}
+"""Constants of a rank. Their modules differ between the commits that a benchmark compares."""
+BYTE_S = 1 / 10e9 + 1 / PCIE_BYTES_PER_S
+"""A loading thread copies 10 GB/s on a core of its own, and then the bytes cross PCIe."""
+
+
+def shrink(stack: ExitStack, factor: int, padding: float = 1.0) -> None:
+    """Each batch gets as many objects as with real sizes, and takes about as long.
+
+    `padding`: a row of the staging memory is so many times as large as its shrunk object.
+    """
+    modules = [module for name, module in sys.modules.items() if name.startswith("kvledger.worker.")]
+    for module in modules:
+        for name in SIZES & vars(module).keys():
+            stack.enter_context(mock.patch.object(module, name, getattr(module, name) // factor))
+    scatter = CacheLayout.scatter
+
+    def smaller(*arguments: Any, **options: Any) -> tuple[Settings, int]:
+        real, tier_bytes = beside_gpu(*arguments, **options)
+        staging = int(padding * real.staging_bytes) // factor
+        batch = real.max_batch_bytes // factor
+        return replace(real, staging_bytes=staging, max_batch_bytes=batch), tier_bytes // factor
+
+    def slower(layout: CacheLayout, block_ids: Sequence[int], rows: torch.Tensor) -> None:
+        time.sleep(len(block_ids) * layout.object_bytes * factor * BYTE_S)
+        scatter(layout, block_ids, rows)
+
+    stack.enter_context(mock.patch.object(side, "beside_gpu", smaller))
+    stack.enter_context(mock.patch.object(CacheLayout, "scatter", slower))
