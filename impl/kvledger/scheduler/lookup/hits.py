@@ -134,7 +134,7 @@ class Hits:
             self._asked.arrived(state)
             self.prefetches.waits(state)
 
-    def may_hit(self, request: "Request", state: HitState | None) -> bool:
+    def may_hit(self, request: "Request", state: HitState | None = None) -> bool:
         """With `--max-num-inflight-kv-loads`, a miss in vLLM's queue of loads would hold back all hits behind it."""
         if self._asked is None or self._asked.obstacle(request) is not None:
             return False
@@ -325,8 +325,10 @@ class Hits:
         targets = list(self._plan.table(of_groups)[first : first + len(names) - len(tail)])
         targets += [of_groups[piece.group.index][piece.number] for piece in tail]
         # vLLM allocates no block that lies before a sliding window, and such blocks are not loaded.
-        numbered = enumerate(zip(targets, names, strict=True), first)
-        indices, blocks, loaded = zip(*[(i, b, name) for i, (b, name) in numbered if b != NO_BLOCK], strict=True)
+        # A tuple for each block would start the garbage collector, which then reads all tokens of the new request.
+        indices = [index for index, block in enumerate(targets, first) if block != NO_BLOCK]
+        blocks = tuple(block for block in targets if block != NO_BLOCK)
+        loaded = tuple(name for block, name in zip(targets, names, strict=True) if block != NO_BLOCK)
         places = list(map(asked.lookup.place, loaded)) if asked.lookup.places else []
         forms = tuple(place.form or self._form for place in places) if any(place.form for place in places) else ()
         whole = first + min(count, self._plan.count(tokens))

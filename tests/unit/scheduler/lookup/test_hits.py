@@ -296,7 +296,7 @@ def test_a_load_has_the_accepted_blocks_that_vllm_allocated(make, found, forms):
     e = make()
     e.lookups.result(e.state(e.a), HASHES, 1, 20).lookup.places = {HASHES[i]: Place(form) for i, form in found.items()}
     accepted = e.accept(e.a, 12, (11, 0, 13, 14, 15))
-    assert accepted[:-2] == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms)
+    assert accepted[:7] == (e.a, 12, 1, [2, 3], (13, 14), tuple(HASHES[2:4]), forms)
     assert (accepted.on_disk, tuple(accepted.tiers)) == (0, ())
 
 

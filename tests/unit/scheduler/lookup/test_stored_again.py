@@ -15,8 +15,9 @@ from tests.support.ledgers import make_job
 from tests.support.old_store import JoinedStore
 
 
-def loaded(*forms):
-    return Settled(job=make_job(1, Kind.LOAD, forms=forms), request_id="a", result=Result.DONE, bad=(), current=True)
+def loaded(*forms, **fields):
+    job = make_job(1, Kind.LOAD, forms=forms, **fields)
+    return Settled(job=job, request_id="a", result=Result.DONE, bad=(), current=True)
 
 
 @pytest.fixture
@@ -38,13 +39,15 @@ def test_the_first_block_of_format_1_gives_a_warning(lines, integrity, warnings)
 
 
 @pytest.mark.parametrize("masters", ["127.0.0.1:2", "127.0.0.1:1 to 127.0.0.1:2"])
-def test_only_a_read_only_folders_blocks_are_stored_again_and_no_folder_counts_as_the_old_store(tmp_path, masters):
+def test_a_folders_blocks_are_stored_again_and_no_folder_counts_as_the_old_store(tmp_path, masters):
     read_only = Folder(tmp_path)
     read_only.is_writable = False
     meter = Meter()
     meter.on = True
     again = StoredAgain(load_settings({"master_server_address": masters}, {}), meter, 0.0)
-    assert again.end(loaded(), [Place(tier=read_only), Place(tier=Folder(tmp_path))], 0.0) == [b"a"]
+    places = [Place(tier=read_only), Place(tier=Folder(tmp_path))]
+    assert again.end(loaded(), places, 0.0) == [b"a", b"b"]
+    assert again.end(loaded(copy_up=frozenset({0, 1})), places, 0.0) == [b"a"], "only a save reaches the other tiers"
     assert not meter.take({}).get(metrics.UPGRADE_BLOCKS.series("old"))
 
 

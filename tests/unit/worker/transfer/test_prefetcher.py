@@ -153,9 +153,11 @@ def test_an_earlier_hit_has_its_lease_before_the_first_put_and_steps_renew_that_
 
 def test_reads_that_hang_leave_half_of_the_rows_to_saves(rank):
     all_rows = rank.free_rows()
-    rank.hold(Folder, "read_into")
+    hanging = []
+    rank.hold(Folder, "read_each")
+    rank.watch(Folder, "read_each", before=lambda *_: hanging.append(1))
     rank.prefetch(NAMES)
-    wait_until(lambda: len(rank.reads) == 2 * prefetcher.THREADS)
+    wait_until(lambda: len(hanging) == prefetcher.THREADS)
     assert len(all_rows - rank.free_rows()) <= ROWS // 2
     rank.save(20)
     assert rank.report().result is Result.DONE
