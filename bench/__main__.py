@@ -20,6 +20,7 @@ from bench.node import cases
 from bench.replay.models import MODELS
 from bench.replay.trace import Trace, read
 from bench.result_files import Results
+from bench.sides import REAL_DISK, REAL_ENGINES, SIMULATED_GPU
 from kvledger.sizing.reading import TraceError
 
 BENCHMARKS = {
@@ -39,8 +40,11 @@ BENCHMARKS = {
     "hung_owner": "one of two owners hangs for 200 s under traffic with hits: longest wait, hits of the other owner",
     "node": "the counts of a GPU node: interpreter lock of hits and saves, turns of long conversations, a full master",
     "busy_gpu": "a simulated GPU with long prefills: first token of hits from memory and from a busy disk",
+    "overtaken": "real engines: first token of a hit that arrives just before a new prompt",
+    "idle_hit": "real engines: first token of a long and a short hit, against vLLM's own cache plus one copy",
+    "disk_hit": "a real disk: speed of hits against four bare threads, and the reads of each file",
     "replay": "a request trace (--trace) with published models' shapes: tokens computed by store size; cost when nothing hits",
-    "folder": "the folder on a disk: its hits against Mooncake's SSD tier, what writing costs, a start beside many files",
+    "folder": "the folder on a disk: what writing costs, a start beside many files",
     "eviction": "a full folder, near and far: its room in whole prompts, and the calls and time of its evictions",
     "record": "what record_dir adds to the CPU time of the scheduler",
     "sealing": "kvledger with and without secret_file: hits, saves and a busy engine, over TCP and through shared memory",
@@ -49,6 +53,9 @@ BENCHMARKS = {
 APART = {
     "node": "bench.node.runs",
     "busy_gpu": "bench.busy_gpu.runs",
+    "overtaken": "bench.peers.overtaken",
+    "idle_hit": "bench.peers.idle_hit",
+    "disk_hit": "bench.folder.hits",
     "replay": "bench.replay.runs",
     "folder": "bench.folder.runs",
     "eviction": "bench.eviction",
@@ -63,11 +70,12 @@ PARTS = {
     "peers": ("kvledger", "lmcache", "offloading"),
     "replay": ("memory", "folder", "compression", "cost"),
     "busy_gpu": tuple(busy_cases.CASES),
+    "idle_hit": ("long", "short"),
 }
 """What `--only` can choose."""
-BY_PART = ("busy_gpu",)
+BY_PART = ("busy_gpu", "idle_hit")
 """Each part of these benchmarks has its own subfolder for results, so a run of one part keeps the results of the others."""
-SIDES = {"busy_gpu": tuple(busy_cases.TITLES)}
+SIDES = {"busy_gpu": SIMULATED_GPU, "overtaken": REAL_ENGINES, "idle_hit": REAL_ENGINES, "disk_hit": REAL_DISK}
 """What `--sides` can choose."""
 REQUESTS, QUICK_REQUESTS = 2000, 50
 REMOVED = ("objects", "observing", "prefill", "rank", "slow_stores")
@@ -96,7 +104,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--warm-up", type=float, default=0.0, metavar="SHARE", help="count no hits in this part of a replay"
     )
-    parser.add_argument("--against", metavar="COMMIT", help="for replay and busy_gpu: compare with this commit")
+    parser.add_argument("--against", metavar="COMMIT", help="a further side of a replay, or the side baseline")
     parser.add_argument("--sides", metavar="A,B", help=f"only these sides of {', '.join(SIDES)}")
     parser.add_argument("--seeds", metavar="A,B", help="the seeds of busy_gpu (default: 1,2,3,4)")
     parser.add_argument("--rounds", type=int, metavar="N", help="repeat each measurement N times")
@@ -122,6 +130,10 @@ def main() -> int:
     sides = _chosen(parser, "--sides", arguments.sides, names, SIDES)
     seeds = _seeds(parser, arguments.seeds, names)
     trace = _trace(parser, arguments, names)
+    if names == ["folder"] and "hits" in only:  # a part up to 0.6
+        print("the part hits is now the benchmark disk_hit", file=sys.stderr)
+        only = tuple(part for part in only if part != "hits")
+        names = names if only else ["disk_hit"]
     if not names:
         return 0
     if arguments.results and names[0] in APART:

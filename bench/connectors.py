@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import json
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +12,7 @@ from typing import Any
 from unittest import mock
 
 from bench.harness import EMPTY, IN_TREE, KVLEDGER, OFFLOADING
-from bench.stores import LONG_QUEUE
+from bench.stores import LONG_QUEUE, mooncake_variables
 from harness.cluster import Cluster, running_cluster
 from kvledger.local_store.attachment import LocalStore, running_local_store
 from kvledger_conformance.engine import compat
@@ -43,20 +42,8 @@ def extra_config(side: str, **common: Any) -> dict[str, Any]:
 @contextlib.contextmanager
 def on_store(address: str = NO_STORE, **other: Any) -> Iterator[None]:
     """Connectors that are made inside the block, also in child processes, use the store at `address`."""
-    settings = {
-        "metadata_server": "P2PHANDSHAKE",
-        "master_server_address": address,
-        "protocol": "tcp",
-        "device_name": "",
-        "mode": "standalone-store",
-        "global_segment_size": 0,
-        "local_buffer_size": "64MB",
-        **other,
-    }
     with tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True) as folder:
-        path = Path(folder, "mooncake.json")
-        path.write_text(json.dumps(settings))
-        paths = {"MOONCAKE_CONFIG_PATH": str(path), "VLLM_RPC_BASE_PATH": folder}
+        paths = mooncake_variables(Path(folder), address, **other)
         with mock.patch.dict(os.environ, paths, VLLM_HOST_IP="127.0.0.1", HF_HUB_OFFLINE="1"):
             yield
 

@@ -6,6 +6,7 @@ Nothing is computed; what the connector moves is real memory of the right shape.
 import contextlib
 import importlib
 import time
+import uuid
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -84,18 +85,22 @@ class BenchEngine(WithoutModel):
         """By request, the tokens that it did not compute."""
         self.released_at = 0.0
         """The end of the last step that began with KV blocks in use."""
+        self.computed_at = 0.0
+        """The end of the last step with tokens."""
         if side == RAW:
             super().__init__(side, shape, {})
             return
         own = extra_config(side, **settings)
+        engine_id = uuid.uuid4().hex  # the two sides of vLLM's offloading find their memory by this id
         module, name = CONNECTORS[side]
         connector_class = getattr(importlib.import_module(module), name)
         self._caches = dict(zip(shape.layers, memory(shape), strict=True))
         with self.as_rank():
-            config = compat.make_config(shape, name, module, own)
+            config = compat.make_config(shape, name, module, own, engine_id=engine_id)
             self._rank = connector_class(config, KVConnectorRole.WORKER, compat.make_cache_config(shape))
             self._hooks = hooks.attach(self._rank, config, self._caches)
-            super().__init__(side, shape, own, (__name__, TimedConnector.__name__) if side == KVLEDGER else None)
+            timed = (__name__, TimedConnector.__name__) if side == KVLEDGER else None
+            super().__init__(side, shape, own, timed, engine_id)
 
     @contextlib.contextmanager
     def as_rank(self) -> Iterator[None]:
@@ -134,7 +139,9 @@ class BenchEngine(WithoutModel):
         cpu_s += time.thread_time() - begin
         if holds_blocks:
             self.released_at = time.perf_counter()
-        if not tokens:
+        if tokens:
+            self.computed_at = time.perf_counter()
+        else:
             time.sleep(IDLE_STEP_S * self.scheduler.has_requests())
         return Turn(tokens, len(told.invalid_block_ids), cpu_s)
 

@@ -64,10 +64,16 @@ class WithoutModel:
     """
 
     def __init__(
-        self, side: str, shape: compat.Shape, extra: dict[str, Any], connector: tuple[str, str] | None = None
+        self,
+        side: str,
+        shape: compat.Shape,
+        extra: dict[str, Any],
+        connector: tuple[str, str] | None = None,
+        engine_id: str | None = None,
     ) -> None:
         module, name = connector or CONNECTORS[KVLEDGER if side == RAW else side]
-        self.shape, config = shape, compat.make_config(shape, name, module, extra)
+        self.shape = shape
+        config = compat.make_config(shape, name, module, extra, engine_id=engine_id)
         if side == RAW:
             config.kv_transfer_config = None
         self.scheduler = compat.make_scheduler(shape, config)

@@ -1,15 +1,41 @@
-"""Mooncake's client, with notes of what was stored.
-
-Both connectors find it by the import that they do anyway, and call it as they call Mooncake.
-"""
+"""The settings of the other connectors' stores, and Mooncake's client with notes of what was stored."""
 
 import contextlib
+import json
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
 LONG_QUEUE = {"MC_TCP_MAX_QUEUED_TRANSFERS_PER_PEER": "65535"}
 """With Mooncake's default queue, the in-tree connector cannot load more than about 64 blocks of 32 layers over TCP."""
+
+
+def mooncake_variables(folder: Path, address: str, **other: Any) -> dict[str, str]:
+    """Write a connector's settings for the store at `address`. Returns the variables that lead a connector there."""
+    settings = {
+        "metadata_server": "P2PHANDSHAKE",
+        "master_server_address": address,
+        "protocol": "tcp",
+        "device_name": "",
+        "mode": "standalone-store",
+        "global_segment_size": 0,
+        "local_buffer_size": "64MB",
+        **other,
+    }
+    path = folder / "mooncake.json"
+    path.write_text(json.dumps(settings))
+    return {"MOONCAKE_CONFIG_PATH": str(path), "VLLM_RPC_BASE_PATH": str(folder)}
+
+
+def offloading_settings(memory_bytes: int, disk: Path | None) -> dict[str, Any]:
+    """For vLLM's `OffloadingConnector` without a GPU."""
+    return {
+        "cpu_bytes_to_use": memory_bytes,
+        "secondary_tiers": [{"type": "fs", "root_dir": str(disk)}] if disk else [],
+        "spec_module_path": "bench.peers.offloading_on_cpu",
+        "spec_name": "SpecOnCpu",
+    }
 
 
 def counted(real: Any, stored: set[str]) -> type:

@@ -142,6 +142,52 @@ def result_tables(benchmark: str) -> str:
     return path.read_text(encoding="utf-8") if path.exists() else "No run of this benchmark is published.\n"
 
 
+HIT_SIDES = ("kvledger", "0.6.0", "in-tree", "vLLM's offloading")
+_MEAN_HIT = "mean TTFT of hits from memory, against vLLM's own cache"
+_MEAN_DISK_HIT = "mean TTFT of hits from the disk, against 0.6.0"
+_DISK_SPEED = "one long hit: speed against four bare threads"
+HIT_ROWS = (
+    (
+        "real engine: a hit's TTFT, against that of a later prompt",
+        "overtaken",
+        "TTFT of the hit, against the later prompt",
+    ),
+    ("simulated GPU: mean TTFT of hits, against vLLM's own cache", "busy_gpu/memory", _MEAN_HIT),
+    ("the same with recurrent state", "busy_gpu/state", _MEAN_HIT),
+    ("the same with two ranks", "busy_gpu/ranks", _MEAN_HIT),
+    ("simulated GPU: p90 TTFT of hits, against vLLM's own cache", "busy_gpu/memory", _MEAN_HIT.replace("mean", "p90")),
+    (
+        "simulated GPU: mean TTFT of new prompts, against 0.6.0",
+        "busy_gpu/memory",
+        "mean TTFT of new prompts, against 0.6.0",
+    ),
+    ("simulated disk: mean TTFT of hits, against 0.6.0", "busy_gpu/disk", _MEAN_DISK_HIT),
+    ("the same with recurrent state and two ranks", "busy_gpu/disk_state_ranks", _MEAN_DISK_HIT),
+    ("simulated disk: reads of each file", "busy_gpu/disk", "reads of each file"),
+    ("real disk: reads of each file", "disk_hit", "blocks of 2,048 KiB, one long hit: reads of each file"),
+    ("real disk: speed against four bare threads, files of 2 MiB", "disk_hit", f"blocks of 2,048 KiB, {_DISK_SPEED}"),
+    ("the same with files of 256 KiB", "disk_hit", f"blocks of 256 KiB, {_DISK_SPEED}"),
+    ("idle engine: TTFT of a hit of 131,072 tokens, against the floor", "idle_hit/long", "TTFT against the floor"),
+    ("the same with 2,048 tokens", "idle_hit/short", "TTFT against the floor"),
+)
+"""(title in the comparison, subfolder of the results, row of that result)."""
+
+
+def hits_table(results: Path = ROOT / "bench/results") -> str:
+    """Each title links to its whole result. A quick run counts as no result."""
+    lines = [f"| typical (worst) | {' | '.join(HIT_SIDES)} |", "| --- |" + " ---: |" * len(HIT_SIDES)]
+    for title, folder, row in HIT_ROWS:
+        path = results / folder / "result.json"
+        notes = json.loads(path.read_text(encoding="utf-8"))["configuration"] if path.exists() else None
+        if notes is None or notes["quick"]:
+            lines.append(f"| {title} | not measured |")
+            continue
+        texts = {side: f"{cell['typical']:.2f} ({cell['worst']:.2f})" for side, cell in notes["rows"][row].items()}
+        cells = [texts.get(side, "–") for side in HIT_SIDES]
+        lines.append(f"| [{title}](../bench/results/{folder}/result.md) | {' | '.join(cells)} |")
+    return "\n".join(lines) + "\n"
+
+
 def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
     """A table of lives as a Mermaid state diagram: its steps in the table's order, from `first` to where no step leads on."""
     steps: dict[tuple[L, L], list[str]] = {}
@@ -161,6 +207,7 @@ PARTS: list[tuple[str, str, Callable[[], str]]] = [
     ("../README.md", "gains", gains),
     ("comparison.md", "agents", functools.partial(hit_rates_table, "replay")),
     ("comparison.md", "chats", functools.partial(hit_rates_table, "chats/replay")),
+    ("comparison.md", "hits", hits_table),
     ("comparison.md", "speed", speed_table),
     ("comparison.md", "peers", functools.partial(result_tables, "peers")),
     ("protocol.md", "RANK_LIFE", lambda: life_diagram(Life.QUEUED, RANK_LIFE)),

@@ -7,22 +7,7 @@ from typing import NamedTuple
 
 from bench.harness import IN_TREE, KVLEDGER, OFFLOADING
 from bench.node.models import Model
-
-BASELINE_RELEASE = "0.6.0"
-BASELINE_COMMIT = "44b12d83"
-BASELINE = "baseline"
-LIMITED = "limited"
-OWN_CACHE = "own_cache"
-NO_READS = "no_reads"
-TITLES = {
-    KVLEDGER: "kvledger",
-    LIMITED: "with --max-num-inflight-kv-loads",
-    BASELINE: BASELINE_RELEASE,
-    IN_TREE: "in-tree",
-    OFFLOADING: "vLLM's offloading",
-    OWN_CACHE: "vLLM's own cache",
-    NO_READS: "all hits in memory",
-}
+from bench.sides import BASELINE, LIMITED, NO_READS, OWN_CACHE
 
 FAILED = "failed"
 """A file with this name tells all trials to end."""
@@ -71,7 +56,9 @@ CASES = {
     "state": Case(title="recurrent state", model=HYBRID),
     "ranks": Case(title="two ranks", ranks=2),
     "disk": _DISK,
-    "disk_state_ranks": replace(_DISK, title="a busy disk, recurrent state, two ranks", model=HYBRID, ranks=2),
+    "disk_state_ranks": replace(
+        _DISK, title="a busy disk, recurrent state, two ranks", model=HYBRID, ranks=2, sides=(KVLEDGER, BASELINE)
+    ),
 }
 
 

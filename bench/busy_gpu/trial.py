@@ -15,6 +15,7 @@ from bench.connectors import CONNECTORS
 from bench.harness import IN_TREE, KVLEDGER, OFFLOADING, RAW
 from bench.node.engine import Node, shape_of, tokens
 from bench.node.shrinking import shrink
+from bench.sides import LIMITED, NO_READS, OWN_CACHE
 from harness.audit import store_client
 from kvledger.observe import savings
 from kvledger_conformance.engine import compat
@@ -46,7 +47,9 @@ def scheduler_config(case: Case) -> Any:
 def _start(stack: ExitStack, case: Case, side: str) -> Node:
     store_bytes = case.ranks * RANK_STORE_BYTES
     shape = shape_for(case)
-    if side == cases.OWN_CACHE:
+    if side in (LIMITED, OFFLOADING) and compat.RELEASE < (0, 36):
+        raise RuntimeError(f"the side {side} does not run on vLLM {compat.VLLM_VERSION}; add --vllm 0.36.0")
+    if side == OWN_CACHE:
         return Node(stack, RAW, shape)
     if side == OFFLOADING:
         spec = dma.TimedSpec
@@ -56,7 +59,7 @@ def _start(stack: ExitStack, case: Case, side: str) -> Node:
     if side == IN_TREE:
         dma.delay_in_tree_loads(stack)
         return Node(stack, side, shape, store_bytes)
-    if side == cases.LIMITED:
+    if side == LIMITED:
         scheduler_config(case).max_num_inflight_kv_loads = case.most_loads
     shrink(stack, case.model.shrink, PADDING if case.disk else 1.0)
     settings: dict[str, Any] = {"load_threads": LOAD_THREADS}
@@ -74,14 +77,14 @@ class Trial:
         self._node = _start(stack, case, side)
         prompts = {one: tokens(BLOCK) * (one.tokens // BLOCK) for one in arrivals}
         self._store([prompts[one] for one in arrivals if one.kind == FROM_DISK])
-        if case.disk and side != cases.NO_READS:
+        if case.disk and side != NO_READS:
             store_client(self._node.master_address).remove_all(True)
         self._store([prompts[one] for one in arrivals if one.kind == FROM_MEMORY])
         # So far steps took no time. kvledger judges loads by its last steps, so it must learn the GPU's speed anew.
         self._node.token_s = TOKEN_S
         self._store([tokens(QUESTION_TOKENS) for _ in range(savings.KEPT)])
         self._node.step_s = STEP_S
-        if side != cases.OWN_CACHE:
+        if side != OWN_CACHE:
             self._node.forget()
         self._requests = {}
         for one, prompt in prompts.items():

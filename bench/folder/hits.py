@@ -1,18 +1,25 @@
-"""Hits from the folder, against hits from Mooncake's SSD tier. The memory and the page cache lack the objects."""
+"""`disk_hit`: hits from a real disk, against bare reads of kvledger's files. The memory and the page cache lack the objects."""
 
 import contextlib
+import os
+import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
+
+import torch
 
 from bench import files, transfer
-from bench.comparison import BASELINE, MEASURED, Comparison, in_turns
-from bench.folder.stores import SMALL_STORE_BYTES, with_folder, with_ssd_tier
-from bench.harness import Options
-from kvledger.mooncake.master_http import used_bytes
+from bench.folder import bare_reads
+from bench.folder.stores import SMALL_STORE_BYTES, with_folder, with_offloading, with_ssd_tier
+from bench.harness import KVLEDGER, OFFLOADING, Findings, Options
+from bench.sides import REAL_DISK, SSD_TIER, TITLES, order_of_round
+from bench.summary import Summary
 
-STORES = {MEASURED: with_folder, BASELINE: with_ssd_tier}
-NAMES = {MEASURED: "folder", BASELINE: "Mooncake's SSD tier"}
+STORES = {KVLEDGER: with_folder, OFFLOADING: with_offloading, SSD_TIER: with_ssd_tier}
+BARE = "four bare threads"
+GIGABYTES = transfer.ROUND_BYTES / 1e9
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,54 +30,98 @@ class Stored:
     files: list[Path]
 
 
-def measure(work: Path, options: Options) -> Comparison:
-    comparison = Comparison("hits from the disk", NAMES[MEASURED], NAMES[BASELINE])
-    rounds = options.repetitions(5, 1)
+class Hit(NamedTuple):
+    """The speed counts until the first tokens. The other figures include the objects' way back into memory."""
+
+    gb_per_s: float
+    cpu_s_per_gb: float
+    reads: float
+
+
+def run(options: Options) -> Findings:
+    """The disk is the folder for temporary files; TMPDIR chooses another."""
+    torch.set_num_threads(1)
+    table = Summary("hits from a real disk")
+    sides = dict.fromkeys([KVLEDGER, *(options.sides or REAL_DISK)])
     for block_bytes in transfer.BLOCK_BYTES:
-        title = f"blocks of {block_bytes >> 10:,} KiB"
-        disks = {side: work / f"{side}-{block_bytes}" for side in STORES}
-        stored = {}
-        for side, disk in disks.items():
-            options.say(f"    {title}, {NAMES[side]}: writing the files")
-            stored[side] = _fill(side, disk, block_bytes, rounds)
-        with contextlib.ExitStack() as stack:
-            sites = {}
-            for side, disk in disks.items():
-                sites[side] = transfer.start_on(stack, STORES[side](disk, SMALL_STORE_BYTES), block_bytes)
+        with tempfile.TemporaryDirectory(prefix="bench-") as work, contextlib.ExitStack() as stack:
+            stored = {side: _fill(side, Path(work, side), block_bytes) for side in sides}
+            sites = {side: _start(stack, side, Path(work, side), block_bytes) for side in sides}
             time.sleep(transfer.START_S)
-            for number, side in in_turns(rounds):
-                options.say(f"    {title}, {NAMES[side]}: round {number + 1} of {rounds}")
-                for kind, hit in stored[side][number].items():
-                    for unit, value in _hit(side, sites[side], hit).items():
-                        comparison.add(f"{title}, {kind}, {unit}", side, value)
-    return comparison
+            for kind in transfer.HITS:
+                title = f"blocks of {block_bytes >> 10:,} KiB, {kind}"
+                options.say(f"  {title}")
+                _compare(table, title, sites, {side: stored[side][kind] for side in sides}, options.repetitions(9, 1))
+    return table.findings()
 
 
-def _fill(side: str, disk: Path, block_bytes: int, rounds: int) -> list[dict[str, Stored]]:
-    """A store writes the prompts of all rounds, and ends. So no later hit can come from its memory."""
+def _start(stack: contextlib.ExitStack, side: str, disk: Path, block_bytes: int) -> transfer.Site:
+    """A declined hit would have no speed."""
+    store = STORES[side](disk, SMALL_STORE_BYTES)
+    if side == OFFLOADING:
+        return transfer.start(stack, side, lambda _: store, block_bytes)
+    return transfer.start_on(stack, store, block_bytes, decline_slow_loads=False)
+
+
+def _fill(side: str, disk: Path, block_bytes: int) -> dict[str, Stored]:
+    """A store writes the prompts, and ends. So no later hit can come from its memory."""
     with contextlib.ExitStack() as stack:
-        site = transfer.start_on(stack, STORES[side](disk), block_bytes)
+        site = _start(stack, side, disk, block_bytes)
         files.await_new_files(disk, {}, block_bytes)  # the engine's first request
-        return [{kind: _store(site, disk, count) for kind, count in transfer.HITS.items()} for _ in range(rounds)]
+        return {kind: _store(site, disk, count) for kind, count in transfer.HITS.items()}
 
 
 def _store(site: transfer.Site, disk: Path, count: int) -> Stored:
-    before, prompts = files.object_files(disk), site.prompts(count)
+    before = files.object_files(disk)
+    prompts = site.prompts(count)
     site.serve(prompts, hit=False)
     return Stored(prompts, files.await_new_files(disk, before, transfer.ROUND_BYTES))
 
 
-def _hit(side: str, site: transfer.Site, stored: Stored) -> dict[str, float]:
-    """The figures of one hit, by their unit."""
-    files.make_cold(stored.files)
-    cpu_before = transfer.cpu_seconds(site.deployment.pids)
-    speed, cpu_per_gb = site.serve(stored.prompts, hit=True)
-    figures = {"GB/s": speed, "CPU s/GB": cpu_per_gb}
-    if side == MEASURED:
-        site.engine.await_files()
-        cpu_s = transfer.cpu_seconds(site.deployment.pids) - cpu_before
-        figures["CPU s/GB with the copy into memory"] = cpu_s / (transfer.ROUND_BYTES / 1e9)
-        if (in_memory := used_bytes(site.deployment.metrics_port)) < transfer.ROUND_BYTES:
-            raise RuntimeError(f"only {in_memory:,} of {transfer.ROUND_BYTES:,} bytes were copied into memory")
+def _compare(
+    table: Summary, title: str, sites: dict[str, transfer.Site], stored: dict[str, Stored], rounds: int
+) -> None:
+    for side, site in sites.items():
+        _hit(side, site, stored[side])  # the host of a virtual machine may cache files, and shall do so for all rounds
+    bare = []
+    hits: dict[str, list[Hit]] = {side: [] for side in sites}
+    for number in range(rounds):
+        for side in order_of_round([*sites, BARE], number):
+            if side == BARE:
+                bare.append(GIGABYTES / bare_reads.seconds(stored[KVLEDGER].files))
+            else:
+                hits[side].append(_hit(side, sites[side], stored[side]))
+    for side, its_hits in hits.items():
+        speeds, cpu, reads = zip(*its_hits, strict=True)
+        table.add(f"{title}: GB/s", TITLES[side], speeds, worst=min)
+        table.add_ratio(f"{title}: speed against {BARE}", TITLES[side], speeds, bare, worst=min)
+        table.add(f"{title}: reads of each file", TITLES[side], reads)
+        table.add(f"{title}: CPU s/GB", TITLES[side], cpu)
+    table.add(f"{title}: GB/s", BARE, bare, worst=min)
+
+
+def _hit(side: str, site: transfer.Site, stored: Stored) -> Hit:
+    files.drop_pages(stored.files)
+    site.engine.forget()
+    if side == KVLEDGER:
         site.empty_store()
-    return figures
+    elif side == OFFLOADING:
+        site.engine.connector.reset_cache()
+    pids = site.deployment.pids
+    bytes_before = _read_bytes(pids)
+    cpu_before = transfer.cpu_seconds(pids)
+    begin = time.perf_counter()
+    site.serve(stored.prompts, hit=True)
+    seconds = site.engine.computed_at - begin
+    site.engine.await_files()
+    cpu_s = transfer.cpu_seconds(pids) - cpu_before
+    reads = (_read_bytes(pids) - bytes_before) / transfer.ROUND_BYTES
+    if reads < 1:
+        raise RuntimeError(f"{side} read only {reads:.0%} of a hit from a disk; TMPDIR must be on a local disk")
+    return Hit(GIGABYTES / seconds, cpu_s / GIGABYTES, reads)
+
+
+def _read_bytes(pids: list[int]) -> int:
+    """What the kernel has fetched from disks for this process and the others."""
+    lines = (line for pid in (os.getpid(), *pids) for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return sum(int(line.split()[1]) for line in lines if line.startswith("read_bytes:"))

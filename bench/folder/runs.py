@@ -5,11 +5,10 @@ from pathlib import Path
 
 import torch
 
-from bench.folder import hits, start, writes
+from bench.folder import start, writes
 from bench.harness import Findings, Options
 
 PARTS = {
-    "hits": hits.measure,
     "writes": writes.measure_hits,
     "busy": writes.measure_busy_engine,
     "start": start.measure,

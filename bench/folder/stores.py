@@ -1,4 +1,4 @@
-"""Local stores with a folder, with Mooncake's SSD tier, or with memory alone."""
+"""Local stores with a folder, with Mooncake's SSD tier, or with memory alone, and the tiers of vLLM's offloading."""
 
 import contextlib
 import os
@@ -11,6 +11,7 @@ from typing import Any
 from unittest import mock
 
 from bench.connectors import STORE_BYTES, Deployment
+from bench.stores import offloading_settings
 from kvledger.local_store.attachment import ensure_local_store
 from kvledger.settings.loading import load_settings
 
@@ -32,6 +33,13 @@ def local_store(memory_bytes: int = STORE_BYTES, **settings: Any) -> Iterator[De
 
 def with_folder(disk: Path, memory_bytes: int = STORE_BYTES) -> contextlib.AbstractContextManager[Deployment]:
     return local_store(memory_bytes, disk_dir=str(disk))
+
+
+def with_offloading(disk: Path, memory_bytes: int) -> contextlib.AbstractContextManager[Deployment]:
+    """vLLM's offloading has no master, and no other process."""
+    return contextlib.nullcontext(
+        Deployment("", 0, [], contextlib.nullcontext, offloading_settings(memory_bytes, disk))
+    )
 
 
 @contextlib.contextmanager

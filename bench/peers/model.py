@@ -2,13 +2,14 @@
 
 import json
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from safetensors.numpy import save_file
 
 LAYERS, HEADS, HEAD_SIZE, HIDDEN, VOCABULARY = 16, 8, 128, 64, 512
 TOKEN_BYTES = LAYERS * 2 * HEADS * HEAD_SIZE * np.dtype("float32").itemsize
-CONFIG = {
+CONFIG: dict[str, Any] = {
     "architectures": ["LlamaForCausalLM"],
     "model_type": "llama",
     "hidden_size": HIDDEN,
@@ -21,23 +22,23 @@ CONFIG = {
     "max_position_embeddings": 4096,
 }
 LAYER_SHAPES = {
-    "self_attn.q_proj": (HEADS * HEAD_SIZE, HIDDEN),
-    "self_attn.k_proj": (HEADS * HEAD_SIZE, HIDDEN),
-    "self_attn.v_proj": (HEADS * HEAD_SIZE, HIDDEN),
-    "self_attn.o_proj": (HIDDEN, HEADS * HEAD_SIZE),
     "mlp.gate_proj": (HIDDEN, HIDDEN),
     "mlp.up_proj": (HIDDEN, HIDDEN),
     "mlp.down_proj": (HIDDEN, HIDDEN),
     "input_layernorm": (HIDDEN,),
     "post_attention_layernorm": (HIDDEN,),
 }
+"""Without attention, whose shapes depend on the heads."""
 
 
-def write_model(folder: Path) -> None:
+def write_model(folder: Path, **changes: int) -> None:
     """vLLM's dummy weights would not do: they are so small that wrong KV does not change the answer."""
+    config = CONFIG | changes
+    width = config["num_attention_heads"] * HEAD_SIZE
+    attention = {f"self_attn.{part}_proj": (width, HIDDEN) for part in "qkv"} | {"self_attn.o_proj": (HIDDEN, width)}
     shapes = {"model.embed_tokens": (VOCABULARY, HIDDEN), "lm_head": (VOCABULARY, HIDDEN), "model.norm": (HIDDEN,)}
-    for layer in range(LAYERS):
-        shapes |= {f"model.layers.{layer}.{name}": shape for name, shape in LAYER_SHAPES.items()}
+    for layer in range(config["num_hidden_layers"]):
+        shapes |= {f"model.layers.{layer}.{name}": shape for name, shape in (attention | LAYER_SHAPES).items()}
     random = np.random.default_rng(0)
     weights = {}
     for name, shape in shapes.items():
@@ -45,4 +46,4 @@ def write_model(folder: Path) -> None:
         weights[f"{name}.weight"] = values.astype("float32")
     folder.mkdir()
     save_file(weights, folder / "model.safetensors")
-    (folder / "config.json").write_text(json.dumps(CONFIG))
+    (folder / "config.json").write_text(json.dumps(config))

@@ -36,6 +36,11 @@ class PlainCopies(OffloadingWorker):  # type: ignore[misc]
     def wait(self, _jobs: Any) -> None:
         """No job is ever unfinished."""
 
+    def shutdown(self) -> None:
+        """Otherwise the memory would stay in /dev/shm."""
+        self._layers.clear()
+        self._region.cleanup()
+
     def _addresses(self, blocks: Any, chunks: Any) -> Iterator[tuple[int, int, int]]:
         """For each copy: the address in the KV cache, the address in host memory, and the size."""
         pairs = list(zip(blocks.block_ids.tolist(), chunks.block_ids.tolist(), strict=True))

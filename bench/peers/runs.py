@@ -4,9 +4,7 @@ The systems take turns for each prompt, so that a slow minute of the machine hit
 """
 
 import contextlib
-import json
 import math
-import random
 import tempfile
 import time
 from collections.abc import Iterator
@@ -17,9 +15,10 @@ from bench import files
 from bench.harness import Findings, Options
 from bench.peers import lmcache_environment
 from bench.peers.answers import Answer, Answers, table
-from bench.peers.model import TOKEN_BYTES, VOCABULARY, write_model
+from bench.peers.client import first_token, random_prompt
+from bench.peers.model import TOKEN_BYTES, write_model
 from bench.peers.systems import SYSTEMS, TITLES, Setup
-from harness.serving import NAME, Served
+from harness.serving import Served
 from kvledger.observe import metrics
 
 LONG_TOKENS, SHORT_TOKENS = 2048, 256
@@ -40,10 +39,14 @@ class _Trial:
     files_of_prompts: list[list[Path]] = field(default_factory=list)
     before_change: Answer | None = None
 
+    @property
+    def disk(self) -> Path:
+        return self.setup.work / "disk"
+
 
 def run(options: Options) -> Findings:
     """The disk is the folder for temporary files; TMPDIR chooses another."""
-    prompts = [_prompt(seed, LONG_TOKENS) for seed in range(options.repetitions(ROUNDS, 1))]
+    prompts = [random_prompt(seed, LONG_TOKENS) for seed in range(options.repetitions(ROUNDS, 1))]
     memory_gib = math.ceil((len(prompts) + 2) * LONG_TOKENS * TOKEN_BYTES / (1 << 30))
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         model = Path(folder, "model")
@@ -67,7 +70,7 @@ def _start(trials: list[_Trial], stack: contextlib.ExitStack) -> list[tuple[_Tri
     engines = []
     for trial in trials:
         trial.setup.say(f"  {trial.name}: starting an engine")
-        trial.setup.disk.mkdir(parents=True, exist_ok=True)
+        trial.disk.mkdir(parents=True, exist_ok=True)
         engines.append((trial, stack.enter_context(SYSTEMS[trial.name](trial.setup))))
     return engines
 
@@ -86,19 +89,19 @@ def _first_engines(trials: list[_Trial], prompts: list[list[int]]) -> None:
     with contextlib.ExitStack() as stack:
         engines = _start(trials, stack)
         for trial, served in engines:
-            _store(served, _prompt(WARM_UP_SEED, SHORT_TOKENS), trial.setup.disk)
+            _store(served, random_prompt(WARM_UP_SEED, SHORT_TOKENS), trial.disk)
             _warm_up(served)
-            trial.before_change, its_files = _store(served, _prompt(CHANGED_SEED, SHORT_TOKENS), trial.setup.disk)
+            trial.before_change, its_files = _store(served, random_prompt(CHANGED_SEED, SHORT_TOKENS), trial.disk)
             changed_files += its_files
         for number, trial, served in _turns(engines, len(prompts), "computed and from memory"):
-            computed, its_files = _store(served, prompts[number], trial.setup.disk)
+            computed, its_files = _store(served, prompts[number], trial.disk)
             trial.files_of_prompts.append(its_files)
             trial.answers.computed.append(computed)
             trial.answers.from_memory.append(_ask_after_pause(served, prompts[number]))
     for path in changed_files:
         _zero_the_middle(path)
     for trial in trials:
-        files.drop_pages(files.object_files(trial.setup.disk))
+        files.drop_pages(files.object_files(trial.disk))
 
 
 def _second_engines(trials: list[_Trial], prompts: list[list[int]]) -> None:
@@ -113,21 +116,16 @@ def _second_engines(trials: list[_Trial], prompts: list[list[int]]) -> None:
             ask = _ask_with_tier if trial.name == "kvledger" else _ask_after_pause
             trial.answers.second_time.append(ask(served, prompts[number]))
         for trial, served in engines:
-            after_change = _ask(served, _prompt(CHANGED_SEED, SHORT_TOKENS))
+            after_change = _ask(served, random_prompt(CHANGED_SEED, SHORT_TOKENS))
             trial.answers.right_after_change = trial.before_change is not None and after_change.equals(
                 trial.before_change
             )
 
 
-def _prompt(seed: int, tokens: int) -> list[int]:
-    """One more token follows the full blocks, because vLLM always computes the last token."""
-    return random.Random(seed).choices(range(3, VOCABULARY), k=tokens + 1)
-
-
 def _warm_up(served: Served) -> None:
     """The first requests of an engine are slower than all later requests."""
     for _ in range(WARM_UP_REQUESTS):
-        _ask(served, _prompt(WARM_UP_SEED, SHORT_TOKENS))
+        _ask(served, random_prompt(WARM_UP_SEED, SHORT_TOKENS))
         time.sleep(0.2)
 
 
@@ -150,22 +148,7 @@ def _zero_the_middle(path: Path) -> None:
 def _ask(served: Served, prompt: list[int]) -> Answer:
     """One token, with an empty prefix cache in vLLM."""
     served.forget()
-    body = {
-        "model": NAME,
-        "prompt": prompt,
-        "max_tokens": 1,
-        "temperature": 0,
-        "logprobs": 0,
-        "return_tokens_as_token_ids": True,
-    }
-    begin = time.perf_counter()
-    text = served.call("/v1/completions", body)
-    ms = 1000 * (time.perf_counter() - begin)
-    reply = json.loads(text)
-    logprobs = reply["choices"][0]["logprobs"]
-    details = reply["usage"].get("prompt_tokens_details") or {}
-    hit_share = details.get("cached_tokens", 0) / (len(prompt) - 1)
-    return Answer(ms, logprobs["tokens"][0], logprobs["token_logprobs"][0], hit_share)
+    return first_token(served, prompt)
 
 
 def _ask_after_pause(served: Served, prompt: list[int]) -> Answer:

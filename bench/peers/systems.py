@@ -6,12 +6,14 @@ import os
 import sys
 import uuid
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from bench.peers import lmcache_environment
+from bench.stores import mooncake_variables, offloading_settings
 from harness.children import end_session, start_session
+from harness.cluster import running_cluster
 from harness.serving import NAME, Served, free_port, running
 from kvledger.local_store.attachment import find_local_store
 from kvledger.settings.loading import load_settings
@@ -51,9 +53,12 @@ class Setup:
 
     model: Path
     work: Path
-    disk: Path
+    disk: Path | None
     memory_gib: int
     say: Callable[[str], None]
+    arguments: tuple[str, ...] = ()
+    """These override `ENGINE_ARGUMENTS`."""
+    variables: dict[str, str] = field(default_factory=dict)
 
 
 @contextlib.contextmanager
@@ -62,15 +67,26 @@ def kvledger(setup: Setup) -> Iterator[Served]:
     store_folder = str(setup.work / "store")
     variables = {
         "KVLEDGER_GLOBAL_SEGMENT_SIZE": f"{setup.memory_gib}GiB",
-        "KVLEDGER_DISK_DIR": str(setup.disk),
         "KVLEDGER_EMBEDDED_DIR": store_folder,
     }
+    if setup.disk:
+        variables["KVLEDGER_DISK_DIR"] = str(setup.disk)
     try:
         with _engine([sys.executable, "-m", "kvledger", "serve", str(setup.model)], setup, variables) as served:
             yield served
     finally:
         if store := find_local_store(load_settings({"embedded_dir": store_folder}, {})):
             store.stop()
+
+
+@contextlib.contextmanager
+def in_tree(setup: Setup) -> Iterator[Served]:
+    """vLLM's `MooncakeStoreConnector` with a master. The rank holds the store's memory, and there is no disk."""
+    size = setup.memory_gib << 30
+    with running_cluster(setup.work, size, owners=0) as cluster:
+        variables = mooncake_variables(setup.work, cluster.master_address, mode="embedded", global_segment_size=size)
+        with _engine(_vllm_command(sys.executable, setup, "MooncakeStoreConnector", {}), setup, variables) as served:
+            yield served
 
 
 @contextlib.contextmanager
@@ -106,14 +122,9 @@ def lmcache(setup: Setup) -> Iterator[Served]:
 
 @contextlib.contextmanager
 def offloading(setup: Setup) -> Iterator[Served]:
-    """vLLM's `OffloadingConnector` with a file system tier."""
+    """vLLM's `OffloadingConnector`, with a file system tier for the disk."""
     engine_id = uuid.uuid4().hex
-    extra = {
-        "cpu_bytes_to_use": setup.memory_gib << 30,
-        "secondary_tiers": [{"type": "fs", "root_dir": str(setup.disk)}],
-        "spec_module_path": "bench.peers.offloading_on_cpu",
-        "spec_name": "SpecOnCpu",
-    }
+    extra = offloading_settings(setup.memory_gib << 30, setup.disk)
     command = _vllm_command(sys.executable, setup, "OffloadingConnector", extra, engine_id=engine_id)
     try:
         with _engine(command, setup, {}) as served:
@@ -130,8 +141,8 @@ def _vllm_command(python: str, setup: Setup, connector: str, extra: dict[str, An
 
 def _engine(command: list[str], setup: Setup, variables: dict[str, str]) -> contextlib.AbstractContextManager[Served]:
     port = free_port()
-    command = [*command, *ENGINE_ARGUMENTS, f"--port={port}"]
-    return running(command, port, setup.work / "engine.log", **VARIABLES, **variables)
+    command = [*command, *ENGINE_ARGUMENTS, *setup.arguments, f"--port={port}"]
+    return running(command, port, setup.work / "engine.log", **(setup.variables | VARIABLES | variables))
 
 
 SYSTEMS = {"kvledger": kvledger, "lmcache": lmcache, "offloading": offloading}

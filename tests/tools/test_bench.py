@@ -9,9 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from bench import plots, report
+from bench import commits, plots, report
+from bench.busy_gpu.cases import FROM_MEMORY, NEW
+from bench.busy_gpu.runs import summary
 from bench.harness import IN_TREE, KVLEDGER, RAW, Curve, Findings, Measure, Row, Samples, alternating
+from bench.node.gpu import Event, Timetable
+from bench.result_files import Results
 from bench.sections import SECTIONS
+from bench.sides import BASELINE, BASELINE_COMMIT, OWN_CACHE, TITLES
+from scripts import generated
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 RESULTS = ROOT / "bench" / "results"
@@ -174,6 +180,47 @@ def test_a_measure_runs_with_both_connectors(tmp_path: Path) -> None:
     assert all(m["in_tree"] > 0 and m["kvledger"] > 0 and m["ratio"] > 0 for m in values["measures"])
     assert (tmp_path / "result.md").read_text() == run.stdout
     assert re.findall("^## (.*)", run.stdout, re.MULTILINE) == ["Bursts of new requests"]
+
+
+def test_a_busy_gpu_counts_the_reads_of_two_commits_and_keeps_other_results(tmp_path: Path) -> None:
+    if not commits.exists(BASELINE_COMMIT):
+        pytest.skip("this checkout lacks the history")
+    other = tmp_path / "busy_gpu" / "memory" / "result.json"
+    other.parent.mkdir(parents=True)
+    other.write_text("earlier")
+    run = bench(
+        "busy_gpu", "--quick", "--only=disk", "--sides=kvledger,baseline", f"--results={tmp_path}", timeout_s=400
+    )
+    assert run.returncode == 0, run.stderr
+    reads = published(tmp_path / "busy_gpu" / "disk").notes["rows"]["reads of each file"]
+    assert {side: round(cell["typical"]) for side, cell in reads.items()} == {"kvledger": 1, "0.6.0": 2}
+    assert other.read_text() == "earlier"
+
+
+def test_the_comparison_shows_the_ratio_of_all_seeds_and_of_the_worst_seed(tmp_path: Path) -> None:
+    def seed(ms: float) -> dict[str, object]:
+        first_ms = {kind: [ms, ms] for kind in (FROM_MEMORY, NEW)}
+        return {"first_ms": first_ms, "last_ms": [ms], "hit_share": 1, "reads": 0, "files": 0, "late_ms": 0}
+
+    times = {KVLEDGER: (200, 300), BASELINE: (400, 400), OWN_CACHE: (100, 300)}
+    found = summary("title", {side: list(map(seed, ms)) for side, ms in times.items()}, TITLES).findings()
+    for case, quick in (("memory", False), ("state", True)):
+        found.notes.update(quick=quick, failed=[])
+        Results(tmp_path / "busy_gpu" / case).finish(found)
+    memory, state = generated.hits_table(tmp_path).splitlines()[3:5]
+    assert memory.endswith("| 1.25 (2.00) | 2.00 (4.00) | – | – |")
+    assert state.endswith("| not measured |")
+
+
+def test_an_event_of_the_simulated_gpu_waits_only_for_earlier_work() -> None:
+    gpu = Timetable()
+    before = Event(gpu)
+    behind = Event(gpu)
+    before.record()
+    gpu.launch(3600)
+    behind.record()
+    assert before.query()
+    assert not behind.query()
 
 
 def test_the_node_counts_the_tokens_that_a_turn_copies() -> None:
