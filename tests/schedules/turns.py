@@ -218,6 +218,8 @@ class Condition:
     def notify_all(self):
         self.notified += 1
 
+    notify = notify_all  # Python's `notify` may wake more than one thread, too
+
     def wait(self, timeout=None):
         lock, seen, depth = self.lock, self.notified, self.lock.depth
         lock.owner, lock.depth = None, 0

@@ -229,7 +229,8 @@ class SchedulerSide(OldSchedulerCalls):
             if state.kept_prefix and (unsure := self._retention.without_lease(state.kept_prefix)):
                 self._forget(unsure, self._clock(), ())  # a save checks these blocks, and stores what was evicted
         if Kind.LOAD not in self._never:
-            self._hits.arrived(state.hit)
+            with self._contained("lookups"):
+                self._hits.arrived(state.hit)
 
     def may_load(self, request: "Request") -> bool:
         """Whether `match` may offer a hit."""
@@ -321,7 +322,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._follow_weights(admitting=False)
         prefetches = None
         with self._contained("lookups"):
-            self._hits.new_step()
+            self._hits.new_step(output.total_num_scheduled_tokens)
             prefetches = self._hits.prefetches.take(now)
         for request_id in output.preempted_req_ids or ():
             admission = self._admissions.get(request_id)

@@ -118,6 +118,7 @@ class Hits:
         self._in_flight = LoadsInFlight(settings.shared_load_wait_s)
         self.overtaking = Overtaking(settings.hit_wait_s, clock, token_s)
         self.prefetches = WaitingHits(self._in_flight.has)
+        self._was_step_long = False
         self._token_s = token_s
         self._costs: dict[Tier | None, LoadCost] = {}
         self._open: dict[int, tuple[AcceptedLoad, float]] = {}
@@ -131,7 +132,8 @@ class Hits:
 
     def arrived(self, state: HitState) -> None:
         if self._asked is not None:
-            self._asked.arrived(state)
+            # Behind a long step the request may have to wait, and its prefetch can begin a whole step earlier.
+            self._asked.arrived(state, asks_now=self._was_step_long and bool(self.prefetches.most_blocks))
             self.prefetches.waits(state)
 
     def may_hit(self, request: "Request", state: HitState | None = None) -> bool:
@@ -140,7 +142,8 @@ class Hits:
             return False
         return state is None or not self._asked.is_miss(state)
 
-    def new_step(self) -> None:
+    def new_step(self, scheduled_tokens: int = 0) -> None:
+        self._was_step_long = 2 * scheduled_tokens > self.overtaking.step_tokens
         self.overtaking.new_step()
         if self._asked is not None:
             while self._may_have_tail:

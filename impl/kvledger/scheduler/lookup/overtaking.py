@@ -15,13 +15,13 @@ LONG_PREFILL_S = 0.2
 """A prefill is long if it takes this time, or fills a whole step."""
 UNMEASURED_TOKEN_S = 1e-4
 WAIT_SHARE = 1 / 3
-"""A prefill waits only for a load that should take at most this share of the prefill's time, because the GPU may idle."""
+"""A prefill waits only for a load that should end within this share of the prefill's time, because the GPU may idle."""
 
 
 class _Hit(NamedTuple):
-    since: Moment
+    due: Moment
+    """The time at which its load should end, and the step in which the load began."""
     tokens_to_compute: int
-    expected_s: float = 0.0
     tier: Tier | None = None
 
 
@@ -41,8 +41,8 @@ class Overtaking:
 
     def loads(self, state: HitState, tokens_to_compute: int, expected_s: float, tier: Tier | None) -> None:
         """The request's load begins, and should take `expected_s`."""
-        if expected_s < self._limit_s:
-            self._loading[state] = _Hit(self._now(), tokens_to_compute, expected_s, tier)
+        due = Moment(self._clock() + max(0.0, expected_s), self._step)
+        self._loading[state] = _Hit(due, tokens_to_compute, tier)
 
     def has_loaded(self, state: HitState) -> None:
         """The load is over, or its request has ended."""
@@ -73,11 +73,11 @@ class Overtaking:
         return self._has_held_back
 
     def _has_earlier_hit(self, state: HitState, tokens_to_compute: int, prefill_s: float) -> bool:
-        slow_tiers = {hit.tier for hit in self._loading.values() if self._is_over(hit.since)}
+        slow_tiers = {hit.tier for hit in self._loading.values() if self._is_over(hit.due)}
         hits = {other: hit for other, hit in self._loading.items() if hit.tier not in slow_tiers}
-        longest_s = WAIT_SHARE * max(prefill_s, LONG_PREFILL_S)
+        latest = self._clock() + min(self._limit_s, WAIT_SHARE * max(prefill_s, LONG_PREFILL_S))
         return any(
-            other.order < state.order and hit.tokens_to_compute < tokens_to_compute and hit.expected_s <= longest_s
+            other.order < state.order and hit.tokens_to_compute < tokens_to_compute and hit.due.seconds < latest
             for other, hit in (hits | self._in_this_step).items()
         )
 

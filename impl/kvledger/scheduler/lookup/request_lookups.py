@@ -1,7 +1,8 @@
 """Starts a lookup for each waiting request, and keeps the answer until vLLM admits the request.
 
-A lookup does not start when its request arrives. The lookups of all new requests start together, when vLLM first asks for a
-hit or at the end of the step. So a burst wakes the lookup thread once, and most answers are ready when vLLM asks for them.
+A lookup starts at its request's arrival only for the sake of a prefetch.
+Otherwise the lookups of all new requests start together, when vLLM first asks for a hit or at the end of the step. So a burst
+wakes the lookup thread once, and most answers are ready when vLLM asks for them.
 
 vLLM says how much of a prompt its own cache has only when it asks for a hit. An early lookup therefore guesses where that part
 ends, and begins there. If the guess was too high, or the lookup ended within vLLM's part, the request gets a new lookup.
@@ -138,9 +139,11 @@ class RequestLookups:
         self._ask_ahead()
         self._wait_allowance_s = self._step_wait_s
 
-    def arrived(self, state: HitState) -> None:
-        """Note a new request. Its lookup starts later, together with the lookups of other new requests."""
+    def arrived(self, state: HitState, *, asks_now: bool = False) -> None:
+        """Note a new request. Its lookup usually starts later, together with the lookups of other new requests."""
         self._arrived[state] = None
+        if asks_now:
+            self._ask_ahead()
 
     @property
     def memory_answers(self) -> bool:
@@ -148,7 +151,7 @@ class RequestLookups:
 
     def is_miss(self, state: HitState) -> bool:
         """Whether a new request is known to load nothing. This waits for its lookup, within the step's allowance."""
-        if state not in self._arrived:
+        if state not in self._arrived and state.lookup is None:
             return False
         self._ask_ahead()
         asked = state.lookup

@@ -61,3 +61,10 @@ def test_a_prefill_waits_only_if_the_hit_gains_much_more_than_the_prefill_loses(
     queue = Queue()
     queue.hit(**hit)
     assert queue.holds_back(queue.prefill, tokens) == waits
+
+
+def test_a_prefill_waits_for_the_last_moment_of_a_long_load():
+    queue = Queue()
+    queue.hit(expected_s=1.0)
+    queue.step(0.8)
+    assert queue.holds_back(queue.prefill, LONG)

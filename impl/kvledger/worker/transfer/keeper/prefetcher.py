@@ -67,13 +67,15 @@ class Prefetcher:
     """Thread-safe. `staging` is the memory of the rank's saves. The threads start with the first work."""
 
     def __init__(self, context: RankContext, tier: WatchedTier, staging: StagingArea) -> None:
-        self.loads_read: Callable[[], bool] = lambda: False
-        """Whether admitted requests read the tier. They come first."""
         self._context = context
         self._objects = context.objects
         self._tier = tier
         self._staging = staging
-        self._changed = threading.Condition()
+        lock = threading.RLock()
+        self._changed = threading.Condition(lock)
+        self._has_news = threading.Condition(lock)
+        """Wakes one idle thread, which wakes the next if it finds work. Each wake-up takes the interpreter lock."""
+        self._loads_read = False
         self._prefetches: dict[int, _Prefetch] = {}
         self._for_loads: dict[int, list[_Prefetch]] = {}
         """By job id: the prefetches that ran when the load was told."""
@@ -114,9 +116,17 @@ class Prefetcher:
         """The threads are not waited for, because the tier may hang."""
         with self._changed:
             self._is_closed = True
+            self._has_news.notify_all()
             self._changed.notify_all()
 
     # -- the threads of loads --------------------------------------------------
+
+    def pause(self, *, loads_read: bool) -> None:
+        """Admitted requests read the tier first."""
+        with self._changed:
+            self._loads_read = loads_read
+            if not loads_read:
+                self._has_news.notify()
 
     def arrived(self, load: Job, positions: Iterable[int]) -> set[int]:
         """Of these positions, those that the load should take from the store's memory."""
@@ -174,6 +184,7 @@ class Prefetcher:
         for number in () if self._has_threads else range(THREADS):
             threading.Thread(target=self._loop, name=f"kvledger-prefetch {number + 1}", daemon=True).start()
         self._has_threads = True
+        self._has_news.notify()
         self._changed.notify_all()
 
     def _loop(self) -> None:
@@ -189,9 +200,14 @@ class Prefetcher:
             while self._shared_reads or not self._is_closed:
                 if (work := self._next_work()) is not None:
                     self._working += 1
+                    if self._shared_reads or self._may_read():
+                        self._has_news.notify()
                     return work
-                self._changed.wait(POLL_S if self._has_work() else None)  # rows and loads do not tell their end
+                self._has_news.wait(POLL_S if self._may_read() else None)  # nobody tells of spare rows
             return None
+
+    def _may_read(self) -> bool:
+        return not self._loads_read and self._has_work()
 
     def _has_work(self) -> bool:
         return bool(self._shared_reads) or any(one.left or one.blocks is None for one in self._prefetches.values())
@@ -204,7 +220,7 @@ class Prefetcher:
                 prefetch.lease_at = math.inf
                 return partial(self._lease, prefetch)
         for prefetch in self._prefetches.values():
-            if prefetch.blocks is None or self.loads_read():
+            if prefetch.blocks is None or self._loads_read:
                 return None
             if prefetch.left:
                 return self._next_copy(prefetch, prefetch.blocks)

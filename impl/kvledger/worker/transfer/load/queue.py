@@ -38,7 +38,6 @@ class LoadQueue:
     def add_tier(self, tier: WatchedTier, pieces: Pieces, prefetcher: Prefetcher) -> None:
         self.below[tier] = pieces
         self._prefetchers[tier] = prefetcher
-        prefetcher.loads_read = lambda: bool(pieces.parts)
 
     def take(self, stopping: Callable[[], bool]) -> LoadPiece | None:
         """Wait for the next piece from the store's memory. None when `stopping()`."""
@@ -110,6 +109,7 @@ class LoadQueue:
             self._readers_wait.notify_all()
         if run.prefetched:
             self._memory.add(run, run.prefetched)
+        self._tell_prefetchers(run)
         self._report_if_over(run)
         if sum(len(part.waiting) for part in self._memory.parts.values()) > 1:
             self._wake_memory_threads()
@@ -151,6 +151,7 @@ class LoadQueue:
             del tier.parts[part.run.job.job_id]
             if tier is self._memory and not part.run.given_up:
                 self._read_lost_prefetches(part.run)
+            self._tell_prefetchers(part.run)
             self._report_if_over(part.run)
 
     def _read_lost_prefetches(self, run: JobRun) -> None:
@@ -162,6 +163,10 @@ class LoadQueue:
             self._prefetchers[tier].forget(run.job)
             self.below[tier].add(run, {position for position in lost if tiers[position] is tier})
             self._readers_wait.notify_all()
+
+    def _tell_prefetchers(self, run: JobRun) -> None:
+        for watched, prefetcher in self._prefetchers.items() if run.job.from_disk else ():
+            prefetcher.pause(loads_read=bool(self.below[watched].parts))
 
     def _report_if_over(self, run: JobRun) -> None:
         if not any(run.job.job_id in tier.parts for tier in (self._memory, *self.below.values())):
