@@ -101,8 +101,8 @@ def load() -> list[Check]:
     ]  # fmt: skip
     checks += [
         Check(
-            name=f"MCReach_{r['name']}", kind="reach", module="MC", base=r["base"], expected="violated",
-            property=f"Never_{r['name']}", constants=r.get("set", {}), bounds=f"as {r['base']}",
+            name=f"MCReach_{r['name']}", kind="reach", module=r.get("module", "MC"), base=r["base"],
+            expected="violated", property=f"Never_{r['name']}", constants=r.get("set", {}), bounds=f"as {r['base']}",
             temporal=f"Never_{r['name']}" in temporal, shortest=f"Never_{r['name']}" not in liveness,
             mechanism=r["fact"], specification="Spec",
             deep=r.get("deep", False),

@@ -9,7 +9,7 @@
 (***************************************************************************)
 EXTENDS MCRefineInd
 
-(* CODE  RankSide.bind records the fence, before the forward of the load's own step; await_blocks waits for it.
+(* CODE  LoadFences.bind records the fence, before the forward of the load's own step; await_blocks waits for it.
    SIMPLIFIED the whole load waits.  A staged load fills its slots earlier, and only its copy into the blocks waits. *)
 LoadFencePassed(k, j) == \A s \in Slots : j \in pipe[s].jobs => fwd[k] >= s - 1
 StartsLoad(k, j) == job[j].kind = "load" /\ rk[k][j].st = "queued" /\ rk'[k][j].st = "running"
