@@ -145,6 +145,7 @@ class Fleet:
             self._seen["draft tokens: accepted"] += engine.runner.accepted_tokens
             self._seen["draft tokens: rejected"] += engine.runner.rejected_tokens
             engine.runner.accepted_tokens = engine.runner.rejected_tokens = 0
+            self._seen += engine.order.take_counts()
         return self._seen
 
     def _send(self, turn: Turn, text: Text) -> None:

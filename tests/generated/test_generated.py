@@ -80,3 +80,30 @@ def test_the_story_fails_with_its_fault_put_back(replay, name, twin):
     finding = replay(name, twin)
     assert finding is not None
     assert finding["rule"] == FOUND[name]["twins"][twin], finding
+
+
+def hit_behind_a_stop(trials, role, twin=None):
+    """A request stops while its next step is in flight, and a hit follows at once."""
+    deployment = {"model": "gpt-oss 120B", "ranks": 1}
+    values = {"deployment": deployment, "roles": [role, role], "settings": {"lookup_wait_s": 2}}
+    story = [
+        {"adds": 200},
+        {"adds": 5, "stop_token": True, "engine": 1},
+        {"parent": 0, "keeps": 200, "adds": 1, "engine": 1, "starts": "beside", "delay": 3},
+    ]
+    return ask(trials, Setup.parse(values), story=story, twin=twin)
+
+
+def test_a_hit_on_a_busy_engine_loads_beside_the_previous_step(trials):
+    report = hit_behind_a_stop(trials, "kv_both")
+    assert report["finding"] is None
+    assert report["counts"]["loads: beside the previous step"] == 1
+
+
+@pytest.mark.parametrize(
+    ("role", "twin", "words"), [("kv_producer", "early_load", "a load writes"), ("kv_both", "early_free", "vLLM frees")]
+)
+def test_a_block_that_is_reused_under_its_step_is_noticed(trials, role, twin, words):
+    finding = hit_behind_a_stop(trials, role, twin)["finding"]
+    assert finding is not None
+    assert words in finding["details"]

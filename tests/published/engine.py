@@ -25,6 +25,7 @@ from kvledger.connector import MooncakeLedgerConnector
 from kvledger_conformance.engine import compat, hooks
 from tests.published.marks import MarkedCache
 from tests.published.model import Model, as_rank, without_layers
+from tests.published.order import DeviceOrder
 from tests.published.recovery import LostPeerError, recover
 from tests.published.runner import Answer, Runner, Script
 from tests.published.shares import shares_by_layer
@@ -104,6 +105,7 @@ class Engine:
         lookahead = config.num_hash_lookahead_tokens
         self.hasher = kv_cache_utils.get_request_block_hasher(model.hash_tokens, hash_function, lookahead)
         self.runner = Runner(model, self.scheduler.prefix_replay_tokens)
+        self.order = DeviceOrder(self.scheduler)
         self.in_flight: deque[Step] = deque()
         self.has_lost_peer = False
         """Each forward writes wrong KV, until vLLM learns of that from a step's output and recovers."""
@@ -205,6 +207,7 @@ class Engine:
 
     def _execute(self, output: SchedulerOutput) -> Step:
         forward = self.runner.prepare(output)
+        self.order.launch(output, forward)
         has_failed = self.has_lost_peer and bool(forward.sampled)
         if has_failed:
             forward.fail()
@@ -233,6 +236,7 @@ class Engine:
         except LostPeerError:
             self._recover()
             return
+        self.order.output_arrived()
         self.scheduler.update_from_output(step.output, result)
         if self.scheduler.num_spec_tokens and not self.model.config.scheduler_config.async_scheduling:
             self.scheduler.update_draft_token_ids(self._drafts(step))
@@ -246,6 +250,7 @@ class Engine:
         return self._aggregator.aggregate(results) if results else compat.runner_output(step.sampled, None)
 
     def _recover(self) -> None:
+        self.order.synchronize()
         later_results = [partial(self._result, step) for step in self.in_flight]
         self.aborted += recover(self.scheduler, self.failure_policy, later_results)
         self.in_flight.clear()

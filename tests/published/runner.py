@@ -75,6 +75,10 @@ class Work:
     hit_states: list[Span] = field(default_factory=list)
     hit_tokens: list[Span] = field(default_factory=list)
     writes: list[Span] = field(default_factory=list)
+    start: int = 0
+    """The position of the step's first token."""
+    tables: Sequence[numpy.ndarray] = ()
+    """The request's tables in this step."""
 
     def check(self, hits: list[Span], rank: int, cache: MarkedCache) -> None:
         for span in hits:
@@ -162,6 +166,8 @@ class Runner:
         """Adds the writes of `count` tokens, of which the last are `drafts`. Returns the sampled tokens."""
         request = work.request
         script, start = request.script, request.computed_tokens
+        work.start = start
+        work.tables = tuple(request.tables)
         stop = start + count
         certain = stop - drafts
         is_padding = start < request.prefill_tokens  # vLLM pads a prompt's last token to the size of a decode step

@@ -96,6 +96,16 @@ def superseded_first():
     return mock.patch("kvledger.disk.candidates.goes_first", return_value=True)
 
 
+def early_load():
+    """The loads of a kv_producer run beside the previous step, although vLLM frees that step's blocks at once."""
+    return mock.patch.object(reach, "defers_frees", return_value=True)
+
+
+def early_free():
+    """vLLM says that it defers its frees, but frees a request's blocks under a step in flight."""
+    return mock.patch("vllm.v1.core.sched.scheduler.Scheduler._request_blocks_can_be_freed", return_value=True)
+
+
 def taken_back_step():
     """A block counts as computed although vLLM has preempted its request before the step."""
     refuse = ConfirmedBlocks._refuse
@@ -138,6 +148,8 @@ TWINS = {
         wrong_tail,
         kept_window,
         superseded_first,
+        early_load,
+        early_free,
         taken_back_step,
         failed_step,
         never_again,
