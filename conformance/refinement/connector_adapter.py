@@ -159,7 +159,7 @@ class ConnectorAdapter(core.Adapter):
         self.ledger = given["ledger"] = build.make_ledger(given["settings"], given["plan"], pins=self.pins)
         side = SchedulerSide(**given)
         # The upkeep asks for one more step after a request, which this model lacks.
-        side.use_tiers = lambda _: None  # type: ignore[assignment, method-assign]
+        side.use_tiers = lambda *_: None  # type: ignore[method-assign]
         return side
 
     def _table(self, request_id: str) -> SimpleNamespace:
