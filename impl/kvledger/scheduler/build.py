@@ -95,7 +95,12 @@ def make_scheduler_side(
         clock=clock,
         meter=meter,
     )
-    side.use_tiers(tiers, prefetch_blocks(settings, plan, attachment) if tiers else 0)
+    side.use_tiers(tiers)
+    scheduler = vllm_config.scheduler_config
+    side.fit_queue(
+        step_tokens=getattr(scheduler, "max_num_scheduled_tokens", None) or scheduler.max_num_batched_tokens,
+        prefetch_blocks=prefetch_blocks(settings, plan, attachment) if tiers else 0,
+    )
     return side
 
 
@@ -127,8 +132,7 @@ def bind_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: obj
     """The second step of the start. `engine_core` is None where a scheduler runs without vLLM's engine, as in tests."""
     scheduler = vllm_config.scheduler_config
     places = getattr(scheduler, "max_num_active_seqs", None) or scheduler.max_num_seqs
-    step_tokens = getattr(scheduler, "max_num_scheduled_tokens", None) or scheduler.max_num_batched_tokens
-    side.fit_to(vllm_config.max_concurrent_batches, places if scheduler.policy == "priority" else None, step_tokens)
+    side.fit_to(vllm_config.max_concurrent_batches, places if scheduler.policy == "priority" else None)
     side.sharing.hash_seed = hash_seed.label(str(vllm_config.cache_config.prefix_caching_hash_algo), os.environ)
     if engine_core is not None:
         side.version.follow(engine_core)

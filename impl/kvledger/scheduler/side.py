@@ -181,10 +181,9 @@ class SchedulerSide(OldSchedulerCalls):
         self._accepted: list[AcceptedLoad] = []
         self._cancelled: list[int] = []
 
-    def use_tiers(self, tiers: Sequence[WatchedTier], prefetch_blocks: int = 0) -> None:
+    def use_tiers(self, tiers: Sequence[WatchedTier]) -> None:
         """Begin the upkeep of the store's memory and of these tiers. Call this before the first request."""
         self.tiers = tiers
-        self._hits.prefetches.most_blocks = prefetch_blocks
         if self._plan.slides and (self._saves_prompts or self._lookups is not None):
             writable = [watched.tier for watched in tiers if watched.tier.is_writable]
             self.superseder = Superseder(self._plan, self.keys, writable, self.meter, self.observer.faults)
@@ -204,12 +203,16 @@ class SchedulerSide(OldSchedulerCalls):
         if self._record is None:
             self._record = RequestRecord(directory, self._plan, self.keys, self._turns, facts, self.observer.faults)
 
-    def fit_to(self, steps_in_flight: int, places: int | None, step_tokens: int = 8192) -> None:
+    def fit_to(self, steps_in_flight: int, places: int | None) -> None:
         """Facts of vLLM's scheduler. `places`: how many requests run at once; None unless it schedules by priority."""
         self.observer.token_time = TokenTime(steps_in_flight)
         self._places = places
         self._hits.overtaking.steps_in_flight = steps_in_flight
+
+    def fit_queue(self, *, step_tokens: int, prefetch_blocks: int) -> None:
+        """The most tokens of one step, and the budget of the prefetches."""
         self._hits.overtaking.step_tokens = step_tokens
+        self._hits.prefetches.most_blocks = prefetch_blocks
 
     def _state(self, request: "Request") -> RequestState:
         state = self._requests.get(request)
