@@ -14,7 +14,7 @@ from bench import files, transfer
 from bench.folder import bare_reads
 from bench.folder.stores import SMALL_STORE_BYTES, with_folder, with_offloading, with_ssd_tier
 from bench.harness import KVLEDGER, OFFLOADING, Findings, Options
-from bench.sides import REAL_DISK, SSD_TIER, TITLES, order_of_round
+from bench.sides import SSD_TIER, TITLES, order_of_round
 from bench.summary import Summary
 
 STORES = {KVLEDGER: with_folder, OFFLOADING: with_offloading, SSD_TIER: with_ssd_tier}
@@ -42,16 +42,17 @@ def run(options: Options) -> Findings:
     """The disk is the folder for temporary files; TMPDIR chooses another."""
     torch.set_num_threads(1)
     table = Summary("hits from a real disk")
-    sides = dict.fromkeys([KVLEDGER, *(options.sides or REAL_DISK)])
+    sides = dict.fromkeys([KVLEDGER, *(options.sides or [OFFLOADING])])
+    rounds = options.repetitions(7, 1)
     for block_bytes in transfer.BLOCK_BYTES:
         with tempfile.TemporaryDirectory(prefix="bench-") as work, contextlib.ExitStack() as stack:
-            stored = {side: _fill(side, Path(work, side), block_bytes) for side in sides}
+            stored = {side: _fill(side, Path(work, side), block_bytes, 1 + rounds) for side in sides}
             sites = {side: _start(stack, side, Path(work, side), block_bytes) for side in sides}
             time.sleep(transfer.START_S)
             for kind in transfer.HITS:
                 title = f"blocks of {block_bytes >> 10:,} KiB, {kind}"
                 options.say(f"  {title}")
-                _compare(table, title, sites, {side: stored[side][kind] for side in sides}, options.repetitions(9, 1))
+                _compare(table, title, sites, {side: stored[side][kind] for side in sides})
     return table.findings()
 
 
@@ -63,12 +64,14 @@ def _start(stack: contextlib.ExitStack, side: str, disk: Path, block_bytes: int)
     return transfer.start_on(stack, store, block_bytes, decline_slow_loads=False)
 
 
-def _fill(side: str, disk: Path, block_bytes: int) -> dict[str, Stored]:
-    """A store writes the prompts, and ends. So no later hit can come from its memory."""
+def _fill(side: str, disk: Path, block_bytes: int, rounds: int) -> dict[str, list[Stored]]:
+    """A store writes the prompts of each round, and ends. So no later hit can come from its memory."""
     with contextlib.ExitStack() as stack:
         site = _start(stack, side, disk, block_bytes)
         files.await_new_files(disk, {}, block_bytes)  # the engine's first request
-        return {kind: _store(site, disk, count) for kind, count in transfer.HITS.items()}
+        if side == SSD_TIER:  # a hit returns to its memory, and emptying that memory would empty the tier, too
+            return {kind: [_store(site, disk, count) for _ in range(rounds)] for kind, count in transfer.HITS.items()}
+        return {kind: rounds * [_store(site, disk, count)] for kind, count in transfer.HITS.items()}
 
 
 def _store(site: transfer.Site, disk: Path, count: int) -> Stored:
@@ -78,19 +81,19 @@ def _store(site: transfer.Site, disk: Path, count: int) -> Stored:
     return Stored(prompts, files.await_new_files(disk, before, transfer.ROUND_BYTES))
 
 
-def _compare(
-    table: Summary, title: str, sites: dict[str, transfer.Site], stored: dict[str, Stored], rounds: int
-) -> None:
+def _compare(table: Summary, title: str, sites: dict[str, transfer.Site], stored: dict[str, list[Stored]]) -> None:
     for side, site in sites.items():
-        _hit(side, site, stored[side])  # the host of a virtual machine may cache files, and shall do so for all rounds
+        _hit(side, site, stored[side][0])  # the first round only warms up
     bare = []
     hits: dict[str, list[Hit]] = {side: [] for side in sites}
-    for number in range(rounds):
+    for number in range(1, len(stored[KVLEDGER])):
         for side in order_of_round([*sites, BARE], number):
             if side == BARE:
-                bare.append(GIGABYTES / bare_reads.seconds(stored[KVLEDGER].files))
+                paths = stored[KVLEDGER][number].files
+                files.make_cold(paths)
+                bare.append(GIGABYTES / bare_reads.seconds(paths))
             else:
-                hits[side].append(_hit(side, sites[side], stored[side]))
+                hits[side].append(_hit(side, sites[side], stored[side][number]))
     for side, its_hits in hits.items():
         speeds, cpu, reads = zip(*its_hits, strict=True)
         table.add(f"{title}: GB/s", TITLES[side], speeds, worst=min)
@@ -101,7 +104,7 @@ def _compare(
 
 
 def _hit(side: str, site: transfer.Site, stored: Stored) -> Hit:
-    files.drop_pages(stored.files)
+    files.make_cold(stored.files)
     site.engine.forget()
     if side == KVLEDGER:
         site.empty_store()

@@ -15,7 +15,8 @@ from bench import files
 from bench.harness import Findings, Options
 from bench.peers import lmcache_environment
 from bench.peers.answers import Answer, Answers, table
-from bench.peers.client import first_token, random_prompt
+from bench.peers.client import first_token
+from bench.peers.client import random_prompt as _prompt
 from bench.peers.model import TOKEN_BYTES, write_model
 from bench.peers.systems import SYSTEMS, TITLES, Setup
 from harness.serving import Served
@@ -46,7 +47,7 @@ class _Trial:
 
 def run(options: Options) -> Findings:
     """The disk is the folder for temporary files; TMPDIR chooses another."""
-    prompts = [random_prompt(seed, LONG_TOKENS) for seed in range(options.repetitions(ROUNDS, 1))]
+    prompts = [_prompt(seed, LONG_TOKENS) for seed in range(options.repetitions(ROUNDS, 1))]
     memory_gib = math.ceil((len(prompts) + 2) * LONG_TOKENS * TOKEN_BYTES / (1 << 30))
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         model = Path(folder, "model")
@@ -89,9 +90,9 @@ def _first_engines(trials: list[_Trial], prompts: list[list[int]]) -> None:
     with contextlib.ExitStack() as stack:
         engines = _start(trials, stack)
         for trial, served in engines:
-            _store(served, random_prompt(WARM_UP_SEED, SHORT_TOKENS), trial.disk)
+            _store(served, _prompt(WARM_UP_SEED, SHORT_TOKENS), trial.disk)
             _warm_up(served)
-            trial.before_change, its_files = _store(served, random_prompt(CHANGED_SEED, SHORT_TOKENS), trial.disk)
+            trial.before_change, its_files = _store(served, _prompt(CHANGED_SEED, SHORT_TOKENS), trial.disk)
             changed_files += its_files
         for number, trial, served in _turns(engines, len(prompts), "computed and from memory"):
             computed, its_files = _store(served, prompts[number], trial.disk)
@@ -116,7 +117,7 @@ def _second_engines(trials: list[_Trial], prompts: list[list[int]]) -> None:
             ask = _ask_with_tier if trial.name == "kvledger" else _ask_after_pause
             trial.answers.second_time.append(ask(served, prompts[number]))
         for trial, served in engines:
-            after_change = _ask(served, random_prompt(CHANGED_SEED, SHORT_TOKENS))
+            after_change = _ask(served, _prompt(CHANGED_SEED, SHORT_TOKENS))
             trial.answers.right_after_change = trial.before_change is not None and after_change.equals(
                 trial.before_change
             )
@@ -125,7 +126,7 @@ def _second_engines(trials: list[_Trial], prompts: list[list[int]]) -> None:
 def _warm_up(served: Served) -> None:
     """The first requests of an engine are slower than all later requests."""
     for _ in range(WARM_UP_REQUESTS):
-        _ask(served, random_prompt(WARM_UP_SEED, SHORT_TOKENS))
+        _ask(served, _prompt(WARM_UP_SEED, SHORT_TOKENS))
         time.sleep(0.2)
 
 
