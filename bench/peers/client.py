@@ -3,6 +3,7 @@
 import json
 import random
 import time
+from typing import Any
 
 import requests
 
@@ -18,7 +19,7 @@ def random_prompt(seed: int, tokens: int) -> list[int]:
 
 def first_token(served: Served, prompt: list[int]) -> Answer:
     """The client's time to encode the prompt does not count."""
-    body = {
+    body: dict[str, Any] = {
         "model": NAME,
         "prompt": prompt,
         "max_tokens": 1,
