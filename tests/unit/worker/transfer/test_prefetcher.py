@@ -135,6 +135,20 @@ def test_an_admitted_request_reads_first(rank):
     assert rank.reads == [1, 2]
 
 
+def test_only_the_save_of_a_loaded_hit_lets_other_loads_pass(rank, monkeypatch):
+    monkeypatch.setattr("kvledger.worker.transfer.keeper.writes.LONGEST_PAUSE_S", HANG_S)
+    assert_loaded(rank, rank.load("folder", 1))
+    gate = rank.hold(Folder, "read_each")
+    rank.load("folder", 2)
+    rank.save(20)
+    rank.save(1)
+    wait_until(lambda: 20 in rank.tiers.held("memory"))
+    assert not rank.side.wait_idle(0.2)
+    assert 1 not in rank.tiers.held("memory")
+    gate.open()
+    wait_until(lambda: rank.collect() and 1 in rank.tiers.held("memory"))
+
+
 def test_an_earlier_hit_has_its_lease_before_the_first_put_and_steps_renew_that_lease(rank, monkeypatch):
     monkeypatch.setattr(prefetcher, "RENEW_S", 0.0)
     rank.tiers.place("memory", 20)

@@ -7,6 +7,7 @@ saves have their own thread (`writes.py`).
 
 import contextlib
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
@@ -48,6 +49,8 @@ class Keeper:
         self._staging = staging
         self._is_loading = is_loading
         self._loads_first_until = 0.0
+        self._saved_again = deque[bytes](maxlen=256)
+        """The first block of each recent hit that a save will return to the store's memory."""
         self.writes = SlotWrites(tier, staging, context.faults, is_loading)
         self.prefetcher = Prefetcher(context, tier, staging)
         self._marks = Marks(tier.tier, context.objects)
@@ -58,6 +61,11 @@ class Keeper:
 
     def takes_objects(self) -> bool:
         return self._tier.tier.is_writable and not self._tier.rests()
+
+    def before_save(self, job: Job) -> None:
+        """In a burst of hits from the tier, the saves of the first hits would take the cores from the other loads."""
+        if job.hashes[0] in self._saved_again:
+            self.writes.let_loads_pass()
 
     def write_later(self, batch: SlotBatch) -> None:
         groups = [replace(batch.group, positions=batch.positions)]
@@ -73,6 +81,8 @@ class Keeper:
     def load_ended(self, load: Job, bad: Collection[int]) -> None:
         """A power cut tears many files, and a load stops at the first. So the objects that it has left out are checked now."""
         self.prefetcher.forget(load)
+        if to_save := set(load.from_disk) - load.copy_up:
+            self._saved_again.append(load.hashes[min(to_save)])
         if bad and load.job_id in self._context.damaged_loads:
             tiers = self._context.below_memory(load)
             self._add(partial(self._check, load, [p for p in bad if tiers.get(p) is self._tier]), len(bad))

@@ -104,6 +104,8 @@ class StagedSave:
         progress.worsen(Result.UNAVAILABLE)
 
     def _copy(self, progress: SaveProgress) -> None:
+        for keeper in self.keepers:
+            keeper.before_save(progress.job)
         keys = progress.keys = self.context.objects.object_keys(progress.job)
         for group in self.context.objects.object_groups(progress.job):
             left = group.positions
