@@ -3,6 +3,7 @@
 It has the right KV of every request, and loads as the request's turn says.
 """
 
+import math
 from dataclasses import dataclass
 
 import numpy
@@ -84,8 +85,23 @@ class Sibling(KVConnectorBase_V1, SupportsHMA):
         client.sibling_loads.append(request.num_preemptions)
         content = None if client.turn.sibling == "in vain" else client.script.at(request.num_prompt_tokens).digests
         tables, stop = blocks.get_block_ids(), start + num_external_tokens
-        spans = [Span(group, numpy.array(tables[group]), start, stop, content) for group in self.model.block_tokens]
+        spans = []
+        for group in self.model.block_tokens:
+            first = min(start, self._first_unfilled(group, blocks.blocks[group], client.turn.sibling))
+            spans.append(Span(group, numpy.array(tables[group]), first, stop, content))
         self._accepted.append(Load(request.request_id, client.turn.sibling, spans))
+
+    def _first_unfilled(self, group, blocks, how):
+        """Beside a recurrent state, the hit of a window can end before the tokens that vLLM calls computed (contract C-06).
+
+        NIXL loads each block without a hash. Within a step all blocks have hashes, so MoRIIO loads the whole window.
+        """
+        if not self.model.state_groups or group not in self.model.sparse_groups:
+            return math.inf
+        if "within the step" in how:
+            return 0
+        unfilled = (index for index, block in enumerate(blocks) if not block.is_null and block.block_hash is None)
+        return next(unfilled, math.inf) * self.model.block_tokens[group]
 
     def build_connector_meta(self, _output):
         loads, self._accepted = self._accepted, []
