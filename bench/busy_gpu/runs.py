@@ -18,7 +18,7 @@ from harness.children import ChildError, run_module
 
 MOST_LATE_MS = 2000
 """A twentieth of a trial."""
-RANKS_AT_ONCE = 12
+RANKS_AT_ONCE, DISK_RANKS_AT_ONCE = 12, 4
 """Trials mostly sleep, so two cores are enough for so many simulated ranks."""
 Trials = dict[str, list[dict[str, Any]]]
 """For each side, what each seed has measured."""
@@ -41,7 +41,8 @@ def run(options: Options) -> Findings:
 
 def _run_trials(folder: Path, sides: list[str], seeds: tuple[int, ...], options: Options) -> Trials:
     case = CASES[options.only[0]]
-    most_seeds = max(1, RANKS_AT_ONCE // (len(sides) * case.ranks))
+    ranks_at_once = DISK_RANKS_AT_ONCE if case.disk else RANKS_AT_ONCE
+    most_seeds = max(1, ranks_at_once // (len(sides) * case.ranks))
     batches = math.ceil(len(seeds) / most_seeds)
     order = {
         "folder": str(folder),

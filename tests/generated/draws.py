@@ -15,6 +15,8 @@ MOST_RANKS = 8
 """However many ranks are drawn, each has the heads that it has among so many ranks."""
 MOST_TURNS = 8
 LONG_ANSWER = 1000
+LONGEST_IN_QUEUE = 5000
+"""With a state in each step, two longer prompts and a hit can overflow the store before their saves are read back."""
 POPULAR_SALT = 3
 """Of a lost prompt, an engine saves again only what that same prompt hits. So no other turn gets this salt."""
 PERCENT = st.sampled_from(range(100))
@@ -433,7 +435,8 @@ def troubles(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn) -> dict[st
 @st.composite
 def busy_queues(draw: st.DrawFn, setup: Setup, sizes: Sizes, hit: Turn) -> Story:
     """A hit waits behind a long prompt or for blocks, so it can prefetch. Another long prompt could overtake the hit."""
-    long = Turn(adds=draw(between(sizes.longest_prompt // 2, sizes.longest_prompt)))
+    longest = min(sizes.longest_prompt, LONGEST_IN_QUEUE)
+    long = Turn(adds=draw(between(longest // 2, longest)))
     changes = {
         "incident": (0.5, ["full cache"]),
         "aborted": (0.15, ["looked up", "loading", "loaded"]),
