@@ -44,8 +44,6 @@ BURST = 16
 """If more lookups wait, each lookup first asks for one block. Misses then end without a question for their other blocks."""
 RECHECK_KEYS = 256
 """Of one call. A new lookup may have to wait for the end of that call."""
-LONG_HIT_KEYS = 2048
-"""Of one call for the rest of a long hit. An engine with eight shards asks for as many keys in each call."""
 
 LookupBatch = Sequence[tuple[Lookup, Sequence[bytes]]]
 """The lookups of one call, and the names that each lookup asks for."""
@@ -84,7 +82,6 @@ class LookupService:
         meter: Meter | None = None,
         has_disks: bool = False,
         tiers: Sequence[WatchedTier] = (),
-        long_hit_keys: int = 0,
     ) -> None:
         self._client = client
         self._keys = keys
@@ -92,7 +89,6 @@ class LookupService:
         self._shards = shards
         self._forms = keys.forms(shards)
         self._chunk_blocks = chunk_blocks
-        self._long_hit_blocks = max(chunk_blocks, long_hit_keys // shards)
         self._timeout_s = timeout_s
         self._clock, self._real_clock = clock, real_clock(clock)
         self._answered = threading.Condition()
@@ -310,16 +306,11 @@ class LookupService:
             self._worked()
 
     def _next_batch(self) -> LookupBatch:
-        """The questions for one call: the next names of the oldest open lookups, up to `chunk_blocks` names together.
-
-        A lookup that goes on after its first call has found blocks. If no other lookup waits, its calls may be longer.
-        """
+        """The questions for one call: the next names of the oldest open lookups, up to `chunk_blocks` names together."""
         batch = []
         line, room = self._open, self._chunk_blocks
         if not line:
             line, room = self._rechecks, min(room, max(1, RECHECK_KEYS // self._shards))
-        elif len(line) == 1 and line[0].begun:
-            room = self._long_hit_blocks
         burst = len(self._open) > BURST
         self._work_since = self._clock()
         while room > 0 and line:

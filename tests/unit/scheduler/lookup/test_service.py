@@ -21,10 +21,10 @@ FAULTS = {"exception": "exists RuntimeError", "code": "exists RPC_FAIL", "timeou
 class World:
     """A lookup service (2 ranks, chunks of 2 blocks, a breaker that opens at the second failure), its store, its clock."""
 
-    def __init__(self, **changed: int) -> None:
+    def __init__(self) -> None:
         self.now = 100.0
         self.store = Store()
-        self.service = make_service(self.store, lambda: self.now, shards=2, chunk_blocks=2, **changed)
+        self.service = make_service(self.store, lambda: self.now, shards=2, chunk_blocks=2)
 
     def ask(self, hashes: list[bytes] = HASHES, epoch: str = "") -> tuple[Lookup, int | None]:
         """A new question and its answer."""
@@ -53,8 +53,8 @@ class World:
 
 
 @pytest.fixture
-def world(request) -> Iterator[World]:
-    world = World(**getattr(request, "param", {}))
+def world() -> Iterator[World]:
+    world = World()
     yield world
     world.store.gate.open()
     world.service.close(HANG_S)
@@ -111,20 +111,6 @@ class TestAnswers:
         world.ask(HASHES[:1], "e1")
         names = [KEYS.object_key(shard=rank, name=HASHES[0], epoch="e1") for rank in (0, 1)]
         assert world.store.asked == [("exists", names)]
-
-
-@pytest.mark.parametrize("world", [{"long_hit_keys": 6}], indirect=True)
-class TestLongHits:
-    def test_get_longer_calls_after_the_first(self, world):
-        assert world.ask()[1] == 6
-        assert world.store.chunks() == [HASHES[:2], HASHES[2:5], HASHES[5:]]
-
-    def test_get_no_longer_calls_while_another_lookup_waits(self, world):
-        other = [b"x" * 32]
-        together = [world.hang(HASHES), world.service.ask(other, "")]
-        world.store.gate.open()
-        assert [world.service.result(lookup, HANG_S) for lookup in together] == [6, 1]
-        assert world.store.chunks() == [HASHES[:2], HASHES[2:4], HASHES[4:], other]
 
 
 class TestFailures:
