@@ -192,12 +192,15 @@ class LookupService:
 
     def _time_out(self, lookup: Lookup) -> None:
         """This counts against the store only if the store has answered no other call meanwhile."""
+        with self._answered:  # the lookups' thread may end and count this lookup at the same moment
+            if lookup.done:
+                return
+            self._end([lookup])
         self.counters.timed_out += 1
         meaning = f"answers were late by {self._timeout_s:g} s (lookup_timeout_s); the hit ends with what was found"
         self._faults.record("lookup timed out", meaning)
         if self._heard_at <= self._clock() - self._timeout_s:
             self._health.failed(LOOKUP, silent=True)
-        self._end([lookup])
 
     def drop(self, lookup: Lookup) -> None:
         """End a lookup whose answer is no longer needed."""

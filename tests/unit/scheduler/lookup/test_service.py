@@ -144,6 +144,21 @@ class TestFailures:
         assert [world.ask()[1] for _ in range(3)] == [6, 6, 6]
         assert counters.refused == 2
 
+    def test_an_answer_that_comes_while_its_timeout_is_noted_does_not_count_too(self, world, monkeypatch):
+        service = world.service
+        failed = service._health.failed
+
+        def answer_first(*arguments, **options):
+            world.store.gate.open()
+            wait_until(lambda: service._thread.running is None)
+            failed(*arguments, **options)
+
+        monkeypatch.setattr(service._health, "failed", answer_first)
+        lookup = world.hang(HASHES[:1])
+        world.now += TIMEOUT_S
+        service.result(lookup, 0.0)
+        assert (service.counters.timed_out, service.counters.answered) == (1, 0)
+
     def test_with_a_success_between_them_leave_the_breaker_closed(self, world, caplog):
         for _ in range(3):
             world.fail("exception")
