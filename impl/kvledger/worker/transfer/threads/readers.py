@@ -14,14 +14,14 @@ from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import TierLoad
-from kvledger.worker.transfer.load.pieces import LoadPiece, Pieces
+from kvledger.worker.transfer.load.pieces import MOST_BATCHES, LoadPiece, Pieces
 from kvledger.worker.transfer.load.queue import LoadQueue
 from kvledger.worker.transfer.threads.base import running_jobs
 
 READERS = 4
 """They mostly wait for their tier, so their number does not depend on the cores."""
-BATCH_BYTES = 4 << 20
-"""Batches are small, so that one thread reads while another copies and checks. Beside a GPU, long hits have larger batches."""
+BATCH_BYTES = 12 << 20
+"""Each batch costs interpreter time, so the rows of a thread hold its largest piece. Beside a GPU, long hits have larger batches."""
 NewThread = Callable[..., WorkerThread[LoadPiece]]
 
 
@@ -42,7 +42,9 @@ class Readers:
         self.threads = [new_thread(f"read {number + 1}", take=partial(queue.take_from, tier)) for number in numbers]
         compiled_reads()  # now, so that the first hit need not wait for it
         load = TierLoad(context, staging, tier, prefetcher)
-        queue.add_tier(tier, Pieces(load, threads_per_job=READERS, batch_bytes=BATCH_BYTES), prefetcher)
+        # A short hit has smaller pieces, so that it still uses all threads.
+        pieces = Pieces(load, threads_per_job=READERS, batch_bytes=BATCH_BYTES // MOST_BATCHES)
+        queue.add_tier(tier, pieces, prefetcher)
 
     def silent_loads(self) -> set[int]:
         """Ids of the loads that are in a read which has taken too long. If no thread is left, the waiting loads fail."""
