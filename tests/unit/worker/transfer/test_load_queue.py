@@ -138,3 +138,11 @@ def test_a_long_job_has_larger_pieces_and_as_many_for_each_thread(blocks, pieces
     cut = [rank.take().run.groups[0], *rank.queue._memory.parts[1].waiting]
     assert [len(group.positions) for group in cut] == pieces
     assert [position for group in cut for position in group.positions] == list(range(blocks))
+
+
+def test_a_piece_has_a_limited_number_of_objects(monkeypatch):
+    monkeypatch.setattr("kvledger.worker.transfer.load.pieces.MOST_OBJECTS", 2)
+    rank = Pipeline()
+    rank.accept(1, *range(24))
+    cut = [rank.take().run.groups[0], *rank.queue._memory.parts[1].waiting]
+    assert [len(group.positions) for group in cut] == [2] * 12

@@ -15,6 +15,9 @@ from kvledger.worker.transfer.objects import ObjectGroup
 
 MOST_BATCHES = 3
 """In one piece of a long job. Each piece costs interpreter time, but a short hit must wait for a piece to end."""
+MOST_OBJECTS = 256
+"""In one piece, except in a long job for a GPU. A piece copies nothing until all its objects are located. Longer answers of
+the master also start Python's garbage collector, which then reads all tokens of the new request."""
 OLDEST_EVERY = 4
 """Each fourth piece is the oldest job's, so that short hits cannot starve a long one."""
 
@@ -90,6 +93,7 @@ class Pieces:
         count = -(-total // most)
         if count > 2 * threads:
             count = max(2 * threads, -(-count // MOST_BATCHES))
+        count = max(count, -(-total // MOST_OBJECTS))
         if count > 1:  # each thread gets as many equal pieces, so no thread ends long after the others
             count = min(total, count + -count % threads)
         return [total * number // count for number in range(count + 1)]
