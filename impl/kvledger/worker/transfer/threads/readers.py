@@ -21,7 +21,7 @@ from kvledger.worker.transfer.threads.base import running_jobs
 READERS = 4
 """They mostly wait for their tier, so their number does not depend on the cores."""
 BATCH_BYTES = 12 << 20
-"""Each batch costs interpreter time, so the rows of a thread hold its largest piece. Beside a GPU, long hits have larger batches."""
+"""Each batch costs interpreter time, so a thread's rows hold its largest piece. Beside a GPU, long hits have larger batches."""
 NewThread = Callable[..., WorkerThread[LoadPiece]]
 
 
