@@ -31,6 +31,7 @@ from kvledger.worker.memory import staging
 from kvledger.worker.memory.copy_loop import CopyLoop, Unusable, compiled_loop
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.save import staged as staged_save
 from kvledger.worker.transfer.threads.staged import StagedThreads
 from tests.schedules.folder import Folder
@@ -91,8 +92,13 @@ class Forward(Fence):
 
 
 def _threads_with(folder, settings, context, *arguments, **options):
+    """The folder only serves loads. `tier_run.py` has the schedules with keepers and prefetches."""
     tier = for_rank(folder, context, settings)
-    return StagedThreads(settings, replace(context, tiers=[tier]), *arguments, **options)
+    keeper = SimpleNamespace(prefetcher=Prefetcher(context, tier, None))
+    with mock.patch("kvledger.worker.transfer.threads.staged.Keeper", return_value=keeper):
+        threads = StagedThreads(settings, replace(context, tiers=[tier]), *arguments, **options)
+    threads.save.keepers = ()
+    return threads
 
 
 class Run:
