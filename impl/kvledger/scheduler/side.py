@@ -458,10 +458,13 @@ class SchedulerSide(OldSchedulerCalls):
         return jobs
 
     def _not_saved(self, load: AcceptedLoad) -> frozenset[int]:
-        """For `Job.copy_up`. A save after a prefetch, or without a master, would copy KV blocks in vain."""
+        """For `Job.copy_up`. A save after a prefetch, or without a master, would copy KV blocks in vain.
+
+        With a secret, a save would pin the blocks while it encrypts them again.
+        """
         has_memory = self._lookups is not None and self._lookups.memory_answers
         may_save = Kind.STORE not in self._never and self._saves.saves_prompt(load.request)
-        if load.was_prefetched or not (has_memory and may_save):
+        if load.was_prefetched or self.keys.secrets or not (has_memory and may_save):
             return frozenset(load.tiers)
         if not self._plan.slides:
             return frozenset()
