@@ -24,7 +24,7 @@ DOCS = ROOT / "docs"
 
 def shown(default: object) -> str:
     """A setting's default as the page writes it."""
-    if default is None or default == "":
+    if default in (None, "", ()):
         return ""
     if isinstance(default, bool):
         return f"`{str(default).lower()}`"
@@ -40,8 +40,8 @@ GROUPS = {
     "store": "start_without_store metadata_server "
     "device_name device_name_per_gpu local_hostname tenant_id preferred_segment inherit_disk_dir ssd_tier_dir "
     "enable_offload local_buffer_size master_http max_kept_bytes store_owners shared_memory embedded_linger_s embedded_dir",
-    "sharing": "enable_lookup weights_version fixed_weights training_run weights_digest trust_media_names secret_file integrity "
-    "read_format_1 share_tp",
+    "sharing": "enable_lookup weights_version read_weights read_only_calls fixed_weights training_run weights_digest "
+    "trust_media_names secret_file integrity read_format_1 share_tp",
 }
 """The settings in each list of docs/settings.md. The list "tuning" has all others."""
 

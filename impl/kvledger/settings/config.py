@@ -31,7 +31,7 @@ _WITH_PORT = re.compile(r"^(\[.*\]|[^:]*):\d+$")
 
 def _setting(default: object, parse: config_values.Parser, doc: str) -> Any:
     # An empty value clears what a weaker source says, where "empty" can be meant; elsewhere it has no effect.
-    clears = default is None or parse in (config_values.text, config_values.tenant)
+    clears = default is None or parse in (config_values.text, config_values.tenant, config_values.call_names)
     return dataclasses.field(default=default, metadata={"parse": parse, "doc": doc, "clears": clears})
 
 
@@ -176,14 +176,28 @@ class Settings:
     training_run: str = _setting(
         "",
         config_values.text,
-        "After an update of the weights, engines share KV if they have the same `training_run` and the same weight "
-        "version. Give each training run its own name.",
+        "After an update of the weights, only engines with the same `training_run` share KV. With this setting, a weight "
+        "version after a reset identifies the weights instead of their content. Set it if kvledger cannot read the "
+        "weights, and give each training run its own name.",
     )
     fixed_weights: bool = _setting(
         False,
         config_values.flag,
-        "The engine keeps sharing KV with other engines after a pause, a sleep or a reset of its local prefix cache. "
-        "Turn it on only if nothing changes the weights of a running engine.",
+        "The engine keeps its keys without reading its weights after a pause, a sleep, a reset of its local prefix "
+        "cache or an unknown call to its ranks. Turn it on only if nothing changes the weights of a running engine.",
+    )
+    read_weights: bool = _setting(
+        True,
+        config_values.flag,
+        "The engine identifies its weights by their content. It reads them at its start, and after each call that may "
+        "have changed them. Turn it off if reading takes too long: the engine then uses private keys after such a call.",
+    )
+    read_only_calls: tuple[str, ...] = _setting(
+        (),
+        config_values.call_names,
+        "These calls to the ranks change no weights, so the engine does not read its weights after them. Give names of "
+        "worker methods, or `module.qualname` of functions, as a JSON list or separated by commas. Set it for a "
+        "frequent probe. If a listed call does change weights, requests hit KV of other weights.",
     )
     weights_digest: Literal["sampled", "full"] = _setting(
         "sampled",

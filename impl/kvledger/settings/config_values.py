@@ -278,6 +278,29 @@ def device_names(raw: object) -> object:
     raise UnusableError('use a JSON list with the devices of GPU 0, GPU 1 and so on: ["mlx5_0", "mlx5_1,mlx5_2"]')
 
 
+def call_names(raw: object) -> object:
+    """A list, that list as JSON, or names with commas between them."""
+    if is_empty(raw):
+        return ()
+    if isinstance(raw, str):
+        written = raw
+        try:
+            raw = json.loads(written)
+        except (ValueError, RecursionError):
+            raw = [name for name in written.split(",") if name.strip()]
+    if isinstance(raw, list | tuple) and all(map(_is_call_name, raw)):
+        return tuple(name.strip() for name in raw)
+    raise UnusableError(
+        "use names of worker methods, or module.qualname of functions, as a JSON list or separated by commas: "
+        '["is_alive", "my_trainer.probes.free_memory"]'
+    )
+
+
+def _is_call_name(name: object) -> bool:
+    """All lambdas of one scope have the same name, so a listed probe could hide a lambda that writes weights."""
+    return isinstance(name, str) and all(part.isidentifier() or part == "<locals>" for part in name.strip().split("."))
+
+
 def tenant(raw: object) -> object:
     """As in-tree: null and blank mean the default tenant."""
     return text(raw) or "default"

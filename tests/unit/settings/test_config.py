@@ -75,7 +75,7 @@ def test_later_sources_win_and_are_remembered(tmp_path: Path) -> None:
 
 
 def test_every_setting_can_come_from_the_environment() -> None:
-    values = {bool: "0", int: "1GiB", float: "0.5", str: "x", type(None): ""}
+    values = {bool: "0", int: "1GiB", float: "0.5", str: "x", tuple: "x", type(None): ""}
     special = {"protocol": "tcp", "mode": "embedded", "metadata_server": "P2PHANDSHAKE", "transfer_mode": "staged"}
     special |= {"master_server_address": "h:1", "max_batch_bytes": "1MB", "staging_bytes": "1MB"}
     special |= {"weights_digest": "full", "integrity": "crc32c", "share_tp": "on", "master_http": "off"}
@@ -120,6 +120,7 @@ REFUSED: dict[str, list[object]] = {
     "save_decode_cache": ["2", 2, "None", "maybe", []],
     "cache_prefix": [True, ["a"]],
     "integrity": ["md5"],
+    "read_only_calls": [True, "true", 7, [7], [""], [["a"]], {"a": 1}, "a b", '["a"', "a()", "a.*", "a.<lambda>"],
     "master_server_address": [*NO_ADDRESSES, *NO_LOCATORS, "http://h:1"],
     "staging_bytes": ["1MB"],  # less than a batch
 }
@@ -158,6 +159,17 @@ def test_values_that_are_refused(field: str, value: object) -> None:
 def test_values_are_taken_as_flags_charts_and_shells_hand_them_over(field: str, value: object, meant: object) -> None:
     assert getattr(load_settings({field: value}, {}), field) == meant
     assert getattr(load_settings({}, {f"KVLEDGER_{field.upper()}": str(value)}), field) == meant
+
+
+CALLS = ("is_alive", "trainer.main.<locals>.probe")
+
+
+@pytest.mark.parametrize("given", [CALLS, list(CALLS), json.dumps(CALLS), ",".join(CALLS), " , ".join(CALLS) + ","])
+def test_calls_are_a_list_or_text_with_commas(given: object, tmp_path: Path) -> None:
+    environ = settings_file(tmp_path, {"read_only_calls": given})
+    assert load_settings({"read_only_calls": given}, {}).read_only_calls == CALLS
+    assert load_settings({}, environ).read_only_calls == CALLS
+    assert load_settings({}, environ | {"KVLEDGER_READ_ONLY_CALLS": ""}).read_only_calls == ()
 
 
 @pytest.mark.parametrize("field", ["weights_version", "cache_prefix", "training_run"])

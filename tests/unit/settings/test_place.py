@@ -28,6 +28,15 @@ def test_a_rank_has_the_settings_of_the_first_process_whatever_its_own_environme
     assert decided(extra, own) == extra, "what was decided stays when vLLM asks again in a rank"
 
 
+@pytest.mark.parametrize("given", [{}, {"read_only_calls": ("a", "b.c")}])
+def test_a_rank_gets_the_list_of_calls(given):
+    environ = {"KVLEDGER_READ_ONLY_CALLS": "a,b.c", "KVLEDGER_READ_WEIGHTS": "false"}
+
+    settings = settings_here(json.loads(json.dumps(decided(given, environ))), {})
+
+    assert (settings.read_only_calls, settings.read_weights) == (("a", "b.c"), False)
+
+
 def decide(extra):
     """vLLM's hook, in the process that starts an engine."""
     MooncakeLedgerConnector.requires_piecewise_for_cudagraph(extra)
