@@ -62,6 +62,7 @@ def test_engines_can_be_told_to_wait_for_the_store(place, value):
 
 def test_every_setting_of_kvledger_can_be_given():
     given = {"master_server_address": "a:1", "protocol": "rdma", "device_name_per_gpu": ["a", "b,c"]}
+    given |= {"read_only_calls": ["is_alive", "trainer.main.<locals>.probe"]}
     wanted = load_settings(given | {"lookup_async": False, "staging_bytes": 3 * GIB, "lookup_wait_s": 1e-7}, {})
     names = [field.name for field in dataclasses.fields(Settings) if field.metadata]
     values = {name: getattr(wanted, name) for name in names if getattr(wanted, name) is not None}

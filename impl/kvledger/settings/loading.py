@@ -1,7 +1,6 @@
 """Reads the settings from their sources, and gives one clear error for each name or value that cannot be used.
 
-Later sources win: default, DEFAULT_KVLEDGER_*, the JSON file that MOONCAKE_CONFIG_PATH names, environment,
-`kv_connector_extra_config`.
+Later sources win: default, DEFAULT_KVLEDGER_*, Mooncake's JSON file, environment, `kv_connector_extra_config`.
 The result is typed, in range and consistent. Nothing is ignored without a line in `Settings.ignored`.
 """
 
@@ -18,6 +17,8 @@ from kvledger.settings.consistency import consistent
 from kvledger.settings.secret_text import HIDDEN
 
 CONFIG_PATH_VARIABLE = "MOONCAKE_CONFIG_PATH"
+_CONFIG_PATH_KEY = "mooncake_config_path"
+"""verl's guide names the file with this key of `kv_connector_extra_config`."""
 ENVIRONMENT_PREFIX = "KVLEDGER_"
 _DEFAULT_PREFIX = "DEFAULT_KVLEDGER_"
 """For the chart and Compose, which may be newer than their image: no release refuses a default that it does not know."""
@@ -99,6 +100,7 @@ def load_settings(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -
     sources: dict[str, str] = {}
     services = _service_variables(environ)
     ignored = [f"{', '.join(services)}: ignored, variables of a Kubernetes Service"] if services else []
+    ignored += _unread_file(extra_config, environ)
     for found, source in _sources(extra_config, {k: v for k, v in environ.items() if k not in services}):
         for name, raw in found.items():
             reason = _why_without_effect(name, raw, source)
@@ -123,23 +125,37 @@ def _sources(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> Ite
         if variable.startswith(_DEFAULT_PREFIX):
             yield {variable.removeprefix(_DEFAULT_PREFIX).lower(): environ[variable]}, f"{FROM_VARIABLE}{variable}"
     path = environ.get(CONFIG_PATH_VARIABLE)
+    named = extra_config.get(_CONFIG_PATH_KEY)
+    # The in-tree connector reads only the variable. The variable wins, so that an engine keeps its store with kvledger.
     if path is not None:
-        yield _read_file(path), f"{FROM_FILE}{path}"
+        yield _read_file(path, CONFIG_PATH_VARIABLE, "environment"), f"{FROM_FILE}{path}"
+    elif named is not None:
+        yield _read_file(named, _CONFIG_PATH_KEY, EXTRA_CONFIG), f"{FROM_FILE}{named}"
     for variable, field in MOONCAKE_VARIABLES.items():
         if variable in environ:
             yield {field: environ[variable]}, f"{FROM_VARIABLE}{variable}"
     for variable in sorted(environ):
         if variable.startswith(ENVIRONMENT_PREFIX) and not variable.startswith(_RESERVED_VARIABLES):
             yield {variable.removeprefix(ENVIRONMENT_PREFIX).lower(): environ[variable]}, f"{FROM_VARIABLE}{variable}"
-    yield extra_config, EXTRA_CONFIG
+    yield {name: raw for name, raw in extra_config.items() if name != _CONFIG_PATH_KEY}, EXTRA_CONFIG
 
 
-def _read_file(path: str) -> Mapping[str, object]:
+def _unread_file(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> list[str]:
+    """A line for `Settings.ignored` if the key and the variable name two files."""
+    named = extra_config.get(_CONFIG_PATH_KEY)
+    path = environ.get(CONFIG_PATH_VARIABLE)
+    if named is None or path in (None, named):
+        return []
+    reason = f"{CONFIG_PATH_VARIABLE} = {path!r} wins, as with vLLM's in-tree connector"
+    return [f"{_CONFIG_PATH_KEY} = {named!r} ({EXTRA_CONFIG}): ignored, {reason}"]
+
+
+def _read_file(path: object, field: str, source: str) -> Mapping[str, object]:
     def unusable(remedy: str) -> ConfigError:
-        return ConfigError(CONFIG_PATH_VARIABLE, path, remedy, "environment")
+        return ConfigError(field, path, remedy, source)
 
-    if not path.strip():
-        raise unusable("name a JSON file, or unset the variable")
+    if not isinstance(path, str) or not path.strip() or "\0" in path:
+        raise unusable(f"name a JSON file, or unset {field}")
     try:
         with open(path, "rb") as file:
             data = file.read(_FILE_LIMIT + 1)
@@ -148,7 +164,7 @@ def _read_file(path: str) -> Mapping[str, object]:
     if len(data) > _FILE_LIMIT:
         raise unusable(f"the file has more than {_FILE_LIMIT} bytes, so it is no settings file; correct the path")
     if not data.strip():
-        raise unusable("the file is empty; write settings into it, or unset the variable")
+        raise unusable(f"the file is empty; write settings into it, or unset {field}")
     try:
         # From bytes, json tells UTF-8 from UTF-16 by itself, and skips a byte order mark.
         content = json.loads(data, object_pairs_hook=_unique_keys)

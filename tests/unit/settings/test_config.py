@@ -335,6 +335,12 @@ SHARED_FILES: dict[str, tuple[Mapping[str, object], Mapping[str, object], set[st
         {"protocol": "ascend", "global_segment_size": 100 * GIB, "preferred_segment": None, "objects_by_layer": True},
         {"use_ascend_direct", "alloc_in_same_node", "preferred_segment", "prefer_alloc_in_same_node"},
     ),
+    "prime-rl": (
+        {"mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": 4294967296, "protocol": "rdma"}
+        | {"device_name": "", "metadata_server": "http://node-1:8080/metadata", "enable_offload": True},
+        {"rank_segment_bytes": 0, "rank_buffer_bytes": 4 * GIB, "protocol": "rdma", "has_disks": True},
+        set(),
+    ),
     "LMCache": ({"transfer_timeout": "30"}, {"transfer_timeout_s": 90.0}, {"transfer_timeout"}),
     "SGLang, others own the memory": (
         {"local_hostname": "localhost", "metadata_server": "http://10.0.0.7:8080/metadata", "protocol": "rdma"}
@@ -354,6 +360,36 @@ def test_a_file_that_works_with_another_program_works_here(program: str, tmp_pat
     assert {name: getattr(settings, name) for name in meant} == meant
     assert {line.split()[0] for line in settings.ignored} == without_effect
     assert len(settings.ignored) == len(without_effect), "one line each"
+
+
+@pytest.mark.parametrize("has_variable", [False, True])
+def test_verls_key_names_the_file_as_the_variable_does(has_variable: bool, tmp_path: Path) -> None:
+    variable = settings_file(tmp_path, {**MASTER, "device_name": "weaker"})
+    environ = {"MOONCAKE_DEVICE": "stronger"} | (variable if has_variable else {})
+    settings = load_settings({"mooncake_config_path": variable["MOONCAKE_CONFIG_PATH"]}, environ)
+    assert (settings.master_server_address, settings.device_name, settings.ignored) == (
+        "10.0.0.7:50051",
+        "stronger",
+        (),
+    )
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_of_two_files_the_engine_reads_that_of_the_in_tree_connector(exists: bool, tmp_path: Path) -> None:
+    other = tmp_path / "other.json"
+    if exists:
+        other.write_text(json.dumps({"master_server_address": "other:1", "tenant_id": "other"}))
+    settings = load_settings({"mooncake_config_path": str(other)}, settings_file(tmp_path, MASTER))
+    assert (settings.master_server_address, settings.tenant_id) == ("10.0.0.7:50051", "default")
+    [line] = settings.ignored
+    assert str(other) in line
+    assert "MOONCAKE_CONFIG_PATH" in line
+
+
+@pytest.mark.parametrize("path", ["/path/to/mooncake_config.json", "", "a\0", 0, True, ["a"]])
+def test_verls_key_without_a_file_is_refused(path: object) -> None:
+    error = refused({"mooncake_config_path": path})
+    assert (error.field, error.value, error.source) == ("mooncake_config_path", path, "kv_connector_extra_config")
 
 
 def test_an_unknown_name_of_the_shared_file_is_logged_without_its_value(tmp_path: Path) -> None:

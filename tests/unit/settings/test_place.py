@@ -37,6 +37,16 @@ def test_a_rank_gets_the_list_of_calls(given):
     assert (settings.read_only_calls, settings.read_weights) == (("a", "b.c"), False)
 
 
+def test_a_rank_does_not_need_the_file_that_verls_key_names(tmp_path):
+    file = tmp_path / "mooncake.json"
+    file.write_text('{"master_server_address": "10.0.0.5:50051"}')
+    extra = json.loads(json.dumps(decided({"mooncake_config_path": str(file)}, {})))
+
+    file.unlink()
+
+    assert settings_here(extra, {}).master_server_address == "10.0.0.5:50051"
+
+
 def decide(extra):
     """vLLM's hook, in the process that starts an engine."""
     MooncakeLedgerConnector.requires_piecewise_for_cudagraph(extra)
