@@ -39,7 +39,8 @@ GROUPS = {
     "save_decode_cache cache_prefix log_requests record_dir",
     "store": "start_without_store metadata_server "
     "device_name device_name_per_gpu local_hostname tenant_id preferred_segment inherit_disk_dir ssd_tier_dir "
-    "enable_offload local_buffer_size master_http max_kept_bytes store_owners shared_memory embedded_linger_s embedded_dir",
+    "enable_offload local_buffer_size master_http max_kept_bytes store_owners shared_memory embedded_linger_s embedded_dir "
+    "local_kv_events",
     "sharing": "enable_lookup weights_version read_weights read_only_calls fixed_weights training_run weights_digest "
     "trust_media_names secret_file integrity read_format_1 share_tp",
 }

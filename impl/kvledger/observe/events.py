@@ -31,6 +31,8 @@ MOST_TOLD = 1 << 20
 """Blocks that are remembered as told; beyond it the oldest are told as removed, so that no subscriber keeps them for ever."""
 WHERE = {"medium": MEDIUM_CPU, "locality": "REMOTE", "ownership": "mooncake"}
 """Memory of the store's owners, which every engine of the namespace can load from."""
+_LOCAL = {"medium": MEDIUM_CPU, "locality": "LOCAL"}
+"""The engine's own host memory. Dynamo drops an event that is `REMOTE`, and also an event with the ownership `mooncake`."""
 
 
 class Told:
@@ -63,9 +65,10 @@ def naming() -> Callable[[Sequence[Any]], list[Any]]:
 
 
 class StoreEvents:
-    """Events of one engine, in order."""
+    """Events of one engine, in order. `local` is the setting `local_kv_events`."""
 
-    def __init__(self, manager: "KVCacheManager", plan: GroupPlan) -> None:
+    def __init__(self, manager: "KVCacheManager", plan: GroupPlan, *, local: bool = False) -> None:
+        self._labels = _LOCAL if local else WHERE
         self._pool = manager.block_pool
         self._plan = plan
         self._specs: Sequence[tuple[str, int | None]] = manager.kv_cache_event_metadata
@@ -135,7 +138,7 @@ class StoreEvents:
                 kv_cache_spec_kind=kind,
                 kv_cache_spec_sliding_window=window,
                 **event_fields(self._pool, request, range(first * size, end * size, size)),
-                **WHERE,
+                **self._labels,
             )
         )
 
@@ -148,7 +151,7 @@ class StoreEvents:
                 del self._told[name]
                 gone[told.group].append(told.hash_of[name])
         for group, hashes in gone.items():
-            self._events.append(BlockRemoved(block_hashes=hashes, group_idx=group, **WHERE))
+            self._events.append(BlockRemoved(block_hashes=hashes, group_idx=group, **self._labels))
 
     def reset(self, now: float) -> None:
         """`Reset`: nothing stored before is looked up any more."""

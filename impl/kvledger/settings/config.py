@@ -447,6 +447,12 @@ class Settings:
         "With vLLM's Rust front end, kvledger serves its metrics at this `host:port`, unless it is `off`. `auto` takes "
         "the server's `--host`, and its `--port` plus 20000. Set it if that port is taken, or to choose who can reach it.",
     )
+    local_kv_events: bool = _setting(
+        False,
+        config_values.flag,
+        "[KV events](routers.md#kv-events) label the stored blocks as this engine's own host memory. Turn it on behind "
+        "Dynamo's router, which otherwise ignores the store.",
+    )
     log_requests: bool = _setting(
         False,
         config_values.flag,
