@@ -3,11 +3,16 @@
 EXTENDS Epochs
 
 Never == FALSE
-WheneverFixed == fixed
-WheneverUnchanged == ~Changed
+WheneverFixed == reads \/ fixed
+NoDoubt == "NONE"
+WheneverUnchanged == reads \/ Doubt = "NONE"
 UnlessFixed == ~fixed
 AsBefore == seen
-WheneverRun == run
-StaysAsItIs == mute
+WheneverRun == run /\ told # "default"
 UnlessKept == ~KeepsEpoch
+UnlessFresh == mute \/ ~fresh
+OfOneRank == IF weights = "v2" THEN "v1" ELSE weights
+AlsoIfUnknown(digest) == digest \in {"unknown", content}
+AlwaysPrivate(digest) == Private
+AfterEachReset == Doubt = "RESET"
 =============================================================================

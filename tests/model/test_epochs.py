@@ -10,10 +10,25 @@ import pytest
 
 from conformance.tla import graph, tlc
 from kvledger.faults import Faults
+from kvledger.identity.ranks import Content
 from kvledger.keys import fingerprint
 from kvledger.scheduler.epochs import Epochs
 
-NAMES = {"": "start"} | {fingerprint({"run": "run", "weights": version}): version for version in ("v1", "v2")}
+RESETS = {"Reset", "Pause", "ResetRefused"}
+REQUESTS = {"Request", "BlindRequest", "Step"}
+
+
+def content_of(weights: str) -> Content:
+    return Content(weights, "")
+
+
+def name_of(state: dict[str, Any]) -> str | None:
+    """The model's epoch as it stands in the keys. None is private."""
+    how, weights = state["epoch"]
+    if how == "private":
+        return None
+    facts = {"weights": weights} if how == "version" else {"content": content_of(weights)}
+    return "" if weights == "start" else fingerprint({"run": "run" * state["run"]} | facts)
 
 
 @pytest.fixture(scope="module")
@@ -26,6 +41,31 @@ def model(tmp_path_factory) -> graph.Graph:
     return graph.load("Epochs", dot.read_text())
 
 
+class Vllm:
+    """The model's state and step, as the code can ask for them."""
+
+    obstacle = "the model says so"
+
+    def go_to(self, state: dict[str, Any], step: str = "") -> None:
+        self.state = state
+        self.step = step
+        self.are_readable = state["reads"]
+        self.at_start = content_of("start") if state["reads"] else None
+        self.is_outdated = False
+
+    def read(self) -> Content | None:
+        return content_of(self.state["weights"]) if self.are_readable and self.step != "BlindRequest" else None
+
+    def are_paused(self) -> bool:
+        return self.step == "Pause"
+
+    def version(self) -> str:
+        return self.state["told"]
+
+    def outdate(self) -> None:
+        self.is_outdated = True
+
+
 @dataclass(frozen=True)
 class Engine:
     """The code's state. `epoch` and `mute` are the ledger's."""
@@ -36,50 +76,57 @@ class Engine:
 
     def after(self, step: str) -> "Engine":
         epochs, epoch = copy.copy(self.epochs), None
-        if step in ("Reset", "ResetRefused"):
+        if step in RESETS:
             epoch = epochs.reset(refused=step == "ResetRefused", mute=self.mute)
-        elif step == "Request":
-            epoch = epochs.follow(self, admitting=True)
+        elif step in REQUESTS:
+            epoch = epochs.follow(self, admitting=step != "Step")
         elif step == "Write":
             epochs.weights_written("a call")
         elif step == "OwnCode":
             epochs.unknown_call("a call")
+        elif step == "ResetSparesConnector":
+            epochs.hint()
         return Engine(epochs, *(epoch or (self.epoch, self.mute or step == "SiblingLoads")))
+
+    def is_in(self, state: dict[str, Any]) -> bool:
+        code = self.epochs
+        seen = {
+            "mute": self.mute,
+            "fresh": code._fresh,
+            "seen": code._seen,
+            "doubt": code._doubt.name,
+            "content": code._content.parameters if code._content else "unknown",
+        }
+        return seen.items() <= state.items() and (None if code.alone else self.epoch) == name_of(state)
 
 
 def differences(model: graph.Graph) -> Iterator[tuple[dict[str, Any], str]]:
-    state: dict[str, Any] = {}
+    vllm = Vllm()
     engines = {}
     for name in model.initial:
         first = model.state(name)
-        engines[name] = Engine(Epochs("run" * first["run"], lambda: state["told"], Faults(""), fixed=first["fixed"]))
+        vllm.go_to(first)
+        epochs = Epochs("run" * first["run"], vllm.version, Faults(""), fixed=first["fixed"], outdate=vllm.outdate)
+        epochs.started(vllm)
+        engines[name] = Engine(epochs)
     waiting = deque(engines)
     while waiting:
         source = waiting.popleft()
         state, before = model.state(source), engines[source]
         for _, step, target in map(model.edges.__getitem__, model.out[source]):
+            vllm.go_to(state, step)
             engine, wanted = before.after(step), model.state(target)
-            name = NAMES.get(engine.epoch, "private")
-            old_objects = name == "private" and engine.epoch == before.epoch and state["own"]
-            code = engine.epochs
-            seen = {
-                "epoch": name,
-                "mute": engine.mute,
-                "fresh": code._fresh,
-                "seen": code._seen,
-                "written": code._written,
-            }
-            if (
-                not seen.items() <= wanted.items()
-                or code.alone != (name == "private")
-                or (old_objects and not wanted["own"])
-            ):
+            has_old_objects = engine.epoch == before.epoch and not set(state["own"]) <= set(wanted["own"])
+            has_only_new_blocks = step in REQUESTS and state["cache"] and not state["old"]
+            marks_differ = has_only_new_blocks and vllm.is_outdated != wanted["old"]
+            if not engine.is_in(wanted) or has_old_objects or marks_differ:
                 yield state, step
             if target not in engines:
                 engines[target] = engine
                 waiting.append(target)
 
 
-def test_the_code_takes_each_step_as_the_model_does(model):
-    assert {"Reset", "ResetRefused", "Request", "Write", "OwnCode", "SiblingLoads"} < set(model.summary()["actions"])
+def test_the_code_takes_each_step_as_the_model_does(model, caplog):
+    caplog.set_level("ERROR", "kvledger.scheduler.epochs")
+    assert RESETS | REQUESTS | {"ResetSparesConnector", "Write", "OwnCode"} < set(model.summary()["actions"])
     assert next(differences(model), None) is None

@@ -4,6 +4,7 @@ A block hash covers an adapter's path, but the ranks find an adapter by its numb
 number (`load_inplace`), each of several API servers counts for itself, and a program may choose any number.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -83,6 +84,12 @@ class AdapterNumbers:
             number.overtaken.remove(request_id)
         elif lora.load_inplace and ran_alone:
             number.may_hold = {lora.lora_path}
+
+    def in_use(self) -> Iterator[tuple[int, bool]]:
+        """The numbers of the unfinished requests, and whether these requests have `load_inplace`."""
+        for lora_int_id, number in self._numbers.items():
+            for _, in_place in number.requests:
+                yield lora_int_id, in_place
 
     def _review(self, changed: _Number) -> set[str]:
         if self._evicts or len(self._numbers) <= self.capacity:

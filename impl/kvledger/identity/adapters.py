@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from kvledger.identity.adapter_numbers import AdapterNumbers
 from kvledger.identity.digest_cache import state_of_file
 from kvledger.identity.weights import SUFFIXES, weights_digest
+from kvledger.identity.written_adapters import WrittenAdapters
 
 if TYPE_CHECKING:
     from vllm.lora.request import LoRARequest
@@ -43,11 +44,12 @@ class Adapters:
 
     vLLM reads an adapter once and keeps it, or not. When its files change later, or another adapter takes its number, nobody
     outside can tell which of the two a block was computed with. vLLM's own cache keeps such blocks. So from then on nothing
-    is shared under that path until the engine is restarted.
+    is shared under that path until the engine is restarted, unless `written` knows the adapter from the ranks.
     """
 
     def __init__(self) -> None:
         self.numbers = AdapterNumbers()
+        self.written = WrittenAdapters()
         self._seen: dict[str, Seen] = {}
         self._when_added: dict[str, dict[int, tuple[object, ...]]] = {}
         """By path and number: the files that the ranks have read. They keep one copy for each number."""
@@ -55,14 +57,29 @@ class Adapters:
 
     def added(self, lora: "LoRARequest") -> None:
         """vLLM's `add_lora` has succeeded."""
+        needs_digest = self._needs_digest(lora)
+        if needs_digest:
+            self.written.expect_write()
+        if needs_digest or lora.load_inplace:
+            self.written.removed(lora.lora_int_id)
+        self.written.may_load(lora.lora_int_id, in_place=False)
         states = self._when_added.setdefault(lora.lora_path, {})
         if lora.load_inplace or lora.lora_int_id not in states:
             with contextlib.suppress(OSError, RuntimeError):  # the first request reports it
                 states[lora.lora_int_id] = _state(lora)
         self._give_up(self.numbers.added(lora), _OTHER_ADAPTER)
 
+    def _needs_digest(self, lora: "LoRARequest") -> bool:
+        """Whether files cannot name the added adapter: it has come as tensors, or its path has had other content."""
+        with contextlib.suppress(OSError, RuntimeError):
+            state = _state(lora)
+            seen = self._seen.get(lora.lora_path)
+            return not state or bool(getattr(lora, "lora_tensors", None)) or (seen is not None and seen.state != state)
+        return True
+
     def failed_to_add(self, lora: "LoRARequest") -> None:
         """vLLM's `add_lora` has failed. Some ranks may have read the files, and other ranks keep what they had."""
+        self.written.may_be_removed()
         with contextlib.suppress(OSError, RuntimeError):  # the first request reports it
             if state := _state(lora):
                 self._when_added.setdefault(lora.lora_path, {}).setdefault(lora.lora_int_id, state)
@@ -70,6 +87,9 @@ class Adapters:
 
     def removed(self, lora_int_id: int) -> None:
         """vLLM's `remove_lora` has succeeded."""
+        self.written.removed(lora_int_id)
+        for number, in_place in self.numbers.in_use():
+            self.written.may_load(number, in_place=in_place)
         self._give_up(self.numbers.removed(lora_int_id), _OTHER_ADAPTER)
 
     def may_be_dropped(self) -> None:
@@ -81,6 +101,7 @@ class Adapters:
         lora = request.lora_request
         self._paths_of_name.setdefault(lora.lora_name, set()).add(lora.lora_path)
         self._give_up(self.numbers.arrived(request.request_id, lora), _OTHER_ADAPTER)
+        self.written.may_load(lora.lora_int_id, in_place=lora.load_inplace)
         self.salt(lora)
 
     def ended(self, request: "Request") -> None:
@@ -97,12 +118,11 @@ class Adapters:
         )
 
     def salt(self, lora: "LoRARequest | None") -> bytes | None:
-        """What is mixed into block hashes for the adapter: `b""` without one, None if blocks must not be shared.
+        """What is mixed into block hashes for the adapter: `b""` without one, None if blocks must not be shared."""
+        return b"" if lora is None else self.written.salt(lora, self._salt_of_files)
 
-        The first call for a path reads the adapter; later ones look at its files' sizes, times and inodes.
-        """
-        if lora is None:
-            return b""
+    def _salt_of_files(self, lora: "LoRARequest") -> bytes | None:
+        """The first call for a path reads the adapter. Later calls look at its files' sizes, times and inodes."""
         path = lora.lora_path
         if path not in self._seen or self._seen[path].salt is not None:
             try:

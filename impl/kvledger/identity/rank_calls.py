@@ -4,7 +4,9 @@ A call is harmless only if it is listed here, after somebody has read it in each
 `tests/unit/identity/test_vllm_inputs.py` fails when a release has a call that is in neither list.
 """
 
+import dis
 import enum
+import inspect
 from typing import Any
 
 WEIGHT_CALLS = (
@@ -42,9 +44,12 @@ _HARMLESS_BY_REASON = {
         has_incomplete_weight_update list_loras pin_lora profile save_sharded_state save_tensorized_model
         sleep_mode_backend supports_draft_weight_updates vocab_size""",
     "a function that only reads": """
-        kvledger.identity.namespace.facts_of_worker vllm.v1.executor.cuda_checkpoint_executor._validate_nccl_checkpoint""",
+        kvledger.identity.namespace.facts_of_worker kvledger.identity.ranks.answer
+        vllm.v1.executor.cuda_checkpoint_executor._validate_nccl_checkpoint""",
 }
 HARMLESS_CALLS = frozenset(" ".join(_HARMLESS_BY_REASON.values()).split())
+
+_RETURNS_CONSTANT = frozenset({"RESUME", "NOP", "LOAD_CONST", "LOAD_SMALL_INT", "RETURN_CONST", "RETURN_VALUE"})
 
 
 class Effect(enum.Enum):
@@ -70,3 +75,20 @@ def effect_of(name: str, arguments: tuple[Any, ...]) -> Effect:
         )
         return Effect.WRITES if drops_weights else Effect.NONE
     return Effect.WRITES if name in WEIGHT_CALLS else Effect.UNKNOWN
+
+
+def wakes_weights(name: str, arguments: tuple[Any, ...]) -> bool | None:
+    """True if the call gives the weights their memory back, False if it takes that memory, and None for other calls."""
+    if name == "sleep" or (name == "discard" and effect_of(name, arguments) is Effect.WRITES):
+        return False
+    if name == "wake_up" and all(tags is None or "weights" in tags for tags in arguments):
+        return True
+    return None
+
+
+def is_empty_method(worker: object, name: str) -> bool:
+    """Runs in a rank: whether the method's code only returns a constant."""
+    method = getattr(worker, name, None)
+    if not inspect.ismethod(method) or not inspect.isfunction(method.__func__):
+        return False
+    return all(instruction.opname in _RETURNS_CONSTANT for instruction in dis.get_instructions(method))

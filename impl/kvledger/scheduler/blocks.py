@@ -78,6 +78,10 @@ class Blocks:
         """Take the hashes of these blocks out of vLLM's prefix cache. Their references stay."""
         self.pool.evict_blocks(block_ids)
 
+    def evict_all(self) -> None:
+        self.stop_watching_all()
+        self.evict(set(self.with_hash(range(len(self.pool.blocks)))))
+
     def is_cached_as(self, block_id: int, block_hash: bytes, group: int) -> bool:
         """Whether vLLM's prefix cache has this very block under this hash of a request. vLLM appends the group's number."""
         return self.cached_as(block_id) == block_hash + group.to_bytes(4, "big")
@@ -128,7 +132,7 @@ class Blocks:
         self._hashes.pop(job_id, None)
 
     def stop_watching_all(self) -> None:
-        """vLLM's recovery from a failed step may also evict the hashes of confirmed blocks. Their bytes stay."""
+        """Confirmed blocks may lose their hashes now, as in vLLM's recovery from a failed step. Their bytes stay."""
         self._hashes.clear()
 
     def release(self, released: Sequence[Released]) -> None:

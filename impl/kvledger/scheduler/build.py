@@ -3,6 +3,7 @@
 import inspect
 import logging
 import os
+import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -15,6 +16,7 @@ from kvledger.disk.place import folder_path
 from kvledger.errors import StoreError
 from kvledger.health import Health
 from kvledger.identity import hash_seed
+from kvledger.identity.ranks import Ranks
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.host.devices import without_transfers
@@ -135,12 +137,20 @@ def bind_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: obj
     side.fit_to(vllm_config.max_concurrent_batches, places if scheduler.policy == "priority" else None)
     side.sharing.hash_seed = hash_seed.label(str(vllm_config.cache_config.prefix_caching_hash_algo), os.environ)
     if engine_core is not None:
-        side.version.follow(engine_core)
-        side.changes.started(vllm_config)
-        reach.on_rank_call(engine_core, side.changes.ranks_called)
+        watch_engine(side, vllm_config, engine_core)
         # The last step's saves need their verdict, and a request's end may add saves that go the same way.
         most_steps = 2 * (vllm_config.max_concurrent_batches + 1)
         reach.step_after_last_request(engine_core, lambda: side.confirmed.owes_verdicts, most_steps)
+
+
+def watch_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: object) -> None:
+    """Follow the engine's weights and adapters from now on."""
+    parallel = vllm_config.parallel_config
+    count = parallel.tensor_parallel_size * parallel.pipeline_parallel_size * parallel.prefill_context_parallel_size
+    side.version.follow(engine_core)
+    side.watch_ranks(Ranks(engine_core, count), vllm_config)
+    side.old_media.encoded = partial(reach.encoded_media, weakref.proxy(engine_core))
+    reach.on_rank_call(engine_core, side.changes.ranks_called, side.changes.before_call)
 
 
 def bind_manager(
@@ -158,7 +168,8 @@ def bind_manager(
         usages = {one.tier.name: one.tier.figures for one in side.tiers if one.tier.is_disk}
         observer.store = watch_store(settings, attachment, usages)
     if manager.block_pool.enable_kv_cache_events:
-        observer.events = StoreEvents(manager, plan)
+        observer.events = StoreEvents(manager, plan, local=settings.local_kv_events)
+    reach.on_reset(manager.block_pool, before=side.changes.hint, refused=side.reset_refused)
     block_ids = partial(Mapped, attrgetter("block_id"))
     side.blocks.tables = lambda request_id: [*map(block_ids, manager.get_blocks(request_id).blocks)]
     side.blocks.free_before_last_window = partial(reach.free_before_last_window, manager)

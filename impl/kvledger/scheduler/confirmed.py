@@ -7,9 +7,13 @@ that it was computed on are confirmed. The block loses the mark when vLLM alloca
 The ranks hold each store job until the output of the job's step has arrived. The job then starts if all its blocks are
 confirmed. A refused block also leaves vLLM's cache, so that no further request computes on it.
 
+A mark also says with which weights its blocks were computed. After new weights, the old blocks and all blocks on top of them are
+not saved. They stay in vLLM's cache, because a trainer may want that (`old` in the model `Epochs`).
+
 The work here follows the blocks that get a hash, so a request that decodes within a block costs nothing.
 """
 
+import logging
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -32,6 +36,12 @@ _CAUSES = {
     STEP_FAILED: "the output of a step has never arrived",
     UNCONFIRMED: "a request has computed on KV that nothing has confirmed, or on a token that vLLM has dropped",
 }
+OLD_WEIGHTS = "old weights"
+_ON_OLD_WEIGHTS = (
+    "a request is not saved, because it builds on cached blocks, encoded media or another connector's KV that may be of "
+    "other weights. Reset vLLM's prefix cache and encoder cache with each update, or give each version its own cache_salt"
+)
+_UNKNOWN_WEIGHTS = -1
 
 
 @dataclass(slots=True, eq=False)
@@ -48,6 +58,8 @@ class Mark:
     end: int = 0
     names: dict[int, bytes] | None = None
     """See `note_names`."""
+    weights: int = 0
+    """The number of the oldest weights that went into the blocks. This is final when the mark is confirmed."""
 
 
 @dataclass(slots=True, eq=False)
@@ -60,6 +72,10 @@ class Writer:
     first_step: int | None = None
     has_loaded: bool = False
     is_sound: bool = True
+    weights: int = 0
+    """The number of the oldest weights that went into its KV."""
+    adapter_path: str | None = None
+    trusts_load: bool = True
 
 
 @dataclass(slots=True)
@@ -96,6 +112,10 @@ class ConfirmedBlocks:
         self._in_flight: deque[_Step] = deque()
         self._last_step = 0
         self._last_failed_step = 0
+        self._weights = 0
+        """The number of today's weights. It grows with each change of the model or of an adapter."""
+        self._changed_at: dict[str | None, int] = {}
+        """The number that came with the last change: by an adapter's path, and under None for the model."""
 
         # For the next step.
         self._new_marks: list[Mark] = []
@@ -132,7 +152,7 @@ class ConfirmedBlocks:
         self._copies.append(mark)
 
     def _mark(self, block_ids: Collection[int]) -> Mark:
-        mark = Mark(block_ids)
+        mark = Mark(block_ids, weights=self._weights)
         for block_id in block_ids:
             self._marks[block_id] = mark
         self._marks.pop(NO_BLOCK, None)
@@ -157,7 +177,10 @@ class ConfirmedBlocks:
             return
         block_ids = self._blocks.of_request(request.request_id)
         hit = {mark for mark in self._marks_of(block_ids) if mark.planned_for is not request}
-        self._writers[request] = Writer(request.num_preemptions, hit)
+        adapter_path = request.lora_request and request.lora_request.lora_path
+        writer = Writer(request.num_preemptions, hit, weights=self._weights, adapter_path=adapter_path)
+        self._writers[request] = writer
+        self._inherit_weights(writer)
         self._loading.pop(request, None)
         self._admitted[request] = block_ids
 
@@ -184,11 +207,50 @@ class ConfirmedBlocks:
         self._loading.pop(request, None)
         self._admitted.pop(request, None)
 
+    # -- weights -----------------------------------------------------------
+
+    def outdate(self) -> None:
+        """The weights have changed. All blocks and all admissions so far are old."""
+        self._weights += 1
+        self._changed_at = {None: self._weights}
+
+    def outdate_adapters(self, paths: Iterable[str]) -> None:
+        """Like `outdate`, for the requests with these adapters. No other request can hit their blocks."""
+        self._weights += 1
+        self._changed_at.update(dict.fromkeys(paths, self._weights))
+
+    def _oldest_valid(self, writer: Writer | None) -> int:
+        if writer is None:
+            return self._weights
+        return self._changed_at.get(writer.adapter_path) or self._changed_at.get(None, 0)
+
+    def reads_old_media(self, request: "Request") -> None:
+        self._builds_on(self._writers[request], _UNKNOWN_WEIGHTS)
+
+    def distrust_load(self, request: "Request") -> None:
+        """If this new admission waits for a load, another connector brings KV whose weights nobody has compared."""
+        self._writers[request].trusts_load = False
+
+    def _inherit_weights(self, writer: Writer) -> None:
+        if writer.rests_on:
+            self._builds_on(writer, min(hit.weights for hit in writer.rests_on))
+
+    def _builds_on(self, writer: Writer, weights: int) -> None:
+        if weights < self._oldest_valid(writer) <= writer.weights:
+            self._faults.record(OLD_WEIGHTS, _ON_OLD_WEIGHTS, level=logging.INFO)
+        writer.weights = min(writer.weights, weights)
+
+    def _weights_of(self, mark: Mark) -> int:
+        """Call this after `_is_sound`, which tells the writer of its hit."""
+        weights = self._weights if mark.writer is None else mark.writer.weights
+        return min([weights, *(earlier.weights for earlier in mark.rests_on)]) if mark.rests_on else weights
+
     # -- saves -------------------------------------------------------------
 
     def may_save(self, request: "Request") -> bool:
         """False if it is already known that the request's saves would be refused."""
-        return self._writers[request].is_sound
+        writer = self._writers[request]
+        return writer.is_sound and writer.weights >= self._oldest_valid(writer)
 
     def emitted(self, job: Job, request: "Request") -> None:
         """The job saves blocks of the request's newest admission."""
@@ -269,6 +331,8 @@ class ConfirmedBlocks:
                 writer.first_step = self._last_step
             else:
                 self._loading[request] = writer
+                if not writer.trusts_load:
+                    self._builds_on(writer, _UNKNOWN_WEIGHTS)
         self._admitted.clear()
 
     def _check_copies(self, output: "SchedulerOutput") -> None:
@@ -308,11 +372,12 @@ class ConfirmedBlocks:
                 continue
             if self._is_sound(mark):
                 mark.is_confirmed = True
+                mark.weights = min(mark.weights, self._weights_of(mark))
                 _close(mark)
             else:
                 self._refuse(mark, UNCONFIRMED)
         for job_id, mark in step.saves.items():
-            if self._is_sound(mark):
+            if self._is_sound(mark) and self._weights_of(mark) >= self._oldest_valid(mark.writer):
                 self._verdicts.confirmed.append(job_id)
             else:
                 self._refuse_save(job_id)
@@ -322,6 +387,7 @@ class ConfirmedBlocks:
         if (writer := mark.writer) is not None:
             if writer.rests_on:
                 writer.is_sound &= all(hit.is_confirmed for hit in writer.rests_on)
+                self._inherit_weights(writer)
                 writer.rests_on.clear()
             if writer.first_step is not None and writer.first_step <= self._last_failed_step:
                 writer.is_sound = False  # the failed step may have written into a block that has no hash yet

@@ -1,15 +1,16 @@
 """Key epochs: which keys an engine uses after a reset or after new weights. `spec/models/Epochs.tla` is the model.
 
-vLLM updates weights in this order: a pause that resets the prefix cache, new weights, their version, new requests (contract G16).
-So the first request after a reset decides the epoch:
+A reset or a call to the ranks only raises a doubt. The next request or forward decides, by the first rule that applies:
 
-- A version that came after the reset and after the last write names the weights. The engines of a training run share under it.
-- Without such a version the weights are unknown, and the engine gets a private epoch, which no other engine has.
-- With `fixed_weights`, a reset alone is no sign of new weights, and the engine keeps its epoch.
+- With `training_run`, a version that came after a reset and after the last write names the weights (contract G16).
+- Weights that are equal to those of the last reading keep their epoch, unless a bare reset asks to forget the stored objects.
+- Other weights are named by their content. The weights of the start have the empty name.
+- Weights that cannot be read get a private epoch, which no other engine has.
 
-If weights or a version come without a reset, vLLM's cache holds KV of the old weights. The engine then saves nothing.
+With `fixed_weights`, only vLLM's own calls and a version raise a doubt.
 """
 
+import enum
 import logging
 import secrets
 import weakref
@@ -17,6 +18,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from kvledger.faults import Faults
+from kvledger.identity.ranks import Content, Ranks
 from kvledger.keys import fingerprint
 from kvledger.protocol import Ledger
 from kvledger.vllm_glue.reach import engine_core
@@ -66,23 +68,64 @@ _RESET = Cause(
     "vLLM has reset its caches (a pause, a sleep or reset_prefix_cache), as it does before new weights", avoidable=True
 )
 _VERSION = Cause("vLLM was told a new version of its weights")
+_FORGOTTEN = (
+    "this engine now shares with nobody, because reset_prefix_cache with reset_connector asks it to forget what was "
+    "stored. To share again, restart the engine. To keep the stored KV, leave out reset_connector, or set fixed_weights: true"
+)
+
+
+class Doubt(enum.IntEnum):
+    """The strongest sign of new weights since the last request."""
+
+    NONE = enum.auto()
+    HINT = enum.auto()
+    """vLLM has reset only its own cache, or has woken up. A trainer in the engine's process leaves no other sign."""
+    RESET = enum.auto()
+    """A *bare* reset of the connector, which belongs to no pause and to no call."""
+    UPDATE = enum.auto()
 
 
 class Epochs:
-    """Decides the next epoch. `run` and `fixed` are the settings `training_run` and `fixed_weights`."""
+    """Decides the next epoch. `run` and `fixed` are the settings `training_run` and `fixed_weights`.
 
-    def __init__(self, run: str, told_version: Callable[[], str], faults: Faults, *, fixed: bool = False) -> None:
+    `outdate` keeps all KV that vLLM has so far from being saved. Earlier programs give none, so their engines become mute.
+    """
+
+    def __init__(
+        self,
+        run: str,
+        told_version: Callable[[], str],
+        faults: Faults,
+        *,
+        fixed: bool = False,
+        outdate: Callable[[], None] | None = None,
+    ) -> None:
         self.alone = False
         """Whether the epoch is private."""
+        self.trusts_siblings = True
+        """Whether the KV that another connector loads counts as KV of this epoch's weights."""
         self._told_version = told_version
         self._run = run
         self._fixed = fixed
         self._faults = faults
+        self._outdate = outdate
+        self._ranks = Ranks(None)
+        self._content: Content | None = None  # of the last reading
         self._name = ""
         self._seen = UNTOLD  # the last version that cannot name new weights any more
         self._fresh = True  # no request has come since the start or the last reset
-        self._written = False
+        self._doubt = Doubt.NONE
         self._cause: Cause | None = None  # until the log has said it
+
+    def started(self, ranks: Ranks) -> None:
+        """These ranks hold the weights that the namespace stands for."""
+        self._ranks = ranks
+        self._content = ranks.at_start
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the next request may find another epoch."""
+        return self._doubt is not Doubt.NONE
 
     def weights_written(self, call: str = "a call") -> None:
         """`Write`: one of vLLM's own calls has changed the weights of the ranks."""
@@ -93,8 +136,18 @@ class Epochs:
         if not self._fixed:
             self._may_be_written(Cause(f"kvledger cannot tell whether {call} has changed the weights", avoidable=True))
 
+    def hint(self) -> None:
+        """`ResetSparesConnector`."""
+        self._read_later(Doubt.HINT)
+
+    def _read_later(self, doubt: Doubt) -> None:
+        if self._ranks.are_readable and not self._fixed:
+            self._doubt = max(self._doubt, doubt)
+            self._note(_RESET)
+
     def _may_be_written(self, cause: Cause) -> None:
-        self._written, self._seen = True, self._told_version()
+        self._doubt = Doubt.UPDATE
+        self._seen = self._told_version()
         self._note(cause)
 
     def _note(self, cause: Cause) -> None:
@@ -102,17 +155,23 @@ class Epochs:
         if self._cause is None or (self._cause.avoidable and cause is not _RESET):
             self._cause = cause
 
-    def reset(self, *, refused: bool, mute: bool = False) -> Epoch:
-        """`Reset`, or `ResetRefused` if vLLM has kept its prefix cache. `mute`: the engine is mute so far."""
+    def _hear_version(self) -> str:
         told = self._told_version()
-        keeps_epoch = self._fixed and not self._written and told == self._seen
         if told != self._seen:
+            self._doubt = Doubt.UPDATE
             self._note(_VERSION)
+        return told
+
+    def reset(self, *, refused: bool, mute: bool = False) -> Epoch:
+        """`Reset` and `Pause`, or `ResetRefused` if vLLM has kept its prefix cache. `mute`: the engine is mute so far."""
+        told = self._hear_version()
         if not refused and not self._fresh:
-            self._fresh, self._seen = True, told
-        if keeps_epoch:
+            self._fresh = True
+            self._seen = told
+        if self._ranks.are_readable:
+            self._read_later(Doubt.UPDATE if self._ranks.are_paused() else Doubt.RESET)
+        if self._ranks.are_readable or (self._fixed and not self.is_in_doubt):
             return Epoch(self._name, mute and refused)
-        self._written = False
         self._note(_RESET)
         if refused:
             self._faults.record(
@@ -120,41 +179,83 @@ class Epochs:
                 "vLLM keeps its prefix cache (blocks are in use); nothing is stored until a reset succeeds: "
                 "repeat it when no request, load or save is in flight",
             )
-        return self._private(mute=refused)
+        self._go_private(is_cache_empty=not refused)
+        return Epoch(self._name, refused)
 
     def follow(self, ledger: Ledger, *, admitting: bool) -> Epoch | None:
-        """`Request`: the next epoch, if vLLM has new weights. After a reset, the first request decides."""
+        """`Request`, or `Step` of the running requests: the next epoch, if the keys change."""
         if self._fresh and not admitting:
             return None
-        told = self._told_version()
-        first, written, new_version = self._fresh, self._written, told != self._seen
-        self._fresh, self._written, self._seen = False, False, told
-        if first and new_version and self._run:
-            logger.info(
-                "kvledger: this engine shares with those of run %r that have weight version %r", self._run, told
-            )
-            self._name, self.alone, self._cause = fingerprint({"run": self._run, "weights": told}), False, None
-            return Epoch(self._name, ledger.mute)
-        if new_version:
-            self._note(_VERSION)
-        changed = written or new_version
-        if self._cause is not None:
-            self._say_alone(self._cause, old_cache=changed and not first)
-        return self._private(mute=ledger.mute or not first) if changed else None
-
-    def _private(self, *, mute: bool) -> Epoch:
-        self._name, self.alone = secrets.token_hex(4), True
-        return Epoch(self._name, mute)
-
-    def _say_alone(self, cause: Cause, *, old_cache: bool) -> None:
+        told = self._hear_version()
+        first = self._fresh
+        is_named = bool(first and told != self._seen and self._run)
+        self._fresh = False
+        self._seen = told
+        has_new_keys = self.is_in_doubt and self._decide(told if is_named else None, first=first)
+        if self._cause is not None and self.alone and self._content is None:
+            self._say_alone(self._cause)
+        self._doubt = Doubt.NONE
         self._cause = None
+        if not has_new_keys:
+            return None
+        return Epoch(self._name, ledger.mute or (self._outdate is None and not first))
+
+    def _decide(self, version: str | None, *, first: bool) -> bool:
+        """Read the weights, and choose their epoch. False if the epoch stays."""
+        content = self._ranks.read()
+        has_changed = not self._is_equal(content)
+        if has_changed:
+            self._content = content
+            if self._outdate is not None:
+                self._outdate()
+        if version is not None:
+            self._share_by_version(version)
+        elif content is None:
+            self._go_private(is_cache_empty=first)
+        elif has_changed:
+            self._share_by_content(content)
+        elif self._doubt is Doubt.RESET and content == self._ranks.at_start:
+            self._faults.record("alone after a reset", _FORGOTTEN)
+            self._go_private(is_cache_empty=first)
+        else:
+            return False
+        return True
+
+    def _is_equal(self, content: Content | None) -> bool:
+        if content is None or self._content is None:
+            return False
+        if self._doubt is Doubt.HINT:
+            # Ordinary servers reset their caches, too. They must keep their keys even if a buffer changes by serving.
+            return content.parameters == self._content.parameters
+        return content == self._content
+
+    def _share_by_version(self, version: str) -> None:
+        self._name = fingerprint({"run": self._run, "weights": version})
+        self.alone = False
+        self.trusts_siblings = True
+        logger.info("kvledger: this engine shares with those of run %r that have weight version %r", self._run, version)
+
+    def _share_by_content(self, content: Content) -> None:
+        is_start = content == self._ranks.at_start
+        self._name = "" if is_start else fingerprint({"run": self._run, "content": content})
+        self.alone = False
+        self.trusts_siblings = False  # a prefill engine may get the update earlier, later or never
+        logger.info("kvledger: the weights have changed; this engine shares with those that have %s", content)
+
+    def _go_private(self, *, is_cache_empty: bool) -> None:
+        self._name = secrets.token_hex(4)
+        self.alone = True
+        self.trusts_siblings = is_cache_empty  # a reset empties the caches of all connectors
+
+    def _say_alone(self, cause: Cause) -> None:
         said = [f"this engine now shares with nobody, because {cause.text}"]
-        if old_cache:
-            said.append("vLLM's cache may hold KV of the old weights, so nothing is stored until a reset succeeds")
+        said.append(f"The weights cannot be compared, because {self._ranks.obstacle}")
         if self._run:
             said.append("To share again, pause vLLM, give it the weights, then a new weight version, and resume")
         else:
             said.append("To share again, restart the engine. To share after new weights, set training_run")
         if cause.avoidable:
             said.append("If the weights never change, set fixed_weights: true")
+        if cause.avoidable and cause is not _RESET:
+            said.append("If that call only reads, list it in read_only_calls")
         self._faults.record("alone after a reset" if cause is _RESET else "weights changed", ". ".join(said))

@@ -20,6 +20,8 @@ from kvledger.identity.adapters import Adapters
 from kvledger.identity.changes import Changes
 from kvledger.identity.media import Media
 from kvledger.identity.names import BlockNames
+from kvledger.identity.old_media import OldMedia
+from kvledger.identity.ranks import Ranks
 from kvledger.keys import KeySpace
 from kvledger.mooncake.master_metrics import Space
 from kvledger.observe.meter import Figures, Meter
@@ -57,6 +59,7 @@ from kvledger.vllm_glue import reach
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 
 if TYPE_CHECKING:
+    from vllm.config import VllmConfig
     from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.request import Request
 
@@ -108,8 +111,16 @@ class SchedulerSide(OldSchedulerCalls):
         self.blocks = Blocks(plan)
         options = Options(self.observer.faults)
         self.version = ToldVersion()
-        self.epochs = Epochs(settings.training_run, self.version, self.observer.faults, fixed=settings.fixed_weights)
-        self.changes = Changes(self.adapters, self.epochs, self.observer.faults)
+        self.epochs = Epochs(
+            settings.training_run,
+            self.version,
+            self.observer.faults,
+            fixed=settings.fixed_weights,
+            outdate=self._outdate,
+        )
+        self.changes = Changes(self.adapters, self.epochs, self.observer.faults, self._outdate_adapters)
+        self.old_media = OldMedia()
+        self._has_engine = False
         self.sharing = Sharing(keys)
         self._requests: dict[Request, RequestState] = {}
         self._admissions = Admissions()
@@ -191,6 +202,14 @@ class SchedulerSide(OldSchedulerCalls):
             superseder = self.superseder if self._saves_prompts else None
             self._uses = Uses(self._ledger, self.keys.form, superseder, has_keepers=bool(tiers))
 
+    def watch_ranks(self, ranks: Ranks, vllm_config: "VllmConfig") -> None:
+        """These ranks have just loaded the model."""
+        if self._settings.read_weights and self._plan.groups:
+            ranks.start()
+        self._has_engine = True
+        self.epochs.started(ranks)
+        self.changes.started(vllm_config, ranks, self._settings.read_only_calls)
+
     def hear_of_space(self, read_space: Callable[[], Space | None]) -> None:
         """The master tells how full its memory is, so superseded states can leave that memory in time."""
         if self.superseder is not None and self._client is not None:
@@ -236,8 +255,8 @@ class SchedulerSide(OldSchedulerCalls):
                 self._hits.arrived(state.hit)
 
     def may_load(self, request: "Request") -> bool:
-        """Whether `match` may offer a hit."""
-        state = self._requests.get(request)
+        """Whether `match` may offer a hit. A miss under the old keys says nothing about new keys."""
+        state = None if self.epochs.is_in_doubt else self._requests.get(request)
         with self._contained("lookups"):
             return Kind.LOAD not in self._never and self._hits.may_hit(request, state.hit if state else None)
         return False
@@ -293,6 +312,10 @@ class SchedulerSide(OldSchedulerCalls):
         state = self._state(request)
         load = self._hits.accept(state.hit, num_external_tokens, self.blocks.tables)
         self.confirmed.admitted(request)
+        if self.old_media.are_in(request):
+            self.confirmed.reads_old_media(request)
+        if load is None and not self.epochs.trusts_siblings:
+            self.confirmed.distrust_load(request)
         admission = self._admissions.current(request)
         if request.resumable and self._has_read_dropped_token(admission):
             self.confirmed.dropped_token(request)
@@ -322,7 +345,8 @@ class SchedulerSide(OldSchedulerCalls):
         request again in the same step that lists the request as preempted (contract G7).
         """
         now = self._clock()
-        self._follow_weights(admitting=False)
+        if output.num_scheduled_tokens:  # an empty step may come in the middle of an update, or while the ranks sleep
+            self._follow_weights(admitting=False)
         prefetches = None
         with self._contained("lookups"):
             self._hits.new_step(output.total_num_scheduled_tokens)
@@ -332,9 +356,7 @@ class SchedulerSide(OldSchedulerCalls):
             if admission is not None and admission.is_preempted:
                 self._end_generation(admission, "preempted")
         if output.has_sync_kv_loads:  # kvledger itself never loads within a step
-            if Kind.STORE not in self._never and not self._ledger.mute:
-                self.observer.faults.record("another connector loads", SIBLING_LOADS)
-            self._ledger.sibling_loads()
+            self._sibling_loads()
         loads = self._emit_loads(now) if self._accepted else []
         if Kind.STORE in self._never:
             self._saves.pending.clear()
@@ -376,6 +398,11 @@ class SchedulerSide(OldSchedulerCalls):
             early_loads=early_loads,
             loads_at_bind=self.early_loads.start_at_bind,
         )
+
+    def _sibling_loads(self) -> None:
+        if Kind.STORE not in self._never and not self._ledger.mute:
+            self.observer.faults.record("another connector loads", SIBLING_LOADS)
+        self._ledger.sibling_loads()
 
     def _trust_step(self, output: "SchedulerOutput", stores: Sequence[Job]) -> list[Job]:
         """Nobody will tell of this step's output, so the step counts as computed. Returns the stores that may start."""
@@ -620,14 +647,29 @@ class SchedulerSide(OldSchedulerCalls):
     def reset(self, *, refused: bool) -> bool:
         """`Reset`, or `ResetRefused` if vLLM kept its prefix cache. False if any request may go on with the old KV."""
         epoch = self.epochs.reset(refused=refused, mute=self._ledger.mute)
-        if epoch == (self._ledger.epoch, self._ledger.mute):  # fixed weights: like a reset that spares the connector
+        if epoch == (self._ledger.epoch, self._ledger.mute):  # like a reset that spares the connector
             return not refused
         loading = self._begin_epoch(epoch)
         return not loading and not refused
 
+    def reset_refused(self) -> None:
+        """Trainers ignore a refusal. If no request has KV, only transfers have caused it, and they must not keep old KV alive."""
+        if self._has_engine and not any(request.num_computed_tokens for request in self._requests):
+            self.blocks.evict_all()
+
     def _follow_weights(self, *, admitting: bool) -> None:
+        self.changes.compare_adapters()
         if epoch := self.epochs.follow(self._ledger, admitting=admitting):
             self._begin_epoch(epoch)
+
+    def _outdate(self) -> None:
+        self.confirmed.outdate()
+        self.old_media.outdate()
+
+    def _outdate_adapters(self, paths: set[str]) -> None:
+        self.confirmed.outdate_adapters(paths)
+        self.old_media.outdate_adapters()
+        self._hits.reset()  # the lookups have asked for the old names
 
     def _begin_epoch(self, epoch: Epoch) -> set[str]:
         loading = self._ledger.reset(epoch.name, refused=epoch.mute)

@@ -73,16 +73,17 @@ REACHED: Mapping[str, str] = {
     # The scheduler's connector is built while EngineCore is on the stack, and after the ranks.
     "vllm.v1.engine.core:EngineCore": """
         get_weight_version/1 __init__>get_scheduler_cls add_lora>model_executor remove_lora>model_executor
-        collective_rpc>model_executor step>update_from_output step_with_batch_queue>update_from_output""",
+        collective_rpc>model_executor step>update_from_output step_with_batch_queue>update_from_output is_scheduler_paused/1""",
     "vllm.v1.engine.core:EngineCoreProc": "run_busy_loop",
     "vllm.v1.core.sched.scheduler:Scheduler": """
         __init__>create_connector add_request>on_new_request reset_prefix_cache>kv_cache_manager
-        __init__>bind_kv_cache_manager update_from_output/3 has_unfinished_requests/1""",
+        __init__>bind_kv_cache_manager update_from_output/3 has_unfinished_requests/1 encoder_cache_manager""",
+    "vllm.v1.core.encoder_cache_manager:EncoderCacheManager": "cached",
     "vllm.v1.core.block_pool:BlockPool": "get_new_blocks/2 cache_full_blocks/7 cache_partial_block/6 move_block_hashes/3",
-    "vllm.v1.executor.abstract:Executor": "collective_rpc/5 add_lora>collective_rpc remove_lora>collective_rpc",
+    "vllm.v1.executor.abstract:Executor": "collective_rpc/5 add_lora>collective_rpc remove_lora>collective_rpc sleeping_tags",
     "vllm.v1.core.kv_cache_manager:KVCacheManager": "reset_prefix_cache>reset_prefix_cache",
     "vllm.config:VllmConfig": "instance_id __post_init__>requires_piecewise_for_cudagraph",
-    "vllm.config:LoRAConfig": "max_cpu_loras",
+    "vllm.config:LoRAConfig": "max_cpu_loras max_loras",
     "vllm.lora.request:LoRARequest": "lora_int_id load_inplace",
     "vllm.v1.metrics.stats:PrefillStats": "num_prompt_tokens num_cached_tokens num_local_cached_tokens set/4",
     "vllm.v1.request:Request": """

@@ -9,7 +9,7 @@ import sys
 import traceback
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -61,21 +61,51 @@ def ask_first_rank(core: Any, question: Callable[[Any], T]) -> T:
     return answers[0]
 
 
-def on_rank_call(core: Any, callback: Callable[[Any, tuple[Any, ...], bool], None]) -> None:
-    """Call back after each call that the engine sends to its ranks, with the method, the arguments and whether it worked."""
+def ask_ranks(core: Any, question: Callable[..., T], arguments: tuple[Any, ...], timeout_s: float) -> list[T]:
+    """Run `question(worker, *arguments)` in each rank, after the steps in flight (contract G39)."""
+    answers: list[T] = core.model_executor.collective_rpc(question, timeout_s, arguments)
+    return answers
+
+
+def are_weights_asleep(core: Any) -> bool:
+    return "weights" in getattr(core.model_executor, "sleeping_tags", ())  # a plugin's executor may not sleep at all
+
+
+def is_paused(core: Any) -> bool:
+    """A pause and a sleep stop the scheduler before they reset the caches (contract G16)."""
+    return bool(core.is_scheduler_paused())
+
+
+def encoded_media(core: Any) -> Collection[str]:
+    """The identifiers of the media whose encoder output vLLM keeps. The cache of an encoder-decoder model keeps none."""
+    return getattr(core.scheduler.encoder_cache_manager, "cached", ())
+
+
+def on_rank_call(
+    core: Any,
+    callback: Callable[[Any, tuple[Any, ...], bool], None],
+    before: Callable[[Any, tuple[Any, ...]], bool] = lambda _method, _arguments: True,
+) -> None:
+    """Call back after each call that the engine sends to its ranks, with the method, the arguments and whether it worked.
+
+    `before` hears of each call first. If it returns False, there is no callback.
+    """
     executor = core.model_executor
     call = _without_owner(executor, "collective_rpc")
 
     def call_and_tell(
         method: Any, timeout: Any = None, args: Any = (), kwargs: Any = None, *rest: Any, **more: Any
     ) -> Any:
+        arguments = (*(args or ()), *(kwargs or {}).values())
+        tells = before(method, arguments)
         worked = False
         try:
             result = call(method, timeout, args, kwargs, *rest, **more)
             worked = True
             return result
         finally:
-            callback(method, (*(args or ()), *(kwargs or {}).values()), worked)
+            if tells:
+                callback(method, arguments, worked)
 
     executor.collective_rpc = call_and_tell
 
@@ -199,9 +229,13 @@ def watch_pool(pool: "BlockPool", watcher: PoolWatcher) -> None:
 
 
 def on_reset(
-    pool: "BlockPool", callback: Callable[[], None] = lambda: None, *, before: Callable[[], None] = lambda: None
+    pool: "BlockPool",
+    callback: Callable[[], None] = lambda: None,
+    *,
+    before: Callable[[], None] = lambda: None,
+    refused: Callable[[], None] = lambda: None,
 ) -> None:
-    """Call back whenever vLLM has emptied its prefix cache, and call `before` whenever vLLM tries that.
+    """Call back whenever vLLM has emptied its prefix cache. Call `before` before each attempt, and `refused` after a refusal.
 
     No hook tells of a reset that spares the connector, and from 0.34 on such a reset leaves no trace (contract O-03).
     """
@@ -211,6 +245,8 @@ def on_reset(
         before()
         if done := reset(*args, **kwargs):
             callback()
+        else:
+            refused()
         return done
 
     pool.reset_prefix_cache = reset_and_tell
