@@ -27,12 +27,13 @@ NEEDED: Mapping[str, str] = {
     "vllm.config:ModelConfig": """
         architecture model_class_overrides quantization_config model_weights multimodal_config is_hybrid is_attention_free use_mla
         get_sliding_window/1 enable_cumem_allocator __post_init__>original_max_model_len get_and_verify_max_len/2
-        get_total_num_kv_heads/1""",
+        get_total_num_kv_heads/1 is_moe""",
     "vllm.config.model_arch:ModelArchitectureConfig": "per_layer_overrides total_num_attention_heads __getitem__/2",
     "vllm.config:MultiModalConfig": "mm_processor_kwargs video_pruning_rate video_pruning_method mm_encoder_attn_dtype",
     "vllm.config:LoRAConfig": "lora_dtype target_modules enable_mixed_moe_lora_format",
-    "vllm.config:ParallelConfig": "data_parallel_index",
+    "vllm.config:ParallelConfig": "enable_eplb data_parallel_size data_parallel_index",
     "vllm.envs": "VLLM_USE_RUST_FRONTEND VLLM_LOG_STATS_INTERVAL",
+    "vllm.device_allocator:AllocationData": "handle tag is_asleep",
     "vllm.device_allocator.alloc_conf": "expandable_segments_enabled_from_env/0",
     "vllm.distributed.parallel_state": "get_pcp_group/0 get_pp_group/0 get_tensor_model_parallel_rank/0",
     "vllm.distributed.kv_events": "MEDIUM_CPU",
