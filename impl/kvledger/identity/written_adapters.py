@@ -32,6 +32,7 @@ class WrittenAdapters:
         """The numbers that compete for the slots."""
         self._paths: defaultdict[int, set[str]] = defaultdict(set)
         """The paths of each number's requests."""
+        self._outdated: set[str] = set()
         self._salts: dict[str, bytes | None] = {}
         """By path, since its last write. vLLM's cache goes by the path, so a path with two salts has mixed blocks."""
 
@@ -57,6 +58,7 @@ class WrittenAdapters:
         for number, in_place in in_use:
             self.may_load(number, in_place=in_place)
         paths = {path for number in changed for path in self._paths.get(number, ())}
+        self._outdated |= paths
         for path in paths:
             self._salts.pop(path, None)
         return paths if changed else None
@@ -87,6 +89,10 @@ class WrittenAdapters:
         for number in filter(self._digests.get, numbers):
             self._digests[number] = None
             logger.warning("kvledger: adapter %d bypasses the store until it is written again, because %s", number, why)
+
+    def has(self, lora: "LoRARequest | None") -> bool:
+        """Whether the adapter's path has stood for a written adapter. Other connectors know it only by that path."""
+        return lora is not None and (lora.lora_int_id in self._digests or lora.lora_path in self._outdated)
 
     def salt(self, lora: "LoRARequest", of_files: Callable[["LoRARequest"], bytes | None]) -> bytes | None:
         """See `Adapters.salt`."""

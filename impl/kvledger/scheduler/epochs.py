@@ -179,6 +179,8 @@ class Epochs:
                 "vLLM keeps its prefix cache (blocks are in use); nothing is stored until a reset succeeds: "
                 "repeat it when no request, load or save is in flight",
             )
+        elif self._outdate is not None:
+            self._outdate()  # the encoder's outputs outlive the reset
         self._go_private(is_cache_empty=not refused)
         return Epoch(self._name, refused)
 
@@ -224,7 +226,7 @@ class Epochs:
     def _is_equal(self, content: Content | None) -> bool:
         if content is None or self._content is None:
             return False
-        if self._doubt is Doubt.HINT:
+        if self._doubt is Doubt.HINT and self._content == self._ranks.at_start:
             # Ordinary servers reset their caches, too. They must keep their keys even if a buffer changes by serving.
             return content.parameters == self._content.parameters
         return content == self._content

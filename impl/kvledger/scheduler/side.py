@@ -314,7 +314,8 @@ class SchedulerSide(OldSchedulerCalls):
         self.confirmed.admitted(request)
         if self.old_media.are_in(request):
             self.confirmed.reads_old_media(request)
-        if load is None and not self.epochs.trusts_siblings:
+        trusts_siblings = self.epochs.trusts_siblings and not self.adapters.written.has(request.lora_request)
+        if load is None and not trusts_siblings:
             self.confirmed.distrust_load(request)
         admission = self._admissions.current(request)
         if request.resumable and self._has_read_dropped_token(admission):
