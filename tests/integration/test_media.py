@@ -22,6 +22,7 @@ from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
 from kvledger.keys import parse_key
 from kvledger_conformance.engine.compat import RELEASE
+from tests.support.calls import with_calls
 from tests.support.pictures import make_idefics, prompt
 
 
@@ -95,6 +96,20 @@ def test_a_picture_without_a_name_is_stored_under_the_hashes_of_vllm(front, engi
     assert {parse_key(key).block_hash for key in first.stored_keys()} == set(first.requests["0"].block_hashes)
     assert serve(second, sent(front, prompt("blue"))) == 0
     assert serve(second, sent(front, *front.renderer.render_cmpl([prompt("red", names=[None])]))) == 16
+
+
+def test_a_picture_that_old_weights_have_encoded_is_not_stored(front, engines):
+    engine = with_calls(engines(depth=2))
+    red = sent(front, prompt("red"))
+    engine.scheduler.encoder_cache_manager.cached[red.mm_features[0].identifier] = set()
+    engine.core.collective_rpc("update_weights")
+    assert engine.core.reset_prefix_cache(reset_connector=True)
+    serve(engine, red)
+    assert engine.stored_keys() == []
+    assert engine.core.reset_prefix_cache()
+    engine.core.reset_encoder_cache()
+    serve(engine, red)
+    assert engine.stored_keys() != []
 
 
 def test_the_hash_of_a_stored_picture_is_no_name_for_another_picture(front, engines):

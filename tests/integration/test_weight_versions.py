@@ -1,4 +1,4 @@
-"""Engines that are given new weights while they serve: they share by the version that vLLM is told, and never otherwise.
+"""Engines that get new weights which kvledger cannot read: they share by the version that vLLM is told, and never otherwise.
 
 vLLM's own EngineCore resets and is told versions here, and calls the scheduler sides.
 """
@@ -70,7 +70,7 @@ def test_weights_that_come_before_the_first_request_are_not_those_of_the_files(m
 
 
 def test_a_version_of_before_the_reset_is_that_of_the_old_weights(make):
-    """Told when requests had come already: nothing more is stored, and the next reset does not take it for the new ones'."""
+    """Told when requests had come already. The next reset does not take that version for the version of the new weights."""
     one, other = make(), make()
     update(one, 1, "1")
     assert hit_tokens(one) == 0

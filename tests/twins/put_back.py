@@ -5,10 +5,13 @@ import dataclasses
 from unittest import mock
 
 from kvledger import sides
+from kvledger.identity import ranks
+from kvledger.identity.changes import Changes
 from kvledger.protocol import NO_BLOCK
 from kvledger.scheduler.answer_windows import AnswerWindows
 from kvledger.scheduler.confirmed import TAKEN_BACK, ConfirmedBlocks
 from kvledger.scheduler.end_saves import EndSaves
+from kvledger.scheduler.epochs import Epochs
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.vllm_glue import reach
@@ -106,6 +109,74 @@ def early_free():
     return mock.patch("vllm.v1.core.sched.scheduler.Scheduler._request_blocks_can_be_freed", return_value=True)
 
 
+def first_rank_only():
+    """The name of the weights covers only the first rank."""
+    content = ranks._content
+    return mock.patch.object(ranks, "_content", lambda readings: content(readings[:1]))
+
+
+def unseen_reset():
+    """Nobody reads the weights after a reset that spares the connector."""
+    return mock.patch.object(Changes, "hint")
+
+
+def never_equal():
+    """New weights get private keys, although they can be read."""
+    return mock.patch.object(Epochs, "_share_by_content", lambda self, _content: self._go_private(is_cache_empty=False))
+
+
+def old_blocks():
+    """Blocks of old weights are saved under the new keys."""
+    return mock.patch.object(ConfirmedBlocks, "outdate")
+
+
+def on_old_blocks():
+    """Blocks that were computed on top of old blocks count as new."""
+    return mock.patch.object(ConfirmedBlocks, "_inherit_weights")
+
+
+def old_pictures():
+    """A request is saved although old weights have encoded its picture."""
+    return mock.patch.object(ConfirmedBlocks, "reads_old_media")
+
+
+def old_sibling():
+    """What another connector loads counts as KV of the new weights."""
+    return mock.patch.object(ConfirmedBlocks, "distrust_load")
+
+
+def old_adapter():
+    """The blocks of a replaced adapter are saved under the new adapter's name."""
+    return mock.patch.object(ConfirmedBlocks, "outdate_adapters")
+
+
+def no_look_before_step():
+    """Only a new request makes the engine read its weights. A running request goes on saving under the old keys."""
+    follow = Epochs.follow
+
+    def only_for_requests(self, ledger, *, admitting):
+        return follow(self, ledger, admitting=True) if admitting else None
+
+    return mock.patch.object(Epochs, "follow", only_for_requests)
+
+
+@contextlib.contextmanager
+def read_in_sleep():
+    """The engine reads its weights when a request arrives, also while the ranks sleep."""
+    arrived = SchedulerSide.arrived
+
+    def read_first(self, request):
+        self._follow_weights(admitting=True)
+        arrived(self, request)
+
+    with (
+        mock.patch.object(SchedulerSide, "arrived", read_first),
+        mock.patch.object(ranks.Ranks, "called"),
+        mock.patch.object(reach, "are_weights_asleep", return_value=False),
+    ):
+        yield
+
+
 def taken_back_step():
     """A block counts as computed although vLLM has preempted its request before the step."""
     refuse = ConfirmedBlocks._refuse
@@ -150,6 +221,16 @@ TWINS = {
         superseded_first,
         early_load,
         early_free,
+        first_rank_only,
+        unseen_reset,
+        never_equal,
+        old_blocks,
+        on_old_blocks,
+        old_pictures,
+        old_sibling,
+        old_adapter,
+        no_look_before_step,
+        read_in_sleep,
         taken_back_step,
         failed_step,
         never_again,

@@ -195,3 +195,41 @@ def test_a_session_goes_on_unconfirmed_if_its_kv_may_have_read_the_dropped_token
     core.side.admitted(session, 0)  # the next input
     block = promise(core, session)
     assert (is_saved(core, session), is_cached(core, block)) == (is_right, is_right)
+
+
+def new_weights(core):
+    core.side._follow_weights(admitting=True)
+    core.side.epochs.weights_written()
+    core.side._follow_weights(admitting=True)
+
+
+@pytest.mark.parametrize("in_the_same_step", [False, True])
+@pytest.mark.parametrize("runs_across", [False, True])
+def test_a_new_block_on_top_of_old_weights_stays_cached_and_is_old_too(core, runs_across, in_the_same_step):
+    """With a window or a state, a hit need not include the old block itself."""
+    new_weights(core)
+    writer = core.add(prompt=12, store=False)
+    core.step(writer, BLOCK)
+    if runs_across:
+        new_weights(core)
+    block = promise(core, writer, 2 * BLOCK)
+    if in_the_same_step:
+        reader = hit(core, block)
+        jobs = core.schedule(num_scheduled_tokens={writer.request_id: BLOCK, reader.request_id: BLOCK})
+        core.step()
+        core.step()
+        assert (jobs[0].job_id in core.last_plan.confirmed) != runs_across
+    else:
+        core.step(writer, BLOCK)
+        assert is_saved(core, hit(core, block)) != runs_across
+    assert is_cached(core, block)
+
+
+@pytest.mark.parametrize("has_new_weights", [False, True])
+def test_another_connectors_load_may_be_of_other_weights(core, has_new_weights):
+    if has_new_weights:
+        new_weights(core)
+    request = core.add(prompt=9, hit=BLOCK)
+    core.step()
+    core.side.loads_ended([request.request_id], (), ())
+    assert is_saved(core, request) != has_new_weights
