@@ -69,6 +69,8 @@ def features(setup: Setup) -> list[str]:
         names.append("store: may fail")
     if setup.defers_window_hits:
         names.append("flags: deferred hits of windows")
+    if setup.trains:
+        names.append(f"trainers: {'packed' if setup.packed else 'unpacked'} weights")
     if setup.sibling:
         names.append(f"sibling: {setup.sibling}")
     return names

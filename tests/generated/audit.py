@@ -1,4 +1,8 @@
-"""Reads each stored block back, also if no request has hit it. Ranks of its own load the blocks, so every format works."""
+"""Reads each stored block back, also if no request has hit it. Ranks of its own load the blocks, so every format works.
+
+An epoch stands for the weights with which an engine has first used it. So does the salt of an adapter without files.
+All objects under that epoch and salt must have the marks of just these weights.
+"""
 
 import hashlib
 import itertools
@@ -11,19 +15,19 @@ from vllm.v1.core.sched.output import SchedulerOutput
 
 from kvledger.identity.adapters import Adapters
 from kvledger.keys import KeySpace
-from kvledger.metadata import LedgerMetadata
 from kvledger.protocol import Job, Kind, StepPlan
 from tests.generated.client import Client
-from tests.generated.story import Finding
-from tests.published.engine import IDLE_PAUSE_S, REQUEST_LIMIT_S, Rank, start_ranks
+from tests.generated.story import TENSOR_ADAPTER, Finding
+from tests.published.engine import IDLE_PAUSE_S, REQUEST_LIMIT_S, Engine, Rank, child_of, start_ranks
 from tests.published.marks import Span
 from tests.published.model import Model
+from tests.published.order import plans_of
 
 HASH_BYTES = 16
 """A block's name begins with vLLM's hash, which has at least so many bytes."""
 BLOCKS_PER_LOAD = 64
-Contents = dict[bytes, tuple[int, int, numpy.ndarray]]
-"""By the beginning of a name: the turn, its tokens up to the end of the block, and their digests."""
+Contents = dict[bytes, tuple[int, int, numpy.ndarray, int]]
+"""By the beginning of a name: the turn, its tokens up to the end of the block, their digests, and its adapter's checksum."""
 
 
 class Audit:
@@ -34,14 +38,25 @@ class Audit:
         self._adapters = Adapters()
         self._jobs: dict[tuple[int, int], Job] = {}
         self._cancelled: set[tuple[int, int]] = set()
+        self._epochs = {"": 0}
+        self._salts: dict[bytes, int] = {}
+        """Both have the checksums of `Weights`."""
 
-    def note(self, engine: int, output: SchedulerOutput) -> None:
+    def note(self, number: int, engine: Engine, output: SchedulerOutput) -> None:
         """Notes the blocks that a step tells its ranks to save."""
-        metadata = output.kv_connector_metadata
-        for part in getattr(metadata, "metadata", [metadata]):
-            if isinstance(part, LedgerMetadata):
-                self._jobs |= {(engine, job.job_id): job for job in part.plan.jobs if job.kind is Kind.STORE}
-                self._cancelled |= {(engine, job_id) for job_id in part.plan.cancelled}
+        (plan,) = plans_of(output)
+        self._jobs |= {(number, job.job_id): job for job in plan.jobs if job.kind is Kind.STORE}
+        self._cancelled |= {(number, job_id) for job_id in plan.cancelled}
+        side = child_of(engine.scheduler.connector).scheduler_side
+        weights = engine.runner.weights
+        if plan.forward:
+            self._epochs.setdefault(side._ledger.epoch, weights.model)
+        for job in plan.jobs:
+            self._epochs.setdefault(job.epoch, weights.model)
+        for new in output.scheduled_new_reqs:
+            has_tensors = new.lora_request and new.lora_request.lora_int_id == TENSOR_ADAPTER
+            if has_tensors and (salt := side.adapters.salt(new.lora_request)):
+                self._salts.setdefault(salt, weights.adapters[TENSOR_ADAPTER])
 
     def check(self, clients: list[Client], *, may_refuse: Container[int], may_lose: bool) -> int:
         """Returns the number of blocks that were saved since the last check. The engines must be idle.
@@ -63,10 +78,12 @@ class Audit:
     def _contents(self, clients: list[Client]) -> Contents:
         contents: Contents = {}
         for turn, client in enumerate(clients):
-            salt = self._adapters.salt(client.request.lora_request)
-            for block_hash, (stop, digests) in client.contents.items():
-                name = hashlib.sha256(salt + block_hash).digest() if salt else block_hash
-                contents.setdefault(name[:HASH_BYTES], (turn, stop, digests))
+            has_tensors = client.turn.adapter == TENSOR_ADAPTER
+            salts = self._salts if has_tensors else {self._adapters.salt(client.request.lora_request): 0}
+            for salt, adapter in salts.items():
+                for block_hash, (stop, digests) in client.contents.items():
+                    name = hashlib.sha256(salt + block_hash).digest() if salt else block_hash
+                    contents.setdefault(name[:HASH_BYTES], (turn, stop, digests, adapter))
         return contents
 
     def _read(self, names: list[bytes], epoch: str, contents: Contents, *, is_owed: bool) -> int:
@@ -82,10 +99,10 @@ class Audit:
                         "lost save", f"saved blocks do not load: {rank.connector.rank_side.snapshot().faults}"
                     )
                 for block, name in loaded.items():
-                    turn, stop, digests = contents[name[:HASH_BYTES]]
+                    turn, stop, digests, adapter = contents[name[:HASH_BYTES]]
                     group = self._keys.group_of(name)
                     span = Span.in_block(group, block, self._model.block_tokens[group], stop, digests)
-                    if place := rank.cache.wrong(span):
+                    if place := rank.cache.wrong(span, [self._epochs[epoch] + adapter]):
                         raise Finding("wrong KV", f"stored for {stop} tokens of turn {turn}: rank {number}, {place}")
                 found.update(loaded.values())
         return len(found)

@@ -37,6 +37,8 @@ class Client:
         self.first = first or text
         """The request's first input. Only a session has a second input."""
         self.aborted_in: str | None = None
+        self.circle: tuple | None = None
+        """`account.py` sets this when the request has ended. The first part says what the circle's engines have in common."""
         self.sibling_loads: list[int] = []
         """For each load of the second connector, how often the request was preempted before."""
         self.contents: dict[bytes, tuple[int, numpy.ndarray]] = {}

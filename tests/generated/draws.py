@@ -8,7 +8,7 @@ from typing import Any
 import hypothesis
 from hypothesis import strategies as st
 
-from tests.generated.story import Setup, Story, Turn
+from tests.generated.story import TENSOR_ADAPTER, Setup, Story, Turn
 from tests.published.catalog import MODELS, RECIPES, Deployment, config_of
 
 MOST_RANKS = 8
@@ -72,6 +72,17 @@ INCIDENTS = {
 }
 STORE_INCIDENTS = {"lost object": 12, "failing store/put": 3, "failing store/get": 3, "failing store/exists": 2}
 """The weights of the incidents. `incidents.py` has a method for each part before the slash."""
+TRAINING_SETTINGS = {
+    "fixed_weights": (0.15, [True]),
+    "training_run": (0.3, ["run"]),
+    "read_weights": (0.1, [False]),
+    "read_only_calls": (0.5, [["listed_probe"]]),
+}
+UPDATES = {"first": 4, "second": 3, "start": 4, "equal": 1, "one value": 4, "two rows": 1, "a scale": 1, "half": 2}
+"""`core.Worker.write` makes these updates."""
+RESETS = st.sampled_from(["idle", "running", "connector", "all"])
+"""The first two spare the connector. "running" and "all" preempt the running requests."""
+PAUSE_MODES = st.sampled_from(["abort", "wait", "keep", "keep"])
 
 
 @dataclass(frozen=True)
@@ -274,7 +285,11 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
         variables=variables,
     )
     if "transfer_mode" not in settings and draw(chance(0.35)):
-        return dataclasses.replace(setup, tier=draw(st.sampled_from(TIERS)))
+        setup = dataclasses.replace(setup, tier=draw(st.sampled_from(TIERS)))
+    if draw(chance(0.5)):
+        settings.pop("fixed_weights", None)
+        settings |= draw(some_of(TRAINING_SETTINGS))
+        setup = dataclasses.replace(setup, settings=settings, trains=True, packed=draw(chance(0.15)))
     return setup
 
 
@@ -448,6 +463,80 @@ def busy_queues(draw: st.DrawFn, setup: Setup, sizes: Sizes, hit: Turn) -> Story
 
 
 @st.composite
+def writes(draw: st.DrawFn, setup: Setup) -> str:
+    """With `fixed_weights`, only vLLM's own calls may write."""
+    update = draw(weighted(UPDATES))
+    if setup.settings.get("fixed_weights"):
+        return f"reload/{update}"
+    if "enable_lora" in setup.flags and draw(chance(0.4)):
+        return f"adapter/{draw(between(1, 2))}"
+    return draw(weighted({f"extension/{update}": 3, f"reload/{update}": 1, f"in process/{update}/{draw(RESETS)}": 1}))
+
+
+@st.composite
+def single_calls(draw: st.DrawFn, setup: Setup) -> str:
+    """`trainer.py` has a method for the first part of each call, and the other parts are the method's arguments."""
+    reset = draw(weighted({"all": 3, "running": 1}))
+    calls = {
+        draw(writes(setup)): 6,
+        f"probe/{draw(weighted({'empty': 1, 'reading': 2, 'listed': 1}))}": 3,
+        f"reset/{draw(RESETS)}": 3,
+        f"pause/{draw(PAUSE_MODES)}/{draw(st.sampled_from([reset, 'none']))}": 2,
+        f"sleep/{draw(between(1, 2))}/{draw(PAUSE_MODES)}/{reset}": 2,
+        "wake": 1,
+        "resume": 1,
+        "version": 2,
+        "wait": 3,
+    }
+    return draw(weighted(calls))
+
+
+@st.composite
+def call_series(draw: st.DrawFn, setup: Setup) -> tuple[str, ...]:
+    """A framework's order of calls, with other calls in between, or only such other calls."""
+    write = draw(writes(setup))
+    mode = draw(PAUSE_MODES)
+    orders = {
+        (): 5,
+        (write,): 4,
+        ("pause/keep/none", write): 2,
+        (f"pause/{mode}/all", write, "version"): 6 if "training_run" in setup.settings else 1,
+        (f"sleep/{draw(between(1, 2))}/{mode}/all", "wait", write, "reset/connector"): 2,
+    }
+    calls = list(draw(weighted(orders)))
+    for _ in range(draw(weighted({0: 4, 1: 2, 2: 1}) if calls else between(1, 5))):
+        calls.insert(draw(between(0, len(calls))), draw(single_calls(setup)))
+    return tuple(calls)
+
+
+@st.composite
+def with_training(draw: st.DrawFn, setup: Setup, plain: Story) -> Story:
+    """Adds a trainer's calls. Like a trainer, a story may give the later requests new salts."""
+    moments = {"before": 5, "ahead": 3, "looked up": 1, "loading": 3, "loaded": 1, "prefill": 3, "decoding": 3}
+    has_tensors = "enable_lora" in setup.flags and not setup.settings.get("fixed_weights") and draw(chance(0.7))
+    share_with_calls = draw(st.sampled_from([0.2, 0.5]))
+    story = []
+    salt = 0
+    for turn in plain:
+        changes = {}
+        if has_tensors and not story:
+            changes["calls"] = ("adapter/1",)
+        elif not turn.popular and draw(chance(share_with_calls)):
+            changes["calls"] = draw(call_series(setup))
+            changes["calls_at"] = draw(weighted(moments | {"last token": 1}))
+            changes["calls_to"] = draw(weighted({(0, 1): 6, (turn.engine,): 3, (1 - turn.engine,): 1}))
+            salt += (POPULAR_SALT + 1) * draw(chance(0.25))
+        if has_tensors and turn.adapter != 1 and turn.salt != POPULAR_SALT:
+            changes["adapter"] = TENSOR_ADAPTER
+        story.append(dataclasses.replace(turn, salt=turn.salt + salt, **changes))
+    # Both engines repeat a prompt from an empty cache. That loads what the story has stored, and is owed a hit.
+    parent = draw(st.sampled_from([number for number, turn in enumerate(plain) if turn.salt != POPULAR_SALT]))
+    old = story[parent]
+    retry = Turn(parent=parent, keeps=old.prompt, adapter=old.adapter, salt=old.salt, empties="vllm")
+    return [*story, retry, dataclasses.replace(retry, engine=draw(weighted({1: 3, 0: 1})))]
+
+
+@st.composite
 def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     """Some stories have no trouble at all, because the most is known about the hits of such stories."""
     share_of_trouble = draw(st.sampled_from([0, 0.4, 0.8]))
@@ -478,4 +567,4 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         story.append(retry)  # this saves what a disturbed turn has not
         first, *others = draw(busy_queues(setup, sizes, retry)) if is_busy else [retry]
         story += [dataclasses.replace(first, empties="memory" if setup.has_tiers else "vllm"), *others]
-    return story
+    return draw(with_training(setup, story)) if setup.trains else story

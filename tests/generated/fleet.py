@@ -15,7 +15,7 @@ from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
 from tests.generated.audit import Audit
 from tests.generated.ballast import Ballast
-from tests.generated.client import Client
+from tests.generated.client import MOMENTS, Client
 from tests.generated.incidents import Incidents
 from tests.generated.inputs import start_engine
 from tests.generated.lines import unmeasured
@@ -24,6 +24,7 @@ from tests.generated.pool import Pool
 from tests.generated.reference import Reference
 from tests.generated.sibling import Sibling
 from tests.generated.story import Finding, Setup, Story, Text, Turn, is_picture, texts_of
+from tests.generated.trainer import Trainer
 from tests.published.engine import REQUEST_LIMIT_S, Engine, child_of
 from tests.published.model import Model
 from tests.published.trial import Objects
@@ -39,7 +40,8 @@ FIXED_SETTINGS = {
 MUTED = "another connector loads"
 """kvledger stops saving, with this fault, when a sibling loads within a step."""
 REFUSALS = ("step taken back", "step failed", "unconfirmed blocks", "dropped: not confirmed")
-NEW_EPOCH = ("reset refused", "alone after a reset")
+WITHHELD = ("old weights", "dropped: not confirmed")
+ALONE = ("alone after a reset", "weights changed")
 MOST_REPEATS = 300
 """An engine learns of a lost prompt in the background. So many requests with that prompt take far longer."""
 
@@ -81,6 +83,9 @@ class Fleet:
             first = self._start(connector_config(setup, folder, 0))
         self._engines = [first, self._start(connector_config(setup, folder, 1))]
         self._pools = [Pool(engine) for engine in self._engines]
+        self._trainers = [Trainer(engine, setup) for engine in self._engines]
+        self._accounts = [trainer.account for trainer in self._trainers]
+        self._incidents.trainers = self._trainers
         self._reference = Reference(model, setup)
         side = child_of(self._engines[0].scheduler.connector).scheduler_side
         self._audit = Audit(model.with_connector(connector_config(setup, folder, None)), side.keys)
@@ -102,6 +107,7 @@ class Fleet:
                 manager.same_step_hits = False
         if self._setup.sibling:
             child_of(engine.scheduler.connector, Sibling).model = self._model
+            child_of(engine.scheduler.connector, Sibling).runner = engine.runner
             for rank in engine.ranks:
                 child_of(rank.connector, Sibling).model = self._model
                 child_of(rank.connector, Sibling).cache = rank.cache
@@ -113,13 +119,18 @@ class Fleet:
 
     @property
     def is_spent(self) -> bool:
-        """Whether an engine has a reason to save or share less from now on. The next story then needs new engines."""
-        return self._is_muted or self._incidents.has_store_failed or self._incidents.has_new_epoch
+        """Whether the next story needs new engines, so that it can be replayed alone."""
+        return self._saves_less or any(account.has_changed for account in self._accounts)
+
+    @property
+    def _saves_less(self) -> bool:
+        return self._is_muted or self._incidents.has_store_failed
 
     def play(self, story: Story, seed: int) -> Counter[str]:
         """Returns how often each event happened. Raises Finding. Each call needs another seed."""
         self._clients, self._judged, self._seen = [], 0, Counter()
-        self._incidents.seen = self._seen
+        for counter in (self._incidents, *self._trainers):
+            counter.seen = self._seen
         self._may_refuse.clear()
         self._may_be_wrong.clear()
         self._empty("all")
@@ -138,7 +149,8 @@ class Fleet:
             self._send(probe, text)
             self._settle()
             self._judged += 1
-            if not self._read_back() and not self.is_spent:
+            may_be_mute = self._saves_less or self._accounts[probe.engine].may_be_mute
+            if not self._read_back() and not may_be_mute:
                 raise Finding("saves no more", f"engine {probe.engine} saved nothing of a new prompt")
         self._check_health()
         for engine in self._engines:
@@ -160,6 +172,10 @@ class Fleet:
         else:
             steps = itertools.count()
             self._run_until(lambda: next(steps) >= turn.delay)
+        if turn.calls and turn.calls_at not in MOMENTS:
+            self._call_first(turn)
+        if not self._trainers[turn.engine].can_serve(turn):
+            turn = replace(turn, adapter=0)
         if any(map(is_picture, text.prompt[turn.first_prompt :])) and not self._setup.settings.get("trust_media_names"):
             turn = replace(turn, streams=None)  # kvledger would share nothing of a session that adds a picture
         engine = self._engines[turn.engine]
@@ -168,6 +184,13 @@ class Fleet:
         self._seen["requests: with a reused id"] += request_id is not None
         self._clients.append(Client(turn, text, engine, self._pools[turn.engine], request_id))
         self._incidents.add(self._clients[-1])
+        self._accounts[turn.engine].add(self._clients[-1])
+
+    def _call_first(self, turn: Turn) -> None:
+        self._seen[f"calls begin: {turn.calls_at}"] += len(turn.calls_to)
+        have_ended = self._incidents.begin_calls(turn)
+        if turn.calls_at == "before":
+            self._run_until(have_ended)
 
     def _lose_popular_prompt(self, turn: Turn, text: Text) -> None:
         """The reference keeps the prompt, so a retry must hit what the engine saves again."""
@@ -186,8 +209,9 @@ class Fleet:
         raise Finding("saves no more", f"engine {turn.engine} does not save a popular prompt that the store has lost")
 
     def _empty(self, what: str) -> None:
-        for pool in self._pools:
+        for pool, account in zip(self._pools, self._accounts, strict=True):
             pool.overwrite_free_blocks()
+            account.cache_reset(is_done=True)
         if self._tier and what == "memory":
             self._tier.fill_from_memory()
         if self._tier and what == "all":
@@ -209,7 +233,9 @@ class Fleet:
             self._incidents.step()
             for number, engine in enumerate(self._engines):
                 if output := engine.step(self._incidents.before_load):
-                    self._audit.note(number, output)
+                    self._trainers[number].core.load_adapters(output)
+                    self._accounts[number].note_step()
+                    self._audit.note(number, engine, output)
                     self._pools[number].note(output)
                     computing = sum(bool(step.sampled) for step in engine.in_flight)
                     self._seen[f"steps: {computing} in flight"] += bool(output.num_scheduled_tokens)
@@ -230,6 +256,9 @@ class Fleet:
         self._run_until(self._is_idle)
         for engine in self._engines:
             engine.wait_for_files()
+        for trainer in self._trainers:
+            trainer.core.check_sleep()
+            trainer.account.assign_circles()
 
     def _judge(self) -> None:
         """Waits until the engines are idle, and judges the requests since they were last idle."""
@@ -244,7 +273,7 @@ class Fleet:
         self._check_health()
         with unmeasured():
             self._check_hits(clients)
-            for client in () if self.is_spent else clients.values():
+            for client in () if self._saves_less else clients.values():
                 self._reference.learn(client, was_alone=len(clients) == 1)
         for engine, pool in zip(self._engines, self._pools, strict=True):
             engine.recoveries = 0
@@ -274,7 +303,8 @@ class Fleet:
         self._may_refuse |= self._may_be_wrong
 
     def _read_back(self) -> int:
-        return self._audit.check(self._clients, may_refuse=self._may_refuse, may_lose=self._incidents.has_store_failed)
+        may_refuse = self._may_refuse | {number for number, account in enumerate(self._accounts) if account.has_changed}
+        return self._audit.check(self._clients, may_refuse=may_refuse, may_lose=self._incidents.has_store_failed)
 
     def _check_hits(self, clients: dict[int, Client]) -> None:
         before = self._declined
@@ -282,13 +312,13 @@ class Fleet:
         excuses = {
             "states may be old": self._model.sparse_groups and self._ballast.states_may_be_old(),
             "the store has failed": self._incidents.has_store_failed,
-            "an engine has a new epoch": self._incidents.has_new_epoch,
         }
         if excuse := next(filter(excuses.get, excuses), None):
             self._seen[f"hits: not judged, because {excuse}"] += len(clients)
             return
         for number, client in clients.items():
             hit, least = client.answer.hit_tokens, self._reference.least_hit(client)
+            self._seen["hits: not judged, because of old weights"] += hit is not None and client.circle is None
             if hit is None or least <= 0:
                 continue
             has_declined = self._declined[client.turn.engine] > before[client.turn.engine]
@@ -298,6 +328,8 @@ class Fleet:
             if hit < least:
                 raise Finding("short hit", f"turn {number} hit {hit} tokens instead of {least}")
             self._seen["hits: demanded by the reference"] += 1
+            if self._accounts[client.turn.engine].has_changed and client.answer.loaded:
+                self._seen[f"loads demanded after a change: {client.circle[0]}"] += 1
             self._seen["hits: demanded of a full store"] += self._setup.full_store
             if client.turn.empties == "memory":
                 tiers = filter(None, [self._setup.tier, "disk_dir" in self._setup.settings and "folder"])
@@ -307,6 +339,8 @@ class Fleet:
         is_mistake_of_vllm = client.keeps_dropped_token or client.turn.engine in self._may_be_wrong
         if client.answer.wrong and not is_mistake_of_vllm:
             raise Finding("wrong KV", f"turn {number} computed on it: {client.answer.wrong[0]}")
+        if client.answer.is_mixed and client.circle and not is_mistake_of_vllm:
+            raise Finding("wrong KV", f"turn {number} computed on KV of other weights, which vLLM's cache did not have")
         request = client.request
         if not client.was_cut_off and list(request.output_token_ids) != client.text.reply:
             raise Finding(
@@ -329,12 +363,17 @@ class Fleet:
                 raise Finding("held blocks", f"engine {number} is idle and holds {pool.held_blocks} blocks")
 
     def _explains(self, fault: str, engine: int) -> bool:
+        account = self._accounts[engine]
+        if fault in WITHHELD and account.has_changed:
+            return True
         if fault == MUTED:
             return self._is_muted
         if fault in REFUSALS:
             return engine in self._may_refuse
-        if fault in NEW_EPOCH:
-            return self._incidents.has_new_epoch
+        if fault in ALONE:
+            return account.may_be_alone
+        if fault == "reset refused":
+            return account.has_refused_reset
         return self._incidents.has_store_failed and not fault.startswith(("bug in", "lookup thread"))
 
     def _count(self, client: Client) -> None:
@@ -344,6 +383,7 @@ class Fleet:
         seen["requests: with pictures"] += bool(client.request.mm_features)
         seen["requests: with a failed load"] += client.request.has_failed_kv_load
         seen["requests: on wrong KV of vLLM's own cache"] += bool(client.answer.wrong)
+        seen["requests: on KV of other weights"] += client.answer.is_mixed
         seen[f"sessions: {client.turn.streams}"] += client.turn.streams is not None
         if client.aborted_in:
             seen[f"aborts: {client.aborted_in}"] += 1

@@ -2,30 +2,28 @@
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from typing import Any
 
-from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import RequestStatus
 
 from harness.faults import Fault, FaultyStore
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.native import MooncakeClient
 from tests.generated.client import MOMENTS, Client
-from tests.generated.story import Setup
+from tests.generated.story import Setup, Turn
+from tests.generated.trainer import Steps, Trainer
 from tests.published.trial import Objects
 
 FULL_STEPS = 30
 """Other work fills the cache until vLLM preempts a request, but at most for so many steps."""
-Steps = Iterator[None]
 
 
 class Incidents:
     def __init__(self, setup: Setup, objects: Objects) -> None:
         self.seen: Counter[str] = Counter()
         self.has_store_failed = False
-        self.has_new_epoch = False
-        """A reset has reached kvledger, which takes it for a sign of new weights."""
+        self.trainers: list[Trainer] = []
         self._setup, self._objects = setup, objects
         self._stores: list[FaultyStore] = []
         self._open: list[Steps] = []
@@ -45,6 +43,14 @@ class Incidents:
     def add(self, client: Client) -> None:
         if client.turn.incident:
             self._open.append(self._happen(client))
+        if client.turn.calls and client.turn.calls_at in MOMENTS:
+            self._open += [self._call_later(client, self.trainers[engine]) for engine in client.turn.calls_to]
+
+    def begin_calls(self, turn: Turn) -> Callable[[], bool]:
+        """Returns a function that says whether the calls have ended."""
+        begun = [self.trainers[engine].call(turn.calls) for engine in turn.calls_to]
+        self._open += [steps for steps in begun if next(steps, "over") is None]
+        return lambda: not any(steps in self._open for steps in begun)
 
     def step(self) -> None:
         self._open = [steps for steps in self._open if next(steps, "over") is None]
@@ -53,11 +59,22 @@ class Incidents:
         for action in self._before_loads:
             action()
 
-    def _happen(self, client: Client) -> Steps:
-        while not MOMENTS[client.turn.incident_at](client):
+    def _reach(self, client: Client, moment: str) -> Generator[None, None, bool]:
+        """Returns False if the request ends before that moment."""
+        while not MOMENTS[moment](client):
             if client.request.is_finished():
-                return
+                return False
             yield
+        return True
+
+    def _call_later(self, client: Client, trainer: Trainer) -> Steps:
+        is_in_time = yield from self._reach(client, client.turn.calls_at)
+        self.seen[f"calls begin: {client.turn.calls_at if is_in_time else 'at the end of a request'}"] += 1
+        yield from trainer.call(client.turn.calls)
+
+    def _happen(self, client: Client) -> Steps:
+        if not (yield from self._reach(client, client.turn.incident_at)):
+            return
         self.seen[f"incidents: {client.turn.incident}"] += 1
         kind, _, how = client.turn.incident.partition("/")
         yield from getattr(self, f"_{kind.replace(' ', '_')}")(client, how)
@@ -77,32 +94,10 @@ class Incidents:
                 if client.pool.preemptions > before:
                     break
 
-    def _reset(self, client: Client, how: str) -> Steps:
-        self._reset_cache(client, preempts=how == "running", tells_connector=how == "connector")
-        yield
+    def _reset(self, client: Client, _how: str) -> Steps:
+        yield from self.trainers[client.turn.engine].call([client.turn.incident])
 
-    def _pause(self, client: Client, mode: str) -> Steps:
-        engine, scheduler = client.engine, client.engine.scheduler
-        if mode == "abort":
-            engine.aborted += scheduler.finish_requests(None, RequestStatus.FINISHED_ABORTED)
-        scheduler.set_pause_state(PauseState.PAUSED_ALL if mode == "keep" else PauseState.PAUSED_NEW)
-        while engine.is_busy:
-            yield
-        if self._reset_cache(client, preempts=True, tells_connector=True):
-            scheduler.reset_encoder_cache()
-        scheduler.set_pause_state(PauseState.UNPAUSED)
-
-    def _reset_cache(self, client: Client, *, preempts: bool, tells_connector: bool) -> bool:
-        try:
-            is_reset = client.engine.scheduler.reset_prefix_cache(preempts, tells_connector)
-        except RuntimeError as error:  # the operator gets this error, and the engine goes on
-            if "Failed to reset KV cache" not in str(error):
-                raise
-            is_reset = False
-        else:
-            self.has_new_epoch |= tells_connector and not self._setup.settings.get("fixed_weights")
-        self.seen[f"resets: {'done' if is_reset else 'refused'}"] += 1
-        return is_reset
+    _pause = _reset
 
     def _failing_store(self, client: Client, operation: str) -> Steps:
         """Some keys of each call fail, and so a job can succeed in part."""

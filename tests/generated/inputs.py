@@ -18,7 +18,7 @@ from vllm.v1.request import Request
 from vllm.v1.structured_output.backend_xgrammar import XgrammarGrammar
 
 from kvledger.identity.media import HEADER
-from tests.generated.story import STOP_TOKEN, WORDS, Turn, is_picture
+from tests.generated.story import STOP_TOKEN, TENSOR_ADAPTER, WORDS, Turn, is_picture
 from tests.published.engine import Engine
 from tests.published.model import Model
 
@@ -82,7 +82,7 @@ def _pictures(prompt: list[int]) -> list[MultiModalFeatureSpec]:
 
 def _adapter(model_folder: str, number: int) -> LoRARequest:
     folder = Path(model_folder).with_name(f"adapter-{number}")
-    if not folder.exists():
+    if number != TENSOR_ADAPTER and not folder.exists():
         folder.mkdir()
         save_file({"lora_A": torch.full([4], number)}, folder / "adapter_model.safetensors")
     return LoRARequest(folder.name, number, str(folder))

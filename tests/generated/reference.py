@@ -23,6 +23,8 @@ NEXT_TOKEN = "another token behind the hit"
 FIRST_PICTURE = "a picture behind the hit"
 LATE_FREE = "an answer whose blocks another connector keeps"
 """kvledger loses these kinds of hits. `found.toml` has a strict expected failure for each."""
+CIRCLE_STEP = 1000
+"""More than any variant of a drawn turn."""
 
 
 def _shared_tokens(first: list[int], second: list[int]) -> int:
@@ -52,6 +54,7 @@ class Reference:
         self._texts: dict[int, list[list[int]]] = defaultdict(list)
         self._answers: dict[int, list[tuple[list[int], int]]] = defaultdict(list)
         """Both by the turn's variant."""
+        self._circles: dict[tuple, int] = {}
 
     def forget(self) -> None:
         self._pool.overwrite_free_blocks()
@@ -61,9 +64,15 @@ class Reference:
         self._texts.clear()
         self._answers.clear()
 
+    def _turn(self, client: Client) -> Turn:
+        """The reference never gets new weights. Instead, each circle of `account.py` has its own salts."""
+        number = self._circles.setdefault(client.circle, len(self._circles))
+        return dataclasses.replace(client.turn, salt=client.turn.salt + CIRCLE_STEP * number)
+
     def least_hit(self, client: Client) -> int:
         """Ask before `learn` of any request that ran at the same time, because no request waits for an open save."""
-        turn, prompt = client.turn, client.first.prompt
+        turn = self._turn(client)
+        prompt = client.first.prompt
         self._with_pictures |= {is_picture(max(prompt)), is_picture(max(client.text.prompt))}
         if not self._setup.looks_up(turn.engine) or turn.options.get("load") is False or turn.skips_cache:
             return 0
@@ -102,7 +111,7 @@ class Reference:
             return
         twin = self._serve(client)
         first, last = self._saved_tokens(client.turn)
-        self._note_text(twin.text.prompt + twin.text.reply, client.turn, first, last)
+        self._note_text(twin.text.prompt + twin.text.reply, twin.turn, first, last)
         # Where vLLM records a state depends on the request's hit, and on how steps divide its prompt.
         took_same_steps = (
             was_alone
@@ -142,7 +151,7 @@ class Reference:
     def _owes_nothing(self, client: Client) -> bool:
         if client.was_cut_off:  # how far the request came depends on timing
             return True
-        if client.answer.wrong or client.keeps_dropped_token:
+        if client.circle is None or client.answer.wrong or client.keeps_dropped_token:
             return True
         # vLLM may compute a failed step again while its save is still open, and no request waits for an open save.
         return client.engine.recoveries > 0 or self._precedes_check_of_copies(client)
@@ -155,7 +164,8 @@ class Reference:
         return self._checks_copies and turn.engine not in self._compared and self._setup.demands != UNCHECKED_COPIES
 
     def _serve(self, client: Client) -> Client:
-        turn, text = client.turn, client.text
+        turn = self._turn(client)
+        text = client.text
         plain = Turn(answer=turn.answer, stop_token=turn.stop_token, accepts=turn.accepts)
         plain = dataclasses.replace(plain, adapter=turn.adapter, salt=turn.salt, skips_cache=turn.skips_cache)
         if not self._saves_answers:
@@ -193,4 +203,4 @@ class Reference:
         end = len(text) - 1  # no step computes the last token
         end -= end % self._model.common_block_tokens
         if end > client.turn.prompt:
-            self._answers[client.turn.variant].append((text, end))
+            self._answers[self._turn(client).variant].append((text, end))

@@ -17,7 +17,7 @@ def shrink(story: Story, fails: Callable[[Story], bool], limit_s: float) -> Stor
     before = None
     while story != before:
         before = story
-        for simplify in (_without_turn, _with_defaults, _shorter):
+        for simplify in (_without_turn, _with_defaults, _fewer_calls, _shorter):
             for number in reversed(range(len(story))):
                 candidates = simplify(story, number)
                 while (candidate := next(candidates, None)) and time.monotonic() < deadline:
@@ -55,6 +55,12 @@ def _with_defaults(story: Story, number: int) -> Iterator[Story]:
     yield _changed(story, number, **{name: usual[name] for name in names if name != "engine"})
     for name in names:
         yield _changed(story, number, **{name: usual[name]})
+
+
+def _fewer_calls(story: Story, number: int) -> Iterator[Story]:
+    calls = story[number].calls
+    for position in range(len(calls)):
+        yield _changed(story, number, calls=(*calls[:position], *calls[position + 1 :]))
 
 
 def _shorter(story: Story, number: int) -> Iterator[Story]:

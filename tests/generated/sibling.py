@@ -1,6 +1,7 @@
 """A second connector under MultiConnector. It stands in for NIXL or an offloading connector, whose timing no test can choose.
 
-It has the right KV of every request, and loads as the request's turn says.
+It has the KV of every request, and loads as the request's turn says. Like an offloading connector, it notices new weights
+only by a reset.
 """
 
 import math
@@ -17,6 +18,7 @@ from vllm.v1.request import RequestStatus
 
 from tests.published.marks import MarkedCache, Span
 from tests.published.model import Model
+from tests.published.runner import Runner, Weights
 
 STEPS = {"within the step": 0, "early": 0, "in part within the step": 0, "in vain": 3, "in part": 3, "late": 8}
 """After so many steps a load ends. A load "in part" reports its last block, which vLLM takes only with one cache group."""
@@ -42,15 +44,18 @@ def _client_of(request):
 
 
 class Sibling(KVConnectorBase_V1, SupportsHMA):
-    """The fleet gives each connector its `model`, and a rank's connector its `cache`."""
+    """The fleet gives each connector its `model`, the scheduler's connector its `runner`, and a rank's connector its `cache`."""
 
     model: Model
+    runner: Runner
     cache: MarkedCache
     supports_divergent_local_hybrid_hits = True
     requires_kv_delivery = False
 
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
+        self._weights: Weights | None = None
+        """Those of the first request since the last reset."""
         self._local_tokens: dict[str, int] = {}
         self._accepted: list[Load] = []
         self._step = 0
@@ -78,6 +83,7 @@ class Sibling(KVConnectorBase_V1, SupportsHMA):
         return end - num_computed_tokens, "within the step" not in client.turn.sibling
 
     def update_state_after_alloc(self, request, blocks, num_external_tokens):
+        self._weights = self._weights or self.runner.weights
         start = self._local_tokens.pop(request.request_id, 0)
         if not num_external_tokens:
             return
@@ -85,10 +91,13 @@ class Sibling(KVConnectorBase_V1, SupportsHMA):
         client.sibling_loads.append(request.num_preemptions)
         content = None if client.turn.sibling == "in vain" else client.script.at(request.num_prompt_tokens).digests
         tables, stop = blocks.get_block_ids(), start + num_external_tokens
+        adapter = client.turn.adapter
+        is_new_adapter = adapter in self.runner.weights.adapters.keys() - self._weights.adapters.keys()
+        shift = (self.runner.weights if is_new_adapter else self._weights).shift(adapter)
         spans = []
         for group in self.model.block_tokens:
             first = min(start, self._first_unfilled(group, blocks.blocks[group], client.turn.sibling))
-            spans.append(Span(group, numpy.array(tables[group]), first, stop, content))
+            spans.append(Span(group, numpy.array(tables[group]), first, stop, content, shift))
         self._accepted.append(Load(request.request_id, client.turn.sibling, spans))
 
     def _first_unfilled(self, group, blocks, how):
@@ -102,6 +111,9 @@ class Sibling(KVConnectorBase_V1, SupportsHMA):
             return 0
         unfilled = (index for index, block in enumerate(blocks) if not block.is_null and block.block_hash is None)
         return next(unfilled, math.inf) * self.model.block_tokens[group]
+
+    def reset_cache(self):
+        self._weights = None
 
     def build_connector_meta(self, _output):
         loads, self._accepted = self._accepted, []

@@ -14,6 +14,8 @@ DROPPED_TOKEN = 8
 """The end of a session's first answer, which vLLM drops when the next input comes."""
 PICTURE_STEP = 10_000
 """In a text, each token of a picture is the picture's length times this number, plus the picture's own number."""
+TENSOR_ADAPTER = 3
+"""This adapter has no files. A call writes it into the ranks."""
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,10 @@ class Setup:
     """Environment variables of vLLM."""
     defers_window_hits: bool = False
     """No request hits a sliding window in the step that computes it. vLLM does so for Inkling, which the catalog lacks."""
+    trains: bool = False
+    """The drawn stories have a trainer's calls."""
+    packed: bool = False
+    """kvledger cannot read the weights of the last rank."""
     demands: str | None = None
     """One of kvledger's known losses of hits, which the reference then does not excuse."""
 
@@ -49,6 +55,10 @@ class Setup:
     @property
     def has_tiers(self) -> bool:
         return self.tier is not None or "disk_dir" in self.settings
+
+    @property
+    def reads_weights(self) -> bool:
+        return not self.packed and self.settings.get("read_weights", True)
 
     def looks_up(self, engine: int) -> bool:
         return engine == 0 or self.second_looks_up
@@ -110,6 +120,12 @@ class Turn:
     """The tokens that still fit when the incident is a full cache."""
     popular: bool = False
     """Only for a story's first turn. The store then loses the prompt, and further requests with that prompt follow."""
+    calls: tuple[str, ...] = ()
+    """What a trainer does, in this order. `draws.single_calls` has all calls."""
+    calls_at: str = "before"
+    """One of `client.MOMENTS`. Or the calls end "before" the request is sent, or begin just "ahead" of it."""
+    calls_to: tuple[int, ...] = (0, 1)
+    """The other engine misses the calls."""
 
     @property
     def variant(self) -> int:

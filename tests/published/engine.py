@@ -22,10 +22,11 @@ from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import copy_kv_cache_blocks_inplace
 
 from kvledger.connector import MooncakeLedgerConnector
+from kvledger.protocol import Kind
 from kvledger_conformance.engine import compat, hooks
 from tests.published.marks import MarkedCache
 from tests.published.model import Model, as_rank, without_layers
-from tests.published.order import DeviceOrder
+from tests.published.order import DeviceOrder, plans_of
 from tests.published.recovery import LostPeerError, recover
 from tests.published.runner import Answer, Runner, Script
 from tests.published.shares import shares_by_layer
@@ -185,6 +186,8 @@ class Engine:
                 if request.status is RequestStatus.WAITING_FOR_REMOTE_KVS and not answer.loaded:
                     answer.loaded = True
                     before_load()
+                if getattr(request, "has_failed_kv_load", False):  # the load's blocks may have other content by now
+                    self.runner.forget_load(request_id)
             self.in_flight.append(self._execute(output))
             return output
         if self.in_flight:
@@ -207,6 +210,8 @@ class Engine:
 
     def _execute(self, output: SchedulerOutput) -> Step:
         forward = self.runner.prepare(output)
+        for load in (job for plan in plans_of(output) for job in plan.jobs if job.kind is Kind.LOAD):
+            self.runner.begin_load(load.reply_to, load.block_ids)
         self.order.launch(output, forward)
         has_failed = self.has_lost_peer and bool(forward.sampled)
         if has_failed:

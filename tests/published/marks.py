@@ -1,12 +1,12 @@
 """A rank's KV cache, with marks in place of KV.
 
-Like real KV, a mark depends on the layer, on the rank's share of it, and on all tokens so far. In an attention layer each
-token has its own mark. The mark of a recurrent state fills its block.
+Like real KV, a mark depends on the layer, on the rank's share of it, on the weights, and on all tokens so far. In an attention
+layer each token has its own mark. The mark of a recurrent state fills its block.
 """
 
 import mmap
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy
@@ -47,6 +47,8 @@ class Span(NamedTuple):
     stop: int
     digests: numpy.ndarray | None
     """None stands for KV that no hit may use, such as that of a rejected draft token."""
+    shift: int = 0
+    """Is added to the digests. Each set of weights has its own shift."""
 
     @classmethod
     def in_block(cls, group: int, block: int, size: int, stop: int, digests: numpy.ndarray | None) -> "Span":
@@ -78,15 +80,17 @@ class StateLayer(Layer):
         else:
             self._pages[block] = self._mark(span)
 
-    def first_wrong_token(self, span: Span) -> int | None:
-        return None if numpy.array_equal(self._pages[self._block(span)], self._mark(span)) else span.stop
+    def first_wrong_token(self, span: Span, shifts: Collection[int]) -> int | None:
+        page = self._pages[self._block(span)]
+        is_right = any(numpy.array_equal(page, self._mark(span._replace(shift=shift))) for shift in shifts)
+        return None if is_right else span.stop
 
     def _block(self, span: Span) -> int:
         return span.table[(span.stop - 1) // self._block_tokens]
 
     def _mark(self, span: Span) -> numpy.ndarray:
         page = self._pages[0]
-        start = (span.digests[span.stop - 1] + self._salt) % (NOISE_BYTES - page.size)
+        start = (span.digests[span.stop - 1] + span.shift + self._salt) % (NOISE_BYTES - page.size)
         return NOISE[start : start + page.size].reshape(page.shape)
 
 
@@ -116,10 +120,16 @@ class AttentionLayer(Layer):
         for tokens, places in self._single_rows(span) if span.stop - span.start <= FEW_TOKENS else [self._rows(span)]:
             self._pages[places] = SPOILED if span.digests is None else self._marks_of(span, tokens)
 
-    def first_wrong_token(self, span: Span) -> int | None:
+    def first_wrong_token(self, span: Span, shifts: Collection[int]) -> int | None:
         tokens, places = self._rows(span)
-        is_wrong = (self._pages[places] != self._marks_of(span, tokens)).any(axis=(1, 2))
-        return int(tokens[is_wrong][0]) + 1 if is_wrong.any() else None
+        rows = self._pages[places]
+        for shift in shifts:
+            is_wrong = (rows != self._marks_of(span._replace(shift=shift), tokens)).any(axis=(1, 2))
+            if not is_wrong.any():
+                return None
+            tokens = tokens[is_wrong]
+            rows = rows[is_wrong]
+        return int(tokens[0]) + 1
 
     def _rows(self, span: Span) -> tuple[numpy.ndarray, tuple]:
         """The span's tokens that have a row on this rank, and the places of these rows."""
@@ -140,7 +150,7 @@ class AttentionLayer(Layer):
                 yield token, (block, kernel_block, slice(None), kernel_row)
 
     def _marks_of(self, span: Span, tokens: numpy.ndarray | int) -> numpy.ndarray:
-        starts = (span.digests[tokens + self._next_tokens] + self._salt) % len(self._marks)
+        starts = (span.digests[tokens + self._next_tokens] + span.shift + self._salt) % len(self._marks)
         return self._marks[starts].reshape(self._row_shape)
 
 
@@ -163,10 +173,10 @@ class MarkedCache:
         for layer in self._groups[span.group]:
             layer.write(span)
 
-    def wrong(self, span: Span) -> str | None:
-        """The first place where the span does not have this rank's marks."""
+    def wrong(self, span: Span, shifts: Collection[int] = (0,)) -> str | None:
+        """The first place where the span does not have this rank's marks with one of these shifts."""
         for layer in self._groups[span.group]:
-            if token := layer.first_wrong_token(span):
+            if token := layer.first_wrong_token(span, shifts):
                 return f"group {span.group}, token {token}, {layer.name}"
         return None
 

@@ -10,13 +10,19 @@ from typing import Any
 from vllm.v1.core.sched.output import SchedulerOutput
 
 from kvledger.metadata import LedgerMetadata
-from kvledger.protocol import Kind
+from kvledger.protocol import Kind, StepPlan
 from tests.published.marks import NULL_BLOCK
 from tests.published.runner import Forward
 
 
 class BlockInUseError(AssertionError):
     """A load and a step could use the same block at the same time."""
+
+
+def plans_of(output: SchedulerOutput) -> list[StepPlan]:
+    """kvledger's plan for the step, whether kvledger is alone or under MultiConnector."""
+    metadata = output.kv_connector_metadata
+    return [child.plan for child in getattr(metadata, "metadata", [metadata]) if isinstance(child, LedgerMetadata)]
 
 
 class Launched:
@@ -59,10 +65,8 @@ class DeviceOrder:
 
     def launch(self, output: SchedulerOutput, forward: Forward) -> None:
         step = Launched(output, forward, self._managers)
-        metadata = output.kv_connector_metadata
-        for child in getattr(metadata, "metadata", [metadata]):
-            if isinstance(child, LedgerMetadata):
-                self._check_loads(child.plan, step)
+        for plan in plans_of(output):
+            self._check_loads(plan, step)
         self._in_flight.append(step)
         self._previous = step
 

@@ -1,10 +1,11 @@
 """What vLLM's GPU model runner reads, writes and samples in a step. Like that runner, it sees only the scheduler's output."""
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import numpy
+from vllm.multimodal.inputs import MultiModalFeatureSpec
 from vllm.v1.core.sched.output import NewRequestData, SchedulerOutput
 
 from tests.published.marks import NULL_BLOCK, MarkedCache, Span, digests
@@ -12,6 +13,20 @@ from tests.published.model import Model
 
 OTHER_KV = 1_000_003
 """Added to a digest, this gives an unrelated mark."""
+WRONG = -OTHER_KV // 2
+MIXED = -OTHER_KV // 3
+"""The shifts of KV that was computed on wrong KV, and on KV of other weights."""
+
+
+@dataclass(frozen=True)
+class Weights:
+    """Checksums of what the ranks hold. The start's weights and the adapters with files have the checksum 0."""
+
+    model: int = 0
+    adapters: dict[int, int] = field(default_factory=dict)
+
+    def shift(self, adapter: int) -> int:
+        return self.model + self.adapters.get(adapter, 0)
 
 
 @dataclass
@@ -24,6 +39,8 @@ class Answer:
     """Group and position of each block that the request had when it began to compute."""
     wrong: list[str] = field(default_factory=list)
     """Where a hit did not have a rank's own marks."""
+    is_mixed: bool = False
+    """Whether the request has computed on KV or pictures of other weights. vLLM allows that after an update without a reset."""
     loaded: bool = False
     """Whether the request waited for a load."""
     tokens: int = 0
@@ -63,8 +80,16 @@ class Running:
     prefill_tokens: int
     computed_tokens: int
     """With steps in flight, only the runner knows how many draft tokens were rejected."""
+    adapter: int
+    pictures: list[MultiModalFeatureSpec]
+    shift: int
+    """Of the weights in its first step, or `MIXED`."""
     is_wrong: bool = False
     """The request has computed on wrong KV, or in a step that failed. So all that it writes is wrong, too."""
+
+    def mix(self) -> None:
+        self.shift = MIXED
+        self.script.answer.is_mixed = True
 
 
 @dataclass
@@ -79,17 +104,33 @@ class Work:
     """The position of the step's first token."""
     tables: Sequence[numpy.ndarray] = ()
     """The request's tables in this step."""
+    cached_shifts: Collection[int] = ()
+    """What vLLM's own cache may hold once the weights have changed."""
+    loaded: list[Span] = field(default_factory=list)
+    """What kvledger has loaded, with the shift of the weights at the load's start."""
 
     def check(self, hits: list[Span], rank: int, cache: MarkedCache) -> None:
         for span in hits:
-            if place := cache.wrong(span):
-                self.request.script.answer.wrong.append(f"rank {rank}, {place}")
-                self.request.is_wrong = True
+            place = cache.wrong(span, [span.shift])
+            if place and self.cached_shifts:
+                self.request.mix()
+                place = cache.wrong(span, self.cached_shifts)
+            if place:
+                self._note_wrong(f"rank {rank}, {place}")
+
+    def check_load(self, rank: int, cache: MarkedCache) -> None:
+        for span in self.loaded:
+            if place := cache.wrong(span, [span.shift]):
+                self._note_wrong(f"loaded into rank {rank}, {place}")
+
+    def _note_wrong(self, place: str) -> None:
+        self.request.script.answer.wrong.append(place)
+        self.request.is_wrong = True
 
     def write(self, cache: MarkedCache) -> None:
+        shift = WRONG if self.request.is_wrong else self.request.shift
         for span in self.writes:
-            is_changed = self.request.is_wrong and span.digests is not None
-            cache.write(span._replace(digests=span.digests - OTHER_KV // 2) if is_changed else span)
+            cache.write(span._replace(shift=shift) if shift else span)
 
 
 @dataclass
@@ -105,16 +146,18 @@ class Forward:
             work.request.is_wrong = True
             work.hit_states.clear()
             work.hit_tokens.clear()
+            work.loaded.clear()
 
     def run(self, rank: int, cache: MarkedCache) -> None:
         """Attention reads after the writes, so a request can hit what another request computes in the same step."""
         for work in self.work.values():
+            work.check_load(rank, cache)
             work.check(work.hit_states, rank, cache)
         for work in self.work.values():
             work.write(cache)
         for work in self.work.values():
             work.check(work.hit_tokens, rank, cache)
-            if work.hit_tokens and work.request.is_wrong:
+            if work.hit_tokens and (work.request.is_wrong or work.request.shift == MIXED):
                 work.write(cache)
 
 
@@ -122,14 +165,28 @@ class Runner:
     def __init__(self, model: Model, replay_tokens: int) -> None:
         self.scripts: dict[str, Script] = {}
         self.accepted_tokens = self.rejected_tokens = 0
+        self.weights = Weights()
         self._model = model
         self._replay_tokens = replay_tokens
         self._running: dict[str, Running] = {}
+        self._history = [self.weights]
+        self._loads: dict[str, tuple[Sequence[int], Weights]] = {}
+        self._encoded: dict[str, int] = {}
+        """By picture: the weights that have made its entry in the encoder cache."""
+
+    def begin_load(self, request_id: str, blocks: Sequence[int]) -> None:
+        self._loads[request_id] = blocks, self.weights
+
+    def forget_load(self, request_id: str) -> None:
+        self._loads.pop(request_id, None)
 
     def prepare(self, output: SchedulerOutput) -> Forward:
         forward = Forward()
+        if self.weights not in self._history:
+            self._history.append(self.weights)
         for request_id in output.finished_req_ids:
             self._running.pop(request_id, None)
+            self.forget_load(request_id)
         for new in output.scheduled_new_reqs:
             forward.work[new.req_id] = self._admit(new)
         cached = output.scheduled_cached_reqs
@@ -140,6 +197,7 @@ class Runner:
                 tables[group] = numpy.append(tables[group], numpy.array(blocks, dtype=int))
         for request_id, span in self._checkpoints(output):
             forward.work[request_id].writes.append(span)
+        self._encode(output)
         for request_id, count in output.num_scheduled_tokens.items():
             drafts = len(output.scheduled_spec_decode_tokens.get(request_id, ()))
             forward.sampled[request_id] = self._compute(forward.work[request_id], count, drafts)
@@ -151,16 +209,45 @@ class Runner:
         # DeepSeek V4.1 computes the end of a hit again, for windows that vLLM does not cache.
         # That replay leaves the hit's blocks as they are.
         hit = max(new.num_computed_tokens, new.replay_start + self._replay_tokens if new.replay_start else 0)
-        self._running[new.req_id] = Running(script, tables, hit, len(new.prefill_token_ids), new.num_computed_tokens)
-        work = Work(self._running[new.req_id])
+        adapter = new.lora_request.lora_int_id if new.lora_request else 0
+        shift = self.weights.shift(adapter)
+        prefill = len(new.prefill_token_ids)
+        request = Running(script, tables, hit, prefill, new.num_computed_tokens, adapter, new.mm_features, shift)
+        self._running[new.req_id] = request
+        work = Work(request)
         blocks = []
         for group, size in self._model.block_tokens.items() if hit else ():
             blocks += [(group, at) for at in range(-(-hit // size)) if tables[group][at] != NULL_BLOCK]
             hits = work.hit_states if group in self._model.state_groups else work.hit_tokens
-            hits.append(Span(group, tables[group], 0, hit, script.digests))
+            hits.append(Span(group, tables[group], 0, hit, script.digests, shift))
         if script.answer.hit_tokens is None:
             script.answer.hit_tokens, script.answer.hit_blocks = hit, blocks
+        if len(self._history) > 1:
+            work.cached_shifts = {MIXED, *(weights.shift(adapter) for weights in self._history)}
+            if new.req_id in self._loads:
+                work.loaded = list(self._loaded(work, *self._loads[new.req_id]))
+        self.forget_load(new.req_id)
         return work
+
+    def _loaded(self, work: Work, blocks: Sequence[int], weights: Weights) -> Iterator[Span]:
+        for span in work.hit_states + work.hit_tokens:
+            table = numpy.where(numpy.isin(span.table, blocks), span.table, NULL_BLOCK)
+            last_block = table[(span.stop - 1) // self._model.block_tokens[span.group]]
+            if last_block != NULL_BLOCK or span.group not in self._model.state_groups:
+                yield span._replace(table=table, shift=weights.shift(work.request.adapter))
+
+    def _encode(self, output: SchedulerOutput) -> None:
+        for request_id, numbers in output.scheduled_encoder_inputs.items():
+            for number in numbers:
+                self._encoded[self._running[request_id].pictures[number].identifier] = self.weights.model
+
+    def _reads_old_picture(self, request: Running, start: int, stop: int) -> bool:
+        for picture in request.pictures:
+            place = picture.mm_position
+            is_read = max(start, place.offset) < min(stop, place.offset + place.length)
+            if is_read and self._encoded.get(picture.identifier, self.weights.model) != self.weights.model:
+                return True
+        return False
 
     def _compute(self, work: Work, count: int, drafts: int) -> list[int]:
         """Adds the writes of `count` tokens, of which the last are `drafts`. Returns the sampled tokens."""
@@ -169,6 +256,8 @@ class Runner:
         work.start = start
         work.tables = tuple(request.tables)
         stop = start + count
+        if request.shift != self.weights.shift(request.adapter) or self._reads_old_picture(request, start, stop):
+            request.mix()
         certain = stop - drafts
         is_padding = start < request.prefill_tokens  # vLLM pads a prompt's last token to the size of a decode step
         accepted = 0 if is_padding else min(drafts, next(script.accepts))
