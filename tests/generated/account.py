@@ -35,12 +35,15 @@ class Account:
         self._reads = setup.reads_weights
         self._is_fixed = setup.settings.get("fixed_weights", False)
         self._has_run = "training_run" in setup.settings
+        self._keeps_adapters = setup.flags.get("max_loras", 1) >= TENSOR_ADAPTER
         self._circle: tuple[str, Hashable] = ("the start's weights", START)
         self._weights = START
         self._adapter = ""
         self._renamed: set[int] = set()
         """Weights that the engine may not name by their content."""
         self._was_refused = False
+        self._may_forget = False
+        """No request has begun since the last bare reset."""
         self._is_fresh = False
         """No request has waited or run since the connector's last reset."""
         self._has_news = False
@@ -73,6 +76,7 @@ class Account:
             self._begun.add(client)
             self.has_unused_version = False
             self._has_news = False
+            self._may_forget = False
         pictures = _pictures(client)
         self._encoded |= pictures
         self._cached.add(_conversation(client))
@@ -86,7 +90,7 @@ class Account:
         for client in self._begun - self._excused:
             if client.turn.adapter != TENSOR_ADAPTER:
                 client.circle = self._circle
-            elif self._reads and not self._is_fixed:
+            elif self._reads and self._keeps_adapters:
                 client.circle = ("an adapter without files", self._adapter, self._circle)
         self._clients.clear()
         self._begun.clear()
@@ -98,7 +102,9 @@ class Account:
         is_new = weights != self._weights
         self._weights = weights
         self._has_news = True
-        if not is_new or not self._reads:
+        if weights == START and self._may_forget:
+            self._leave()
+        elif not is_new or not self._reads:
             self._may_be_written()
         elif weights in self._renamed or (self._has_run and self.has_unused_version):
             self._leave()
@@ -147,14 +153,14 @@ class Account:
         if self._is_fixed and not self._has_news:
             return
         self._may_be_written()
-        if self._was_refused:
+        if self._was_refused and not self._reads:
             self.has_refused_reset = True
-            self.may_be_mute |= not self._reads or self._weights == START
-            self._enter(*self._circle)
+            self.may_be_mute = True
 
     def reset_was_bare(self) -> None:
         """Without a pause, a reset of the connector may tell an engine to forget the objects of its start's weights."""
-        if self._weights == START and not self._is_fixed:
+        self._may_forget = not self._is_fixed
+        if self._weights == START and self._may_forget:
             self._leave()
 
     def _leave(self) -> None:

@@ -19,7 +19,7 @@ from tests.published.runner import Weights
 from tests.support import workers
 
 CHECKPOINTS = {"start": 0, "first": 1, "second": 2}
-"""What each checkpoint adds to all values of the start."""
+"""What each checkpoint adds to all parameters of the start."""
 
 
 class BrokenUpdateError(Exception):
@@ -80,7 +80,9 @@ class Worker(workers.Worker):
             self._load(self._before_sleep)
             self._before_sleep = []
         if update in CHECKPOINTS:
-            self._load(tensor + CHECKPOINTS[update] for tensor in self._at_start)
+            self._load(self._at_start)
+            for parameter in self.model.parameters():
+                parameter.add_(CHECKPOINTS[update])
         elif update == "half":
             self._write_half()
         elif self.rank == self._ranks - 1:
@@ -179,6 +181,9 @@ class Core(EngineCoreProc):
     def check_sleep(self) -> None:
         if any(worker.was_read_in_sleep for worker in self.workers):
             raise Finding("read in sleep", "kvledger has read the weights of a sleeping rank")
+
+    def buffers_checksum(self) -> int:
+        return _checksum(buffer for worker in self.workers for buffer in worker.model.buffers())
 
     def _model_checksum(self) -> int:
         return _checksum(tensor for worker in self.workers for tensor in worker.tensors)

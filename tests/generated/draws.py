@@ -289,7 +289,11 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
     if draw(chance(0.5)):
         settings.pop("fixed_weights", None)
         settings |= draw(some_of(TRAINING_SETTINGS))
-        setup = dataclasses.replace(setup, settings=settings, trains=True, packed=draw(chance(0.15)))
+        if "enable_lora" in drawn_flags and draw(
+            chance(0.8)
+        ):  # an adapter without files is shared only if all have slots
+            drawn_flags["max_loras"] = TENSOR_ADAPTER
+        setup = dataclasses.replace(setup, flags=drawn_flags, settings=settings, trains=True, packed=draw(chance(0.15)))
     return setup
 
 

@@ -66,12 +66,14 @@ class Trainer:
             self.core.collective_rpc("write", args=(update,))
 
     def _in_process(self, update: str, reset: str) -> None:
-        """Only the reset tells of such a write. If kvledger cannot read the weights, the reset must reach the connector."""
+        """Only the reset tells of such a write. A reset that spares the connector covers only readable parameters."""
+        buffers = self.core.buffers_checksum()
         with self._writing():
             for worker in self.core.workers:
                 with contextlib.suppress(BrokenUpdateError):
                     worker.write(update)
-        self._reset(reset if self._setup.reads_weights else "connector")
+        may_spare = self._setup.reads_weights and buffers == self.core.buffers_checksum()
+        self._reset(reset if may_spare else "connector")
         if self.account.has_unused_version:  # kvledger would trust that version
             self._version()
 
@@ -142,7 +144,7 @@ class Trainer:
     def _reset(self, how: str) -> None:
         with _may_be_refused():
             self.core.reset_prefix_cache(how in ("running", "all"), how in ("connector", "all"))
-        if how in ("connector", "all"):
+        if how in ("connector", "all") and not self.core.is_scheduler_paused():
             self.account.reset_was_bare()
 
     def _watch_resets(self) -> None:
