@@ -34,13 +34,10 @@ class Calls:
         tokens: int,
         salt: str | None = None,
         adapter: dict[str, Any] | None = None,
-        loads: bool = True,
     ) -> str:
         """Returns the request's name. The request reaches the scheduler before any later call."""
         name = uuid.uuid4().hex
         params = SamplingParams(temperature=0, max_tokens=tokens, ignore_eos=True, logprobs=0, detokenize=False)
-        if not loads:
-            params.extra_args = {"kv_transfer_params": {"kvledger": {"load": False}}}
         salted = {"cache_salt": salt} if salt else {}
         lora = LoRARequest(**adapter) if adapter else None
         self._outputs[name] = await self._llm.add_request(

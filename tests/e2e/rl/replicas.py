@@ -110,10 +110,13 @@ class Engine(contextlib.ExitStack):
         """The answer without a hit in any cache."""
         return self.ask(prompt, **fields | {"salt": uuid.uuid4().hex})
 
-    def total(self, metric: str, **labels: str) -> float:
-        samples = self.do("samples", metric=f"vllm:kvledger_{metric}")
-        assert samples, f"there is no metric {metric}"
-        return sum(value for its_labels, value in samples if labels.items() <= its_labels.items())
+    def gauge(self, name: str) -> float:
+        ((_, value),) = self.do("samples", metric=f"vllm:kvledger_{name}")
+        return value
+
+    def faults(self, name: str) -> float:
+        samples = self.do("samples", metric="vllm:kvledger_faults_total")
+        return sum(value for labels, value in samples if labels["fault"] == name)
 
     def key_prefix(self) -> str:
         (prefix,) = (labels["key_prefix"] for labels, value in self.do("samples", metric="vllm:kvledger_info") if value)

@@ -2,11 +2,10 @@
 
 import pytest
 
-from tests.e2e.rl.frameworks import AT_START, MODES, RESET, nemo_in_flight, nemo_separate
+from tests.e2e.rl.frameworks import AT_START, MODES, RESET, nemo_in_flight, verl_separate
 from tests.e2e.rl.recipes import replicas_of
 from tests.e2e.rl.replicas import ENDLESS, assert_right, hits, replay
 from tests.e2e.rl.weights import BLOCK, FULL_HIT
-from tests.support.processes import frozen
 
 
 def in_modes(*names):
@@ -38,7 +37,7 @@ def test_replicas_share_after_each_update(mode, engines, run):
             prompt = run.prompt()  # without a reset or a salt, vLLM's own cache serves the old KV
         assert hits(reference, replicas, prompt, salt=salt) == [0, FULL_HIT]
         assert replicas[0].key_prefix() == replicas[1].key_prefix()
-        assert [replica.total("alone") + replica.total("muted") for replica in replicas] == [0, 0]
+        assert [replica.gauge("alone") + replica.gauge("muted") for replica in replicas] == [0, 0]
         replicas.reverse()
 
 
@@ -77,11 +76,11 @@ def test_a_rollout_that_runs_across_an_update_gives_no_old_kv_to_others(mode, en
 
     # The rollout's next turn keeps its salt, and so computes on the old blocks in vLLM's own cache.
     next_turn = prompt + run.prompt()
-    withheld = first.total("faults_total", fault="old weights")
+    withheld = first.faults("old weights")
     mixed = first.ask(next_turn, salt=old_salt)
     assert_right(mixed, reference.ask(next_turn, salt=old_salt))
     assert not mixed.equal(reference.compute(next_turn))
-    assert first.total("faults_total", fault="old weights") > withheld
+    assert first.faults("old weights") > withheld
 
     assert hits(reference, [second], prompt, salt=old_salt) == [0]
     assert hits(reference, [second], next_turn, salt=old_salt) == [FULL_HIT]  # only the prompt, from its own cache
@@ -114,6 +113,9 @@ def test_requests_that_arrive_during_an_update_get_the_kv_of_the_new_weights(mod
     for prompt in prompts:
         first.ask(prompt)
 
+    if mode.update is verl_separate:  # its second call, the sleep, aborts all requests
+        replay([calls.pop(0)], second)
+        prompts.pop()
     requests = []
     for call, prompt in zip(calls, prompts, strict=True):
         replay([call], second)
@@ -123,23 +125,6 @@ def test_requests_that_arrive_during_an_update_get_the_kv_of_the_new_weights(mod
         assert_right(answer, reference.compute(prompt))
     assert [answer.hit for answer in answers] == [FULL_HIT] * len(prompts)
     assert hits(reference, [second, first], run.prompt()) == [0, FULL_HIT]
-
-
-@in_modes("nemo_separate")
-def test_a_save_that_is_open_at_the_only_reset_leaves_no_old_kv(mode, engines, site, run):
-    """NeMo-RL resets right after the last answer, and does not look whether vLLM has refused."""
-    reference, first, second = engines
-    update(mode, run.weights(), *engines)
-    prompt = run.prompt()
-    reset, write = nemo_separate(run.weights())
-    with frozen(site.store.master_pid):
-        first.answer(first.send(prompt, tokens=1, loads=False))
-        replay([reset], first)
-        assert first.do("has_work")
-    first.await_saves()
-    replay([reset], reference, second)
-    replay([write], *engines)
-    assert hits(reference, [first, second], prompt) == [0, FULL_HIT]
 
 
 @in_modes("verl_colocated", "prime_rl", "skyrl_colocated", "nemo_colocated")

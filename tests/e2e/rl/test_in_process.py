@@ -30,8 +30,9 @@ def train(order, _):
             answers[output.request_id] = [list(text.token_ids), logprobs, output.num_cached_tokens]
         return scheduler
 
-    def ask(occasion, prompt, new_weights=None):
-        assert llm.reset_prefix_cache()
+    def ask(occasion, prompt, new_weights=None, *, resets=True):
+        if resets:
+            assert llm.reset_prefix_cache()
         loop.add_request(occasion, {"prompt_token_ids": prompt}, params)
         if new_weights:
             wait_until(lambda: step().running)
@@ -51,11 +52,21 @@ def train(order, _):
     ask("the part before that update", prompt[: 2 * BLOCK + 1])
     ask("after that update", prompt)
     ask("after that update, again", prompt)
+
+    # NeMo-RL resets right after the last answer, and ignores the result. An open save makes vLLM refuse that reset.
+    prompt = run.prompt()
+    llm.generate(
+        {"prompt_token_ids": prompt[: 2 * BLOCK]}, SamplingParams(max_tokens=1, detokenize=False), use_tqdm=False
+    )
+    assert llm.reset_prefix_cache() == (scheduler.connector is None)
+    llm.collective_rpc("receive", args=(run.weights(),))
+    ask("after a refused reset", prompt, resets=False)
+    ask("after a refused reset, again", prompt)
     loop.engine_core.shutdown()
     return answers
 
 
-def test_weights_that_change_without_a_call_or_within_a_prefill_give_no_old_kv(site, tmp_path):
+def test_no_moment_of_an_update_leaves_old_kv(site, tmp_path):
     def answers_of(name, **more):
         order = ARGUMENTS | {"model": str(site.model), "folder": str(tmp_path)} | more
         launcher = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1"}
@@ -75,6 +86,8 @@ def test_weights_that_change_without_a_call_or_within_a_prefill_give_no_old_kv(s
         "the part before that update": 0,
         "after that update": 2 * BLOCK,
         "after that update, again": FULL_HIT,
+        "after a refused reset": 0,
+        "after a refused reset, again": FULL_HIT,
     }
 
 

@@ -29,7 +29,7 @@ def test_objects_of_0_6_hit_while_the_weights_are_equal(site, run, tmp_path_fact
         old.ask(prompt)
         replay(PROBES, old)
         old.ask(prompt)
-        assert old.total("alone") == 1, "this engine does not run release 0.6.0"
+        assert old.gauge("alone") == 1, "this engine does not run release 0.6.0"
 
     with site.start() as reference, site.start(kv_transfer_config=connector) as today:
         sleep = [call("sleep", level=1), call("wake_up"), RESET_CONNECTOR]
@@ -53,7 +53,7 @@ def test_an_engine_with_packed_weights_is_alone_says_why_and_goes_on_saving(site
 
     replay([in_ranks("negate_embeddings")], *engines)
     assert hits(reference, [first, second], prompt, salt="1") == [0, 0]
-    assert (first.total("alone"), first.total("muted")) == (1, 0)
+    assert (first.gauge("alone"), first.gauge("muted")) == (1, 0)
     (line,) = (line for line in first.log.read_text().splitlines() if "shares with nobody" in line)
     assert "packed" in line
 
