@@ -10,17 +10,15 @@ from tests.e2e.rl.weights import Run
 
 
 @pytest.fixture(scope="module")
-def shared_site(forked_engines: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def site(forked_engines: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with Site(tmp_path_factory.mktemp("rl")) as site:
         yield site
 
 
-@pytest.fixture
-def site(shared_site: Site, request: pytest.FixtureRequest) -> Iterator[Site]:
-    failures = request.session.testsfailed
-    yield shared_site
-    if request.session.testsfailed > failures:
-        shared_site.end_engines()  # they may be asleep, or in the middle of an update
+def pytest_runtest_makereport(item: pytest.Function, call: pytest.CallInfo) -> None:
+    """A failed test may leave its engines asleep, or in the middle of an update."""
+    if call.excinfo and "site" in item.funcargs:
+        item.funcargs["site"].end_engines()
 
 
 @pytest.fixture

@@ -1,12 +1,14 @@
 """A trainer that has the engine in its own process, as TRL's colocate mode has. Only here can a test choose the exact step."""
 
 from pathlib import Path
+from unittest import mock
 
 from safetensors.torch import load_file
 
 from harness.children import run_module
 from harness.progress import child_main
 from harness.serving import free_port, ledger
+from kvledger.protocol.rank import RankLedger
 from tests.e2e.rl.replicas import ARGUMENTS, NEW_TOKENS, VARIABLES, Answer, assert_right
 from tests.e2e.rl.weights import BLOCK, FULL_HIT, Run
 from tests.support.processes import environment, wait_until
@@ -55,9 +57,9 @@ def train(order, _):
 
     # NeMo-RL resets right after the last answer, and ignores the result. An open save makes vLLM refuse that reset.
     prompt = run.prompt()
-    llm.generate(
-        {"prompt_token_ids": prompt[: 2 * BLOCK]}, SamplingParams(max_tokens=1, detokenize=False), use_tqdm=False
-    )
+    one_token = SamplingParams(max_tokens=1, detokenize=False)
+    with mock.patch.multiple(RankLedger, take_reports=list, take_copied=list):  # the rank reports only in a later step
+        llm.generate({"prompt_token_ids": prompt[: 2 * BLOCK]}, one_token, use_tqdm=False)
     assert llm.reset_prefix_cache() == (scheduler.connector is None)
     llm.collective_rpc("receive", args=(run.weights(),))
     ask("after a refused reset", prompt, resets=False)

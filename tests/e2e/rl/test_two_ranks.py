@@ -6,10 +6,13 @@ from harness.serving import ledger
 from tests.e2e.rl.frameworks import RESET, nemo_separate
 from tests.e2e.rl.replicas import ENDLESS, CallError, assert_right, hits, in_ranks, replay
 from tests.e2e.rl.weights import FULL_HIT, WIDTH
+from tests.support.releases import since
 
 VALUES = "model.layers.0.self_attn.v_proj.weight"
 ROW = WIDTH - 21
 """The second rank holds the second half of the rows."""
+SURVIVES = since(36)
+"""If a call fails on the first rank, vLLM 0.32 leaves the second rank's reply unread. The next step then ends the engine."""
 
 
 @pytest.fixture
@@ -82,7 +85,11 @@ def test_probes_beside_running_requests_cost_no_hit(method, engines, run):
         assert hits(reference, [second], prompt) == [FULL_HIT]
 
 
-@pytest.mark.parametrize("failing_ranks", [[1], [0], [0, 1]], ids=["second", "first", "both"])
+@pytest.mark.parametrize(
+    "failing_ranks",
+    [[1], pytest.param([0], marks=SURVIVES), pytest.param([0, 1], marks=SURVIVES)],
+    ids=["second", "first", "both"],
+)
 def test_an_update_that_fails_halfway_shares_with_neither_version(failing_ranks, engines, run):
     reference, broken, healthy = engines
     versions = [run.weights(), run.weights()]
