@@ -61,6 +61,7 @@ def train(order, _):
     with mock.patch.multiple(RankLedger, take_reports=list, take_copied=list):  # the rank reports only in a later step
         llm.generate({"prompt_token_ids": prompt[: 2 * BLOCK]}, one_token, use_tqdm=False)
     assert llm.reset_prefix_cache() == (scheduler.connector is None)
+    wait_until(lambda: not step().has_requests())
     llm.collective_rpc("receive", args=(run.weights(),))
     ask("after a refused reset", prompt, resets=False)
     ask("after a refused reset, again", prompt)
