@@ -9,7 +9,6 @@ import json
 import os
 import random
 import re
-import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -22,24 +21,14 @@ from harness.model import download
 from harness.serving import NAME, Served, running
 from kvledger.local_store.ports import free_ports
 from kvledger.observe import metrics
-from tests.support.demos import ONE_THREAD_PER_RANK, ROOT
 from tests.support.families import make_family
 from tests.support.packages import NIXL, ROUTER, folder_with
 from tests.support.processes import wait_until
 from tests.support.router import Relay
+from tests.support.router_commands import BLOCK, KVLEDGER, SMALL, VARIABLES, commands, from_store, log_of, total, typed
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(1500), pytest.mark.usefixtures("forked_engines")]
 
-BLOCK = 32
-KVLEDGER = [sys.executable, "-m", "kvledger"]
-SMALL = f"""--host=127.0.0.1 --served-model-name={NAME} --dtype=float32 --enforce-eager --max-model-len=1024
-    --kv-cache-memory-bytes=100000000 --num-gpu-blocks-override=40""".split()
-VARIABLES = ONE_THREAD_PER_RANK | {
-    "HF_HUB_OFFLINE": "1",
-    "VLLM_HOST_IP": "127.0.0.1",
-    "UCX_NET_DEVICES": "lo",
-    "KVLEDGER_GLOBAL_SEGMENT_SIZE": "128MiB",
-}
 LOGGING = {
     "version": 1,
     "handlers": {"out": {"class": "logging.StreamHandler", "stream": "ext://sys.stdout"}},
@@ -47,19 +36,6 @@ LOGGING = {
 }
 """Like the files in vLLM's manual, this one disables all loggers that exist."""
 NO_STORE = {"kv_transfer_params": {"kvledger": {"store": False, "load": False}}}
-
-
-def commands(heading: str) -> list[str]:
-    """The indented paragraphs in a section of docs/routers.md."""
-    text = (ROOT / "docs/routers.md").read_text(encoding="utf-8").partition(heading)[2].partition("\n## ")[0]
-    return [block.replace("\\\n", "") for block in re.findall(r"(?:^    .*\n)+", text, re.MULTILINE)]
-
-
-def typed(command: str, changes: dict[str, Any]) -> tuple[dict[str, str], list[str]]:
-    """The variables before the program, and the program's arguments."""
-    words = shlex.split(re.sub("|".join(map(re.escape, changes)), lambda found: str(changes[found[0]]), command))
-    program = next(number for number, word in enumerate(words) if "=" not in word)
-    return dict(word.split("=") for word in words[:program]), words[program + 1 :]
 
 
 class Site(contextlib.ExitStack):
@@ -75,7 +51,7 @@ class Site(contextlib.ExitStack):
         variables |= VARIABLES | {"KVLEDGER_EMBEDDED_DIR": str(self.folder / store)} | more
         self.callback(subprocess.run, [*KVLEDGER, "store", "stop"], env=os.environ | variables, timeout=60)
         port = int(arguments[arguments.index("--port") + 1])
-        command_line = [*KVLEDGER, *arguments, *SMALL]
+        command_line = [*KVLEDGER, *arguments, "--host=127.0.0.1", *SMALL]
         return self.enter_context(running(command_line, port, self.folder / f"{port}.log", **variables))
 
     def router(self, command: str, changes: dict[str, Any]) -> Served:
@@ -91,19 +67,6 @@ class Site(contextlib.ExitStack):
 def site(tmp_path) -> Iterator[Site]:
     with Site(tmp_path) as made:
         yield made
-
-
-def log_of(server: Served) -> str:
-    return re.sub(r"\x1b\[[\d;]*m", "", server.log.read_text(errors="replace"))
-
-
-def total(engine: Served, name: str, label: str | None = None) -> float:
-    samples = engine.scrape().get(name, {})
-    return sum(value for labels, value in samples.items() if label is None or label in dict(labels).values())
-
-
-def from_store(engine: Served) -> float:
-    return total(engine, metrics.HIT_TOKENS.full_name, metrics.MEMORY)
 
 
 def chat(server: Served, *turns: str) -> str:
@@ -159,9 +122,9 @@ class TwoHosts:
 
 def test_a_conversation_returns_to_the_host_whose_store_has_it(site):
     (logging := site.folder / "logging.json").write_text(json.dumps(LOGGING))
-    hosts = TwoHosts(
-        site, {"alpha": {"VLLM_LOGGING_CONFIG_PATH": str(logging)}, "beta": {"KVLEDGER_FIXED_WEIGHTS": "true"}}
-    )
+    alpha = {"VLLM_LOGGING_CONFIG_PATH": str(logging)}
+    beta = {"KVLEDGER_FIXED_WEIGHTS": "true", "KVLEDGER_LOCAL_KV_EVENTS": "true"}
+    hosts = TwoHosts(site, {"alpha": alpha, "beta": beta})
     openings = {name: [f"{name} {number}: " + "a long story " * 90 for number in range(3)] for name in hosts.engines}
     for name, engine in hosts.engines.items():
         for opening in openings[name]:
@@ -172,6 +135,7 @@ def test_a_conversation_returns_to_the_host_whose_store_has_it(site):
 
     for number, name in itertools.product(range(2), hosts.engines):
         loaded = hosts.next_turn(openings[name][number])
+        assert hosts.credited() == pytest.approx(0.6 * loaded[name], abs=1), "the weight is the same with both labels"
         assert loaded.pop(name) >= 8 * BLOCK > hosts.credited() > 4 * BLOCK
         assert set(loaded.values()) == {0}
 

@@ -165,6 +165,14 @@ def test_events_say_whose_adapter_which_group_and_where(watch, tmp_path):
     assert (event.lora_id, event.lora_name, event.extra_keys) == (None, None, [None] * 5)
 
 
+def test_local_events_name_no_other_owner(watch):
+    one = watch(local_kv_events=True)
+    one.serve(PROMPT)
+    assert one.believed() == one.held()
+    [event] = one.router.stored
+    assert (event.medium, event.locality, event.ownership) == ("CPU", "LOCAL", None)
+
+
 def test_only_whole_blocks_are_told(watch):
     """Where a hit may end within a block, what a prompt's end leaves is stored and loaded beside them."""
     first, second = (watch(windows=(None, STATE), unit=1) for _ in range(2))

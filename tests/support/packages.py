@@ -16,6 +16,7 @@ from tests.support.programs import missing
 
 TIMEOUT_S = 600
 ROUTER = ("vllm-router==0.1.17", "orjson==3.13.0")
+DYNAMO = ("ai-dynamo==1.6.1", "ai-dynamo-runtime==1.6.1")
 NIXL = ("nixl==1.5.1", "nixl-cu12==1.5.1")
 """The build for CUDA 12 also runs without CUDA. The environment has all else that these packages need."""
 
