@@ -122,7 +122,7 @@ class TwoHosts:
 
 def test_a_conversation_returns_to_the_host_whose_store_has_it(site):
     (logging := site.folder / "logging.json").write_text(json.dumps(LOGGING))
-    alpha = {"VLLM_LOGGING_CONFIG_PATH": str(logging)}
+    alpha = {"VLLM_LOGGING_CONFIG_PATH": str(logging), "KVLEDGER_READ_WEIGHTS": "false"}  # a pause ends its sharing
     beta = {"KVLEDGER_FIXED_WEIGHTS": "true", "KVLEDGER_LOCAL_KV_EVENTS": "true"}
     hosts = TwoHosts(site, {"alpha": alpha, "beta": beta})
     openings = {name: [f"{name} {number}: " + "a long story " * 90 for number in range(3)] for name in hosts.engines}
@@ -133,9 +133,10 @@ def test_a_conversation_returns_to_the_host_whose_store_has_it(site):
             engine.complete(hosts.new_prompt(1000), **NO_STORE)
     hosts.settle()
 
+    weights = {"alpha": 0.6, "beta": 0.8}  # the router prefers local blocks
     for number, name in itertools.product(range(2), hosts.engines):
         loaded = hosts.next_turn(openings[name][number])
-        assert hosts.credited() == pytest.approx(0.6 * loaded[name], abs=1), "the weight is the same with both labels"
+        assert hosts.credited() == int(weights[name] * loaded[name])
         assert loaded.pop(name) >= 8 * BLOCK > hosts.credited() > 4 * BLOCK
         assert set(loaded.values()) == {0}
 
