@@ -64,8 +64,9 @@ def test_replicas_share_each_version_of_an_adapter(train, engines, run):
 @pytest.mark.parametrize("train", [verl, skyrl_async, skyrl_colocated])
 def test_a_replica_that_misses_an_adapter_shares_only_after_it_has_caught_up(train, engines, run):
     reference, current, late = engines
-    calls, _ = train(run, 0)
+    calls, fields = train(run, 0)
     replay(calls, *engines)
+    assert hits(reference, [current, late], run.prompt(), **fields) == [0, FULL_HIT]
     calls, fields = train(run, 1)
     replay(calls, current)
     of_current, of_late, for_later = (run.prompt() for _ in range(3))
@@ -79,11 +80,35 @@ def test_a_replica_that_misses_an_adapter_shares_only_after_it_has_caught_up(tra
     assert hits(reference, [late], for_later, **fields) == [FULL_HIT]
 
 
+BY_FILES = pytest.mark.xfail(
+    reason="files name the first version that a replica serves from a path, and the ranks' digest names the later versions",
+    raises=pytest.fail.Exception,
+    strict=True,
+)
+
+
+@pytest.mark.parametrize("train", [verl, prime_rl, pytest.param(skyrl_async, marks=BY_FILES)])
+def test_a_replica_that_joins_late_shares_its_first_adapter(train, engines, run):
+    reference, early, late = engines
+    calls, fields = train(run, 0)
+    replay(calls, reference, early)
+    early.ask(run.prompt(), **fields)
+    found = []
+    for step in (1, 2):
+        calls, fields = train(run, step)
+        replay(calls, *engines)
+        found.append(hits(reference, [early, late], run.prompt(), **fields))
+    assert found[1] == [0, FULL_HIT]
+    if found[0] != [0, FULL_HIT]:
+        pytest.fail(f"with the first adapter the replicas hit {found[0]}")  # only this failure may be expected
+
+
 @pytest.mark.parametrize("train", [prime_rl, skyrl_async])
 def test_a_rollout_that_runs_across_a_new_adapter_gives_no_old_kv_to_others(train, engines, run):
     reference, first, second = engines
     calls, old_fields = train(run, 0)
     replay(calls, *engines)
+    assert hits(reference, [first, second], run.prompt(), **old_fields) == [0, FULL_HIT]
     prompt = run.prompt()
     request = first.send(prompt, ENDLESS, **old_fields)
     first.answer(request)

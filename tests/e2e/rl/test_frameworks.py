@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvledger_conformance.engine.compat import RELEASE
 from tests.e2e.rl.frameworks import AT_START, MODES, RESET, nemo_in_flight, verl_separate
 from tests.e2e.rl.recipes import replicas_of
 from tests.e2e.rl.replicas import ENDLESS, assert_right, hits, replay
@@ -25,6 +26,14 @@ def update(mode, weights, *engines):
     """Returns the salt for these weights."""
     replay(mode.update(weights), *engines)
     return mode.salt(weights)
+
+
+def go_on_and_abort(engine, request):
+    """The request must still run, and compute one more block."""
+    length = len(engine.answer(request).tokens) + BLOCK
+    assert length <= len(engine.answer(request, length).tokens) < ENDLESS
+    engine.do("abort", request_id=request)
+    engine.await_saves()
 
 
 @in_modes()
@@ -69,9 +78,7 @@ def test_a_rollout_that_runs_across_an_update_gives_no_old_kv_to_others(mode, en
     assert first.answer(request).tokens[: len(expected.tokens)] == expected.tokens
     weights = run.weights()
     salt = update(mode, weights, first)
-    length = len(first.answer(request).tokens)
-    assert length + BLOCK <= len(first.answer(request, length + BLOCK).tokens) < ENDLESS
-    first.do("abort", request_id=request)
+    go_on_and_abort(first, request)
     update(mode, weights, reference, second)
 
     # The rollout's next turn keeps its salt, and so computes on the old blocks in vLLM's own cache.
@@ -100,8 +107,22 @@ def test_a_rollout_that_an_update_aborts_is_computed_anew_and_shared(mode, engin
     assert hits(reference, [second, first], prompt + partial[:BLOCK]) == [0, FULL_HIT + BLOCK]
 
 
+@in_modes("skyrl_separate")
+def test_a_rollout_that_an_update_preempts_is_computed_anew_and_shared(mode, engines, run):
+    reference, first, second = engines
+    salt = update(mode, run.weights(), *engines)
+    prompt = run.prompt()
+    request = first.send(prompt, ENDLESS, salt=salt)
+    first.answer(request)
+    update(mode, run.weights(), *engines)
+    go_on_and_abort(first, request)
+    assert hits(reference, [second], prompt, salt=salt) == [FULL_HIT]
+
+
 @in_modes("verl_separate", "prime_rl", "skyrl_separate", "skyrl_async", "skyrl_offloading")
 def test_requests_that_arrive_during_an_update_get_the_kv_of_the_new_weights(mode, engines, run):
+    if mode.update is verl_separate and RELEASE > (0, 32):
+        pytest.skip("vLLM 0.36 refuses requests during a pause that aborts")
     reference, first, second = engines
     update(mode, run.weights(), *engines)
     weights = run.weights()
