@@ -169,5 +169,5 @@ class _Memory:
         self._ends = list(itertools.accumulate((start + size for start, size in ordered), max, initial=0))
 
     def holds(self, tensor: torch.Tensor) -> bool:
-        address = tensor.data_ptr()
+        address: int = tensor.data_ptr()
         return address < self._ends[bisect.bisect_right(self._starts, address)]
