@@ -48,6 +48,7 @@ BENCHMARKS = {
     "eviction": "a full folder, near and far: its room in whole prompts, and the calls and time of its evictions",
     "record": "what record_dir adds to the CPU time of the scheduler",
     "sealing": "kvledger with and without secret_file: hits, saves and a busy engine, over TCP and through shared memory",
+    "weights": "the time to read a rank's weights, against vLLM's checksums; calculated for 20 GB and for a GPU",
     "peers": "real engines with kvledger, LMCache and vLLM's offloading: first token from memory and from the disk",
 }
 APART = {
@@ -61,6 +62,7 @@ APART = {
     "eviction": "bench.eviction",
     "record": "bench.record",
     "sealing": "bench.sealing",
+    "weights": "bench.weights",
     "peers": "bench.peers.runs",
 }
 """These benchmarks run only if they are named, and alone. Each has this module, and its own subfolder for results."""

@@ -182,6 +182,15 @@ def test_a_measure_runs_with_both_connectors(tmp_path: Path) -> None:
     assert re.findall("^## (.*)", run.stdout, re.MULTILINE) == ["Bursts of new requests"]
 
 
+def test_the_weights_are_timed_and_the_work_of_a_device_is_counted(tmp_path: Path) -> None:
+    run = bench("weights", "--quick", "--results", str(tmp_path), timeout_s=240)
+    assert run.returncode == 0, run.stderr
+    figures = json.loads((tmp_path / "weights/result.json").read_text())["configuration"]["weights"]
+    assert set(figures["seconds_per_gb"]) == {KVLEDGER, IN_TREE}
+    # The products are four times as large as the weights, and are written and read.
+    assert figures["device_passes"] == pytest.approx(1 + 4 + 4, abs=0.1)
+
+
 def test_a_busy_gpu_counts_the_reads_of_two_commits_and_keeps_other_results(tmp_path: Path) -> None:
     if not commits.exists(BASELINE_COMMIT):
         pytest.skip("this checkout lacks the history")
