@@ -73,11 +73,15 @@ ResetRefused ==
   /\ cache # {} /\ AfterReset("RESET") /\ mute' = MuteAfterRefusal
   /\ UNCHANGED <<settings, vllm, fresh, seen, content, window, touched, broken>>
 
-(* A trainer in the engine's process writes without a call, and resets only vLLM's cache.  This needs weights that can be read. *)
-ResetSparesConnector ==
+(* A trainer may write without a call, and reset only vLLM's cache.  This needs weights that can be read.
+   A server reads them within that reset, so that the next request need not wait.                                       *)
+Spared(atOnce) ==
   /\ weights' \in IF reads /\ ~fixed /\ told = seen THEN Weights ELSE {weights}
-  /\ cache' = {} /\ old' = FALSE /\ doubt' = IF NoticesHint THEN Stronger(doubt, "HINT") ELSE doubt
+  /\ cache' = {} /\ old' = FALSE
+  /\ doubt' = IF NoticesHint /\ ~(atOnce /\ IsEqual(Digest')) THEN Stronger(doubt, "HINT") ELSE doubt
   /\ UNCHANGED <<settings, told, epoch, mute, fresh, seen, content, own, window, touched, broken>>
+ResetSparesConnector == TRUE /\ Spared(FALSE)  \* the conjunction keeps the action's name in TLC's graph
+ServerResets == reads /\ Spared(TRUE)
 
 (* ---- Weights.  ASSUMED: a version is true when it is told.  With fixed_weights, only vLLM's own calls write weights.
    Without it, weights may also change without any call, but only between a reset and the next request or version.      *)
@@ -123,12 +127,12 @@ Serve(looks, digest) ==
                                If(mute' /\ ~mute, "saves")}
      /\ UNCHANGED <<settings, weights, told, touched>>
 Reading == IF reads THEN Digest ELSE "unknown"
-Request == TRUE /\ Serve(TRUE, Reading)  \* the conjunction keeps the action's name in TLC's graph
+Request == TRUE /\ Serve(TRUE, Reading)
 BlindRequest == reads /\ Serve(TRUE, "unknown")  \* a rank sleeps, or its reading fails
 Step == ~fresh /\ Serve(StepLooks, Reading)  \* of a request that runs already
 
-Next == \/ Reset \/ Pause \/ ResetRefused \/ ResetSparesConnector \/ Write \/ OwnCode \/ HiddenWrite \/ Tell \/ SiblingLoads
-        \/ Request \/ BlindRequest \/ Step
+Next == \/ Reset \/ Pause \/ ResetRefused \/ ResetSparesConnector \/ ServerResets \/ Write \/ OwnCode \/ HiddenWrite \/ Tell
+        \/ SiblingLoads \/ Request \/ BlindRequest \/ Step
 Spec == Init /\ [][Next]_vars
 
 (* ---- Properties *)

@@ -104,6 +104,8 @@ def change(folder, master, _):
     assert [from_the_store(lora) for lora in (new, new, None, None)] == [0, 96, 0, 96]
     if RELEASE >= (0, 35):  # earlier releases refuse another model here
         llm.collective_rpc("update_config", args=({"model_config": {"model": str(folder / "retrained")}},))
+    else:
+        (folder / "retrained/model.safetensors").replace(folder / "model/model.safetensors")
     llm.collective_rpc("reload_weights")
     assert from_the_store(None) == 0
     llm.llm_engine.engine_core.shutdown()
@@ -126,7 +128,8 @@ def test_an_engine_stops_sharing_what_a_new_adapter_or_new_weights_have_changed(
         (tmp_path / version / "adapter_config.json").write_text(json.dumps(about))
     log = run(change, "")
     assert "another adapter that has the same number" in log
-    assert log.count("this engine now shares with nobody") == 1
+    # The CPU decides whether vLLM packs bfloat16 weights.
+    assert log.count("this engine now shares with nobody") + log.count("the weights have changed") == 1
 
 
 def take_back(folder, master, _):

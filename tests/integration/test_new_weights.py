@@ -226,6 +226,19 @@ def test_a_trainer_in_the_same_process_needs_only_a_reset_of_vllms_own_cache(mak
         assert replica.serve() == 0
 
 
+def test_a_server_compares_its_weights_within_a_reset_so_that_the_next_hit_does_not_wait(make):
+    replica = make()
+    replica.core.run_busy_loop = None  # the mark of an engine with its own process
+    replica.serve()
+    assert replica.core.reset_prefix_cache()
+    reads = replica.reads
+    assert (replica.serve(), replica.reads) == (FULL, reads)
+    replica.workers[1].change_one_value()
+    replica.follow_tensors()
+    assert replica.core.reset_prefix_cache()
+    assert replica.serve() == 0
+
+
 def test_a_reset_that_only_a_save_prevents_still_drops_the_old_kv(make):
     replica = make()
     request = replica.add(PROMPT, answer=1)

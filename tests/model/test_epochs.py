@@ -15,6 +15,7 @@ from kvledger.keys import fingerprint
 from kvledger.scheduler.epochs import Epochs
 
 RESETS = {"Reset", "Pause", "ResetRefused"}
+HINTS = {"ResetSparesConnector", "ServerResets"}
 REQUESTS = {"Request", "BlindRequest", "Step"}
 
 
@@ -84,8 +85,8 @@ class Engine:
             epochs.weights_written("a call")
         elif step == "OwnCode":
             epochs.unknown_call("a call")
-        elif step == "ResetSparesConnector":
-            epochs.hint()
+        elif step in HINTS:
+            epochs.hint(at_once=step == "ServerResets")
         return Engine(epochs, *(epoch or (self.epoch, self.mute or step == "SiblingLoads")))
 
     def is_in(self, state: dict[str, Any]) -> bool:
@@ -114,8 +115,9 @@ def differences(model: graph.Graph) -> Iterator[tuple[dict[str, Any], str]]:
         source = waiting.popleft()
         state, before = model.state(source), engines[source]
         for _, step, target in map(model.edges.__getitem__, model.out[source]):
-            vllm.go_to(state, step)
-            engine, wanted = before.after(step), model.state(target)
+            wanted = model.state(target)
+            vllm.go_to(wanted, step)
+            engine = before.after(step)
             has_old_objects = engine.epoch == before.epoch and not set(state["own"]) <= set(wanted["own"])
             has_only_new_blocks = step in REQUESTS and state["cache"] and not state["old"]
             marks_differ = has_only_new_blocks and vllm.is_outdated != wanted["old"]
@@ -128,5 +130,5 @@ def differences(model: graph.Graph) -> Iterator[tuple[dict[str, Any], str]]:
 
 def test_the_code_takes_each_step_as_the_model_does(model, caplog):
     caplog.set_level("ERROR", "kvledger.scheduler.epochs")
-    assert RESETS | REQUESTS | {"ResetSparesConnector", "Write", "OwnCode"} < set(model.summary()["actions"])
+    assert RESETS | REQUESTS | HINTS | {"Write", "OwnCode"} < set(model.summary()["actions"])
     assert next(differences(model), None) is None

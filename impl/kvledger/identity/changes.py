@@ -22,7 +22,7 @@ class Weights(Protocol):
 
     def unknown_call(self, call: str) -> None: ...
 
-    def hint(self) -> None: ...
+    def hint(self, *, at_once: bool = False) -> None: ...
 
 
 class Changes:
@@ -99,7 +99,13 @@ class Changes:
                 self._adapters.may_be_dropped()
 
     def hint(self) -> None:
-        """vLLM resets its cache, or has woken up. Code in the engine's process may write without a call at such a time."""
+        """vLLM resets its cache, or has woken up. A trainer may have written without a call, or may do so next.
+
+        A running server reads at once, because people time the first hit after a reset, and no trainer shares its process.
+        """
+        if self._ranks.are_readable and self._ranks.are_serving():
+            self._weights.hint(at_once=True)
+            return
         self._adapters.written.expect_write()
         self._weights.hint()
 

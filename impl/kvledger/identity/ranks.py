@@ -67,6 +67,9 @@ class Ranks:
     def are_paused(self) -> bool:
         return reach.is_paused(self._core)
 
+    def are_serving(self) -> bool:
+        return reach.has_own_process(self._core) and not self.are_paused()
+
     def called(self, name: str, arguments: tuple[Any, ...], *, worked: bool) -> None:
         """vLLM's executor does not note a sleep that has failed on one rank, or that a program has sent to the ranks itself."""
         wakes = wakes_weights(name, arguments)

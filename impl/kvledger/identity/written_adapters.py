@@ -95,9 +95,9 @@ class WrittenAdapters:
         return lora is not None and (lora.lora_int_id in self._digests or lora.lora_path in self._outdated)
 
     def salt(self, lora: "LoRARequest", of_files: Callable[["LoRARequest"], bytes | None]) -> bytes | None:
-        """See `Adapters.salt`."""
+        """See `Adapters.salt`. An adapter keeps its salt until `compare`, because nothing is computed until then."""
         self._paths[lora.lora_int_id].add(lora.lora_path)
-        if self._before is not None or self._is_blind:
+        if self._is_blind or (self._before is not None and lora.lora_int_id not in self._before):
             return None
         if lora.lora_int_id in self._digests:
             digest = self._digests[lora.lora_int_id]

@@ -136,9 +136,12 @@ class Epochs:
         if not self._fixed:
             self._may_be_written(Cause(f"kvledger cannot tell whether {call} has changed the weights", avoidable=True))
 
-    def hint(self) -> None:
-        """`ResetSparesConnector`."""
-        self._read_later(Doubt.HINT)
+    def hint(self, *, at_once: bool = False) -> None:
+        """`ResetSparesConnector`, or `ServerResets` if the weights shall be compared at once."""
+        if self._fixed or self.is_in_doubt:
+            return
+        if not (at_once and self._is_equal(self._ranks.read())):
+            self._read_later(Doubt.HINT)
 
     def _read_later(self, doubt: Doubt) -> None:
         if self._ranks.are_readable and not self._fixed:
@@ -226,7 +229,7 @@ class Epochs:
     def _is_equal(self, content: Content | None) -> bool:
         if content is None or self._content is None:
             return False
-        if self._doubt is Doubt.HINT and self._content == self._ranks.at_start:
+        if self._doubt <= Doubt.HINT and self._content == self._ranks.at_start:
             # Ordinary servers reset their caches, too. They must keep their keys even if a buffer changes by serving.
             return content.parameters == self._content.parameters
         return content == self._content

@@ -71,6 +71,11 @@ def are_weights_asleep(core: Any) -> bool:
     return "weights" in getattr(core.model_executor, "sleeping_tags", ())  # a plugin's executor may not sleep at all
 
 
+def has_own_process(core: Any) -> bool:
+    """False for an engine inside the calling program."""
+    return hasattr(core, "run_busy_loop")
+
+
 def is_paused(core: Any) -> bool:
     """A pause and a sleep stop the scheduler before they reset the caches (contract G16)."""
     return bool(core.is_scheduler_paused())
@@ -143,7 +148,7 @@ def step_after_last_request(core: Any, needs_step: Callable[[], bool], most: int
     Such an engine ignores `has_pending_push_work`, so the saves of its last step would wait for the next request (contract G36).
     The outputs of the empty steps hold only statistics, and the caller gets them with its next calls.
     """
-    if hasattr(core, "run_busy_loop"):
+    if has_own_process(core):
         return
     weak_core = weakref.proxy(core)
     results: deque[Any] = deque()

@@ -120,3 +120,10 @@ def test_new_files_under_the_old_path_are_named_by_their_digest(originals, folde
         if with_requests:
             engine.arrive(0, 1, False)
     assert engine.by_digest == 2
+
+
+def test_a_request_that_ends_right_after_a_probe_still_has_its_salt(originals, folders):
+    engine = Engine(1, originals, folders)
+    engine.serve(0, 1, False)
+    engine.probe()
+    assert engine.adapters.salt(engine.lora(0, 1, False)) in originals
