@@ -120,7 +120,8 @@ class Fleet:
     @property
     def is_spent(self) -> bool:
         """Whether the next story needs new engines, so that it can be replayed alone."""
-        return self._saves_less or any(account.has_changed for account in self._accounts)
+        has_calls = any(client.turn.calls for client in self._clients)
+        return self._saves_less or has_calls or any(account.has_changed for account in self._accounts)
 
     @property
     def _saves_less(self) -> bool:
@@ -371,7 +372,7 @@ class Fleet:
         if fault in REFUSALS:
             return engine in self._may_refuse
         if fault in ALONE:
-            return account.may_be_alone
+            return account.may_be_alone or not self._setup.uses_store(engine)  # such an engine reads no weights
         if fault == "reset refused":
             return account.has_refused_reset
         return self._incidents.has_store_failed and not fault.startswith(("bug in", "lookup thread"))

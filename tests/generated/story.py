@@ -60,6 +60,10 @@ class Setup:
     def reads_weights(self) -> bool:
         return not self.packed and self.settings.get("read_weights", True)
 
+    def uses_store(self, engine: int) -> bool:
+        saves = self.roles[engine] != "kv_consumer" or self.settings.get("save_decode_cache", False)
+        return saves or self.looks_up(engine)
+
     def looks_up(self, engine: int) -> bool:
         return engine == 0 or self.second_looks_up
 
