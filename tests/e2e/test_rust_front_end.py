@@ -109,10 +109,14 @@ def test_an_adapter_is_shared_until_its_files_change(served, page):
     assert ask(served, second, engine=1, model="style").hit_tokens == 0
 
 
-def test_new_weights_end_the_sharing_and_the_metrics_say_so(served, page):
+def test_new_weights_get_new_keys_and_the_metrics_say_so(served, page):
     """This must be the last test of the server."""
-    assert page.total(metrics.ALONE.full_name) == 0
-    served.call("/collective_rpc", {"method": "reload_weights"})
+
+    def prefixes():
+        return {dict(labels)["key_prefix"] for labels, value in page.scrape()[metrics.INFO.full_name].items() if value}
+
+    assert len(prefixes()) == 1
+    served.call("/collective_rpc", {"method": "reset_weights"})
     served.call("/reset_prefix_cache", method="POST")
     assert ask(served, PROMPTS[0], engine=0).hit_tokens == 0
-    wait_until(lambda: page.total(metrics.ALONE.full_name, engine="0") == 1)
+    wait_until(lambda: len(prefixes()) == 2)

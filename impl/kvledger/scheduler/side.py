@@ -204,7 +204,9 @@ class SchedulerSide(OldSchedulerCalls):
 
     def watch_ranks(self, ranks: Ranks, vllm_config: "VllmConfig") -> None:
         """These ranks have just loaded the model."""
-        if self._settings.read_weights and self._plan.groups:
+        if not self._plan.groups:
+            ranks.obstacle = "this engine neither saves nor loads"
+        elif self._settings.read_weights:
             ranks.start()
         self._has_engine = True
         self.epochs.started(ranks)
