@@ -514,7 +514,21 @@ def call_series(draw: st.DrawFn, setup: Setup) -> tuple[str, ...]:
 
 
 @st.composite
-def with_training(draw: st.DrawFn, setup: Setup, plain: Story) -> Story:
+def turns_across_update(draw: st.DrawFn, setup: Setup, sizes: Sizes, story: Story) -> Turn:
+    """Continues the last turn. The prompt and the answer each fill a block, so the request has saves in several steps."""
+    last = story[-1]
+    block = sizes.units[-1]
+    keeps = min(last.prompt, sizes.longest_prompt // 2)
+    adds = min(2 * block - keeps % block - 3, sizes.longest_prompt - keeps)
+    write = draw(writes(setup))
+    in_sleep = (f"sleep/{draw(between(1, 2))}/keep/all", "wait", write)
+    calls, moment = draw(weighted({((write,), "before"): 3, ((write,), "prefill"): 2, (in_sleep, "ahead"): 1}))
+    turn = Turn(parent=len(story) - 1, keeps=keeps, adds=adds, answer=8, adapter=last.adapter, salt=last.salt)
+    return dataclasses.replace(turn, calls=calls, calls_at=moment)
+
+
+@st.composite
+def with_training(draw: st.DrawFn, setup: Setup, sizes: Sizes, plain: Story) -> Story:
     """Adds a trainer's calls. Like a trainer, a story may give the later requests new salts."""
     moments = {"before": 5, "ahead": 3, "looked up": 1, "loading": 3, "loaded": 1, "prefill": 3, "decoding": 3}
     has_tensors = "enable_lora" in setup.flags and not setup.settings.get("fixed_weights") and draw(chance(0.7))
@@ -537,6 +551,10 @@ def with_training(draw: st.DrawFn, setup: Setup, plain: Story) -> Story:
     parent = draw(st.sampled_from([number for number, turn in enumerate(plain) if turn.salt != POPULAR_SALT]))
     old = story[parent]
     retry = Turn(parent=parent, keeps=old.prompt, adapter=old.adapter, salt=old.salt, empties="vllm")
+    if draw(chance(0.7)):  # by chance alone, few updates would meet a cached conversation that goes on
+        story.append(retry)
+        story.append(draw(turns_across_update(setup, sizes, story)))
+        retry = dataclasses.replace(retry, parent=len(story) - 1, keeps=story[-1].prompt)
     return [*story, retry, dataclasses.replace(retry, engine=draw(weighted({1: 3, 0: 1})))]
 
 
@@ -571,4 +589,4 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         story.append(retry)  # this saves what a disturbed turn has not
         first, *others = draw(busy_queues(setup, sizes, retry)) if is_busy else [retry]
         story += [dataclasses.replace(first, empties="memory" if setup.has_tiers else "vllm"), *others]
-    return draw(with_training(setup, story)) if setup.trains else story
+    return draw(with_training(setup, sizes, story)) if setup.trains else story
