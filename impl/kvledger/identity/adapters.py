@@ -150,8 +150,8 @@ class Adapters:
             if path not in self._seen or self._seen[path].salt is not None:
                 self._seen[path] = Seen((), None)
                 logger.warning(
-                    "kvledger: until the engine restarts or reads the adapter in the ranks, blocks of the adapter with lora_path %s "
-                    "are neither stored nor loaded: %s",
+                    "kvledger: until the engine restarts or reads the adapter in the ranks, blocks of the adapter with "
+                    "lora_path %s are neither stored nor loaded: %s",
                     path,
                     why,
                 )

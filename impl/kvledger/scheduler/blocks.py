@@ -22,8 +22,7 @@ class Blocks:
         self._hashes: dict[int, tuple[Sequence[Any], list[object]]] = {}  # job -> its blocks and their hashes
         self.tables: Callable[[str], Sequence[Sequence[int]]] = lambda _: ()
         """The block tables of a request id, one per cache group."""
-        self.before_reset: Callable[[], None] | None = None
-        """Gives back the references of `hold`. Set this before `bind`."""
+        self._reset_hooks: list[dict[str, Callable[[], None]]] = []
         self.watcher: PoolWatcher | None = None
         """Hears of each allocation and each new hash. Set this before `bind`."""
         self.free_before_last_window: Callable[[int, Request], None] = lambda _group, _request: None
@@ -34,8 +33,14 @@ class Blocks:
         self._pool = pool
         if self.watcher is not None:
             watch_pool(pool, self.watcher)
-        if self.before_reset is not None:
-            on_reset(pool, before=self.before_reset)
+        for hooks in self._reset_hooks:
+            on_reset(pool, **hooks)
+
+    def watch_resets(self, **hooks: Callable[[], None]) -> None:
+        """Call `on_reset` with these hooks, as soon as there is a pool."""
+        self._reset_hooks.append(hooks)
+        if self._pool is not None:
+            on_reset(self._pool, **hooks)
 
     @property
     def pool(self) -> "BlockPool":

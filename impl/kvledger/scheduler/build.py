@@ -169,7 +169,6 @@ def bind_manager(
         observer.store = watch_store(settings, attachment, usages)
     if manager.block_pool.enable_kv_cache_events:
         observer.events = StoreEvents(manager, plan, local=settings.local_kv_events)
-    reach.on_reset(manager.block_pool, before=side.changes.hint, refused=side.reset_refused)
     block_ids = partial(Mapped, attrgetter("block_id"))
     side.blocks.tables = lambda request_id: [*map(block_ids, manager.get_blocks(request_id).blocks)]
     side.blocks.free_before_last_window = partial(reach.free_before_last_window, manager)

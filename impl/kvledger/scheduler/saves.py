@@ -61,7 +61,7 @@ class Saves:
         self._windows = AnswerWindows(self.plan, self.blocks)
         self._keeps_windows = self.decoded and self.saves_ends and bool(self._windows.groups)
         if self._keeps_windows:
-            self.blocks.before_reset = self._release_windows
+            self.blocks.watch_resets(before=self._release_windows)
         self.ends = EndSaves(
             plan=self.plan,
             ledger=self.ledger,

@@ -120,7 +120,6 @@ class SchedulerSide(OldSchedulerCalls):
         )
         self.changes = Changes(self.adapters, self.epochs, self.observer.faults, self._outdate_adapters)
         self.old_media = OldMedia()
-        self._has_engine = False
         self.sharing = Sharing(keys)
         self._requests: dict[Request, RequestState] = {}
         self._admissions = Admissions()
@@ -208,7 +207,7 @@ class SchedulerSide(OldSchedulerCalls):
             ranks.obstacle = "this engine neither saves nor loads"
         elif self._settings.read_weights:
             ranks.start()
-        self._has_engine = True
+        self.blocks.watch_resets(before=self.changes.hint, refused=self.reset_refused)
         self.epochs.started(ranks)
         self.changes.started(vllm_config, ranks, self._settings.read_only_calls)
 
@@ -657,7 +656,7 @@ class SchedulerSide(OldSchedulerCalls):
 
     def reset_refused(self) -> None:
         """Trainers ignore a refusal. If no request has KV, only transfers have caused it, and they must not keep old KV alive."""
-        if self._has_engine and not any(request.num_computed_tokens for request in self._requests):
+        if not any(request.num_computed_tokens for request in self._requests):
             self.blocks.evict_all()
 
     def _follow_weights(self, *, admitting: bool) -> None:
