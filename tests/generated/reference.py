@@ -50,6 +50,7 @@ class Reference:
         """The engines that have computed a whole block, and so could compare their ranks."""
         self._with_pictures: set[bool] = set()
         """Whether the story's requests have pictures."""
+        self._has_sibling_loaded = False
         self._kept: set[bytes] = set()
         self._texts: dict[int, list[list[int]]] = defaultdict(list)
         self._answers: dict[int, list[tuple[list[int], int]]] = defaultdict(list)
@@ -59,6 +60,7 @@ class Reference:
     def forget(self) -> None:
         self._pool.overwrite_free_blocks()
         self._pool.cached.clear()
+        self._has_sibling_loaded = False
         self._kept.clear()
         self._with_pictures.clear()
         self._texts.clear()
@@ -109,6 +111,7 @@ class Reference:
         """Serves a request that the fleet has served, and keeps the blocks that the store must have now."""
         if self._owes_nothing(client):
             return
+        self._has_sibling_loaded |= bool(client.sibling_loads)
         twin = self._serve(client)
         first, last = self._saved_tokens(client.turn)
         self._note_text(twin.text.prompt + twin.text.reply, twin.turn, first, last)
@@ -191,7 +194,9 @@ class Reference:
         looks_up = self._setup.looks_up(client.turn.engine) and options.get("load") is not False
         own, best = client.request.shared_prefix_boundary, twin.request.shared_prefix_boundary
         # A lookup finds forks only at whole blocks of attention. With DCP, vLLM also has states within such a block.
-        is_within_block = self._setup.deployment.context_ranks > 1 and 0 < best - own < self._model.common_block_tokens
+        # vLLM also finds a fork at a prompt's end, but the store lacks that end if the second connector has loaded the prompt.
+        has_inner_forks = self._setup.deployment.context_ranks > 1 or self._has_sibling_loaded
+        is_within_block = has_inner_forks and 0 < best - own < self._model.common_block_tokens
         is_within_block &= self._setup.demands != FORK_WITHIN_BLOCK
         return looks_up and own <= best and not is_within_block and "shared_prefix_tokens" not in options
 
