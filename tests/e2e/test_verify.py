@@ -179,7 +179,7 @@ def test_ctrl_c_ends_the_engine_and_removes_its_objects(start, model, production
     process = start(model, *ENGINE, **variables)
 
     def has_stored_a_block():
-        return any("kvledger-verify-" in key and "@g" in key for key in list_keys(cluster.metrics_port))
+        return any("kvledger-verify-" in key and "@g0@" in key for key in list_keys(cluster.metrics_port))
 
     wait_until(lambda: has_stored_a_block() or process.poll() is not None, BOUND_S, pause_s=0.05)
     family = psutil.Process(process.pid).children(recursive=True)
