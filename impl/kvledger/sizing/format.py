@@ -27,6 +27,15 @@ class Facts(Struct, frozen=True, kw_only=True):
     compressed: bool = False
 
 
+class Prefill(Struct, omit_defaults=True, gc=False):
+    """What `kvledger explain` needs to know of a request. Positions count tokens from the prompt's beginning."""
+
+    hit: Tokens
+    """The engine has computed the prompt from here on."""
+    reason: str
+    """Why the hit ends there: a name of `scheduler/lookup/reasons.py`."""
+
+
 class Line(Struct, kw_only=True, omit_defaults=True, gc=False):
     timestamp: Annotated[float, Meta(ge=-1e19, le=1e19)]
     """Of the arrival, in milliseconds."""
@@ -39,3 +48,7 @@ class Line(Struct, kw_only=True, omit_defaults=True, gc=False):
     block_tokens: Annotated[int, Meta(ge=1, le=MOST_TOKENS)] = BLOCK_TOKENS
     engine: str | int = ""
     facts: Facts | None = None
+    prefill: Prefill | None = None
+    """Records of 0.6.0 lack this."""
+    key: str = ""
+    """A fingerprint of the key of the ids. Lines with different keys have no id in common."""
