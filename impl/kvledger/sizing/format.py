@@ -1,5 +1,6 @@
 """A line of a trace, as in Mooncake's FAST'25 release. Only kvledger's records have the fields with defaults."""
 
+from enum import StrEnum
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -9,6 +10,13 @@ MOST_TOKENS = 1 << 24
 
 Tokens = Annotated[int, Meta(ge=0, le=MOST_TOKENS)]
 Amount = Annotated[float, Meta(ge=0, le=2.0**60)]
+
+
+class TimeUnit(StrEnum):
+    S = "s"
+    MS = "ms"
+    US = "us"
+    NS = "ns"
 
 
 class Facts(Struct, frozen=True, kw_only=True):
@@ -52,3 +60,5 @@ class Line(Struct, kw_only=True, omit_defaults=True, gc=False):
     """Records of 0.6.0 lack this."""
     key: str = ""
     """A fingerprint of the key of the ids. Lines with different keys have no id in common."""
+    session_id: str | int = ""
+    """Equal in the turns of one conversation, if the trace says so. Records do not."""

@@ -13,7 +13,7 @@ from typing import IO
 
 import msgspec
 
-from kvledger.sizing.format import Facts, Line, Prefill
+from kvledger.sizing.format import Facts, Line, Prefill, TimeUnit
 from kvledger.sizing.reading import Text, texts
 
 ID_BYTES = 8
@@ -32,6 +32,8 @@ class Request(msgspec.Struct, array_like=True, gc=False):
     ids: bytes
     """Of the full blocks that are stored, also those of the answer."""
     prefill: Prefill | None = None
+    session: str = ""
+    """Equal in the turns of one conversation. Empty if the trace does not say."""
 
     @property
     def blocks(self) -> int:
@@ -45,7 +47,7 @@ class Request(msgspec.Struct, array_like=True, gc=False):
         except OverflowError:
             ids = array("Q", [number % (1 << 64) for number in numbers])
         sizes = line.input_length, line.output_length, line.block_tokens
-        return cls(line.timestamp, str(line.engine), *sizes, ids.tobytes(), line.prefill)
+        return cls(line.timestamp, str(line.engine), *sizes, ids.tobytes(), line.prefill, str(line.session_id))
 
 
 _ENCODER = msgspec.msgpack.Encoder()
@@ -59,6 +61,8 @@ class Trace:
         self.facts: dict[str, Facts] = {}
         """The latest facts of each engine. The latest of all comes last."""
         self.warnings: list[str] = []
+        self.has_times = True
+        """False if a file gives only the order of its requests. Then no rate can be calculated."""
         self._file = file
         self._offsets = array("Q", [0])
         self._order = array("Q")
@@ -97,7 +101,10 @@ class Trace:
 
 @contextlib.contextmanager
 def read_trace(
-    paths: Sequence[Path], block_tokens: int | None = None, progress: Progress = lambda *_: None
+    paths: Sequence[Path],
+    block_tokens: int | None = None,
+    progress: Progress = lambda *_: None,
+    time_unit: TimeUnit | None = None,
 ) -> Iterator[Trace]:
     """Raises TraceError."""
     with tempfile.TemporaryFile(prefix="kvledger-") as file:
