@@ -1,13 +1,9 @@
 """The arguments of `kvledger plan`, and its progress."""
 
-import contextlib
 import dataclasses
 import functools
-import gc
-import importlib.util
 import json
 import math
-from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, Any, cast
 
@@ -17,14 +13,11 @@ from msgspec.structs import replace
 from kvledger.cli.common import AsJson, console, error_console, fail, told
 from kvledger.cli.plan.report import make_report
 from kvledger.cli.plan.show import draw, show
-from kvledger.clock import real_time
+from kvledger.cli.traces import check_plot, long_work, trace_paths, write_plot
 from kvledger.settings import config_values
 from kvledger.sizing.fleet import Fleet
 from kvledger.sizing.format import MOST_TOKENS, Facts
-from kvledger.sizing.sample import Progress, Sample, read_sample
-
-PROGRESS_EVERY_S = 3.0
-PICTURES = (".svg", ".png", ".pdf")
+from kvledger.sizing.sample import Sample, read_sample
 
 
 def _bytes(text: str) -> int:
@@ -84,10 +77,10 @@ def plan(
     if math.isnan(warm_up):
         raise typer.BadParameter("nan is no share; give a number such as 0.3", param_hint="--warm-up")
     if plot is not None:
-        _check_plot(plot)
+        check_plot(plot)
     given = {"token_bytes": token_size, "state_bytes": state_size, "memory_bytes": memory, "disk_bytes": disk}
-    with told(), _long_work() as progress:
-        sample = read_sample(_paths(files), block_tokens, progress)
+    with told(), long_work() as progress:
+        sample = read_sample(trace_paths(files), block_tokens, progress)
         facts_of = functools.cache(functools.partial(_facts, sample, given, engine_cache))
         fleet = Fleet(sample, facts_of, engines, warm_up)
         report = make_report(sample, fleet, facts_of(""), wanted, progress)
@@ -98,28 +91,7 @@ def plan(
     else:
         show(report)
     if plot is not None:
-        try:
-            draw(report, plot)
-        except OSError as error:
-            fail(f"--plot {plot} cannot be written ({error.strerror}); name another file")
-
-
-def _check_plot(path: Path) -> None:
-    if path.suffix.lower() not in PICTURES:
-        raise typer.BadParameter(f"{path} is no picture; use one of {', '.join(PICTURES)}", param_hint="--plot")
-    if importlib.util.find_spec("matplotlib") is None:
-        fail(f"--plot {path} needs matplotlib; run `pip install matplotlib`")
-
-
-def _paths(given: Sequence[Path]) -> list[Path]:
-    """A file that is named twice is read once. Otherwise each request would hit its own copy."""
-    paths: dict[Path, Path] = {}
-    for one in given:
-        found = sorted(one.rglob("requests-*.jsonl*")) if one.is_dir() else [one]
-        if not found:
-            fail(f"{one} has no file requests-*.jsonl; name the record_dir of an engine that has served requests")
-        paths |= {path.resolve(): path for path in found}
-    return list(paths.values())
+        write_plot(draw(report), plot)
 
 
 def _facts(sample: Sample, given: dict[str, int | None], cache_bytes: int | None, engine: str) -> Facts:
@@ -133,20 +105,3 @@ def _facts(sample: Sample, given: dict[str, int | None], cache_bytes: int | None
     if cache_bytes is None:
         return facts
     return replace(facts, cache_size=cache_bytes, cache_per_token=facts.token_bytes, cache_per_state=facts.state_bytes)
-
-
-@contextlib.contextmanager
-def _long_work() -> Iterator[Progress]:
-    said_at = real_time()
-
-    def say(step: str, done: float) -> None:
-        nonlocal said_at
-        if real_time() >= said_at + PROGRESS_EVERY_S:
-            said_at = real_time()
-            error_console.print(f"{step}: {done:.0%}")
-
-    gc.disable()  # the work makes millions of lasting objects, and no cycles
-    try:
-        yield say
-    finally:
-        gc.enable()

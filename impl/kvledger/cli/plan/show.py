@@ -1,12 +1,15 @@
 """A report of `kvledger plan` for people: a table with bars, and a picture."""
 
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 from rich.table import Table
 
 from kvledger.cli import units
 from kvledger.cli.common import console, wide_console
 from kvledger.cli.plan.report import Report, Today
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 BAR = 25
 
@@ -71,8 +74,8 @@ def _show_gains(today: Today) -> None:
             console.print(f"{change} would hit {rate:.1%}, which saves {saved:.0%} of today's prefill.")
 
 
-def draw(report: Report, path: Path) -> None:
-    """Needs matplotlib. Raises OSError."""
+def draw(report: Report) -> "Figure":
+    """Needs matplotlib."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(7.2, 3.8), layout="constrained")
@@ -91,4 +94,4 @@ def draw(report: Report, path: Path) -> None:
     axes.set(xlabel="size of the store", ylabel="hit rate, % of prompt tokens")
     axes.grid(alpha=0.3)
     figure.legend(loc="outside right upper", frameon=False)
-    figure.savefig(path)
+    return figure

@@ -1,0 +1,62 @@
+"""What the commands that read traces share: their files, their progress, and their plot."""
+
+import contextlib
+import gc
+import importlib.util
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import typer
+
+from kvledger.cli.common import error_console, fail
+from kvledger.clock import real_time
+from kvledger.sizing.trace import Progress
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+PROGRESS_EVERY_S = 3.0
+PICTURES = (".svg", ".png", ".pdf")
+
+
+def trace_paths(given: Sequence[Path]) -> list[Path]:
+    """A file that is named twice is read once. Otherwise each request would hit its own copy."""
+    paths: dict[Path, Path] = {}
+    for one in given:
+        found = sorted(one.rglob("requests-*.jsonl*")) if one.is_dir() else [one]
+        if not found:
+            fail(f"{one} has no file requests-*.jsonl; name the record_dir of an engine that has served requests")
+        paths |= {path.resolve(): path for path in found}
+    return list(paths.values())
+
+
+@contextlib.contextmanager
+def long_work() -> Iterator[Progress]:
+    said_at = real_time()
+
+    def say(step: str, done: float) -> None:
+        nonlocal said_at
+        if real_time() >= said_at + PROGRESS_EVERY_S:
+            said_at = real_time()
+            error_console.print(f"{step}: {done:.0%}")
+
+    gc.disable()  # the work makes millions of lasting objects, and no cycles
+    try:
+        yield say
+    finally:
+        gc.enable()
+
+
+def check_plot(path: Path) -> None:
+    if path.suffix.lower() not in PICTURES:
+        raise typer.BadParameter(f"{path} is no picture; use one of {', '.join(PICTURES)}", param_hint="--plot")
+    if importlib.util.find_spec("matplotlib") is None:
+        fail(f"--plot {path} needs matplotlib; run `pip install matplotlib`")
+
+
+def write_plot(figure: "Figure", path: Path) -> None:
+    try:
+        figure.savefig(path)
+    except OSError as error:
+        fail(f"--plot {path} cannot be written ({error.strerror}); name another file")
