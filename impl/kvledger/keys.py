@@ -58,6 +58,13 @@ TEST_GROUP = 1003
 """In the key of an object that tests the store."""
 ABSENT_GROUP = 1004
 """In a key that is only asked for. A program's own client may read each key, so these keys have the usual form, too."""
+SEED_GROUP = 1005
+"""In the keys that spell the seed of the records' key (`scheduler/record/key_places.py`)."""
+
+
+def record_seed_key(digits: str) -> str:
+    """The note that a seed begins with these hex digits. All engines of a store share it, whatever their namespace."""
+    return f"kvl{CHECKED}@records@r0@g{SEED_GROUP}@{len(digits):02x}{digits:0<62}"
 
 
 def group_in(key: str) -> int:

@@ -51,6 +51,10 @@ class Secret:
             hidden.append(digest.digest())
         return hidden
 
+    def record_key(self) -> bytes:
+        """The key of the ids in `record_dir`."""
+        return hashlib.blake2b(key=self._for_names, person=b"record", digest_size=32).digest()
+
     def cipher_key(self, salt: bytes, object_key: bytes) -> bytes:
         """The AES key of one object. All salts must have the same length."""
         # `hmac.digest` would give up the interpreter lock, which costs more than this sum.

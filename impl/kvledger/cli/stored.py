@@ -13,7 +13,7 @@ from typing import Any
 
 from kvledger.clock import running_time
 from kvledger.errors import StoreError
-from kvledger.keys import FORMATS, TEST_GROUP, is_note, parse_key
+from kvledger.keys import FORMATS, SEED_GROUP, TEST_GROUP, is_note, parse_key
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import join_address, read_page
 from kvledger.mooncake.native import MooncakeClient
@@ -68,6 +68,8 @@ def by_namespace(keys: Iterable[str]) -> tuple[dict[str, Namespace], int]:
             parsed = None
         if parsed is None or parsed.group == TEST_GROUP:
             others += 1
+            continue
+        if parsed.group == SEED_GROUP:  # kvledger's, but of no namespace
             continue
         name = "@".join(part for part in (parsed.cache_prefix, parsed.namespace) if part)
         space = found.setdefault(name, Namespace(name))

@@ -36,7 +36,7 @@ def note(directory: Path, folder: str) -> None:
     try:
         make_private(directory)
         if not note_of(directory, folder).exists():
-            _write(note_of(directory, folder), os.fsencode(folder))
+            write_lasting(note_of(directory, folder), os.fsencode(folder))
     except OSError as error:
         logger.warning(
             "kvledger: the folder %s cannot be noted in %s (%s), so `kvledger clear` may need --disk-dir for it; "
@@ -47,8 +47,8 @@ def note(directory: Path, folder: str) -> None:
         )
 
 
-def _write(path: Path, content: bytes) -> None:
-    """The note appears whole or not at all, also if several ranks write it at once."""
+def write_lasting(path: Path, content: bytes) -> None:
+    """The private file appears whole or not at all, also if several ranks write it at once."""
     descriptor, unfinished = tempfile.mkstemp(dir=path.parent, suffix=".new")
     with open(descriptor, "wb", buffering=0) as file:
         file.write(content)
