@@ -138,7 +138,7 @@ def test_an_id_stays_text_in_one_line(reader, lines):
 
 
 def test_without_the_setting_nothing_is_logged_or_worked_out(engines, lines, monkeypatch):
-    monkeypatch.delattr("kvledger.scheduler.lookup.hits.Hits.lookup_seconds")
+    monkeypatch.delattr("kvledger.scheduler.accounts.Sources")
     engine = engines()
     engine.serve("r", PROMPT)
     assert (lines, engine.connector.snapshot()["faults"]) == ([], {})

@@ -12,17 +12,16 @@ from kvledger.scheduler.conversations.turns import TurnState
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.placement_hints import Home
 from kvledger.scheduler.retention.requests import KeptPrefix
+from kvledger.scheduler.sources import Sources
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
-
-    from kvledger.scheduler.request_log import Line
 
 
 class RequestState:
     """One request, from its arrival to its end."""
 
-    __slots__ = ("hit", "kept_prefix", "last_load", "log_line", "request", "turn")
+    __slots__ = ("admitted", "hit", "kept_prefix", "last_load", "offer", "request", "sources", "turn")
 
     def __init__(self, request: "Request") -> None:
         self.request = request
@@ -30,7 +29,12 @@ class RequestState:
         self.turn = TurnState(request)
         self.last_load: Job | None = None
         self.kept_prefix: KeptPrefix | None = None
-        self.log_line: Line | None = None
+        self.offer: Sources | None = None
+        """The account of the hit that vLLM was offered, until the admission or the end of the load."""
+        self.admitted: Sources | None = None
+        """The account of the latest admission."""
+        self.sources: Sources | None = None
+        """The account of the first prefill, from its first step on. None if nothing needs an account."""
 
 
 @dataclass(slots=True, eq=False)

@@ -32,6 +32,7 @@ from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Abandoned, Copied, Job, Kind, Ledger, Released, Report, Result, Settled, StepPlan, Use
 from kvledger.protocol.views import SideView
 from kvledger.scheduler._legacy import OldSchedulerCalls
+from kvledger.scheduler.accounts import Accounts
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.confirmed import ConfirmedBlocks
@@ -47,7 +48,6 @@ from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.scheduler.record.requests import RequestRecord
-from kvledger.scheduler.request_log import Line, RequestLog
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.retention.requests import Retention
@@ -184,7 +184,7 @@ class SchedulerSide(OldSchedulerCalls):
             form=keys.form,
             token_s=lambda: self.observer.token_time.seconds,
         )
-        self._request_log = RequestLog(plan, clock) if settings.log_requests else None
+        self._accounts = Accounts(plan, self.epochs, self.observer, clock, logs=settings.log_requests)
         self._contained = self.observer.faults.contained
         self._places: int | None = None
         self._arrivals = itertools.count()
@@ -220,6 +220,7 @@ class SchedulerSide(OldSchedulerCalls):
         """For `kvledger plan`."""
         disks = [watched.tier for watched in self.tiers if watched.tier.is_disk]
         facts = EngineFacts(self._settings, self._plan, self.keys, self._client, read_space, disks)
+        self._accounts.are_for_all = True
         if self._record is None:
             self._record = RequestRecord(directory, self._plan, self.keys, self._turns, facts, self.observer.faults)
 
@@ -268,12 +269,7 @@ class SchedulerSide(OldSchedulerCalls):
         if tokens is None:
             return None, False
         self._turns.ask_for_shared_state(request, num_computed_tokens + tokens)
-        if self._request_log is not None:
-            if reason is Reason.NOT_STORED and self.epochs.alone:
-                reason = Reason.ENGINE_ALONE
-            state = self._state(request)
-            lookup_s = self._hits.lookup_seconds(state.hit)
-            state.log_line = Line(request.num_tokens, num_computed_tokens, tokens, reason, lookup_s)
+        self._accounts.offered(self._state(request), num_computed_tokens, tokens, reason)
         return tokens, tokens > 0
 
     def _match(self, request: "Request", num_computed_tokens: int) -> Offer:
@@ -329,9 +325,7 @@ class SchedulerSide(OldSchedulerCalls):
             admission.first_own = load.first
             self._accepted.append(load)
             self.observer.accept_load(request.request_id, load.tokens, load.on_disk)
-        if self._request_log is not None:
-            from_disk = 0 if load is None else self.observer.known_on_disk(load.on_disk)
-            self._request_log.admitted(state, num_external_tokens, from_disk)
+        self._accounts.admitted(state, load)
         self.changes.admitted(request)
         return load
 
@@ -367,6 +361,7 @@ class SchedulerSide(OldSchedulerCalls):
             stores = self._saves.emit(output, now)
         tails, unproven = self._saves.ends.take()
         stores += tails
+        self._accounts.scheduled(output.num_scheduled_tokens)
         if self._plan.slides:
             self._note_first_hits(output)
         if loads or stores or unproven:
@@ -539,8 +534,8 @@ class SchedulerSide(OldSchedulerCalls):
             bad_blocks = [settled.job.block_ids[position] for position in settled.bad]
             self.confirmed.loads_ended([settled.request_id], (), bad_blocks)
         load = self._hits.loaded(settled)
-        if load is not None and self._request_log is not None and (state := self._requests.get(load.request)):
-            self._request_log.loaded(state, settled)
+        if load is not None and (state := self._requests.get(load.request)):
+            self._accounts.loaded(state, settled)
 
     def _take_released(self) -> list[Released]:
         released = self._ledger.take_released()
@@ -611,11 +606,10 @@ class SchedulerSide(OldSchedulerCalls):
                 self._uses.finished(turn, state.last_load, last_saves)
         if self._record is not None:
             with self._contained("the record of requests"):
-                self._record.add(state.turn, self._names.hashes(request), self._ledger.epoch)
+                self._record.add(state, self._names.hashes(request), self._ledger.epoch)
         with self._contained("retention"):
             self._retention.finished(state.kept_prefix)
-        if self._request_log is not None:
-            self._request_log.ended(state)
+        self._accounts.ended(state)
 
     def _begin_generation(self, state: RequestState) -> Admission:
         if earlier := self._admissions.get(state.request.request_id):

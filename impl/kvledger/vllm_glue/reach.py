@@ -284,6 +284,16 @@ def count_only_loaded_tokens(request: "Request") -> None:
         stats.set(stats.num_prompt_tokens, local, arrived - local)
 
 
+def local_hit(request: "Request", told: int) -> int:
+    """The tokens from vLLM's own cache, at the request's first step.
+
+    vLLM has `told` the connectors only of whole blocks, and may have shortened that hit since. It does not update its own
+    count after a preemption.
+    """
+    stats = request.prefill_stats
+    return told if stats is None or request.num_preemptions else int(stats.num_local_cached_tokens)
+
+
 def uncount_loaded_answer(request: "Request") -> None:
     """A preempted request ends while a connector loads its answer's KV. Those tokens must not count as computed.
 

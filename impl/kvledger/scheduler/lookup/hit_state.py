@@ -34,3 +34,9 @@ class HitState:
     prefetched_since: float | None = None
     has_loaded: bool = False
     """Whether its load has succeeded, and its next admission is its first step."""
+
+    @property
+    def lookup_s(self) -> float:
+        """How long the finished lookup of a waiting request has taken. 0 without such a lookup."""
+        asked = self.lookup
+        return asked.lookup.done_at - asked.lookup.asked_at if asked is not None and asked.lookup.done else 0.0

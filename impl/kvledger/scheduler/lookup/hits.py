@@ -255,11 +255,6 @@ class Hits:
             return Reason.NO_ANSWER
         return Reason.NO_STATE if lookup.reach > lookup.found else Reason.NOT_STORED
 
-    def lookup_seconds(self, state: HitState) -> float:
-        """How long the finished lookup of a waiting request has taken. 0 without such a lookup."""
-        asked = state.lookup
-        return asked.lookup.done_at - asked.lookup.asked_at if asked is not None and asked.lookup.done else 0.0
-
     def _note(self, asked: PendingLookup, names: Sequence[bytes]) -> None:
         """Forget the blocks that the lookup has missed, and count their tokens.
 

@@ -18,9 +18,10 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.clock import real_time
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace, Note
-from kvledger.scheduler.conversations.turns import Turn, Turns, TurnState
+from kvledger.scheduler.conversations.turns import Turn, Turns
 from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.scheduler.record.files import RecordFiles
+from kvledger.scheduler.request_state import RequestState
 from kvledger.sizing.format import BLOCK_TOKENS, Facts, Line
 
 WRITE_EVERY_S = 1.0
@@ -68,7 +69,7 @@ class RequestRecord:
 
     # -- the scheduler's thread ------------------------------------------------
 
-    def add(self, state: TurnState, hashes: Sequence[bytes] | None, epoch: str) -> None:
+    def add(self, state: RequestState, hashes: Sequence[bytes] | None, epoch: str) -> None:
         """A request is left out if it shares no blocks, or if it has ended within its prompt."""
         request = state.request
         prompt, computed = request.num_prompt_tokens, request.num_computed_tokens
@@ -78,7 +79,7 @@ class RequestRecord:
             meaning = f"requests are left out of record_dir = {self._directory}; check that disk"
             self._faults.record("record behind", meaning)
             return
-        if len(self._waiting) < EXAMPLES // 2 and (turn := self._turns.of(state, computed)) is not None:
+        if len(self._waiting) < EXAMPLES // 2 and (turn := self._turns.of(state.turn, computed)) is not None:
             self._examples.append((turn, epoch))
         step = self._hashes_in_block
         blocks = (computed if self._turns.decoded else prompt) // self._block_tokens

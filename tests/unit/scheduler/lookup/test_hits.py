@@ -491,13 +491,13 @@ def test_the_reason_names_a_missing_window_and_a_request_that_forbids_loads(make
 
 def test_only_a_finished_lookup_has_a_time(make):
     e = make(lookup_wait_s=0.0)
-    assert make(asks=False).hits.lookup_seconds(e.state(e.a)) == e.hits.lookup_seconds(e.state(e.a)) == 0
+    assert e.state(e.a).lookup_s == 0
     e.store.gate.close()
-    assert (e.reason(e.a), e.hits.lookup_seconds(e.state(e.a))) == (Reason.NO_ANSWER, 0)
+    assert (e.reason(e.a), e.state(e.a).lookup_s) == (Reason.NO_ANSWER, 0)
     e.now += 0.25
     e.store.gate.open()
     e.await_answers()
-    assert e.hits.lookup_seconds(e.state(e.a)) == 0.25
+    assert e.state(e.a).lookup_s == 0.25
 
 
 @pytest.mark.parametrize(("local", "answer", "waits"), [(20, NO_HIT, 0), (0, LATER, 1)], ids=["recheck", "lookup"])

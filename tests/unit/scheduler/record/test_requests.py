@@ -11,9 +11,9 @@ import pytest
 from harness.faults import Gate
 from kvledger.faults import Faults
 from kvledger.keys import KeySpace
-from kvledger.scheduler.conversations.turns import TurnState
 from kvledger.scheduler.record import requests
 from kvledger.scheduler.record.requests import RequestRecord
+from kvledger.scheduler.request_state import RequestState
 from kvledger.sizing.format import Facts
 from kvledger.sizing.reading import texts
 from tests.support import plans
@@ -35,7 +35,7 @@ class Recorder:
     def add(self, prompt, computed=None, hashes=HASHES, epoch=""):
         computed = prompt if computed is None else computed
         counts = {"num_prompt_tokens": prompt, "num_computed_tokens": computed, "num_output_tokens": 3}
-        self.record.add(TurnState(SimpleNamespace(arrival_time=1.5, **counts)), hashes, epoch)
+        self.record.add(RequestState(SimpleNamespace(arrival_time=1.5, **counts)), hashes, epoch)
 
     def end(self):
         self.record.close()

@@ -1,0 +1,116 @@
+"""Fills in the `Sources` of a request, from vLLM's question for a hit to the request's first step."""
+
+import time
+from collections.abc import Callable, Container
+from typing import TYPE_CHECKING
+
+from kvledger.cache.groups import GroupPlan
+from kvledger.observe.observer import Observer
+from kvledger.protocol import Settled
+from kvledger.scheduler.epochs import Epochs
+from kvledger.scheduler.lookup.hits import AcceptedLoad
+from kvledger.scheduler.lookup.reasons import Reason
+from kvledger.scheduler.request_log import log_request
+from kvledger.scheduler.request_state import RequestState
+from kvledger.scheduler.sources import Sources
+from kvledger.vllm_glue import reach
+
+if TYPE_CHECKING:
+    from kvledger.scheduler.lookup.request_lookups import PendingLookup
+
+
+class Accounts:
+    """Follows an account from `RequestState.offer` through `admitted` to `sources`, which never changes again."""
+
+    def __init__(
+        self, plan: GroupPlan, epochs: Epochs, observer: Observer, clock: Callable[[], float], *, logs: bool
+    ) -> None:
+        self._plan = plan
+        self._epochs = epochs
+        self._observer = observer
+        self._clock = clock
+        self._logs = logs
+        self._has_full_attention = not all(group.slides for group in plan.groups)
+        self.are_for_all = logs
+        self._may_begin: list[tuple[RequestState, Sources]] = []
+        """Admitted in this step, and not waiting for a load of kvledger."""
+
+    def offered(self, state: RequestState, local: int, tokens: int, reason: Reason) -> None:
+        """vLLM has asked for the request's hit. It may ask again before it admits the request."""
+        if not self.are_for_all:
+            return
+        if reason is Reason.NOT_STORED and self._epochs.alone:
+            reason = Reason.ENGINE_ALONE
+        state.offer = Sources(state.request.num_tokens, local, tokens, reason)
+        asked = state.hit.lookup
+        if asked is not None and asked.lookup.done:
+            state.offer.lookup_s = state.hit.lookup_s
+            state.offer.stored = self._stored_end(asked)
+
+    def _stored_end(self, asked: "PendingLookup") -> int:
+        lookup = asked.lookup
+        end = 0
+        if lookup.found or lookup.tail_tokens:
+            end = self._plan.end(asked.first + lookup.found) + lookup.tail_tokens
+        if lookup.reach > lookup.found and self._has_full_attention:  # otherwise every lookup reaches the prompt's end
+            end = self._plan.end(asked.first + lookup.reach)
+        if asked.tokens_in_all_tiers:
+            end = max(end, self._plan.end(asked.local) + asked.tokens_in_all_tiers)
+        return end
+
+    def admitted(self, state: RequestState, load: AcceptedLoad | None) -> None:
+        """vLLM admits a request a second time after its load. It asks for a new offer only if nothing has arrived."""
+        sources = state.offer
+        if sources is not None and sources.load_began is None:
+            sources.admitted_at = time.time()
+            if load is not None:
+                sources.loaded = load.tokens
+                sources.from_disk = self._observer.known_on_disk(load.on_disk)
+                sources.load_began = self._clock()
+            if sources.loaded < sources.offered:
+                sources.reason = Reason.NOT_TAKEN
+            if load is None:
+                self._close_offer(state, sources)
+        if load is None and state.sources is None and state.admitted is not None:
+            self._may_begin.append((state, state.admitted))
+
+    def loaded(self, state: RequestState, settled: Settled) -> None:
+        """The request's load has ended. vLLM uses only the blocks before the first bad block."""
+        sources = state.offer
+        if sources is None or sources.load_began is None:
+            return
+        if settled.bad:
+            arrived = 0 if self._plan.whole_loads else min(settled.bad)
+            from_files = sum(position < arrived for position in settled.job.from_disk)
+            sources.loaded = self._plan.end(arrived)
+            sources.from_disk = self._plan.end(from_files)
+            sources.reason = Reason.LOAD_FAILED
+        self._close_offer(state, sources)
+
+    def scheduled(self, request_ids: Container[str]) -> None:
+        """A step computes these requests. Only now is a hit certain, because kvledger sees no other connector's offer."""
+        while self._may_begin:
+            state, sources = self._may_begin.pop()
+            request = state.request
+            if request.request_id in request_ids:
+                sources.hit = request.num_computed_tokens
+                sources.local = reach.local_hit(request, sources.local)
+                state.sources = sources
+
+    def ended(self, state: RequestState) -> None:
+        sources = state.offer
+        if sources is not None and sources.load_began is not None:
+            sources.loaded = 0
+            sources.from_disk = 0
+            sources.reason = Reason.REQUEST_ENDED
+            self._close_offer(state, sources)
+
+    def _close_offer(self, state: RequestState, sources: Sources) -> None:
+        if self._logs:
+            log_request(state.request.request_id, sources, self._clock())
+        earlier = state.admitted
+        if earlier is not None and earlier.reason is Reason.LOAD_FAILED:  # no lookup follows a failed load
+            sources.reason = earlier.reason
+            sources.stored = earlier.stored
+        state.offer = None
+        state.admitted = sources
