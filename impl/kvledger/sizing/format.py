@@ -10,6 +10,8 @@ MOST_TOKENS = 1 << 24
 
 Tokens = Annotated[int, Meta(ge=0, le=MOST_TOKENS)]
 Amount = Annotated[float, Meta(ge=0, le=2.0**60)]
+Time = Annotated[float, Meta(ge=-1e19, le=1e19)]
+BlockTokens = Annotated[int, Meta(ge=1, le=MOST_TOKENS)]
 
 
 class TimeUnit(StrEnum):
@@ -45,7 +47,7 @@ class Prefill(Struct, omit_defaults=True, gc=False):
 
 
 class Line(Struct, kw_only=True, omit_defaults=True, gc=False):
-    timestamp: Annotated[float, Meta(ge=-1e19, le=1e19)]
+    timestamp: Time
     """Of the arrival, in milliseconds."""
     input_length: Tokens
     output_length: Tokens
@@ -53,7 +55,7 @@ class Line(Struct, kw_only=True, omit_defaults=True, gc=False):
     """One id for each block of the prompt. The last block may lack its id if it is not full."""
     answer_ids: list[int] = []
     """The further full blocks, if the engine has stored the answer."""
-    block_tokens: Annotated[int, Meta(ge=1, le=MOST_TOKENS)] = BLOCK_TOKENS
+    block_tokens: BlockTokens = BLOCK_TOKENS
     engine: str | int = ""
     facts: Facts | None = None
     prefill: Prefill | None = None

@@ -1,5 +1,6 @@
 """Reads a trace as people have it: JSON lines or an array, gzipped or not, in any usual encoding, and perhaps cut off."""
 
+import functools
 import gzip
 import io
 import json
@@ -9,7 +10,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import xxhash
@@ -21,15 +22,24 @@ LONGEST_LINE = 64 << 20
 _EXAMPLE = '{"timestamp": 0, "input_length": 600, "output_length": 20, "hash_ids": [0, 1]}'
 FORMAT = f"write one request on each line, such as {_EXAMPLE}"
 _REMEDIES = {
-    "timestamp": "give the arrival time as a number of milliseconds",
+    "timestamp": "give the arrival time as a number",
+    "delay": "give the pause before this turn as a number that is not negative",
     "input_length": f"give a whole number of tokens from 0 to {MOST_TOKENS}",
     "output_length": f"give a whole number of tokens from 0 to {MOST_TOKENS}",
     "hash_ids": "give a list with a number or a name for each block",
+    "seq_len": f"give a whole number of tokens from 0 to {MOST_TOKENS}",
+    "chunk_size": f"give a whole number of tokens from 1 to {MOST_TOKENS}",
+    "block_tokens": f"give a whole number of tokens from 1 to {MOST_TOKENS}",
 }
+"""For the fields whose numbers may be written in any usual way."""
+_TEXT_FIELDS = ("text_input", "text", "texts", "turns", "messages", "payload", "prompt", "body")
 _BETWEEN = re.compile(r"(?:[\s,\[\]\ufeff\0\x1a]|(?:#|//).*)*+")
 """What may stand between requests: the punctuation of a JSON array, comments, and the marks of joined files."""
 _NUMBER = re.compile(r"-?[0-9]{1,80}(\.[0-9]{1,80})?([eE][-+]?[0-9]{1,2})?")
-_DECODER = msgspec.json.Decoder(Line)
+_ANY_JSON = msgspec.json.Decoder(msgspec.Raw)
+_decoder_of = functools.cache(msgspec.json.Decoder)
+
+Form = TypeVar("Form", bound=msgspec.Struct)
 
 
 class TraceError(KvledgerError, ValueError):
@@ -50,11 +60,12 @@ class Text(NamedTuple):
 
     def parse(self, block_tokens: int | None = None) -> Line:
         """`hash_ids` gets only the full blocks. `block_tokens` replaces the line's own value. Raises TraceError."""
-        try:
-            line = _DECODER.decode(self.text)
-        except (msgspec.DecodeError, RecursionError):
-            line = self._parse_leniently()
+        line = self.decode(Line)
         line.block_tokens = block_tokens or line.block_tokens
+        self.keep_full_blocks(line)
+        return line
+
+    def keep_full_blocks(self, line: Line) -> None:
         full, rest = divmod(line.input_length, line.block_tokens)
         begun = full + bool(rest)
         if len(line.hash_ids) not in (full, begun):
@@ -62,30 +73,50 @@ class Text(NamedTuple):
                 f"an input_length of {line.input_length} needs {begun}, one for each {line.block_tokens} tokens; "
                 "mend the line, or give `kvledger plan` the trace's --block-tokens"
             )
-            raise TraceError(self.path, self.number, "hash_ids", f"has {len(line.hash_ids)} ids", remedy)
+            raise self.error("hash_ids", f"has {len(line.hash_ids)} ids", remedy)
         del line.hash_ids[full:]
-        return line
 
-    def _parse_leniently(self) -> Line:
+    def decode(self, form: type[Form]) -> Form:
         try:
-            given = json.loads(self.text)
+            decoded: Form = _decoder_of(form).decode(self.text)
+        except (msgspec.DecodeError, RecursionError):
+            decoded = self._decode_leniently(form)
+        return decoded
+
+    def fields(self) -> dict[str, Any]:
+        """Without those that are null, which is how a table's export writes a missing value."""
+        try:
+            return {name: value for name, value in json.loads(self.text).items() if value is not None}
         except (ValueError, RecursionError) as error:
             raise self.not_json() from error
+
+    def _decode_leniently(self, form: type[Form]) -> Form:
+        given = self.fields()
         fields = dict(given)
-        for name in _REMEDIES:
-            if name not in given:
-                raise TraceError(self.path, self.number, name, "is missing", FORMAT)
+        for name in _REMEDIES.keys() & given.keys():
             value = given[name]
             fields[name] = list(map(_id, value)) if isinstance(value, list) else _number(value)
         try:
-            return msgspec.convert(fields, Line)
+            return msgspec.convert(fields, form)
         except msgspec.ValidationError as error:
-            name = next((name for name in Line.__struct_fields__ if f"`$.{name}" in str(error)), "request")
+            for field in msgspec.structs.fields(form):
+                if field.required and field.name not in given:
+                    raise self._missing(field.name, given) from error
+            name = next((name for name in form.__struct_fields__ if f"`$.{name}" in str(error)), "request")
             remedy = _REMEDIES.get(name, f"remove or mend this field ({error})")
-            raise TraceError(self.path, self.number, name, f"is {reprlib.repr(given.get(name))}", remedy) from error
+            raise self.error(name, f"is {reprlib.repr(given.get(name))}", remedy) from error
+
+    def _missing(self, name: str, given: dict[str, Any]) -> TraceError:
+        if name == "input_length" and given.keys() & _TEXT_FIELDS:
+            remedy = "send these prompts to an engine with a record_dir, and name that directory"
+            return self.error(name, "is missing, and a prompt's text cannot be read without its tokenizer", remedy)
+        return self.error(name, "is missing", FORMAT if name in Line.__struct_fields__ else "mend or remove the line")
 
     def not_json(self) -> TraceError:
-        return TraceError(self.path, self.number, "request", f"{self.text[:40]!r} is no JSON object", FORMAT)
+        return self.error("request", f"{self.text[:40]!r} is no JSON object", FORMAT)
+
+    def error(self, field: str, problem: str, remedy: str) -> TraceError:
+        return TraceError(self.path, self.number, field, problem, remedy)
 
 
 def _number(value: Any) -> Any:
@@ -107,7 +138,7 @@ def texts(path: Path, warn: Callable[[str], None], advance: Callable[[int], None
     pending: list[str] = []
     first = length = depth = 0
     for number, line in enumerate(_lines(path, warn, advance), 1):
-        if not pending and line.endswith("}\n") and line.rfind("{") == 0:
+        if not pending and _is_one_object(line):
             yield Text(path, number, line)
             continue
         if not pending:
@@ -132,6 +163,18 @@ def texts(path: Path, warn: Callable[[str], None], advance: Callable[[int], None
         if not _is_cut_off(rest.text):
             raise rest.not_json()
         warn(f"{path}, line {rest.number}: the last request is cut off, and is left out")
+
+
+def _is_one_object(line: str) -> bool:
+    if not line.startswith("{"):
+        return False
+    if line.endswith("}\n") and line.rfind("{") == 0:
+        return True
+    try:
+        _ANY_JSON.decode(line)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    return True
 
 
 def _skip(text: str, position: int) -> int:
@@ -159,7 +202,7 @@ def _split(several: Text) -> tuple[list[Text], Text]:
 
 def _is_cut_off(text: str) -> bool:
     """A wrong request in the middle of a file has further requests behind it."""
-    return text.count('"input_length"') <= 1
+    return text.count('"input_length"') + text.count('"seq_len"') <= 1
 
 
 def _lines(path: Path, warn: Callable[[str], None], advance: Callable[[int], None]) -> Iterator[str]:
@@ -174,6 +217,8 @@ def _lines(path: Path, warn: Callable[[str], None], advance: Callable[[int], Non
                 if count % 1024 == 0 and file.seekable():
                     advance(file.tell() - told)
                     told = file.tell()
+            if file.seekable():
+                advance(file.tell() - told)
     except EOFError:
         warn(f"{path}: the packed file is cut off, so its last requests are missing")
     except (OSError, zlib.error) as error:

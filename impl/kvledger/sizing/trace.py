@@ -7,16 +7,21 @@ import contextlib
 import os
 import tempfile
 from array import array
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
 import msgspec
+import xxhash
 
 from kvledger.sizing.format import Facts, Line, Prefill, TimeUnit
-from kvledger.sizing.reading import Text, texts
+from kvledger.sizing.forms import TraceFile
+from kvledger.sizing.reading import FORMAT, TraceError
 
 ID_BYTES = 8
+MOST_EQUAL = 256
+"""Two files with more equal requests overlap, however long the files are."""
 
 Progress = Callable[[str, float], None]
 """Hears the name of a step, and the share of it that is done."""
@@ -30,7 +35,10 @@ class Request(msgspec.Struct, array_like=True, gc=False):
     output_tokens: int
     block_tokens: int
     ids: bytes
-    """Of the full blocks that are stored, also those of the answer."""
+    """Of the full blocks that are stored, also those of the answer.
+
+    In a record, an id stands for the whole prompt up to its block. In other traces, it may stand for its block alone.
+    """
     prefill: Prefill | None = None
     session: str = ""
     """Equal in the turns of one conversation. Empty if the trace does not say."""
@@ -63,6 +71,8 @@ class Trace:
         self.warnings: list[str] = []
         self.has_times = True
         """False if a file gives only the order of its requests. Then no rate can be calculated."""
+        self.size = 0
+        """The bytes of all requests, which are mostly ids and marks."""
         self._file = file
         self._offsets = array("Q", [0])
         self._order = array("Q")
@@ -78,25 +88,82 @@ class Trace:
     def __iter__(self) -> Iterator[Request]:
         return map(self.__getitem__, range(len(self)))
 
-    @property
-    def size(self) -> int:
-        """The bytes of all requests, which are mostly ids and marks."""
-        return self._offsets[-1]
-
-    def fill(self, lines: Iterator[Line]) -> None:
-        times = []
+    def fill(self, files: Sequence[TraceFile]) -> None:
+        times = array("d")
+        lengths = array("Q")
         facts = []
-        for line in lines:
-            written = self._file.write(_ENCODER.encode(Request.of(line)))
-            self._offsets.append(self._offsets[-1] + written)
-            times.append((line.timestamp, line.input_length))
-            if line.facts is not None:
-                facts.append((line.timestamp, str(line.engine), line.facts))
+        keys: Counter[str] = Counter()
+        copies = _Copies(self.warnings.append)
+        for file in files:
+            for line in file:
+                data = _ENCODER.encode(Request.of(line))
+                self._offsets.append(self._offsets[-1] + self._file.write(data))
+                copies.add(file.path, len(times), data)
+                times.append(line.timestamp)
+                lengths.append(line.input_length)
+                if file.is_record:
+                    keys[line.key] += 1
+                if line.facts is not None:
+                    facts.append((line.timestamp, str(line.engine), line.facts))
+            copies.end_file(file.path, file.requests)
         self._file.flush()
-        self._order.extend(sorted(range(len(times)), key=times.__getitem__))
+        order = [index for index in range(len(times)) if index not in copies.indexes]
+        order.sort(key=lengths.__getitem__)  # at equal times, a conversation's earlier turn comes first
+        order.sort(key=times.__getitem__)
+        self._order.extend(order)
+        self.size = self._offsets[-1] - sum(self._offsets[index + 1] - self._offsets[index] for index in copies.indexes)
+        self.has_times = all(file.has_times for file in files)
         for _, engine, latest in sorted(facts, key=lambda entry: entry[0]):
             self.facts.pop(engine, None)
             self.facts[engine] = latest
+        self.warnings += _key_warnings(keys)
+
+
+class _Copies:
+    """Finds the requests that an earlier file has, too. Each of them would hit its own original.
+
+    A copy may be packed, saved in another way, joined with other files, or older and therefore shorter.
+    """
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self.indexes: set[int] = set()
+        self._warn = warn
+        self._first_files: dict[int, Path] = {}  # by the request's digest
+        self._requests: dict[Path, int] = {}
+        self._repeated: defaultdict[Path, list[int]] = defaultdict(list)  # of the present file, by the earlier file
+
+    def add(self, path: Path, index: int, data: bytes) -> None:
+        first = self._first_files.setdefault(xxhash.xxh3_64_intdigest(data), path)
+        if first is not path:
+            self._repeated[first].append(index)
+
+    def end_file(self, path: Path, requests: int) -> None:
+        own = requests
+        for earlier, indexes in self._repeated.items():
+            # A few requests of different files can be equal, such as the samples of one prompt.
+            if len(indexes) > min(requests / 2, self._requests[earlier] / 2, MOST_EQUAL):
+                if not self.indexes:
+                    self._warn(f"{path} repeats requests of {earlier}; requests that are in several files count once")
+                self.indexes.update(indexes)
+                own -= len(indexes)
+        self._requests[path] = own
+        self._repeated.clear()
+
+
+def _key_warnings(keys: Counter[str]) -> Iterator[str]:
+    effect = "so a prompt that returns under another key counts as new"
+    old = keys.pop("", 0)
+    if old and keys:
+        yield (
+            f"{old:,} of {old + keys.total():,} lines are of kvledger 0.6.0, whose ids have another key, {effect}; "
+            "name only the files from before or from after the upgrade"
+        )
+    if len(keys) > 1:
+        ((_, most),) = keys.most_common(1)
+        yield (
+            f"the records' ids have {len(keys):,} different keys (the commonest in {most:,} of {keys.total():,} lines), {effect}; "
+            "name only the records of one store, or give all engines the same secret_file and record again"
+        )
 
 
 @contextlib.contextmanager
@@ -106,21 +173,39 @@ def read_trace(
     progress: Progress = lambda *_: None,
     time_unit: TimeUnit | None = None,
 ) -> Iterator[Trace]:
-    """Raises TraceError."""
-    with tempfile.TemporaryFile(prefix="kvledger-") as file:
-        trace = Trace(file)
-        trace.fill(text.parse(block_tokens) for text in _all_texts(paths, progress, trace.warnings.append))
+    """The trace has at least one request. Raises TraceError."""
+    advance = _counter(paths, progress)
+    with contextlib.ExitStack() as stack:
+        try:
+            file = tempfile.TemporaryFile(prefix="kvledger-", buffering=1 << 20)  # noqa: SIM115
+            stack.callback(_discard, file)
+            trace = Trace(file)
+            warn = trace.warnings.append
+            trace.fill([TraceFile(path, warn, advance, block_tokens, time_unit) for path in dict.fromkeys(paths)])
+        except OSError as error:
+            problem = f"cannot be written ({error.strerror})"
+            remedy = "set TMPDIR to a directory with as much free room as the unpacked trace takes"
+            raise TraceError(Path(tempfile.tempdir or "TMPDIR"), 0, "a temporary file", problem, remedy) from error
+        if not trace:
+            remedy = f"name the record_dir of an engine that has served requests, or {FORMAT}"
+            raise TraceError(paths[0], 0, "file", "has no whole request", remedy)
         yield trace
 
 
-def _all_texts(paths: Sequence[Path], progress: Progress, warn: Callable[[str], None]) -> Iterator[Text]:
-    total = sum(path.stat().st_size for path in paths if path.is_file())
-    done = 0
+def _discard(file: IO[bytes]) -> None:
+    with contextlib.suppress(OSError):  # closing repeats a failed write
+        file.close()
+
+
+def _counter(paths: Sequence[Path], progress: Progress) -> Callable[[int], None]:
+    total = done = 0
+    for path in paths:
+        with contextlib.suppress(OSError):  # the file's reader names the error
+            total += path.stat().st_size
 
     def advance(size: int) -> None:
         nonlocal done
         done += size
         progress("reading", done / max(done, total, 1))
 
-    for path in paths:
-        yield from texts(path, warn, advance)
+    return advance

@@ -2,12 +2,13 @@
 
 import gzip
 import json
+import tempfile
 
 import pytest
 
 from kvledger.sizing import reading
 from kvledger.sizing.reading import TraceError
-from kvledger.sizing.sample import read_sample
+from kvledger.sizing.trace import read_trace
 
 RECORDS = [
     {"timestamp": 0, "input_length": 1100, "output_length": 20, "hash_ids": [7, 8, 9]},
@@ -24,6 +25,9 @@ FORMS = {
     "array": json.dumps(RECORDS, indent=2).encode(),
     "array on one line": json.dumps(RECORDS).encode(),
     "one line": (FIRST + SECOND).encode(),
+    "nested, on one line": f"{FIRST}{SECOND}\n".replace("}", ', "more": {}}').encode(),
+    "nested, on two lines": TEXT.replace("}", ', "more": {}\n}').encode(),
+    "nulls": TEXT.replace("}", ', "delay": null, "session_id": null}').encode(),
     "unsorted": f"{SECOND}\n{FIRST}".encode(),
     "braces in a text": TEXT.replace("{", '{"prompt": "{{", ').encode(),
     "comment and gaps": f"# a trace\r\r{FIRST}\r  \r{SECOND}".encode(),
@@ -39,12 +43,10 @@ def file(tmp_path):
     return path
 
 
-def read(file):
-    sample = read_sample([file])
-    requests = [
-        (one.at_ms, one.tokens, one.output_tokens, list(memoryview(one.ids).cast("Q"))) for one in sample.requests
-    ]
-    return requests, sample.warnings
+def read(*files):
+    with read_trace(files) as trace:
+        requests = [(one.at_ms, one.tokens, one.output_tokens, list(memoryview(one.ids).cast("Q"))) for one in trace]
+        return requests, trace.warnings
 
 
 def refusal(file):
@@ -88,7 +90,8 @@ def test_ids_may_be_names_or_long_numbers(file):
         ("1536", "1.536", "input_length"),
         ("1536", "true", "input_length"),
         ("1536", "1e9", "input_length"),
-        ("output_length", "output", "output_length"),
+        ("input_length", "input", "input_length"),
+        ("timestamp", "time", "timestamp"),
         ("1536", "48", "hash_ids"),
         ("5, 8", "null, 8", "hash_ids"),
         ("]}", "", "request"),
@@ -109,3 +112,68 @@ def test_an_unusable_file_is_refused(file, data, place, monkeypatch):
     monkeypatch.setattr(reading, "LONGEST_LINE", 500)
     file.write_bytes(data)
     assert refusal(file) == place
+
+
+def recorded(times, **more):
+    return "".join(json.dumps(RECORDS[0] | {"timestamp": at, "engine": "0badc0de"} | more) + "\n" for at in times)
+
+
+def test_lines_with_a_nested_object_need_no_slow_parser(file, monkeypatch):
+    file.write_text(recorded(range(50), facts={"token_bytes": 5}))
+    slow = []
+    raw_decode = json.JSONDecoder.raw_decode
+    monkeypatch.setattr(
+        json.JSONDecoder, "raw_decode", lambda *given, **more: slow.append(1) or raw_decode(*given, **more)
+    )
+    assert (len(read(file)[0]), len(slow)) == (50, 1)  # the first line tells the form
+
+
+@pytest.mark.parametrize(
+    ("more", "field"),
+    [
+        ({"prefill": {"hit": -1}}, "prefill"),
+        ({"hash_ids": None}, "hash_ids"),
+        ({"output_length": None}, "output_length"),
+    ],
+)
+def test_a_wrong_line_of_a_record_is_named(file, more, field):
+    file.write_text(recorded([0]) + recorded([1], **more) + recorded([2]))
+    assert refusal(file) == (2, field)
+
+
+def test_an_empty_file_beside_others_gets_a_warning(file):
+    empty = file.with_name("empty")
+    empty.touch()
+    assert read(empty, file) == (REQUESTS, [f"{empty} has no request"])
+
+
+@pytest.mark.parametrize("copied", [[0, 0, 1, 2, 3], [0, 0]], ids=["whole", "older"])
+def test_a_copy_beside_its_original_counts_once(file, copied):
+    file.write_text(recorded([0, 0, 1, 2, 3]))
+    copy = file.with_suffix(".jsonl.gz")
+    copy.write_bytes(gzip.compress(recorded(copied).replace("\n", "\r\n").encode()))
+    for files in ((file, copy), (copy, file)):
+        requests, (warning,) = read(*files)
+        assert [at for at, *_ in requests] == [0, 0, 1, 2, 3]
+        assert warning.startswith(f"{files[1]} repeats requests of {files[0]}")
+
+
+def test_samples_of_one_prompt_may_lie_in_two_files(file):
+    file.write_text(recorded([0, 1, 2]))
+    following = file.with_name("following")
+    following.write_text(recorded([2, 3, 4]))
+    requests, warnings = read(file, following)
+    assert (len(requests), warnings) == (6, [])
+
+
+@pytest.mark.parametrize(("key", "remedies"), [("a", []), ("b", ["same secret_file"]), (None, ["after the upgrade"])])
+def test_ids_of_different_keys_get_a_warning(file, key, remedies):
+    file.write_text(recorded([0], key=key) + recorded([1], key="a"))
+    for warning, remedy in zip(read(file)[1], remedies, strict=True):
+        assert remedy in warning
+
+
+def test_a_full_temporary_disk_is_named(file, monkeypatch):
+    monkeypatch.setattr(tempfile, "TemporaryFile", lambda **_: open("/dev/full", "r+b"))  # noqa: SIM115
+    with pytest.raises(TraceError, match=r"temporary file cannot be written \(No space left on device\); set TMPDIR"):
+        read(file)
