@@ -88,6 +88,8 @@ def test_the_metrics_port_watch_and_the_log_show_the_hits_that_vllm_counts(serve
     wait_until(lambda: page.total(metrics.OBJECTS.full_name, operation="get", **labels) == hits / 32)
     assert page.total(metrics.FAULTS.full_name) == 0
     assert gauges.scrape(served.url)["1"][metrics.HIT_TOKENS.series(metrics.MEMORY)] == hits
+    assert gauges.scrape(served.url)["1"][gauges.CACHED_TOKENS] >= hits
+    assert gauges.scrape(served.url)["1"][gauges.PROMPT_TOKENS] >= len(PROMPTS[0])
     wait_until(lambda: "KV Transfer metrics: hit_tokens=" in served.log.read_text())
 
 

@@ -155,6 +155,9 @@ def test_the_watch_command_shows_the_gauges(served: Served) -> None:
     shown = CliRunner().invoke(app, ["watch", served.url, "--every-s", "0.5", "--times", "2"])
     assert shown.exit_code == 0, shown.output
     assert "engine 0" in shown.output
+    by_source = "vllm:prompt_tokens_by_source_total"
+    hit_rate = 1 - served.total(by_source, source="local_compute") / served.total(by_source)
+    assert re.search(rf"overall hit rate\W+{hit_rate:.1%} of", shown.output)
     assert re.search(r"pinned by saves\W+\d+ of at most 64\b", shown.output)
     assert re.search(r"memory used\W+[\d.]+% of 1.00 GiB", shown.output)
 

@@ -23,8 +23,11 @@ TIMEOUT_S = 10.0
 Samples = dict[str, dict[str, float]]
 """Values by engine, and then by metric with its last label: what several ranks or threads say is added up.
 
-`info` has one entry for each of its labels, as NAME=VALUE.
+`info` has one entry for each of its labels, as NAME=VALUE. The two counters of vLLM stand under their own names.
 """
+PROMPT_TOKENS = "vllm:prompt_tokens_total"
+CACHED_TOKENS = "vllm:prompt_tokens_cached_total"
+"""The sum of the requests' `cached_tokens`. kvledger's own counters would count a preempted request again."""
 
 WAITING = (
     "The server has no metric of kvledger yet. The figures come with its first request. If they do not, the server runs "
@@ -60,7 +63,7 @@ class Look:
         return form.format(part=part, share=part / total) if total else "-"
 
     def tokens_from(self, source: str) -> str:
-        return self.share(metrics.HIT_TOKENS, source, "{part:,.0f} ({share:.0%})")
+        return self.share(metrics.HIT_TOKENS, source, "{part:,.0f} ({share:.0%} of hits)")
 
     def if_known(self, metric: Metric, text: Callable[[float], str]) -> str:
         return text(self.value(metric)) if metric.series("") in self.now else "-"
@@ -102,9 +105,10 @@ def rows(look: Look) -> dict[str, str | None]:
     """One engine's column of the table. A row is None if it does not apply to this engine."""
     disk, states = look.has_disk(), look.has_states()
     return {
+        "overall hit rate": _hit_rate(look.now),
         "shares with": look.shares_with(),
         "secret's fingerprint": look.secret(),
-        "hit rate of store lookups": look.share(metrics.LOOKUP_TOKENS, "hit"),
+        "hit rate of store lookups": look.share(metrics.LOOKUP_TOKENS, "hit", "{share:.1%} of looked-up tokens"),
         "tokens from the local prefix cache": look.tokens_from(metrics.OWN_CACHE),
         "tokens from the store's memory": look.tokens_from(metrics.MEMORY),
         "tokens from the disk tier": _only_if(disk, look.tokens_from(metrics.DISK)),
@@ -133,6 +137,14 @@ def rows(look: Look) -> dict[str, str | None]:
     }
 
 
+def _hit_rate(*engines: dict[str, float]) -> str:
+    """The share of prompt tokens without prefill, since the start of these engines."""
+    counted = [values for values in engines if CACHED_TOKENS in values]
+    total = sum(values.get(PROMPT_TOKENS, 0.0) for values in counted)
+    cached = sum(values[CACHED_TOKENS] for values in counted)
+    return f"{cached / total:.1%} of {total:,.0f} prompt tokens" if total else "-"
+
+
 def _only_if(applies: bool, text: str) -> str | None:
     return text if applies else None
 
@@ -144,14 +156,20 @@ def scrape(url: str) -> Samples:
         KvledgerError: no server with metrics answers.
     """
     found: Samples = {}
+    of_vllm = []
     for family in _families(url):
         for sample in family.samples:
+            if sample.name in (PROMPT_TOKENS, CACHED_TOKENS):
+                of_vllm.append(sample)
             metric = metrics.METRICS.get(sample.name.removeprefix(metrics.PREFIX))
             if metric is None or not sample.name.startswith(metrics.PREFIX):
                 continue
             values = found.setdefault(sample.labels.get("engine", ""), {})
             for series in map(metric.series, _labels(metric, sample.labels)):
                 values[series] = values.get(series, 0.0) + sample.value
+    for sample in of_vllm if found else ():
+        values = found.setdefault(sample.labels.get("engine", ""), {})
+        values[sample.name] = values.get(sample.name, 0.0) + sample.value
     return found
 
 
@@ -180,7 +198,7 @@ def _families(url: str) -> list[MetricFamily]:
     page = _page(url)
     if "vllm:" in page and metrics.PREFIX not in page:  # the Rust front end, or a server without kvledger
         with contextlib.suppress(KvledgerError):
-            page = _page(_metrics_port_of(url))
+            page += "\n" + _page(_metrics_port_of(url))
     try:
         return list(text_string_to_metric_families(page))
     except ValueError as error:
@@ -229,6 +247,8 @@ def table(now: Samples, before: Samples, seconds: float) -> Table:
         return waiting
     columns = {engine: rows(Look(now[engine], before.get(engine, {}), seconds)) for engine in sorted(now)}
     shown = Table("kvledger", *(f"engine {engine}" for engine in columns))
+    if len(now) > 1:
+        shown.caption = f"overall hit rate of all engines: {_hit_rate(*now.values())}"
     for name in next(iter(columns.values())):
         cells = [column[name] for column in columns.values()]
         if any(cells):

@@ -86,7 +86,7 @@ def test_a_failure_through_a_proxy_names_the_proxy_but_not_its_password(site_pro
 def test_watch_waits_for_the_first_request_of_a_new_server(monkeypatch, port, site_proxy, updates, shown):
     closed_port = int(site_proxy.rpartition(":")[2])
     monkeypatch.setattr(gauges, "port_beside", lambda _: closed_port)  # the real port may be another program's
-    new = "vllm:num_requests_running 0\n"
+    new = 'vllm:prompt_tokens_total{engine="0"} 0\n'
     pages = iter([new, new, PAGE])
     monkeypatch.setattr(Metrics, "page", lambda _self: next(pages))
     result = CliRunner().invoke(app, ["watch", f"127.0.0.1:{port}", "--every-s", "0.1", "--times", str(updates)])
@@ -104,7 +104,21 @@ def test_watch_says_when_another_program_has_the_port(monkeypatch, port):
 def test_the_hit_rate_counts_what_was_not_answered(port: int) -> None:
     found = gauges.scrape(f"127.0.0.1:{port}")
     rows = rows_of(found)
-    assert rows["hit rate of store lookups"] == "75.0%"
+    assert rows["hit rate of store lookups"] == "75.0% of looked-up tokens"
+
+
+@pytest.mark.parametrize("has_own_port", [False, True], ids=["Python front end", "Rust front end"])
+def test_the_overall_hit_rate_is_vllms_for_each_engine_and_for_all(monkeypatch, has_own_port: bool) -> None:
+    of_vllm = "".join(
+        f'vllm:prompt_tokens_total{{engine="{engine}"}} {total}\nvllm:prompt_tokens_cached_total{{engine="{engine}"}} {hit}\n'
+        for engine, (hit, total) in enumerate([(100, 200), (0, 800), (0, 0)])
+    )
+    pages = iter([of_vllm + "# EOF", PAGE] if has_own_port else [of_vllm + PAGE])
+    monkeypatch.setattr(gauges, "_page", lambda _: next(pages))
+    found = gauges.scrape("127.0.0.1:1")
+    rates = [rows_of(found, column)["overall hit rate"] for column in (1, 2, 3)]
+    assert rates == ["50.0% of 200 prompt tokens", "0.0% of 800 prompt tokens", "-"]
+    assert "10.0% of 1,000" in gauges.table(found, {}, 1.0).caption
 
 
 def test_loaded_bytes_are_those_from_the_store_and_from_the_folder() -> None:
@@ -119,7 +133,7 @@ def test_an_engine_that_has_looked_up_nothing_has_no_hit_rate() -> None:
 def test_sources_and_the_store_are_shown_and_an_unknown_figure_is_not(port: int) -> None:
     found = gauges.scrape(f"127.0.0.1:{port}")
     rows = rows_of(found)
-    assert rows["tokens from the disk tier"] == "30 (25%)"
+    assert rows["tokens from the disk tier"] == "30 (25% of hits)"
     assert rows["whole store: memory used"] == "25.0% of 4.00 GiB"
     assert rows["whole store: MiB/s evicted"] == "3.0"
     assert rows["disk tier: space used"] == rows["prefill time saved (estimate)"] == "-"
