@@ -1,5 +1,6 @@
 """The engines of a store agree on the key of their records, and nobody else can derive that key."""
 
+import ctypes
 import itertools
 import threading
 
@@ -87,6 +88,20 @@ def test_the_seed_has_leases_and_is_in_no_listing(start, client, store):
     keys = list_keys(store.info.metrics_port)
     assert keys
     assert stored.by_namespace(keys) == ({}, 0)
+
+
+def test_the_seed_enters_a_full_store_and_outlasts_its_evictions(start, client):
+    block = ctypes.create_string_buffer(1 << 20)
+    names = (f"kvl-ballast-{number}" for number in itertools.count())
+
+    def overfill():
+        for _ in range(80):
+            wait_until(lambda: client.put([next(names)], [[ctypes.addressof(block)]], [[len(block)]]) == [0])
+
+    overfill()
+    first = checked(start("a", client))
+    overfill()
+    assert checked(start("b", client)) == first
 
 
 def test_a_secret_gives_the_key_and_leaves_no_seed(start, client, store, tmp_path):
