@@ -25,7 +25,7 @@ from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import LocalStore, ensure_local_store
 from kvledger.local_store.rejoin import rejoining
 from kvledger.observe.export.exporter import Exporter
-from kvledger.observe.store_size import capacities
+from kvledger.observe.store_size import capacities, wanted_bytes
 from kvledger.scheduler.build import bind_engine, bind_manager, make_scheduler_side
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
@@ -97,6 +97,7 @@ class Sides:
             engine_core = reach.engine_core() if is_scheduler else None
             self.keys = KeySpace(namespace="none") if idle else self._build_keys(kv_cache_config, engine_core)
             if is_scheduler:
+                self._size_store(settings)
                 self._build_scheduler(engine_core)
             else:
                 self._build_rank()
@@ -131,6 +132,14 @@ class Sides:
             of_ranks=of_ranks,
             secrets=self._secrets,
         )
+
+    def _size_store(self, given: Settings) -> None:
+        """Only the scheduler does this. It starts last, so the ranks have taken their memory, and the cache has its size."""
+        if self.attachment is None or not given.has_auto_size:
+            return
+        self.attachment.grow_towards(wanted_bytes(self._plan), given)
+        sized = dataclasses.replace(given, global_segment_size=self.attachment.segment_bytes)
+        self.settings = dataclasses.replace(self.settings, max_kept_bytes=sized.kept_bytes)
 
     def _build_scheduler(self, engine_core: object) -> None:
         parts = self._parts

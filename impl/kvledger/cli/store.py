@@ -101,7 +101,12 @@ def _hold(settings: Settings, status_file: Path | None) -> None:
         info = attachment.info
         with _status(status_file, attachment.alive) as renew_status:
             ending = f"lets it go: it ends {settings.embedded_linger_s:g} s after the last engine that uses it"
-            _say_up(_with_folder_checked(info, settings), ending, *differences(info, settings, "service"))
+            remarks = list(differences(info, settings, "service"))
+            if settings.has_auto_size:
+                remarks.append(
+                    "the memory grows when an engine starts with global_segment_size = 'auto'; set it there, too"
+                )
+            _say_up(_with_folder_checked(info, settings), ending, *remarks)
             while signal.sigpending().isdisjoint(ENDS):  # `sigtimedwait` invents a signal when a paused process goes on
                 time.sleep(LOOK_S)
                 renew_status()
@@ -284,7 +289,13 @@ def resize(
     """Change the size of the local store's memory. A larger store keeps its objects. A smaller store begins with empty memory."""
     with told():
         settings = _local_settings(kv_transfer_config)
-        wanted = load_settings({"global_segment_size": size}, {}).global_segment_size
+        asked = load_settings({"global_segment_size": size}, {})
+        if asked.has_auto_size:
+            remedy = (
+                "only an engine knows its cache; name a size, or start an engine with KVLEDGER_GLOBAL_SEGMENT_SIZE=auto"
+            )
+            raise ConfigError("SIZE", size, remedy)
+        wanted = asked.global_segment_size
         found = show_local_store(settings)
         if found is not None and wanted < found.segment_bytes and not yes:
             yes = typer.confirm(

@@ -40,7 +40,7 @@ from kvledger.local_store.daemon_socket import (
 )
 from kvledger.local_store.disk import disk_root
 from kvledger.local_store.launch import launched_daemon, start_error
-from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, readable
+from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, grown_size, readable, shared_in_use
 from kvledger.mooncake.master_http import list_keys as list_keys
 from kvledger.mooncake.master_http import used_bytes as used_bytes
 from kvledger.settings.config import Settings
@@ -71,6 +71,7 @@ class LocalStore:
         self.directory = directory
         self._connection = connection
         self._lock = threading.Lock()
+        self._wanted_bytes = 0
 
     @property
     def master_address(self) -> str:
@@ -94,7 +95,7 @@ class LocalStore:
 
     @property
     def segment_bytes(self) -> int:
-        """The store's memory when this process attached."""
+        """The store's memory when this process attached, or grew the store."""
         return self.info.segment_bytes
 
     def alive(self) -> bool:
@@ -114,12 +115,36 @@ class LocalStore:
         Raises StoreError or ConfigError as `ensure_local_store`, and if the attachment has been given back.
         """
         following = ensure_local_store(settings)
+        following.grow_towards(self._wanted_bytes, settings)
         with self._lock:
             if self._connection.fileno() < 0:
                 following.release()
                 raise StoreError("local store", None, "nobody needs it any more: the attachment has been given back")
             self._connection.close()
             self.info, self._connection = following.info, following._connection  # noqa: SLF001 - the same class
+
+    def grow_towards(self, wanted_bytes: int, settings: Settings) -> None:
+        """For `auto`: this store and its successors get so much memory, as far as the host has it. A failure is a warning."""
+        self._wanted_bytes = wanted_bytes
+        if wanted_bytes <= self.segment_bytes:
+            return
+        size = wanted_bytes
+        try:
+            self.info = show_local_store(settings) or self.info
+            present = self.segment_bytes
+            size = grown_size(wanted_bytes, present, has=min(present, self.info.resident_bytes or shared_in_use()))
+            if size > present:
+                self.info = resize_local_store(settings, max(size, present + SMALLEST_SEGMENT)) or self.info
+                logger.info(
+                    "kvledger: global_segment_size = 'auto': the local store has %s now", readable(self.segment_bytes)
+                )
+        except (ConfigError, StoreError) as error:
+            with contextlib.suppress(
+                ConfigError, StoreError
+            ):  # another engine may have grown the store further meanwhile
+                self.info = show_local_store(settings) or self.info
+            if self.segment_bytes < size:
+                logger.warning("kvledger: the local store cannot grow: %s", error)
 
     def connect_for_memory(self) -> socket.socket | None:
         """A new connection to the daemon, for `SharedMemory`. None if the daemon has ended.
@@ -202,7 +227,7 @@ def _own_folder(settings: Settings) -> str | None:
 def _grow(store: LocalStore, settings: Settings) -> None:
     """Give the store the `global_segment_size` that somebody has set. Growing keeps every object."""
     wanted = settings.global_segment_size
-    is_short = store.segment_bytes + SMALLEST_SEGMENT <= wanted
+    is_short = store.segment_bytes + SMALLEST_SEGMENT <= wanted and not settings.has_auto_size
     if is_short and "global_segment_size" in settings.sources and store.info.takes_requests:
         try:
             store.info = resize_local_store(settings, wanted) or store.info
@@ -357,7 +382,8 @@ def differences(info: DaemonInfo, settings: Settings, role: Role = "engine") -> 
     wanted = settings.global_segment_size
     root = disk_root(settings, os.environ)
     anew = "`kvledger store stop` ends that store, and the next store uses the settings of whoever starts it"
-    if info.segment_bytes < wanted or (info.segment_bytes > wanted and "global_segment_size" in settings.sources):
+    is_larger = info.segment_bytes > wanted and "global_segment_size" in settings.sources
+    if (info.segment_bytes < wanted or is_larger) and not settings.has_auto_size:
         yield (
             f"the local store runs with {info.segment_bytes} bytes, {'less' if info.segment_bytes < wanted else 'more'} than "
             f"the {wanted} asked for (global_segment_size); to change that: kvledger store resize {wanted}"

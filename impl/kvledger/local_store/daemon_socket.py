@@ -164,6 +164,8 @@ class DaemonInfo:
     """What is wrong with the SSD tier."""
     inherited: str = ""
     """Limits of the first engine that the daemon could not undo."""
+    resident_bytes: int | None = dataclasses.field(default=None, compare=False)
+    """The memory that the daemon has taken so far. The daemon of an earlier release does not send it."""
 
     def describe(self) -> str:
         """Memory and disk, for a line that people read."""

@@ -35,16 +35,22 @@ LAUNCH_TIMEOUT_S = 30.0
 _LOG_TAIL_LINES = 20
 
 
+def modest_size(wanted: int) -> int:
+    """A size that nobody has named takes at most half of the memory that is left."""
+    half = memory_available() // 2
+    return min(wanted, half - half % SMALLEST_SEGMENT)
+
+
 def _segment_bytes(settings: Settings) -> int:
-    """`global_segment_size`. On a small host, where nobody has set it, half of what is left.
+    """`global_segment_size`, or on a small host its `modest_size`.
 
     Raises:
         ConfigError: the host cannot give what somebody asked for.
     """
     wanted = settings.global_segment_size
-    half = memory_available() // 2
-    if "global_segment_size" not in settings.sources and half < wanted:
-        wanted = half - half % SMALLEST_SEGMENT
+    is_named = "global_segment_size" in settings.sources and not settings.has_auto_size
+    if not is_named and (modest := modest_size(wanted)) < wanted:
+        wanted = modest
         logger.warning(
             "kvledger: this host has little memory left: its store gets %d bytes (global_segment_size)", wanted
         )

@@ -174,6 +174,7 @@ class Store:
             endpoints=self.owners.endpoints(),
             inherited=self.inherited,
             folders=sorted(self._folders),
+            resident_bytes=_resident_bytes(),
         )
         if (tier := self.disk) is not None:
             size = 0 if tier.is_gone else tier.size

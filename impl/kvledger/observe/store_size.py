@@ -1,10 +1,10 @@
-"""The start line that says how many tokens the store holds, beside the engine's own cache."""
+"""How large a store an engine needs, and the start line that compares the store with the engine's own cache."""
 
 import logging
 import math
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.mooncake.host.memory import room_for_store, shared_in_use
+from kvledger.mooncake.host.memory import GIB, grown_size, shared_in_use
 from kvledger.observe.store_watch import space_of
 from kvledger.settings.config import Settings
 
@@ -13,11 +13,13 @@ logger = logging.getLogger(__name__)
 USABLE = 0.78
 """Mooncake rounds an object with a trailer up by as much as an eighth, and evicts before its memory is full."""
 USABLE_ON_DISK = 0.93
-SPARE = 0.9
-"""The advice must still fit when somebody follows it."""
 ENOUGH = 3
 """A smaller store holds mostly the blocks that the engine still has itself."""
-GIB = 1 << 30
+
+
+def wanted_bytes(plan: GroupPlan) -> int:
+    """The memory that the warning advises, and that `global_segment_size: auto` asks for. It is a multiple of a GiB."""
+    return GIB * math.ceil(ENOUGH * plan.num_blocks * plan.stored_bytes / USABLE / GIB)
 
 
 def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None, disk_bytes: float = 0) -> None:
@@ -29,9 +31,9 @@ def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None,
     if not block_bytes or not plan.groups:
         return
     own = plan.end(plan.num_blocks)
-    wanted = math.ceil(ENOUGH * plan.num_blocks * block_bytes / USABLE / GIB)
+    wanted = wanted_bytes(plan) // GIB
     remedy = (
-        _local_remedy(wanted, local_bytes, has_disk=has_disk)
+        _local_remedy(wanted, local_bytes, has_disk=has_disk, is_auto=settings.has_auto_size)
         if local_bytes
         else f"give the store {wanted} GiB for each such engine (global_segment_size of its memory owners)"
     )
@@ -45,20 +47,21 @@ def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None,
     if disk_bytes:  # the disk also has what is in memory
         held = max(held, on_disk := plan.end(int(USABLE_ON_DISK * disk_bytes / block_bytes)))
         line += f"; the store's disk of {disk_bytes / GIB:.4g} GiB holds about {on_disk:,}"
-    if held >= ENOUGH * own or (has_disk and not disk_bytes):
+    if capacity >= wanted * GIB or held >= ENOUGH * own or (has_disk and not disk_bytes):
         logger.info("kvledger: %s", line)
     else:
         logger.warning("kvledger: %s, so the store adds few hits between restarts; %s", line, remedy)
 
 
-def _local_remedy(wanted: int, local_bytes: int, *, has_disk: bool) -> str:
+def _local_remedy(wanted: int, local_bytes: int, *, has_disk: bool, is_auto: bool) -> str:
     """Advises only memory that this host has left beside the engine."""
-    room = room_for_store(has=min(local_bytes, shared_in_use()), beside_engine=True)
-    size = min(wanted, int(SPARE * room / GIB))
     disk = f"set disk_size to {wanted}GiB" if has_disk else "give the store a disk (disk_dir)"
+    if is_auto:
+        return f"global_segment_size = 'auto' wants {wanted} GiB, and got no more memory beside the engine, so {disk}"
+    size = grown_size(wanted * GIB, local_bytes, has=min(local_bytes, shared_in_use())) // GIB
     if size * GIB <= local_bytes:
         return f"this host has no memory for a larger store, so {disk}"
-    return f"run `kvledger store resize {size}GiB`, set global_segment_size to {size}GiB before the store starts, or {disk}"
+    return f"run `kvledger store resize {size}GiB`, set global_segment_size to {size}GiB or auto, or {disk}"
 
 
 def capacities(settings: Settings) -> dict[str, float]:

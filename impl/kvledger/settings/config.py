@@ -37,6 +37,8 @@ def _setting(default: object, parse: config_values.Parser, doc: str) -> Any:
 
 _MIB = 1024**2
 _GIB = 1024**3
+FIRST_AUTO_SIZE = _GIB
+"""The local store starts before the engine knows its cache, and cannot shrink. `auto` never wants less than this."""
 _STAGED_BLOCKS = 8
 """Four for saves and four for loads: one block is copied while another moves, also beside a transfer that hangs."""
 
@@ -91,9 +93,10 @@ class Settings:
     )
     global_segment_size: int = _setting(
         4 * _GIB,
-        config_values.size(at_least=0),
-        "The local store takes this much memory. With a master, each `kvledger store` gives this much, and so does "
-        "each rank in the mode `embedded`. Raise it if evictions lower the hit rate.",
+        config_values.size_or_auto,
+        "The local store takes this much memory. With `auto`, it holds three times the engine's own cache, if the host "
+        "has that memory. With a master, name a size: each `kvledger store` gives this much, and so does each rank in "
+        "the mode `embedded`. Raise it if evictions lower the hit rate.",
     )
     local_buffer_size: int = _setting(
         512 * _MIB,
@@ -472,6 +475,8 @@ class Settings:
     )
     old_master_address: str | None = None
     """The first address of "OLD to NEW". `master_server_address` then holds only the second address."""
+    has_auto_size: bool = False
+    """Whether `global_segment_size` was given as "auto". That field then holds the size with which the store starts."""
     inherited_disk_size: int | None = None
     """The local store's `disk_size`. It may be outdated, so it holds only for a folder that has no limit."""
     found_disks: bool = False
@@ -588,6 +593,8 @@ class Settings:
         """The value of a setting as `load_settings` takes it."""
         if name == "master_server_address" and self.old_master_address is not None:
             return f"{self.old_master_address}{config_values.UPGRADE_WORD}{self.master_server_address}"
+        if name == "global_segment_size" and self.has_auto_size:
+            return config_values.AUTO
         return getattr(self, name)
 
     def describe(self) -> list[str]:

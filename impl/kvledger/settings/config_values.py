@@ -17,6 +17,7 @@ from kvledger.settings.secret_text import MAKE_ONE, is_secret_itself
 
 P2P_HANDSHAKE = "P2PHANDSHAKE"
 UPGRADE_WORD = " to "
+AUTO = "auto"
 LOCATOR_SCHEMES = ("etcd", "k8s", "redis")
 ENDLESS = 10**9
 """A larger time or count means "never" or "no limit", and gets this value. The system's timers and C's integers can hold it."""
@@ -121,6 +122,15 @@ def size(*, at_least: int = 1) -> Parser:
         return value
 
     return parse
+
+
+def size_or_auto(raw: object) -> object:
+    if str(raw).strip().lower() == AUTO:
+        return AUTO
+    try:
+        return size(at_least=0)(raw)
+    except UnusableError as error:
+        raise UnusableError(f"{error}, or {AUTO!r}") from None
 
 
 def _size_value(raw: object) -> int:

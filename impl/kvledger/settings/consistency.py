@@ -19,12 +19,14 @@ def consistent(settings: Settings) -> Settings:
 
 
 def _refuse(settings: Settings, field: str, remedy: str) -> ConfigError:
-    return ConfigError(field, getattr(settings, field), remedy, settings.sources.get(field, "default"))
+    return ConfigError(field, settings.written(field), remedy, settings.sources.get(field, "default"))
 
 
 def _check_store(settings: Settings) -> Settings:
     if settings.uses_local_store:
         _check_local_store(settings)
+    elif settings.has_auto_size:
+        settings = _without_auto_size(settings)
     elif settings.global_segment_size == 0 and "mode" not in settings.sources:
         # The files of Mooncake and SGLang have no mode: there a size of 0 says that others own the memory.
         sources = {**settings.sources, "mode": "global_segment_size is 0"}
@@ -40,6 +42,17 @@ def _check_store(settings: Settings) -> Settings:
             "use a size above 0, or mode 'standalone-store' where others own the memory",
         )
     return settings
+
+
+def _without_auto_size(settings: Settings) -> Settings:
+    """With a master, an owner knows no engine's cache, and a rank does not know what other ranks take of its host."""
+    why = "auto sizes only the local store, and master_server_address is set"
+    if settings.mode != "standalone-store":
+        remedy = f"{why}; name the memory that each `kvledger store` or rank gives, such as 64GiB"
+        raise _refuse(settings, "global_segment_size", remedy)
+    source = settings.sources["global_segment_size"]
+    line = f"global_segment_size = 'auto' ({source}): ignored, {why}; give the memory owners a size"
+    return dataclasses.replace(settings, has_auto_size=False, ignored=(*settings.ignored, line))
 
 
 def _check_local_store(settings: Settings) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from kvledger.errors import ConfigError
 from kvledger.settings import config_values
-from kvledger.settings.config import EXTRA_CONFIG, FROM_FILE, FROM_VARIABLE, SPECS, Settings
+from kvledger.settings.config import EXTRA_CONFIG, FIRST_AUTO_SIZE, FROM_FILE, FROM_VARIABLE, SPECS, Settings
 from kvledger.settings.consistency import consistent
 from kvledger.settings.secret_text import HIDDEN
 
@@ -110,6 +110,8 @@ def load_settings(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -
                 # The value of an unknown name may be another program's secret.
                 shown = f"{name} = {raw!r}" if name in SPECS or name in _WITHOUT_EFFECT else name
                 ignored.append(f"{shown} ({source}): ignored, {reason}")
+    if values.get("global_segment_size") == config_values.AUTO:
+        values |= {"global_segment_size": FIRST_AUTO_SIZE, "has_auto_size": True}
     return consistent(Settings(**values, sources=sources, ignored=tuple(ignored)))
 
 

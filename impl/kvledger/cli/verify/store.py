@@ -22,6 +22,7 @@ from kvledger.cli.verify.stopping import NotChecked, stop_if_wrong
 from kvledger.errors import StoreError
 from kvledger.keys import FORMATS
 from kvledger.local_store.attachment import ensure_local_store
+from kvledger.local_store.launch import modest_size
 from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
@@ -76,6 +77,8 @@ def config_for_check(
         extra |= _TEMPORARY_STORE | {"embedded_dir": str(folder / "store")}
         if not settings.global_segment_size:
             extra["global_segment_size"] = Settings().global_segment_size
+        elif settings.has_auto_size:  # the check stores a few prompts, perhaps beside a store that serves
+            extra["global_segment_size"] = modest_size(Settings().global_segment_size)
     return {**own, "kv_role": "kv_both", EXTRA_CONFIG: extra}
 
 

@@ -9,6 +9,9 @@ from kvledger.mooncake.host.cgroups import CGROUPS, groups_of
 SMALLEST_SEGMENT = 16 << 20
 """Mooncake has no smaller ones."""
 FOR_ENGINE = 16 << 30
+GIB = 1 << 30
+SPARE = 0.9
+"""Free memory varies, and a chosen size must still fit when the store takes it."""
 _VERSIONS = (
     # limit, usage, and what of the usage is cache that the kernel gives back
     ("memory.max", "memory.current", ("inactive_file", "active_file")),
@@ -38,6 +41,15 @@ def room_for_store(*, has: int = 0, beside_engine: bool = False) -> int:
     """
     there = max(0, memory_available() + has)
     return there - min(there // 4, FOR_ENGINE) * beside_engine
+
+
+def grown_size(wanted: int, present: int, *, has: int) -> int:
+    """How far a store of `present` bytes should grow towards `wanted`, beside an engine. `has` is as in `room_for_store`."""
+    fits = int(SPARE * room_for_store(has=has, beside_engine=True))
+    if wanted <= fits:
+        return max(wanted, present)
+    # Without this margin, each start that finds a little more free memory would grow the store.
+    return fits - fits % GIB if fits >= present / SPARE + GIB else present
 
 
 def check_segment(
