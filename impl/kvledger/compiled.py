@@ -1,4 +1,4 @@
-"""Compiles a function from LLVM's assembly language, for loops that must run without Python's interpreter lock.
+"""Compiles a function from LLVM's assembly language, for loops that must be fast, or run without Python's interpreter lock.
 
 llvmlite, which vLLM needs too, compiles for this processor at the start. So kvledger needs no compiler and no binary wheel.
 """
@@ -9,10 +9,12 @@ import ctypes
 class Compiled:
     """The function `name` of the source. It takes so many `arguments`, each an integer or an address, and returns nothing.
 
-    Several threads may call it at once. Making it raises if llvmlite does not work here.
+    Several threads may call it at once, unless it `keeps_lock`. Making it raises if llvmlite does not work here.
     """
 
-    def __init__(self, source: str, name: str, arguments: int, cpu_features: str | None = None) -> None:
+    def __init__(
+        self, source: str, name: str, arguments: int, cpu_features: str | None = None, *, keeps_lock: bool = False
+    ) -> None:
         from llvmlite import binding as llvm  # it takes a while, and it may be broken
 
         llvm.check_jit_execution()  # where executable memory is forbidden, LLVM reports nothing and the first call crashes
@@ -20,10 +22,12 @@ class Compiled:
         llvm.initialize_native_asmprinter()
         features = llvm.get_host_cpu_features().flatten() if cpu_features is None else cpu_features
         machine = llvm.Target.from_triple(llvm.get_process_triple()).create_target_machine(features=features, jit=True)
-        self._context = llvm.create_context()  # numba may use the global context in another thread
-        self._code = llvm.create_mcjit_compiler(llvm.parse_assembly(source, self._context), machine)
+        context = llvm.create_context()  # numba may use the global context in another thread
+        self._code = llvm.create_mcjit_compiler(llvm.parse_assembly(source, context), machine)
         self._code.finalize_object()
-        signature = ctypes.CFUNCTYPE(None, *[ctypes.c_int64] * arguments)
+        context.detach()  # the process would crash if Python freed the context before the code
+        kind = ctypes.PYFUNCTYPE if keeps_lock else ctypes.CFUNCTYPE
+        signature = kind(None, *[ctypes.c_int64] * arguments)
         self._function = signature(self._code.get_function_address(name))
 
     def __call__(self, *arguments: int) -> None:

@@ -82,6 +82,8 @@ def test_ids_are_equal_only_for_engines_with_the_same_secret(engines, records, t
         "hash_ids",
         "block_tokens",
         "engine",
+        "prefill",
+        "key",
     }
     assert "client" not in str(lines)
 

@@ -19,6 +19,7 @@ from kvledger import __version__
 from kvledger.cli import clearing, masters, recorded, stored, stored_files, timeline
 from kvledger.cli.common import DEFAULT, AsJson, TransferConfig, console, settings_of, told, wide_console
 from kvledger.cli.doctor import examine
+from kvledger.cli.explain.command import explain
 from kvledger.cli.plan.command import plan
 from kvledger.cli.probe import probe
 from kvledger.cli.secret import secret
@@ -350,6 +351,7 @@ def show(
         console.print(f"a rule is broken at event {number + 1}: {said}", style="red")
 
 
+app.command()(explain)
 app.command()(plan)
 app.add_typer(traces, name="trace")
 app.add_typer(probe, name="probe")

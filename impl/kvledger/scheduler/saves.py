@@ -155,7 +155,7 @@ class Saves:
     def _emit_answer(self, admission: Admission, now: float) -> list[Job]:
         """Save the state at the answer's last whole block, and the blocks that its last tokens have named."""
         request = admission.request
-        end = self.plan.floor(min(final_tokens(self.plan, request, admission.planned), self._most(request)))
+        end = self.plan.floor(min(final_tokens(self.plan, request, admission.planned), self.most_tokens(request)))
         has_state = self.plan.slides and end > request.num_prompt_tokens
         has_new_blocks = self.plan.hit(end) > admission.offered
         if not ((has_state or has_new_blocks) and self._wants_end(request, end)):
@@ -166,13 +166,13 @@ class Saves:
     def _wants_end(self, request: "Request", end: int) -> bool:
         if not self.saves_ends or end % self.plan.hit_unit or not self.confirmed.may_save(request):
             return False
-        return self._left_to_prefill(request) < end <= self._most(request)
+        return self._left_to_prefill(request) < end <= self.most_tokens(request)
 
     def saves_prompt(self, request: "Request") -> bool:
         """Whether this engine may store the request's whole prompt."""
-        return self.prompts and bool(self._most(request) >= request.num_prompt_tokens)
+        return self.prompts and bool(self.most_tokens(request) >= request.num_prompt_tokens)
 
-    def _most(self, request: "Request") -> int:
+    def most_tokens(self, request: "Request") -> int:
         """How many of the request's tokens this engine may store."""
         tokens: int = request.num_prompt_tokens + (request.max_tokens if self.decoded else 0)
         return min(tokens, self.options.of(request).most_stored)
@@ -203,7 +203,7 @@ class Saves:
         num_scheduled = output.num_scheduled_tokens[request_id]
         if admission.resumed is None:
             self._first_step(admission)
-        most = self._most(request)
+        most = self.most_tokens(request)
         storable = admission.offered = self._storable(admission, num_scheduled, most)
         read = partial(self._read, output, admission, storable)
         limit = self.plan.hit(most)

@@ -47,6 +47,8 @@ from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.record.facts import EngineFacts
+from kvledger.scheduler.record.key import RecordKey
+from kvledger.scheduler.record.prefills import Prefills
 from kvledger.scheduler.record.requests import RequestRecord
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.request_state import Admission, RequestState
@@ -217,12 +219,20 @@ class SchedulerSide(OldSchedulerCalls):
             self.superseder.use_memory(self._client, read_space)
 
     def record_requests(self, directory: Path, read_space: Callable[[], Space | None]) -> None:
-        """For `kvledger plan`."""
+        """For `kvledger explain` and `kvledger plan`."""
+        if self._record is not None:
+            return
         disks = [watched.tier for watched in self.tiers if watched.tier.is_disk]
         facts = EngineFacts(self._settings, self._plan, self.keys, self._client, read_space, disks)
         self._accounts.are_for_all = True
-        if self._record is None:
-            self._record = RequestRecord(directory, self._plan, self.keys, self._turns, facts, self.observer.faults)
+        key = RecordKey(self._settings, self.keys, self._client, self.tiers, directory)
+        prefills = Prefills(
+            self._plan, self.adapters, self._saves.most_tokens if Kind.STORE not in self._never else lambda _: 0
+        )
+        faults = self.observer.faults
+        self._record = RequestRecord(
+            directory, self._plan, self.keys, self._turns, facts, faults, prefills=prefills, current_key=key.current
+        )
 
     def fit_to(self, steps_in_flight: int, places: int | None) -> None:
         """Facts of vLLM's scheduler. `places`: how many requests run at once; None unless it schedules by priority."""
@@ -606,7 +616,7 @@ class SchedulerSide(OldSchedulerCalls):
                 self._uses.finished(turn, state.last_load, last_saves)
         if self._record is not None:
             with self._contained("the record of requests"):
-                self._record.add(state, self._names.hashes(request), self._ledger.epoch)
+                self._record.add(request, self._names.hashes(request), self._ledger.epoch, state)
         with self._contained("retention"):
             self._retention.finished(state.kept_prefix)
         self._accounts.ended(state)

@@ -6,9 +6,17 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 BLOCK_TOKENS = 512
-MOST_TOKENS = 1 << 24
+POSITION_BITS = 24
+MOST_TOKENS = 1 << POSITION_BITS
+FINE_TOKENS = 128
+WINDOW = 32
+"""A mark stands for so many tokens (`scheduler/record/marks.py`)."""
+MARK_EVERY = 64
+"""On average, one of so many windows gets a mark."""
 
 Tokens = Annotated[int, Meta(ge=0, le=MOST_TOKENS)]
+Offset = Annotated[int, Meta(ge=-(1 << 53), le=1 << 53)]
+"""Milliseconds since the request's arrival."""
 Amount = Annotated[float, Meta(ge=0, le=2.0**60)]
 Time = Annotated[float, Meta(ge=-1e19, le=1e19)]
 BlockTokens = Annotated[int, Meta(ge=1, le=MOST_TOKENS)]
@@ -44,6 +52,32 @@ class Prefill(Struct, omit_defaults=True, gc=False):
     """The engine has computed the prompt from here on."""
     reason: str
     """Why the hit ends there: a name of `scheduler/lookup/reasons.py`."""
+    stored: Tokens = 0
+    """The lookup has seen the prompt in the store up to here."""
+    saved: Tokens = 0
+    """The engine was allowed to store the prompt and the answer up to here."""
+    admitted_ms: Offset = 0
+    ended_ms: Offset = 0
+    weights: str = ""
+    adapter: str = ""
+    tenant: str = ""
+    """These three are keyed ids. The tenant is the request's `cache_salt`."""
+    fork: Tokens | None = None
+    """The first token that differs from the engine's recent prompts."""
+    fine_tokens: Annotated[int, Meta(ge=1, le=MOST_TOKENS)] = FINE_TOKENS
+    fine_ids: bytes = b""
+    """8 bytes for each `fine_tokens`, from the hit's end to the answer's end."""
+    marks: bytes = b""
+    """8 bytes each, for the same tokens. The low `POSITION_BITS` say where the window ends, rounded down to `WINDOW`."""
+
+    def __post_init__(self) -> None:
+        if len(self.fine_ids) % 8 or len(self.marks) % 8:
+            raise ValueError("fine_ids and marks must have 8 bytes for each entry")
+
+    @property
+    def first_fine(self) -> int:
+        """The first of `fine_ids` ends after so many times `fine_tokens`."""
+        return self.hit // self.fine_tokens or 1
 
 
 class Line(Struct, kw_only=True, omit_defaults=True, gc=False):

@@ -273,6 +273,12 @@ def hash_again(request: "Request", salt: str) -> None:
     request.update_block_hashes()
 
 
+def token_storage(request: "Request") -> Sequence[int]:
+    """The list or array behind `all_token_ids`, only for reading. That view would make a Python object of each token."""
+    tokens: Sequence[int] = request._all_token_ids  # noqa: SLF001
+    return tokens
+
+
 def count_only_loaded_tokens(request: "Request") -> None:
     """vLLM counts a hit as cached tokens when the load begins. After a load that failed in part, it computes the rest.
 

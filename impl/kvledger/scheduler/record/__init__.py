@@ -1,1 +1,1 @@
-"""With `record_dir`, the engine records its requests for `kvledger plan`. `docs/formats.md` describes the record."""
+"""With `record_dir`, the engine records its requests for `kvledger explain` and `kvledger plan`."""

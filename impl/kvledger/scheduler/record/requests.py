@@ -1,52 +1,71 @@
 """Turns finished requests into the lines of a trace. The scheduler only queues them, and never waits for the disk."""
 
-import hashlib
+import functools
 import math
 import random
 import secrets
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING
 
 import msgspec
-import numpy as np
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.clock import real_time
 from kvledger.faults import Faults
-from kvledger.keys import KeySpace, Note
+from kvledger.keys import KeySpace
 from kvledger.scheduler.conversations.turns import Turn, Turns
 from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.scheduler.record.files import RecordFiles
+from kvledger.scheduler.record.ids import ID_BITS, Ids
+from kvledger.scheduler.record.prefills import Noted, Prefills
 from kvledger.scheduler.request_state import RequestState
 from kvledger.sizing.format import BLOCK_TOKENS, Facts, Line
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
 
 WRITE_EVERY_S = 1.0
 FACTS_EVERY_S = 60.0
 CLOSE_WAIT_S = 1.0
 MOST_WAITING = 1 << 14
+MOST_WAITING_TOKENS = 1 << 24
 EXAMPLES = 8
-ID_BITS = 53
-"""Programs that read JSON's numbers as floats keep so many bits."""
 SHORT_CONTEXT = 32_768
 """With a shorter context, each block gets an id, because few prompts would have many times 512 tokens."""
 
 
-class _Finished(NamedTuple):
+class _Finished(msgspec.Struct, gc=False):
     arrived_at: float
     prompt_tokens: int
     output_tokens: int
     hashes: Sequence[bytes]
     epoch: str
+    noted: Noted | None
 
 
 class RequestRecord:
+    """`current_key` gives the key that the engines share. Without it, the record has a key of its own."""
+
     def __init__(
-        self, directory: Path, plan: GroupPlan, keys: KeySpace, turns: Turns, facts: EngineFacts, faults: Faults
+        self,
+        directory: Path,
+        plan: GroupPlan,
+        keys: KeySpace,
+        turns: Turns,
+        facts: EngineFacts,
+        faults: Faults,
+        *,
+        prefills: Prefills | None = None,
+        current_key: Callable[[], bytes] | None = None,
     ) -> None:
+        self._prefills = prefills
+        self._current_key = current_key
+        self._key = secrets.token_bytes()
+        self._ids_of = functools.lru_cache(maxsize=2)(Ids)
         self._directory = directory
         self._keys = keys
         self._turns = turns
@@ -59,6 +78,7 @@ class RequestRecord:
         self._block_tokens = plan.hit_unit * (1 if is_short else math.ceil(BLOCK_TOKENS / plan.hit_unit))
         self._hashes_in_block = self._block_tokens // plan.hash_block_size
         self._waiting: deque[_Finished] = deque()
+        self._waiting_tokens = 0
         self._examples: deque[tuple[Turn, str]] = deque(maxlen=EXAMPLES)
         """Recent turns whose objects can be measured, with their epochs."""
         self._facts: Facts | None = None
@@ -69,22 +89,31 @@ class RequestRecord:
 
     # -- the scheduler's thread ------------------------------------------------
 
-    def add(self, state: RequestState, hashes: Sequence[bytes] | None, epoch: str) -> None:
-        """A request is left out if it shares no blocks, or if it has ended within its prompt."""
-        request = state.request
-        prompt, computed = request.num_prompt_tokens, request.num_computed_tokens
-        if hashes is None or computed < prompt:
+    def add(
+        self, request: "Request", hashes: Sequence[bytes] | None, epoch: str, state: RequestState | None = None
+    ) -> None:
+        """`hashes` is None if the request shares no blocks. A request that has ended within its prompt is left out."""
+        sources = state.sources if state else None
+        prompt = sources.tokens if sources else request.num_prompt_tokens  # a streaming-input session's first input
+        computed = request.num_computed_tokens
+        if computed < prompt:
             return
-        if len(self._waiting) >= MOST_WAITING:
+        if len(self._waiting) >= MOST_WAITING or self._waiting_tokens >= MOST_WAITING_TOKENS:
             meaning = f"requests are left out of record_dir = {self._directory}; check that disk"
             self._faults.record("record behind", meaning)
             return
-        if len(self._waiting) < EXAMPLES // 2 and (turn := self._turns.of(state.turn, computed)) is not None:
+        if state and len(self._waiting) < EXAMPLES // 2 and (turn := self._turns.of(state.turn, computed)) is not None:
             self._examples.append((turn, epoch))
+        noted = None
+        if sources and self._prefills:
+            noted = self._prefills.note(request, sources, request.block_hashes if hashes is None else hashes)
+            self._waiting_tokens += len(noted.tokens)
         step = self._hashes_in_block
-        blocks = (computed if self._turns.decoded else prompt) // self._block_tokens
-        of_blocks = hashes[step - 1 : blocks * step : step]
-        self._waiting.append(_Finished(request.arrival_time, prompt, request.num_output_tokens, of_blocks, epoch))
+        blocks = (computed if self._turns.decoded else request.num_prompt_tokens) // self._block_tokens
+        of_blocks = [] if hashes is None else hashes[step - 1 : blocks * step : step]
+        self._waiting.append(
+            _Finished(request.arrival_time, prompt, request.num_output_tokens, of_blocks, epoch, noted)
+        )
 
     def close(self) -> None:
         self._closed.set()
@@ -96,12 +125,15 @@ class RequestRecord:
         is_last = False
         while not is_last:
             is_last = self._closed.wait(WRITE_EVERY_S)
-            if self._waiting:
-                with self._faults.contained("the record of requests"):
+            with self._faults.contained("the record of requests"):
+                if self._current_key is not None:
+                    self._key = self._current_key()
+                if self._waiting:
                     self._write()
 
     def _write(self) -> None:
         finished = [self._waiting.popleft() for _ in range(len(self._waiting))]
+        self._waiting_tokens = 0
         lines: list[Line] = []
         for epoch, of_epoch in groupby(finished, lambda one: one.epoch):
             lines += self._lines(list(of_epoch), epoch)
@@ -123,22 +155,11 @@ class RequestRecord:
                 return True
         return False
 
-    def _ids(self, hashes: Sequence[bytes], epoch: str) -> list[int]:
-        """Engines that share hits get the same key. It depends on the secret, like the key of a note."""
-        from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes  # other engines run without it
-
-        if not hashes:
-            return []
-        (name,) = self._keys.note_keys(Note.FORK, [b"record"], epoch)
-        # Equal hashes must give equal ids, which is just what ECB does.
-        cipher = Cipher(algorithms.AES(hashlib.sha256(name.encode()).digest()), modes.ECB()).encryptor()
-        blocks = b"".join([one[:16] for one in hashes])  # one block of AES each, whatever the hash function
-        words = np.frombuffer(cipher.update(blocks), "<u8").reshape(len(hashes), -1)
-        ids: list[int] = (words[:, 0] >> (64 - ID_BITS)).tolist()
-        return ids
-
     def _lines(self, finished: Sequence[_Finished], epoch: str) -> Iterator[Line]:
-        all_ids = self._ids([block for one in finished for block in one.hashes], epoch)
+        keyed = self._ids_of(self._key, self._keys.prefix(epoch))
+        if self._prefills is not None:
+            self._prefills.complete([one.noted for one in finished if one.noted], keyed)
+        all_ids = keyed.of_blocks([block for one in finished for block in one.hashes]).tolist()
         first = 0
         for one in finished:
             ids = all_ids[first : first + len(one.hashes)]
@@ -155,4 +176,6 @@ class RequestRecord:
                 answer_ids=ids[full:],
                 block_tokens=self._block_tokens,
                 engine=self._engine,
+                prefill=one.noted.prefill if one.noted else None,
+                key=keyed.fingerprint,
             )

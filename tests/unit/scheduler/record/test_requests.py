@@ -35,7 +35,8 @@ class Recorder:
     def add(self, prompt, computed=None, hashes=HASHES, epoch=""):
         computed = prompt if computed is None else computed
         counts = {"num_prompt_tokens": prompt, "num_computed_tokens": computed, "num_output_tokens": 3}
-        self.record.add(RequestState(SimpleNamespace(arrival_time=1.5, **counts)), hashes, epoch)
+        request = SimpleNamespace(arrival_time=1.5, **counts)
+        self.record.add(request, hashes, epoch, RequestState(request))
 
     def end(self):
         self.record.close()
@@ -75,9 +76,15 @@ def test_the_reader_gets_each_request_that_has_ended_before_the_close(recorder, 
     assert (len(ids), max(ids) < 2**53, len({line.engine for line in lines} - {""})) == (4 if decoded else 2, True, 1)
 
 
-@pytest.mark.parametrize("request_has", [{"hashes": None}, {"computed": 7}], ids=["no hashes", "half a prompt"])
-def test_a_request_that_stores_no_prompt_is_left_out(recorder, request_has):
-    (made := recorder()).add(8, **request_has)
+def test_a_request_that_shares_no_blocks_has_ids_of_its_own(recorder):
+    made = recorder()
+    made.add(8, hashes=None)
+    made.add(8, hashes=None)
+    assert len({one for line in made.lines() for one in line.hash_ids}) == 4
+
+
+def test_a_request_that_has_ended_within_its_prompt_is_left_out(recorder):
+    (made := recorder()).add(8, computed=7)
     assert (made.lines(), made.faults.counts()) == ([], {})
 
 

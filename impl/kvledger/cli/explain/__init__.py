@@ -1,0 +1,1 @@
+"""`kvledger explain`: the prefill by its cause. `kvledger.misses` finds the causes."""

@@ -1,0 +1,46 @@
+"""Turns hashes and names into the ids of a record. Nobody can calculate an id without the record's key."""
+
+import hashlib
+import hmac
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+ID_BITS = 53
+"""Programs that read JSON's numbers as floats keep so many bits."""
+AES_BYTES = 16
+
+
+class Ids:
+    """`space` names all that two engines must have in common to share hits. Only the ids of blocks depend on it."""
+
+    def __init__(self, key: bytes, space: str) -> None:
+        from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes  # other engines run without it
+
+        self._key = key
+        self.fingerprint = self.of_name("key")
+        self.weights = self.of_name(f"weights {space}")
+        # Equal hashes must give equal ids, which is just what ECB does.
+        self._block_cipher = Cipher(algorithms.AES(self._derive(f"blocks {space}")), modes.ECB()).encryptor()
+        self._window_cipher = Cipher(algorithms.AES(self._derive("windows")), modes.ECB()).encryptor()
+
+    def _derive(self, purpose: str) -> bytes:
+        return hmac.digest(self._key, purpose.encode(errors="surrogatepass"), "sha256")
+
+    def of_name(self, name: str) -> str:
+        """No name has no id."""
+        return self._derive(f"name {name}")[:6].hex() if name else ""
+
+    def of_blocks(self, hashes: Sequence[bytes]) -> NDArray[np.uint64]:
+        plain = b"".join([one[:AES_BYTES] for one in hashes])  # the hash functions differ in their length
+        words = np.frombuffer(self._block_cipher.update(plain), "<u8")
+        return words[::2] >> np.uint64(64 - ID_BITS)
+
+    def of_windows(self, hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
+        plain = hashes.repeat(AES_BYTES // hashes.itemsize).tobytes()
+        return np.frombuffer(self._window_cipher.update(plain), "<u8")[::2]
+
+    def random_bytes(self, size: int) -> bytes:
+        """All engines with this key get the same bytes."""
+        return hashlib.shake_128(self._derive("table")).digest(size)
