@@ -1,16 +1,19 @@
-"""Runs all trials, and writes the table of docs/models.md from their reports.
+"""Runs all trials, and writes the table of docs/models.md and the sizes of `kvledger plan --model` from their reports.
 
 Usage: PYTHONPATH=conformance .cache/venvs/overlay-0.36.0/bin/python -m tests.published.table
 Needs: vLLM 0.36, which `./dev test --vllm 0.36.0` installs there.
 """
 
+import json
 import tempfile
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from kvledger.sizing.models import MEASURED
 from tests.published.catalog import CATALOG, DEPLOYMENTS, MODELS, RECIPES, Deployment, on_one_rank
-from tests.published.client import running_trials
+from tests.published.client import Trials, running_trials
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "models.md"
 HEAD = [
@@ -28,6 +31,28 @@ def renewed_page(report_of: Callable[[str], Report]) -> str:
         rows.append([family, "", "yes", f"tiny real engine ({layers})", "", ""])
     rows.sort(key=lambda row: row[0].lower().removesuffix("\\*"))
     return with_table(PAGE, HEAD + rows)
+
+
+def renewed_sizes(trials: Trials) -> str:
+    """The content of `MEASURED`. A type of KV that no recipe of a model uses is measured with the model's first recipe."""
+    reports: dict[tuple[str, str], tuple[Deployment, Report]] = {}
+    for recipe in RECIPES:
+        if (recipe.model, recipe.kv_type) not in reports:
+            reports[recipe.model, recipe.kv_type] = recipe, trials.report(recipe.name)
+    for recipe in RECIPES:
+        for kv_type in ("auto", "fp8"):
+            if (recipe.model, kv_type) not in reports and "only_kv_type" not in MODELS[recipe.model]:
+                other = replace(recipe, kv_type=kv_type)
+                reports[recipe.model, kv_type] = other, trials.ask("store_a_prompt", other)
+    rows = sorted((_sizes_row(*entry) for entry in reports.values()), key=lambda row: row["name"].lower())
+    return "[\n" + ",\n".join(map(json.dumps, rows)) + "\n]\n"
+
+
+def _sizes_row(recipe: Deployment, report: Report) -> dict[str, Any]:
+    kv_type = MODELS[recipe.model].get("only_kv_type", "bf16") if recipe.kv_type == "auto" else recipe.kv_type
+    token_bytes, state_bytes = stored_bytes(report)
+    row = {"name": recipe.model, "kv_type": kv_type, "served_with": _served_with(replace(recipe, kv_type=kv_type))}
+    return row | {"token_bytes": token_bytes, "state_bytes": state_bytes}
 
 
 def with_table(page: Path, rows: list[list[str]]) -> str:
@@ -49,7 +74,7 @@ def _row(recipe: Deployment, report: Report, one_rank: Report) -> list[str]:
     if "real_engine" in entry and not recipe.has_flashinfer:
         tested.append(entry["real_engine"])
     name = recipe.model + ("\\*" if reconstructed else "")
-    return [name, _served_with(recipe), supported, "; ".join(tested), *_stored_bytes(report.get("stored", []))]
+    return [name, _served_with(recipe), supported, "; ".join(tested), *size_cells(*stored_bytes(report))]
 
 
 def _works(report: Report) -> bool:
@@ -72,10 +97,15 @@ def _served_with(recipe: Deployment) -> str:
     return ", ".join(options)
 
 
-def _stored_bytes(groups: list[dict[str, Any]]) -> list[str]:
+def stored_bytes(report: Report) -> tuple[int, int]:
     """Full attention grows with each token. Of windows and states, the store has only what the prompt's end needs."""
+    groups = report.get("stored", [])
     per_token = sum(group["bytes"] / group["tokens"] for group in groups if group["kind"] == "full")
     per_prompt = sum(group["bytes"] for group in groups if group["kind"] != "full")
+    return round(per_token), per_prompt
+
+
+def size_cells(per_token: int, per_prompt: int) -> list[str]:
     return [f"{per_token / 2**10:.1f} KiB" if per_token else "", f"{per_prompt / 2**20:.1f} MiB" if per_prompt else ""]
 
 
@@ -85,7 +115,8 @@ def main() -> None:
             print(f"[{number}/{len(DEPLOYMENTS)}] {name}", flush=True)
             trials.report(name)
         PAGE.write_text(renewed_page(trials.report), encoding="utf-8")
-    print(f"wrote {PAGE}")
+        MEASURED.write_text(renewed_sizes(trials), encoding="utf-8")
+    print(f"wrote {PAGE} and {MEASURED}")
 
 
 if __name__ == "__main__":

@@ -193,3 +193,10 @@ def test_the_table_of_the_docs_is_up_to_date(trials, tmp_path):
     renewed = tmp_path / table.PAGE.name
     renewed.write_text(table.renewed_page(trials.report), encoding="utf-8")
     assert table.PAGE.read_text(encoding="utf-8") == renewed.read_text(encoding="utf-8"), f"cp {renewed} {table.PAGE}"
+
+
+@since(36)
+def test_the_sizes_of_plan_are_up_to_date(trials, tmp_path):
+    renewed = tmp_path / table.MEASURED.name
+    renewed.write_text(table.renewed_sizes(trials), encoding="utf-8")
+    assert table.MEASURED.read_bytes() == renewed.read_bytes(), f"cp {renewed} {table.MEASURED}"

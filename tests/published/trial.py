@@ -47,6 +47,20 @@ def run_trial(deployment: Deployment) -> dict[str, Any]:
         return report | _description(model) | _converse(model, engine, objects)
 
 
+def store_a_prompt(deployment: Deployment, config: dict[str, Any] | None = None) -> dict[str, Any]:
+    """Only the first step of a trial. `config` replaces the config.json of the deployment's model."""
+    objects = Objects()
+    objects.remove("kvl")
+    with tempfile.TemporaryDirectory() as folder:
+        if config:
+            Path(folder, "config.json").write_text(json.dumps(config))
+        model = build_model(deployment, Path(folder), **({"model": folder} if config else {}))
+        engine = Engine(model)
+        engine.ask(random.Random(0).choices(range(100, 9000), k=_prompt_tokens(model, engine)))
+        keys = objects.keys_by_group()
+        return {"stored": [_stored_group(model, engine, objects, group, keys[group]) for group in sorted(keys)]}
+
+
 def chat_at_once(deployment: Deployment) -> dict[str, Any]:
     """Sixteen conversations take each of four turns together. Only the store has their earlier turns."""
     Objects().remove("kvl")
@@ -138,17 +152,12 @@ def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
     With `disk_dir` the store's memory is emptied first, so the hit comes from files.
     """
     disk_dir = load_settings({}, os.environ).disk_dir
-    groups = model.rank_cache.kv_cache_groups
     choose = random.Random(0)
 
     def tokens(count: int) -> list[int]:
         return choose.choices(range(100, 9000), k=count)
 
-    # Two blocks at least, and long enough that the first block has left each window.
-    window = max(group.sliding_window_reach for group in groups)
-    full_blocks = max(2, -(-window // engine.block_size) + 1)
-    prompt = tokens(full_blocks * engine.block_size + TURN_TOKENS)
-
+    prompt = tokens(_prompt_tokens(model, engine))
     answers = {"computed": engine.ask(prompt)}
     keys = objects.keys_by_group()
     stored = [_stored_group(model, engine, objects, group, keys[group]) for group in sorted(keys)]
@@ -183,6 +192,13 @@ def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
             engine.forget()
         answers[f"third_turn_{source}"] = engine.ask(chat)
     return {"stored": stored} | {name: dataclasses.asdict(answer) for name, answer in answers.items()}
+
+
+def _prompt_tokens(model: Model, engine: Engine) -> int:
+    """Two blocks at least, and so many that the first block has left each window."""
+    window = max(group.sliding_window_reach for group in model.rank_cache.kv_cache_groups)
+    full_blocks = max(2, -(-window // engine.block_size) + 1)
+    return full_blocks * engine.block_size + TURN_TOKENS
 
 
 def _stored_group(model: Model, engine: Engine, objects: Objects, number: int, keys: list[str]) -> dict[str, Any]:
