@@ -10,6 +10,24 @@ from numpy.typing import NDArray
 ID_BITS = 53
 """Programs that read JSON's numbers as floats keep so many bits."""
 AES_BYTES = 16
+HASH_BYTES = 32
+
+
+def joined(hashes: Sequence[bytes]) -> bytes:
+    """Some hashes of one request, each with `HASH_BYTES`. xxhash gives shorter hashes."""
+    data = b"".join(hashes)
+    if len(data) == HASH_BYTES * len(hashes):
+        return data
+    return b"".join([one[:HASH_BYTES].ljust(HASH_BYTES) for one in hashes])
+
+
+def random_bytes(key: bytes, size: int) -> bytes:
+    """All engines with this key get the same bytes."""
+    return hashlib.shake_128(_derive(key, "table")).digest(size)
+
+
+def _derive(key: bytes, purpose: str) -> bytes:
+    return hmac.digest(key, purpose.encode(errors="surrogatepass"), "sha256")
 
 
 class Ids:
@@ -22,25 +40,18 @@ class Ids:
         self.fingerprint = self.of_name("key")
         self.weights = self.of_name(f"weights {space}")
         # Equal hashes must give equal ids, which is just what ECB does.
-        self._block_cipher = Cipher(algorithms.AES(self._derive(f"blocks {space}")), modes.ECB()).encryptor()
-        self._window_cipher = Cipher(algorithms.AES(self._derive("windows")), modes.ECB()).encryptor()
-
-    def _derive(self, purpose: str) -> bytes:
-        return hmac.digest(self._key, purpose.encode(errors="surrogatepass"), "sha256")
+        self._block_cipher = Cipher(algorithms.AES(_derive(self._key, f"blocks {space}")), modes.ECB()).encryptor()
+        self._window_cipher = Cipher(algorithms.AES(_derive(self._key, "windows")), modes.ECB()).encryptor()
 
     def of_name(self, name: str) -> str:
         """No name has no id."""
-        return self._derive(f"name {name}")[:6].hex() if name else ""
+        return _derive(self._key, f"name {name}")[:6].hex() if name else ""
 
     def of_blocks(self, hashes: Sequence[bytes]) -> NDArray[np.uint64]:
-        plain = b"".join([one[:AES_BYTES] for one in hashes])  # the hash functions differ in their length
-        words = np.frombuffer(self._block_cipher.update(plain), "<u8")
-        return words[::2] >> np.uint64(64 - ID_BITS)
+        """One id for each hash in these results of `joined`."""
+        words = np.frombuffer(self._block_cipher.update(b"".join(hashes)), "<u8")
+        return words[:: HASH_BYTES // words.itemsize] >> np.uint64(64 - ID_BITS)
 
     def of_windows(self, hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
         plain = hashes.repeat(AES_BYTES // hashes.itemsize).tobytes()
         return np.frombuffer(self._window_cipher.update(plain), "<u8")[::2]
-
-    def random_bytes(self, size: int) -> bytes:
-        """All engines with this key get the same bytes."""
-        return hashlib.shake_128(self._derive("table")).digest(size)

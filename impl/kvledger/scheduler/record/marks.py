@@ -2,54 +2,49 @@
 
 A rolling hash covers each window of 32 tokens, and a window with a small hash becomes a mark. So equal texts get equal marks.
 The key decides the hash, so a reader cannot tell which windows a guessed text would choose.
-Both loops are compiled. With Python and NumPy they would add about 3 % to the time of vLLM's scheduler.
+The loop is compiled, and reads vLLM's tokens where they lie. Copying them out of a list would alone add 2 % to the scheduler's time.
 """
 
-import ctypes
-import functools
 from array import array
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 import numpy as np
 
 from kvledger.compiled import Compiled
-from kvledger.scheduler.record.ids import Ids
+from kvledger.scheduler.record.ids import Ids, random_bytes
 from kvledger.sizing.format import MARK_EVERY, POSITION_BITS, WINDOW
 
 TABLE_BITS = 10
 """The hash takes one random number for a token's low bits, and one for its high bits."""
 DENSEST = 8
 """A text that repeats itself may have a mark in most windows. It gets at most one mark for so many tokens."""
+ROW_BYTES = 16
+"""The loop writes a hash and a position for each window that it chooses."""
 
-# `worker/memory/copy_loop.py` explains how to read this language. `%item` and `%number` are functions of Python's stable ABI.
-_UNPACK = """
-define void @unpack(ptr %list, i64 %first, i64 %count, ptr %tokens, ptr %item, ptr %number) {
+_FROM_ARRAY = "%token.at = getelementptr i32, ptr %tokens, i64 %n"
+# In CPython, a list's length is followed by the address of its items. A number's first digit has 30 bits, and so is the whole token.
+_FROM_LIST = f"""%items.at = getelementptr i8, ptr %tokens, i64 {object.__basicsize__ + 8}
+  %items = load ptr, ptr %items.at
+  %number.at = getelementptr ptr, ptr %items, i64 %n
+  %number = load ptr, ptr %number.at
+  %token.at = getelementptr i8, ptr %number, i64 {int.__basicsize__}"""
+
+
+def _source(find_token: str) -> str:
+    """`worker/memory/copy_loop.py` explains how to read this language. The first row gets the number of all rows."""
+    return f"""
+define void @scan(ptr %tokens, i64 %first, i64 %end, ptr %table, ptr %rows) {{
 start:
+  store i64 1, ptr %rows
+  %count = sub i64 %end, %first
+  %most = udiv i64 %count, {DENSEST}
+  %first_whole = add i64 %first, {WINDOW - 1}
   br label %each
 each:
-  %n = phi i64 [0, %start], [%n.next, %each]
-  %index = add i64 %first, %n
-  %object = call ptr %item(ptr %list, i64 %index)
-  %long = call i64 %number(ptr %object)
-  %token = trunc i64 %long to i32
-  %token.at = getelementptr i32, ptr %tokens, i64 %n
-  store i32 %token, ptr %token.at
-  %n.next = add i64 %n, 1
-  %more = icmp ult i64 %n.next, %count
-  br i1 %more, label %each, label %done
-done:
-  ret void
-}
-"""
-_SCAN = f"""
-define void @scan(ptr %tokens, i64 %count, i64 %first, ptr %table, ptr %marks, ptr %found.at, i64 %most) {{
-start:
-  br label %each
-each:
-  %n = phi i64 [0, %start], [%n.next, %next]
+  %n = phi i64 [%first, %start], [%n.next, %next]
   %before = phi i64 [0, %start], [%hash, %next]
-  %token.at = getelementptr i32, ptr %tokens, i64 %n
+  {find_token}
   %token = load i32, ptr %token.at
   %low = and i32 %token, {(1 << TABLE_BITS) - 1}
   %rest = lshr i32 %token, {TABLE_BITS}
@@ -65,71 +60,68 @@ each:
   %is_small = icmp ult i64 %hash, {(1 << 64) // MARK_EVERY}
   br i1 %is_small, label %small, label %next
 small:
-  %found = load i64, ptr %found.at
+  %found = load i64, ptr %rows
   %has_room = icmp ult i64 %found, %most
-  %is_whole = icmp uge i64 %n.next, {WINDOW}
+  %is_whole = icmp uge i64 %n, %first_whole
   %varies = icmp ne i64 %hash, %before  ; All images have the same run of one token.
   %is_text = and i1 %is_whole, %varies
   %counts = and i1 %is_text, %has_room
   br i1 %counts, label %mark, label %next
 mark:
-  %hash.at = getelementptr [2 x i64], ptr %marks, i64 %found, i64 0
+  %hash.at = getelementptr [2 x i64], ptr %rows, i64 %found, i64 0
   store i64 %hash, ptr %hash.at
-  %position = add i64 %first, %n
-  %position.at = getelementptr [2 x i64], ptr %marks, i64 %found, i64 1
-  store i64 %position, ptr %position.at
+  %position.at = getelementptr [2 x i64], ptr %rows, i64 %found, i64 1
+  store i64 %n, ptr %position.at
   %found.next = add i64 %found, 1
-  store i64 %found.next, ptr %found.at
+  store i64 %found.next, ptr %rows
   br label %next
 next:
-  %more = icmp ult i64 %n.next, %count
+  %more = icmp ult i64 %n.next, %end
   br i1 %more, label %each, label %done
 done:
   ret void
 }}
 """
-_ZERO = array("i", [0])
-
-
-@functools.lru_cache(maxsize=8)
-def _table(ids: Ids) -> "array[int]":
-    return array("Q", ids.random_bytes(2 * 8 << TABLE_BITS))
 
 
 class Marker:
-    """Making it raises if llvmlite does not work here."""
+    """For the scheduler's thread. Making it raises if llvmlite does not work here."""
 
     def __init__(self) -> None:
-        self._unpack = Compiled(_UNPACK, "unpack", 6, keeps_lock=True)
-        # A scan takes microseconds, but a thread may wait 5 ms to get the interpreter lock back.
-        self._scan = Compiled(_SCAN, "scan", 7, keeps_lock=True)
-        functions = ctypes.pythonapi.PyList_GetItem, ctypes.pythonapi.PyLong_AsLong
-        self._functions = [ctypes.cast(function, ctypes.c_void_p).value or 0 for function in functions]
+        self._scan_array = Compiled(_source(_FROM_ARRAY), "scan", 5, keeps_lock=True)
+        self._scan_list = Compiled(_source(_FROM_LIST), "scan", 5, keeps_lock=True)
+        self._rows = array("Q")
+        self._key = b""
+        self._table = array("Q")
+        tokens = list(range(0, 1 << 18, 256))
+        if self.windows(tokens, 0, b"test") != self.windows(array("i", tokens), 0, b"test"):
+            raise RuntimeError("this Python has another layout of numbers")
 
-    def copy(self, tokens: Sequence[int], first: int) -> "array[int]":
-        """The tokens from this position on. vLLM keeps them in a list or in an array, depending on its release."""
-        if isinstance(tokens, array) and tokens.typecode == "i":
-            return array.__getitem__(tokens, slice(first, None))  # vLLM's subclass would make a list
-        if not isinstance(tokens, list) or first >= len(tokens):
-            return array("i", tokens[first:])
-        copied = _ZERO * (len(tokens) - first)
-        address, count = copied.buffer_info()
-        self._unpack(id(tokens), first, count, address, *self._functions)
-        return copied
+    def windows(self, tokens: Sequence[int], first: int, key: bytes) -> "array[int]":
+        """The rows of the chosen windows from this position on. vLLM has a list or an array, depending on its release."""
+        end = len(tokens)
+        if first < 0 or end - first < WINDOW:
+            return array("Q")
+        if key != self._key or not self._table:
+            self._table = array("Q", random_bytes(key, 2 * 8 << TABLE_BITS))
+            self._key = key
+        most_rows = (end - first) // DENSEST
+        if len(self._rows) < 2 * most_rows:
+            self._rows = array("Q", bytes(ROW_BYTES * most_rows))
+        rows = self._rows
+        if type(tokens) is list:
+            self._scan_list(id(tokens), first, end, self._table.buffer_info()[0], rows.buffer_info()[0])
+        else:
+            packed = tokens if isinstance(tokens, array) and tokens.typecode == "i" else array("i", tokens)
+            self._scan_array(packed.buffer_info()[0], first, end, self._table.buffer_info()[0], rows.buffer_info()[0])
+        return rows[2 : 2 * rows[0]]
 
-    def marks(self, texts: Sequence[tuple[int, "array[int]"]], ids: Ids) -> list[bytes]:
-        """`Prefill.marks` of each text. A text is a position, and a result of `copy`."""
-        table = _table(ids)
-        rows = np.empty((sum(len(tokens) for _, tokens in texts) // DENSEST, 2), np.uint64)
-        found = array("q", [0])
-        addresses = table.buffer_info()[0], rows.ctypes.data, found.buffer_info()[0]
-        ends = [0]
-        for first, tokens in texts:
-            address, count = tokens.buffer_info()
-            if count:
-                self._scan(address, count, first, *addresses, found[0] + count // DENSEST)
-            ends.append(found[0])
-        hashes, positions = rows[: found[0]].T
-        rounded = positions & np.uint64((1 << POSITION_BITS) - WINDOW)
-        marks = ids.of_windows(hashes) << np.uint64(POSITION_BITS) | rounded
-        return [marks[begin:end].tobytes() for begin, end in pairwise(ends)]
+
+def marks_of(windows: Sequence["array[int]"], ids: Ids) -> list[bytes]:
+    """`Prefill.marks` for each result of `Marker.windows`."""
+    hashes, positions = np.frombuffer(b"".join(windows), np.uint64).reshape(-1, 2).T
+    rounded = positions & np.uint64((1 << POSITION_BITS) - WINDOW)
+    marks = ids.of_windows(hashes) << np.uint64(POSITION_BITS) | rounded
+    data = marks.tobytes()
+    ends = accumulate([len(rows) // 2 * marks.itemsize for rows in windows], initial=0)
+    return [data[begin:end] for begin, end in pairwise(ends)]

@@ -1,4 +1,4 @@
-"""Describes a request's prefill for `kvledger explain`. Tokens stay in memory, and only keyed ids and positions leave it."""
+"""Describes a request's prefill for `kvledger explain`. No token leaves the scheduler's thread."""
 
 import logging
 import math
@@ -13,10 +13,11 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.identity.adapters import Adapters
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.record.forks import Forks
-from kvledger.scheduler.record.ids import Ids
-from kvledger.scheduler.record.marks import Marker
+from kvledger.scheduler.record.ids import HASH_BYTES, Ids, joined
+from kvledger.scheduler.record.marks import Marker, marks_of
 from kvledger.scheduler.sources import Sources
 from kvledger.sizing.format import FINE_TOKENS, WINDOW, Prefill
+from kvledger.sizing.trace import ID_BYTES
 from kvledger.vllm_glue import reach
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-FORKS_PER_WRITE = 32
+FORKS_PER_WRITE = 16
 """A frequent change shows in a few requests, too."""
 _REASONS = {reason: reason.name.lower() for reason in Reason}
 
@@ -33,13 +34,11 @@ class Noted(Struct, gc=False):
     """What the scheduler's thread hands to the record's thread."""
 
     prefill: Prefill
-    """Still without all that needs the key."""
+    """Still without ids and marks."""
     adapter: str
     salt: str
-    fine_hashes: Sequence[bytes]
-    first: int
-    tokens: "array[int]"
-    """From the position `first` on."""
+    fine_hashes: bytes
+    windows: "array[int]"
 
 
 class Prefills:
@@ -51,17 +50,18 @@ class Prefills:
         self._fine_tokens = plan.hit_unit * math.ceil(FINE_TOKENS / plan.hit_unit)
         self._fine_hashes = self._fine_tokens // plan.hash_block_size
         self._forks = Forks()
+        self._forks_left = FORKS_PER_WRITE
         self._marker: Marker | None = None
         try:
             self._marker = Marker()
         except Exception as error:  # noqa: BLE001 - the other causes need no marks
             logger.warning(
-                "kvledger: llvmlite does not work (%r), so `kvledger explain` will count changed prompts as new text; "
+                "kvledger: the record gets no marks (%r), so `kvledger explain` will count changed prompts as new text; "
                 "install llvmlite again, or allow executable memory",
                 error,
             )
 
-    def note(self, request: "Request", sources: Sources, hashes: Sequence[bytes]) -> Noted:
+    def note(self, request: "Request", sources: Sources, hashes: Sequence[bytes], key: bytes) -> Noted:
         """For the scheduler's thread, at the request's end."""
         hit = sources.hit
         prefill = Prefill(
@@ -76,39 +76,34 @@ class Prefills:
         lora = request.lora_request
         adapter = "" if lora is None else repr((lora.name, lora.lora_path, self._adapters.salt(lora)))
         step = self._fine_hashes
-        fine_hashes = hashes[prefill.first_fine * step - 1 :: step]
-        first = max(0, min(hit - WINDOW + 1, hit - hit % self._fine_tokens))
-        tokens = self._marker.copy(reach.token_storage(request), first) if self._marker else array("i")
-        return Noted(prefill, adapter, request.cache_salt or "", fine_hashes, first, tokens)
+        fine_hashes = joined(hashes[prefill.first_fine * step - 1 :: step])
+        first = max(0, hit - WINDOW + 1)
+        windows = self._marker.windows(reach.token_storage(request), first, key) if self._marker else array("Q")
+        if self._forks_left > 0:
+            self._forks_left -= 1
+            prefill.fork = self._fork(request, max(hit, sources.stored), hashes)
+        return Noted(prefill, adapter, request.cache_salt or "", fine_hashes, windows)
+
+    def _fork(self, request: "Request", known: int, hashes: Sequence[bytes]) -> int | None:
+        """Compares only the prompts of one tenant, so that a position says nothing about the tokens of other tenants."""
+        blocks = min(known // self._fine_tokens, len(hashes) // self._fine_hashes)
+        parent = hashes[blocks * self._fine_hashes - 1] if blocks else ascii(request.cache_salt).encode()
+        begin = blocks * self._fine_tokens
+        difference = self._forks.first_difference(parent, request.all_token_ids[begin : begin + self._fine_tokens])
+        return None if difference is None else begin + difference
 
     def complete(self, noted: Sequence[Noted], ids: Ids) -> None:
-        """For the record's thread. Adds to each `prefill` what needs the key."""
-        fine_ids = ids.of_blocks([block for one in noted for block in one.fine_hashes])
+        """For the record's thread. Adds the ids and the marks to each `prefill`."""
+        self._forks_left = FORKS_PER_WRITE
+        fine_ids = ids.of_blocks([one.fine_hashes for one in noted]).tobytes()
+        all_marks = marks_of([one.windows for one in noted], ids)
         begin = 0
-        for one in noted:
-            end = begin + len(one.fine_hashes)
-            one.prefill.fine_ids = fine_ids[begin:end].tobytes()
-            one.prefill.weights = ids.weights
-            one.prefill.adapter = ids.of_name(one.adapter)
-            one.prefill.tenant = ids.of_name(one.salt)
+        for one, marks in zip(noted, all_marks, strict=True):
+            end = begin + len(one.fine_hashes) // HASH_BYTES * ID_BYTES
+            prefill = one.prefill
+            prefill.fine_ids = fine_ids[begin:end]
+            prefill.marks = marks
+            prefill.weights = ids.weights
+            prefill.adapter = ids.of_name(one.adapter)
+            prefill.tenant = ids.of_name(one.salt)
             begin = end
-        if self._marker is None:
-            return
-        texts = [(one.first, one.tokens) for one in noted]
-        for one, marks in zip(noted, self._marker.marks(texts, ids), strict=True):
-            one.prefill.marks = marks
-        for one in noted[:FORKS_PER_WRITE]:
-            one.prefill.fork = self._fork(one)
-
-    def _fork(self, one: Noted) -> int | None:
-        """Compares only the prompts of one tenant. Otherwise a tenant with the record could probe the prompts of others."""
-        prefill = one.prefill
-        blocks = max(prefill.hit, prefill.stored) // self._fine_tokens
-        if blocks - prefill.first_fine >= len(one.fine_hashes):  # a streaming-input session has dropped tokens
-            return None
-        parent = one.fine_hashes[blocks - prefill.first_fine] if blocks else prefill.tenant.encode()
-        position = blocks * self._fine_tokens
-        begin = position - one.first
-        block = one.tokens[begin : begin + self._fine_tokens]
-        equal = self._forks.equal_tokens(parent, block)
-        return None if equal is None or equal == len(block) else position + equal

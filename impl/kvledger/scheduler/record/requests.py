@@ -20,7 +20,7 @@ from kvledger.keys import KeySpace
 from kvledger.scheduler.conversations.turns import Turn, Turns
 from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.scheduler.record.files import RecordFiles
-from kvledger.scheduler.record.ids import ID_BITS, Ids
+from kvledger.scheduler.record.ids import HASH_BYTES, ID_BITS, Ids, joined
 from kvledger.scheduler.record.prefills import Noted, Prefills
 from kvledger.scheduler.request_state import RequestState
 from kvledger.sizing.format import BLOCK_TOKENS, Facts, Line
@@ -32,7 +32,6 @@ WRITE_EVERY_S = 1.0
 FACTS_EVERY_S = 60.0
 CLOSE_WAIT_S = 1.0
 MOST_WAITING = 1 << 14
-MOST_WAITING_TOKENS = 1 << 24
 EXAMPLES = 8
 SHORT_CONTEXT = 32_768
 """With a shorter context, each block gets an id, because few prompts would have many times 512 tokens."""
@@ -42,7 +41,7 @@ class _Finished(msgspec.Struct, gc=False):
     arrived_at: float
     prompt_tokens: int
     output_tokens: int
-    hashes: Sequence[bytes]
+    hashes: bytes
     epoch: str
     noted: Noted | None
 
@@ -64,7 +63,7 @@ class RequestRecord:
     ) -> None:
         self._prefills = prefills
         self._current_key = current_key
-        self._key = secrets.token_bytes()
+        self._key = current_key() if current_key else secrets.token_bytes()
         self._ids_of = functools.lru_cache(maxsize=2)(Ids)
         self._directory = directory
         self._keys = keys
@@ -78,7 +77,6 @@ class RequestRecord:
         self._block_tokens = plan.hit_unit * (1 if is_short else math.ceil(BLOCK_TOKENS / plan.hit_unit))
         self._hashes_in_block = self._block_tokens // plan.hash_block_size
         self._waiting: deque[_Finished] = deque()
-        self._waiting_tokens = 0
         self._examples: deque[tuple[Turn, str]] = deque(maxlen=EXAMPLES)
         """Recent turns whose objects can be measured, with their epochs."""
         self._facts: Facts | None = None
@@ -98,7 +96,7 @@ class RequestRecord:
         computed = request.num_computed_tokens
         if computed < prompt:
             return
-        if len(self._waiting) >= MOST_WAITING or self._waiting_tokens >= MOST_WAITING_TOKENS:
+        if len(self._waiting) >= MOST_WAITING:
             meaning = f"requests are left out of record_dir = {self._directory}; check that disk"
             self._faults.record("record behind", meaning)
             return
@@ -106,11 +104,10 @@ class RequestRecord:
             self._examples.append((turn, epoch))
         noted = None
         if sources and self._prefills:
-            noted = self._prefills.note(request, sources, request.block_hashes if hashes is None else hashes)
-            self._waiting_tokens += len(noted.tokens)
+            noted = self._prefills.note(request, sources, request.block_hashes if hashes is None else hashes, self._key)
         step = self._hashes_in_block
         blocks = (computed if self._turns.decoded else request.num_prompt_tokens) // self._block_tokens
-        of_blocks = [] if hashes is None else hashes[step - 1 : blocks * step : step]
+        of_blocks = b"" if hashes is None else joined(hashes[step - 1 : blocks * step : step])
         self._waiting.append(
             _Finished(request.arrival_time, prompt, request.num_output_tokens, of_blocks, epoch, noted)
         )
@@ -133,7 +130,6 @@ class RequestRecord:
 
     def _write(self) -> None:
         finished = [self._waiting.popleft() for _ in range(len(self._waiting))]
-        self._waiting_tokens = 0
         lines: list[Line] = []
         for epoch, of_epoch in groupby(finished, lambda one: one.epoch):
             lines += self._lines(list(of_epoch), epoch)
@@ -159,10 +155,10 @@ class RequestRecord:
         keyed = self._ids_of(self._key, self._keys.prefix(epoch))
         if self._prefills is not None:
             self._prefills.complete([one.noted for one in finished if one.noted], keyed)
-        all_ids = keyed.of_blocks([block for one in finished for block in one.hashes]).tolist()
+        all_ids = keyed.of_blocks([one.hashes for one in finished]).tolist()
         first = 0
         for one in finished:
-            ids = all_ids[first : first + len(one.hashes)]
+            ids = all_ids[first : first + len(one.hashes) // HASH_BYTES]
             first += len(ids)
             full = one.prompt_tokens // self._block_tokens
             of_prompt = ids[:full]
