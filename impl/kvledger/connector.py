@@ -231,8 +231,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def request_finished_all_groups(
         self, request: "Request", block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
+        receipt = self.scheduler_side.receipt(request)
         self.scheduler_side.finished(request)
-        return False, None
+        return False, receipt
 
     def register_finished_partial_tail(
         self, request: "Request", block_ids: tuple[list[int], ...], partial_tail_offloads: list[tuple[int, int, int]]

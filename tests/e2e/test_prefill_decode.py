@@ -88,13 +88,15 @@ def serving_all(model, logs, variables, recipes):
 def take_turn(prefill, decode, prompt):
     """A router's two calls. Returns the decode engine's answer with the prefill engine's hit, and the bytes that NIXL moved."""
     moved_before = decode.total(NIXL_BYTES)
-    handover = {"do_remote_decode": True, "do_remote_prefill": False}
+    handover = {"do_remote_decode": True, "do_remote_prefill": False, "kvledger": {"receipt": True}}
     body = {"model": NAME, "prompt": prompt, "max_tokens": 1, "temperature": 0, "kv_transfer_params": handover}
     reply = json.loads(prefill.call("/v1/completions", body))
     answer = ask(decode, prompt, kv_transfer_params=reply["kv_transfer_params"])
     prefill.await_idle()
     decode.await_idle()
     details = reply["usage"].get("prompt_tokens_details") or {}
+    receipt = reply["kv_transfer_params"]["kvledger_receipt"]
+    assert receipt["from_vllm"] + receipt["from_store"] == details.get("cached_tokens", 0)
     return replace(answer, hit_tokens=details.get("cached_tokens", 0)), decode.total(NIXL_BYTES) - moved_before
 
 

@@ -2,15 +2,17 @@
 
 import time
 from collections.abc import Callable, Container
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.observe.observer import Observer
 from kvledger.protocol import Settled
+from kvledger.scheduler import receipts
 from kvledger.scheduler.epochs import Epochs
 from kvledger.scheduler.lookup.hits import AcceptedLoad
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.request_log import log_request
+from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.request_state import RequestState
 from kvledger.scheduler.sources import Sources
 from kvledger.vllm_glue import reach
@@ -19,25 +21,40 @@ if TYPE_CHECKING:
     from kvledger.scheduler.lookup.request_lookups import PendingLookup
 
 
+def _has_failed(earlier: Sources, later: Sources) -> bool:
+    """From 0.36 on, vLLM also forbids hits after another connector's load has failed (contract R-25)."""
+    is_newly_forbidden = later.reason is Reason.NEEDS_ALL_TOKENS and earlier.reason is not Reason.NEEDS_ALL_TOKENS
+    return earlier.reason is Reason.LOAD_FAILED or is_newly_forbidden
+
+
 class Accounts:
     """Follows an account from `RequestState.offer` through `admitted` to `sources`, which never changes again."""
 
     def __init__(
-        self, plan: GroupPlan, epochs: Epochs, observer: Observer, clock: Callable[[], float], *, logs: bool
+        self,
+        plan: GroupPlan,
+        options: Options,
+        epochs: Epochs,
+        observer: Observer,
+        clock: Callable[[], float],
+        *,
+        logs: bool,
     ) -> None:
         self._plan = plan
+        self._options = options
         self._epochs = epochs
         self._observer = observer
         self._clock = clock
         self._logs = logs
         self._has_full_attention = not all(group.slides for group in plan.groups)
         self.are_for_all = logs
+        """Otherwise only a request that asks for a receipt has an account."""
         self._may_begin: list[tuple[RequestState, Sources]] = []
         """Admitted in this step, and not waiting for a load of kvledger."""
 
     def offered(self, state: RequestState, local: int, tokens: int, reason: Reason) -> None:
         """vLLM has asked for the request's hit. It may ask again before it admits the request."""
-        if not self.are_for_all:
+        if not (self.are_for_all or self._options.of(state.request).receipt):
             return
         if reason is Reason.NOT_STORED and self._epochs.alone:
             reason = Reason.ENGINE_ALONE
@@ -97,6 +114,12 @@ class Accounts:
                 sources.local = reach.local_hit(request, sources.local)
                 state.sources = sources
 
+    def receipt(self, state: RequestState | None) -> dict[str, Any] | None:
+        """A request that has ended before its first step gets no receipt."""
+        if state is None or state.sources is None or not self._options.of(state.request).receipt:
+            return None
+        return receipts.receipt(state.request, state.sources, self._plan)
+
     def ended(self, state: RequestState) -> None:
         sources = state.offer
         if sources is not None and sources.load_began is not None:
@@ -109,8 +132,8 @@ class Accounts:
         if self._logs:
             log_request(state.request.request_id, sources, self._clock())
         earlier = state.admitted
-        if earlier is not None and earlier.reason is Reason.LOAD_FAILED:  # no lookup follows a failed load
-            sources.reason = earlier.reason
+        if earlier is not None and _has_failed(earlier, sources):  # no lookup follows a failed load
+            sources.reason = Reason.LOAD_FAILED
             sources.stored = earlier.stored
         state.offer = None
         state.admitted = sources

@@ -28,6 +28,7 @@ _KINDS: dict[str, Any] = {
     "max_store_tokens": int,
     "keep": bool,
     "shared_prefix_tokens": int,
+    "receipt": bool,
 }
 _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)([smh]?)")
 _UNIT_S = {"": 1, "s": 1, "m": 60, "h": 3600}
@@ -49,6 +50,8 @@ class RequestOptions:
     """`keep` as a duration: how long the request's whole prefix stays in the store after the request's end."""
     shared_prefix_tokens: int = 0
     """So many leading tokens begin other prompts, too. A window or state is stored at their end."""
+    receipt: bool = False
+    """Whether the answer says where the prompt's tokens came from."""
 
     @property
     def most_stored(self) -> int:
@@ -95,8 +98,8 @@ class Options:
 
     def of(self, request: "Request") -> RequestOptions:
         """What the request asks; the usual for one that asks nothing of kvledger."""
-        params: dict[str, Any] | None = request.kv_transfer_params
-        if not params or (NAME not in params and COMMON_LIMIT not in params):
+        params = request.kv_transfer_params  # through `vllm_xargs`, a client can give any type
+        if not isinstance(params, dict) or (NAME not in params and COMMON_LIMIT not in params):
             return USUAL
         if request not in self._read:
             options, limit = self._understand(params.get(NAME, {})), params.get(COMMON_LIMIT)
@@ -116,4 +119,6 @@ class Options:
             "request options refused",
             f"a request is neither stored nor loaded: in its kv_transfer_params[{NAME!r}] {wrong}",
         )
+        if isinstance(given, dict) and given.get("receipt") is True:  # only a receipt tells the client of the refusal
+            return replace(NOTHING, receipt=True)
         return NOTHING

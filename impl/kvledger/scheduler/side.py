@@ -46,6 +46,7 @@ from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
+from kvledger.scheduler.receipts import drop_earlier_receipt
 from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.scheduler.record.key import RecordKey
 from kvledger.scheduler.record.prefills import Prefills
@@ -186,7 +187,7 @@ class SchedulerSide(OldSchedulerCalls):
             form=keys.form,
             token_s=lambda: self.observer.token_time.seconds,
         )
-        self._accounts = Accounts(plan, self.epochs, self.observer, clock, logs=settings.log_requests)
+        self._accounts = Accounts(plan, options, self.epochs, self.observer, clock, logs=settings.log_requests)
         self._contained = self.observer.faults.contained
         self._places: int | None = None
         self._arrivals = itertools.count()
@@ -256,6 +257,7 @@ class SchedulerSide(OldSchedulerCalls):
     def arrived(self, request: "Request") -> None:
         """vLLM has a new request. vLLM does not call this when a streaming-input session grows."""
         state = self._state(request)
+        drop_earlier_receipt(request)
         self.changes.arrived(request)
         self._names.note(request)
         with self._contained("retention"):
@@ -585,6 +587,10 @@ class SchedulerSide(OldSchedulerCalls):
         """vLLM aborts a request whose prompt has ended within a block. vLLM frees the blocks right after this call."""
         if Kind.STORE not in self._never and (admission := self._admissions.current(request)):
             self._saves.emit_handed(admission, states, self._clock())
+
+    def receipt(self, request: "Request") -> dict[str, Any] | None:
+        """The parameters for the request's answer. Call this before `finished`."""
+        return self._accounts.receipt(self._requests.get(request))
 
     def finished(self, request: "Request") -> None:
         """`Finish` and `Abort`. The request's jobs run on and keep their pins; only a queued load is cancelled."""

@@ -14,7 +14,7 @@ def request(params: object) -> Request:
     return Request("r", [1, 2, 3], sampling, None)
 
 
-@pytest.mark.parametrize("params", [None, {}, {"do_remote_decode": True, "lmcache.skip_save": "yes"}])
+@pytest.mark.parametrize("params", [None, {}, 5, "kvledger", {"do_remote_decode": True, "lmcache.skip_save": "yes"}])
 def test_a_request_that_asks_nothing_of_kvledger_is_stored_and_loaded(params):
     faults = Faults("test")
     assert Options(faults).of(request(params)) is USUAL
