@@ -589,4 +589,7 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         story.append(retry)  # this saves what a disturbed turn has not
         first, *others = draw(busy_queues(setup, sizes, retry)) if is_busy else [retry]
         story += [dataclasses.replace(first, empties="memory" if setup.has_tiers else "vllm"), *others]
-    return draw(with_training(setup, sizes, story)) if setup.trains else story
+    if setup.trains:
+        story = draw(with_training(setup, sizes, story))
+    receipts = some_of({"receipt": (0.6, [True])})
+    return [dataclasses.replace(turn, options=turn.options | draw(receipts)) for turn in story]

@@ -21,6 +21,7 @@ from tests.generated.inputs import start_engine
 from tests.generated.lines import unmeasured
 from tests.generated.lower_tier import LowerTier
 from tests.generated.pool import Pool
+from tests.generated.prefills import Prefills, check_receipt
 from tests.generated.reference import Reference
 from tests.generated.sibling import Sibling
 from tests.generated.story import Finding, Setup, Story, Text, Turn, is_picture, texts_of
@@ -83,6 +84,7 @@ class Fleet:
             first = self._start(connector_config(setup, folder, 0))
         self._engines = [first, self._start(connector_config(setup, folder, 1))]
         self._pools = [Pool(engine) for engine in self._engines]
+        self._prefills = [Prefills(engine) for engine in self._engines]
         self._trainers = [Trainer(engine, setup) for engine in self._engines]
         self._accounts = [trainer.account for trainer in self._trainers]
         self._incidents.trainers = self._trainers
@@ -238,6 +240,7 @@ class Fleet:
                     self._accounts[number].note_step()
                     self._audit.note(number, engine, output)
                     self._pools[number].note(output)
+                    self._prefills[number].note(output)
                     computing = sum(bool(step.sampled) for step in engine.in_flight)
                     self._seen[f"steps: {computing} in flight"] += bool(output.num_scheduled_tokens)
                     self._count_waits(engine)
@@ -270,6 +273,7 @@ class Fleet:
         self._seen["blocks: stored and read back"] += self._read_back()
         for number, client in clients.items():
             self._check_answer(number, client)
+            self._check_receipt(number, client)
             self._count(client)
         self._check_health()
         with unmeasured():
@@ -347,6 +351,11 @@ class Fleet:
             raise Finding(
                 "no answer", f"turn {number} is {request.status.name} with {request.num_output_tokens} tokens"
             )
+
+    def _check_receipt(self, number: int, client: Client) -> None:
+        prefill = self._prefills[client.turn.engine].of[client.request]
+        shown = check_receipt(number, client, prefill, self._setup, has_store_failed=self._incidents.has_store_failed)
+        self._seen.update(f"receipts: {one}" for one in shown)
 
     def _check_health(self) -> None:
         for number, (engine, pool) in enumerate(zip(self._engines, self._pools, strict=True)):

@@ -125,7 +125,7 @@ class Sibling(KVConnectorBase_V1, SupportsHMA):
         sends = client is not None and client.turn.sibling_sends and request.status in ANSWERED
         if sends:
             self._sending.setdefault(self._step + SEND_STEPS, set()).add(request.request_id)
-        return sends, None
+        return sends, {"of_sibling": True} if client and client.turn.sibling_sends else None
 
     def start_load_kv(self, _context, **_):
         self._step += 1
