@@ -70,7 +70,7 @@ PARTS = {
     "node": cases.PARTS,
     "folder": ("hits", "writes", "busy", "start"),
     "peers": ("kvledger", "lmcache", "offloading"),
-    "replay": ("memory", "folder", "compression", "cost"),
+    "replay": ("memory", "folder", "compression", "cost", "no_store"),
     "busy_gpu": tuple(busy_cases.CASES),
     "idle_hit": ("long", "short"),
 }
@@ -103,6 +103,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--sizes", metavar="A,B", help="replay with stores of so many GiB")
     parser.add_argument("--largest", action="store_true", help="replay only with the largest store of each model")
     parser.add_argument("--engines", type=int, default=2, metavar="N", help="replay on N engines (default: 2)")
+    parser.add_argument(
+        "--routing", choices=("random", "session"), default="random", help="of a replay (default: random)"
+    )
     parser.add_argument(
         "--warm-up", type=float, default=0.0, metavar="SHARE", help="count no hits in this part of a replay"
     )
@@ -241,6 +244,7 @@ def _replay_options(parser: argparse.ArgumentParser, arguments: argparse.Namespa
         "models": models,
         "sizes": ascending,
         "engines": arguments.engines,
+        "routing": arguments.routing,
         "against": arguments.against,
         "warm_up": arguments.warm_up,
         "largest": arguments.largest,

@@ -88,6 +88,7 @@ class Options:
     largest: bool = False
     """Whether a replay takes only the last of a model's own sizes."""
     engines: int = 2
+    routing: str = "random"
     warm_up: float = 0.0
     """The share of a replay's requests whose hits do not count."""
     against: str | None = None

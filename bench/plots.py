@@ -20,6 +20,7 @@ COLOURS = {
     "kvledger, memory": "#1f6f8b",
     "kvledger, folder": "#5aa469",
     "kvledger, compressed": "#8b5fbf",
+    "no store": "#444444",
     "plan, memory": "#222222",
     "plan, endless store": "#999999",
     "computed": "#444444",

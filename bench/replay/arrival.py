@@ -16,6 +16,8 @@ class Arrival:
     output_tokens: int
     rest_tokens: int = 0
     """The prompt's tokens behind its full blocks."""
+    session: str = ""
+    """Empty if the trace does not say."""
 
     @property
     def tokens(self) -> int:

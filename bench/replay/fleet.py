@@ -1,7 +1,6 @@
 """One replay: engines with one connector share a new store. It runs as a child process, which may import another kvledger."""
 
 import itertools
-import random
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -11,7 +10,7 @@ from typing import Any
 
 from bench.connectors import new_cluster, on_store
 from bench.engine import SCHEDULER_CLOCK
-from bench.harness import KVLEDGER
+from bench.harness import IN_TREE, KVLEDGER
 from bench.replay.arrival import Arrival
 from bench.replay.engine import BLOCK, ReplayEngine, Scaled, Tally
 from bench.replay.models import MODELS
@@ -45,9 +44,11 @@ class Case:
     record_dir: str | None = None
 
 
-def replay(case: Case, arrivals: Sequence[Arrival], show: Callable[[int], None] = lambda _: None) -> Tally:
-    """Each request goes to an engine by chance. `show` hears how many requests are done."""
-    layout = Scaled(MODELS[case.model], real_kv=case.compression, equal_groups=case.side != KVLEDGER)
+def replay(
+    case: Case, arrivals: Sequence[Arrival], targets: Sequence[str], show: Callable[[int], None] = lambda _: None
+) -> Tally:
+    """`targets` has the number of each request's engine. `show` hears how many requests are done."""
+    layout = Scaled(MODELS[case.model], real_kv=case.compression, equal_groups=case.side == IN_TREE)
     memory_bytes = MEMORY_BESIDE_FOLDER if case.folder else max(SMALLEST_SEGMENT, case.blocks * layout.object_bytes)
     check_segment(memory_bytes, source="the replay; choose smaller --sizes")
     lease_s = max(SHORTEST_LEASE_S, LEASE_PER_BLOCK_S * max(len(one.blocks) for one in arrivals))
@@ -65,12 +66,14 @@ def replay(case: Case, arrivals: Sequence[Arrival], show: Callable[[int], None] 
             stack.enter_context(on_store(cluster.master_address, **_memory_of(case, number, memory_bytes)))
             engine = ReplayEngine(case.side, arrivals, layout, _pass_time, **settings)
             engines.append(stack.enter_context(closing(engine)))
-        tally, chance, done, shown_at = Tally(), random.Random(0), 0, time.monotonic()
+        tally = Tally()
+        done = 0
+        shown_at = time.monotonic()
         cold = int(case.warm_up * len(arrivals))
         for group in itertools.chain(groups(arrivals[:cold]), groups(arrivals[cold:])):
             if done == cold:
                 tally = Tally()
-            chosen = [chance.choice(engines) for _ in group]
+            chosen = [engines[int(target)] for target in targets[done : done + len(group)]]
             for engine in filter(chosen.__contains__, engines):
                 engine.serve([one for one, target in zip(group, chosen, strict=True) if target is engine], tally)
                 engine.await_files()
@@ -116,7 +119,9 @@ def groups(arrivals: Sequence[Arrival]) -> Iterator[list[Arrival]]:
 
 def _work(order: dict[str, Any], progress: Progress) -> dict[str, Any]:
     arrivals = [Arrival(at_s, blocks, output_tokens=0) for at_s, blocks in order["arrivals"]]
-    return asdict(replay(Case(**order["case"]), arrivals, lambda done: progress.send("done", requests=done)))
+    return asdict(
+        replay(Case(**order["case"]), arrivals, order["targets"], lambda done: progress.send("done", requests=done))
+    )
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench import commits
-from bench.harness import IN_TREE, KVLEDGER, Curve, Findings, Options
+from bench.harness import IN_TREE, KVLEDGER, RAW, Curve, Findings, Options
 from bench.replay import cost
 from bench.replay.arrival import BLOCK_TOKENS
 from bench.replay.engine import Scaled, shape_for
@@ -20,9 +20,12 @@ from bench.replay.trace import Trace
 from harness.children import ChildError, run_module
 from kvledger.sizing.fleet import Fleet
 from kvledger.sizing.format import Facts
+from kvledger.sizing.period import Period
 
 PLANNED, ENDLESS = CALCULATED = "plan, memory", "plan, endless store"
 """The columns that `kvledger plan` calculates."""
+NO_STORE = "no store"
+"""The column of engines without a connector. One replay serves all sizes."""
 
 
 class Run(NamedTuple):
@@ -36,9 +39,10 @@ class Run(NamedTuple):
 
 def run(trace: Trace, options: Options) -> Findings:
     parts = options.only or ("memory", "folder", "compression", "cost")
-    runs = list(_runs(options, parts))
+    runs = [*_runs_without_store(options, parts), *_runs(options, parts)]
     tallies = _replay_all(runs, trace, options)
     found = Findings(notes={"trace": {"name": trace.name, "requests": len(trace.arrivals), "warm_up": options.warm_up}})
+    found.notes["trace"]["routing"] = options.routing
     found.notes["replays"] = [
         one._asdict() | asdict(one.case) | tally for one, tally in zip(runs, tallies, strict=True)
     ]
@@ -54,10 +58,22 @@ def run(trace: Trace, options: Options) -> Findings:
     return found
 
 
+def _runs_without_store(options: Options, parts: Sequence[str]) -> Iterator[Run]:
+    if "no_store" in parts:
+        for name in options.models or MODELS:
+            yield Run(
+                0, NO_STORE, Case(side=RAW, model=name, blocks=0, engines=options.engines, warm_up=options.warm_up)
+            )
+
+
+def _sizes_gib(name: str, options: Options) -> Sequence[int]:
+    return options.sizes or MODELS[name].sizes_gib[-1 if options.quick or options.largest else 0 :]
+
+
 def _runs(options: Options, parts: Sequence[str]) -> Iterator[Run]:
     for name in options.models or MODELS:
         model = MODELS[name]
-        for gib in options.sizes or model.sizes_gib[-1 if options.quick or options.largest else 0 :]:
+        for gib in _sizes_gib(name, options):
             blocks = model.blocks_in(1024 * gib)
             case = Case(side=KVLEDGER, model=name, blocks=blocks, engines=options.engines, warm_up=options.warm_up)
             if "memory" in parts:
@@ -73,6 +89,7 @@ def _runs(options: Options, parts: Sequence[str]) -> Iterator[Run]:
 def _replay_all(runs: Sequence[Run], trace: Trace, options: Options) -> list[dict[str, Any]]:
     """A replay counts hits and measures no time, so each core runs one."""
     arrivals = [(one.at_s, list(one.blocks)) for one in trace.arrivals]
+    targets = trace.targets(options.routing, options.engines)
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         if options.against:
             commits.unpack(options.against, Path(folder))
@@ -82,7 +99,7 @@ def _replay_all(runs: Sequence[Run], trace: Trace, options: Options) -> list[dic
             start = partial(
                 run_module,
                 "bench.replay.fleet",
-                {"case": asdict(one.case), "arrivals": arrivals},
+                {"case": asdict(one.case), "arrivals": arrivals, "targets": targets},
                 Path(folder, f"replay{number}"),
                 commits.variables(Path(folder) if one.commit else commits.ROOT),
                 lambda event: options.say(f"{title}: {event['requests']:,} of {len(arrivals):,} requests"),
@@ -116,10 +133,12 @@ def _curve(name: str, hits: Sequence[tuple[Run, int]], trace: Trace, options: Op
         cache_per_token=1 / BLOCK_TOKENS,
         cache_per_state=model.window // BLOCK_TOKENS or bool(model.end_mib),
     )
-    fleet = Fleet(trace.sample(), lambda _: facts, options.engines, options.warm_up)
-    for gib in dict.fromkeys(one.gib for one, _ in hits):
-        measured = {one.column: _computed(count, trace, options) for one, count in hits if one.gib == gib}
-        hit_rates = {PLANNED: fleet.outcome("memory", gib << 30).hit_rate, ENDLESS: fleet.best_hit_rate}
+    traffic = trace.traffic()
+    period = Period(traffic.at_s, int(options.warm_up * traffic.count))
+    fleet = Fleet(traffic, trace.targets(options.routing, options.engines), lambda _: facts, period)
+    for gib in _sizes_gib(name, options):
+        measured = {one.column: _computed(count, trace, options) for one, count in hits if one.gib in (0, gib)}
+        hit_rates = {PLANNED: fleet.outcome("memory", gib << 30).hit_rate, ENDLESS: fleet.endless.hit_rate}
         curve.add(gib, measured | {column: 100 * (1 - rate) for column, rate in hit_rates.items()})
     return curve
 
@@ -132,8 +151,9 @@ def _tables(curves: Sequence[Curve], trace: Trace, options: Options) -> list[str
         for row, gib in enumerate(curve.x):
             cells = [f"{curve.series[name][row]:.1f}" if name in curve.series else "" for name in columns]
             lines.append(f"| {MODELS[curve.name].title} | {gib:,.0f} GiB | {' | '.join(cells)} |")
+    routed = "by session" if options.routing == "session" else "at random"
     sentence = (
-        f"`replay` sends {len(trace.arrivals):,} requests of {trace.name} to {options.engines} engines. "
+        f"`replay` sends {len(trace.arrivals):,} requests of {trace.name} to {options.engines} engines, {routed}. "
         "The figures are the percentage of prompt tokens that are computed, so less is better."
     )
     if options.warm_up:

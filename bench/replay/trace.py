@@ -1,16 +1,17 @@
 """The requests of a trace, as a replay sends them."""
 
-import heapq
+import itertools
 import sys
+from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from bench.replay.arrival import BLOCK_TOKENS, Arrival
-from kvledger.sizing.format import Line
-from kvledger.sizing.reading import FORMAT, TraceError, texts
-from kvledger.sizing.sample import Request, Sample
+from kvledger.sizing.reading import FORMAT, TraceError
+from kvledger.sizing.routing import Routing, route
+from kvledger.sizing.trace import Request, read_trace
+from kvledger.sizing.traffic import Traffic
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,24 +21,32 @@ class Trace:
     name: str
     arrivals: Sequence[Arrival]
 
-    def sample(self) -> Sample:
+    def traffic(self) -> Traffic:
         """For the calculation of `kvledger plan`."""
-        lines = (
-            Line(timestamp=1000 * one.at_s, input_length=one.tokens, output_length=0, hash_ids=list(one.blocks))
-            for one in self.arrivals
-        )
-        return Sample([Request.of(line) for line in lines])
+        return Traffic(len(self.arrivals), lambda number: _request(self.arrivals[number]))
+
+    def targets(self, routing: str, engines: int) -> list[str]:
+        """The number of each request's engine, as `kvledger plan` chooses it."""
+        return route(self.traffic(), Routing(routing), [str(number) for number in range(engines)])
 
 
 def read(path: Path, most_requests: int | None = None) -> Trace:
     """The earliest requests of a file. Checks the whole file, and raises TraceError."""
-    lines = (text.parse(BLOCK_TOKENS) for text in texts(path, partial(print, file=sys.stderr), lambda _: None))
-    earliest = heapq.nsmallest(most_requests or sys.maxsize, lines, key=lambda line: line.timestamp)
-    if not any(line.hash_ids for line in earliest):
+    with read_trace([path], BLOCK_TOKENS) as trace:
+        arrivals = [_arrival(request) for request in itertools.islice(trace, most_requests)]
+    for warning in trace.warnings:
+        print(warning, file=sys.stderr)
+    if not any(one.blocks for one in arrivals):
         raise TraceError(path, 0, "file", f"has no prompt of {BLOCK_TOKENS} tokens or more to replay", FORMAT)
-    return Trace(path.name, [_arrival(line) for line in earliest])
+    return Trace(path.name, arrivals)
 
 
-def _arrival(line: Line) -> Arrival:
-    ids = [number % (1 << 64) for number in line.hash_ids]
-    return Arrival(line.timestamp / 1000, ids, line.output_length, line.input_length % BLOCK_TOKENS)
+def _arrival(request: Request) -> Arrival:
+    blocks, rest = divmod(request.tokens, BLOCK_TOKENS)
+    ids = array("Q", request.ids).tolist()
+    return Arrival(request.at_ms / 1000, ids[:blocks], request.output_tokens, rest, request.session)
+
+
+def _request(arrival: Arrival) -> Request:
+    ids = array("Q", arrival.blocks).tobytes()
+    return Request(1000 * arrival.at_s, "", arrival.tokens, 0, BLOCK_TOKENS, ids, session=arrival.session)

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from bench.connectors import new_cluster, on_store
-from bench.harness import IN_TREE, KVLEDGER, SIDES, Options
+from bench.harness import IN_TREE, KVLEDGER, RAW, SIDES, Options
 from bench.replay import cost, fleet, runs
 from bench.replay.arrival import Arrival
 from bench.replay.engine import POOL_BLOCKS, ReplayEngine, Scaled, Tally
@@ -23,6 +23,17 @@ pytestmark = pytest.mark.filterwarnings("ignore:Exception in thread KVCacheStore
 QUIET = Options(quick=True, say=lambda _: None)
 LONG = 80
 ARRIVALS = [Arrival(0, range(LONG), 64), Arrival(0.001, range(LONG + 2), 0), Arrival(0.002, [0, 1, 2, 99], 0)]
+
+
+def replay_at_random(case, arrivals):
+    return fleet.replay(case, arrivals, Trace("", arrivals).targets("random", case.engines))
+
+
+@pytest.mark.parametrize(("routing", "first_turns"), [("session", 1), ("random", 2)])
+def test_without_a_store_a_session_is_computed_once_on_each_of_its_engines(routing, first_turns):
+    arrivals = [Arrival(turn, range(LONG), 0, session="chat") for turn in range(6)]
+    case = fleet.Case(side=RAW, model="llama", blocks=0, engines=2)
+    assert fleet.replay(case, arrivals, Trace("", arrivals).targets(routing, 2)).hits == (6 - first_turns) * LONG
 
 
 @pytest.mark.parametrize("side", SIDES)
@@ -50,7 +61,7 @@ def test_only_blocks_that_arrived_count_as_hits(side):
 def test_a_prompt_that_is_longer_than_the_usual_cache_has_room_for_its_states(model):
     arrivals = [Arrival(turn, range(POOL_BLOCKS + turn), 0) for turn in range(2)]
     case = fleet.Case(side=KVLEDGER, model=model, blocks=4 * POOL_BLOCKS, engines=1)
-    assert fleet.replay(case, arrivals).hits == POOL_BLOCKS
+    assert replay_at_random(case, arrivals).hits == POOL_BLOCKS
 
 
 def test_a_long_hit_over_tcp_ends_within_its_lease(monkeypatch):
@@ -58,12 +69,12 @@ def test_a_long_hit_over_tcp_ends_within_its_lease(monkeypatch):
     monkeypatch.setattr(fleet, "SHORTEST_LEASE_S", 0.001)
     monkeypatch.setattr(fleet, "LEASE_PER_BLOCK_S", 0.01)  # other tests keep the host busy
     arrivals = [Arrival(turn, range(500 + turn), 0) for turn in range(3)]
-    tally = fleet.replay(fleet.Case(side=IN_TREE, model="llama", blocks=4 * POOL_BLOCKS, engines=2), arrivals)
+    tally = replay_at_random(fleet.Case(side=IN_TREE, model="llama", blocks=4 * POOL_BLOCKS, engines=2), arrivals)
     assert (tally.hits, tally.failed_blocks) == (500 + 501, 0)
 
 
 def test_the_in_tree_connector_starts_on_the_smallest_store():
-    assert fleet.replay(fleet.Case(side=IN_TREE, model="llama", blocks=1, engines=2), ARRIVALS).hits == LONG + 3
+    assert replay_at_random(fleet.Case(side=IN_TREE, model="llama", blocks=1, engines=2), ARRIVALS).hits == LONG + 3
 
 
 @pytest.mark.parametrize("model", ["qwen3.5", "gemma-4"])
@@ -75,7 +86,7 @@ def test_a_store_holds_as_many_hybrid_prompts_for_both_connectors(side, model):
         for turn in (0, 1)
         for chat in range(4)
     ]
-    assert fleet.replay(fleet.Case(side=side, model=model, blocks=2400, engines=2), arrivals).hits == 4 * 250
+    assert replay_at_random(fleet.Case(side=side, model=model, blocks=2400, engines=2), arrivals).hits == 4 * 250
 
 
 @pytest.mark.deep

@@ -18,15 +18,19 @@ if TYPE_CHECKING:
 
 PROGRESS_EVERY_S = 3.0
 PICTURES = (".svg", ".png", ".pdf")
+NAMES = ("requests-*.jsonl*", "lookup_hashes_*.jsonl*")
+"""The files that count in a directory: records, and LMCache's lookup log."""
 
 
 def trace_paths(given: Sequence[Path]) -> list[Path]:
     """A file that is named twice is read once. Otherwise each request would hit its own copy."""
     paths: dict[Path, Path] = {}
     for one in given:
-        found = sorted(one.rglob("requests-*.jsonl*")) if one.is_dir() else [one]
+        found = sorted(path for name in NAMES for path in one.rglob(name)) if one.is_dir() else [one]
         if not found:
-            fail(f"{one} has no file requests-*.jsonl; name the record_dir of an engine that has served requests")
+            fail(
+                f"{one} has no file requests-*.jsonl; name a trace's file, or the record_dir of an engine with requests"
+            )
         paths |= {path.resolve(): path for path in found}
     return list(paths.values())
 

@@ -1,15 +1,16 @@
 """The hit rate of engines with their own caches and one store."""
 
 import math
-import random
+from array import array
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from kvledger.sizing.cache import Cache, Load
+from kvledger.sizing.cache import Cache, Loads
 from kvledger.sizing.format import Facts
-from kvledger.sizing.overlaps import find_overlaps
-from kvledger.sizing.sample import Request, Sample
+from kvledger.sizing.overlaps import Overlaps, find_overlaps
+from kvledger.sizing.period import Period, Rate
+from kvledger.sizing.traffic import Traffic
 
 USABLE = {"memory": 0.85, "disk": 0.96}
 """The share of a tier that holds whole prompts. The master evicts 3 % when the memory is 86.5 % full."""
@@ -19,77 +20,112 @@ DAY_S = 86_400
 
 
 class Outcome(NamedTuple):
+    """The rates are None if the trace has no duration."""
+
     hit_rate: float
     """The share of the prompts' tokens that is not computed."""
     written_bytes_per_day: float | None
-    """None if the trace has no duration."""
     fills: bool
     """Whether the trace has filled the store."""
+    saved_tokens_per_s: float | None
+    """Beyond the hits of the engines' own caches."""
+    memory_reads: Rate
+    disk_reads: Rate
 
 
 class Fleet:
-    """`facts_of` takes an engine's name. A request without an engine goes to one of so many `engines` by chance.
+    """`targets` names the engine of each request. `facts_of` takes such a name, or "" for the store.
 
-    The share `warm_up` of the requests only fills the caches.
+    The requests before the `period` only fill the caches. `advance` hears which share of the engines' caches is calculated.
     """
 
     def __init__(
-        self, sample: Sample, facts_of: Callable[[str], Facts], engines: int = 1, warm_up: float = 0.0
+        self,
+        traffic: Traffic,
+        targets: Sequence[str],
+        facts_of: Callable[[str], Facts],
+        period: Period,
+        play: Callable[[Cache], None] = Cache.play,
+        advance: Callable[[float], None] = lambda _: None,
     ) -> None:
-        self._sample = sample
-        self._first_counted = min(int(warm_up * len(sample.requests)), len(sample.requests) - 1)
-        by_engine: defaultdict[str, list[int]] = defaultdict(list)
-        sizes = []
-        chance = random.Random(0)
-        for number, request in enumerate(sample.requests):
-            by_engine[request.engine or str(chance.randrange(engines))].append(number)
-            facts = facts_of(request.engine)
-            sizes.append((facts.token_bytes, facts.state_bytes))
-        self.engines = len(by_engine)
-        self._loads = _loads(sample.requests, sizes)
-        self._own_hits = [0] * len(sample.requests)
-        for engine, numbers in by_engine.items():
-            if facts_of(engine).cache_size:
-                self._play_own_cache(facts_of(engine), numbers)
-        self.own_hit_rate = self._hit_rate(self._own_hits)
-        endless = self._play(math.inf)
-        self.best_hit_rate = self._hit_rate(endless.hits)
-        self.all_bytes = endless.written[-1] / sample.share
-        """What a store holds in the end, if it never evicts."""
-        self._outcomes = {self.all_bytes: self._outcome(endless)}
+        self._period = period
+        self.engines = len(set(targets))
+        self.tokens = sum(traffic.tokens[period.first :])
+        self._traffic = traffic
+        self._play = play
+        self._advance = advance
+        self._own_hits = array("q", [0]) * traffic.count
+        self._own_hit_tokens = 0
+        self._play_own_caches(targets, facts_of)
+        self.own_hit_rate = self._own_hit_tokens / max(1, self.tokens)
 
-    def _play_own_cache(self, facts: Facts, numbers: Sequence[int]) -> None:
-        requests = [self._sample.requests[number] for number in numbers]
-        loads = _loads(requests, [(facts.cache_per_token, facts.cache_per_state)] * len(requests))
-        cache = Cache(loads, facts.cache_size, self._sample.share, supersedes=False).play([0] * len(loads))
-        for number, hit in zip(numbers, cache.hits, strict=True):
-            self._own_hits[number] = hit
+        facts = [facts_of(engine) for engine in traffic.engines]
+        token_sizes = array("d", [one.token_bytes for one in facts])
+        state_sizes = array("d", [one.state_bytes for one in facts])
+        self._loads = Loads(traffic.overlaps, token_sizes, state_sizes)
+        endless = self._store(math.inf)
+        self.all_bytes = endless.written[-1]
+        """What a store holds in the end, if it never evicts."""
+        self.endless = self._outcome("memory", endless, fills=False)
+        memory_bytes = facts_of("").memory_bytes
+        self._memory = self._store(USABLE["memory"] * memory_bytes) if memory_bytes else None
+        self._outcomes: dict[tuple[str, float], Outcome] = {}
 
     def outcome(self, tier: str, size: float) -> Outcome:
-        """With a "memory" or a "disk" of so many bytes."""
-        room = min(USABLE[tier] * size, self.all_bytes)
-        if room not in self._outcomes:
-            self._outcomes[room] = self._outcome(self._play(room))
-        return self._outcomes[room]
+        """With a "memory" or a "disk" of so many bytes. A disk reads only what the store's present memory lacks."""
+        room = USABLE[tier] * size
+        fills = room < self.all_bytes
+        if not fills:
+            room = math.inf
+        if (tier, room) not in self._outcomes:
+            store = self._store(room, self._memory if tier == "disk" else None)
+            self._outcomes[tier, room] = self._outcome(tier, store, fills=fills)
+        return self._outcomes[tier, room]
 
-    def _play(self, room: float) -> Cache:
-        return Cache(self._loads, room, self._sample.share, supersedes=True).play(self._own_hits)
+    def _play_own_caches(self, targets: Sequence[str], facts_of: Callable[[str], Facts]) -> None:
+        by_engine: defaultdict[str, list[int]] = defaultdict(list)
+        for number, engine in enumerate(targets):
+            by_engine[engine].append(number)
+        done = 0
+        for engine, numbers in by_engine.items():
+            if facts_of(engine).cache_size:
+                self._play_own_cache(facts_of(engine), numbers, self._overlaps_among(numbers, done))
+            done += len(numbers)
 
-    def _outcome(self, cache: Cache) -> Outcome:
-        requests = self._sample.requests
-        seconds = (requests[-1].at_ms - requests[self._first_counted].at_ms) / 1000
-        written = (cache.written[-1] - cache.written[self._first_counted]) / self._sample.share
-        return Outcome(self._hit_rate(cache.hits), written * DAY_S / seconds if seconds else None, cache.has_evicted)
+    def _overlaps_among(self, numbers: Sequence[int], done_before: int) -> Overlaps:
+        traffic = self._traffic
+        if len(numbers) == traffic.count:
+            return traffic.overlaps
+        return find_overlaps(
+            len(numbers),
+            lambda index: traffic.request_at(numbers[index]),
+            lambda done: self._advance((done_before + done) / traffic.count),
+        )
 
-    def _hit_rate(self, hits: Sequence[int]) -> float:
-        requests, hits = self._sample.requests[self._first_counted :], hits[self._first_counted :]
-        hit_tokens = sum(hit * request.block_tokens for request, hit in zip(requests, hits, strict=True))
-        return hit_tokens / max(1, sum(request.tokens for request in requests))
+    def _play_own_cache(self, facts: Facts, numbers: Sequence[int], overlaps: Overlaps) -> None:
+        token_sizes = array("d", [facts.cache_per_token]) * len(numbers)
+        state_sizes = array("d", [facts.cache_per_state]) * len(numbers)
+        cache = Cache(Loads(overlaps, token_sizes, state_sizes), facts.cache_size)
+        self._play(cache)
+        for number, hit, block_tokens in zip(numbers, cache.hits, overlaps.block_tokens, strict=True):
+            self._own_hits[number] = hit
+            if number >= self._period.first:
+                self._own_hit_tokens += hit * block_tokens
 
+    def _store(self, room: float, above: Cache | None = None) -> Cache:
+        store = Cache(self._loads, room, self._own_hits, above)
+        self._play(store)
+        return store
 
-def _loads(requests: Sequence[Request], sizes: Sequence[tuple[float, float]]) -> list[Load]:
-    """`sizes` has the size of a token and of a state, for each request."""
-    return [
-        Load(overlap, one.tokens // one.block_tokens, one.blocks, token * one.block_tokens, state, one.common)
-        for one, overlap, (token, state) in zip(requests, find_overlaps(requests), sizes, strict=True)
-    ]
+    def _outcome(self, tier: str, store: Cache, *, fills: bool) -> Outcome:
+        period = self._period
+        hit_tokens = period.total(store.hit_tokens)
+        nothing = period.per_second(0)
+        return Outcome(
+            hit_rate=hit_tokens / max(1, self.tokens),
+            written_bytes_per_day=period.per_second(DAY_S * period.total(store.written)),
+            fills=fills,
+            saved_tokens_per_s=period.per_second(hit_tokens - self._own_hit_tokens),
+            memory_reads=period.rate(store.read_above if tier == "disk" else store.read),
+            disk_reads=period.rate(store.read) if tier == "disk" else Rate(nothing, nothing),
+        )

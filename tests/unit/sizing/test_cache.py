@@ -2,29 +2,43 @@
 
 import random
 from array import array
+from types import SimpleNamespace
 
 import pytest
 
 from kvledger.disk.candidates import Candidate, Candidates
 from kvledger.disk.limit import FULL_FROM
 from kvledger.local_store.master import EVICTION_RATIO, WATERMARK
-from kvledger.sizing.cache import Cache, Load
+from kvledger.sizing.cache import Cache, Loads
 from kvledger.sizing.fleet import USABLE
 from kvledger.sizing.overlaps import find_overlaps
-from kvledger.sizing.sample import Request
+from kvledger.sizing.trace import Request
 from tests.support.limits import HANG_S
 from tests.unit.scheduler.conversations.chats import DictFolder, state_key, superseding, turn
 
 STATE_SIZE = 8
 
 
-def calculated(prompts, size, *, state_size=STATE_SIZE, block_size=1, share=1.0, common=0, other=None, supersedes=True):
-    requests = [Request(0, "", len(prompt), 0, 1, array("Q", list(prompt)).tobytes()) for prompt in prompts]
-    loads = [
-        Load(overlap, one.tokens, one.blocks, block_size, state_size, common)
-        for one, overlap in zip(requests, find_overlaps(requests), strict=True)
-    ]
-    return Cache(loads, size, share, supersedes=supersedes).play(other or [0] * len(prompts))
+def loads_of(prompts, *, state_size=STATE_SIZE, block_size=1, answer=0):
+    """The last `answer` blocks of each prompt are its stored answer."""
+    requests = [Request(0, "", len(prompt) - answer, 0, 1, array("Q", list(prompt)).tobytes()) for prompt in prompts]
+    count = len(requests)
+    return Loads(
+        find_overlaps(count, requests.__getitem__), array("d", [block_size]) * count, array("d", [state_size]) * count
+    )
+
+
+def calculated(prompts, size, *, other=None, supersedes=True, above=None, play=Cache.play, **sizes):
+    """The cache's results as lists. `above` is the size of a faster tier."""
+    loads = loads_of(prompts, **sizes)
+    own_hits = array("q", other or [0] * len(prompts)) if supersedes else None
+    faster = None
+    if above is not None:
+        faster = Cache(loads, above, own_hits)
+        play(faster)
+    cache = Cache(loads, size, own_hits, faster)
+    play(cache)
+    return SimpleNamespace(**{name: list(value) for name, value in vars(cache).items() if not name.startswith("_")})
 
 
 class Store:
@@ -113,7 +127,7 @@ def test_vllms_own_cache_lets_no_state_age_faster():
 @pytest.mark.parametrize(("size", "has_evicted"), [(3 + STATE_SIZE, False), (2 + STATE_SIZE, True), (0, True)])
 def test_a_cache_evicts_only_above_its_size(size, has_evicted):
     cache = calculated([b"abc", b"abc"], size)
-    assert (cache.has_evicted, cache.hits) == (has_evicted, [0, 0 if has_evicted else 3])
+    assert cache.hits == [0, 0 if has_evicted else 3]
 
 
 def test_a_model_without_full_attention_keeps_only_states():
@@ -131,37 +145,33 @@ def test_a_state_that_the_engines_own_cache_has_hit_is_stored_again():
     assert (cache.hits, cache.written) == ([0, 1], [0, 1 + STATE_SIZE, 3 + 3 * STATE_SIZE])
 
 
-@pytest.mark.parametrize(("prompt", "size"), [(b"a", 0.25 + 2), (b"ab", 0.5 + 2), (b"abc", 0.5 + 1 + 8)])
-def test_a_sample_pays_only_its_share_of_common_blocks_and_their_states(prompt, size):
-    assert calculated([prompt], 400, share=0.25, common=2).written == [0, size]
-
-
-@pytest.mark.parametrize(("size", "hit"), [(12, 3), (11, 2)])
-def test_a_sample_has_only_its_share_of_the_room(size, hit):
-    assert calculated([b"abc"] * 2, size, state_size=0, share=0.25).hits == [0, hit]
-
-
 def test_a_stored_answer_is_no_hit_for_its_own_prompt():
-    requests = [Request(0, "", 1, 2, 1, array("Q", [1, 2, 3]).tobytes())] * 2
-    loads = [Load(overlap, 1, 3, 1, 0, 0) for overlap in find_overlaps(requests)]
-    assert Cache(loads, 99, 1.0, supersedes=True).play([0, 0]).hits == [0, 1]
+    assert calculated([b"abc"] * 2, 99, state_size=0, answer=2).hits == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("own_hit", "memory", "from_memory", "from_disk"),
+    [
+        (0, 0, 0, 4 + STATE_SIZE),
+        (1, 3, 2, 1 + STATE_SIZE),
+        (0, 4, 4, STATE_SIZE),
+        (1, 99, 3 + STATE_SIZE, 0),
+        (4, 3, 0, 0),
+    ],
+)
+def test_each_block_and_the_state_come_from_the_fastest_cache_that_has_them(own_hit, memory, from_memory, from_disk):
+    disk = calculated([b"abcd"] * 2, 99, other=[0, own_hit], above=memory)
+    assert (disk.read_above[-1], disk.read[-1]) == (from_memory, from_disk)
 
 
 def test_blocks_behind_an_evicted_block_are_no_hit():
     assert calculated([b"abc", b"abx", b"yz", b"abc"], 3, state_size=0).hits == [0, 2, 0, 1]
 
 
-@pytest.mark.parametrize("sample", [{}, {"share": 0.5, "common": 2}], ids=["whole", "sample"])
-def test_the_unit_of_the_sizes_changes_no_hit(sample):
-    small = calculated(chats(0), 100, **sample)
-    large = calculated(chats(0), 400, state_size=4 * STATE_SIZE, block_size=4, **sample)
+def test_the_unit_of_the_sizes_changes_no_hit():
+    small = calculated(chats(0), 100)
+    large = calculated(chats(0), 400, state_size=4 * STATE_SIZE, block_size=4)
     assert (large.hits, large.written) == (small.hits, [4 * size for size in small.written])
-
-
-@pytest.mark.parametrize(("first", "rest"), [(b"a", 0.25 + 2), (b"ab", 2), (b"abc", 1)])
-def test_a_sample_pays_for_the_rest_of_a_prompt_what_it_has_not_paid_before(first, rest):
-    _, before, after = calculated([first, b"abcd"], 400, state_size=0, share=0.25, common=2).written
-    assert (after - before, after) == (rest, 0.5 + 2)
 
 
 def test_blocks_without_a_size_go_although_that_makes_no_room():

@@ -3,10 +3,13 @@
 import itertools
 import json
 import random
+import sys
 
 import pytest
+from matplotlib.text import Text
 
-from kvledger.sizing import fleet, sample
+from kvledger.cli.plan import command
+from kvledger.sizing import fleet, machine_code
 from tests.support.commands import kvledger
 
 
@@ -14,6 +17,7 @@ from tests.support.commands import kvledger
 def plan(tmp_path, monkeypatch):
     """A block has one token of one byte, and a request arrives each second."""
     monkeypatch.setitem(fleet.USABLE, "disk", 1)
+    monkeypatch.setitem(fleet.USABLE, "memory", 1)
 
     def run(prompts, *arguments, **fields):
         lines = [
@@ -80,24 +84,105 @@ def test_todays_size_has_its_gains_its_writes_and_a_plot(plan, tmp_path):
     assert "with compression" in (tmp_path / "plan.svg").read_text()
 
 
-def test_a_sample_of_conversations_behind_one_system_prompt_has_their_hits(plan, monkeypatch):
-    chance, ids, turns = random.Random(0), itertools.count(100), []
-    for start in range(4000):
-        prompt = [1, 2, 3]
-        for turn in range(4):
-            prompt = [*prompt, next(ids), next(ids)]
-            turns.append((start + 200 * (turn + chance.random()), prompt))
-    prompts, arguments = (
-        [prompt for _, prompt in sorted(turns)],
-        ("--json", "--sizes", "4000,8000", "--state-size", "2"),
-    )
-    exact = plan(prompts, *arguments)
-    monkeypatch.setattr(sample, "MOST_REQUESTS", 4000)
-    monkeypatch.setattr(sample, "SEARCHED_SHARE", 1)
-    sampled = plan(prompts, *arguments)
-    assert (sampled["requests"], sampled["sampled_requests"]) == (16_000, pytest.approx(4000, rel=0.1))
-    for row, exact_row in zip(sampled["sizes"], exact["sizes"], strict=True):
-        assert row == pytest.approx(exact_row, rel=0.04)
+def test_each_tier_has_its_row_its_reads_and_its_gain(plan):
+    """Of each repeated prompt, the engine has 1 token, the memory 2 more, and the disk the last 7."""
+    prompts = [list(range(10))] * 11
+    arguments = ("--engine-cache", "1", "--memory", "3", "--disk", "50")
+    report = plan(prompts, "--json", *arguments)
+    today = report["today"]
+    assert (today["memory_read_bytes_per_second"], today["disk_read_bytes_per_second"]) == (2, 7)
+    rows = {row["bytes"]: row for row in report["sizes"]}
+    assert (rows[3]["memory_saved_tokens_per_second"], rows[50]["disk_saved_tokens_per_second"]) == (2, 9)
+    assert (rows[50]["memory_read_bytes_per_second"], rows[50]["disk_read_bytes_per_second"]) == (9, 7)
+    assert "disk of 50 bytes hits 90.9%. It adds 63.6 points, or 7 tokens a second." in plan(prompts, *arguments)
+
+
+def test_the_busiest_minute_may_begin_at_any_time(plan):
+    times = [0, *range(100_000, 140_000, 1000), 410_000]
+    today = plan([[1, 2, 3]] * 42, "--json", "--disk", "9", timestamp=times)["today"]
+    assert (today["disk_read_bytes_per_second"], today["disk_peak_read_bytes_per_second"]) == (0.3, 2)
+
+
+def test_an_idle_gap_is_named_and_dilutes_no_rate(plan):
+    week_s = 7 * 86_400
+    times = [0, *(1000 * (week_s + at) for at in range(11))]
+    report = plan([[0, own] for own in range(12)], "--json", "--disk", "99", timestamp=times)
+    assert (report["seconds"], report["idle_gaps"]) == (week_s + 10, [{"after_requests": 1, "seconds": week_s}])
+    assert (report["today"]["written_bytes_per_day"], report["today"]["disk_read_bytes_per_second"]) == (13 * 8640, 1.1)
+    assert "idle gap of 7.0 days after request 1;" in report["warnings"][-1]
+
+
+def test_thin_but_steady_traffic_has_no_gaps(plan):
+    report = plan([[1]] * 5, "--json", timestamp=[3_600_000 * hour for hour in (0, 1, 3, 4, 9)])
+    assert (report["counted_seconds"], report["idle_gaps"]) == (9 * 3600, [])
+
+
+def test_a_trace_without_a_duration_has_no_rates(plan, tmp_path):
+    text = plan([[1], [1, 2]], "--memory", "1", "--disk", "9", "--plot", str(tmp_path / "plan.svg"), timestamp=[0, 0])
+    assert ("gives no rates" in text, "It adds 33.3 points." in text) == (True, True)
+
+
+def test_records_keep_their_engines_and_are_compared_with_sessions(plan):
+    prompts = [[1], [1, 2], [1, 2, 3], [1, 2, 3, 4]]
+    arguments = ("--json", "--engine-cache", "9")
+    recorded = plan(prompts, *arguments, "--engines", "5", engine="abab")
+    assert (recorded["routing"], recorded["engines"], recorded["hit_rate_without_store"]) == ("recorded", 2, 0.3)
+    assert recorded["other_routing"] == {"routing": "session", "hit_rate_without_store": 0.6, "hit_rate_today": None}
+    assert "--engines 5 has no effect" in recorded["warnings"][-1]
+    assert plan(prompts, *arguments, "--routing", "session", engine="abab")["hit_rate_without_store"] == 0.6
+
+
+@pytest.mark.parametrize(("more", "engines"), [([], 2), (["--engines", "3"], 3)])
+def test_records_are_routed_anew_to_their_own_engines_or_to_a_given_number(plan, more, engines):
+    assert plan([[1]] * 30, "--json", "--routing", "random", *more, engine="ab" * 15)["engines"] == engines
+
+
+def test_the_store_has_the_latest_facts_of_any_engine(plan):
+    facts = [{"memory_bytes": size} for size in (1, 2, 3)]
+    assert plan([[1]] * 3, "--json", engine="aba", facts=facts)["today"]["bytes"] == 3
+
+
+def test_a_given_size_replaces_that_of_the_model(plan):
+    report = plan([[1]], "--json", "--model", "moonshotai/Kimi-K3")
+    assert (report["token_bytes"], round(report["state_bytes"] / 2**20)) == (1, 429)
+
+
+@pytest.mark.parametrize(("size", "is_told"), [("7.68TB", True), ("7.68 tb", True), ("7.68TiB", False)])
+def test_terabytes_count_as_tebibytes_and_the_user_is_told(plan, size, is_told):
+    report = plan([[1]], "--json", "--disk", size)
+    assert (report["today"]["bytes"], "give 6.985TiB" in str(report["warnings"])) == (int(7.68 * 2**40), is_told)
+
+
+def test_the_time_unit_scales_the_duration(plan):
+    assert plan([[1]] * 3, "--json", "--time-unit", "s")["seconds"] == 2000
+
+
+def test_a_long_trace_needs_no_numba(plan, monkeypatch):
+    monkeypatch.setattr(machine_code, "WORTH_FROM_REQUESTS", 1)
+    monkeypatch.setitem(sys.modules, "numba", None)
+    machine_code.compiled_play.cache_clear()
+    assert hits(plan, [[1, 2]] * 2, [9]) == [2]
+
+
+@pytest.mark.parametrize(
+    "sizes",
+    [[0.48 * 2**step for step in range(12)], [100.1 + step for step in range(60)], [0.001, 122.9, 123.9, 900.5]],
+    ids=["doublings", "dense", "uneven"],
+)
+def test_no_label_of_the_plot_overlaps_or_is_cut_off(plan, monkeypatch, sizes):
+    boxes = {}
+
+    def note(text, renderer):
+        if text.get_visible() and text.get_text():
+            boxes[text] = text.get_window_extent(renderer)
+
+    monkeypatch.setattr(Text, "draw", note)
+    monkeypatch.setattr(command, "write_plot", lambda figure, _: figure.draw_without_rendering())
+    store = ("--memory", "110.5TiB", "--disk", "122.88TiB", "--engines", "2", "--engine-cache", "1")
+    plan([[1, 2]] * 9, *store, "--sizes", ",".join(f"{size}TiB" for size in sizes), "--plot", "plan.png")
+    assert "122.9\nTiB" in [text.get_text() for text in boxes]
+    assert [(one, other) for one, other in itertools.combinations(boxes, 2) if boxes[one].overlaps(boxes[other])] == []
+    assert [text for text, box in boxes.items() if text.figure.bbox.count_contains(box.corners()) < 4] == []
 
 
 @pytest.mark.parametrize(
@@ -105,9 +190,13 @@ def test_a_sample_of_conversations_behind_one_system_prompt_has_their_hits(plan,
     [
         ([], "--token-size"),
         (["--token-size", "much"], "'much'"),
-        (["--token-size", "1", "--block-tokens", "16"], "line 1"),
+        (["--time-unit", "weeks"], "weeks"),
         (["--sizes", "1GiB,0"], "--sizes"),
         (["--plot", "plan.txt"], "--plot"),
+        (["--disk", "big"], "--disk"),
+        (["--model", "nobody/nothing"], "nobody/nothing"),
+        (["--kv-cache-dtype", "fp8"], "--model"),
+        (["--token-size", "1", "--block-tokens", "600"], "no prompt with a full block"),
         (["absent.jsonl"], "absent.jsonl"),
     ],
 )

@@ -1,12 +1,18 @@
-"""Which sizes `kvledger plan` calculates. The fields of `Report` are those of `--json`."""
+"""Which sizes `kvledger plan` calculates. The fields of `Report` are those of `--json`.
+
+A rate is None if the trace has no duration. A *peak* is the rate of the busiest minute.
+"""
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from kvledger.cli.plan.scenario import Scenario
 from kvledger.sizing.fleet import COMPRESSION_GAIN, Fleet
 from kvledger.sizing.format import Facts
-from kvledger.sizing.sample import Progress, Sample
+from kvledger.sizing.period import Gap
+from kvledger.sizing.routing import Routing
+from kvledger.sizing.trace import Progress
 
 MOST_ROWS = 12
 FLAT = 0.002
@@ -15,9 +21,18 @@ FLAT = 0.002
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
+    """A size as the memory, and as the disk. The disk reads only what today's memory lacks."""
+
     bytes: int
     memory_hit_rate: float
+    memory_saved_tokens_per_second: float | None
+    memory_read_bytes_per_second: float | None
+    memory_peak_read_bytes_per_second: float | None
+    memory_fills: bool
     disk_hit_rate: float
+    disk_saved_tokens_per_second: float | None
+    disk_read_bytes_per_second: float | None
+    disk_peak_read_bytes_per_second: float | None
     disk_written_bytes_per_day: float | None
     fills: bool
 
@@ -28,85 +43,161 @@ class Today:
 
     tier: str
     bytes: int
+    memory_bytes: int
+    disk_bytes: int
     hit_rate: float
+    hit_rate_without_disk: float
     hit_rate_with_twice_the_size: float
     hit_rate_with_compression: float | None
     """None if the engines compress already."""
     written_bytes_per_day: float | None
+    saved_tokens_per_second: float | None
+    memory_read_bytes_per_second: float | None
+    memory_peak_read_bytes_per_second: float | None
+    disk_read_bytes_per_second: float | None
+    disk_peak_read_bytes_per_second: float | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OtherRouting:
+    routing: Routing
+    hit_rate_without_store: float
+    hit_rate_today: float | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     requests: int
     sampled_requests: int
+    """Always all requests. Programs that were written for 0.6.0 may read this field."""
     seconds: float
+    counted_seconds: float
+    """Without the warm-up and the idle gaps."""
+    idle_gaps: list[Gap]
     engines: int
+    routing: Routing
+    model: str | None
     token_bytes: float
     state_bytes: float
+    prompt_tokens_per_second: float | None
     hit_rate_without_store: float
     hit_rate_with_endless_store: float
     today: Today | None
+    other_routing: OtherRouting | None
     sizes: list[Row]
     warnings: list[str]
 
 
-def make_report(sample: Sample, fleet: Fleet, facts: Facts, sizes: Sequence[int], progress: Progress) -> Report:
+def make_report(scenario: Scenario, sizes: Sequence[int], progress: Progress) -> Report:
     """Without `sizes`, the table has the doublings over which the hit rate changes."""
-    today = _today(fleet, facts)
-    rows: dict[int, Row] = {}
-
-    def row(size: int) -> Row:
-        if size not in rows:
-            progress("calculating", min(1, len(rows) / (len(sizes) or MOST_ROWS)))
-            disk = fleet.outcome("disk", size)
-            rows[size] = Row(
-                bytes=size,
-                memory_hit_rate=fleet.outcome("memory", size).hit_rate,
-                disk_hit_rate=disk.hit_rate,
-                disk_written_bytes_per_day=disk.written_bytes_per_day,
-                fills=disk.fills,
-            )
-        return rows[size]
-
-    shown = set(sizes)
-    if not sizes:
-        unit = today.bytes if today else 1
-        size = round(unit * 2.0 ** math.ceil(math.log2(max(1, fleet.all_bytes) / unit)))
-        while size > 1 and fleet.outcome("disk", size // 2).hit_rate >= fleet.best_hit_rate - FLAT > fleet.own_hit_rate:
-            size //= 2
-        while size and len(shown) < MOST_ROWS:
-            shown.add(size)
-            if row(size).disk_hit_rate <= fleet.own_hit_rate + 10 * FLAT:
-                break
-            size //= 2
-        if today:
-            shown |= {today.bytes // 2, today.bytes, 2 * today.bytes} - {0}
+    other_routing = _other_routing(scenario)  # first, so that only one fleet is in memory
+    fleet = scenario.fleet(scenario.routing)
+    today = _today(fleet, scenario.facts)
+    shown = sorted(set(sizes) or _telling_sizes(fleet, today, progress))
+    rows = []
+    for done, size in enumerate(shown):
+        progress("calculating", done / len(shown))
+        rows.append(_row(fleet, size))
+    model = scenario.question.model
     return Report(
-        requests=sample.all_requests,
-        sampled_requests=len(sample.requests),
-        seconds=sample.seconds,
+        requests=scenario.traffic.count,
+        sampled_requests=scenario.traffic.count,
+        seconds=scenario.seconds,
+        counted_seconds=scenario.period.seconds,
+        idle_gaps=scenario.period.gaps,
         engines=fleet.engines,
-        token_bytes=facts.token_bytes,
-        state_bytes=facts.state_bytes,
+        routing=scenario.routing,
+        model=None if model is None else f"{model.name} ({model.served_with})",
+        token_bytes=scenario.facts.token_bytes,
+        state_bytes=scenario.facts.state_bytes,
+        prompt_tokens_per_second=scenario.period.per_second(fleet.tokens),
         hit_rate_without_store=fleet.own_hit_rate,
-        hit_rate_with_endless_store=fleet.best_hit_rate,
+        hit_rate_with_endless_store=fleet.endless.hit_rate,
         today=today,
-        sizes=[row(size) for size in sorted(shown)],
-        warnings=sample.warnings,
+        other_routing=other_routing,
+        sizes=rows,
+        warnings=list(scenario.warnings()),
     )
 
 
+def _telling_sizes(fleet: Fleet, today: Today | None, progress: Progress) -> set[int]:
+    shown: set[int] = set()
+
+    def hit_rate(size: int) -> float:
+        progress("choosing sizes", len(shown) / MOST_ROWS)
+        return fleet.outcome("disk", size).hit_rate
+
+    unit = today.bytes if today else 1
+    size = round(unit * 2.0 ** math.ceil(math.log2(max(1, fleet.all_bytes) / unit)))
+    while size > 1 and hit_rate(size // 2) >= fleet.endless.hit_rate - FLAT > fleet.own_hit_rate:
+        size //= 2
+    while size and len(shown) < MOST_ROWS:
+        shown.add(size)
+        if hit_rate(size) <= fleet.own_hit_rate + 10 * FLAT:
+            break
+        size //= 2
+    if today is None:
+        return shown
+    given = {today.memory_bytes, today.disk_bytes} - {0}
+    shown |= {today.bytes // 2, 2 * today.bytes} - {0}
+    return given | {size for size in shown if not any(math.isclose(size, one, rel_tol=0.1) for one in given)}
+
+
+def _row(fleet: Fleet, size: int) -> Row:
+    memory = fleet.outcome("memory", size)
+    disk = fleet.outcome("disk", size)
+    return Row(
+        bytes=size,
+        memory_hit_rate=memory.hit_rate,
+        memory_saved_tokens_per_second=memory.saved_tokens_per_s,
+        memory_read_bytes_per_second=memory.memory_reads.mean,
+        memory_peak_read_bytes_per_second=memory.memory_reads.peak,
+        memory_fills=memory.fills,
+        disk_hit_rate=disk.hit_rate,
+        disk_saved_tokens_per_second=disk.saved_tokens_per_s,
+        disk_read_bytes_per_second=disk.disk_reads.mean,
+        disk_peak_read_bytes_per_second=disk.disk_reads.peak,
+        disk_written_bytes_per_day=disk.written_bytes_per_day,
+        fills=disk.fills,
+    )
+
+
+def _larger_tier(facts: Facts) -> tuple[str, int]:
+    tier = "disk" if facts.disk_bytes >= facts.memory_bytes else "memory"
+    return tier, round(max(facts.memory_bytes, facts.disk_bytes))
+
+
 def _today(fleet: Fleet, facts: Facts) -> Today | None:
-    size = round(max(facts.memory_bytes, facts.disk_bytes))
+    tier, size = _larger_tier(facts)
     if not size:
         return None
-    tier = "disk" if facts.disk_bytes >= facts.memory_bytes else "memory"
     outcome = fleet.outcome(tier, size)
     return Today(
         tier=tier,
         bytes=size,
+        memory_bytes=round(facts.memory_bytes),
+        disk_bytes=round(facts.disk_bytes),
         hit_rate=outcome.hit_rate,
+        hit_rate_without_disk=fleet.outcome("memory", facts.memory_bytes).hit_rate,
         hit_rate_with_twice_the_size=fleet.outcome(tier, 2 * size).hit_rate,
         hit_rate_with_compression=None if facts.compressed else fleet.outcome(tier, COMPRESSION_GAIN * size).hit_rate,
         written_bytes_per_day=outcome.written_bytes_per_day,
+        saved_tokens_per_second=outcome.saved_tokens_per_s,
+        memory_read_bytes_per_second=outcome.memory_reads.mean,
+        memory_peak_read_bytes_per_second=outcome.memory_reads.peak,
+        disk_read_bytes_per_second=outcome.disk_reads.mean,
+        disk_peak_read_bytes_per_second=outcome.disk_reads.peak,
+    )
+
+
+def _other_routing(scenario: Scenario) -> OtherRouting | None:
+    routing = scenario.other_routing()
+    if routing is None:
+        return None
+    fleet = scenario.fleet(routing)
+    tier, size = _larger_tier(scenario.facts)
+    return OtherRouting(
+        routing=routing,
+        hit_rate_without_store=fleet.own_hit_rate,
+        hit_rate_today=fleet.outcome(tier, size).hit_rate if size else None,
     )

@@ -1,97 +1,165 @@
-"""A report of `kvledger plan` for people: a table with bars, and a picture."""
+"""A report of `kvledger plan` for people: a table for each tier, and what follows for today's store."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from rich.table import Table
 
 from kvledger.cli import units
 from kvledger.cli.common import console, wide_console
-from kvledger.cli.plan.report import Report, Today
+from kvledger.cli.plan.report import OtherRouting, Report, Today
+from kvledger.sizing.routing import Routing
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-BAR = 25
+BAR = 20
+ROUTED = {Routing.RECORDED: "as recorded", Routing.RANDOM: "at random", Routing.SESSION: "by session"}
+_HEADINGS = ("hit rate", "saved\ntokens/s", "reads,\nGB/s", "busiest\nminute")
 
 
 def show(report: Report) -> None:
-    engines = "1 engine" if report.engines == 1 else f"{report.engines:,} engines"
+    console.print("\n".join(_traffic(report)))
+    for table in (_memory_table(report), _disk_table(report)):
+        if table.row_count:
+            console.print()
+            wide_console.print(table)
+    paragraphs = [_legend(report)]
+    if report.today is not None:
+        paragraphs.append(_today(report, report.today))
+    if report.other_routing is not None:
+        paragraphs.append(_other_routing(report.other_routing))
+    for lines in paragraphs:
+        console.print()
+        console.print("\n".join(lines))
+
+
+def _traffic(report: Report) -> Iterator[str]:
+    engines = "1 engine" if report.engines == 1 else f"{report.engines:,} engines, routed {ROUTED[report.routing]}"
+    duration = f" in {units.duration(report.seconds)}" if report.seconds else ""
+    requests = "1 request" if report.requests == 1 else f"{report.requests:,} requests"
+    yield f"{requests}{duration}, on {engines}."
+    if report.model is not None:
+        yield f"The model is {report.model}."
     state = f", and a prompt's end {units.size(report.state_bytes)}" if report.state_bytes else ""
-    console.print(f"{report.requests:,} requests in {units.duration(report.seconds)}, on {engines}.")
-    console.print(f"A token takes {units.size(report.token_bytes)} in the store{state}.")
-    if report.sampled_requests < report.requests:
-        console.print(
-            f"The figures come from a sample of whole conversations, with {report.sampled_requests:,} requests."
-        )
-    console.print()
-    wide_console.print(_table(report))
-    console.print()
-    console.print("The hit rate is the share of prompt tokens that need no prefill. It includes vLLM's own cache.")
-    if not all(row.fills for row in report.sizes):
-        console.print("* The trace does not fill this size. A longer trace may show more hits.")
-    if report.today is None:
-        console.print("Name your store with --memory or --disk, to see what twice its size or compression would gain.")
+    yield f"A token takes {units.size(report.token_bytes)} in the store{state}."
+    if report.prompt_tokens_per_second is None:
+        yield "The trace has no duration, so it gives no rates and no wear."
     else:
-        _show_gains(report.today)
+        computed = report.prompt_tokens_per_second * (1 - report.hit_rate_without_store)
+        yield f"Without a store, the prefill is {_tokens(computed)} tokens a second."
 
 
-def _table(report: Report) -> Table:
+def _table(*headings: str) -> Table:
     table = Table(box=None, pad_edge=False)
-    for heading in ("size", "hit rate\nas memory", "hit rate\nas disk", "disk writes,\nTB a day"):
-        table.add_column(heading, justify="right")
+    for heading in headings:
+        table.add_column(heading, justify="right", min_width=0 if table.columns else len("* 122.9 GiB"))
     table.add_column()
-    today = report.today
-    mark = "█" if console.encoding.startswith("utf") else "#"
-
-    def add(size: str, memory: float, disk: float, written: float | None = None, note: str = "") -> None:
-        bar = mark * round(BAR * (disk if today and today.tier == "disk" else memory))
-        table.add_row(size, f"{memory:.1%}", f"{disk:.1%}", _terabytes(written), bar + note)
-
-    add("no store", report.hit_rate_without_store, report.hit_rate_without_store)
-    for row in report.sizes:
-        size = units.size(row.bytes) if row.fills else f"* {units.size(row.bytes)}"
-        note = " < today" if today and today.bytes == row.bytes else ""
-        add(size, row.memory_hit_rate, row.disk_hit_rate, row.disk_written_bytes_per_day, note)
-    add("endless", report.hit_rate_with_endless_store, report.hit_rate_with_endless_store)
     return table
 
 
-def _terabytes(size: float | None) -> str:
-    return "" if size is None else f"{size / 1e12:,.{1 if size >= 1e12 else 3}f}"
+def _memory_table(report: Report) -> Table:
+    table = _table("memory", *_HEADINGS)
+    todays = report.today.memory_bytes if report.today else 0
+    least = report.hit_rate_without_store
+    table.add_row("no store", f"{least:.1%}", "", "", "", _bar(least))
+    for row in report.sizes:
+        table.add_row(
+            _size(row.bytes, fills=row.memory_fills),
+            f"{row.memory_hit_rate:.1%}",
+            _tokens(row.memory_saved_tokens_per_second),
+            _scaled(row.memory_read_bytes_per_second, 1e9),
+            _scaled(row.memory_peak_read_bytes_per_second, 1e9),
+            _bar(row.memory_hit_rate) + (" < today" if row.bytes == todays else ""),
+        )
+    best = report.hit_rate_with_endless_store
+    table.add_row("endless", f"{best:.1%}", "", "", "", _bar(best))
+    return table
 
 
-def _show_gains(today: Today) -> None:
-    written = today.written_bytes_per_day
-    writes = "" if written is None else f", and takes {_terabytes(written)} TB of writes a day"
-    console.print(f"\nToday's {today.tier} of {units.size(today.bytes)} hits {today.hit_rate:.1%}{writes}.")
+def _disk_table(report: Report) -> Table:
+    table = _table("disk", *_HEADINGS, "writes,\nTB a day")
+    todays = report.today.disk_bytes if report.today else 0
+    memory = report.today.memory_bytes if report.today else 0
+    for row in report.sizes:
+        if row.bytes >= memory:
+            table.add_row(
+                _size(row.bytes, fills=row.fills),
+                f"{row.disk_hit_rate:.1%}",
+                _tokens(row.disk_saved_tokens_per_second),
+                _scaled(row.disk_read_bytes_per_second, 1e9),
+                _scaled(row.disk_peak_read_bytes_per_second, 1e9),
+                _scaled(row.disk_written_bytes_per_day, 1e12),
+                "< today" if row.bytes == todays else "",
+            )
+    return table
+
+
+def _legend(report: Report) -> Iterator[str]:
+    yield "The hit rate is the share of prompt tokens that need no prefill. It includes vLLM's own cache."
+    yield "The saved tokens are the prefill that the store saves beyond that cache."
+    if report.today is not None and report.today.memory_bytes:
+        memory = units.size(report.today.memory_bytes)
+        yield f"A disk reads only what the memory of {memory} lacks. A smaller disk adds nothing."
+    if not all(row.fills for row in report.sizes):
+        yield "* The trace does not fill this size. A longer trace may show more hits."
+    if report.today is None:
+        yield "Name your store with --memory and --disk, to see what each tier, twice the size or compression would gain."
+
+
+def _today(report: Report, today: Today) -> Iterator[str]:
+    if today.memory_bytes:
+        gain = _gain(report, today.hit_rate_without_disk - report.hit_rate_without_store)
+        yield f"Today's memory of {units.size(today.memory_bytes)} hits {today.hit_rate_without_disk:.1%}. {gain}"
+        yield from _reads(today.memory_read_bytes_per_second, today.memory_peak_read_bytes_per_second)
+    if today.tier == "disk":
+        gain = _gain(report, today.hit_rate - today.hit_rate_without_disk)
+        yield f"Today's disk of {units.size(today.disk_bytes)} hits {today.hit_rate:.1%}. {gain}"
+        yield from _reads(today.disk_read_bytes_per_second, today.disk_peak_read_bytes_per_second)
+        if today.written_bytes_per_day is not None:
+            yield f"  It takes {_scaled(today.written_bytes_per_day, 1e12)} TB of writes a day."
+    elif today.disk_bytes:
+        yield f"Today's disk of {units.size(today.disk_bytes)} adds no hits, because it is smaller than the memory."
     changes = {
-        "Twice the size": today.hit_rate_with_twice_the_size,
+        f"Twice the {today.tier}": today.hit_rate_with_twice_the_size,
         "Compression of bf16 KV": today.hit_rate_with_compression,
     }
     for change, rate in changes.items():
         if rate is not None:
             saved = max(0, rate - today.hit_rate) / (1 - today.hit_rate or 1)
-            console.print(f"{change} would hit {rate:.1%}, which saves {saved:.0%} of today's prefill.")
+            yield f"{change} would hit {rate:.1%}, which saves {saved:.0%} of today's prefill."
 
 
-def draw(report: Report) -> "Figure":
-    """Needs matplotlib."""
-    from matplotlib.figure import Figure
+def _gain(report: Report, share: float) -> str:
+    points = f"It adds {100 * share:.1f} points"
+    if report.prompt_tokens_per_second is None:
+        return f"{points}."
+    return f"{points}, or {_tokens(share * report.prompt_tokens_per_second)} tokens a second."
 
-    figure = Figure(figsize=(7.2, 3.8), layout="constrained")
-    axes = figure.subplots()
-    sizes = [row.bytes for row in report.sizes]
-    axes.axhline(100 * report.hit_rate_with_endless_store, linestyle="--", color="grey", label="endless store")
-    axes.plot(sizes, [100 * row.disk_hit_rate for row in report.sizes], "o-", color="#5aa469", label="as disk")
-    axes.plot(sizes, [100 * row.memory_hit_rate for row in report.sizes], "o-", color="#1f6f8b", label="as memory")
-    axes.axhline(100 * report.hit_rate_without_store, linestyle=":", color="grey", label="no store")
-    if (today := report.today) is not None:
-        axes.plot(today.bytes, 100 * today.hit_rate, "*", color="#b3541e", markersize=15, label="today")
-        if (compressed := today.hit_rate_with_compression) is not None:
-            axes.plot(today.bytes, 100 * compressed, "^", color="#8b5fbf", label="with compression")
-    axes.set_xscale("log", base=2)
-    axes.set_xticks(sizes, [units.size(size).replace(" ", "\n") for size in sizes])
-    axes.set(xlabel="size of the store", ylabel="hit rate, % of prompt tokens")
-    axes.grid(alpha=0.3)
-    figure.legend(loc="outside right upper", frameon=False)
-    return figure
+
+def _reads(mean: float | None, peak: float | None) -> Iterator[str]:
+    if mean:
+        yield f"  It must read {_scaled(mean, 1e9)} GB/s, and {_scaled(peak, 1e9)} GB/s in the busiest minute."
+
+
+def _other_routing(other: OtherRouting) -> Iterator[str]:
+    today = "" if other.hit_rate_today is None else f", and {other.hit_rate_today:.1%} with today's store"
+    yield f"Routed {ROUTED[other.routing]}, the engines would hit {other.hit_rate_without_store:.1%} without a store{today}."
+    yield f"--routing {other.routing} shows those tables."
+
+
+def _size(size: int, *, fills: bool) -> str:
+    return units.size(size) if fills else f"* {units.size(size)}"
+
+
+def _bar(share: float) -> str:
+    mark = "█" if console.encoding.startswith("utf") else "#"
+    return mark * round(BAR * share)
+
+
+def _tokens(count: float | None) -> str:
+    return "" if count is None else f"{count:,.0f}"
+
+
+def _scaled(size: float | None, unit: float) -> str:
+    if size is None:
+        return ""
+    if 0 < size < unit / 1000:
+        return "< 0.001"
+    return f"{size / unit:,.{3 if 0 < size < unit else 1}f}"

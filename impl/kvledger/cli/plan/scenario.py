@@ -1,0 +1,124 @@
+"""Joins a trace with the options of `kvledger plan`: the sizes, the engines, and the time that counts."""
+
+import functools
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from kvledger.cli import units
+from kvledger.cli.common import error_console, fail
+from kvledger.sizing import machine_code
+from kvledger.sizing.cache import Cache
+from kvledger.sizing.fleet import Fleet
+from kvledger.sizing.format import Facts
+from kvledger.sizing.models import ModelSizes
+from kvledger.sizing.period import Period
+from kvledger.sizing.routing import Routing, route
+from kvledger.sizing.trace import Progress, Trace
+from kvledger.sizing.traffic import Traffic
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Question:
+    """None leaves a value to the trace."""
+
+    model: ModelSizes | None
+    token_bytes: int | None
+    state_bytes: int | None
+    memory_bytes: int | None
+    disk_bytes: int | None
+    cache_bytes: int | None
+    engines: int | None
+    routing: Routing
+    warm_up: float
+
+
+class Scenario:
+    def __init__(self, trace: Trace, question: Question, progress: Progress) -> None:
+        self.question = question
+        self._trace = trace
+        self._progress = progress
+        self._facts_of = functools.cache(self._find_facts)
+        self.facts = self._facts_of("")
+        if not any(request.ids for request in trace):
+            fail("the trace has no prompt with a full block, so nothing can hit; use a trace with longer prompts")
+        self.traffic = Traffic(len(trace), trace.__getitem__, progress)
+        self._play = _fastest_play(len(trace))
+        at_s = self.traffic.at_s
+        self.seconds = at_s[-1] - at_s[0] if trace.has_times else 0.0
+        self.period = Period(at_s if trace.has_times else [], int(question.warm_up * len(trace)))
+        self._recorded = sorted(set(self.traffic.engines) - {""})
+        self.routing = question.routing
+        if self.routing is Routing.RECORDED and not self._recorded:
+            self.routing = Routing.RANDOM
+
+    def fleet(self, routing: Routing) -> Fleet:
+        targets = route(self.traffic, routing, self._engines(routing))
+        advance = functools.partial(self._progress, f"engines' caches with {routing} routing")
+        return Fleet(self.traffic, targets, self._facts_of, self.period, self._play, advance)
+
+    def other_routing(self) -> Routing | None:
+        """The routing to compare with, if routing can change a hit."""
+        other = Routing.RANDOM if self.routing is Routing.SESSION else Routing.SESSION
+        return other if self.facts.cache_size and len(self._engines(other)) > 1 else None
+
+    def warnings(self) -> Iterator[str]:
+        yield from self._trace.warnings
+        engines = self.question.engines
+        if engines and self.routing is Routing.RECORDED and all(self.traffic.engines):
+            yield f"--engines {engines} has no effect, because the trace names its engines; add --routing session or random"
+        if len(self._engines(self.routing)) > 1 and not self.facts.cache_size and self.question.cache_bytes is None:
+            yield "the engines have no cache here, so the store gets all hits under any routing; add --engine-cache"
+        if self.period.gaps:
+            yield _gap_warning(self.period)
+
+    def _engines(self, routing: Routing) -> list[str]:
+        """The engines of the requests that are routed anew."""
+        count = self.question.engines
+        keeps_engines = count is None or self.routing is Routing.RECORDED
+        if self._recorded and keeps_engines and routing is not Routing.RECORDED:
+            return self._recorded
+        return [str(number) for number in range(count or 1)]
+
+    def _find_facts(self, engine: str) -> Facts:
+        """An engine without its own facts gets the latest facts of any engine."""
+        question = self.question
+        facts = self._trace.facts.get(engine) or next(reversed(self._trace.facts.values()), Facts())
+        if question.model is not None:
+            facts = replace(facts, token_bytes=question.model.token_bytes, state_bytes=question.model.state_bytes)
+        given = {name: getattr(question, name) for name in ("token_bytes", "state_bytes", "memory_bytes", "disk_bytes")}
+        facts = replace(facts, **{name: size for name, size in given.items() if size is not None})
+        if not facts.token_bytes and not facts.state_bytes:
+            fail(
+                "the trace does not tell its model's sizes; add --model with its name, or --token-size, such as 320KiB"
+            )
+        if question.cache_bytes is None:
+            return facts
+        return replace(
+            facts, cache_size=question.cache_bytes, cache_per_token=facts.token_bytes, cache_per_state=facts.state_bytes
+        )
+
+
+def _fastest_play(requests: int) -> Callable[[Cache], None]:
+    if requests < machine_code.WORTH_FROM_REQUESTS:
+        return Cache.play
+    try:
+        play = machine_code.compiled_play()
+    except (ImportError, OSError) as error:
+        error_console.print(f"warning: {requests:,} requests are slow without numba ({error}); run `pip install numba`")
+        return Cache.play
+    error_console.print("compiling the calculation, which takes about ten seconds")
+    return play
+
+
+def _gap_warning(period: Period) -> str:
+    longest = max(period.gaps, key=lambda gap: gap.seconds)
+    idle_s = sum(gap.seconds for gap in period.gaps)
+    gaps = f"an idle gap of {units.duration(longest.seconds)} after request {longest.after_requests:,}"
+    if len(period.gaps) > 1:
+        gaps += f", and {len(period.gaps) - 1:,} more with {units.duration(idle_s - longest.seconds)} in all"
+    return (
+        f"the trace has {gaps}; rates and wear count only the {units.duration(period.seconds)} with traffic. "
+        f"If such gaps are usual, multiply the writes a day by {period.seconds / (period.seconds + idle_s):.2g}"
+    )
