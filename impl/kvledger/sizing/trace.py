@@ -51,7 +51,7 @@ class Request(msgspec.Struct, array_like=True, gc=False):
     def of(cls, line: Line) -> "Request":
         numbers = line.hash_ids + line.answer_ids
         try:
-            ids = array("Q", numbers)
+            ids = array("L", numbers)  # also 8 bytes, and Python fills it much faster than "Q"
         except OverflowError:
             ids = array("Q", [number % (1 << 64) for number in numbers])
         sizes = line.input_length, line.output_length, line.block_tokens
