@@ -3,6 +3,8 @@
 from enum import StrEnum
 from typing import NamedTuple
 
+from msgspec import Struct
+
 
 class Cause(StrEnum):
     NEW = "new"
@@ -24,7 +26,7 @@ class Position(NamedTuple):
         return self.end == self.first + 1
 
 
-class Part(NamedTuple):
+class Part(Struct, frozen=True, gc=False):
     """The tokens of one request that have one cause."""
 
     cause: Cause

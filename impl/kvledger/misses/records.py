@@ -1,6 +1,9 @@
 """Goes through all requests of some records."""
 
+from collections.abc import Iterator
+
 from kvledger.misses.analysis import Analysis
+from kvledger.misses.matches import Match, Matcher, Recorded
 from kvledger.misses.tally import Period, Tallies, Tally
 from kvledger.sizing.trace import Progress, Trace
 
@@ -9,7 +12,9 @@ OTHER_TENANTS = "all others"
 PERIODS = 50
 LEAST_PERIOD = 4
 """In requests."""
-PROGRESS_EVERY = 1024
+BATCH_REQUESTS = 1024
+BATCH_BYTES = 1 << 18
+"""Of ids and marks. The arrays of a larger batch would not stay in the processor's cache."""
 
 
 def tally_records(trace: Trace, progress: Progress, *, by_tenant: bool = False) -> Tallies:
@@ -17,18 +22,14 @@ def tally_records(trace: Trace, progress: Progress, *, by_tenant: bool = False) 
     analysis = Analysis(trace)
     period_requests = max(LEAST_PERIOD, -(-len(trace) // PERIODS))
     first_ms = None
-    for number, request in enumerate(trace):
-        if number % PROGRESS_EVERY == 0:
-            progress("explaining", number / len(trace))
-        if request.prefill is None:
-            continue
-        parts = analysis.split(number, request, request.prefill)
+    for (_, request, prefill), match in _matches(trace, progress):
+        parts = analysis.split(request, prefill, match)
         if tallies.whole.requests % period_requests == 0:
             tallies.periods.append(Period())
         tallies.periods[-1].add(request.tokens, parts)
         tallies.whole.add(request.tokens, parts)
         if by_tenant:
-            _of_tenant(tallies, request.prefill.tenant).add(request.tokens, parts)
+            _of_tenant(tallies, prefill.tenant).add(request.tokens, parts)
         tallies.engines.add(request.engine)
         if first_ms is None:
             first_ms = request.at_ms
@@ -39,6 +40,28 @@ def tally_records(trace: Trace, progress: Progress, *, by_tenant: bool = False) 
             "name only their files to see what they allow"
         )
     return tallies
+
+
+def _matches(trace: Trace, progress: Progress) -> Iterator[tuple[Recorded, Match]]:
+    matcher = Matcher(len(trace), trace.size)
+    for batch in _batches(trace):
+        progress("explaining", batch[0].number / len(trace))
+        yield from zip(batch, matcher.match(batch), strict=True)
+
+
+def _batches(trace: Trace) -> Iterator[list[Recorded]]:
+    batch = []
+    size = 0
+    for number, request in enumerate(trace, 1):
+        if (prefill := request.prefill) is not None:
+            batch.append(Recorded(number, request, prefill))
+            size += len(request.ids) + len(prefill.fine_ids) + len(prefill.marks)
+        if size >= BATCH_BYTES or len(batch) >= BATCH_REQUESTS:
+            yield batch
+            batch = []
+            size = 0
+    if batch:
+        yield batch
 
 
 def _of_tenant(tallies: Tallies, tenant: str) -> Tally:

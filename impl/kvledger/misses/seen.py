@@ -3,31 +3,44 @@
 import numpy as np
 from numpy.typing import NDArray
 
+Numbers = NDArray[np.int64]
+
 NOBODY = 0
 LEAST_BITS = 22
 MOST_BITS = 27
 """The table then takes 1 GiB."""
-SPARE = 64
+SPARE = 32
 """A table has so many slots for each id, as long as it may grow."""
-_SPREAD = np.uint64(0x9E3779B97F4A7C15)
-_HALF = np.uint64(32)
-_LARGEST_OWNER = np.uint64((1 << 32) - 1)
+_SPREAD = 0x61C8864680B583EB
+_HALF = 32
+_LOW_HALF = (1 << _HALF) - 1
 
 
 class Seen:
     """A slot holds 32 bits of an id, and its owner. An id takes the slot of any other id, so very old ids get lost."""
 
     def __init__(self, expected_ids: int) -> None:
-        bits = min(MOST_BITS, max(LEAST_BITS, (SPARE * expected_ids).bit_length()))
-        self._slots = np.zeros(1 << bits, np.uint64)
-        self._shift = np.uint64(64 - bits)
+        self._bits = min(MOST_BITS, max(LEAST_BITS, (SPARE * expected_ids).bit_length()))
+        self._slots = np.zeros(1 << self._bits, np.int64)
 
-    def take_over(self, ids: NDArray[np.uint64], owner: int) -> NDArray[np.uint64]:
-        """Give the ids to this owner, a number from 1 on. Returns the earlier owner of each id, or `NOBODY`."""
+    def take_over(self, ids: Numbers, owners: Numbers) -> Numbers:
+        """Give each id to its owner, in their order. Owners count from 1. Returns the earlier owner of each id, or `NOBODY`."""
         spread = ids * _SPREAD
-        places = (spread >> self._shift).view(np.int64)
-        checks = spread << _HALF
-        owners = self._slots[places] ^ checks
-        self._slots[places] = checks | np.uint64(owner)
-        owners[owners > _LARGEST_OWNER] = NOBODY  # the slot has another id
-        return owners
+        places = spread >> (64 - self._bits) & len(self._slots) - 1
+        indexes = np.arange(len(ids))
+        by_place = np.sort(places << _HALF | indexes)  # much faster than a stable `argsort`
+        order = by_place & _LOW_HALF
+        places = by_place >> _HALF
+        entries = (spread << _HALF | owners)[order]
+
+        # An entry finds the entry that came to its slot before it, in this call or earlier.
+        found = self._slots[places]
+        np.copyto(found[1:], entries[:-1], where=places[1:] == places[:-1])
+        self._slots[places] = entries
+
+        # A request that has an id twice is not its own earlier owner.
+        if (is_repeated := found == entries).any():
+            found = found[np.maximum.accumulate(np.where(is_repeated, 0, indexes))]
+        earlier = np.empty_like(found)
+        earlier[order] = np.where(found >> _HALF == entries >> _HALF, found & _LOW_HALF, NOBODY)
+        return earlier
