@@ -6,6 +6,8 @@ end of the second stretch. The third stretch has a new prefix, and only marks ca
 
 from bisect import bisect_left
 from collections.abc import Iterator
+from operator import attrgetter
+from typing import NamedTuple
 
 from kvledger.misses.causes import Cause, Part, Position
 from kvledger.misses.matches import KnownText, Match, Prefix, shift_of
@@ -16,6 +18,17 @@ STORE_LACKS_BLOCK = frozenset({"not_stored", "engine_alone", "no_state", "too_sh
 """With these reasons, the lookup has shown that the store has no more than `Prefill.stored`."""
 SMALL_SHIFT = 2 * WINDOW
 """Positions of marks are rounded, and a nonce varies in its length."""
+STEP_TOKENS = 20
+"""An engine computes at least so many tokens of a prompt in the time of one token of an answer."""
+SAVE_MS = 1000
+
+
+class _Source(NamedTuple):
+    """The earlier request from which a known text comes."""
+
+    request: Request
+    shared_blocks: int
+    shift: int
 
 
 class Analysis:
@@ -58,33 +71,50 @@ class Analysis:
 
     def _changed(self, request: Request, prefill: Prefill, prefix: Prefix, text: KnownText) -> Iterator[Part]:
         """Known text follows a change if it comes from another version of this prompt. A file that is read twice does not."""
-        source, earlier = self._earlier(text.middle_owner)
-        shift = shift_of(text, earlier.marks)
+        source = self._source(request, prefix, text)
         block = _fine_block(prefill, prefix.end)
-        if not shift and text.last_position < block.end:  # equal tokens that fill no block
+        if not source.shift and text.last_position < block.end:  # equal tokens that fill no block
             return
-        shared_blocks = _shared_blocks(request, source)
-        if shared_blocks >= prefix.end // request.block_tokens:
-            if text.middle_position - shift < block.first - WINDOW:  # the prompt repeats a text of its own prefix
+        shared = source.shared_blocks * request.block_tokens
+        if prefix.end < shared + request.block_tokens:
+            if (
+                text.middle_position - source.shift < block.first - WINDOW
+            ):  # the prompt repeats a text of its own prefix
                 return
             position = _position_in(block, prefill)
-            self._changes[_id_at(request, shared_blocks)] = position
-        elif prefix.is_whole_prompt and not (text.begins_at_once and abs(shift) <= SMALL_SHIFT):
-            return  # the request only appends to its own conversation
+        elif not prefix.is_whole_prompt or _is_later_turn(request, source, text):
+            position = Position(shared, shared + request.block_tokens)
         else:
-            position = self._earlier_change(request, source, shared_blocks)
-        yield Part(Cause.CHANGED, "", text.tokens, position, shift < -SMALL_SHIFT)
+            return  # the request only appends to its own conversation
+        position = self._first_change(request, prefix, source) or position
+        if version := _id_at(request, source.shared_blocks):
+            self._changes.setdefault(version, position)
+        yield Part(Cause.CHANGED, "", text.tokens, position, source.shift < 0)
 
-    def _earlier_change(self, request: Request, source: Request, block: int) -> Position:
-        """The prompt has gone back to a version that is stored, as to an earlier order of tools. So its hit passes the change."""
-        versions = _id_at(request, block), _id_at(source, block)
-        positions = [self._changes[version] for version in versions if version and version in self._changes]
-        whole_block = Position(block * request.block_tokens, (block + 1) * request.block_tokens)
-        return min(positions, default=whole_block)
+    def _source(self, request: Request, prefix: Prefix, text: KnownText) -> _Source:
+        """Usually the request that has last computed the text. But all conversations may end with the same short reminder."""
+        last, earlier = self._earlier(text.middle_owner)
+        shared_blocks = _shared_blocks(request, last)
+        if (
+            prefix.owner
+            and not prefix.is_whole_prompt
+            and prefix.end - shared_blocks * request.block_tokens > text.tokens
+        ):
+            previous, of_previous = self._earlier(prefix.owner)
+            if (shift := shift_of(text, of_previous.marks)) is not None:
+                return _Source(previous, _shared_blocks(request, previous), shift)
+        return _Source(last, shared_blocks, shift_of(text, earlier.marks) or 0)
+
+    def _first_change(self, request: Request, prefix: Prefix, source: _Source) -> Position | None:
+        """A prompt may begin like a stored version, as with an earlier order of tools. Its known prefix then passes the change."""
+        versions = _id_at(request, source.shared_blocks), _id_at(source.request, source.shared_blocks)
+        positions = [self._changes[version] for version in versions if version in self._changes]
+        passed = [position for position in positions if position.first < prefix.end]
+        return min(passed, key=attrgetter("end"), default=None)
 
     def _other_keys(self, prefill: Prefill, text: KnownText) -> Iterator[Part]:
         _, earlier = self._earlier(text.middle_owner)
-        if shift_of(text, earlier.marks):  # equal keys would not have given a hit
+        if shift_of(text, earlier.marks) != 0:  # equal keys would not have given a hit
             return
         for detail, field in (("weights", "weights"), ("adapter", "adapter"), ("salt", "tenant")):
             if getattr(earlier, field) != getattr(prefill, field):
@@ -100,11 +130,24 @@ def _not_in_store(admitted_at_ms: float, owner: Request, earlier: Prefill, begin
     yield Part(Cause.NEVER_STORED, "answer" if earlier.saved >= owner.tokens else "forbidden", end - saved_end)
     idle_ms = admitted_at_ms - owner.at_ms - earlier.ended_ms
     evicted_end = saved_end
-    if idle_ms < 0:
+    if idle_ms < 0 and admitted_at_ms < _computed_at_ms(owner, earlier) + SAVE_MS:
         was_admitted_first = owner.at_ms + earlier.admitted_ms <= admitted_at_ms
         evicted_end = max(begin, min(saved_end, earlier.hit)) if was_admitted_first else begin
     yield Part(Cause.NEVER_STORED, "concurrent", saved_end - evicted_end)
     yield Part(Cause.EVICTED, "", evicted_end - begin, idle_s=max(0, idle_ms) / 1000)
+
+
+def _computed_at_ms(request: Request, prefill: Prefill) -> float:
+    """The latest time at which the prefill has probably ended."""
+    computed = max(1, request.tokens - prefill.hit)
+    share = computed / (computed + STEP_TOKENS * request.output_tokens)
+    return request.at_ms + prefill.admitted_ms + share * (prefill.ended_ms - prefill.admitted_ms)
+
+
+def _is_later_turn(request: Request, source: _Source, text: KnownText) -> bool:
+    """Whether the request has the source's text in the same place, and goes on behind it."""
+    goes_on = request.tokens > source.request.tokens + source.shift + WINDOW
+    return text.begins_at_once and abs(source.shift) <= SMALL_SHIFT and goes_on
 
 
 def _fine_block(prefill: Prefill, position: int) -> Position:
@@ -125,5 +168,7 @@ def _id_at(request: Request, block: int) -> bytes:
 
 def _shared_blocks(one: Request, other: Request) -> int:
     """An id depends on all earlier tokens, so all ids behind the first difference differ, too."""
+    if one.ids[:ID_BYTES] != other.ids[:ID_BYTES]:
+        return 0
     blocks = range(min(one.blocks, other.blocks))
     return bisect_left(blocks, True, key=lambda block: _id_at(one, block) != _id_at(other, block))

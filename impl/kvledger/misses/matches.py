@@ -67,10 +67,12 @@ class Matcher:
     def __init__(self, requests: int, trace_bytes: int) -> None:
         self._seen = Seen(2 * trace_bytes // ID_BYTES)
         self._tokens = np.zeros(requests + 1, np.int64)
+        self._with_answer = np.zeros(requests + 1, np.int64)
 
     def match(self, batch: Sequence[Recorded]) -> Iterator[Match]:
         numbers = np.array([one.number for one in batch])
         self._tokens[numbers] = [one.request.tokens for one in batch]
+        self._with_answer[numbers] = [one.request.tokens + one.request.output_tokens for one in batch]
         prefixes = self._prefixes(batch, numbers)
 
         marks = _marks([one.prefill.marks for one in batch])
@@ -106,8 +108,9 @@ class Matcher:
         is_lost = ends > in_store
         ends = np.maximum(ends, in_store)
         is_whole_prompt = (owners != NOBODY) & (self._tokens[owners] < ends + fine_tokens + WINDOW)
-        # The last tokens of the owner's prompt have no id, and share the fate of the tokens before them.
-        ends = np.where(is_lost & is_whole_prompt, np.clip(self._tokens[owners], ends, tokens), ends)
+        # The last tokens of the owner's prompt or answer have no id, and share the fate of the tokens before them.
+        owner_ends = np.where(ends > self._tokens[owners], self._with_answer[owners], self._tokens[owners])
+        ends = np.where(is_lost & (owner_ends < ends + fine_tokens), np.clip(owner_ends, ends, tokens), ends)
         return list(map(Prefix, ends.tolist(), owners.tolist(), is_whole_prompt.tolist()))
 
 
@@ -162,9 +165,9 @@ def _known_texts(marks: _Entries, owners: Numbers, begins: Numbers, ends: Number
     return dict(zip(rows[first].tolist(), texts, strict=True))
 
 
-def shift_of(text: KnownText, earlier_marks: bytes) -> int:
-    """How far the text has moved towards the prompt's end, since the request that had these marks."""
+def shift_of(text: KnownText, earlier_marks: bytes) -> int | None:
+    """How far the text has moved towards the prompt's end, since the request that had these marks. None if it lacks the text."""
     position_bytes = POSITION_BITS // 8
     wanted = text.middle_id.to_bytes(ID_BYTES - position_bytes, "little", signed=True)
     positions = [int.from_bytes(before[-position_bytes:], "little") for before in earlier_marks.split(wanted)[:-1]]
-    return min([text.middle_position - position for position in positions], key=abs, default=0)
+    return min([text.middle_position - position for position in positions], key=abs, default=None)

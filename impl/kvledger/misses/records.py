@@ -5,10 +5,12 @@ from collections.abc import Iterator
 from kvledger.misses.analysis import Analysis
 from kvledger.misses.matches import Match, Matcher, Recorded
 from kvledger.misses.tally import Period, Tallies, Tally
+from kvledger.sizing.format import FINE_TOKENS
 from kvledger.sizing.trace import Progress, Trace
 
 MOST_TENANTS = 10_000
 OTHER_TENANTS = "all others"
+SHORT_PROMPT = 6 * FINE_TOKENS
 PERIODS = 50
 LEAST_PERIOD = 4
 """In requests."""
@@ -18,6 +20,7 @@ BATCH_BYTES = 1 << 18
 
 
 def tally_records(trace: Trace, progress: Progress, *, by_tenant: bool = False) -> Tallies:
+    """Leaves out the requests without a `prefill`."""
     tallies = Tallies(warnings=list(trace.warnings))
     analysis = Analysis(trace)
     period_requests = max(LEAST_PERIOD, -(-len(trace) // PERIODS))
@@ -38,6 +41,11 @@ def tally_records(trace: Trace, progress: Progress, *, by_tenant: bool = False) 
         tallies.warnings.append(
             f"{without_hit:,} requests are left out, because kvledger 0.6.0 or another program has recorded them; "
             "name only their files to see what they allow"
+        )
+    if tallies.whole.prompt_tokens < SHORT_PROMPT * tallies.whole.requests:
+        tallies.warnings.append(
+            f"the average prompt has fewer than {SHORT_PROMPT} tokens, and known text of about {FINE_TOKENS} tokens or less "
+            "counts as new; the avoidable causes may be larger than shown"
         )
     return tallies
 

@@ -17,6 +17,7 @@ class Tally:
     prompt_tokens: int = 0
     tokens: Counter[tuple[Cause, str]] = field(default_factory=Counter)
     """The computed tokens, by cause and detail."""
+    requests_by_detail: Counter[str] = field(default_factory=Counter)
     changed_tokens: Counter[Position] = field(default_factory=Counter)
     exact_changes: Counter[int] = field(default_factory=Counter)
     """The number of requests, by the token of their change."""
@@ -29,7 +30,9 @@ class Tally:
         self.prompt_tokens += prompt_tokens
         for part in parts:
             self.tokens[part.cause, part.detail] += part.tokens
-            if part.position is not None:
+            if part.detail:
+                self.requests_by_detail[part.detail] += 1
+            elif part.position is not None:
                 self._add_change(part, part.position)
             elif part.cause is Cause.EVICTED:
                 self.evicted_tokens[round(part.idle_s)] += part.tokens

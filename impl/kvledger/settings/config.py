@@ -466,7 +466,7 @@ class Settings:
         None,
         config_values.optional(config_values.folder),
         "The engine records its requests in this directory, without tokens or text, in at most 1 GiB. Set it to learn "
-        "from [`kvledger plan`](sizing.md) which hit rate more memory or disk would give.",
+        "[why prompts miss](explain.md), and [which hit rate](sizing.md) more memory or disk would give.",
     )
     trace_dir: str | None = _setting(
         None,

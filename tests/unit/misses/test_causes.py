@@ -127,6 +127,33 @@ def test_a_file_that_agents_read_again_is_new_text(fleets, salted):
     assert fleet.explain()["verdict"] is None
 
 
+def test_rollouts_that_read_the_same_files_in_one_order_only_append(fleets):
+    fleet = fleets()
+    prompts = [fleet.text(1500) for _ in range(6)]
+    for _ in range(10):
+        file = fleet.text(1000, 3000)
+        for prompt in prompts:
+            fleet.serve(prompt)
+            prompt.extend(fleet.text(20, 40) + file)
+    assert fleet.explain()["verdict"] is None
+
+
+def test_a_reminder_at_the_end_of_all_prompts_has_no_fixed_position(fleets):
+    fleet = fleets()
+    reminder = fleet.text(400)
+    verdict = agents(fleet, lambda *parts: parts[-1].append(reminder)).explain()["verdict"]
+    assert (verdict["cause"], verdict["position"], "reminders" in verdict["remedy"]) == ("changed", None, True)
+
+
+@pytest.mark.parametrize("tool_tokens", [40, 170])
+def test_shuffled_tools_are_found_at_the_first_tool_although_most_prompts_hit_it(fleets, tool_tokens):
+    def shuffle_six(fleet, system, tools, history):
+        tools[:] = [tool[begin : begin + tool_tokens] for tool in tools for begin in (0, 200)]
+        fleet.chance.shuffle(tools)
+
+    assert agents(fleets(), shuffle_six).explain()["verdict"]["position"] == SYSTEM
+
+
 def test_a_prompt_below_512_tokens_can_be_evicted(fleets):
     fleet = fleets(store_tokens=0)
     prompt = fleet.text(400)
@@ -152,6 +179,7 @@ def test_a_prompt_from_before_the_record_can_be_evicted(fleets):
         ({}, {"reason": Reason.NO_STATE, "stored": 2048}, {"evicted": 2048}),
         ({"may_save": False}, {}, {"never_stored forbidden": 2048}),
         ({"seconds": 11}, {}, {"never_stored concurrent": 2048}),
+        ({"seconds": 60, "answer": [7] * 2000}, {}, {"evicted": 2048}),
         ({"seconds": 11, "hit": 512}, {}, {"never_stored concurrent": 1536, "evicted": 512}),
     ],
 )
@@ -169,6 +197,15 @@ def test_a_shared_prefix_has_no_state_although_nothing_was_evicted(fleets):
     fleet.serve(shared + fleet.text(1000))
     fleet.serve(shared + fleet.text(1000), hit=0, reason=Reason.NO_STATE)
     assert tokens_of(fleet.explain()) == {"new": 4048, "not_loaded no_state": 2048}
+
+
+@pytest.mark.parametrize(("requests", "has_verdict"), [(2, False), (20, True)])
+def test_a_cold_start_gets_no_verdict(fleets, requests, has_verdict):
+    fleet = fleets()
+    shared = fleet.text(512)
+    for _ in range(requests):
+        fleet.serve(shared + fleet.text(2000), hit=0, reason=Reason.NO_STATE)
+    assert bool(fleet.explain()["verdict"]) == has_verdict
 
 
 def test_the_last_block_of_a_repeated_prompt_is_not_avoidable(fleets):

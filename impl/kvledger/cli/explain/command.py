@@ -10,6 +10,7 @@ import typer
 from kvledger.cli.common import AsJson, console, error_console, told
 from kvledger.cli.explain.report import make_report
 from kvledger.cli.explain.show import show
+from kvledger.cli.explain.simulated import simulate
 from kvledger.cli.traces import check_plot, long_work, trace_paths, write_plot
 from kvledger.sizing.trace import read_trace
 
@@ -33,6 +34,8 @@ def explain(
         check_plot(plot)
     with told(), long_work() as progress, read_trace(trace_paths(records), progress=progress) as trace:
         tallies = tally_records(trace, progress, by_tenant=by_tenant)
+        if not tallies.whole.requests:
+            tallies = simulate(trace, progress)
     report = make_report(tallies)
     for warning in report.warnings:
         error_console.print(f"warning: {warning}")

@@ -4,12 +4,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvledger.cli import units
-from kvledger.cli.explain.words import REMOVED_TEXT, where, words_of
+from kvledger.cli.explain.words import ONE_PLACE, REMOVED_TEXT, where, words_of
 from kvledger.misses.causes import Cause, Position
 from kvledger.misses.tally import Tallies, Tally, quantile
 
 NOTABLE = 0.05
 """A smaller share of the prefill gets no verdict."""
+OF_COLD_START = frozenset({"concurrent", "no_state"})
+"""These details hit a few requests for each new system prompt. They get a verdict only if they are frequent or large."""
+FREQUENT = 10
+LARGE = 0.25
 MOST_CHANGES = 3
 MOSTLY = 0.75
 
@@ -93,7 +97,7 @@ def _split(tally: Tally) -> dict[str, Any]:
         Change(position=position.first, end=position.end, tokens=tokens, share=tokens / computed)
         for position, tokens in tally.changes(MOST_CHANGES)
     ]
-    avoidable = [share for share in causes if share.cause is not Cause.NEW and share.share >= NOTABLE]
+    avoidable = [row for row in causes if _needs_verdict(row, tally)]
     return {
         "requests": tally.requests,
         "prompt_tokens": tally.prompt_tokens,
@@ -104,15 +108,22 @@ def _split(tally: Tally) -> dict[str, Any]:
     }
 
 
+def _needs_verdict(row: Share, tally: Tally) -> bool:
+    is_cold_start = row.detail in OF_COLD_START and tally.requests_by_detail[row.detail] < FREQUENT
+    least = LARGE if is_cold_start else NOTABLE
+    return row.cause is not Cause.NEW and row.share >= least
+
+
 def _verdict(largest: Share, changes: list[Change], tally: Tally) -> Verdict:
     _, finding, remedy = words_of(largest.cause, largest.detail)
     position = None
     if largest.cause is Cause.CHANGED:
-        if tally.behind_removed_text >= MOSTLY * largest.tokens:
-            remedy = REMOVED_TEXT
         if 2 * changes[0].tokens > largest.tokens:
             position = changes[0].position
             finding = _one_change(changes[0], largest)
+            remedy = ONE_PLACE
+        if tally.behind_removed_text >= MOSTLY * largest.tokens:
+            remedy = REMOVED_TEXT
     text = f"{largest.share:.0%} of the prefill {finding}."
     if largest.cause is Cause.EVICTED and (idle_s := quantile(tally.evicted_tokens, 0.5)):
         text += f" They typically came back after {units.duration(idle_s)}."

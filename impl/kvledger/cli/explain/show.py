@@ -4,7 +4,7 @@ from rich.table import Table
 
 from kvledger.cli import units
 from kvledger.cli.common import console, wide_console
-from kvledger.cli.explain.report import NOTABLE, Report, Split, Tenant
+from kvledger.cli.explain.report import Report, Split, Tenant
 from kvledger.cli.explain.words import printable, where, words_of
 from kvledger.misses.causes import Cause, Position
 
@@ -33,7 +33,7 @@ def show(report: Report) -> None:
     elif report.simulated:
         console.print("These records show no avoidable cause. A new record would also show changed prompts.")
     else:
-        console.print(f"The prefill is mostly new text. No avoidable cause reaches {NOTABLE:.0%} of it.")
+        console.print("The prefill is mostly new text. No avoidable cause is large.")
 
 
 def _causes(report: Report) -> Table:

@@ -14,32 +14,28 @@ class Words(NamedTuple):
     """Empty if nobody can avoid this prefill."""
 
 
-TITLES = {
-    Cause.NEW: "new text",
-    Cause.EVICTED: "evicted",
-    Cause.CHANGED: "behind a change",
-    Cause.NOT_LOADED: "stored, but not loaded",
-    Cause.NEVER_STORED: "never stored",
-    Cause.OTHER_KEYS: "other weights, adapter or salt",
-}
+ONE_PLACE = (
+    "Compare two prompts of one conversation there. "
+    "Move a time or an id to the prompt's end, and keep tools and documents in one order."
+)
 REMOVED_TEXT = (
     "A client or the chat template removes text, such as old reasoning or old turns. "
     "Keep that text, or remove more of it at once and less often."
 )
 _WORDS = {
-    (Cause.NEW, ""): Words(TITLES[Cause.NEW]),
+    (Cause.NEW, ""): Words("new text"),
     (Cause.NEW, "or_changed"): Words("new text, or behind a change"),
     (Cause.EVICTED, ""): Words(
-        TITLES[Cause.EVICTED],
+        "evicted",
         "repeats prompts that the store no longer had",
         "Give the store more memory or a disk tier; `kvledger plan` shows what each size gains. "
         "If the store is not full, look for failed saves with `kvledger watch`.",
     ),
     (Cause.CHANGED, ""): Words(
-        TITLES[Cause.CHANGED],
+        "behind a change",
         "follows changes at many positions of otherwise equal prompts",
-        "Compare two prompts of one conversation there. "
-        "Move a time or an id to the prompt's end, and keep tools and documents in one order.",
+        "Let each turn only append to the previous prompt. "
+        "Look for text that a client rewrites or moves, such as reasoning, reminders, tools or documents.",
     ),
     (Cause.NEVER_STORED, "answer"): Words(
         "never stored: earlier answers",
@@ -47,7 +43,7 @@ _WORDS = {
         "Set save_decode_cache: true, or send all turns of a conversation to one engine.",
     ),
     (Cause.NEVER_STORED, "concurrent"): Words(
-        "never stored: computed at the same time",
+        "never stored: concurrent",
         "repeats prompts that another request was still computing",
         "Send requests with the same prefix to one engine, or send one of them ahead of the others.",
     ),
@@ -59,17 +55,19 @@ _WORDS = {
     (Cause.OTHER_KEYS, "weights"): Words(
         "other weights",
         "repeats prompts that were computed with other weights, or in another namespace",
-        "That is right after an update of the weights. Otherwise compare the engines' namespaces (docs/identity.md).",
+        "That is right after new weights, or after a reset of the connector. "
+        "Otherwise compare the engines' namespaces (docs/identity.md).",
     ),
     (Cause.OTHER_KEYS, "adapter"): Words(
         "other adapter",
         "repeats prompts that were computed with another adapter",
+        "Different adapters cannot share hits. "
         "Keep a conversation on one adapter, and give an adapter the same name and path on all engines.",
     ),
     (Cause.OTHER_KEYS, "salt"): Words(
         "other cache_salt",
         "repeats prompts that were computed with another cache_salt",
-        "Give one cache_salt to all requests that may share hits, instead of one to each request.",
+        "That is right for clients that must not share hits. Give all other requests the same cache_salt.",
     ),
 }
 _FAILED_LOADS = "Look for warnings about failed loads in the engines' logs, and run `kvledger doctor`."
@@ -95,7 +93,7 @@ def words_of(cause: Cause, detail: str) -> Words:
         return _WORDS[cause, detail]
     reason = printable(detail)
     remedy = LOAD_REMEDIES.get(detail, "docs/troubleshooting.md explains this reason.")
-    return Words(f"{TITLES[cause]}: {reason}", f"was stored, but not loaded ({reason})", remedy)
+    return Words(f"stored, but not loaded: {reason}", f"was stored, but not loaded ({reason})", remedy)
 
 
 def where(position: Position) -> str:

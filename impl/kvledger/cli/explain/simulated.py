@@ -1,0 +1,43 @@
+"""Explains records of 0.6.0 and the traces of other programs. These have no hits, so `kvledger plan`'s simulation gives them."""
+
+from kvledger.cli.plan.scenario import Question, Scenario
+from kvledger.misses.causes import Cause
+from kvledger.misses.tally import Tallies
+from kvledger.sizing.routing import Routing
+from kvledger.sizing.trace import Progress, Trace
+
+NO_HITS = (
+    "these files have no hits and no tenants, because kvledger 0.6.0 or another program has written them. "
+    "The prefill is simulated, and changed prompts count as new text; record again to see all causes"
+)
+NO_SIZES = "the files do not tell the store's size, so nothing counts as evicted; `kvledger plan` takes that size"
+
+
+def simulate(trace: Trace, progress: Progress) -> Tallies:
+    knows_model = bool(trace.facts) and all(facts.token_bytes or facts.state_bytes for facts in trace.facts.values())
+    question = Question(
+        model=None,
+        token_bytes=None if knows_model else 1,  # an endless store needs no sizes
+        state_bytes=None,
+        memory_bytes=None,
+        disk_bytes=None,
+        cache_bytes=None,
+        engines=None,
+        routing=Routing.RECORDED,
+        warm_up=0.0,
+    )
+    scenario = Scenario(trace, question, progress)
+    fleet = scenario.fleet(scenario.routing)
+    tallies = Tallies(engines=set(scenario.traffic.engines), seconds=scenario.seconds, is_simulated=True)
+    tallies.warnings = [*trace.warnings, NO_HITS]
+    tallies.whole.requests = len(trace)
+    tallies.whole.prompt_tokens = fleet.tokens
+    best = fleet.endless.hit_rate
+    tallies.whole.tokens[Cause.NEW, "or_changed"] = round((1 - best) * fleet.tokens)
+    sizes = {"memory": scenario.facts.memory_bytes, "disk": scenario.facts.disk_bytes}
+    if knows_model and any(sizes.values()):
+        today = max(fleet.outcome(tier, size).hit_rate for tier, size in sizes.items() if size)
+        tallies.whole.tokens[Cause.EVICTED, ""] = round(max(0, best - today) * fleet.tokens)
+    else:
+        tallies.warnings.append(NO_SIZES)
+    return tallies
