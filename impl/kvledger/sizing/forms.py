@@ -1,8 +1,8 @@
 """Turns a file of any known form into lines like those of a record. The file's first request tells the form."""
 
-import math
 import re
-from collections.abc import Callable, Iterator
+from array import array
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 
@@ -71,19 +71,14 @@ class TraceFile:
         source = chain([first], self._texts)
         if "prefill" in fields or _RECORDING_ENGINE.fullmatch(str(fields.get("engine"))):
             self.is_record = True
-            return self._recorded(source)
+            return self._in_ms((text.parse(self._block_tokens) for text in source), TimeUnit.MS, has_dates=True)
         if "chunk_hashes" in fields:
-            return self._in_ms(self._lookups(source), TimeUnit.S, is_sure=True)
+            return self._in_ms(self._lookups(source), TimeUnit.S, has_dates=True)
         if "parent_chat_id" in fields:
-            return self._in_ms(self._chats(source), TimeUnit.S, is_sure=False)
+            return self._in_ms(self._chats(source), TimeUnit.S)
         schedule = Schedule(first, self._block_tokens, self._warn)
         self.has_times = schedule.has_times
-        return self._in_ms(schedule.lines(source), TimeUnit.MS, is_sure=not self.has_times)
-
-    def _recorded(self, source: Iterator[Text]) -> Iterator[Line]:
-        for text in source:
-            self.requests += 1
-            yield text.parse(self._block_tokens)
+        return self._in_ms(schedule.lines(source), TimeUnit.MS)
 
     def _chats(self, source: Iterator[Text]) -> Iterator[Line]:
         first_turns: dict[str, str] = {}
@@ -104,7 +99,9 @@ class TraceFile:
             full = lookup.seq_len // lookup.chunk_size
             before_last_token = (lookup.seq_len - 1) // lookup.chunk_size  # LMCache may look up only these
             if len(lookup.chunk_hashes) not in (full, before_last_token):
-                remedy = f"a seq_len of {lookup.seq_len} needs {full} at a chunk_size of {lookup.chunk_size}; mend the line"
+                remedy = (
+                    f"a seq_len of {lookup.seq_len} needs {full} at a chunk_size of {lookup.chunk_size}; mend the line"
+                )
                 raise text.error("chunk_hashes", f"has {len(lookup.chunk_hashes)} hashes", remedy)
             models.add(lookup.model_name)
             seed = xxhash.xxh3_64_intdigest(lookup.model_name.encode())  # LMCache's hashes cover only the tokens
@@ -124,22 +121,22 @@ class TraceFile:
                 "if the models' sizes differ, keep only the lines of one model"
             )
 
-    def _in_ms(self, lines: Iterator[Line], usual: TimeUnit, *, is_sure: bool) -> Iterator[Line]:
+    def _in_ms(self, lines: Iterator[Line], usual: TimeUnit, *, has_dates: bool = False) -> Iterator[Line]:
+        """In a form that has dates, a short or long duration is no reason for doubt."""
         unit_ms = UNIT_MS[self._time_unit or usual]
-        first = math.inf
-        last = -math.inf
-        has_fractions = False
+        times = array("d")
         for line in lines:
-            self.requests += 1
-            first = min(first, line.timestamp)
-            last = max(last, line.timestamp)
-            has_fractions = has_fractions or line.timestamp % 1 > 0
+            times.append(line.timestamp)
             line.timestamp *= unit_ms
             yield line
-        if is_sure or self._time_unit or first == last:
+        self.requests = len(times)
+        first = min(times)
+        last = max(times)
+        if not self.has_times or self._time_unit or first == last:
             return
         seconds = (last - first) * unit_ms / 1000
-        likely = _unit_of_date(first) or _unit_of_duration(usual, seconds, self.requests, has_fractions=has_fractions)
+        by_duration = _unit_of_duration(usual, seconds, times)
+        likely = _unit_of_date(first) or (usual if has_dates else by_duration)
         if likely != usual:
             duration = f"{seconds / DAY_S:,.0f} days" if seconds > 2 * DAY_S else f"{seconds:,.3f} s"
             self._warn(
@@ -154,10 +151,10 @@ def _unit_of_date(timestamp: float) -> TimeUnit | None:
     return next((unit for unit, unit_ms in UNIT_MS.items() if 1.5e12 < timestamp * unit_ms < 2.5e12), None)
 
 
-def _unit_of_duration(usual: TimeUnit, seconds: float, requests: int, *, has_fractions: bool) -> TimeUnit:
+def _unit_of_duration(usual: TimeUnit, seconds: float, times: Sequence[float]) -> TimeUnit:
     """In the next smaller unit, a week of traffic looks like ten minutes. In the next larger unit, an hour looks like 42 days."""
     if seconds > 30 * DAY_S:
         return next(unit for unit in TimeUnit if UNIT_MS[unit] < UNIT_MS[usual])
-    is_dense = seconds < 600 and requests > max(20, 100 * seconds)
-    is_brief = seconds < 30 and (has_fractions or requests > 100)
+    is_dense = seconds < 600 and len(times) > max(20, 100 * seconds)
+    is_brief = seconds < 30 and (len(times) > 100 or any(time % 1 for time in times))
     return TimeUnit.S if is_dense or is_brief else usual

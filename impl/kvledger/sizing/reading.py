@@ -97,7 +97,7 @@ class Text(NamedTuple):
             value = given[name]
             fields[name] = list(map(_id, value)) if isinstance(value, list) else _number(value)
         try:
-            return msgspec.convert(fields, form)
+            return msgspec.convert(fields, form, strict=False)
         except msgspec.ValidationError as error:
             for field in msgspec.structs.fields(form):
                 if field.required and field.name not in given:
@@ -113,7 +113,12 @@ class Text(NamedTuple):
         return self.error(name, "is missing", FORMAT if name in Line.__struct_fields__ else "mend or remove the line")
 
     def not_json(self) -> TraceError:
-        return self.error("request", f"{self.text[:40]!r} is no JSON object", FORMAT)
+        problem = f"{self.text[:40]!r} is no JSON object"
+        try:
+            _ANY_JSON.decode(self.text)
+        except (msgspec.DecodeError, RecursionError) as error:
+            problem += f" ({str(error).removeprefix('JSON is malformed: ')})"
+        return self.error("request", problem, FORMAT)
 
     def error(self, field: str, problem: str, remedy: str) -> TraceError:
         return TraceError(self.path, self.number, field, problem, remedy)

@@ -177,3 +177,21 @@ def test_a_full_temporary_disk_is_named(file, monkeypatch):
     monkeypatch.setattr(tempfile, "TemporaryFile", lambda **_: open("/dev/full", "r+b"))  # noqa: SIM115
     with pytest.raises(TraceError, match=r"temporary file cannot be written \(No space left on device\); set TMPDIR"):
         read(file)
+
+
+def test_nested_numbers_may_be_written_in_other_ways(file):
+    file.write_text(recorded([0], prefill={"hit": 512.0, "stored": "1024", "reason": "too_slow"}))
+    with read_trace([file]) as trace:
+        assert (trace[0].prefill.hit, trace[0].prefill.stored) == (512, 1024)
+
+
+def test_a_record_whose_dates_have_become_seconds_gets_a_warning(file):
+    file.write_text(recorded([1_800_000_000, 1_800_000_060]))
+    (warning,) = read(file)[1]
+    assert "may be seconds" in warning
+
+
+def test_the_mistake_in_a_long_line_is_named(file):
+    file.write_text(TEXT.replace("]}", "],}"))
+    with pytest.raises(TraceError, match=r"line 1: .*trailing comma"):
+        read(file)
