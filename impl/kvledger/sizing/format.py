@@ -98,7 +98,3 @@ class Line(Struct, kw_only=True, omit_defaults=True, gc=False):
     """A fingerprint of the key of the ids. Lines with different keys have no id in common."""
     session_id: str | int = ""
     """Equal in the turns of one conversation, if the trace says so. Records do not."""
-
-    def __post_init__(self) -> None:
-        if self.prefill is not None and self.prefill.hit > self.input_length:
-            raise ValueError(f"prefill.hit = {self.prefill.hit} exceeds input_length = {self.input_length}")

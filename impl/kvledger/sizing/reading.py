@@ -66,6 +66,10 @@ class Text(NamedTuple):
         return line
 
     def keep_full_blocks(self, line: Line) -> None:
+        """Also checks that the ids and the hit fit the prompt's length."""
+        if line.prefill is not None and line.prefill.hit > line.input_length:
+            problem = f"= {line.prefill.hit} exceeds input_length = {line.input_length}"
+            raise self.error("prefill.hit", problem, "mend or remove the line")
         full, rest = divmod(line.input_length, line.block_tokens)
         begun = full + bool(rest)
         if len(line.hash_ids) not in (full, begun):

@@ -132,6 +132,7 @@ def test_lines_with_a_nested_object_need_no_slow_parser(file, monkeypatch):
     ("more", "field"),
     [
         ({"prefill": {"hit": -1}}, "prefill"),
+        ({"prefill": {"hit": 1101, "reason": "full_hit"}}, "prefill.hit"),
         ({"hash_ids": None}, "hash_ids"),
         ({"output_length": None}, "output_length"),
     ],
