@@ -95,11 +95,15 @@ def hit_rates(curve: dict[str, Any]) -> list[list[float]]:
     return [[100 - computed for computed in row] for row in zip(*columns, strict=True)]
 
 
-def hit_rates_table(benchmark: str) -> str:
+def hit_rates_table(benchmark: str, no_store: str = "") -> str:
+    """`no_store` names the result that has the same replay without a store."""
     lines = ["| model, memory of the store | in-tree | kvledger | an endless store |", "| --- | ---: | ---: | ---: |"]
     for name in REPLAYED_MODELS:
         curve = published("curves", name, benchmark)
         model = curve["x_name"].partition(":")[0]
+        if no_store:
+            rate = 100 - published("curves", name, no_store)["series"]["no store"][0]
+            lines.append(f"| {model}, no store | {rate:.1f} % | {rate:.1f} % | |")
         for gib, rates in zip(curve["x"], hit_rates(curve), strict=True):
             cells = [f"{rate:.1f} %" for rate in rates]
             lines.append(f"| {model}, {gib:,.0f} GiB | {' | '.join(cells)} |")
@@ -206,7 +210,8 @@ PARTS: list[tuple[str, str, Callable[[], str]]] = [
     *(("settings.md", group, functools.partial(settings_list, group)) for group in (*GROUPS, "tuning")),
     ("metrics.md", "metrics", metrics_table),
     ("../README.md", "gains", gains),
-    ("comparison.md", "agents", functools.partial(hit_rates_table, "replay")),
+    ("comparison.md", "agents", functools.partial(hit_rates_table, "replay", "no_store/replay")),
+    ("comparison.md", "sessions", functools.partial(hit_rates_table, "sessions/replay", "sessions/replay")),
     ("comparison.md", "chats", functools.partial(hit_rates_table, "chats/replay")),
     ("comparison.md", "hits", hits_table),
     ("comparison.md", "speed", speed_table),

@@ -17,12 +17,12 @@ WORTH_FROM_REQUESTS = 40_000
 @functools.cache
 def compiled_play() -> Callable[[Cache], None]:
     """Returns a faster `Cache.play`. Raises ImportError without numba, and OSError if the host forbids compiled code."""
-    import numba
-    from numba.experimental import jitclass
-    from numba.extending import register_jitable
+    import numba  # type: ignore[import-untyped]
+    from numba.experimental import jitclass  # type: ignore[import-untyped]
+    from numba.extending import register_jitable  # type: ignore[import-untyped]
 
     register_jitable(goes_first)
-    methods = dict(inspect.getmembers(Cache, inspect.isfunction))
+    methods: dict[str, object] = dict(inspect.getmembers(Cache, inspect.isfunction))
     methods["__init__"] = lambda _: None
 
     @functools.cache
