@@ -8,7 +8,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request
 
 from tests.generated.client import Client
-from tests.generated.story import Finding, Setup
+from tests.generated.story import TENSOR_ADAPTER, Finding, Setup
 from tests.published.engine import Engine
 
 
@@ -25,6 +25,10 @@ class Prefill:
     """What the connectors have returned for the answer."""
     is_whole: bool = False
     """Whether the prompt was computed when the request ended."""
+
+    @property
+    def computed(self) -> int:
+        return self.tokens - self.start
 
 
 class Prefills:
@@ -53,9 +57,10 @@ class Prefills:
         return self._allocate(request, *arguments, **options)
 
     def _note_and_free(self, request, *arguments, **options):
-        self.of[request].is_whole = request.num_computed_tokens >= request.num_prompt_tokens
+        prefill = self.of[request]
+        prefill.is_whole = prefill.start is not None and request.num_computed_tokens >= prefill.tokens
         results = self._free(request, *arguments, **options)
-        self.of[request].parameters = results[0] or {}
+        prefill.parameters = results[0] or {}
         return results
 
 
@@ -86,7 +91,7 @@ def check_receipt(number: int, client: Client, prefill: Prefill, setup: Setup, *
         "from_memory": loaded - from_disk,
         "from_disk": from_disk,
         "from_other_connector": of_sibling,
-        "computed": prefill.tokens - prefill.start,
+        "computed": prefill.computed,
     }
     reasons = _reasons(client, prefill, setup, has_store_failed=has_store_failed)
     if not any(receipt == observed | {"reason": reason} for reason in reasons):
@@ -105,10 +110,11 @@ def _reasons(client: Client, prefill: Prefill, setup: Setup, *, has_store_failed
         return [*reasons, "request_option"]
     if turn.skips_cache:
         return [*reasons, "needs_all_tokens"]
-    computed = prefill.tokens - prefill.start
+    if turn.adapter == TENSOR_ADAPTER:  # the ranks may have dropped it, and it has no files
+        reasons.append("unknown_input")
     always_computed = model.config.num_prefill_lookahead_tokens + client.engine.scheduler.prefix_replay_tokens
-    if computed <= model.common_block_tokens + always_computed:
+    if prefill.computed <= model.common_block_tokens + always_computed:
         reasons.append("full_hit")
-    if computed > 1:
+    if prefill.computed > 1:
         reasons.append("no_hit")
     return reasons
