@@ -22,39 +22,44 @@ CASES = ((2048, 200), (32_768, 200), (32_768, 1), (2048, 1))
 
 
 def run(options: Options) -> Findings:
-    lines = ["| prompt | answer | share of the scheduler's CPU time, median (worst) |", "| ---: | ---: | ---: |"]
+    lines = [
+        "| prompt | answer | share of the scheduler's CPU time, median (worst) | with the record's own thread |",
+        "| ---: | ---: | ---: | ---: |",
+    ]
     for prompt, answer in CASES:
-        shares = [_share(prompt, answer) for _ in range(options.repetitions(3, 1))]
-        lines.append(f"| {prompt:,} | {answer} | {statistics.median(shares):.2%} ({max(shares):.2%}) |")
+        rounds = [_shares(prompt, answer) for _ in range(options.repetitions(5, 1))]
+        cells = [f"{statistics.median(shares):.2%} ({max(shares):.2%})" for shares in zip(*rounds, strict=True)]
+        lines.append(f"| {prompt:,} | {answer} | {' | '.join(cells)} |")
     return Findings(tables=["\n".join(lines)])
 
 
-def _share(prompt: int, answer: int) -> float:
-    """It includes the record's thread, which shares the interpreter lock."""
-    spent: list[float] = []
+def _timed(real: Callable[..., Any], spent: list[float]) -> Callable[..., Any]:
+    def call(*arguments: Any) -> Any:
+        begin = time.thread_time()
+        result = real(*arguments)
+        spent.append(time.thread_time() - begin)
+        return result
 
-    def timed(real: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any) -> Any:
-            begin = time.thread_time()
-            result = real(*arguments)
-            spent.append(time.thread_time() - begin)
-            return result
+    return call
 
-        return call
 
+def _shares(prompt: int, answer: int) -> tuple[float, float]:
+    """Without and with the record's thread, which shares the interpreter lock."""
+    of_adding: list[float] = []
+    of_writing: list[float] = []
+    of_scheduler: list[float] = []
+    requests = 2 * REQUESTS * (32_768 // prompt if answer == 1 else 1)
     with ExitStack() as stack:
-        for name in ("add", "_write"):
-            stack.enter_context(mock.patch.object(RequestRecord, name, timed(getattr(RequestRecord, name))))
+        for name, spent in (("add", of_adding), ("_write", of_writing)):
+            stack.enter_context(mock.patch.object(RequestRecord, name, _timed(getattr(RequestRecord, name), spent)))
+        stack.enter_context(on_store())
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
         stack.enter_context(mock.patch.dict(os.environ, KVLEDGER_RECORD_DIR=directory))
-        stack.enter_context(on_store())
         shape = replace(room_for(REQUESTS, 65_536), max_model_len=65_536, max_num_batched_tokens=8192)
         engine = stack.enter_context(closing(BenchScheduler(KVLEDGER, shape)))
-        whole_s = 0.0
-        for number in range(REQUESTS * 32_768 // prompt if answer == 1 else 2 * REQUESTS):
-            tokens, begin = prompt_of(number, prompt), time.thread_time()
-            engine.add(tokens, answer)
-            whole_s += time.thread_time() - begin
-        while engine.scheduler.has_requests():
-            whole_s += engine.step().whole_s
-    return sum(spent) / whole_s
+        add = _timed(engine.add, of_scheduler)
+        for number in range(requests):
+            add(prompt_of(number, prompt), answer)
+            while (number + 1) % REQUESTS == 0 and engine.scheduler.has_requests():
+                of_scheduler.append(engine.step().whole_s)
+    return sum(of_adding) / sum(of_scheduler), sum(of_adding + of_writing) / sum(of_scheduler)
