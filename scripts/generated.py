@@ -125,7 +125,8 @@ def gains() -> str:
         "([a small model on a CPU](bench/results/result.md#real-engines)).\n"
         "- **A higher hit rate with hybrid models.** Against vLLM's in-tree Mooncake connector, "
         f"[replayed coding agents](docs/comparison.md#hit-rate) get {lead_over_in_tree('kimi-k3')} with Kimi K3, "
-        f"and {lead_over_in_tree('llama')} with Llama.\n"
+        f"and {lead_over_in_tree('llama')} with Llama, if they are routed at random. "
+        "[A router that keeps sessions](docs/sizing.md#routing) leaves less to gain for any store.\n"
     )
 
 
