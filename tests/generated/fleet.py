@@ -22,6 +22,7 @@ from tests.generated.lines import unmeasured
 from tests.generated.lower_tier import LowerTier
 from tests.generated.pool import Pool
 from tests.generated.prefills import Prefills, check_receipt
+from tests.generated.records import Records, impossible_causes
 from tests.generated.reference import Reference
 from tests.generated.sibling import Sibling
 from tests.generated.story import Finding, Setup, Story, Text, Turn, is_picture, texts_of
@@ -85,6 +86,9 @@ class Fleet:
         self._engines = [first, self._start(connector_config(setup, folder, 1))]
         self._pools = [Pool(engine) for engine in self._engines]
         self._prefills = [Prefills(engine) for engine in self._engines]
+        record_dir = setup.settings.get("record_dir")
+        recorded = {number: watcher for number, watcher in enumerate(self._prefills) if setup.uses_store(number)}
+        self._records = Records(folder / record_dir, recorded) if record_dir else None
         self._trainers = [Trainer(engine, setup) for engine in self._engines]
         self._accounts = [trainer.account for trainer in self._trainers]
         self._incidents.trainers = self._trainers
@@ -139,6 +143,7 @@ class Fleet:
         self._empty("all")
         self._ballast.begin_story()
         self._reference.forget()
+        self._forget_prefills()
         # At the end, each engine that saves prompts must still do so.
         savers = [number for number, role in enumerate(self._setup.roles) if role != "kv_consumer"]
         probes = [Turn(adds=self._model.common_block_tokens + 3, engine=number) for number in savers]
@@ -155,6 +160,7 @@ class Fleet:
             may_be_mute = self._saves_less or self._accounts[probe.engine].may_be_mute
             if not self._read_back() and not may_be_mute:
                 raise Finding("saves no more", f"engine {probe.engine} saved nothing of a new prompt")
+        self._check_records()
         self._check_health()
         for engine in self._engines:
             self._seen["draft tokens: accepted"] += engine.runner.accepted_tokens
@@ -356,6 +362,25 @@ class Fleet:
         prefill = self._prefills[client.turn.engine].of[client.request]
         shown = check_receipt(number, client, prefill, self._setup, has_store_failed=self._incidents.has_store_failed)
         self._seen.update(f"receipts: {one}" for one in shown)
+
+    def _forget_prefills(self) -> None:
+        if self._records:
+            self._records.forget()
+        for watcher in self._prefills:
+            watcher.of.clear()
+
+    def _check_records(self) -> None:
+        if self._records is None:
+            return
+        has_new_keys = any(account.has_changed for account in self._accounts)
+        may_lose = self._incidents.has_store_failed or bool(self._may_refuse)
+        is_muted = self._is_muted or any(account.has_refused_reset for account in self._accounts)
+        impossible = impossible_causes(
+            self._setup, self._clients, has_new_keys=has_new_keys, may_lose=may_lose, is_muted=is_muted
+        )
+        for cause, tokens in self._records.check(self._clients, impossible).items():
+            self._seen[f"explained tokens: {cause}"] += tokens
+        self._seen["total: explained stories"] += 1
 
     def _check_health(self) -> None:
         for number, (engine, pool) in enumerate(zip(self._engines, self._pools, strict=True)):

@@ -1,7 +1,7 @@
 """Splits each request's prefill into its causes. Positions count tokens from the prompt's beginning.
 
-Behind its hit, a prompt has up to three stretches. The store had the first stretch. An earlier request had the same prefix up to the
-end of the second stretch. The third stretch has a new prefix, and only marks can tell whether its text is new, too.
+Behind its hit, a prompt has up to three stretches. The store had the first stretch. An earlier request had the same prefix
+up to the end of the second stretch. The third stretch has a new prefix, and only marks can tell whether its text is new, too.
 """
 
 from bisect import bisect_left
@@ -43,7 +43,7 @@ class Analysis:
         """The parts add up to the request's computed tokens."""
         parts: list[Part] = []
         if prefill.reason != "full_hit":
-            if match.prefix.end > prefill.hit:
+            if match.prefix.end > prefill.hit + prefill.replayed:
                 parts += self._missed_prefix(request, prefill, match.prefix)
             if match.text is not None:
                 parts += self._changed(request, prefill, match.prefix, match.text)
@@ -60,14 +60,23 @@ class Analysis:
         return request, request.prefill
 
     def _missed_prefix(self, request: Request, prefill: Prefill, prefix: Prefix) -> Iterator[Part]:
+        first = prefill.hit + prefill.replayed  # no hit would save these tokens
         if prefill.reason not in STORE_LACKS_BLOCK or not prefix.owner:
-            yield Part(Cause.NOT_LOADED, prefill.reason, prefix.end - prefill.hit)
+            yield Part(Cause.NOT_LOADED, prefill.reason, prefix.end - first)
             return
-        begin = min(max(prefill.hit, prefill.stored), prefix.end)
-        if prefill.reason == "no_state" and prefix.is_whole_prompt:  # the owner has stored a state at its prompt's end
-            begin = prefill.hit
-        yield Part(Cause.NOT_LOADED, prefill.reason, begin - prefill.hit)
-        yield from _not_in_store(request.at_ms + prefill.admitted_ms, *self._earlier(prefix.owner), begin, prefix.end)
+        begin = min(max(first, prefill.stored), prefix.end)
+        owner, earlier = self._earlier(prefix.owner)
+        block = prefill.store_block or 1
+        owners_state = (
+            (owner.tokens - 1) // block * block
+        )  # a request stores a state behind its prompt's last whole block
+        if prefill.reason == "no_state" and first < owners_state <= prefix.end:
+            begin = first
+        yield Part(Cause.NOT_LOADED, prefill.reason, begin - first)
+        if begin // block == prefix.end // block and not prefix.is_whole_prompt:  # a fork within a block
+            yield Part(Cause.NOT_LOADED, "no_state", prefix.end - begin)
+        else:
+            yield from _not_in_store(request.at_ms + prefill.admitted_ms, owner, earlier, begin, prefix.end)
 
     def _changed(self, request: Request, prefill: Prefill, prefix: Prefix, text: KnownText) -> Iterator[Part]:
         """Known text follows a change if it comes from another version of this prompt. A file that is read twice does not."""
@@ -88,7 +97,7 @@ class Analysis:
             return  # the request only appends to its own conversation
         position = self._first_change(request, prefix, source) or position
         if version := _id_at(request, source.shared_blocks):
-            self._changes.setdefault(version, position)
+            self._changes[version] = position
         yield Part(Cause.CHANGED, "", text.tokens, position, source.shift < 0)
 
     def _source(self, request: Request, prefix: Prefix, text: KnownText) -> _Source:
@@ -107,7 +116,12 @@ class Analysis:
 
     def _first_change(self, request: Request, prefix: Prefix, source: _Source) -> Position | None:
         """A prompt may begin like a stored version, as with an earlier order of tools. Its known prefix then passes the change."""
-        versions = _id_at(request, source.shared_blocks), _id_at(source.request, source.shared_blocks)
+        if prefix.end == source.shared_blocks * request.block_tokens:
+            return None
+        related = [request, source.request]
+        if prefix.owner:
+            related.append(self._earlier(prefix.owner)[0])
+        versions = [_id_at(one, source.shared_blocks) for one in related]
         positions = [self._changes[version] for version in versions if version in self._changes]
         passed = [position for position in positions if position.first < prefix.end]
         return min(passed, key=attrgetter("end"), default=None)

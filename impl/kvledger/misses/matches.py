@@ -104,7 +104,7 @@ class Matcher:
             ends[rows[known]] = positions[known]  # the last value of a row stays
             owners[rows[known]] = earlier[known]
 
-        in_store = np.minimum([max(one.prefill.hit, one.prefill.stored) for one in batch], tokens)
+        in_store = np.minimum([_found(one.prefill) for one in batch], tokens)
         is_lost = ends > in_store
         ends = np.maximum(ends, in_store)
         is_whole_prompt = (owners != NOBODY) & (self._tokens[owners] < ends + fine_tokens + WINDOW)
@@ -112,6 +112,11 @@ class Matcher:
         owner_ends = np.where(ends > self._tokens[owners], self._with_answer[owners], self._tokens[owners])
         ends = np.where(is_lost & (owner_ends < ends + fine_tokens), np.clip(owner_ends, ends, tokens), ends)
         return list(map(Prefix, ends.tolist(), owners.tolist(), is_whole_prompt.tolist()))
+
+
+def _found(prefill: Prefill) -> int:
+    """Up to where vLLM's cache or the store had the prompt."""
+    return max(prefill.hit + prefill.replayed if prefill.hit else 0, prefill.stored)
 
 
 @functools.lru_cache(maxsize=4096)

@@ -41,6 +41,6 @@ class Seen:
         # A request that has an id twice is not its own earlier owner.
         if (is_repeated := found == entries).any():
             found = found[np.maximum.accumulate(np.where(is_repeated, 0, indexes))]
-        earlier = np.empty_like(found)
+        earlier: Numbers = np.empty_like(found)
         earlier[order] = np.where(found >> _HALF == entries >> _HALF, found & _LOW_HALF, NOBODY)
         return earlier

@@ -47,7 +47,7 @@ class Tally:
     def changes(self, most: int) -> list[tuple[Position, int]]:
         """The places where changes cost the most tokens, each with these tokens. Near positions count as one place."""
         left = Counter(self.changed_tokens)
-        places = []
+        places: list[tuple[Position, int]] = []
         while left and len(places) < most:
             centre = self._refined(left.most_common(1)[0][0], left)
             around = (

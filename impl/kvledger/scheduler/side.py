@@ -227,13 +227,14 @@ class SchedulerSide(OldSchedulerCalls):
         facts = EngineFacts(self._settings, self._plan, self.keys, self._client, read_space, disks)
         self._accounts.are_for_all = True
         key = RecordKey(self._settings, self.keys, self._client, self.tiers, directory)
-        prefills = Prefills(
-            self._plan, self.adapters, self._saves.most_tokens if Kind.STORE not in self._never else lambda _: 0
-        )
+        prefills = Prefills(self._plan, self.adapters, self._most_saved)
         faults = self.observer.faults
         self._record = RequestRecord(
             directory, self._plan, self.keys, self._turns, facts, faults, prefills=prefills, current_key=key.current
         )
+
+    def _most_saved(self, request: "Request") -> int:
+        return 0 if Kind.STORE in self._never or self._ledger.mute else self._saves.most_tokens(request)
 
     def fit_to(self, steps_in_flight: int, places: int | None) -> None:
         """Facts of vLLM's scheduler. `places`: how many requests run at once; None unless it schedules by priority."""

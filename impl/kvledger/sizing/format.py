@@ -56,6 +56,10 @@ class Prefill(Struct, omit_defaults=True, gc=False):
     """The lookup has seen the prompt in the store up to here."""
     saved: Tokens = 0
     """The engine was allowed to store the prompt and the answer up to here."""
+    replayed: Tokens = 0
+    """The model computes so many tokens at the end of each hit again."""
+    store_block: Tokens = 0
+    """The tokens of a stored block, if the model has windows or states."""
     admitted_ms: Offset = 0
     ended_ms: Offset = 0
     weights: str = ""

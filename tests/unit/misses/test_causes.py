@@ -191,12 +191,13 @@ def test_why_the_second_turn_has_missed(fleets, first, second, right):
     assert tokens_of(fleet.explain()) == {"new": 3048 - hit} | right
 
 
-def test_a_shared_prefix_has_no_state_although_nothing_was_evicted(fleets):
+@pytest.mark.parametrize("question", [40, 1000])
+def test_a_shared_document_has_no_state_although_nothing_was_evicted(fleets, question):
     fleet = fleets()
     shared = fleet.text(2048)
-    fleet.serve(shared + fleet.text(1000))
-    fleet.serve(shared + fleet.text(1000), hit=0, reason=Reason.NO_STATE)
-    assert tokens_of(fleet.explain()) == {"new": 4048, "not_loaded no_state": 2048}
+    fleet.serve(shared + fleet.text(question))
+    fleet.serve(shared + fleet.text(question), hit=0, reason=Reason.NO_STATE)
+    assert tokens_of(fleet.explain()) == {"new": 2048 + 2 * question, "not_loaded no_state": 2048}
 
 
 @pytest.mark.parametrize(("requests", "has_verdict"), [(2, False), (20, True)])

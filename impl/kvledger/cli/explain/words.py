@@ -50,7 +50,7 @@ _WORDS = {
     (Cause.NEVER_STORED, "forbidden"): Words(
         "never stored: saves were forbidden",
         "repeats prompts that an engine was not allowed to store",
-        "Check the engines' kv_role, and the request options store and max_store_tokens.",
+        "Check the engines' kv_role and faults, and the request options store and max_store_tokens.",
     ),
     (Cause.OTHER_KEYS, "weights"): Words(
         "other weights",

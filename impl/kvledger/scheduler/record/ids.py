@@ -44,8 +44,7 @@ class Ids:
         self._window_cipher = Cipher(algorithms.AES(_derive(self._key, "windows")), modes.ECB()).encryptor()
 
     def of_name(self, name: str) -> str:
-        """No name has no id."""
-        return _derive(self._key, f"name {name}")[:6].hex() if name else ""
+        return _derive(self._key, f"name {name}")[:6].hex()
 
     def of_blocks(self, hashes: Sequence[bytes]) -> NDArray[np.uint64]:
         """One id for each hash in these results of `joined`."""

@@ -2,7 +2,7 @@
 
 A rolling hash covers each window of 32 tokens, and a window with a small hash becomes a mark. So equal texts get equal marks.
 The key decides the hash, so a reader cannot tell which windows a guessed text would choose.
-The loop is compiled, and reads vLLM's tokens where they lie. Copying them out of a list would alone add 2 % to the scheduler's time.
+The loop is compiled, and reads vLLM's tokens where they lie. A copy of a list would double the record's time.
 """
 
 from array import array
@@ -23,9 +23,17 @@ ROW_BYTES = 16
 """The loop writes a hash and a position for each window that it chooses."""
 
 _FROM_ARRAY = "%token.at = getelementptr i32, ptr %tokens, i64 %n"
-# In CPython, a list's length is followed by the address of its items. A number's first digit has 30 bits, and so is the whole token.
+# In CPython, a list's length is followed by the address of its items. A number's first digit has 30 bits, which hold any token.
+# The numbers lie scattered in memory, so the loop asks the processor for them in advance.
 _FROM_LIST = f"""%items.at = getelementptr i8, ptr %tokens, i64 {object.__basicsize__ + 8}
   %items = load ptr, ptr %items.at
+  %ahead = add i64 %n, 96
+  %is_within = icmp ult i64 %ahead, %end
+  %later.n = select i1 %is_within, i64 %ahead, i64 %n
+  %later.at = getelementptr ptr, ptr %items, i64 %later.n
+  %later = load ptr, ptr %later.at
+  %digit.at = getelementptr i8, ptr %later, i64 {int.__basicsize__}
+  call void @llvm.prefetch.p0(ptr %digit.at, i32 0, i32 3, i32 1)
   %number.at = getelementptr ptr, ptr %items, i64 %n
   %number = load ptr, ptr %number.at
   %token.at = getelementptr i8, ptr %number, i64 {int.__basicsize__}"""
@@ -81,6 +89,8 @@ next:
 done:
   ret void
 }}
+
+declare void @llvm.prefetch.p0(ptr, i32, i32, i32)
 """
 
 

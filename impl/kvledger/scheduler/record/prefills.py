@@ -4,7 +4,7 @@ import logging
 import math
 import time
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -33,10 +33,13 @@ _REASONS = {reason: reason.name.lower() for reason in Reason}
 class Noted(Struct, gc=False):
     """What the scheduler's thread hands to the record's thread."""
 
-    prefill: Prefill
-    """Still without ids and marks."""
+    sources: Sources
+    arrived_at: float
+    ended_at: float
+    saved: int
+    fork: int | None
     adapter: str
-    salt: str
+    salt: str | None
     fine_hashes: bytes
     windows: "array[int]"
 
@@ -49,6 +52,8 @@ class Prefills:
         self._most_saved = most_saved
         self._fine_tokens = plan.hit_unit * math.ceil(FINE_TOKENS / plan.hit_unit)
         self._fine_hashes = self._fine_tokens // plan.hash_block_size
+        self._replayed = plan.replay_tokens
+        self._store_block = plan.order.tokens if plan.slides else 0
         self._forks = Forks()
         self._forks_left = FORKS_PER_WRITE
         self._marker: Marker | None = None
@@ -64,25 +69,21 @@ class Prefills:
     def note(self, request: "Request", sources: Sources, hashes: Sequence[bytes], key: bytes) -> Noted:
         """For the scheduler's thread, at the request's end."""
         hit = sources.hit
-        prefill = Prefill(
-            hit=hit,
-            reason=_REASONS[sources.reason],
-            stored=sources.stored,
-            saved=min(self._most_saved(request), request.num_tokens),
-            admitted_ms=round(1000 * (sources.admitted_at - request.arrival_time)),
-            ended_ms=round(1000 * (time.time() - request.arrival_time)),
-            fine_tokens=self._fine_tokens,
-        )
+        saved = min(self._most_saved(request), request.num_tokens)
         lora = request.lora_request
         adapter = "" if lora is None else repr((lora.name, lora.lora_path, self._adapters.salt(lora)))
         step = self._fine_hashes
-        fine_hashes = joined(hashes[prefill.first_fine * step - 1 :: step])
+        first_fine = hit // self._fine_tokens or 1
+        fine_hashes = joined(hashes[first_fine * step - 1 :: step])
         first = max(0, hit - WINDOW + 1)
         windows = self._marker.windows(reach.token_storage(request), first, key) if self._marker else array("Q")
+        fork = None
         if self._forks_left > 0:
             self._forks_left -= 1
-            prefill.fork = self._fork(request, max(hit, sources.stored), hashes)
-        return Noted(prefill, adapter, request.cache_salt or "", fine_hashes, windows)
+            fork = self._fork(request, max(hit, sources.stored), hashes)
+        return Noted(
+            sources, request.arrival_time, time.time(), saved, fork, adapter, request.cache_salt, fine_hashes, windows
+        )
 
     def _fork(self, request: "Request", known: int, hashes: Sequence[bytes]) -> int | None:
         """Compares only the prompts of one tenant, so that a position says nothing about the tokens of other tenants."""
@@ -92,18 +93,29 @@ class Prefills:
         difference = self._forks.first_difference(parent, request.all_token_ids[begin : begin + self._fine_tokens])
         return None if difference is None else begin + difference
 
-    def complete(self, noted: Sequence[Noted], ids: Ids) -> None:
-        """For the record's thread. Adds the ids and the marks to each `prefill`."""
+    def describe(self, noted: Sequence[Noted], ids: Ids) -> Iterator[Prefill]:
+        """For the record's thread."""
         self._forks_left = FORKS_PER_WRITE
         fine_ids = ids.of_blocks([one.fine_hashes for one in noted]).tobytes()
         all_marks = marks_of([one.windows for one in noted], ids)
         begin = 0
         for one, marks in zip(noted, all_marks, strict=True):
             end = begin + len(one.fine_hashes) // HASH_BYTES * ID_BYTES
-            prefill = one.prefill
-            prefill.fine_ids = fine_ids[begin:end]
-            prefill.marks = marks
-            prefill.weights = ids.weights
-            prefill.adapter = ids.of_name(one.adapter)
-            prefill.tenant = ids.of_name(one.salt)
+            yield Prefill(
+                hit=one.sources.hit,
+                reason=_REASONS[one.sources.reason],
+                stored=one.sources.stored,
+                saved=one.saved,
+                replayed=self._replayed,
+                store_block=self._store_block,
+                admitted_ms=round(1000 * (one.sources.admitted_at - one.arrived_at)),
+                ended_ms=round(1000 * (one.ended_at - one.arrived_at)),
+                weights=ids.weights,
+                adapter=ids.of_name(one.adapter) if one.adapter else "",
+                tenant=ids.of_name(one.salt) if one.salt else "",
+                fork=one.fork,
+                fine_tokens=self._fine_tokens,
+                fine_ids=fine_ids[begin:end],
+                marks=marks,
+            )
             begin = end

@@ -65,6 +65,7 @@ class RequestRecord:
         self._current_key = current_key
         self._key = current_key() if current_key else secrets.token_bytes()
         self._ids_of = functools.lru_cache(maxsize=2)(Ids)
+        self._ids_of(self._key, keys.prefix())  # its imports would otherwise delay a step
         self._directory = directory
         self._keys = keys
         self._turns = turns
@@ -153,8 +154,8 @@ class RequestRecord:
 
     def _lines(self, finished: Sequence[_Finished], epoch: str) -> Iterator[Line]:
         keyed = self._ids_of(self._key, self._keys.prefix(epoch))
-        if self._prefills is not None:
-            self._prefills.complete([one.noted for one in finished if one.noted], keyed)
+        noted = [one.noted for one in finished if one.noted]
+        prefills = self._prefills.describe(noted, keyed) if self._prefills else iter(())
         all_ids = keyed.of_blocks([one.hashes for one in finished]).tolist()
         first = 0
         for one in finished:
@@ -172,6 +173,6 @@ class RequestRecord:
                 answer_ids=ids[full:],
                 block_tokens=self._block_tokens,
                 engine=self._engine,
-                prefill=one.noted.prefill if one.noted else None,
+                prefill=next(prefills) if one.noted else None,
                 key=keyed.fingerprint,
             )
