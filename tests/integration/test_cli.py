@@ -350,7 +350,7 @@ def bare(tmp_path_factory) -> dict[str, str]:
     wanted = [Requirement(line).name for line in project["dependencies"]]  # and what they need
     for name in wanted:
         distribution = importlib.metadata.distribution(name)
-        for top in {file.parts[0] for file in distribution.files or ()} - {"..", "__pycache__"}:
+        for top in {file.parts[0] for file in distribution.files or ()} - {"..", "bin", "__pycache__"}:
             (folder / top).symlink_to(str(distribution.locate_file(top)))
         for needed in map(Requirement, distribution.requires or ()):
             if needed.name not in wanted and (needed.marker is None or needed.marker.evaluate({"extra": ""})):
