@@ -3,7 +3,7 @@
 #   spec    TLC on the model
 #   check   everything that ./dev test checks
 #   serve   vLLM's image with kvledger
-# docs/containers.md explains the build arguments and what `docker run` needs. `./dev images` tests this file without Docker.
+# docs/guides/containers.md explains the build arguments and what `docker run` needs. `./dev images` tests this file without Docker.
 
 ARG PYTHON_IMAGE=python:3.12-slim-bookworm
 ARG VLLM_IMAGE=vllm/vllm-openai:v0.36.0

@@ -1,4 +1,4 @@
-# Alert rules for engines with kvledger. docs/alerts.md says for each what it means and what to do.
+# Alert rules for engines with kvledger. docs/guides/monitoring.md says for each what it means and what to do.
 # None of them is about lost requests: a store that is slow, full or dead costs cache hits, never answers.
 groups:
   - name: kvledger
@@ -13,7 +13,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: the store returned bytes that were not stored"
-          runbook: docs/alerts.md#kvledgerwrongbytes
+          runbook: docs/guides/monitoring.md#kvledgerwrongbytes
 
       - alert: KvledgerRuleBroken
         expr: >-
@@ -24,14 +24,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: a KV block was released while it was being stored"
-          runbook: docs/alerts.md#kvledgerrulebroken
+          runbook: docs/guides/monitoring.md#kvledgerrulebroken
 
       - alert: KvledgerRanksDiffer
         expr: vllm:kvledger_faults_total{fault="ranks are not copies"} > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: ranks that should hold the same KV differ, so the engine neither saves nor loads"
-          runbook: docs/alerts.md#kvledgerranksdiffer
+          runbook: docs/guides/monitoring.md#kvledgerranksdiffer
 
       - alert: KvledgerLaneDown
         expr: vllm:kvledger_lane_up == 0
@@ -39,7 +39,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: thread {{ $labels.lane }} of rank {{ $labels.rank }} is down"
-          runbook: docs/alerts.md#kvledgerlanedown
+          runbook: docs/guides/monitoring.md#kvledgerlanedown
 
       - alert: KvledgerMuted
         expr: vllm:kvledger_muted == 1
@@ -47,7 +47,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: vLLM may hold KV that must not be stored; nothing is saved until its cache is reset"
-          runbook: docs/alerts.md#kvledgermuted
+          runbook: docs/guides/monitoring.md#kvledgermuted
 
       - alert: KvledgerStoreNotJoined
         expr: min by (job, instance, engine) (vllm:kvledger_store_joined) == 0
@@ -55,7 +55,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: the engine began without its store, and has not joined it"
-          runbook: docs/alerts.md#kvledgerstorenotjoined
+          runbook: docs/guides/monitoring.md#kvledgerstorenotjoined
 
       - alert: KvledgerStoreLeftAlone
         expr: max by (job, instance, engine, breaker) (vllm:kvledger_breaker_open) == 1
@@ -63,7 +63,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: the store keeps failing and is not asked ({{ $labels.breaker }})"
-          runbook: docs/alerts.md#kvledgerstoreleftalone
+          runbook: docs/guides/monitoring.md#kvledgerstoreleftalone
 
       - alert: KvledgerTransferDoesNotEnd
         expr: max by (job, instance, engine, kind) (vllm:kvledger_oldest_job_age_seconds) > 60
@@ -71,7 +71,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: a {{ $labels.kind }} job is open for {{ $value | humanizeDuration }}"
-          runbook: docs/alerts.md#kvledgertransferdoesnotend
+          runbook: docs/guides/monitoring.md#kvledgertransferdoesnotend
 
       - alert: KvledgerSavesHoldTheCache
         expr: vllm:kvledger_pinned_blocks / vllm:kvledger_pinned_blocks_limit > 0.9
@@ -79,7 +79,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: saves hold {{ $value | humanizePercentage }} of the KV blocks that they may"
-          runbook: docs/alerts.md#kvledgersavesholdthecache
+          runbook: docs/guides/monitoring.md#kvledgersavesholdthecache
 
       - alert: KvledgerLookupsUnanswered
         expr: >-
@@ -89,7 +89,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: no answer for {{ $value | humanizePercentage }} of the tokens looked up"
-          runbook: docs/alerts.md#kvledgerlookupsunanswered
+          runbook: docs/guides/monitoring.md#kvledgerlookupsunanswered
 
       - alert: KvledgerHitsDeclined
         expr: >-
@@ -99,7 +99,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the stored tokens are computed, not loaded"
-          runbook: docs/alerts.md#kvledgerhitsdeclined
+          runbook: docs/guides/monitoring.md#kvledgerhitsdeclined
 
       - alert: KvledgerLoadsFail
         expr: >-
@@ -109,7 +109,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the loads fail"
-          runbook: docs/alerts.md#kvledgerloadsfail
+          runbook: docs/guides/monitoring.md#kvledgerloadsfail
 
       - alert: KvledgerStoreFull
         expr: >-
@@ -119,7 +119,7 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "{{ $labels.instance }}: the store has no room for {{ $value | humanizePercentage }} of what is offered"
-          runbook: docs/alerts.md#kvledgerstorefull
+          runbook: docs/guides/monitoring.md#kvledgerstorefull
 
       - alert: KvledgerStoreLostCapacity
         # An idle engine repeats its last reading, so only new readings count.
@@ -131,7 +131,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.store }}: the store has only {{ $value | humanizePercentage }} of its earlier capacity"
-          runbook: docs/alerts.md#kvledgerstorelostcapacity
+          runbook: docs/guides/monitoring.md#kvledgerstorelostcapacity
 
       - alert: KvledgerEngineAlone
         expr: vllm:kvledger_alone == 1
@@ -139,7 +139,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: the engine shares with nobody; its log says why"
-          runbook: docs/alerts.md#kvledgerenginealone
+          runbook: docs/guides/monitoring.md#kvledgerenginealone
 
       - alert: KvledgerEnginesDoNotShare
         # Engines of 0.2 have only `namespace`. A scrape job with its own label of that name calls it exported_namespace.
@@ -152,4 +152,4 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "{{ $labels.model_name }}: its engines form {{ $value }} groups that do not share what they store"
-          runbook: docs/alerts.md#kvledgerenginesdonotshare
+          runbook: docs/guides/monitoring.md#kvledgerenginesdonotshare

@@ -44,7 +44,7 @@ GROUPS = {
     "sharing": "enable_lookup weights_version read_weights read_only_calls fixed_weights training_run weights_digest "
     "trust_media_names secret_file integrity read_format_1 share_tp",
 }
-"""The settings in each list of docs/settings.md. The list "tuning" has all others."""
+"""The settings in each list of docs/reference/settings.md. The list "tuning" has all others."""
 
 
 def settings_list(group: str) -> str:
@@ -124,9 +124,9 @@ def gains() -> str:
         f"A stored prompt of 8,192 tokens takes {first_token['kvledger']:,.0f} ms instead of {first_token['raw']:,.0f} ms "
         "([a small model on a CPU](bench/results/result.md#real-engines)).\n"
         "- **A higher hit rate with hybrid models.** Against vLLM's in-tree Mooncake connector, "
-        f"[replayed coding agents](docs/comparison.md#hit-rate) get {lead_over_in_tree('kimi-k3')} with Kimi K3, "
+        f"[replayed coding agents](docs/reference/comparison.md#hit-rate) get {lead_over_in_tree('kimi-k3')} with Kimi K3, "
         f"and {lead_over_in_tree('llama')} with Llama, if they are routed at random. "
-        "[A router that keeps sessions](docs/sizing.md#routing) leaves less to gain for any store.\n"
+        "[A router that keeps sessions](docs/guides/sizing.md#routing) leaves less to gain for any store.\n"
     )
 
 
@@ -190,7 +190,7 @@ def hits_table(results: Path = ROOT / "bench/results") -> str:
             continue
         texts = {side: f"{cell['typical']:.2f} ({cell['worst']:.2f})" for side, cell in notes["rows"][row].items()}
         cells = [texts.get(side, "–") for side in HIT_SIDES]
-        lines.append(f"| [{title}](../bench/results/{folder}/result.md) | {' | '.join(cells)} |")
+        lines.append(f"| [{title}](../../bench/results/{folder}/result.md) | {' | '.join(cells)} |")
     return "\n".join(lines) + "\n"
 
 
@@ -208,17 +208,17 @@ def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
 
 
 PARTS: list[tuple[str, str, Callable[[], str]]] = [
-    *(("settings.md", group, functools.partial(settings_list, group)) for group in (*GROUPS, "tuning")),
-    ("metrics.md", "metrics", metrics_table),
+    *(("reference/settings.md", group, functools.partial(settings_list, group)) for group in (*GROUPS, "tuning")),
+    ("reference/metrics.md", "metrics", metrics_table),
     ("../README.md", "gains", gains),
-    ("comparison.md", "agents", functools.partial(hit_rates_table, "replay", "no_store/replay")),
-    ("comparison.md", "sessions", functools.partial(hit_rates_table, "sessions/replay", "sessions/replay")),
-    ("comparison.md", "chats", functools.partial(hit_rates_table, "chats/replay")),
-    ("comparison.md", "hits", hits_table),
-    ("comparison.md", "speed", speed_table),
-    ("comparison.md", "peers", functools.partial(result_tables, "peers")),
-    ("protocol.md", "RANK_LIFE", lambda: life_diagram(Life.QUEUED, RANK_LIFE)),
-    ("protocol.md", "LOAD_LIFE", lambda: life_diagram(Load.NONE, LOAD_LIFE)),
+    ("reference/comparison.md", "agents", functools.partial(hit_rates_table, "replay", "no_store/replay")),
+    ("reference/comparison.md", "sessions", functools.partial(hit_rates_table, "sessions/replay", "sessions/replay")),
+    ("reference/comparison.md", "chats", functools.partial(hit_rates_table, "chats/replay")),
+    ("reference/comparison.md", "hits", hits_table),
+    ("reference/comparison.md", "speed", speed_table),
+    ("reference/comparison.md", "peers", functools.partial(result_tables, "peers")),
+    ("internals/protocol.md", "RANK_LIFE", lambda: life_diagram(Life.QUEUED, RANK_LIFE)),
+    ("internals/protocol.md", "LOAD_LIFE", lambda: life_diagram(Load.NONE, LOAD_LIFE)),
 ]
 """(page in docs/, name in its markers, what makes the part)."""
 

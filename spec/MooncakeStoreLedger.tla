@@ -1,6 +1,6 @@
 ------------------------ MODULE MooncakeStoreLedger ------------------------
 (* kvledger's scheduler side: what its functions decide.  These operators carry the names used in
-   docs/protocol.md; the actions of MooncakeStore.tla apply them where vLLM calls the hook.
+   docs/internals/protocol.md; the actions of MooncakeStore.tla apply them where vLLM calls the hook.
    Everything here is a pure function of the state: no primes.                                    *)
 EXTENDS MooncakeStoreTypes
 

@@ -1,4 +1,4 @@
-"""Published models, with the sizes that `docs/models.md` has measured for them."""
+"""Published models, with the sizes that `docs/reference/models.md` has measured for them."""
 
 from dataclasses import dataclass
 

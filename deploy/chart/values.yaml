@@ -1,4 +1,4 @@
-# docs/fleet.md explains the chart. Only `image` and `engines.model` are required.
+# docs/guides/kubernetes.md explains the chart. Only `image` and `engines.model` are required.
 
 # Your build of the Dockerfile's target `serve`: a name with its tag, or {registry, repository, tag, digest, pullPolicy}.
 # image: registry.example/kvledger-serve:1
@@ -6,12 +6,12 @@ imagePullSecrets: []  # names of Secrets, or {name: …}
 enabled: true  # false: the release is empty, for use as a subchart
 
 restricted: false  # fit Pod Security's level `restricted`: run as user 1000, without capabilities, with the default seccomp profile
-networkPolicy:  # docs/security.md says who gets in
+networkPolicy:  # docs/guides/security.md says who gets in
   enabled: auto  # true, false, or auto: protect master and owners if the release has master and engines, without hostNetwork
   clients: []  # more peers that may read and write KV, as in a NetworkPolicy's `from`
   admins: []  # peers that may reach the master's port 9003 (metrics and administration), such as your Prometheus
 
-# Any setting of docs/settings.md, for engines and owners. `engines.settings` and `owners.settings` override these settings.
+# Any setting of docs/reference/settings.md, for engines and owners. `engines.settings` and `owners.settings` override these settings.
 settings: {}
 
 hostNetwork: false  # for engines and owners; a node then has room for one engine on each port
@@ -58,7 +58,7 @@ engines:
   startSeconds: 1800  # how long an engine may take to download and load its model
   drainSeconds: 60  # how long running requests may take when the pod stops
   diskClaim: ""  # an existing PersistentVolumeClaim for the engines' folder; pods on several nodes need ReadWriteMany
-  secret: {}  # {name: …, key: secret}: an existing Secret that seals the KV (docs/security.md); only engines mount it
+  secret: {}  # {name: …, key: secret}: an existing Secret that seals the KV (docs/guides/security.md); only engines mount it
   settings: {}
   maxUnavailable: 1
   resources:

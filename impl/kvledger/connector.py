@@ -63,7 +63,7 @@ watch_front_end()
 
 
 class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
-    """Keeps full KV blocks in a Mooncake store, under the protocol of `docs/protocol.md`.
+    """Keeps full KV blocks in a Mooncake store, under the protocol of `docs/internals/protocol.md`.
 
     Raises:
         ConfigError: a setting, model or parallel layout that cannot work, at start, naming field, value and remedy.

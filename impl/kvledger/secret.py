@@ -1,4 +1,4 @@
-"""An operator's secret, and what is derived from it. `docs/formats.md` has the formulas and a test vector.
+"""An operator's secret, and what is derived from it. `docs/internals/formats.md` has the formulas and a test vector.
 
 The secret's own bytes are not kept, and no method returns them.
 """

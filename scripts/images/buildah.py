@@ -23,7 +23,7 @@ def obstacle() -> str | None:
     if os.geteuid() != 0:
         return f"user {os.geteuid()} cannot run debootstrap; run ./dev images as root"
     if not shutil.which("apt-get"):
-        return "apt-get is missing; use Debian or Ubuntu, or build with Docker (docs/containers.md)"
+        return "apt-get is missing; use Debian or Ubuntu, or build with Docker (docs/guides/containers.md)"
     if not _program() and not shutil.which("micromamba"):
         return "buildah is missing; install buildah and netavark, or micromamba, which then fetches both"
     return None

@@ -24,7 +24,7 @@ By default the store lives in the memory of the engine's container, and ends wit
 To keep the store, run a master and a memory owner, and give each engine:
   -e MOONCAKE_MASTER=HOST:50051 -e KVLEDGER_MODE=standalone-store
 
-`IMAGE MODEL --help` lists vLLM's arguments. docs/containers.md in kvledger's repository has examples.
+`IMAGE MODEL --help` lists vLLM's arguments. docs/guides/containers.md in kvledger's repository has examples.
 TEXT
 }
 

@@ -83,7 +83,9 @@ def is_dropped_from_stream(api):
 def test_a_receipt_agrees_with_vllm(served, ask, api, stream):
     text = next(TEXTS)
     if stream and is_dropped_from_stream(api):
-        assert receipts(ask(api, text, stream=True)) == [], "docs/requests.md says that vLLM drops this receipt"
+        assert receipts(ask(api, text, stream=True)) == [], (
+            "docs/reference/requests.md says that vLLM drops this receipt"
+        )
         return
     for source, reason in (("computed", "no_hit"), ("from_vllm", "full_hit"), ("from_memory", "full_hit")):
         if source == "from_memory":

@@ -1,4 +1,4 @@
-"""docs/second-host.md on two hosts: the master and the memory on one, engines on both."""
+"""docs/guides/hosts.md on two hosts: the master and the memory on one, engines on both."""
 
 import contextlib
 import os
@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.hosts import Host, two_hosts, why_not
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/second-host.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/guides/hosts.md"
 MASTER = "alpha:50051"
 LIMIT_S = 120
 NO_HOSTS = why_not()

@@ -48,7 +48,7 @@ def test_a_data_parallel_engine_loads_what_the_other_has_stored(tmp_path: Path, 
 
 
 class Cluster:
-    """Two hosts with the store of docs/second-host.md: `alpha` has the master and the memory."""
+    """Two hosts with the store of docs/guides/hosts.md: `alpha` has the master and the memory."""
 
     def __init__(self, alpha: Host, beta: Host, folder: Path, environment: dict[str, str]) -> None:
         self.alpha, self.beta, self.folder, self.environment = alpha, beta, folder, environment

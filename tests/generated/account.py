@@ -1,4 +1,4 @@
-"""With whom an engine must share after its trainer's calls, by the rules of docs/identity.md. It never asks kvledger.
+"""With whom an engine must share after its trainer's calls, by the rules of docs/reference/sharing.md. It never asks kvledger.
 
 Requests of the same *circle* must hit each other's blocks. A request has no circle if it may have touched KV of other weights.
 Where the keys depend on the moment at which kvledger looks at the weights, the engine gets a circle of its own.

@@ -271,7 +271,9 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
     if aligns_chunks and not deployment.draft and draw(chance(0.5)):
         variables["VLLM_BATCH_INVARIANT"] = "1"
         drawn_flags["prefix_match_unit"] = 64
-        drawn_flags.pop("encoder_cache_size", None)  # vLLM itself would never end some prompts (T24 of docs/found.md)
+        drawn_flags.pop(
+            "encoder_cache_size", None
+        )  # vLLM itself would never end some prompts (T24 of docs/internals/found.md)
     setup = Setup(
         deployment=deployment,
         flags=drawn_flags,

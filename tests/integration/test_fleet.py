@@ -75,7 +75,7 @@ def resident_bytes(pid: int) -> int:
 
 
 def test_the_master_needs_less_than_4_kib_for_an_object(tmp_path):
-    """docs/fleet.md sizes the master by this bound."""
+    """docs/guides/kubernetes.md sizes the master by this bound."""
     batches, batch, data = 100, 200, ctypes.create_string_buffer(64)
     with Fleet(of_compose("org/model"), tmp_path) as fleet:
         master = fleet.start("master")

@@ -1,4 +1,4 @@
-"""Mooncake's SSD tier in a real S3 bucket, by the recipe of docs/disk.md. Run it with `./dev test --mooncake 0.3.14`."""
+"""Mooncake's SSD tier in a real S3 bucket, by the recipe of docs/guides/storage.md. Run it with `./dev test --mooncake 0.3.14`."""
 
 import contextlib
 

@@ -1,4 +1,4 @@
-"""A program's own store client may read each key as docs/formats.md describes it."""
+"""A program's own store client may read each key as docs/internals/formats.md describes it."""
 
 import dataclasses
 import re

@@ -197,5 +197,5 @@ def test_of_two_kvledgers_in_one_engine_the_first_gives_the_receipt(engines):
 
 
 def test_the_manual_names_each_reason_of_a_receipt(request):
-    page = (request.config.rootpath / "docs" / "requests.md").read_text(encoding="utf-8")
+    page = (request.config.rootpath / "docs/reference/requests.md").read_text(encoding="utf-8")
     assert [reason.name for reason in receipts.TOLD if f"`{reason.name.lower()}`" not in page] == []

@@ -145,5 +145,5 @@ def test_without_the_setting_nothing_is_logged_or_worked_out(engines, lines, mon
 
 
 def test_the_manual_explains_each_reason(request):
-    page = (request.config.rootpath / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
+    page = (request.config.rootpath / "docs/guides/troubleshooting.md").read_text(encoding="utf-8")
     assert [reason.name for reason in Reason if f"`{reason.name.lower()}`" not in page] == []

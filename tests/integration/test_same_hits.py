@@ -1,4 +1,4 @@
-"""A fleet with a large store hits what one engine with a large cache would hit. `docs/models.md` has the exceptions."""
+"""A fleet with a large store hits what one engine with a large cache would hit. `docs/reference/models.md` has the exceptions."""
 
 import itertools
 

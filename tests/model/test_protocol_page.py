@@ -1,4 +1,4 @@
-"""docs/protocol.md is complete to the model and to the code: actions, lives, fields and variables under their names."""
+"""docs/internals/protocol.md is complete to the model and to the code: actions, lives, fields and variables under their names."""
 
 import re
 import tomllib
@@ -10,7 +10,7 @@ from msgspec import structs
 from kvledger.protocol import Job, Life, Load, Report, Result, Tracker
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/internals/protocol.md").read_text(encoding="utf-8")
 
 
 def rows(heading: str) -> str:

@@ -1,4 +1,4 @@
-"""Runs a chat for each distinct recipe, and writes the table of docs/recipes.md from the reports.
+"""Runs a chat for each distinct recipe, and writes the table of docs/reference/models.md from the reports.
 
 Usage: PYTHONPATH=conformance .cache/venvs/overlay-0.36.0/bin/python -m tests.published.recipes_table
 Needs: vLLM 0.36, which `./dev test --vllm 0.36.0` installs there.

@@ -1,4 +1,4 @@
-"""Runs all trials, and writes the table of docs/models.md and the sizes of `kvledger plan --model` from their reports.
+"""Runs all trials, and writes the table of docs/reference/models.md and the sizes of `kvledger plan --model` from their reports.
 
 Usage: PYTHONPATH=conformance .cache/venvs/overlay-0.36.0/bin/python -m tests.published.table
 Needs: vLLM 0.36, which `./dev test --vllm 0.36.0` installs there.
@@ -15,7 +15,7 @@ from kvledger.sizing.models import MEASURED
 from tests.published.catalog import CATALOG, DEPLOYMENTS, MODELS, RECIPES, Deployment, on_one_rank
 from tests.published.client import Trials, running_trials
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "models.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/reference/models.md"
 HEAD = [
     ["model", "served with", "supported", "how it was tested", "stored for a token", "and for a prompt's end"],
     ["---", "---", "---", "---", "---:", "---:"],

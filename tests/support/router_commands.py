@@ -1,4 +1,4 @@
-"""Reads the commands of docs/routers.md, makes their engines small, and reads the servers' logs and hits."""
+"""Reads the commands of docs/guides/routers.md, makes their engines small, and reads the servers' logs and hits."""
 
 import re
 import shlex
@@ -22,8 +22,8 @@ VARIABLES = ONE_THREAD_PER_RANK | {
 
 
 def commands(heading: str) -> list[str]:
-    """The indented paragraphs in a section of docs/routers.md."""
-    text = (ROOT / "docs/routers.md").read_text(encoding="utf-8").partition(heading)[2].partition("\n## ")[0]
+    """The indented paragraphs in a section of docs/guides/routers.md."""
+    text = (ROOT / "docs/guides/routers.md").read_text(encoding="utf-8").partition(heading)[2].partition("\n## ")[0]
     return [block.replace("\\\n", "") for block in re.findall(r"(?:^    .*\n)+", text, re.MULTILINE)]
 
 

@@ -168,7 +168,7 @@ def test_each_value_changes_the_manifests_and_keeps_them_valid(default, name):
     if (role := name.partition(".")[0]) in ROLES and name != "master.address":
         assert changed == {role}, "a change of the engines must not restart the store"
     if master := after.get("Deployment/kv-master"):
-        [row] = re.findall(r"restart the master.*", (DEPLOY.parent / "docs/fleet.md").read_text())
+        [row] = re.findall(r"restart the master.*", (DEPLOY.parent / "docs/guides/kubernetes.md").read_text())
         documented = f"`{role}`" in row and f"(except `{name.partition('.')[2]}`)" not in row
         assert (master["spec"] != before["Deployment/kv-master"]["spec"]) == documented
 

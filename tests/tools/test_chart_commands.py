@@ -141,7 +141,7 @@ def test_every_master_that_is_shipped_or_documented_evicts_before_it_refuses(def
     assert f"={WATERMARK} " in flag
     for command in (container(default, "master")["args"], compose()["master"]["command"], master_command(1, 2)):
         assert flag in " ".join(command)
-    files = [DEPLOY / "mooncake-master.service", *(DEPLOY.parent / "docs").glob("*.md")]
+    files = [DEPLOY / "mooncake-master.service", *(DEPLOY.parent / "docs").rglob("*.md")]
     lines = [line for file in files for line in file.read_text().replace("\\\n", "").splitlines()]
     commands = [
         line for line in lines if line.startswith(("    ", "ExecStart")) and re.search(r"mooncake_master( |$)", line)
@@ -164,7 +164,7 @@ def test_an_example_follows_the_arithmetic_of_its_page(file):
     assert container(manifests, "owners")["resources"]["requests"]["memory"] == f"{each + 2}Gi"
     protocol = settings(manifests, "engines").protocol
     row = f"{file}) | {engines} | {needed:,} GiB | {owners} × {each} GiB | {objects:,} | {master} GiB | {protocol} |"
-    assert row in (DEPLOY.parent / "docs/fleet.md").read_text()
+    assert row in (DEPLOY.parent / "docs/guides/kubernetes.md").read_text()
 
 
 def with_empty_dir(role, limit):

@@ -18,9 +18,9 @@ def test_what_is_generated_is_up_to_date() -> None:
 
 @pytest.mark.parametrize(("old", "new"), [("QUEUED --> RUNNING", "QUEUED --> REPORTED"), ("RankDrop", "RankFinish")])
 def test_a_diagram_that_says_something_else_is_renewed(old: str, new: str) -> None:
-    text = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/internals/protocol.md").read_text(encoding="utf-8")
     before, begin, after = text.partition("<!-- RANK_LIFE: begin -->")
-    assert generated.renewed("protocol.md", before + begin + after.replace(old, new, 1)) == text
+    assert generated.renewed("internals/protocol.md", before + begin + after.replace(old, new, 1)) == text
 
 
 @pytest.mark.parametrize(("first", "table"), [(Life.QUEUED, RANK_LIFE), (Load.NONE, LOAD_LIFE)])
@@ -34,5 +34,5 @@ def test_a_diagram_has_each_step_of_its_table_and_no_other(first: Life | Load, t
 
 
 def test_a_page_without_its_markers_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"docs/settings\.md: the markers"):
-        generated.renewed("settings.md", "# Settings\n")
+    with pytest.raises(ValueError, match=r"docs/reference/settings\.md: the markers"):
+        generated.renewed("reference/settings.md", "# Settings\n")

@@ -209,7 +209,7 @@ def test_an_unknown_user_gets_a_name_and_a_home(tmp_path: Path) -> None:
 
 def test_the_help_and_the_page_name_the_same_options() -> None:
     options = re.findall(r"^  (--.*?)  ", run(ENTRYPOINT, "--help").stdout, re.MULTILINE)
-    page = (ROOT / "docs/containers.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/guides/containers.md").read_text(encoding="utf-8")
     assert ["--help", *options] == re.findall(r"^\| `(--.*?)`", page, re.MULTILINE)
     assert {"--gpus all", "--ipc=host", "--ulimit memlock=-1", "--device=/dev/infiniband"} <= set(options)
 

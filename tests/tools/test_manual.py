@@ -46,7 +46,7 @@ def test_no_page_shows_vllms_own_command():
 
 
 def test_the_code_has_each_message_that_troubleshooting_quotes():
-    table = text_of("docs/troubleshooting.md").partition("## It does not start\n")[2].partition("\n#")[0]
+    table = text_of("docs/guides/troubleshooting.md").partition("## It does not start\n")[2].partition("\n#")[0]
     quoted = INLINE.findall(" ".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE)))
     modules = [ast.parse(path.read_text(encoding="utf-8")) for path in (ROOT / "impl/kvledger").rglob("*.py")]
     texts = [str(node.value) for module in modules for node in ast.walk(module) if isinstance(node, ast.Constant)]

@@ -26,8 +26,8 @@ from tests.tools.test_references import anchors
 ROOT = Path(__file__).resolve().parents[2]
 RULES = ROOT / "deploy/prometheus-alerts.yml"
 DASHBOARD = ROOT / "deploy/grafana-dashboard.json"
-PAGE = ROOT / "docs/alerts.md"
-SOURCES = [RULES, DASHBOARD, PAGE, ROOT / "docs/metrics.md"]
+PAGE = ROOT / "docs/guides/monitoring.md"
+SOURCES = [RULES, DASHBOARD, PAGE, ROOT / "docs/reference/metrics.md"]
 
 ALERTS: list[dict[str, Any]] = [rule for g in yaml.safe_load(RULES.read_text())["groups"] for rule in g["rules"]]
 QUERIES = [t["expr"] for panel in json.loads(DASHBOARD.read_text())["panels"] for t in panel.get("targets", [])]
@@ -67,7 +67,9 @@ def test_each_label_that_is_asked_for_is_one_of_its_metric():
 
 def test_each_alert_is_explained_where_it_says():
     headings = anchors(PAGE.read_text()) - {"when-this-alert-fires"}
-    assert {rule["annotations"]["runbook"] for rule in ALERTS} == {f"docs/alerts.md#{anchor}" for anchor in headings}
+    assert {rule["annotations"]["runbook"] for rule in ALERTS} == {
+        f"docs/guides/monitoring.md#{anchor}" for anchor in headings
+    }
     assert all(rule["annotations"]["runbook"].endswith(f"#{rule['alert'].lower()}") for rule in ALERTS)
 
 

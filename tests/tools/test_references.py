@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-CONTRACT, FOUND = "docs/vllm-contract.md", "docs/found.md"
+CONTRACT, FOUND = "docs/internals/vllm-contract.md", "docs/internals/found.md"
 
 # Which page defines which numbers, and what a definition looks like there: a list item, or the first cell of a row.
 ITEM, FIRST_CELL = r"^- \*\*(\S+)\*\* ", r"^\| ([^|]+) \|"
@@ -148,8 +148,8 @@ def test_what_counts_as_a_reference(file: str, text: str, numbers: list[str]) ->
 
 
 def test_what_counts_as_a_broken_link() -> None:
-    page = ROOT / "docs" / "README.md"
-    text = "# A `b`: C\n[ok](protocol.md) [ok](#a-b-c) [ok](../spec/README.md#mutants) [ok](https://x) `[no](code)`\n"
+    page = ROOT / "docs/README.md"
+    text = "# A `b`: C\n[ok](internals/protocol.md) [ok](#a-b-c) [ok](../spec/README.md#mutants) [ok](https://x) `[no](code)`\n"
     assert broken_links(page, text) == []
-    bad = ["gone.md", "#a-b", "protocol.md#gone", "../../outside.md"]
+    bad = ["gone.md", "#a-b", "internals/protocol.md#gone", "../../outside.md"]
     assert broken_links(page, text + " ".join(f"[bad]({link})" for link in bad)) == bad

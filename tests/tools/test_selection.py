@@ -89,7 +89,7 @@ LONG = {"chart": "tools/test_chart.py", "tours": "refinement/test_tours.py", "se
         ("deploy/compose.yaml", {"tools", "chart"}),
         ("tests/integration/test_hits.py", {"integration"}),
         ("tests/e2e/test_served.py", {"served"}),
-        ("docs/disk.md", set()),
+        ("docs/guides/storage.md", set()),
     ],
 )
 def test_a_change_concerns_the_tests_of_its_part(file, concerned):

@@ -158,7 +158,7 @@ def test_a_newer_method_of_the_store_client_has_a_body() -> None:
 
 
 def test_the_page_lists_what_all_lists() -> None:
-    page = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/api.md").read_text(encoding="utf-8")
     rows = dict(re.findall(r"^\| `([\w.]+)` \| (.*?) \|", page, re.MULTILINE))
     assert rows.keys() == set(PUBLIC_MODULES)
     for module, names in rows.items():

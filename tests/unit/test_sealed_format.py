@@ -1,4 +1,4 @@
-"""The test vector of docs/formats.md fits the formulas of that page, and it fits kvledger."""
+"""The test vector of docs/internals/formats.md fits the formulas of that page, and it fits kvledger."""
 
 import hashlib
 import hmac
@@ -16,7 +16,7 @@ from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.sealing import seal, unseal
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/formats.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/internals/formats.md"
 INPUTS = ("secret", "cache_prefix", "namespace", "epoch", "shard", "group", "block_hash", "kv", "salt", "nonce")
 
 

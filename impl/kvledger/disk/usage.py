@@ -1,4 +1,4 @@
-"""The file `usage`: the limit and the counters that all writers of a folder share. `docs/formats.md` describes it."""
+"""The file `usage`: the limit and the counters that all writers of a folder share. `docs/internals/formats.md` describes it."""
 
 import os
 import struct

@@ -2,7 +2,7 @@
 
 Scheduler and ranks compute it from their own configuration and files, and then compare it. The scheduler takes from a rank
 only the facts that vLLM rewrites there, or that its GPU decides (`facts_of_worker`). Two engines with any difference in it
-never see each other's objects. `docs/identity.md` says which fact stands for what.
+never see each other's objects. `docs/reference/sharing.md` says which fact stands for what.
 """
 
 import copy

@@ -1,7 +1,7 @@
 """What weight files hold, as one digest: every tensor counts, whatever file or folder it lies in.
 
 A checkpoint is read as regions: the tensors of a safetensors file, the records of a PyTorch archive, else the whole
-file. Up to `FULL_BELOW` bytes all of it is read; above that, samples of each region (`docs/identity.md` says what is
+file. Up to `FULL_BELOW` bytes all of it is read; above that, samples of each region (`docs/reference/sharing.md` says what is
 not seen then), or all of it with `full`.
 """
 

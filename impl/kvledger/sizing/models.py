@@ -1,6 +1,6 @@
 """The sizes of a model in the store, by its name or folder.
 
-`tests/published/table.py` measures `models.json` together with the table of `docs/models.md`.
+`tests/published/table.py` measures `models.json` together with the table of `docs/reference/models.md`.
 """
 
 import contextlib
@@ -54,7 +54,7 @@ class ModelSizes(msgspec.Struct, frozen=True):
 
 
 def model_sizes(name: str, kv_cache_dtype: str | None = None) -> ModelSizes:
-    """Without a type, a measured model is served as in its first row of `docs/models.md`. Raises ModelError."""
+    """Without a type, a measured model is served as in its first row of `docs/reference/models.md`. Raises ModelError."""
     kv_type = kv_cache_dtype and kv_cache_dtype.strip().lower()
     if kv_type and kv_type != "auto":
         if kv_type not in KV_TYPES:
@@ -70,9 +70,7 @@ def model_sizes(name: str, kv_cache_dtype: str | None = None) -> ModelSizes:
     names = {_key(row.name): row.name for row in measured}
     similar = [repr(names[key]) for key in difflib.get_close_matches(_key(name), names)]
     examples = f" (such as {', '.join(similar)})" if similar else ""
-    remedy = (
-        f"name a model with sizes in docs/models.md{examples}, a folder or OWNER/NAME on Hugging Face, or {_BY_HAND}"
-    )
+    remedy = f"name a model with sizes in docs/reference/models.md{examples}, a folder or OWNER/NAME on Hugging Face, or {_BY_HAND}"
     if not re.fullmatch(r"\w[\w.-]*/[\w.-]+", name):
         raise ModelError(name, "is no measured model and no folder", remedy)
     return _from_config(name, _download(name, remedy), kv_type, [])

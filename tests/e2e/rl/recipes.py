@@ -1,4 +1,4 @@
-"""Starts replicas with the settings that docs/rl.md gives for a framework."""
+"""Starts replicas with the settings that docs/guides/rl.md gives for a framework."""
 
 import json
 import re
@@ -27,7 +27,7 @@ def parse_overrides(text: str) -> dict[str, Any]:
 
 def settings_under(heading: str, site: Site) -> Any:
     """The first code block under this heading, with the site's master and file in place of the page's examples."""
-    page = (ROOT / "docs/rl.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/guides/rl.md").read_text(encoding="utf-8")
     _, section = page.split(f"# {heading}\n")
     language, text = section.split("```")[1].split("\n", 1)
     text = text.replace("alpha:50051", site.store.master_address)

@@ -185,7 +185,7 @@ def test_an_engine_on_several_hosts_is_refused_without_a_master(served, capsys, 
         served(*arguments.replace("FILE", f"{tmp_path}/a.yaml").split())
     [line] = lines_of(capsys, "wrong")
     assert "MOONCAKE_MASTER" in line
-    assert "docs/second-host.md" in line
+    assert "docs/guides/hosts.md" in line
 
 
 @pytest.mark.vllm_interface

@@ -1,4 +1,4 @@
-"""The file `usage`, against its description in docs/formats.md."""
+"""The file `usage`, against its description in docs/internals/formats.md."""
 
 import struct
 

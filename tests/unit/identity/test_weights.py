@@ -55,7 +55,7 @@ def test_a_row_of_changes_as_long_as_a_stride_is_seen(file: Path) -> None:
 
 
 def test_samples_do_not_see_a_byte_between_them_and_full_does(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What `docs/identity.md` says is not seen."""
+    """What `docs/reference/sharing.md` says is not seen."""
     save_file({"w": torch.zeros(4 * 1024**2)}, file)
     whole = weights_digest([file])
     monkeypatch.setattr(weights, "FULL_BELOW", 0)

@@ -28,7 +28,7 @@ RANK_STEPS = {
     "RankQuarantine": {"running": "quarantined"},
     "RankExpire": {"running": "reported", "copied": "reported", "quarantined": "reported"},
 }
-"""`RANK_LIFE`, written down once more from docs/protocol.md."""
+"""`RANK_LIFE`, written down once more from docs/internals/protocol.md."""
 
 
 def test_a_jobs_life_on_a_rank():

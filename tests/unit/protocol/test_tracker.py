@@ -13,7 +13,7 @@ LOAD_STEPS = {
     "LoadFailed": {"pending": "failed", "tainted": "tainted"},
     "Taint": {"pending": "tainted", "tainted": "tainted"},
 }
-"""`LOAD_LIFE`, written down once more from docs/protocol.md."""
+"""`LOAD_LIFE`, written down once more from docs/internals/protocol.md."""
 
 
 @pytest.mark.parametrize(("old", "action"), list(itertools.product(Load, [*LOAD_STEPS, "Other"])))

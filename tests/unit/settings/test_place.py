@@ -121,7 +121,7 @@ TWO_NODES = {"tensor_parallel_size": 2, "nnodes": 2, "master_addr": "192.0.2.1"}
 
 @pytest.mark.vllm_interface
 def test_plain_vllm_refuses_two_hosts_without_a_master_while_it_reads_its_arguments(configure_as_on_a_gpu):
-    with refuses("master_server_address", naming="docs/second-host.md"):
+    with refuses("master_server_address", naming="docs/guides/hosts.md"):
         configure_as_on_a_gpu({}, **TWO_NODES)
     configure_as_on_a_gpu({"master_server_address": "127.0.0.1:1"}, **TWO_NODES)
 

@@ -89,7 +89,7 @@ def test_each_extra_installs_what_was_tried(extra: str, package: str) -> None:
 
 @pytest.mark.parametrize(("package", "bounds"), [("vLLM", VLLM), ("Mooncake", MOONCAKE)])
 def test_the_page_names_the_releases_that_were_tried(package: str, bounds: tuple[releases.Number, ...]) -> None:
-    page = Path("docs/install.md").read_text(encoding="utf-8")
+    page = Path("docs/start/install.md").read_text(encoding="utf-8")
     (row,) = [line.split("|")[2] for line in page.splitlines() if line.startswith(f"| {package} |")]
     first, *_, last = row.strip().split(", ")
     *above, number = map(int, last.split("."))
@@ -97,7 +97,7 @@ def test_the_page_names_the_releases_that_were_tried(package: str, bounds: tuple
 
 
 def test_readme_and_page_have_the_same_commands() -> None:
-    page = Path("docs/install.md").read_text(encoding="utf-8")
+    page = Path("docs/start/install.md").read_text(encoding="utf-8")
     commands = re.findall(r"^    (pip install .*)$", Path("README.md").read_text(encoding="utf-8"), re.MULTILINE)
     assert commands
     assert [command for command in commands if f"`{command}`" not in page] == []
@@ -115,6 +115,6 @@ def test_the_command_needs_no_extra() -> None:
 
 
 def test_alerts_and_dashboard_lie_in_the_package() -> None:
-    """At the path of docs/install.md; in a checkout by way of a link."""
+    """At the path of docs/start/install.md; in a checkout by way of a link."""
     folder = Path(kvledger.__file__).parent / "deploy"
     assert {"grafana-dashboard.json", "prometheus-alerts.yml"} <= {path.name for path in folder.iterdir()}

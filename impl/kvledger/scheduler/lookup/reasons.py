@@ -1,4 +1,4 @@
-"""Why a request computes the tokens that it does not load. `docs/troubleshooting.md` explains each reason."""
+"""Why a request computes the tokens that it does not load. `docs/guides/troubleshooting.md` explains each reason."""
 
 from enum import Enum
 

@@ -1,4 +1,4 @@
-"""Object format 4: an object of format 2 or 3, encrypted and authenticated with AES-256-GCM (`docs/formats.md`).
+"""Object format 4: an object of format 2 or 3, encrypted and authenticated with AES-256-GCM (`docs/internals/formats.md`).
 
 A sealed object is the ciphertext, a random salt, a random nonce and the tag. Each object has its own AES key, which depends on
 the salt and on the object's whole key. The random bytes come from the kernel, so a fork or a restart repeats nothing.
