@@ -10,6 +10,8 @@ IN_TREE, KVLEDGER, RAW, EMPTY = "in_tree", "kvledger", "raw", "empty"
 """`RAW` has no connector, and `EMPTY` has a connector that does nothing."""
 OFFLOADING = "offloading"
 SIDES = (IN_TREE, KVLEDGER)
+COMPUTED_SHARE = "prompt tokens computed, %"
+"""What the curves of a replay measure."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,6 @@
 """Curves as SVG files that stay the same when they are drawn again from the same figures."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import matplotlib as mpl
@@ -7,7 +8,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import StrMethodFormatter
 
-from bench.harness import IN_TREE, KVLEDGER, RAW, Curve
+from bench.harness import COMPUTED_SHARE, IN_TREE, KVLEDGER, RAW, Curve
 
 CALCULATED = {"plan, memory": "calculated by kvledger plan", "plan, endless store": "calculated for an endless store"}
 """These series get a dotted line, which does not hide a measured line."""
@@ -31,10 +32,18 @@ OTHER = "#5aa469"
 
 def write(curve: Curve, path: Path) -> None:
     """One plot: a line for each series, or a bar if each series has only one point."""
+    if curve.y_name == COMPUTED_SHARE:
+        curve = _as_hit_rate(curve)
     with mpl.rc_context({"svg.hashsalt": curve.name, "font.size": 9}):
         figure = Figure(figsize=(6.4, 3.6 if len(curve.x) > 1 else 2.4), layout="constrained")
         (_lines if len(curve.x) > 1 else _bars)(curve, figure.subplots())
         figure.savefig(path, format="svg", metadata={"Date": None})
+
+
+def _as_hit_rate(curve: Curve) -> Curve:
+    """The manual and `kvledger plan` show hit rates, so the plot of a replay does the same."""
+    rates = {name: [100 - share for share in shares] for name, shares in curve.series.items()}
+    return replace(curve, y_name="hit rate, %", series=rates)
 
 
 def _bars(curve: Curve, axes: Axes) -> None:

@@ -9,6 +9,7 @@ import platform
 from pathlib import Path
 from typing import Any
 
+import kvledger
 from bench.harness import Findings, Measure
 from bench.sections import OTHER, SECTIONS, Section, section_of
 
@@ -35,6 +36,8 @@ def configuration(names: list[str], *, quick: bool) -> dict[str, Any]:
 
 
 def _version(package: str) -> str | None:
+    if package == "kvledger":  # an editable install keeps the version that it was installed with
+        return kvledger.__version__
     try:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:

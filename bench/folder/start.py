@@ -23,7 +23,7 @@ PROMPT_TOKENS = 4 * transfer.BLOCK
 
 def measure(work: Path, options: Options) -> Comparison:
     count = options.files or (QUICK_FILES if options.quick else FILES)
-    comparison = Comparison("start, until the first request is served", f"{count:,} files", "empty folder")
+    comparison = Comparison("start, until the first request is served", f"{count:,} files", "no files")
     disks = {MEASURED: work / "full", BASELINE: work / "empty"}
     _make_files(disks[MEASURED], count, options.say)
     _start(work / "warm-up", 0)  # the first start imports modules

@@ -10,7 +10,7 @@ from bench.engine import BenchEngine
 from bench.folder.stores import local_store, with_folder
 from bench.harness import KVLEDGER, Options
 
-NAMES = {MEASURED: "with a folder", BASELINE: "without"}
+NAMES = {MEASURED: "with a disk tier", BASELINE: "without"}
 WRITTEN = "files written meanwhile, MiB"
 SAVES_IN_A_HIT = 4
 """The save before a hit has a quarter of the hit's bytes. Longer saves would fill the disk during so many rounds."""

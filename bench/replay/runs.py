@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench import commits
-from bench.harness import IN_TREE, KVLEDGER, RAW, Curve, Findings, Options
+from bench.harness import COMPUTED_SHARE, IN_TREE, KVLEDGER, RAW, Curve, Findings, Options
 from bench.replay import cost
 from bench.replay.arrival import BLOCK_TOKENS
 from bench.replay.engine import Scaled, shape_for
@@ -125,7 +125,7 @@ def _computed(hit_blocks: int, trace: Trace, options: Options) -> float:
 
 def _curve(name: str, hits: Sequence[tuple[Run, int]], trace: Trace, options: Options) -> Curve:
     model = MODELS[name]
-    curve = Curve(name, f"{model.title}: size of the store, GiB", "prompt tokens computed, %", log_x=True)
+    curve = Curve(name, f"{model.title}: size of the store, GiB", COMPUTED_SHARE, log_x=True)
     facts = Facts(
         token_bytes=model.token_kib * 2**10,
         state_bytes=model.end_mib * 2**20,

@@ -1,4 +1,4 @@
-"""Uses the image `serve` as docs/guides/containers.md describes it: each part in its own container, and as a user who is not root."""
+"""Uses the image `serve` as docs/guides/containers.md says: each part in its own container, and as a user who is not root."""
 
 import contextlib
 import json
