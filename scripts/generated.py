@@ -111,22 +111,26 @@ def hit_rates_table(benchmark: str, no_store: str = "") -> str:
 
 
 def lead_over_in_tree(model: str) -> str:
-    """kvledger's smallest and largest lead in the replay of coding agents, in points of the hit rate."""
-    leads = [kvledger - in_tree for in_tree, kvledger, _ in hit_rates(published("curves", model, "replay"))]
+    """kvledger's smallest and largest lead in points of the hit rate, over all sizes and both routings of coding agents."""
+    curves = [published("curves", model, replay) for replay in ("replay", "sessions/replay")]
+    leads = [kvledger - in_tree for curve in curves for in_tree, kvledger, _ in hit_rates(curve)]
     return f"{round(min(leads)):+} to {round(max(leads)):+} points"
 
 
 def gains() -> str:
-    """The README's headline figures."""
-    first_token = published("measures", "first token of a store hit, 8,192 tokens, TP 1")
+    """The README's headline figures. Each stands beside the figure of the in-tree connector."""
+    idle = published("measures", "first token of a store hit, 8,192 tokens, TP 1")
+    result = json.loads((ROOT / "bench/results/busy_gpu/memory/result.json").read_text(encoding="utf-8"))
+    busy = result["configuration"]["rows"]["mean TTFT of hits from memory, ms"]
     return (
-        "- **A short time to first token (TTFT).** "
-        f"A stored prompt of 8,192 tokens takes {first_token['kvledger']:,.0f} ms instead of {first_token['raw']:,.0f} ms "
-        "([a small model on a CPU](bench/results/result.md#real-engines)).\n"
-        "- **A higher hit rate with hybrid models.** Against vLLM's in-tree Mooncake connector, "
-        f"[replayed coding agents](docs/reference/comparison.md#hit-rate) get {lead_over_in_tree('kimi-k3')} with Kimi K3, "
-        f"and {lead_over_in_tree('llama')} with Llama, if they are routed at random. "
-        "[A router that keeps sessions](docs/guides/sizing.md#routing) leaves less to gain for any store.\n"
+        "- **More hits with hybrid models.** Against vLLM's in-tree Mooncake connector, the hit rate of "
+        f"[replayed coding agents](docs/reference/comparison.md#hit-rate) changes by {lead_over_in_tree('kimi-k3')} "
+        f"with Kimi K3. Llama has only full attention, and gains nothing: {lead_over_in_tree('llama')}.\n"
+        "- **Faster hits on a busy engine,** because a later prefill does not overtake them. "
+        "On [a simulated GPU](docs/reference/comparison.md#the-first-token-of-a-hit), a hit's first token takes "
+        f"{busy['kvledger']['typical']:,.0f} ms on average, and {busy['in-tree']['typical']:,.0f} ms with the in-tree connector. "
+        "On [an idle CPU engine](bench/results/result.md#real-engines), the two connectors are close: "
+        f"{idle['kvledger']:,.0f} ms and {idle['in_tree']:,.0f} ms for 8,192 tokens, whose prefill takes {idle['raw']:,.0f} ms.\n"
     )
 
 
