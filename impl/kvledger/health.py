@@ -90,7 +90,7 @@ class Health:
                 breaker.lose_patience()
             pause_s = breaker.failure(self._clock())
         if pause_s:
-            meaning = f"these calls keep failing, so they pause for {pause_s:g} s"
+            meaning = f"these calls keep failing, so the tier is unavailable to them for {pause_s:g} s"
             self.faults.transition(f"{kind} breaker opened", meaning, logging.WARNING)
 
     def call(self, call: Callable[[], T], limit_s: float, advances: Callable[[], bool] = lambda: False) -> T:

@@ -46,7 +46,7 @@ logger = logging.getLogger("kvledger.connector")  # users know the start lines u
 
 INHERITS = (
     "kvledger: this engine has no disk_dir, so it inherits the local store's disk tier in %s, and may write its KV there. "
-    "To use no files, set inherit_disk_dir to false. To keep the folder without this warning, name it in disk_dir"
+    "To use no files, set inherit_disk_dir to false. To keep the disk tier without this warning, name it in disk_dir"
 )
 
 

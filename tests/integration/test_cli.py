@@ -251,8 +251,8 @@ def test_objects_that_a_client_keeps_are_cleared_by_force(kvledger, filled, stor
     forced = kvledger(*asked, "--force", config=filled["config"])
     assert (forced.exit_code, forced.stdout) == (0, "2 objects removed\n")
     for result in (gentle, forced):
-        assert result.stderr.startswith("not final: a master does not know the folders")
-        assert result.stderr.endswith("--force --disk-dir FOLDER\n")
+        assert result.stderr.startswith("not final: a master does not know the disk tiers")
+        assert result.stderr.endswith("--force --disk-dir DIR\n")
     assert set(list_keys(store.metrics_port)) == before - set(mine)
 
 

@@ -72,7 +72,7 @@ def test_keys_reads_a_folder_without_a_store_and_finds_a_cut_file(folder):
 def test_clear_takes_one_namespace_from_a_folder_without_a_store(folder, flags):
     assert kvledger("clear", "team", "--yes", *flags, KVLEDGER_DISK_DIR=str(folder.root)).exit_code == 2
     result = kvledger("clear", "team@ns", "--yes", *flags, KVLEDGER_DISK_DIR=str(folder.root))
-    assert (result.exit_code, "if another store shares the folder" in result.output) == (0, True)
+    assert (result.exit_code, "if another store shares the disk tier" in result.output) == (0, True)
     assert keys_in(folder) == set(OTHERS.object_keys(shard=1, names=NAMES[:3]))
 
 
@@ -196,7 +196,7 @@ def test_clear_is_not_final_while_a_known_folder_is_not_mounted(folder, director
     absent.rename(tmp_path / "elsewhere")
     absent.mkdir()
     result = kvledger("clear", "team@ns", "--yes")
-    assert (result.exit_code, f"not final: an engine has used the folder {absent}," in result.stderr) == (0, True)
+    assert (result.exit_code, f"not final: an engine has used the disk tier in {absent}," in result.stderr) == (0, True)
     assert len(keys_in(folder)) == 3
 
 
@@ -245,7 +245,9 @@ def test_clear_removes_nothing_while_a_copy_runs(folder, monkeypatch):
     assert (result.exit_code, "has held this lock" in result.output, len(keys_in(folder))) == (1, True, 6)
 
 
-@pytest.mark.parametrize(("name", "said"), [("s3://bucket", "a folder of this host"), ("missing", "no such folder")])
+@pytest.mark.parametrize(
+    ("name", "said"), [("s3://bucket", "a directory of this host"), ("missing", "no such directory")]
+)
 def test_a_wrong_folder_is_a_sentence(name, said, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     result = kvledger("keys", "--disk-dir", name)
@@ -298,5 +300,5 @@ class TestReadOnly:
             folder.clear(OURS.prefix())
         result = kvledger("clear", "team@ns", "--yes", *flags, "--disk-dir", view, "--disk-dir", other.root)
         assert (result.exit_code, len(keys_in(other))) == (int(has_namespace), 3)
-        assert (f"3 files stay in the read-only folder {view}" in result.output) == has_namespace
+        assert (f"3 files stay in the read-only disk tier {view}" in result.output) == has_namespace
         assert flags or f"{0 if has_namespace else 3} of 3 objects removed" in result.output

@@ -350,7 +350,7 @@ def test_a_folder_that_is_not_this_users_alone_is_refused_and_never_to_be_change
     with pytest.raises(ConfigError) as caught:
         ensure_local_store(settings_for(folder))
     assert (caught.value.field, caught.value.value) == ("embedded_dir", str(folder))
-    assert "name another folder" in caught.value.remedy
+    assert "name another directory" in caught.value.remedy
     assert "chmod" not in str(caught.value)
 
 

@@ -132,7 +132,7 @@ def test_a_changed_file_costs_a_hit_and_no_answer(start_local_store, tmp_path):
 def test_a_running_store_without_the_tier_is_said(start_local_store, tmp_path, caplog):
     start_local_store(enable_offload=False)
     start_local_store()
-    assert f"the SSD tier in {tmp_path / 'disk'} is not used" in caplog.text
+    assert f"Mooncake's SSD tier in {tmp_path / 'disk'} is not used" in caplog.text
 
 
 @pytest.mark.deep
@@ -213,7 +213,7 @@ def test_a_disk_that_goes_costs_its_objects_and_one_line(host):
     wait_until(lambda: objects.client.exists(["0"]) == [0])
     objects.put(SOME)
     assert objects.right(SOME) == SOME
-    assert host.log.read_text().count("costs hits: its folder is gone") == 1
+    assert host.log.read_text().count("costs hits: its directory is gone") == 1
     assert "gone" in host.info().disk_problem
 
 

@@ -40,14 +40,14 @@ MasterHttp = Annotated[
 DiskDir = Annotated[
     list[str] | None,
     typer.Option(
-        metavar="FOLDER",
+        metavar="DIR",
         help="Also look in this directory of a disk tier. The command already knows disk_dir and the directories of "
         "the local store. May be repeated.",
     ),
 ]
 SsdTierDir = Annotated[
     list[str] | None,
-    typer.Option(metavar="FOLDER", help="Look in this directory of Mooncake's SSD tier, as well as in ssd_tier_dir."),
+    typer.Option(metavar="DIR", help="Look in this directory of Mooncake's SSD tier, as well as in ssd_tier_dir."),
 ]
 _SERVE_OPTIONS = """\b
 Options:
@@ -86,6 +86,8 @@ def serve(
     """Start vLLM's server with kvledger, on a GPU or a CPU.
 
     The command first runs the checks of `kvledger doctor`. So it reports a mistake within seconds, before vLLM loads the model.
+
+    The exit code is 1 if a check fails, and 2 for a wrong argument. After the checks, the exit code is that of vLLM.
     """
     if not arguments or arguments[0] in ("-h", "--help"):
         console.print(context.get_help())
@@ -117,8 +119,8 @@ def verify(
     With a master, it uses only free memory, and removes its objects afterwards. With disk_dir, it also checks the disk tier,
     in a subdirectory of its own.
 
-    The exit code is 0 for a pass, 1 if bytes or answers are wrong or kvledger has stopped its saves and loads, and 3 if the
-    command could not check.
+    The exit code is 0 for a pass, 1 if bytes or answers are wrong or kvledger has stopped its saves and loads, 2 for a
+    wrong argument, and 3 if the command could not check.
     """
     if "-h" in arguments:
         console.print(context.get_help())
@@ -145,8 +147,10 @@ def doctor(
 ) -> None:
     """Check whether an engine would start here.
 
-    The command checks the settings and the installed packages, and tests that the store keeps an object. The exit code is 1 if
-    anything is wrong.
+    The command checks the settings and the installed packages, and tests that the store keeps an object.
+
+    The exit code is 1 if a line begins with "wrong", and 2 for a wrong argument. A line that begins with "ok but" is a warning,
+    and does not change the exit code.
     """
     findings = []
     for finding in examine(kv_transfer_config, os.environ, model):
@@ -184,7 +188,8 @@ def keys(
 
     A namespace holds the KV of one model, with one set of weights and settings.
 
-    With --sample, the command also reads objects back. The exit code is then 1 if an object does not arrive whole.
+    The exit code is 1 if the store does not answer, or if --sample finds a damaged object. It is 2 for a wrong argument, or if
+    there is neither a store nor a disk tier.
     """
     failures: list[StoreError] = []
     with told(), contextlib.ExitStack() as stack:
@@ -286,11 +291,13 @@ def clear(
 ) -> None:
     """Remove the objects of one namespace from memory and from the disk tier.
 
-    Objects that clients read or keep stay in the store, unless you add --force. The exit code is 1 if objects stay, or if their
-    files in Mooncake's SSD tier can bring them back.
+    Objects that clients read or keep stay in the store, unless you add --force.
 
     The command knows each disk tier that an engine of the local store has used. With a master, name them with --disk-dir. A
     line that begins with "not final" names each place that the command cannot check.
+
+    The exit code is 1 if objects stay, if their files in Mooncake's SSD tier can bring them back, or if the store does not
+    answer. It is 2 for a wrong argument, such as an unknown namespace.
     """
     choices = clearing.Choices(
         force=force,
@@ -310,7 +317,10 @@ def watch(
     every_s: Annotated[float, typer.Option(min=0.1, help="Seconds between two updates.")] = 2.0,
     times: Annotated[int, typer.Option(min=0, help="End after this many updates. 0 means never.")] = 0,
 ) -> None:
-    """Show a server's hit rate, throughput and cache usage, until Ctrl-C."""
+    """Show a server's hit rate, throughput and cache usage, until Ctrl-C.
+
+    The exit code is 1 if the server does not answer with metrics, and 2 for a wrong argument.
+    """
     from kvledger.cli import gauges  # it needs what vLLM brings
 
     with told(), Live(console=console, auto_refresh=False) as live:
@@ -324,9 +334,12 @@ def watch(
 
 @traces.command()
 def show(
-    file: Annotated[Path, typer.Argument(help="A file of trace_dir, or a JSON timeline.", exists=True, dir_okay=False)],
+    file: Annotated[
+        Path, typer.Argument(help="An event recording (trace_dir), or a JSON timeline.", exists=True, dir_okay=False)
+    ],
     output: Annotated[
-        Path | None, typer.Option("--output", "-o", help="The page to write. Default: FILE.html in this folder.")
+        Path | None,
+        typer.Option("--output", "-o", help="The page to write. Default: FILE.html in the current directory."),
     ] = None,
     verdicts: Annotated[
         Path | None, typer.Option(help="Also mark TLC's verdicts, from `./dev trace check --json`.", exists=True)
@@ -334,8 +347,10 @@ def show(
 ) -> None:
     """Draw which request held which block, as an HTML page.
 
-    The page shows owners, pins, each rank's copies, preemptions, and the event that broke a rule. FILE is a recording of an
-    engine, a finding of the conformance suite, or a counterexample of the TLA+ model.
+    The page shows owners, pins, each rank's copies, preemptions, and the event that broke a rule. FILE is an engine's event
+    recording, a finding of the conformance suite, or a counterexample of the TLA+ model.
+
+    The exit code is 1 if FILE cannot be read, and 2 for a wrong argument. A broken rule does not change the exit code.
     """
     with told():
         line = timeline.read(file) if file.suffix == ".json" else recorded.read(file)

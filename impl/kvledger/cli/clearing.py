@@ -73,8 +73,8 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
         _say_rest(namespace, files, removed_files, has_left=bool(left), has_tier=has_tier)
         for place, keys in staying.items():
             console.print(
-                f"but {len(keys)} files stay in the read-only folder {place}, and engines load them again. Replace that "
-                f"folder, or run this where it can be written: {_command(namespace)} --disk-dir FOLDER",
+                f"but {len(keys)} files stay in the read-only disk tier {place}, and engines load them again. Replace that "
+                f"directory, or run this where it can be written: {_command(namespace)} --disk-dir DIR",
                 style="red",
             )
     masters.end_if_failed(failures)
@@ -127,7 +127,7 @@ def _say_rest(namespace: str, files: stored_files.Files, removed_files: int, *, 
     if places := " and ".join(tier.place for tier in files.writable):
         console.print(f"{removed_files} files removed from {places}")
         console.print(
-            "if another store shares the folder and has these objects in memory, its engines write them again; "
+            "if another store shares the disk tier and has these objects in memory, its engines write them again; "
             "stop that store, and clear once more"
         )
     if has_left:
@@ -135,7 +135,7 @@ def _say_rest(namespace: str, files: stored_files.Files, removed_files: int, *, 
     if has_tier:
         console.print(
             "but files remain in Mooncake's SSD tier, and bring the objects back when a store or the master restarts. Stop "
-            f"each store that has a disk, and run this on its host: {_command(namespace)} --ssd-tier-dir FOLDER",
+            f"each store that has a disk, and run this on its host: {_command(namespace)} --ssd-tier-dir DIR",
             style="red",
         )
 
@@ -154,25 +154,25 @@ def _doubts(given: Settings, files: stored_files.Files, *, again: str) -> Iterat
         yield f"{place} has no lock, so an engine may have copied objects meanwhile. Stop the engines, and clear once more"
     if not given.uses_local_store:
         yield (
-            "a master does not know the folders of its engines, and an engine with disk_dir loads the objects from its "
-            f"files again. Run this wherever such a folder is mounted, with the same master: {again} FOLDER"
+            "a master does not know the disk tiers of its engines, and an engine with disk_dir loads the objects from its "
+            f"files again. Run this wherever such a disk tier is mounted, with the same master: {again} DIR"
         )
         return
     for root in files.missing:
         note = known_folders.note_of(known_folders.notes_directory(given), str(root))
         yield (
-            f"an engine has used the folder {root}, which is not here now. Run this where the folder is mounted: "
-            f"{again} {shlex.quote(str(root))}. If you have deleted the folder, also delete its note {note}"
+            f"an engine has used the disk tier in {root}, which is not here now. Run this where the directory is mounted: "
+            f"{again} {shlex.quote(str(root))}. If you have deleted the directory, also delete its note {note}"
         )
     info = show_local_store(given)
     if info is not None and info.folders is None:
         yield (
-            "an earlier release started the local store, so engines of that release may have other folders. "
-            f"Run this for each of them: {again} FOLDER"
+            "an earlier release started the local store, so engines of that release may have other disk tiers. "
+            f"Run this for each of them: {again} DIR"
         )
     if info is not None and set(info.users) - {os.getpid()}:
         yield (
-            "other processes use the local store, and a running engine saves again what it has in its own cache. "
+            "other processes use the local store, and a running engine saves again what it has in its local prefix cache. "
             "If that KV is wrong, stop the engines, and clear once more"
         )
 

@@ -62,13 +62,15 @@ def _look(root: Path, size: int) -> State:
         if Folder(root).is_read_only():
             return State(str(root), size, used, is_read_only=True)
         if space.room + max(0, used - OWN_BYTES) < 0:  # the folder's old files make room for new files
-            problem = "its file system is full; make room there, or name another disk_dir"
+            problem = "its file system is full; free some space there, or name another disk_dir"
         elif space.free_inodes <= SUBFOLDERS:
             problem = "its file system has too few free inodes; name another disk_dir"
         else:
             _try_file(nearest, PAGE)
     except OSError as error:
-        remedy = "free some room, raise the quota" if error.errno in FULL else "make it a writable folder with flock"
+        remedy = (
+            "free some space, raise the quota" if error.errno in FULL else "make it a writable directory with flock"
+        )
         problem = f"nothing can be written at {nearest} ({error.strerror}); {remedy}, or name another disk_dir"
     return State(str(root), size, used, problem)
 

@@ -127,7 +127,9 @@ def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str 
     """What can be said within a second: releases, the configuration, its settings, and this host."""
     yield from versions()
     if model and model.startswith(("/", "./", "../")) and not Path(model).exists():
-        yield _wrong(f"model = {model!r}: there is no such folder; correct the path, or name a model of Hugging Face")
+        yield _wrong(
+            f"model = {model!r}: there is no such directory; correct the path, or name a model of Hugging Face"
+        )
     if problem := _problem(config, ours(config), environ.get("VLLM_PLUGINS")):
         yield _wrong(problem)
         if ours(config).get("kv_connector") != NAME:
@@ -310,7 +312,7 @@ def model_is_known(model: str, engine_args: Any = None) -> Findings:
             yield _wrong(f"model = {model!r}: vLLM refuses the model with these arguments: {said}")
         else:
             yield _wrong(
-                f"model = {model!r}: vLLM cannot read its configuration: {said}; name a folder with a config.json, or a "
+                f"model = {model!r}: vLLM cannot read its configuration: {said}; name a directory with a config.json, or a "
                 "model of Hugging Face that this host can reach"
             )
     else:
@@ -391,7 +393,7 @@ def _check_integrity(settings: Settings) -> None:
 def host(settings: Settings, environ: Mapping[str, str]) -> Findings:
     """Memory, devices, addresses and folders."""
     problems = [*memory_fits(settings), *_transport(settings, environ), *_address(settings), *_folders(settings)]
-    yield from problems or [Finding(True, "this host has the memory, devices and folders that are asked for")]
+    yield from problems or [Finding(True, "this host has the memory, devices and directories that are asked for")]
     if lacks_peermem(settings, environ):  # no refusal: another build of Mooncake may use dma-buf by default
         yield Finding(True, f"but direct transfers will probably not start: {PEERMEM_REMEDY}")
 
@@ -424,7 +426,7 @@ def _folders(settings: Settings) -> Findings:
     there = next(path for path in [Path(folder).absolute(), *Path(folder).absolute().parents] if path.exists())
     if not there.is_dir() or not os.access(there, os.W_OK | os.X_OK):
         yield _wrong(
-            f"trace_dir = {folder!r}: nothing can be written at {there}; name another folder, or make it writable"
+            f"trace_dir = {folder!r}: nothing can be written at {there}; name another directory, or make it writable"
         )
 
 
@@ -494,8 +496,8 @@ def disk(settings: Settings) -> Findings:
         yield _wrong(f"disk_dir = {root}: {state.problem}")
         return
     if state.is_read_only:
-        yield Finding(True, f"the folder {root} is read-only: engines load its files, and write none")
+        yield Finding(True, f"the disk tier in {root} is read-only: engines load its files, and write none")
         return
-    yield Finding(True, f"the folder {root} can be written: {disk_check.speed(root)}")
+    yield Finding(True, f"the disk tier in {root} can be written: {disk_check.speed(root)}")
     for warning in place.warnings(root):
         yield Finding(True, f"but {warning}")

@@ -37,7 +37,7 @@ def attached(settings: Settings) -> Iterator[Settings]:
     attachment = find_local_store(settings)
     if attachment is None:
         raise typer.BadParameter(
-            "no local store runs here; for another store, set MOONCAKE_MASTER=HOST:PORT; for a folder, add --disk-dir"
+            "no local store runs here; for another store, set MOONCAKE_MASTER=HOST:PORT; for a disk tier, add --disk-dir"
         )
     try:
         yield dataclasses.replace(
@@ -86,6 +86,6 @@ def noting_failure(files: Files, failures: list[StoreError]) -> Iterator[None]:
 
 def end_if_failed(failures: list[StoreError]) -> None:
     if failures:
-        message = f"error: the command has reached the folder, but not the store's memory: {failures[0]}"
+        message = f"error: the command has reached the disk tier, but not the store's memory: {failures[0]}"
         error_console.print(message, style="red")
         raise typer.Exit(1)

@@ -36,7 +36,10 @@ def write_status(file: Path, *, joined: bool, now: float) -> None:
 
 @probe.command()
 def master(port: Annotated[int, typer.Option(min=1, max=65535, help="The master's --rpc_port.")] = 50051) -> None:
-    """Check that the master answers. An engine makes the same check at its start."""
+    """Check that the master answers. An engine makes the same check at its start.
+
+    The exit code is 1 if the master does not answer, and 2 for a wrong argument.
+    """
     with told():
         check_master(f"{HOST}:{port}", TIMEOUT_S)
 
@@ -46,7 +49,10 @@ def owner(
     file: Annotated[Path, typer.Argument(help="The --status-file of `kvledger store`.")],
     joined: Annotated[bool, typer.Option("--joined", help="The owner must also reach its master.")] = False,
 ) -> None:
-    """Check a memory owner. `kvledger store` must have registered its memory, and must still run."""
+    """Check a memory owner. `kvledger store` must have registered its memory, and must still run.
+
+    The exit code is 1 if the owner is not healthy, and 2 for a wrong argument.
+    """
     try:
         status = json.loads(file.read_bytes())
         age_s, reaches_master = real_time() - status["at"], status["joined"]
@@ -65,7 +71,10 @@ def engine(
         int | None, typer.Option(min=1, max=65535, help="The port of metrics_address, if you have set that.")
     ] = None,
 ) -> None:
-    """Check an engine. vLLM must be healthy, and no thread of kvledger may have died. The store's state does not count."""
+    """Check an engine. vLLM must be healthy, and no thread of kvledger may have died. The store's state does not count.
+
+    The exit code is 1 if the engine is not healthy, and 2 for a wrong argument.
+    """
     status, _ = _get(port, "/health")
     if status != http.client.OK:
         fail(f"/health at port {port} answers {status}; restart the engine")

@@ -206,7 +206,7 @@ class _Reader:
 
     def EvictTainted(self, event: Event) -> None:
         self._line.step(
-            f"{_blocks(event['blocks'])} of {event['req']} leave the prefix cache: job {event['job']} failed."
+            f"{_blocks(event['blocks'])} of {event['req']} leave the local prefix cache: job {event['job']} failed."
         )
 
     def Reset(self, event: Event) -> None:

@@ -29,7 +29,10 @@ _SPREAD = "copy the file to every host, and restart the engines one after the ot
 
 @secret.command()
 def new(file: File) -> None:
-    """Write a new secret into a file that only you can read. An existing file is never overwritten."""
+    """Write a new secret into a file that only you can read. An existing file is never overwritten.
+
+    The exit code is 1 if the file exists or cannot be written, and 2 for a wrong argument.
+    """
     materials = [secrets.token_bytes(SECRET_BYTES)]
     with _explained(file):
         path = Path(os.path.abspath(os.path.expanduser(file)))
@@ -40,7 +43,10 @@ def new(file: File) -> None:
 
 @secret.command()
 def rotate(file: File) -> None:
-    """Begin a rotation: add a new secret, and keep the present secret for reading."""
+    """Begin a rotation: add a new secret, and keep the present secret for reading.
+
+    The exit code is 1 if the file still has an old secret or cannot be changed, and 2 for a wrong argument.
+    """
     with _explained(file), _locked(file) as path:
         present = read_materials(str(path))
         if len(present) > 1:
@@ -55,7 +61,10 @@ def rotate(file: File) -> None:
 
 @secret.command()
 def retire(file: File) -> None:
-    """End a rotation: drop the old secret. Engines can then no longer read its objects."""
+    """End a rotation: drop the old secret. Engines can then no longer read its objects.
+
+    The exit code is 1 if the file cannot be read or changed, and 2 for a wrong argument.
+    """
     with _explained(file), _locked(file) as path:
         present, *old = read_materials(str(path))
         if old:
@@ -70,7 +79,10 @@ def retire(file: File) -> None:
 
 @secret.command()
 def show(file: File) -> None:
-    """Check the file, and print its fingerprints. The exit code is 1 if an engine would refuse the file."""
+    """Check the file, and print its fingerprints.
+
+    The exit code is 1 if an engine would refuse the file, and 2 for a wrong argument.
+    """
     with _explained(file):
         materials = read_materials(file)
     _say(file, materials, f"{_SPREAD}. {_when_to_retire(file)}" if len(materials) > 1 else "")
@@ -107,7 +119,7 @@ def _explained(file: str) -> Iterator[None]:
         except OSError as error:
             raise KvledgerError(
                 f"{shown_path(file)}: the file cannot be written ({error.strerror}); run the command as the owner of the "
-                "file and its folder. If the file is mounted into a container, change the original"
+                "file and its directory. If the file is mounted into a container, change the original"
             ) from None
 
 
@@ -143,7 +155,7 @@ def _locked(file: str) -> Iterator[Path]:
         try:
             fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise BadSecretError("another command is changing a secret in this folder; try again") from None
+            raise BadSecretError("another command is changing a secret in this directory; try again") from None
         except OSError:  # NFS cannot lock a folder
             pass
         yield path

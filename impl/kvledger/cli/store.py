@@ -63,6 +63,8 @@ def run(
 
     Without an address, this command passes its disk_dir on to the engines that have none. With an address, ssd_tier_dir turns
     on Mooncake's SSD tier, which also serves other hosts.
+
+    The exit code is 1 if the store cannot start or is ended by another command, and 2 for a wrong argument.
     """
     if context.invoked_subcommand is not None:
         if kv_transfer_config != DEFAULT:
@@ -143,7 +145,7 @@ def _status(file: Path | None, joined: Callable[[], bool]) -> Iterator[Callable[
     try:
         write_status(file, joined=joined(), now=real_time())
     except OSError as error:
-        remedy = f"the file cannot be written ({error.strerror}); name a file in a writable folder"
+        remedy = f"the file cannot be written ({error.strerror}); name a file in a writable directory"
         raise ConfigError("--status-file", str(file), remedy) from error
 
     def renew() -> None:
@@ -178,7 +180,10 @@ def _none_runs() -> typer.Exit:
 
 @store.command()
 def show(kv_transfer_config: TransferConfig = DEFAULT, as_json: AsJson = False) -> None:
-    """Describe the store of this host. The exit code is 1 if none runs."""
+    """Describe the store of this host.
+
+    The exit code is 1 if no store runs, and 2 for a wrong argument.
+    """
     with told():
         settings = settings_of(kv_transfer_config)
         found = show_local_store(settings)
@@ -240,7 +245,7 @@ def show(kv_transfer_config: TransferConfig = DEFAULT, as_json: AsJson = False) 
         stays = f"{found.stays_s / 60:.0f} min {'after the last of them' if users else 'from now on'}"
         lines["used by"] = (f"processes {users}" if users else "nobody") if knows_users else _UNKNOWN
         lines["stays"] = stays if knows_users else _UNKNOWN
-        lines["log"] = found.log or "none: its folder cannot be written"
+        lines["log"] = found.log or "none: its directory cannot be written"
     for name, value in lines.items():
         console.print(f"{name:8} {value}")
 
@@ -269,7 +274,10 @@ def _describe(folder: disk_check.State) -> str:
 
 @store.command()
 def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
-    """End the local store now. Only the disk tier keeps its KV. An engine that still runs will start a new store."""
+    """End the local store now. Only the disk tier keeps its KV. An engine that still runs will start a new store.
+
+    The exit code is 0 even if no store runs. It is 1 if a master is set or the store does not answer, and 2 for a wrong argument.
+    """
     with told():
         settings = _local_settings(kv_transfer_config)
         attachment = find_local_store(settings)
@@ -286,7 +294,10 @@ def resize(
     kv_transfer_config: TransferConfig = DEFAULT,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask before the store is emptied.")] = False,
 ) -> None:
-    """Change the size of the local store's memory. A larger store keeps its objects. A smaller store begins with empty memory."""
+    """Change the size of the local store's memory. A larger store keeps its objects. A smaller store begins with empty memory.
+
+    The exit code is 1 if no local store runs or the size is refused, and 2 for a wrong argument.
+    """
     with told():
         settings = _local_settings(kv_transfer_config)
         asked = load_settings({"global_segment_size": size}, {})
@@ -299,7 +310,7 @@ def resize(
         found = show_local_store(settings)
         if found is not None and wanted < found.segment_bytes and not yes:
             yes = typer.confirm(
-                f"the store has {readable(found.segment_bytes)}; a smaller one begins empty. Go on?", abort=True
+                f"the store has {readable(found.segment_bytes)}; a smaller one begins empty. Continue?", abort=True
             )
         found = resize_local_store(settings, wanted, may_empty=yes)
         if found is None:

@@ -53,7 +53,7 @@ def _named_by(flag: str, text: str) -> Path:
     except ValueError as error:
         raise ConfigError(flag, text, str(error)) from error
     if not text or not os.path.isdir(root):
-        raise ConfigError(flag, text, "there is no such folder; correct the path, or mount its volume")
+        raise ConfigError(flag, text, "there is no such directory; correct the path, or mount its volume")
     return root
 
 

@@ -124,7 +124,7 @@ def read(path: Path) -> Timeline:
         written = json.loads(path.read_text(encoding="utf-8"))
         return from_json(written.get("timeline", written))
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        what = f"no timeline is in it ({type(error).__name__}: {error}); a recording of an engine is named *.jsonl"
+        what = f"no timeline is in it ({type(error).__name__}: {error}); an event recording is named *.jsonl"
         raise NotATraceError(path, what) from error
 
 

@@ -262,7 +262,7 @@ class Folder(Tier):
         except OSError as error:
             self._limit.release([places[index] for index in reserved if index not in written])
             if error.errno in FULL:
-                raise _RefusedError(error.errno, f"{error.strerror}; free some room, or raise the quota") from error
+                raise _RefusedError(error.errno, f"{error.strerror}; free some space, or raise the quota") from error
             raise
         finally:
             left[:] = [file for index, file in enumerate(left) if index not in written]
@@ -317,7 +317,7 @@ class Folder(Tier):
         try:
             size = os.lstat(path).st_size
             if not self.is_writable:
-                raise OSError(errno.EROFS, "the folder is read-only", path)
+                raise OSError(errno.EROFS, "the disk tier is read-only", path)
             os.unlink(path)
         except FileNotFoundError:
             return False
@@ -346,7 +346,9 @@ class Folder(Tier):
         if not os.path.isdir(self._top):  # the root may be the mount point of an absent volume, so it gets no lock file
             yield True
             if os.path.isdir(self._top):
-                remedy = "an engine began to use this folder during the clear, so objects may be back; clear once more"
+                remedy = (
+                    "an engine began to use this disk tier during the clear, so objects may be back; clear once more"
+                )
                 raise ConfigError("disk_dir", str(self.root), remedy)
             return
         with (

@@ -115,7 +115,7 @@ class Limit:
                         errno.ENOSPC, f"a block has {size} bytes, which is more than the limit; raise disk_size"
                     )
                 if is_empty and not has_inodes:
-                    raise OSError(errno.ENOSPC, "the file system has too few free inodes; use another folder")
+                    raise OSError(errno.ENOSPC, "the file system has too few free inodes; use another directory")
                 excess = max(usage.used + size - limit, size - room, 0 if has_inodes else size)
                 if excess <= 0 or rounds == MOST_ROUNDS:
                     usage.count(taken, 1)

@@ -17,13 +17,13 @@ def folder_path(text: str) -> Path:
     if local := re.fullmatch(r"file:(?://(?:localhost)?)?(/(?!/).*)", text):
         text = unquote(local[1])
     elif _SCHEME.match(text):
-        raise ValueError("name a folder of this host, such as /mnt/ssd/kvledger; mount a remote volume first")
+        raise ValueError("name a directory of this host, such as /mnt/ssd/kvledger; mount a remote volume first")
     if _LIST.search(text):
-        raise ValueError("name one folder; to use several disks, join them in one file system (RAID 0 or LVM)")
+        raise ValueError("name one directory; to use several disks, join them in one file system (RAID 0 or LVM)")
     try:
         return Path(text).expanduser().absolute()
     except RuntimeError as error:
-        raise ValueError("this home folder is unknown; write the whole path") from error
+        raise ValueError("this home directory is unknown; write the whole path") from error
 
 
 def warnings(path: Path, mounts: Path = _MOUNTS) -> list[str]:
@@ -31,10 +31,10 @@ def warnings(path: Path, mounts: Path = _MOUNTS) -> list[str]:
     kind = _file_system(path.resolve(), mounts)
     if kind in IN_MEMORY:
         return [
-            f"disk_dir = {path} lies in memory ({kind}), so it takes RAM and a reboot empties it; name a folder on a disk"
+            f"disk_dir = {path} is in memory ({kind}), so it takes RAM and a reboot empties it; name a directory on a disk"
         ]
     if kind == "overlay":
-        return [f"disk_dir = {path} lies within the container, so it ends with the container; mount a volume there"]
+        return [f"disk_dir = {path} is inside the container, so it ends with the container; mount a volume there"]
     return []
 
 

@@ -139,7 +139,7 @@ class Adapters:
         path, state = lora.lora_path, _state(lora)
         seen = self._seen.get(path)
         if not state:
-            self._give_up([path], "its files are not in a folder on this host; give its path instead of a name")
+            self._give_up([path], "its files are not in a directory on this host; give its path instead of a name")
         elif any(state != earlier for earlier in ([seen.state] if seen else self._when_added.get(path, {}).values())):
             self._give_up([path], "its files or their form changed; load the new ones under another path")
         elif seen is None:

@@ -45,7 +45,7 @@ def cached_digest(files: Sequence[Path], compute: Callable[[], str]) -> str:
     except (OSError, RuntimeError) as error:  # RuntimeError: a user without a home folder, as in many containers
         logger.warning(
             "kvledger: the weights' digest cannot be cached (%s), so every start reads all weights; set XDG_CACHE_HOME to a "
-            "folder that this user can write",
+            "directory that this user can write",
             error,
         )
         return digest or compute()

@@ -391,7 +391,7 @@ def differences(info: DaemonInfo, settings: Settings, role: Role = "engine") -> 
     if (info.owners or 1) < (settings.store_owners or 1):
         yield f"store_owners = {settings.store_owners} has no effect: the local store already runs with fewer; {anew}"
     if root is not None and not (info.ssd_tier and str(root) == info.disk):
-        yield f"the SSD tier in {root} is not used: the local store already runs with {info.disk or 'no disk'}; {anew}"
+        yield f"Mooncake's SSD tier in {root} is not used: the local store already runs with {info.disk or 'no disk'}; {anew}"
     elif root is not None and info.disk_bytes and settings.disk_size not in (None, info.disk_bytes):
         yield f"disk_size has no effect: the local store already runs with {readable(info.disk_bytes)}; {anew}"
     if role == "service" and settings.disk_dir is not None and info.disk != _own_folder(settings):

@@ -70,7 +70,7 @@ def _take_host_socket(settings: Settings) -> socket.socket | None:
             return listener
         cause = "another store has its socket, or embedded_dir cannot be written"
     except ConfigError as error:
-        cause = f"it has no safe folder for its socket ({error})"
+        cause = f"it has no safe directory for its socket ({error})"
     logger.warning("kvledger: engines reach this memory over the network, because %s", cause)
     return None
 

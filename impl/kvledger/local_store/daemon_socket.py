@@ -55,7 +55,7 @@ def named_directory(settings: Settings) -> Path | None:
     if wrong := why_not_private(directory):
         source = settings.sources.get("embedded_dir", "default")
         raise ConfigError(
-            "embedded_dir", str(directory), f"{wrong}; name another folder, which may be a new one", source
+            "embedded_dir", str(directory), f"{wrong}; name another directory, which may be a new one", source
         )
     return directory
 
@@ -92,10 +92,10 @@ def why_not_private(directory: Path) -> str:
         return ""
     status = directory.stat()
     if not stat.S_ISDIR(status.st_mode):
-        return "this is no folder"
+        return "this is not a directory"
     if status.st_uid != os.geteuid():
-        return "this folder belongs to another user"
-    return "other users can write to this folder" if status.st_mode & 0o022 else ""
+        return "this directory belongs to another user"
+    return "other users can write to this directory" if status.st_mode & 0o022 else ""
 
 
 def make_private(directory: Path) -> None:
@@ -241,7 +241,7 @@ def connect(name: str, timeout_s: float) -> socket.socket | None:
         raise StoreError(
             "local store",
             None,
-            f"its socket is held by another user ({owner}); set embedded_dir to a folder of your own",
+            f"its socket is held by another user ({owner}); set embedded_dir to a directory of your own",
         )
     return connection
 

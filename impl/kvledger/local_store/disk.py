@@ -118,7 +118,7 @@ class Disk:
     def give_up(self, cause: str) -> None:
         """The store goes on without this disk until its next start."""
         self.is_gone = True
-        self._say(f"{cause}; the store goes on with its memory alone. Repair that, and restart the store")
+        self._say(f"{cause}; the store continues with only its memory. Repair that, and restart the store")
 
     def watch(self, now: float) -> None:
         """Renew `problem` and `is_gone`. Never waits for the disk."""
@@ -130,7 +130,7 @@ class Disk:
         elif self._check.done():
             error, self._check = self._check.exception(), None
             if isinstance(error, FileNotFoundError):
-                self.give_up("its folder is gone")
+                self.give_up("its directory is gone")
             elif error is not None:
                 self._say(f"it takes no new objects ({getattr(error, 'strerror', error)}); free or repair it")
             elif now < self._checked_at + SLOW_S:

@@ -39,8 +39,8 @@ def note(directory: Path, folder: str) -> None:
             write_lasting(note_of(directory, folder), os.fsencode(folder))
     except OSError as error:
         logger.warning(
-            "kvledger: the folder %s cannot be noted in %s (%s), so `kvledger clear` may need --disk-dir for it; "
-            "set embedded_dir to a folder that this user can write",
+            "kvledger: the disk tier in %s cannot be noted in %s (%s), so `kvledger clear` may need --disk-dir for it; "
+            "set embedded_dir to a directory that this user can write",
             folder,
             directory,
             error,

@@ -41,7 +41,9 @@ def migrate(folder: Folder) -> None:
             for path in claimed:
                 _remove_if_empty(path)
     except OSError as error:
-        logger.warning("the migration in %s has stopped, and goes on at the store's next start: %s", folder.root, error)
+        logger.warning(
+            "the migration in %s has stopped, and continues at the store's next start: %s", folder.root, error
+        )
 
 
 def old_objects(root: Path) -> Iterator[tuple[Bucket, StoredObject]]:
@@ -119,7 +121,7 @@ class _Migration:
                     yield
                     return
             time.sleep(CLEAR_PAUSE_S)
-        raise TimeoutError(f"`kvledger clear` has held the folder for {LONGEST_CLEAR_S:g} s")
+        raise TimeoutError(f"`kvledger clear` has locked the disk tier for {LONGEST_CLEAR_S:g} s")
 
     def _convert(self, bucket: Bucket) -> None:
         try:

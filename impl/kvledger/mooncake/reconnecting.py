@@ -198,7 +198,7 @@ class ReconnectingClient(ForwardingClient):
                 return codes
         if client is self._handle() and not self._closed.is_set():  # the failure of an ended store says nothing
             if not self._health.is_lost:
-                meaning = f"{why}; the store's memory is left out until the master answers; check the master"
+                meaning = f"{why}; the store's memory is unavailable until the master answers; check the master"
                 self._health.faults.record("master away", meaning)
             self._health.lose()
         return None

@@ -98,7 +98,7 @@ def claim_ssd_folder(environ: Mapping[str, str]) -> SsdFolder | None:
     if not environ.get(VARIABLE) and not os.path.exists(root):
         logger.warning(
             "kvledger: enable_offload is set, but %s does not exist, so this process gives memory without a disk; to give a "
-            "disk, name a folder in %s",
+            "disk, name a directory in %s",
             root, VARIABLE,
         )  # fmt: skip
         return None
@@ -109,7 +109,7 @@ def claim_ssd_folder(environ: Mapping[str, str]) -> SsdFolder | None:
 
 
 def unusable(root: Path, error: OSError) -> StoreError:
-    remedy = f"{VARIABLE} = {root} must name a folder that exists, can be written and has file locks ({error})"
+    remedy = f"{VARIABLE} = {root} must name a directory that exists, can be written and has file locks ({error})"
     return StoreError("setup", None, remedy)
 
 

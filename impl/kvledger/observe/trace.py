@@ -53,7 +53,7 @@ class TraceRecorder:
             self.path.parent.mkdir(parents=True, exist_ok=True)
             self._file: IO[str] | None = self.path.open("w", encoding="utf-8", buffering=1)
         except OSError as error:
-            remedy = f"no file can be made there ({error.strerror}); name a folder that this user may write to"
+            remedy = f"no file can be made there ({error.strerror}); name a directory that this user may write to"
             raise ConfigError("trace_dir", folder, remedy) from error
         self.record("Header", version=VERSION, **header)
 
@@ -65,7 +65,7 @@ class TraceRecorder:
             self._file.write(json.dumps({"seq": self._seq, "action": action, **fields}, separators=(",", ":")) + "\n")
             self._seq += 1
         except (OSError, TypeError, ValueError) as e:
-            logger.warning("kvledger: trace recording stopped at event %d: %s: %s", self._seq, type(e).__name__, e)
+            logger.warning("kvledger: the event recording stopped at event %d: %s: %s", self._seq, type(e).__name__, e)
             self.close()
 
     def close(self) -> None:
@@ -75,7 +75,7 @@ class TraceRecorder:
             try:
                 file.close()
             except OSError as e:
-                logger.warning("kvledger: trace file %s could not be closed: %s", self.path, e)
+                logger.warning("kvledger: the event recording %s could not be closed: %s", self.path, e)
 
 
 def read(path: Path) -> list[dict[str, Any]]:

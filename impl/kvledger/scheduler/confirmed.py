@@ -39,7 +39,7 @@ _CAUSES = {
 OLD_WEIGHTS = "old weights"
 _ON_OLD_WEIGHTS = (
     "a request is not saved, because it builds on cached blocks, encoded media or another connector's KV that may be of "
-    "other weights. Reset vLLM's prefix cache and encoder cache with each update, or give each version its own cache_salt"
+    "other weights. Reset the local prefix cache and the encoder cache with each update, or give each version its own cache_salt"
 )
 _UNKNOWN_WEIGHTS = -1
 
@@ -411,7 +411,7 @@ class ConfirmedBlocks:
         mark.is_refused = True
         if block_ids := {block_id for block_id in mark.block_ids if self._marks.get(block_id) is mark}:
             self._blocks.evict(block_ids)
-            meaning = f"{_CAUSES[fault]}; these blocks are not saved, and are evicted from vLLM's cache"
+            meaning = f"{_CAUSES[fault]}; these blocks are not saved, and are evicted from the local prefix cache"
             self._faults.record(fault, meaning, count=len(block_ids))
         _close(mark)
 

@@ -69,7 +69,8 @@ _RESET = Cause(
 )
 _VERSION = Cause("vLLM was told a new version of its weights")
 _FORGOTTEN = (
-    "this engine now shares with nobody, because reset_prefix_cache with reset_connector asks it to forget what was "
+    "this engine now shares with nobody (it has private keys), because reset_prefix_cache with reset_connector "
+    "asks it to forget what was "
     "stored. To share again, restart the engine. To keep the stored KV, leave out reset_connector, or set fixed_weights: true"
 )
 
@@ -179,7 +180,7 @@ class Epochs:
         if refused:
             self._faults.record(
                 "reset refused",
-                "vLLM keeps its prefix cache (blocks are in use); nothing is stored until a reset succeeds: "
+                "vLLM keeps its local prefix cache (blocks are in use); nothing is stored until a reset succeeds: "
                 "repeat it when no request, load or save is in flight",
             )
         elif self._outdate is not None:
@@ -253,7 +254,7 @@ class Epochs:
         self.trusts_siblings = is_cache_empty  # a reset empties the caches of all connectors
 
     def _say_alone(self, cause: Cause) -> None:
-        said = [f"this engine now shares with nobody, because {cause.text}"]
+        said = [f"this engine now shares with nobody (it has private keys), because {cause.text}"]
         said.append(f"The weights cannot be compared, because {self._ranks.obstacle}")
         if self._run:
             said.append("To share again, pause vLLM, give it the weights, then a new weight version, and resume")

@@ -70,7 +70,7 @@ __all__ = ["SchedulerSide"]
 
 SIBLING_LOADS = (
     "a connector beside kvledger loads KV within a step, and vLLM may keep what did not arrive; nothing is stored "
-    "until vLLM's prefix cache has been reset. Give this engine a connector that loads while requests wait"
+    "until the local prefix cache has been reset. Give this engine a connector that loads while requests wait"
 )
 
 

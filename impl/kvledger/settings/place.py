@@ -27,7 +27,10 @@ DECIDED = "decided"
 _OF_EACH_HOST = "local_hostname"
 """The one setting that another host cannot take over."""
 _PROGRAM = secrets.token_hex(8)
-_USE_A_MASTER = "start a Mooncake master that all hosts reach, and set MOONCAKE_MASTER=HOST:PORT on each host (docs/guides/hosts.md)"
+_USE_A_MASTER = (
+    "start a Mooncake master that all hosts reach, and set MOONCAKE_MASTER=HOST:PORT on each host "
+    "(docs/guides/hosts.md)"
+)
 
 
 @dataclass(frozen=True, slots=True)

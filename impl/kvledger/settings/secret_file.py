@@ -35,7 +35,7 @@ def read_materials(path: str) -> list[bytes]:
         path = os.path.expanduser(path)
         if not stat.S_ISREG(os.stat(path).st_mode):  # a pipe would make the start wait, and serves only one reader
             raise BadSecretError(
-                "this is a folder, a pipe or a device; name a regular file that every process of the engine can read"
+                "this is a directory, a pipe or a device; name a regular file that every process of the engine can read"
             )
         with open(path, "rb") as file:
             content = file.read(FILE_LIMIT + 1)

@@ -100,7 +100,7 @@ class TraceFile:
             before_last_token = (lookup.seq_len - 1) // lookup.chunk_size  # LMCache may look up only these
             if len(lookup.chunk_hashes) not in (full, before_last_token):
                 remedy = (
-                    f"a seq_len of {lookup.seq_len} needs {full} at a chunk_size of {lookup.chunk_size}; mend the line"
+                    f"a seq_len of {lookup.seq_len} needs {full} at a chunk_size of {lookup.chunk_size}; fix the line"
                 )
                 raise text.error("chunk_hashes", f"has {len(lookup.chunk_hashes)} hashes", remedy)
             models.add(lookup.model_name)

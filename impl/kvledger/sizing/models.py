@@ -70,9 +70,12 @@ def model_sizes(name: str, kv_cache_dtype: str | None = None) -> ModelSizes:
     names = {_key(row.name): row.name for row in measured}
     similar = [repr(names[key]) for key in difflib.get_close_matches(_key(name), names)]
     examples = f" (such as {', '.join(similar)})" if similar else ""
-    remedy = f"name a model with sizes in docs/reference/models.md{examples}, a folder or OWNER/NAME on Hugging Face, or {_BY_HAND}"
+    remedy = (
+        f"name a model with sizes in docs/reference/models.md{examples}, a directory or OWNER/NAME on Hugging Face, "
+        f"or {_BY_HAND}"
+    )
     if not re.fullmatch(r"\w[\w.-]*/[\w.-]+", name):
-        raise ModelError(name, "is no measured model and no folder", remedy)
+        raise ModelError(name, "is no measured model and no directory", remedy)
     return _from_config(name, _download(name, remedy), kv_type, [])
 
 
@@ -112,7 +115,7 @@ def _from_config(name: str, path: Path, kv_type: str | None, rows: list[ModelSiz
 
 
 def _read(name: str, path: Path) -> dict[str, Any]:
-    remedy = f"name the folder that vLLM serves, or {_BY_HAND}"
+    remedy = f"name the directory that vLLM serves, or {_BY_HAND}"
     try:
         with path.open("rb") as file:
             return msgspec.convert(json.loads(file.read(LONGEST_CONFIG)), dict[str, Any])
@@ -136,5 +139,7 @@ def _download(name: str, remedy: str) -> Path:
             hub.hf_hub_download(name, "hf_quant_config.json")
         return Path(hub.hf_hub_download(name, "config.json"))
     except Exception as error:  # the client's releases use different HTTP libraries, and pass their errors on
-        problem = f"is no measured model and no folder, and Hugging Face gives no config.json ({type(error).__name__})"
+        problem = (
+            f"is no measured model and no directory, and Hugging Face gives no config.json ({type(error).__name__})"
+        )
         raise ModelError(name, problem, f"set HF_TOKEN for a gated model, {remedy}") from error

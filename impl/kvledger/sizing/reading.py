@@ -69,13 +69,13 @@ class Text(NamedTuple):
         """Also checks that the ids and the hit fit the prompt's length."""
         if line.prefill is not None and line.prefill.hit > line.input_length:
             problem = f"= {line.prefill.hit} exceeds input_length = {line.input_length}"
-            raise self.error("prefill.hit", problem, "mend or remove the line")
+            raise self.error("prefill.hit", problem, "fix or remove the line")
         full, rest = divmod(line.input_length, line.block_tokens)
         begun = full + bool(rest)
         if len(line.hash_ids) not in (full, begun):
             remedy = (
                 f"an input_length of {line.input_length} needs {begun}, one for each {line.block_tokens} tokens; "
-                "mend the line, or give `kvledger plan` the trace's --block-tokens"
+                "fix the line, or give `kvledger plan` the trace's --block-tokens"
             )
             raise self.error("hash_ids", f"has {len(line.hash_ids)} ids", remedy)
         del line.hash_ids[full:]
@@ -107,14 +107,14 @@ class Text(NamedTuple):
                 if field.required and field.name not in given:
                     raise self._missing(field.name, given) from error
             name = next((name for name in form.__struct_fields__ if f"`$.{name}" in str(error)), "request")
-            remedy = _REMEDIES.get(name, f"remove or mend this field ({error})")
+            remedy = _REMEDIES.get(name, f"remove or fix this field ({error})")
             raise self.error(name, f"is {reprlib.repr(given.get(name))}", remedy) from error
 
     def _missing(self, name: str, given: dict[str, Any]) -> TraceError:
         if name == "input_length" and given.keys() & _TEXT_FIELDS:
             remedy = "send these prompts to an engine with a record_dir, and name that directory"
             return self.error(name, "is missing, and a prompt's text cannot be read without its tokenizer", remedy)
-        return self.error(name, "is missing", FORMAT if name in Line.__struct_fields__ else "mend or remove the line")
+        return self.error(name, "is missing", FORMAT if name in Line.__struct_fields__ else "fix or remove the line")
 
     def not_json(self) -> TraceError:
         problem = f"{self.text[:40]!r} is no JSON object"

@@ -161,8 +161,8 @@ def _key_warnings(keys: Counter[str]) -> Iterator[str]:
     if len(keys) > 1:
         ((_, most),) = keys.most_common(1)
         yield (
-            f"the records' ids have {len(keys):,} different keys (the commonest in {most:,} of {keys.total():,} lines), {effect}; "
-            "name only the records of one store, or give all engines the same secret_file and record again"
+            f"the request records' ids have {len(keys):,} different keys (the commonest in {most:,} of {keys.total():,} lines), "
+            f"{effect}; name only the records of one store, or give all engines the same secret_file and record again"
         )
 
 
@@ -184,7 +184,7 @@ def read_trace(
             trace.fill([TraceFile(path, warn, advance, block_tokens, time_unit) for path in dict.fromkeys(paths)])
         except OSError as error:
             problem = f"cannot be written ({error.strerror})"
-            remedy = "set TMPDIR to a directory with as much free room as the unpacked trace takes"
+            remedy = "set TMPDIR to a directory with as much free space as the unpacked trace takes"
             raise TraceError(Path(tempfile.tempdir or "TMPDIR"), 0, "a temporary file", problem, remedy) from error
         if not trace:
             remedy = f"name the record_dir of an engine that has served requests, or {FORMAT}"

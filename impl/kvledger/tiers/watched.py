@@ -200,7 +200,7 @@ class WatchedTier:
     @contextlib.contextmanager
     def _judged(self, *, is_watch: bool = False) -> Iterator[None]:
         if self.health.is_lost and not is_watch:
-            raise ConnectionError("it is away")
+            raise ConnectionError("it is unavailable")
         try:
             yield
         except ConnectionError as error:

@@ -14,9 +14,11 @@ def commands(group, *words):
 
 
 @pytest.mark.parametrize("words", list(commands(get_command(app))), ids=" ".join)
-def test_a_command_has_help(words):
+def test_a_command_has_help_that_names_its_exit_codes(words):
     result = CliRunner().invoke(app, [*words, "--help"])
     assert (result.exit_code, "Usage:" in result.output) == (0, True)
+    if words not in [(), ("secret",), ("trace",)]:  # these only list their commands
+        assert "The exit code is" in " ".join(result.output.split())
 
 
 @pytest.mark.parametrize("words", ["clear", "store resize", "secret new", "trace show"])

@@ -152,7 +152,7 @@ def test_an_argument_that_cannot_work_is_refused_with_its_own_cause(served, caps
         served(argument)
     [line] = [line for line in capsys.readouterr().err.splitlines() if line.startswith("wrong")]
     assert said in line
-    assert "name a folder" not in line
+    assert "name a directory" not in line
 
 
 def test_a_hash_function_with_a_random_seed_is_told_and_allowed(served, capsys):

@@ -368,7 +368,7 @@ class TestPlace:
     def test_memory_gets_a_warning(self, tmp_path):
         mounts = tmp_path / "mounts"
         mounts.write_text(f"/dev/sda / ext4 rw 0 0\ntmpfs {tmp_path}/my\\040ram tmpfs rw 0 0\n")
-        assert "lies in memory" in place.warnings(tmp_path / "my ram" / "kv", mounts)[0]
+        assert "is in memory" in place.warnings(tmp_path / "my ram" / "kv", mounts)[0]
         assert place.warnings(tmp_path / "disk", mounts) == []
 
 

@@ -19,7 +19,7 @@ from tests.support.limits import HANG_S
 
 
 def test_a_folder_that_cannot_be_written_is_refused_by_name():
-    with pytest.raises(ConfigError, match=r"trace_dir = '/proc/none'.*name a folder that this user may write to"):
+    with pytest.raises(ConfigError, match=r"trace_dir = '/proc/none'.*name a directory that this user may write to"):
         TraceRecorder("/proc/none")
 
 
@@ -29,7 +29,7 @@ def test_a_full_disk_ends_the_recording_and_nothing_else(tmp_path, caplog):
     recorder.record("Reset", epoch="a")
     recorder.record("Reset", epoch="b")
     recorder.close()
-    assert "trace recording stopped at event 1: OSError: [Errno 28] No space left" in caplog.text
+    assert "event recording stopped at event 1: OSError: [Errno 28] No space left" in caplog.text
 
 
 @pytest.mark.parametrize("early", [0, 1])

@@ -108,7 +108,7 @@ def test_a_downloaded_model_needs_no_network(hub_cache):
         ("nvidia/Qwen3-235B-A22B-NVFP4", None, "give --kv-cache-dtype bf16 or fp8"),
         ("Kimi K3", "nvfp4", "not measured with nvfp4"),
         ("Kimi K3", "int3", "--kv-cache-dtype 'int3'"),
-        ("", None, "no folder"),
+        ("", None, "no directory"),
     ],
 )
 def test_a_name_is_never_guessed(name, kv_type, message):

@@ -16,7 +16,9 @@ from kvledger.sizing.trace import read_trace
 
 
 def explain(
-    records: Annotated[list[Path], typer.Argument(metavar="RECORDS...", help="Files or directories of record_dir.")],
+    records: Annotated[
+        list[Path], typer.Argument(metavar="RECORDS...", help="Request records: files or directories of record_dir.")
+    ],
     by_tenant: Annotated[bool, typer.Option("--by-tenant", help="Also split the prefill by cache_salt.")] = False,
     plot: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Also draw an SVG, PNG or PDF. Needs matplotlib.")
@@ -25,8 +27,10 @@ def explain(
 ) -> None:
     """Tell why prompts miss, and what to do about it.
 
-    Set record_dir on your engines, and name the records of all engines of a store. The command splits their prefill into
-    new text, evicted prompts, changed prompts, and further causes. It ends with the largest cause that you can avoid.
+    Set record_dir on your engines, and name the request records of all engines of a store. The command splits their prefill
+    into new text, evicted prompts, changed prompts, and further causes. It ends with the largest cause that you can avoid.
+
+    The exit code is 1 if a file cannot be read or the plot cannot be written, and 2 for a wrong argument.
     """
     from kvledger.misses.records import tally_records  # other commands start without NumPy
 

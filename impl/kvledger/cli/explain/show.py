@@ -31,7 +31,7 @@ def show(report: Report) -> None:
         console.print(report.verdict.text, style="bold")
         console.print(report.verdict.remedy)
     elif report.simulated:
-        console.print("These records show no avoidable cause. A new record would also show changed prompts.")
+        console.print("These request records show no avoidable cause. A new record would also show changed prompts.")
     else:
         console.print("The prefill is mostly new text. No avoidable cause is large.")
 

@@ -84,7 +84,7 @@ LOAD_REMEDIES = {
     "needs_all_tokens": "Ask for prompt_logprobs only where you need them.",
     "unknown_input": "The engines' logs say why kvledger cannot identify these adapters or media.",
     "loads_off": "Set enable_lookup: true.",
-    "loads_stopped": "Mend the error in the engine's log, and restart the engine.",
+    "loads_stopped": "Fix the error in the engine's log, and restart the engine.",
 }
 
 

@@ -40,7 +40,7 @@ def _size(text: str) -> Any:
 def plan(
     files: Annotated[
         list[Path],
-        typer.Argument(metavar="FILE...", help="Files or directories of record_dir, or traces of other tools."),
+        typer.Argument(metavar="FILE...", help="Request records (record_dir), or traces of other tools."),
     ],
     model: Annotated[
         str | None, typer.Option(metavar="NAME", help="Take the sizes of this model, such as moonshotai/Kimi-K3.")
@@ -58,7 +58,9 @@ def plan(
     ] = None,
     engines: Annotated[
         int | None,
-        typer.Option(min=1, max=MOST_ENGINES, help="Route to so many engines. Default: those of the records, or 1."),
+        typer.Option(
+            min=1, max=MOST_ENGINES, help="Route to so many engines. Default: those of the request records, or 1."
+        ),
     ] = None,
     routing: Annotated[
         Routing | None,
@@ -92,9 +94,11 @@ def plan(
 ) -> None:
     """Calculate the hit rate, the reads and the wear for each size of the store's memory or disk.
 
-    Set record_dir on your engines, and name the records of all engines of a store. The command replays their requests
+    Set record_dir on your engines, and name the request records of all engines of a store. The command replays their requests
     on simulated LRU caches. A record contains the sizes of its model and its store, and the options override them. Another
     trace needs --model or --token-size. All sizes count in powers of 1024, so GB means GiB.
+
+    The exit code is 1 if a file cannot be used or the model's sizes are unknown, and 2 for a wrong argument.
     """
     size_texts = sizes.split(",") if sizes else []
     wanted = [_bytes(text, "--sizes") for text in size_texts]

@@ -52,8 +52,12 @@ def _todays_points(report: Report) -> list[tuple[int, float]]:
 def _draw_hit_rates(report: Report, axes: "Axes") -> None:
     sizes = [row.bytes for row in report.sizes]
     axes.axhline(100 * report.hit_rate_with_endless_store, linestyle="--", color="grey", label="endless store")
-    axes.plot(sizes, [100 * row.disk_hit_rate for row in report.sizes], "o-", color=DISK, label="as disk")
-    axes.plot(sizes, [100 * row.memory_hit_rate for row in report.sizes], "o-", color=MEMORY, label="as memory")
+    axes.plot(
+        sizes, [100 * row.disk_hit_rate for row in report.sizes], "o-", color=DISK, label="disk tier of this size"
+    )
+    axes.plot(
+        sizes, [100 * row.memory_hit_rate for row in report.sizes], "o-", color=MEMORY, label="memory of this size"
+    )
     axes.axhline(100 * report.hit_rate_without_store, linestyle=":", color="grey", label="no store")
     if (other := report.other_routing) is not None:
         label = f"no store, {ROUTED[other.routing]}"

@@ -42,7 +42,7 @@ class Scenario:
         self._facts_of = functools.cache(self._find_facts)
         self.facts = self._facts_of("")
         if not any(request.ids for request in trace):
-            fail("the trace has no prompt with a full block, so nothing can hit; use a trace with longer prompts")
+            fail("the files have no prompt with a full block, so nothing can hit; use requests with longer prompts")
         self.traffic = Traffic(len(trace), trace.__getitem__, progress)
         self._play = _fastest_play(len(trace))
         at_s = self.traffic.at_s
@@ -67,9 +67,9 @@ class Scenario:
         yield from self._trace.warnings
         engines = self.question.engines
         if engines and self.routing is Routing.RECORDED and all(self.traffic.engines):
-            yield f"--engines {engines} has no effect, because the trace names its engines; add --routing session or random"
+            yield f"--engines {engines} has no effect, because the files name their engines; add --routing session or random"
         if len(self._engines(self.routing)) > 1 and not self.facts.cache_size and self.question.cache_bytes is None:
-            yield "the engines have no cache here, so the store gets all hits under any routing; add --engine-cache"
+            yield "the engines have no local prefix cache here, so the store gets all hits under any routing; add --engine-cache"
         if self.period.gaps:
             yield _gap_warning(self.period)
 
@@ -119,6 +119,6 @@ def _gap_warning(period: Period) -> str:
     if len(period.gaps) > 1:
         gaps += f", and {len(period.gaps) - 1:,} more with {units.duration(idle_s - longest.seconds)} in all"
     return (
-        f"the trace has {gaps}; rates and wear count only the {units.duration(period.seconds)} with traffic. "
+        f"the requests have {gaps}; rates and wear count only the {units.duration(period.seconds)} with traffic. "
         f"If such gaps are usual, multiply the writes a day by {period.seconds / (period.seconds + idle_s):.2g}"
     )

@@ -37,10 +37,14 @@ def _traffic(report: Report) -> Iterator[str]:
     yield f"{requests}{duration}, on {engines}."
     if report.model is not None:
         yield f"The model is {report.model}."
-    state = f", and a prompt's end {units.size(report.state_bytes)}" if report.state_bytes else ""
-    yield f"A token takes {units.size(report.token_bytes)} in the store{state}."
+    state = (
+        f" A prompt's Mamba state and sliding windows take {units.size(report.state_bytes)}."
+        if report.state_bytes
+        else ""
+    )
+    yield f"A token takes {units.size(report.token_bytes)} in the store.{state}"
     if report.prompt_tokens_per_second is None:
-        yield "The trace has no duration, so it gives no rates and no wear."
+        yield "The requests span no time, so there are no rates and no wear."
     else:
         computed = report.prompt_tokens_per_second * (1 - report.hit_rate_without_store)
         yield f"Without a store, the prefill is {_tokens(computed)} tokens a second."
@@ -92,13 +96,16 @@ def _disk_table(report: Report) -> Table:
 
 
 def _legend(report: Report) -> Iterator[str]:
-    yield "The hit rate is the share of prompt tokens that need no prefill. It includes vLLM's own cache."
-    yield "The saved tokens are the prefill that the store saves beyond that cache."
+    yield "The hit rate is the share of prompt tokens that need no prefill."
+    if report.hit_rate_without_store:
+        yield "It includes the local prefix cache, and the saved tokens are what the store saves beyond that cache."
+    else:
+        yield "The local prefix cache has no hits here, so the store saves all these tokens. --engine-cache sets its size."
     if report.today is not None and report.today.memory_bytes:
         memory = units.size(report.today.memory_bytes)
         yield f"A disk reads only what the memory of {memory} lacks. A smaller disk adds nothing."
     if not all(row.fills for row in report.sizes):
-        yield "* The trace does not fill this size. A longer trace may show more hits."
+        yield "* The requests do not fill this size. A longer period may show more hits."
     if report.today is None:
         yield "Name your store with --memory and --disk, to see what each tier, twice the size or compression would gain."
 

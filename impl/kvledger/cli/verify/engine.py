@@ -196,7 +196,7 @@ class Engine:
         def is_reset() -> bool:
             return bool(json.loads(self._text("POST", "/reset_prefix_cache"))["success"])
 
-        self._wait_until(is_reset, SETTLE_TIMEOUT_S, "vLLM has not emptied its prefix cache")
+        self._wait_until(is_reset, SETTLE_TIMEOUT_S, "vLLM has not emptied its local prefix cache")
         if not any(rank["tensors"] for rank in self._ask_ranks("kvledger_erase")):
             raise NotChecked("this vLLM lists no KV cache to erase, so old bytes could pass for loaded ones")
 

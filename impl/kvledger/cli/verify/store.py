@@ -32,9 +32,7 @@ from kvledger.settings.secret_file import read_secrets
 
 SELF_TEST_BYTES = 64 << 20
 """Room for the objects with which an engine tests the store at its start."""
-_WAYS_OUT = (
-    "add --private-store to check with a temporary store on this host, or --allow-eviction to go on with this master"
-)
+_WAYS_OUT = "add --private-store to check with a temporary store on this host, or --allow-eviction to use this master"
 
 _FOR_THE_CHECK: dict[str, Any] = {
     "enable_lookup": True,
@@ -69,7 +67,7 @@ def config_for_check(
     prefix = PREFIX + secrets.token_hex(8)
     disk = settings.folder()
     if disk is not None and disk.is_read_only():
-        say(f"the folder {disk.root} is read-only, so the check leaves it out")
+        say(f"the disk tier in {disk.root} is read-only, so the check leaves it out")
         disk = None
     disk_dir = None if disk is None else str(disk.root / prefix)
     extra = {**(own.get(EXTRA_CONFIG) or {}), **_FOR_THE_CHECK, "cache_prefix": prefix, "disk_dir": disk_dir}

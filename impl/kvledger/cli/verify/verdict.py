@@ -157,9 +157,12 @@ def judge(trial: Trial, allowed: float) -> Result:
 
 def _no_reference(trial: Trial, own: list[Answer]) -> tuple[Verdict, str] | None:
     if trial.computed.from_own_cache or trial.computed.from_store:
-        return Verdict.NOT_CHECKED, "the first request already had a hit, so vLLM's cache may hold bytes of the store"
+        return (
+            Verdict.NOT_CHECKED,
+            "the first request already had a hit, so the local prefix cache may hold bytes of the store",
+        )
     if len(own) < 2:
-        return Verdict.NOT_CHECKED, "vLLM's own cache gave no two hits of the same length"
+        return Verdict.NOT_CHECKED, "the local prefix cache gave no two hits of the same length"
     if is_blank(own[0].held):
         return Verdict.NOT_CHECKED, "the ranks found no KV in the blocks of vLLM's own hit; report the model"
     if changed := wrong_blocks("vLLM's cache", own[0].held, [answer.held for answer in own]):

@@ -97,8 +97,8 @@ class RecordKey:
             if visits.failures == FAILURES_TO_WARN:
                 # The error's whole text may name a note, and so show the seed.
                 logger.warning(
-                    "kvledger: %s does not keep the key of record_dir (%s), so records of other engines or starts may show no "
-                    "common prompts with this record; repair that, or give all engines one secret_file",
+                    "kvledger: %s does not keep the key of record_dir (%s), so request records of other engines or starts "
+                    "may show no common prompts with this record; repair that, or give all engines one secret_file",
                     place.name,
                     getattr(error, "strerror", None) or type(error).__name__,
                 )

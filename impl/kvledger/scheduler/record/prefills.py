@@ -61,7 +61,7 @@ class Prefills:
             self._marker = Marker()
         except Exception as error:  # noqa: BLE001 - the other causes need no marks
             logger.warning(
-                "kvledger: the record gets no marks (%r), so `kvledger explain` will count changed prompts as new text; "
+                "kvledger: the request record gets no marks (%r), so `kvledger explain` will count changed prompts as new text; "
                 "install llvmlite again, or allow executable memory",
                 error,
             )

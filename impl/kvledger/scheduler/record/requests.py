@@ -139,9 +139,7 @@ class RequestRecord:
         try:
             self._files.append(msgspec.json.Encoder().encode_lines(lines))
         except OSError as error:
-            meaning = (
-                f"record_dir = {self._directory} takes no requests ({error}); free some room, or name another directory"
-            )
+            meaning = f"record_dir = {self._directory} takes no requests ({error}); free some space, or name another directory"
             self._faults.record("record not written", meaning, count=len(lines))
 
     def _has_measured(self) -> bool:

@@ -54,7 +54,7 @@ class Transfer(abc.ABC):
 
     def leave_store_alone(self, run: JobRun) -> None:
         """The store is paused or away, so the job fails."""
-        self.context.faults.record(f"{run.job.kind.value} not tried", "the store is away, or its breaker is open")
+        self.context.faults.record(f"{run.job.kind.value} not tried", "the store is unavailable")
         run.outcome.worsen(Result.UNAVAILABLE)
 
     def _needs_store(self, job: Job) -> bool:

@@ -100,7 +100,7 @@ class StagedSave:
         return [keeper for keeper in self.keepers if keeper.takes_objects()]
 
     def _leave_alone(self, progress: SaveProgress) -> None:
-        self.context.faults.record(f"{NAME} not tried", "the store is away, or its breaker is open")
+        self.context.faults.record(f"{NAME} not tried", "the store is unavailable")
         progress.worsen(Result.UNAVAILABLE)
 
     def _copy(self, progress: SaveProgress) -> None:
