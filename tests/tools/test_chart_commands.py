@@ -156,14 +156,14 @@ def test_an_example_follows_the_arithmetic_of_its_page(file):
     validate(manifests)
     engines, owners = (manifests[f"Deployment/kv-{role}"]["spec"]["replicas"] for role in ("engines", "owners"))
     each = settings(manifests, "owners").global_segment_size // GIB
-    needed = math.ceil(engines * 200 * 4000 * (128 << 10) / WATERMARK / GIB)
+    needed = math.ceil(engines * 800_000 * (128 << 10) / WATERMARK / GIB)
     objects = owners * each * GIB // (2 << 20)
     master = int(container(manifests, "master")["resources"]["requests"]["memory"].removesuffix("Gi"))
     assert needed <= owners * each
     assert objects * 4096 <= master * GIB
     assert container(manifests, "owners")["resources"]["requests"]["memory"] == f"{each + 2}Gi"
     protocol = settings(manifests, "engines").protocol
-    row = f"{file}) | {engines} | {needed:,} GiB | {owners} × {each} GiB | {objects:,} | {master} GiB | {protocol} |"
+    row = f"{file}) | {engines} | {owners} × {each} GiB | {objects:,} | {master} GiB | {protocol} |"
     assert row in (DEPLOY.parent / "docs/guides/kubernetes.md").read_text()
 
 
