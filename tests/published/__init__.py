@@ -11,7 +11,7 @@ Instead, each rank writes marks into the blocks that a step would fill.
 - `runner` says what a step reads and writes. `engine` runs requests, and `trial` has the requests that each deployment gets.
 - `recovery` runs vLLM's recovery from a failed step.
 - `recipes.toml` has the engines of published recipes with Mooncake's store, and `recipes` reads that file.
-- `chat` serves one chat with a recipe, and `recipes_table` writes the table of docs/reference/models.md.
+- `chat` serves one chat with a recipe.
 - `server` runs each trial in a process of its own, and `client` asks for trials.
 - `table` writes the table of docs/reference/models.md.
 """

@@ -21,7 +21,6 @@ class Recipe:
     """One engine of a published recipe."""
 
     name: str
-    url: str
     deployment: Deployment
     flags: dict[str, Any]
     variables: dict[str, str]
@@ -80,14 +79,11 @@ def _entry(name: str) -> dict[str, Any]:
 
 def _recipe(name: str) -> Recipe:
     entry = _entry(name)
-    source, path = entry["source"]
-    folder = "https://github.com/{repository}/blob/{commit}/{folder}".format(**FACTS["sources"][source])
     variables = {}
     for group in entry["variables"]:
         variables |= FACTS["variables"][group]
     return Recipe(
         name=name,
-        url=f"{folder}/{path}",
         deployment=Deployment(**entry["deployment"]),
         flags=entry["flags"],
         variables=variables,

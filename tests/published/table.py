@@ -17,7 +17,14 @@ from tests.published.client import Trials, running_trials
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/reference/models.md"
 HEAD = [
-    ["model", "served with", "supported", "how it was tested", "stored for a token", "and for a prompt's end"],
+    [
+        "model",
+        "served with",
+        "supported",
+        "how it was tested",
+        "size of a token",
+        "size of the state at a prompt's end",
+    ],
     ["---", "---", "---", "---", "---:", "---:"],
 ]
 DRAFTS = {"mtp": "MTP", "dspark": "DSpark", "eagle3": "EAGLE-3"}
@@ -30,7 +37,7 @@ def renewed_page(report_of: Callable[[str], Report]) -> str:
     for family, layers in CATALOG["only_tiny"].items():
         rows.append([family, "", "yes", f"tiny real engine ({layers})", "", ""])
     rows.sort(key=lambda row: row[0].lower().removesuffix("\\*"))
-    return with_table(PAGE, HEAD + rows)
+    return _with_table(HEAD + rows)
 
 
 def renewed_sizes(trials: Trials) -> str:
@@ -55,11 +62,12 @@ def _sizes_row(recipe: Deployment, report: Report) -> dict[str, Any]:
     return row | {"token_bytes": token_bytes, "state_bytes": state_bytes}
 
 
-def with_table(page: Path, rows: list[list[str]]) -> str:
+def _with_table(rows: list[list[str]]) -> str:
     """The page's text with these rows between its two marks."""
-    begin, end = f"<!-- {page.stem}: begin -->\n", f"<!-- {page.stem}: end -->"
+    begin = "<!-- models: begin -->\n"
+    end = "<!-- models: end -->"
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
-    before, rest = page.read_text(encoding="utf-8").split(begin)
+    before, rest = PAGE.read_text(encoding="utf-8").split(begin)
     _, after = rest.split(end)
     return before + begin + table + end + after
 

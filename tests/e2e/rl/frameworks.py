@@ -1,4 +1,4 @@
-"""The calls with which each framework gives an engine new weights. docs/guides/rl.md names the commits that were read.
+"""The calls with which each framework gives an engine new weights. tests/README.md names the commits that were read.
 
 The order is the framework's. The methods in the ranks are those of `ranks.Trainer`.
 """

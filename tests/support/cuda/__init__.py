@@ -1,1 +1,1 @@
-"""A simulated CUDA device under PyTorch for CPU and Mooncake's wheel for CUDA. docs/internals/cuda.md says what it checks."""
+"""A simulated CUDA device under PyTorch for CPU and Mooncake's wheel for CUDA. tests/README.md says what it checks."""
