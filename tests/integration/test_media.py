@@ -170,7 +170,7 @@ def test_the_trace_headers_of_the_caller_stay(front):
 
 
 def test_vllm_has_no_other_extra_keys():
-    """If this fails, decide whether the new key is content or a name, and add it to the table in docs/reference/sharing.md."""
+    """If this fails, decide whether the new key is content or a name, and describe it in docs/internals/keys.md."""
     functions = [f for name, f in vars(kv_cache_utils).items() if re.fullmatch(r"_?gen.*extra.*keys", name)]
     read = {name for f in functions for name in re.findall(r"\brequest\.([a-z]\w+)", inspect.getsource(f))}
     assert read == {"mm_features", "lora_request", "cache_salt", "prompt_embeds"}
