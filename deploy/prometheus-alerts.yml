@@ -12,7 +12,7 @@ groups:
           unless vllm:kvledger_faults_total{fault=~"(get|read_file) wrong checksum"} offset 1h))
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }}: the store returned bytes that were not stored"
+          summary: "{{ $labels.instance }}: a loaded object failed its check, and was not used"
           runbook: docs/guides/monitoring.md#kvledgerwrongbytes
 
       - alert: KvledgerRuleBroken
@@ -23,7 +23,7 @@ groups:
           unless vllm:kvledger_faults_total{fault=~"pinned block changed|copy after release"} offset 1h))
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }}: a KV block was released while it was being stored"
+          summary: "{{ $labels.instance }}: a KV block was released while it was being saved"
           runbook: docs/guides/monitoring.md#kvledgerrulebroken
 
       - alert: KvledgerRanksDiffer
@@ -46,7 +46,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: vLLM may hold KV that must not be stored; nothing is saved until its cache is reset"
+          summary: "{{ $labels.instance }}: the engine has stopped saving, because its local prefix cache may hold wrong KV"
           runbook: docs/guides/monitoring.md#kvledgermuted
 
       - alert: KvledgerStoreNotJoined
@@ -54,7 +54,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: the engine began without its store, and has not joined it"
+          summary: "{{ $labels.instance }}: the engine started without its store, and has not joined it"
           runbook: docs/guides/monitoring.md#kvledgerstorenotjoined
 
       - alert: KvledgerStoreLeftAlone
@@ -62,7 +62,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: the store keeps failing and is not asked ({{ $labels.breaker }})"
+          summary: "{{ $labels.instance }}: the store is unavailable, so the engine skips it ({{ $labels.breaker }})"
           runbook: docs/guides/monitoring.md#kvledgerstoreleftalone
 
       - alert: KvledgerTransferDoesNotEnd
@@ -70,7 +70,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: a {{ $labels.kind }} job is open for {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.instance }}: a {{ $labels.kind }} job has been running for {{ $value | humanizeDuration }}"
           runbook: docs/guides/monitoring.md#kvledgertransferdoesnotend
 
       - alert: KvledgerSavesHoldTheCache
@@ -78,7 +78,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: saves hold {{ $value | humanizePercentage }} of the KV blocks that they may"
+          summary: "{{ $labels.instance }}: saves hold {{ $value | humanizePercentage }} of their limit of KV blocks"
           runbook: docs/guides/monitoring.md#kvledgersavesholdthecache
 
       - alert: KvledgerLookupsUnanswered
@@ -118,7 +118,7 @@ groups:
         for: 15m
         labels: { severity: info }
         annotations:
-          summary: "{{ $labels.instance }}: the store has no room for {{ $value | humanizePercentage }} of what is offered"
+          summary: "{{ $labels.instance }}: the store has no room for {{ $value | humanizePercentage }} of the new objects"
           runbook: docs/guides/monitoring.md#kvledgerstorefull
 
       - alert: KvledgerStoreLostCapacity
@@ -138,7 +138,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: the engine shares with nobody; its log says why"
+          summary: "{{ $labels.instance }}: the engine has private keys and shares no hits; its log says why"
           runbook: docs/guides/monitoring.md#kvledgerenginealone
 
       - alert: KvledgerEnginesDoNotShare
@@ -151,5 +151,5 @@ groups:
         for: 1h
         labels: { severity: info }
         annotations:
-          summary: "{{ $labels.model_name }}: its engines form {{ $value }} groups that do not share what they store"
+          summary: "{{ $labels.model_name }}: its engines form {{ $value }} groups that share no hits with each other"
           runbook: docs/guides/monitoring.md#kvledgerenginesdonotshare

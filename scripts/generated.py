@@ -1,4 +1,4 @@
-"""Parts of pages that are generated: lists of settings, tables of metrics and speed, and diagrams of lives.
+"""Parts of pages that are generated: tables of settings, metrics and speed, and diagrams of lives.
 
 A part stands between two marker comments, so that the page and the code cannot drift.
 Usage: python scripts/generated.py [--write]     without --write: exit 1 if a part is out of date
@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from kvledger.observe.metrics import METRICS
 from kvledger.protocol import LOAD_LIFE, RANK_LIFE, Life, Load
 from kvledger.settings.config import reference
+from kvledger.settings.loading import _WITHOUT_EFFECT
 
 ROOT = Path(__file__).resolve().parent.parent
 L = TypeVar("L", bound=enum.Enum)
@@ -35,27 +36,32 @@ def shown(default: object) -> str:
 
 
 GROUPS = {
-    "common": "master_server_address global_segment_size disk_dir disk_size mode protocol compression "
-    "save_decode_cache cache_prefix log_requests record_dir",
-    "store": "start_without_store metadata_server "
-    "device_name device_name_per_gpu local_hostname tenant_id preferred_segment inherit_disk_dir ssd_tier_dir "
-    "enable_offload local_buffer_size master_http max_kept_bytes store_owners shared_memory embedded_linger_s embedded_dir "
+    "main": "global_segment_size disk_dir disk_size secret_file save_decode_cache master_server_address mode protocol",
+    "storage": "compression inherit_disk_dir ssd_tier_dir max_kept_bytes embedded_linger_s embedded_dir",
+    "cluster": "start_without_store master_http local_hostname device_name device_name_per_gpu metadata_server tenant_id "
     "local_kv_events",
-    "sharing": "enable_lookup weights_version read_weights read_only_calls fixed_weights training_run weights_digest "
-    "trust_media_names secret_file integrity read_format_1 share_tp",
+    "sharing": "cache_prefix enable_lookup share_tp trust_media_names weights_version weights_digest fixed_weights "
+    "training_run read_weights read_only_calls",
+    "logs": "log_requests record_dir metrics_address trace_dir",
+    "loads": "lookup_timeout_s lookup_wait_s lookup_async lookup_chunk_blocks decline_slow_loads min_load_tokens "
+    "max_loads_in_flight hit_wait_s shared_load_wait_s max_prefetch_bytes load_threads silence_timeout_s load_timeout_s",
+    "saves": "max_pinned_fraction max_pinned_blocks stall_timeout_s max_store_attempts retry_backoff_s refused_retry_s "
+    "preferred_segment store_copies_once shutdown_timeout_s",
 }
-"""The settings in each list of docs/reference/settings.md. The list "tuning" has all others."""
+"""The settings in each table of docs/reference/settings.md. The table "others" has the rest."""
 
 
-def settings_list(group: str) -> str:
+def settings_table(group: str) -> str:
     """The settings of one group, with default and meaning."""
-    items = {}
-    for name, default, meaning in reference():
-        default_text = f" ({shown(default)})" if shown(default) else ""
-        items[name] = f"- **`{name}`**{default_text}: {meaning}\n"
+    rows = {name: f"| `{name}` | {shown(default)} | {meaning} |\n" for name, default, meaning in reference()}
     grouped = " ".join(GROUPS.values()).split()
-    names = GROUPS[group].split() if group in GROUPS else [name for name in items if name not in grouped]
-    return "".join(items[name] for name in names)
+    names = GROUPS[group].split() if group in GROUPS else [name for name in rows if name not in grouped]
+    body = "".join(rows[name] for name in names)
+    return "| setting | default | meaning |\n| --- | --- | --- |\n" + body.replace("](docs/", "](../")
+
+
+def names_without_effect() -> str:
+    return ", ".join(f"`{name}`" for name in sorted(_WITHOUT_EFFECT)) + "\n"
 
 
 def metrics_table() -> str:
@@ -64,7 +70,7 @@ def metrics_table() -> str:
         f"| `{metric.full_name}` | {metric.type.value} | {' '.join(f'`{name}`' for name in metric.labels)} | {metric.help} |"
         for metric in METRICS.values()
     ]
-    return "\n".join(["| metric | type | labels | what it says |", "| --- | --- | --- | --- |", *rows]) + "\n"
+    return "\n".join(["| metric | type | labels | meaning |", "| --- | --- | --- | --- |", *rows]) + "\n"
 
 
 HEADLINES = {
@@ -212,7 +218,8 @@ def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
 
 
 PARTS: list[tuple[str, str, Callable[[], str]]] = [
-    *(("reference/settings.md", group, functools.partial(settings_list, group)) for group in (*GROUPS, "tuning")),
+    *(("reference/settings.md", group, functools.partial(settings_table, group)) for group in (*GROUPS, "others")),
+    ("reference/settings.md", "without effect", names_without_effect),
     ("reference/metrics.md", "metrics", metrics_table),
     ("../README.md", "gains", gains),
     ("reference/comparison.md", "agents", functools.partial(hit_rates_table, "replay", "no_store/replay")),

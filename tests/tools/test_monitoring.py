@@ -66,7 +66,7 @@ def test_each_label_that_is_asked_for_is_one_of_its_metric():
 
 
 def test_each_alert_is_explained_where_it_says():
-    headings = anchors(PAGE.read_text()) - {"when-this-alert-fires"}
+    headings = anchors(PAGE.read_text().partition("## When an alert fires\n")[2])
     assert {rule["annotations"]["runbook"] for rule in ALERTS} == {
         f"docs/guides/monitoring.md#{anchor}" for anchor in headings
     }

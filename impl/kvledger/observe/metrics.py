@@ -70,8 +70,8 @@ INFO = _metric(
     "secret",
     "old_secret",
 )
-ALONE = _metric(Type.GAUGE, "alone", "1 while the engine shares no KV with other engines; its log says why")
-PINNED = _metric(Type.GAUGE, "pinned_blocks", "KV blocks that vLLM cannot reuse until their saves end")
+ALONE = _metric(Type.GAUGE, "alone", "1 while the engine has private keys and shares no hits; its log says why")
+PINNED = _metric(Type.GAUGE, "pinned_blocks", "KV blocks that vLLM cannot reuse until saves have copied them")
 PINNED_LIMIT = _metric(Type.GAUGE, "pinned_blocks_limit", "The most KV blocks that saves may pin")
 OPEN_JOBS = _metric(Type.GAUGE, "open_jobs", "Saves (kind store) and loads (kind load) in flight", "kind")
 OLDEST_JOB = _metric(
@@ -81,7 +81,7 @@ RETRY = _metric(Type.GAUGE, "retry_blocks", "KV blocks whose save will be tried 
 MUTED = _metric(
     Type.GAUGE,
     "muted",
-    "1 while the engine saves nothing, because the local prefix cache may hold wrong KV",
+    "1 while the engine has stopped saving, because the local prefix cache may hold wrong KV",
 )
 JOBS = _metric(
     Type.COUNTER, "jobs_total", "Finished saves and loads, by the worst result among the ranks", "kind", "result"
@@ -96,14 +96,14 @@ LOOKUPS = _metric(
 UPGRADE_BLOCKS = _metric(
     Type.COUNTER,
     "upgrade_blocks_total",
-    "During a store upgrade: loaded blocks, from the old or new store",
+    "Blocks loaded from the old or the new store, while you replace a store",
     "source",
 )
 FORMAT_1_BLOCKS = _metric(
     Type.COUNTER, "old_format_blocks_total", "Loaded blocks of format 1, which kvledger cannot check"
 )
 OLD_SECRET_BLOCKS = _metric(
-    Type.COUNTER, "old_secret_blocks_total", "Loaded blocks that only the old secret of secret_file could open"
+    Type.COUNTER, "old_secret_blocks_total", "Loaded blocks that only the old secret of secret_file could decrypt"
 )
 LOOKUP_TIME = _metric(Type.HISTOGRAM, "lookup_seconds", "Latency of lookups, including those that timed out")
 LOOKUP_TOKENS = _metric(
@@ -175,7 +175,7 @@ RANK_JOBS = _metric(
 QUARANTINED = _metric(
     Type.GAUGE,
     "quarantined_blocks",
-    "Blocks held because a failed transfer may still move bytes",
+    "Blocks that stay reserved because a failed transfer may still use their memory",
     "rank",
     "memory",
 )
@@ -192,7 +192,7 @@ SAVED_BYTES = _metric(
     "content",
 )
 LOADS = ("get", "read_file")
-"""The operations that load KV: from the store, and from the folder."""
+"""The operations that load KV: from the store, and from the disk tier."""
 SHARED_BYTES = _metric(
     Type.COUNTER,
     "shared_memory_bytes_total",
@@ -211,10 +211,10 @@ LANE_UP = _metric(
     "lane",
 )
 BREAKER_OPEN = _metric(
-    Type.GAUGE, "breaker_open", "1 while the circuit breaker is open after failures", "rank", "breaker"
+    Type.GAUGE, "breaker_open", "1 while the store is unavailable for these calls", "rank", "breaker"
 )
 STORE_JOINED = _metric(
-    Type.GAUGE, "store_joined", "0 until an engine that began without its store has joined it", "rank"
+    Type.GAUGE, "store_joined", "0 until an engine that started without its store has joined it", "rank"
 )
 FAULTS = _metric(
     Type.COUNTER,

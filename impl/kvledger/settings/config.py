@@ -51,156 +51,160 @@ class Settings:
     master_server_address: str | None = _setting(
         None,
         config_values.optional(config_values.master_addresses),
-        "The engine uses the store of this master: `host:port`, `etcd://…`, `k8s://…` or `redis://…`. Without an "
-        "address it uses the local store. Set it to share between hosts. Write `OLD to NEW`, with two addresses, "
-        "while you replace a store.",
+        "The address of your own Mooncake master: `host:port`, `etcd://…`, `k8s://…` or `redis://…`. Set it to share "
+        "hits between hosts. Without it, the engine uses the local store. While you replace a store, give both "
+        "addresses as `OLD to NEW`.",
     )
     start_without_store: bool = _setting(
         False,
         config_values.flag,
-        "The engine starts although its master does not answer, and joins the store later. Turn it on where an outage "
-        "of the store must not stop new engines. It has no effect on direct transfers.",
+        "Lets the engine start while its master is down, and join the store later. It has no effect with direct "
+        "transfers.",
     )
     metadata_server: str = _setting(
         config_values.P2P_HANDSHAKE,
         config_values.metadata_server,
-        "Mooncake's clients find each other through this server. The default needs no server. Change it if your "
-        "cluster has a metadata server.",
+        "The server through which Mooncake's clients find each other. The default needs no server.",
     )
     protocol: str = _setting(
         "tcp",
         config_values.choice(*PROTOCOLS),
-        "KV travels over this transport of Mooncake, such as `tcp`, `rdma` or `efa`. Set it to match your network. "
-        "vLLM's in-tree connector defaults to `rdma`.",
+        "Mooncake's transport, such as `tcp`, `rdma` or `efa`. Use the same value on engines and memory owners. The "
+        "in-tree connector defaults to `rdma` instead.",
     )
     device_name: str = _setting(
         "",
         config_values.text,
-        "RDMA uses these devices, separated by commas. Set it if Mooncake chooses the wrong devices.",
+        "The RDMA devices, separated by commas. Set it if Mooncake chooses the wrong devices.",
     )
     device_name_per_gpu: tuple[str, ...] | None = _setting(
         None,
         config_values.optional(config_values.device_names),
-        "This JSON list names the RDMA devices of each physical GPU. Use it instead of `device_name` if each GPU has "
-        "its own card.",
+        "A JSON list with the RDMA devices of each physical GPU. Use it instead of `device_name` if each GPU has its "
+        "own card.",
     )
     mode: Literal["embedded", "standalone-store"] = _setting(
         "embedded",
         config_values.choice("embedded", "standalone-store"),
-        "With `embedded`, each rank gives memory to the master's store. With `standalone-store`, the engine gives "
-        "none; a `global_segment_size` of 0 means the same. Choose `standalone-store` if `kvledger store` gives the "
-        "memory. The mode matters only with a master.",
+        "Decides whether the engine gives memory to your master. With `embedded`, each rank gives "
+        "`global_segment_size`, and the KV there is lost when the engine stops. Choose `standalone-store` if `kvledger "
+        "store` gives the memory. A `global_segment_size` of 0 selects that mode, too.",
     )
     global_segment_size: int = _setting(
         4 * _GIB,
         config_values.size_or_auto,
-        "The local store takes this much memory. With `auto`, it holds three times the engine's own cache, if the host "
-        "has that memory. With a master, name a size: each `kvledger store` gives this much, and so does each rank in "
-        "the mode `embedded`. Raise it if evictions lower the hit rate.",
+        "The memory of the local store. Raise it if evictions lower the hit rate. With `auto`, the store grows to hold "
+        "three times the engine's KV cache, if the host has that memory. With your own master, this is the memory that "
+        "each `kvledger store` or rank gives (see `mode`), and `auto` is refused.",
     )
     local_buffer_size: int = _setting(
         512 * _MIB,
         config_values.size(),
-        "A rank reads from Mooncake's SSD tier through a buffer of this size. If the engine finds no such tier at its "
-        "start, the rank takes this memory only as reads need it. Set it if the master has `--root_fs_dir`.",
+        "The buffer through which a rank reads from Mooncake's SSD tier. If the engine finds no such tier at its "
+        "start, the rank allocates this memory only when reads need it. Set it explicitly if the master has "
+        "`--root_fs_dir`.",
     )
     disk_dir: str | None = _setting(
         None,
         config_values.optional(config_values.folder),
-        "The engine keeps a disk tier in this directory, with one file for each block and LRU eviction. Set it for a "
-        "cache that is larger than memory and survives a reboot.",
+        "Turns on [the disk tier](docs/guides/storage.md#the-disk-tier) in this directory. Set it for a cache that is "
+        "larger than memory and survives a reboot.",
     )
     inherit_disk_dir: bool = _setting(
         True,
         config_values.flag,
-        "An engine without `disk_dir` uses the disk tier of its local store: that of `kvledger store`, or else that "
-        "of the engine that started the store. Turn it off for an engine that must not use those files.",
+        "Lets an engine without `disk_dir` use the disk tier of the engine or `kvledger store` that started its local "
+        "store. Turn it off for an engine whose KV must not reach that disk.",
     )
     ssd_tier_dir: str | None = _setting(
         None,
         config_values.optional(config_values.folder),
-        "`kvledger store` with a master keeps Mooncake's SSD tier in this directory. Without this setting, that "
-        "command takes `disk_dir`. Set it if the engines have no common volume.",
+        "The directory in which `kvledger store` keeps Mooncake's SSD tier for your own master. The default is that "
+        "command's `disk_dir`. Use it if the engines cannot mount a common volume.",
     )
     disk_size: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=16 * _MIB)),
-        "The files in `disk_dir` or `ssd_tier_dir` may take this much room. By default they take half of the free "
-        "space, and at most 256 GiB. Set it if other programs need the disk.",
+        "The size limit of the disk tier, or of Mooncake's SSD tier. The default is half of the free space, but at "
+        "most 256 GiB.",
     )
     enable_offload: bool = _setting(
         False,
         config_values.flag,
-        "The process uses Mooncake's SSD tier. Turn it on if you configure that tier with `MOONCAKE_OFFLOAD_*`.",
+        "Turns on Mooncake's SSD tier in this process. You need it only if you configure that tier with "
+        "`MOONCAKE_OFFLOAD_*`.",
     )
     tenant_id: str = _setting(
         "default",
         config_values.tenant,
-        "The objects belong to this tenant of Mooncake. Set it if the master has `--enable_multi_tenants`.",
+        "The Mooncake tenant that owns the objects. Set it if the master has `--enable_multi_tenants`.",
     )
     local_hostname: str | None = _setting(
         None,
         config_values.optional(config_values.hostname),
-        "Other hosts reach this host at this address. Set it if kvledger chooses the wrong network interface.",
+        "The address at which other hosts reach this host. Set it if kvledger chooses the wrong network interface.",
     )
     # Behaviour: names of the in-tree connector's extra config.
     lookup_async: bool = _setting(
         True,
         config_values.flag,
-        "Other requests run while a request waits for its lookup. Turn it off to make the scheduler wait for each "
+        "Lets other requests run while a request waits for its lookup. With `false`, the scheduler waits for each "
         "lookup.",
     )
     enable_lookup: bool = _setting(
         True,
         config_values.flag,
-        "The engine looks for its prompts in the store. Turn it off for an engine that should only save.",
+        "Lets the engine look up and load stored prompts. Turn it off for an engine that should only save.",
     )
     save_decode_cache: bool = _setting(
         False,
         config_values.flag,
-        "The engine also saves the KV of generated tokens. Turn it on if the next turn of a chat may reach another "
-        "engine.",
+        "Also saves the KV of generated tokens. Turn it on if the next turn of a chat may reach another engine.",
     )
     cache_prefix: str = _setting(
-        "", config_values.text, "This text becomes part of each key. Set it to separate deployments that use one store."
+        "",
+        config_values.text,
+        "A text that becomes part of each key. Engines with different prefixes share no hits, so it separates "
+        "deployments on one store.",
     )
     preferred_segment: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "Saves go to this memory owner (`host:port`) while it has room. Set it to choose the owner yourself.",
+        "The memory owner (`host:port`) that gets this engine's saves as long as it has room.",
     )
     # kvledger's own.
     weights_version: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "This text becomes part of the weights' identity. Set it if neither files nor a commit identify the weights, "
-        "and change it whenever they change.",
+        "Your own name for the weights, which becomes part of the namespace. Set it if neither files nor a commit "
+        "identify the weights, as on S3. Change it whenever the weights change.",
     )
     training_run: str = _setting(
         "",
         config_values.text,
-        "After an update of the weights, only engines with the same `training_run` share KV. With this setting, a weight "
-        "version after a reset identifies the weights instead of their content. Set it if kvledger cannot read the "
-        "weights, and give each training run its own name.",
+        "A unique name for one training run. After a weight update, only engines of the same run share hits, and a "
+        "weight version that follows a reset identifies the weights. Set it if kvledger cannot read the weights.",
     )
     fixed_weights: bool = _setting(
         False,
         config_values.flag,
-        "The engine keeps its keys without reading its weights after a pause, a sleep, a reset of its local prefix "
-        "cache or an unknown call to its ranks. Turn it on only if nothing changes the weights of a running engine.",
+        "Your promise that nothing changes the weights of the running engine. The engine then keeps its keys after a "
+        "pause, a sleep, a cache reset or an unknown call to its ranks, without reading the weights. Turn it on if you "
+        "use such calls and [the weights cannot be read](docs/reference/sharing.md#weights-that-cannot-be-read), or "
+        "reading takes too long.",
     )
     read_weights: bool = _setting(
         True,
         config_values.flag,
-        "The engine identifies its weights by their content. It reads them at its start, and after each call that may "
-        "have changed them. Turn it off if reading takes too long: the engine then uses private keys after such a call.",
+        "Lets the engine read its weights at its start, and after each call that may have changed them, to choose the "
+        "right keys. Turn it off if reading takes too long. The engine then gets private keys after such a call.",
     )
     read_only_calls: tuple[str, ...] = _setting(
         (),
         config_values.call_names,
-        "These calls to the ranks change no weights, so the engine does not read its weights after them. Give names of "
-        "worker methods, or `module.qualname` of functions, as a JSON list or separated by commas. Set it for a "
-        "frequent probe. If a listed call does change weights, requests hit KV of other weights.",
+        "Calls to the ranks after which the engine need not read its weights, such as a frequent probe. Give names of "
+        "worker methods, or `module.qualname` of functions, as a JSON list or separated by commas. If a listed call "
+        "does change the weights, requests hit KV of the wrong weights.",
     )
     weights_digest: Literal["sampled", "full"] = _setting(
         "sampled",
@@ -211,32 +215,33 @@ class Settings:
     trust_media_names: bool = _setting(
         False,
         config_values.flag,
-        "The engine also saves and loads multimodal requests whose media the client has named with a `uuid`. Turn it "
-        "on only if a `uuid` never means two different items.",
+        "Also saves and loads requests whose media the client has named with a `uuid`. Turn it on only if a `uuid` "
+        "never means two different items.",
     )
     secret_file: str | None = _setting(
         None,
         config_values.secret_path,
-        "The engine encrypts its KV with the secret in this file, and loads only objects that it can decrypt. Set it "
-        "if others can reach the store or the disk.",
+        "The file with [the secret](docs/guides/security.md) that encrypts and authenticates the stored KV. Without a "
+        "secret, anybody who can reach the store or the disk can read and forge KV.",
     )
     integrity: Literal["on", "off", "crc32c"] = _setting(
         "on",
         config_values.choice("on", "off", "crc32c"),
-        "With `on`, each object has a checksum. `off` saves that work, and uses separate keys. `crc32c` needs "
-        "`kvledger[integrity]`; choose it only to reach objects that were saved with it.",
+        "With `on`, the engine checks each loaded object against a checksum. `off` skips the check, and uses separate "
+        "keys. Choose `crc32c` only to load objects that were saved with it; it needs `kvledger[integrity]`.",
     )
     read_format_1: bool = _setting(
         True,
         config_values.flag,
-        "The engine also loads the unchecked objects of release 0.1, and saves them again. Turn it off when those "
-        "objects are gone. With `integrity: off` it is always on.",
+        "Also loads objects of [format 1](docs/internals/formats.md), which the engine cannot check, and saves them "
+        "again with a checksum. Turn it off unless your store has such objects. With `integrity: off`, it is always "
+        "on.",
     )
     compression: Literal["off", "zstd"] = _setting(
         "off",
         config_values.choice("off", "zstd"),
-        "With `zstd`, bf16 KV takes about 30 % less memory, without loss. Turn it on if memory is scarcer than CPU "
-        "time.",
+        "`zstd` [compresses the stored KV](docs/guides/storage.md#compression) without loss. Turn it on if memory is "
+        "scarcer than CPU time.",
     )
     share_tp: Literal["auto", "on", "off"] = _setting(
         "auto",
@@ -247,112 +252,115 @@ class Settings:
     store_copies_once: bool = _setting(
         True,
         config_values.flag,
-        "Ranks that hold the same KV, as with MLA, save it once. Turn it off if the log says `ranks are not copies`.",
+        "Saves a block only once if several ranks hold the same KV, as with MLA. Turn it off if the log says `ranks "
+        "are not copies`.",
     )
     transfer_mode: Literal["auto", "staged", "direct"] = _setting(
         "auto",
         config_values.choice("auto", "staged", "direct"),
-        "`staged` copies KV through host memory. `direct` saves that copy, but checks less and has not run on a GPU. "
-        "`auto` means `staged`, and an engine with `disk_dir` or two stores is always staged. With RDMA, `auto` orders "
-        "the bytes of an object as `direct` does. Set `staged` there to share with engines that use `tcp`.",
+        "`staged` and `auto` copy KV through host memory. `direct` avoids that copy, but checks less and has not run "
+        "on a GPU. An engine with a disk tier or two stores is always staged. With RDMA, set `staged` to [share hits "
+        "with engines that use TCP](docs/reference/sharing.md#other-tensor-parallel-sizes).",
     )
     shared_memory: bool = _setting(
         True,
         config_values.flag,
-        "Ranks reach the store of their own host through shared memory. Turn it off to use TCP instead.",
+        "Lets ranks reach the store on their own host through shared memory. With `false`, they use TCP.",
     )
     staging_bytes: int = _setting(
         384 * _MIB,
         config_values.size(),
-        "Each rank copies KV through a buffer of this size in host memory, half for saves and half for loads. The "
-        "default grows to hold 8 blocks, and [beside a GPU](cuda.md#host-memory) to 1 GiB. An engine that only saves "
-        "or only loads allocates only that half. Lower it if host memory is scarce.",
+        "The host memory through which each rank copies KV. One half is for saves and one half for loads, and a rank "
+        "allocates only the halves that it uses. The default grows to hold 8 blocks, and [to 1 GiB with a "
+        "GPU](docs/reference/limits.md#host-memory). Lower it if host memory is scarce.",
     )
     max_batch_bytes: int = _setting(
         64 * _MIB,
         config_values.size(),
-        "One call to the store moves at most this many bytes. The default grows to hold one block, and beside a GPU "
-        "to 128 MiB. Lower it if loads fail with `LEASE_EXPIRED`.",
+        "The most bytes in one call to the store. The default grows to hold one block, and to 128 MiB with a GPU. "
+        "Lower it if loads fail with `LEASE_EXPIRED`.",
     )
     max_segments_in_flight: int = _setting(
         1536,
         config_values.count(at_least=1),
-        "A rank's transfers in flight cover at most this many address ranges. Over TCP, the limit is never above "
-        "2048. Raise it if direct transfers refuse your model.",
+        "The most address ranges that a rank transfers at once. Over TCP, values above 2048 count as 2048. Raise it if "
+        "direct transfers refuse your model.",
     )
     load_threads: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1, at_most=32)),
-        "Each rank loads with this many threads, at most 32. The default is 2 to 8, depending on the cores. Raise it "
-        "if loads are slow and cores are idle. With `secret_file`, saves encrypt with the same number of threads, up "
-        "to 4.",
+        "The number of load threads in each rank, at most 32. The default is 2 to 8, depending on the cores. Raise it "
+        "if loads are slow and cores are idle. With a secret, saves encrypt with as many threads, but at most 4.",
     )
     refused_retry_s: float = _setting(
         1.0,
         config_values.seconds(may_be_0=True),
-        "A rank retries for at most this long when a full store refuses its objects. The time is one budget for all "
-        "saves of the rank, which successful saves refill. Raise it if the master evicts slowly.",
+        "How long a rank retries when a full store refuses its objects. All saves of the rank share this time, and "
+        "successful saves refill it. Raise it if the master evicts slowly.",
     )
     lookup_timeout_s: float = _setting(
         2.0,
         config_values.seconds(),
-        "A lookup times out when it has waited this long for answers. Time in which the tiers keep answering does not "
-        "count. The request then loads the prefix found so far, and prefills the rest. Raise it for a remote or busy "
-        "master.",
+        "The timeout of a lookup. Time in which the tiers keep answering does not count. After a timeout, the request "
+        "loads the prefix found so far, and computes the rest. Raise it for a remote or busy master.",
     )
     lookup_wait_s: float = _setting(
         0.01,
         config_values.seconds(may_be_0=True),
-        "In each step, the scheduler waits at most this long for lookups. A request whose answer comes later waits "
-        "for the next step, which adds to its TTFT. Raise it if lookups usually take slightly longer.",
+        "How long the scheduler waits for lookups in each step. A later answer delays its request by a step. Raise it "
+        "if lookups usually take slightly longer.",
     )
     lookup_chunk_blocks: int = _setting(
         256,
         config_values.count(at_least=1),
-        "One call to the master asks for this many blocks. Raise it if the round trip to the master is long.",
+        "The number of blocks in one lookup call. Raise it if the round trip to the master is long.",
     )
     breaker_failures: int = _setting(
         3,
         config_values.count(at_least=1),
-        "The circuit breaker opens after this many failures in a row, or after one lookup that times out. While it is "
-        "open, the engine skips the store. Raise it for a lossy network.",
+        "After this many failures in a row, or one lookup that times out, the engine treats the store as unavailable. "
+        "Raise it for a lossy network.",
     )
     breaker_open_s: float = _setting(
         5.0,
         config_values.seconds(),
-        "The circuit breaker stays open this long before the first retry. Lower it to try a failed store sooner.",
+        "How long the engine skips an unavailable store before it tries again. The time doubles after each failed try, "
+        "up to 30 s.",
     )
     max_pinned_fraction: float = _setting(
         0.5,
         config_values.number(at_most=1),
-        "Saves in flight may pin this fraction of vLLM's KV cache blocks. Lower it if saves cause preemptions.",
+        "The fraction of vLLM's KV blocks that unfinished saves may hold. The engine [adjusts this "
+        "limit](docs/internals/protocol.md#which-blocks-are-saved) to fit a request of full length. Lower it if saves "
+        "cause preemptions.",
     )
     max_pinned_blocks: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "Saves may pin this many blocks. Set it to replace `max_pinned_fraction` with a strict limit.",
+        "A strict limit in blocks, which replaces `max_pinned_fraction`.",
     )
     stall_timeout_s: float = _setting(
         10.0,
         config_values.seconds(),
-        "The scheduler waits this long for saves to free their blocks. Lower it to let vLLM preempt sooner.",
+        "When the KV cache is full, vLLM waits this long for saves to free their blocks. Lower it to let vLLM preempt "
+        "requests sooner.",
     )
     quarantine_s: float = _setting(
         120.0,
         config_values.seconds(),
-        "Memory stays reserved this long after a failed transfer, because late bytes could damage other KV. Raise it "
-        "if your network can deliver bytes even later.",
+        "How long memory stays unused after a failed transfer, because late bytes could damage other KV. Raise it if "
+        "your network can deliver bytes even later.",
     )
     transfer_timeout_s: float = _setting(
         90.0,
         config_values.seconds(),
-        "A call to the store fails after this time. Leave it above the 60 s after which Mooncake gives up.",
+        "The timeout of a call to the store. Keep it above Mooncake's own timeout of 60 s.",
     )
     load_timeout_s: float = _setting(
         60.0,
         config_values.seconds(),
-        "A load fails when neither it nor a load ahead of it in the queue has made progress for this long. vLLM then "
-        "prefills the tokens instead. Lower it to limit the TTFT of requests whose loads are stuck.",
+        "A load fails if neither it nor a load ahead of it has made progress for this long. vLLM then computes the "
+        "tokens. Lower it to limit the TTFT of requests whose loads are stuck.",
     )
     silence_timeout_s: float = _setting(
         1.5,
@@ -362,123 +370,125 @@ class Settings:
     max_store_attempts: int = _setting(
         3,
         config_values.count(at_least=1),
-        "The engine makes at most this many attempts to save a block. Raise it if saves often fail.",
+        "The most attempts to save one block. Raise it if saves often fail.",
     )
     retry_backoff_s: float = _setting(
         1.0,
         config_values.seconds(),
-        "The engine waits this long before it retries a failed save. Raise it if outages outlast all attempts.",
+        "The wait before the engine retries a failed save.",
     )
     min_load_tokens: int = _setting(
         0,
         config_values.count(at_least=0),
-        "If a hit has fewer tokens than this, the engine prefills them instead of loading them. Raise it if short "
-        "loads take longer than their prefill.",
+        "The engine computes a hit with fewer tokens than this. Raise it if short loads take longer than their "
+        "prefill.",
     )
     decline_slow_loads: bool = _setting(
         True,
         config_values.flag,
-        "The engine prefills the tokens of a hit as long as loading is slower than prefill. Turn it off to load every "
-        "hit.",
+        "Lets the engine compute a hit while loading is slower than computing. Turn it off to load every hit.",
     )
     shared_load_wait_s: float = _setting(
         10.0,
         config_values.seconds(may_be_0=True),
-        "If another request is loading the same prefix, a request waits at most this long to get that prefix from the "
-        "local prefix cache. Set 0 to let each request load for itself.",
+        "How long a request waits for another request that is loading the same prefix. With 0, each request loads the "
+        "prefix itself.",
     )
     hit_wait_s: float = _setting(
         0.3,
         config_values.seconds(may_be_0=True),
-        "A long prefill waits about this long at most for [an earlier hit](how-it-works.md#on-a-busy-engine), so that "
-        "the hit need not wait for the whole prefill. Set 0 if only throughput counts.",
+        "About how long a long prefill may wait to let [an earlier hit](docs/start/how-it-works.md#on-a-busy-engine) "
+        "go first. Set 0 if only throughput counts.",
     )
     max_prefetch_bytes: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=0)),
-        "The waiting requests of one engine may [prefetch](disk.md#prefetching) this many bytes into the store's "
-        "memory. The default is a quarter of that memory at the engine's start, and at most the size of the KV cache. "
-        "Lower it if many engines share a small store. Set 0 if the disk is faster than the network to the store.",
+        "How much one engine may [prefetch](docs/guides/storage.md#prefetching) into the store's memory for its "
+        "waiting requests. The default is a quarter of that memory at the engine's start, but at most the size of the "
+        "KV cache. Lower it if many engines share a small store. Set 0 if the disk is faster than the network to the "
+        "store.",
     )
     max_loads_in_flight: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "This many requests may load at once, and further requests prefill their prompts. Set it if waiting loads "
-        "hold too many KV cache blocks.",
+        "The most requests that may load at once. Further requests compute their prompts. Set it if waiting loads hold "
+        "too many KV blocks.",
     )
     max_kept_bytes: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=0)),
-        "With the option `keep`, the requests of one engine may protect this many bytes from eviction. The default is "
-        "a quarter of `global_segment_size`, or 1 GiB with `standalone-store`. Set it when several engines share a "
-        "store.",
+        "How much the requests of one engine may protect from eviction with [the option "
+        "`keep`](docs/reference/requests.md). The default is a quarter of `global_segment_size`, or 1 GiB with "
+        "`standalone-store`. Set it if several engines share a store.",
     )
     shutdown_timeout_s: float = _setting(
         10.0,
         config_values.seconds(),
-        "At shutdown, an engine waits at most this long for its transfers. Raise it together with vLLM's own limits "
-        "if the last saves matter.",
+        "The longest wait for transfers at shutdown. [vLLM's own "
+        "timeouts](docs/guides/troubleshooting.md#when-an-engine-stops) are shorter by default, so raise them first.",
     )
     embedded_linger_s: float = _setting(
         1800.0,  # a restart loads the weights before it asks for the store, which takes many minutes for a large model
         config_values.seconds(may_be_0=True),
-        "The local store keeps running for this long after its last engine has stopped. Lower it to get the memory "
-        "back sooner.",
+        "How long the local store keeps running after its last engine has stopped. Lower it to get the memory back "
+        "sooner.",
     )
     store_owners: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "A store that kvledger starts splits its memory among this many memory owners, at most 32. Raise it if "
-        "transfers over TCP are slow and cores are idle.",
+        "The number of memory owners among which the local store or `kvledger store` splits its memory, at most 32. "
+        "Raise it if transfers over TCP are slow and cores are idle.",
     )
     embedded_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "The local store has its log in this directory, and `kvledger store` with a master has its socket there. Name "
-        "another directory to get a second local store.",
+        "The directory for the local store's log, and for the socket of `kvledger store` with your own master. The "
+        "default is `/tmp/kvledger-UID`. Name another directory to get a second local store.",
     )
     master_http: str = _setting(
         "auto",
         config_values.master_http,
-        "kvledger reads the store's metrics and memory owners from this `host:port` of the master, unless it is "
-        "`off`. `auto` finds the local store, and assumes 9003 for a master on port 50051. Set it for every other "
-        "master, because kvledger needs it to evict superseded Mamba states and sliding windows early.",
+        "The master's HTTP address (`host:port`), or `off`. `auto` finds the local store, and assumes port 9003 for a "
+        "master on port 50051. Set it for any other master. kvledger needs it to report how full the store is, to keep "
+        "a conversation on one host, and to evict superseded states early.",
     )
     metrics_address: str = _setting(
         "auto",
         config_values.metrics_address,
-        "With vLLM's Rust front end, kvledger serves its metrics at this `host:port`, unless it is `off`. `auto` takes "
-        "the server's `--host`, and its `--port` plus 20000. Set it if that port is taken, or to choose who can reach it.",
+        "The `host:port` of [kvledger's metrics with vLLM's Rust front "
+        "end](docs/reference/metrics.md#the-metrics-port), or `off`. Set it if the default port is taken, or to choose "
+        "who can reach it.",
     )
     local_kv_events: bool = _setting(
         False,
         config_values.flag,
-        "[KV events](routers.md#kv-events) label the stored blocks as this engine's own host memory. Turn it on behind "
-        "Dynamo's router, which otherwise ignores the store.",
+        "Makes [KV events](docs/guides/routers.md#kv-events) label the stored blocks as this engine's own host memory. "
+        "Turn it on behind Dynamo's router, which otherwise ignores the store.",
     )
     log_requests: bool = _setting(
         False,
         config_values.flag,
-        "The engine logs one line for each request, with its hits and the reason for its misses. Turn it on to learn "
-        "why a request did not hit.",
+        "Logs one line for each request, which says [why it did not "
+        "hit](docs/guides/troubleshooting.md#why-a-request-did-not-hit).",
     )
     record_dir: str | None = _setting(
         None,
         config_values.optional(config_values.folder),
-        "The engine records its requests in this directory, without tokens or text, in at most 1 GiB. Set it to learn "
-        "[why prompts miss](explain.md), and [which hit rate](sizing.md) more memory or disk would give.",
+        "The directory for request records, which show [why prompts miss](docs/guides/explain.md) and [how much memory "
+        "and disk you need](docs/guides/sizing.md). They contain no tokens or text, and take at most 1 GiB.",
     )
     trace_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "The engine records its protocol events in this directory. Set it to investigate a bug.",
+        "The directory for [event recordings](docs/reference/commands.md#event-recordings). Set it only to investigate "
+        "a bug.",
     )
     old_master_address: str | None = None
     """The first address of "OLD to NEW". `master_server_address` then holds only the second address."""
     has_auto_size: bool = False
     """Whether `global_segment_size` was given as "auto". That field then holds the size with which the store starts."""
     inherited_disk_size: int | None = None
-    """The local store's `disk_size`. It may be outdated, so it holds only for a folder that has no limit."""
+    """The local store's `disk_size`. It may be outdated, so it holds only for a disk tier that has no limit."""
     found_disks: bool = False
     """Whether the store has said at the engine's start that it has Mooncake's SSD tier."""
     sources: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False, compare=False)
@@ -536,7 +546,7 @@ class Settings:
         return self.start_without_store and not self.uses_local_store and not self.is_direct
 
     def folder(self) -> Folder | None:
-        """The folder behind the store's memory, if `disk_dir` is set. Does not touch the disk."""
+        """The disk tier, if `disk_dir` is set. Does not touch the disk."""
         if self.disk_dir is None:
             return None
         return Folder(folder_path(self.disk_dir), self.disk_size, default_size=self.inherited_disk_size)
@@ -624,5 +634,5 @@ SPECS: Mapping[str, "dataclasses.Field[Any]"] = {
 
 
 def reference() -> list[tuple[str, object, str]]:
-    """Name, default and meaning of every setting, for documentation."""
+    """Name, default and meaning of every setting, for the manual. Links begin at the repository's root."""
     return [(name, spec.default, str(spec.metadata["doc"])) for name, spec in SPECS.items()]
