@@ -1,10 +1,11 @@
-"""The manual promises only what a test checks, and shows only commands that parse."""
+"""The manual promises only what a test checks, keeps its form, and shows only commands that parse."""
 
 import ast
 import functools
 import importlib
 import re
 import shlex
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from kvledger.cli.app import app
 from kvledger.cli.doctor import SERVER
 from kvledger.cli.serve import split_arguments
 from kvledger.errors import ConfigError
-from tests.tools.test_references import ROOT, name, pages
+from tests.tools.test_references import LINK, ROOT, name, pages
 
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 INDENTED = re.compile(r"(?:^    .*\n)+", re.MULTILINE)
@@ -46,12 +47,86 @@ def test_no_page_shows_vllms_own_command():
 
 
 def test_the_code_has_each_message_that_troubleshooting_quotes():
-    table = text_of("docs/guides/troubleshooting.md").partition("## It does not start\n")[2].partition("\n#")[0]
+    table = text_of("docs/guides/troubleshooting.md").partition("## The engine does not start\n")[2].partition("\n#")[0]
     quoted = INLINE.findall(" ".join(re.findall(r"^\| (.*?) \|", table, re.MULTILINE)))
     modules = [ast.parse(path.read_text(encoding="utf-8")) for path in (ROOT / "impl/kvledger").rglob("*.py")]
     texts = [str(node.value) for module in modules for node in ast.walk(module) if isinstance(node, ast.Constant)]
     assert len(quoted) > 10
     assert [message for message in quoted if not any(message in text for text in texts)] == []
+
+
+# -- the form of the pages ----------------------------------------------------------
+
+USERS_PAGES = ("README.md", "docs/README.md", "docs/api.md", "docs/start/", "docs/guides/", "docs/reference/")
+TABLE_HEAD = re.compile(r"^\|.*\n\|[-:| ]+$", re.MULTILINE)
+
+
+def without_blocks(text: str) -> str:
+    return INDENTED.sub("", FENCED.sub("", text))
+
+
+def repeated_lines(text: str) -> list[str]:
+    """Code, the heads of tables, and short lines such as `</picture>` may repeat."""
+    lines = TABLE_HEAD.sub("", without_blocks(text)).splitlines()
+    return [line for line, count in Counter(lines).items() if count > 1 and len(line) > 30]
+
+
+def calls_it_the_folder(text: str) -> list[str]:
+    """The manual says "the disk tier", or "the directory" for its place."""
+    return re.findall(r"\bthe\s+folder.{0,40}", INLINE.sub("", without_blocks(text)), re.IGNORECASE)
+
+
+def begins_without_a_command(text: str) -> bool:
+    """The introduction or the first section needs a block of code. A diagram or a sample of output does not count."""
+    beginning = "".join(re.split(r"^## ", text, flags=re.MULTILINE)[:2])
+    languages = {language for language, _ in FENCED.findall(beginning)}
+    return not (languages - {"mermaid", "text"} or INDENTED.search(FENCED.sub("", beginning)))
+
+
+def unlisted_pages(index: str) -> list[str]:
+    """found.md lists the reports in `upstream`."""
+    docs = ROOT / "docs"
+    listed = {docs / link.partition("#")[0] for link in ["README.md", *LINK.findall(index)]}
+    return sorted(name(page) for page in set(docs.rglob("*.md")) - listed if "/upstream/" not in name(page))
+
+
+@pytest.mark.parametrize(
+    ("mistake", "where"),
+    [(repeated_lines, ""), (calls_it_the_folder, USERS_PAGES), (begins_without_a_command, "docs/guides/")],
+    ids=["repeated line", "the folder", "no command"],
+)
+def test_no_page_has_a_mistake_of_form(mistake, where):
+    written = [page for page in map(name, pages()) if page.startswith(where) and not page.startswith("bench/results/")]
+    assert len(written) > 10
+    assert {page: found for page in written if (found := mistake(text_of(page)))} == {}
+
+
+STEP = "4. The command compares the blocks of both hits.\n"
+HEAD = "| setting | default | meaning of the setting |\n| --- | --- | --- |\n"
+
+
+@pytest.mark.parametrize(
+    ("mistake", "wrong", "right"),
+    [
+        (repeated_lines, f"{STEP}Another line.\n{STEP}", 2 * f"    {STEP}"),
+        (repeated_lines, HEAD + 2 * f"| {STEP}", f"{HEAD}\n{HEAD}"),
+        (calls_it_the_folder, "The folder is full.", "The log says `the folder`."),
+        (begins_without_a_command, "# A\n## B\n## C\n    kvledger keys\n", "# A\n## B\n    kvledger keys\n## C\n"),
+        (begins_without_a_command, "# A\n```mermaid\n    a --> b\n```\n", "# A\n```sh\nhelm list\n```\n"),
+    ],
+)
+def test_a_mistake_of_form_is_noticed(mistake, wrong, right):
+    assert mistake(wrong)
+    assert not mistake(right)
+
+
+def test_the_index_lists_each_page():
+    assert unlisted_pages(text_of("docs/README.md")) == []
+
+
+def test_a_page_that_the_index_lacks_is_noticed():
+    assert "docs/api.md" in unlisted_pages("api.md")
+    assert "docs/api.md" not in unlisted_pages("[Python](api.md#your-own-parts)")
 
 
 # -- every `kvledger` command parses ------------------------------------------------

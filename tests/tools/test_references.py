@@ -26,6 +26,9 @@ DATA = (".json", ".gz", ".lock", ".png")
 MADE_BY_TOOLS = re.compile(r"/\.|/(__pycache__|build|dist|states)/|\.egg-info/|_TTrace_")
 FILE = re.compile(rf"(?<![\w./*-])(?:{'|'.join(FOLDERS)})/[\w./*-]+\.(?:md|py|sh|toml|tla|cfg|gz|json|yml)\b")
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
+PLACE = re.compile(r"(?<![\w./-])(?:\.\./)*(docs/[\w/-]+\.md(?:#[\w-]+)?)")
+OTHER_SOURCES = ("Dockerfile", "dev", "pyproject.toml", ".ci/run", "deploy/**/*.json")
+TEXT_TOKENS = ("COMMENT", "STRING", "FSTRING_MIDDLE")  # from Python 3.12 on, an f-string is no STRING
 
 
 @functools.cache
@@ -49,7 +52,7 @@ def prose(path: Path, text: str) -> str:
     if path.suffix == ".py":
         lines = [""] * (text.count("\n") + 2)
         for token in tokenize.generate_tokens(io.StringIO(text).readline):
-            if token.type in (tokenize.COMMENT, tokenize.STRING):
+            if tokenize.tok_name[token.type] in TEXT_TOKENS:
                 for i, line in enumerate(token.string.split("\n")):
                     lines[token.start[0] - 1 + i] += f" {line}"
         return LINTER.sub("", "\n".join(lines))
@@ -93,16 +96,20 @@ def anchors(text: str) -> set[str]:
 
 def broken_links(page: Path, text: str) -> list[str]:
     """Links of a page that lead to no file of the repository, or to no heading of it."""
-    broken = []
-    for link in LINK.findall(unprotected(text)):
-        if re.match(r"[a-z]+:", link):
-            continue
-        file, _, anchor = link.partition("#")
-        target = (page.parent / file).resolve() if file else page
-        known = anchors(text if target == page else target.read_text("utf-8")) if anchor and target.is_file() else set()
-        if not target.exists() or not target.is_relative_to(ROOT) or (anchor and anchor not in known):
-            broken.append(link)
-    return broken
+    links = [link for link in LINK.findall(unprotected(text)) if not re.match(r"[a-z]+:", link)]
+    return [link for link in links if not leads_somewhere(link, page, text)]
+
+
+def leads_somewhere(link: str, page: Path = ROOT / "README.md", text: str = "") -> bool:
+    file, _, anchor = link.partition("#")
+    target = (page.parent / file).resolve() if file else page
+    known = anchors(text if target == page else target.read_text("utf-8")) if anchor and target.is_file() else set()
+    return target.exists() and target.is_relative_to(ROOT) and (not anchor or anchor in known)
+
+
+def broken_places(text: str) -> list[str]:
+    """The pages and headings of the manual that a text names by their path, and that do not exist."""
+    return [place for place in PLACE.findall(text) if not leads_somewhere(place)]
 
 
 def test_each_number_is_defined_once() -> None:
@@ -117,6 +124,12 @@ def test_each_number_that_is_referred_to_is_defined() -> None:
 
 def test_each_link_leads_to_a_file_and_a_heading() -> None:
     assert [f"{name(p)}: {link}" for p in pages() for link in broken_links(p, p.read_text(encoding="utf-8"))] == []
+
+
+def test_each_place_in_the_manual_that_is_named_exists() -> None:
+    files = [*tracked(), *(path for pattern in OTHER_SOURCES for path in ROOT.glob(pattern))]
+    assert sum("#" in place for p in files for place in PLACE.findall(written(p))) > 20
+    assert [f"{name(p)}: {place}" for p in files for place in broken_places(written(p))] == []
 
 
 def test_each_file_that_is_named_exists() -> None:
@@ -145,6 +158,20 @@ def test_each_test_that_a_page_names_exists() -> None:
 )
 def test_what_counts_as_a_reference(file: str, text: str, numbers: list[str]) -> None:
     assert NUMBER.findall(prose(Path(file), text)) == numbers
+
+
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        ("a.py", 'raise Error(f"{value} is wrong (%s)")\n'),
+        ("Dockerfile", "# See %s.\n"),
+        ("a.json", '{"description": "%s"}'),
+    ],
+)
+@pytest.mark.parametrize("wrong", ["api.md#gone", "gone.md"])
+def test_what_counts_as_a_broken_place(file: str, text: str, wrong: str) -> None:
+    places = f"docs/api.md#your-own-parts, docs/{wrong}"
+    assert broken_places(prose(Path(file), text % places)) == [f"docs/{wrong}"]
 
 
 def test_what_counts_as_a_broken_link() -> None:
