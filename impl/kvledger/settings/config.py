@@ -403,7 +403,7 @@ class Settings:
     max_prefetch_bytes: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=0)),
-        "How much one engine may [prefetch](docs/guides/storage.md#prefetching) into the store's memory for its "
+        "How much one engine may [prefetch](docs/internals/tiers.md#prefetching) into the store's memory for its "
         "waiting requests. The default is a quarter of that memory at the engine's start, but at most the size of the "
         "KV cache. Lower it if many engines share a small store. Set 0 if the disk is faster than the network to the "
         "store.",
