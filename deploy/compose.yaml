@@ -1,4 +1,4 @@
-# A master, a memory owner and an engine on one host. docs/guides/kubernetes.md explains the variables.
+# A master, a memory owner and an engine on one host. docs/guides/containers.md#one-host-with-compose explains the variables.
 # The store is on the project's own network. Only the engine's port is published.
 name: kvledger
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Measures and tests kvledger on a CUDA device in less than 8 minutes, and prints one JSON line per figure.
-# The machine needs Python with torch, but not vLLM. See docs/internals/cuda.md.
+# The machine needs Python with torch, but not vLLM. See docs/guides/verify.md#measure-your-gpu.
 # Usage: scripts/gpu-check.sh [--wheels DIR] [--cpu] [--only PARTS] [--seconds N] [pytest arguments]
 #        scripts/gpu-check.sh --pack DIR [PYTHON_VERSION]
 #   --pack DIR     put everything else into DIR (64 MiB at most); on the other machine: bash DIR/gpu-check.sh

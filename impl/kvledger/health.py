@@ -1,4 +1,4 @@
-"""The judge of one tier in one process: may the tier be called now? docs/guides/hosts.md draws the states.
+"""The judge of one tier in one process: may the tier be called now? docs/internals/tiers.md draws the states.
 
 - *Up*: every call goes to the tier.
 - *Paused*: calls of one kind have failed in a row, so their circuit breaker is open. Other kinds go on, because a tier that

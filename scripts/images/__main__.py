@@ -1,6 +1,6 @@
 """Builds the targets of the Dockerfile with buildah, on base images that are made here, and runs the image `serve`.
 
-Needs root on Debian or Ubuntu, and buildah or micromamba. docs/guides/containers.md says what is checked.
+Needs root on Debian or Ubuntu, and buildah or micromamba. tests/README.md says what is checked.
 
 example:
   ./dev images

@@ -1,4 +1,4 @@
-# 1 engine for Llama 3.1 8B. docs/guides/kubernetes.md has the arithmetic.
+# 1 engine for Llama 3.1 8B. docs/guides/kubernetes.md#size-the-fleet explains the sizes.
 engines:
   replicas: 1
   model: meta-llama/Llama-3.1-8B-Instruct

@@ -1,4 +1,4 @@
-# 64 engines for Llama 3.1 8B. docs/guides/kubernetes.md has the arithmetic.
+# 64 engines for Llama 3.1 8B. docs/guides/kubernetes.md#size-the-fleet explains the sizes.
 engines:
   replicas: 64
   model: meta-llama/Llama-3.1-8B-Instruct

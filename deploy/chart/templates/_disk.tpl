@@ -1,4 +1,4 @@
-{{/* The disk of engines and owners. docs/guides/kubernetes.md explains the rules. */}}
+{{/* The disk of engines and owners. docs/guides/kubernetes.md#disks explains the rules. */}}
 
 {{/* The volume of a role in which a folder lies, in JSON; {} if there is none. Takes the role's values (`own`) and `folder`. */}}
 {{- define "kvledger.volumeOf" -}}

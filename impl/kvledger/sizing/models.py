@@ -71,7 +71,7 @@ def model_sizes(name: str, kv_cache_dtype: str | None = None) -> ModelSizes:
     similar = [repr(names[key]) for key in difflib.get_close_matches(_key(name), names)]
     examples = f" (such as {', '.join(similar)})" if similar else ""
     remedy = (
-        f"name a model with sizes in docs/reference/models.md{examples}, a directory or OWNER/NAME on Hugging Face, "
+        f"name a model with sizes in docs/reference/models.md#tested-models{examples}, a directory or OWNER/NAME on Hugging Face, "
         f"or {_BY_HAND}"
     )
     if not re.fullmatch(r"\w[\w.-]*/[\w.-]+", name):

@@ -56,7 +56,7 @@ _WORDS = {
         "other weights",
         "repeats prompts that were computed with other weights, or in another namespace",
         "That is right after new weights, or after a reset of the connector. "
-        "Otherwise compare the engines' namespaces (docs/reference/sharing.md).",
+        "Otherwise compare the engines' namespaces (docs/reference/sharing.md#the-namespace).",
     ),
     (Cause.OTHER_KEYS, "adapter"): Words(
         "other adapter",
@@ -92,7 +92,7 @@ def words_of(cause: Cause, detail: str) -> Words:
     if cause is not Cause.NOT_LOADED:
         return _WORDS[cause, detail]
     reason = printable(detail)
-    remedy = LOAD_REMEDIES.get(detail, "docs/guides/troubleshooting.md explains this reason.")
+    remedy = LOAD_REMEDIES.get(detail, "docs/guides/troubleshooting.md#why-a-request-did-not-hit explains this reason.")
     return Words(f"stored, but not loaded: {reason}", f"was stored, but not loaded ({reason})", remedy)
 
 
