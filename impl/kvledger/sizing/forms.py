@@ -69,7 +69,8 @@ class TraceFile:
             return iter(())
         fields = first.fields()
         source = chain([first], self._texts)
-        if "prefill" in fields or _RECORDING_ENGINE.fullmatch(str(fields.get("engine"))):
+        has_hit = isinstance(fields.get("prefill"), dict) and "hit" in fields["prefill"]
+        if has_hit or _RECORDING_ENGINE.fullmatch(str(fields.get("engine"))):
             self.is_record = True
             return self._in_ms((text.parse(self._block_tokens) for text in source), TimeUnit.MS, has_dates=True)
         if "chunk_hashes" in fields:

@@ -1,5 +1,6 @@
 """Mooncake's form of a trace, with what AIPerf's schedules add to it and leave out."""
 
+import json
 import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice
@@ -12,6 +13,8 @@ from kvledger.sizing.reading import FORMAT, Text, TraceError
 
 JUDGED_LINES = 1000
 """So many lines, from the first later turn on, decide whether a file's turns are whole prompts."""
+_FURTHER_FIELDS = ("delay", "session_id", "key", "prefill")
+"""Mooncake's form lacks these fields, so a trace may use their names for something else."""
 
 
 class _Entry(Line, kw_only=True, gc=False):
@@ -62,7 +65,7 @@ class Schedule:
             raise self._first.error("hash_ids", "is missing in all lines, so nothing shows what prompts share", FORMAT)
 
     def _entry(self, text: Text) -> _Entry:
-        entry = text.decode(_Entry)
+        entry = _decoded(text)
         entry.timestamp = self._time(text, entry)
         if entry.session_id != "":
             self._last_times[entry.session_id] = entry.timestamp
@@ -114,6 +117,18 @@ class Schedule:
         if warning not in self._told:
             self._told.add(warning)
             self._warn(f"{text.path}, line {text.number}: {warning}")
+
+
+def _decoded(text: Text) -> _Entry:
+    """A line that has its own timestamp needs no further field, so a field that does not fit is ignored."""
+    try:
+        return text.decode(_Entry)
+    except TraceError as error:
+        fields = text.fields()
+        if error.field not in _FURTHER_FIELDS or "timestamp" not in fields:
+            raise
+        del fields[error.field]
+    return _decoded(text._replace(text=json.dumps(fields)))
 
 
 def _without_time(text: Text) -> TraceError:

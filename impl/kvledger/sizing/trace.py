@@ -177,7 +177,7 @@ def read_trace(
     advance = _counter(paths, progress)
     with contextlib.ExitStack() as stack:
         try:
-            file = tempfile.TemporaryFile(prefix="kvledger-", buffering=1 << 20)  # noqa: SIM115
+            file = _temporary_file()
             stack.callback(_discard, file)
             trace = Trace(file)
             warn = trace.warnings.append
@@ -190,6 +190,13 @@ def read_trace(
             remedy = f"name the record_dir of an engine that has served requests, or {FORMAT}"
             raise TraceError(paths[0], 0, "file", "has no whole request", remedy)
         yield trace
+
+
+def _temporary_file() -> IO[bytes]:
+    try:
+        return tempfile.TemporaryFile(prefix="kvledger-", buffering=1 << 20)
+    except FileNotFoundError:  # no directory can be written, as in a container with a read-only root
+        return open(os.memfd_create("kvledger-trace"), "r+b", buffering=1 << 20)
 
 
 def _discard(file: IO[bytes]) -> None:

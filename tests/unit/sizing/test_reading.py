@@ -32,6 +32,8 @@ FORMS = {
     "braces in a text": TEXT.replace("{", '{"prompt": "{{", ').encode(),
     "comment and gaps": f"# a trace\r\r{FIRST}\r  \r{SECOND}".encode(),
     "other numbers": TEXT.replace("1100", "1.1e3").replace("1536", '"1536"').replace("[7, 5", "[7.0, 5").encode(),
+    "fields of a record with another meaning": TEXT.replace("}", ', "key": 17, "prefill": {"ms": 5}}').encode(),
+    "fields of a schedule with another meaning": TEXT.replace("}", ', "delay": -1, "session_id": [1]}').encode(),
     "further field": TEXT.replace("{", '{"user": "Zoë", ').encode("cp1252"),
 }
 
@@ -172,6 +174,11 @@ def test_ids_of_different_keys_get_a_warning(file, key, remedies):
     file.write_text(recorded([0], key=key) + recorded([1], key="a"))
     for warning, remedy in zip(read(file)[1], remedies, strict=True):
         assert remedy in warning
+
+
+def test_a_trace_is_read_without_a_temporary_directory(file, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(file.parent / "missing"))
+    assert read(file) == (REQUESTS, [])
 
 
 def test_a_full_temporary_disk_is_named(file, monkeypatch):
