@@ -1,6 +1,7 @@
 """An upgrade keeps the cache: engines hit the objects and the files that earlier releases have stored."""
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -8,17 +9,21 @@ import pytest
 from kvledger.disk.folder import Folder
 from kvledger.disk.limit import OWN_BYTES, cost
 from kvledger.keys import Heads, KeySpace
+from kvledger.local_store import attachment
 from kvledger.protocol import Kind, Result
 from kvledger_conformance.engine.compat import STATE
+from tests.support.commands import kvledger
 from tests.support.earlier import run_with
 from tests.support.fleets import ALL_HIT, NO_HIT, serve_all
 from tests.support.formats import writing_format_1
-from tests.support.live import live_engine
+from tests.support.live import live_engine, on_embedded
 from tests.support.ranks import job, same_block
 from tests.support.releases import until
 from tests.support.secret_files import FIRST, write_secrets
+from tests.unit.identity.engines import make_adapter
 
 FORMAT_1, FORMAT_2 = "b7d0c5a", "3b29f12"
+RELEASE_0_6 = "44b12d83"
 PROMPT = list(range(100, 117))
 ENGINES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {  # the old engine, and what differs in the new engine
     "defaults": ({}, {}),
@@ -206,7 +211,7 @@ def without_the_drafts_folder(shape, make=compat._base_config):  # as today's su
 compat._base_config = without_the_drafts_folder
 store, hits = types.SimpleNamespace(master_address=sys.argv[1]), {}
 for name, facts in ast.literal_eval(sys.argv[2]).items():
-    with live_engine(store, cache_prefix=f"0.5 {name}", **facts) as engine:
+    with live_engine(store, cache_prefix=f"{sys.argv[3]} {name}", **facts) as engine:
         engine.serve("a", range(100, 123))
         assert engine.scheduler.reset_prefix_cache()
         hits[name] = engine.serve_with("b", list(range(100, 130)), options={"store": False})
@@ -215,14 +220,15 @@ pathlib.Path("hits.json").write_text(json.dumps(hits))
 
 
 @until(32)  # the suite's engine has a draft only there
-def test_objects_of_0_5_hit_as_many_tokens_as_they_did_with_0_5(store, tmp_path):
-    run_with("707c5a6", tmp_path, "-c", ENGINES_OF_0_5, store.master_address, repr(OF_0_5))
+@pytest.mark.parametrize("commit", ["707c5a6", RELEASE_0_6])
+def test_objects_hit_as_many_tokens_as_they_did_with_their_release(store, tmp_path, commit):
+    run_with(commit, tmp_path, "-c", ENGINES_OF_0_5, store.master_address, repr(OF_0_5), commit)
     earlier = json.loads((tmp_path / "hits.json").read_text())
     assert earlier["tail"] > earlier["state"] > 0
 
     today = {}
     for name, facts in OF_0_5.items():
-        with live_engine(store, cache_prefix=f"0.5 {name}", **facts) as engine:
+        with live_engine(store, cache_prefix=f"{commit} {name}", **facts) as engine:
             today[name] = engine.serve("b", range(100, 130))
             engine.assert_outputs()
     assert today == earlier
@@ -261,7 +267,7 @@ def test_0_5_and_today_share_a_full_folder(tmp_path, tmp_path_factory):
 
 
 @until(36)
-def test_0_6_and_today_hit_each_others_files_in_a_full_folder(store, tmp_path, tmp_path_factory):
+def test_0_6_and_today_hit_each_others_objects_and_files_in_a_full_folder(store, tmp_path, tmp_path_factory):
     folder = Folder(tmp_path / "disk", 16 << 20)
     folder.open()
     for number in range(500):
@@ -282,11 +288,104 @@ def test_0_6_and_today_hit_each_others_files_in_a_full_folder(store, tmp_path, t
             engine.forget_objects()
     after_today = ballast()
     work = [(facts(writer, name), hits) for writer, hits in (("0.6", NO_HIT), ("today", ALL_HIT)) for name in OF_0_4]
-    run_with("44b12d83", tmp_path_factory.mktemp("old"), "-c", ENGINES_OF_0_4, store.master_address, repr(work))
+    run_with(RELEASE_0_6, tmp_path_factory.mktemp("old"), "-c", ENGINES_OF_0_4, store.master_address, repr(work))
     assert at_start > after_today > ballast()
 
     for name in OF_0_4:
-        with live_engine(store, **facts("0.6", name)) as engine:
+        with live_engine(store, **facts("0.6", name) | {"disk_dir": None}) as engine:
+            assert serve_all(engine) == ALL_HIT, name
             engine.forget_objects()
+        with live_engine(store, **facts("0.6", name)) as engine:
             assert serve_all(engine) == ALL_HIT, name
     assert OWN_BYTES + sum(cost(entry.size) for entry in folder.entries()) <= folder.usage()[1] == 16 << 20
+
+
+ENGINE_ON_A_LOCAL_STORE = """
+import ast, pathlib, sys, types
+from tests.support.commands import kvledger
+from tests.support.fleets import NO_HIT, serve_all
+from tests.support.live import live_engine, on_embedded
+folder, prompt = pathlib.Path(sys.argv[1]), ast.literal_eval(sys.argv[2])
+around = on_embedded(folder / "store", disk_dir=str(folder / "disk"))
+with live_engine(types.SimpleNamespace(master_address=""), around=around, num_blocks=257) as engine:
+    assert engine.serve_with("a", prompt, adapter=folder / "adapter") == 0
+    assert serve_all(engine) == NO_HIT
+assert kvledger("store", "show").exit_code == 0
+"""
+
+
+@until(36)
+@pytest.mark.parametrize("daemon", ["0.6", "today"])
+def test_a_running_local_store_serves_the_other_release(start_store, tmp_path, tmp_path_factory, request, daemon):
+    """An engine of 0.6 fills the store. Today's engine inherits the disk tier, and also lets the store grow."""
+    request.addfinalizer(lambda: kvledger("store", "stop"))
+    adapter = make_adapter(tmp_path / "adapter")
+    if daemon == "today":
+        start_store(disk_dir=str(tmp_path / "disk"))
+    run_with(RELEASE_0_6, tmp_path_factory.mktemp("old"), "-c", ENGINE_ON_A_LOCAL_STORE, tmp_path, repr(PROMPT))
+    store = start_store()
+    assert (store.info.resident_bytes is None) == (daemon == "0.6"), "the other release has started the daemon"
+
+    for inherits in (False, True):
+        around = on_embedded(store.directory, global_segment_size="64MiB", inherit_disk_dir=inherits)
+        with live_engine(store, around=around, num_blocks=257) as engine:
+            if inherits:
+                engine.forget_objects()
+            assert engine.serve_with("a", PROMPT, adapter=adapter) == 16
+            assert serve_all(engine) == ALL_HIT
+            assert inherits or engine.clients["rank0"].calls("get") == 0, "the hits did not use shared memory"
+    assert store.alive()
+    assert json.loads(kvledger("store", "show", "--json").stdout)["memory_bytes"] == 64 << 20
+
+
+ENGINE_DURING_AN_UPGRADE = """
+import shutil, sys, types
+from kvledger.assembly import Parts
+from kvledger.connector import MooncakeLedgerConnector
+from kvledger.local_store.attachment import find_local_store
+from kvledger.mooncake.trial import try_set_up
+from kvledger.settings.loading import load_settings
+from kvledger_conformance.suite.kvledger import StreamFence
+from tests.support.fleets import ALL_HIT, NO_HIT, serve_all
+from tests.support.live import live_engine, on_embedded
+from tests.support.processes import wait_until
+
+class Connector(MooncakeLedgerConnector):
+    parts = Parts(record_fence=StreamFence)
+
+today, directory = sys.argv[1:]
+settings = load_settings({"embedded_dir": directory}, {})
+around = on_embedded(directory, embedded_linger_s=0)
+with live_engine(types.SimpleNamespace(master_address=""), connector=Connector, around=around, num_blocks=257) as engine:
+    assert serve_all(engine) == NO_HIT
+    shutil.rmtree("impl/kvledger")
+    shutil.copytree(today, "impl/kvledger")
+    assert serve_all(engine) == ALL_HIT
+    find_local_store(settings).stop()
+    wait_until(lambda: serve_all(engine) == NO_HIT)
+    wait_until(lambda: serve_all(engine) == ALL_HIT)
+    # An engine with a master runs the installed code in this way before it joins that master late, or again.
+    try_set_up(settings.attached_to(find_local_store(settings).master_address))
+"""
+
+
+@until(36)
+def test_a_running_engine_of_0_6_hits_and_joins_a_new_store_after_an_upgrade_in_place(tmp_path, tmp_path_factory):
+    today = Path(attachment.__file__).parents[1]
+    run_with(RELEASE_0_6, tmp_path_factory.mktemp("old"), "-c", ENGINE_DURING_AN_UPGRADE, today, tmp_path)
+
+
+@until(36)
+def test_the_commands_read_the_request_records_and_event_recordings_of_0_6(tmp_path, tmp_path_factory):
+    program = Path(__file__).with_name("old_programs") / f"for_{RELEASE_0_6}.py"
+    run_with(RELEASE_0_6, tmp_path_factory.mktemp("old"), program, tmp_path)
+    earlier = json.loads((tmp_path / "kvledger plan, records.json").read_bytes())
+    today = json.loads(kvledger("plan", tmp_path / "records", "--disk=64MiB", "--sizes=1MiB", "--json").stdout)
+    assert today["warnings"] == earlier.pop("warnings")
+    parts = [(earlier.pop("today"), today["today"]), (earlier.pop("sizes")[0], today["sizes"][0]), (earlier, today)]
+    for before, now in parts:
+        assert {name: now[name] for name in before} == pytest.approx(before)
+    assert json.loads(kvledger("explain", tmp_path / "records", "--json").stdout)["requests"] == 2
+
+    shown = [kvledger("trace", "show", file, "-o", tmp_path / "page.html") for file in (tmp_path / "events").iterdir()]
+    assert [one.exit_code for one in shown] == [0, 0]

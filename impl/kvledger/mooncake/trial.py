@@ -1,5 +1,6 @@
 """Tries Mooncake's set-up in a child process, because a set-up that fails stops every thread of its process for seconds."""
 
+import dataclasses
 import os
 import pickle
 import subprocess
@@ -17,7 +18,9 @@ def try_set_up(settings: Settings) -> None:
     """Raises StoreError unless a process with these settings can join the store now."""
     command = [sys.executable, "-P", "-m", __name__]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    given, pipe = pickle.dumps(settings), subprocess.PIPE
+    # After an upgrade in place, the child runs a later release. So the settings travel by name.
+    given = pickle.dumps({field.name: getattr(settings, field.name) for field in dataclasses.fields(settings)})
+    pipe = subprocess.PIPE
     try:
         child = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)
         try:
@@ -33,7 +36,11 @@ def try_set_up(settings: Settings) -> None:
 
 def _main() -> None:
     """The child gives no memory, or other engines would store their blocks there."""
-    settings = pickle.load(sys.stdin.buffer)
+    given = pickle.load(sys.stdin.buffer)
+    if isinstance(given, Settings):
+        # A running engine of 0.6.0 sends its settings by position, which no longer fits. That engine joins without a trial.
+        os._exit(0)
+    settings = Settings(**given)
     try:
         client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="trial")
     except KvledgerError as error:
