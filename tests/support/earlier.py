@@ -1,7 +1,7 @@
 """The earlier releases, and how their parameters and their JSON are written down and compared.
 
 For a new release, put the output of `python -m tests.support.earlier` into its `promises-COMMIT.json` as "calls".
-Put the `json_types` of what its commands print there as "json".
+Put the `json_types` of what its commands print there as "json", and the defaults of its new settings as "defaults".
 """
 
 import enum
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.support.programs import missing
 
-RELEASES = ("b7d0c5a", "3b29f12", "1a1d6a3", "a9fd6cd", "e2db1c6", "707c5a6")
+RELEASES = ("b7d0c5a", "3b29f12", "1a1d6a3", "a9fd6cd", "e2db1c6", "707c5a6", "44b12d83")
 PUBLIC_MODULES = (
     "kvledger",
     "kvledger.assembly",

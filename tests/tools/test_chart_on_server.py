@@ -105,7 +105,14 @@ def test_pod_securitys_level_baseline_admits_the_defaults_and_restricted_needs_i
 
 @pytest.mark.parametrize(
     ("commit", "master_stays"),
-    [("3b29f12", False), ("1a1d6a3", True), ("a9fd6cd", True), ("e2db1c6", True), ("707c5a6", True)],
+    [
+        ("3b29f12", False),
+        ("1a1d6a3", True),
+        ("a9fd6cd", True),
+        ("e2db1c6", True),
+        ("707c5a6", True),
+        ("44b12d83", True),
+    ],
 )
 def test_an_earlier_chart_can_be_upgraded(cluster, tmp_path, commit, master_stays):
     unpack(commit, tmp_path)
@@ -127,6 +134,16 @@ def test_only_an_image_that_runs_with_the_plain_variable_keeps_it(cluster, tmp_p
         [engine] = release.seen("deployments", "engines")["spec"]["template"]["spec"]["containers"]
         names = [one["name"] for one in engine["env"] if one["name"].endswith("START_WITHOUT_STORE")]
         assert names == [f"{wanted}KVLEDGER_START_WITHOUT_STORE"]
+
+
+def test_an_upgrade_of_the_engines_of_0_6_0_leaves_the_store_running(cluster, tmp_path):
+    unpack("44b12d83", tmp_path)
+    release = Release(cluster)
+    release.install({}, tmp_path / "deploy/chart")
+    before = {role: release.seen("deployments", role)["spec"] for role in ("master", "owners", "engines")}
+    for values, restarted in (({}, []), ({"engines.image": "other:2"}, ["engines"])):
+        release.upgrade(values)
+        assert [role for role in before if release.seen("deployments", role)["spec"] != before[role]] == restarted
 
 
 def test_an_upgrade_can_leave_the_owners_of_0_4_0_on_their_nodes(cluster, tmp_path):

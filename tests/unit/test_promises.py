@@ -73,6 +73,11 @@ def test_a_setting_is_accepted_from_each_source(name: str, tmp_path: Path) -> No
     assert kept(load_settings({}, {"MOONCAKE_CONFIG_PATH": str(tmp_path / "mooncake.json")}), name)
 
 
+def test_each_setting_keeps_its_default() -> None:
+    settings = load_settings({}, {})
+    assert {name: getattr(settings, name) for name in PROMISED["defaults"]} == PROMISED["defaults"]
+
+
 @pytest.mark.parametrize(("variable", "name"), PROMISED["variables"].items())
 def test_a_variable_of_mooncakes_is_heard(variable: str, name: str) -> None:
     assert kept(load_settings({}, {"MOONCAKE_MASTER": "h:1", variable: str(PROMISED["settings"][name])}), name)

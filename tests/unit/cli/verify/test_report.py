@@ -121,7 +121,7 @@ def test_wrong_bytes_from_the_disk_fail_although_the_memory_gave_no_hit(capsys):
     assert report.exit_code() == 1
 
 
-def test_the_json_has_the_fields_of_0_4_0():
+def test_the_json_has_the_fields_of_earlier_releases():
     """The second trial is a conversation: vLLM's own cache has its earlier turns."""
     sizes = {"block": 16, "hit_unit": 16, "max_model_len": 99, "step_tokens": 99, "vocabulary": 100, "block_bytes": 64}
     shape = Shape(windows=[8], has_state=False, has_draft=False, replay_tokens=0, **sizes)
