@@ -51,13 +51,13 @@ owners:
 
 engines:
   replicas: 1  # null: an autoscaler, or `kubectl scale`, chooses the number; the same holds for owners
-  model: ""  # a name on Hugging Face, or a folder in a volume
+  model: ""  # a name on Hugging Face, or a directory in a volume
   args: []  # arguments of vllm serve, except --port
   port: 8000
   gpus: 1  # nvidia.com/gpu of each pod; for more than 1, add --tensor-parallel-size to args
   startSeconds: 1800  # how long an engine may take to download and load its model
   drainSeconds: 60  # how long running requests may take when the pod stops
-  diskClaim: ""  # an existing PersistentVolumeClaim for the engines' folder; pods on several nodes need ReadWriteMany
+  diskClaim: ""  # an existing PersistentVolumeClaim for the engines' disk tier; pods on several nodes need ReadWriteMany
   secret: {}  # {name: …, key: secret}: an existing Secret that seals the KV (docs/guides/security.md); only engines mount it
   settings: {}
   maxUnavailable: 1
