@@ -19,7 +19,7 @@ def try_set_up(settings: Settings) -> None:
     command = [sys.executable, "-P", "-m", __name__]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     # After an upgrade in place, the child runs a later release. So the settings travel by name.
-    given = pickle.dumps({field.name: getattr(settings, field.name) for field in dataclasses.fields(settings)})
+    given = pickle.dumps(dataclasses.asdict(settings))
     pipe = subprocess.PIPE
     try:
         child = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)

@@ -5,6 +5,7 @@ import os
 import pickle
 import subprocess
 import sys
+from dataclasses import asdict
 from unittest import mock
 
 import pytest
@@ -37,7 +38,7 @@ def test_the_child_gets_the_settings_and_imports_only_from_its_parents_path(run,
     monkeypatch.setenv("INHERITED", "yes")
     run('echo "$1 $PYTHONPATH $INHERITED" > seen')
     assert (tmp_path / "seen").read_text() == "-P /one:/two yes\n"
-    assert pickle.loads((tmp_path / "given").read_bytes()) == SETTINGS
+    assert pickle.loads((tmp_path / "given").read_bytes()) == asdict(SETTINGS)
 
 
 @pytest.mark.parametrize(
@@ -66,7 +67,8 @@ def test_a_child_that_hangs_is_killed_after_its_limit(run, monkeypatch):
 
 def child(connect, **given):
     """The exit code, and what the child has said."""
-    stdin = mock.Mock(buffer=io.BytesIO(pickle.dumps(load_settings({"master_server_address": "master:1"} | given, {}))))
+    settings = load_settings({"master_server_address": "master:1"} | given, {})
+    stdin = mock.Mock(buffer=io.BytesIO(pickle.dumps(asdict(settings))))
     system = mock.Mock(spec=os, _exit=sys.exit)
     stand_ins = {"os": system, "sys": mock.Mock(stdin=stdin), "MooncakeClient": mock.Mock(connect=connect)}
     with mock.patch.multiple(trial, **stand_ins), pytest.raises(SystemExit) as end:
