@@ -147,7 +147,8 @@ def doctor(
 ) -> None:
     """Check whether an engine would start here.
 
-    The command checks the settings and the installed packages, and tests that the store keeps an object.
+    The command checks the settings and the installed packages, and tests that the store keeps an object. On the host of a
+    master, it also checks that master's eviction flags.
 
     The exit code is 1 if a line begins with "wrong", and 2 for a wrong argument. A line that begins with "ok but" is a warning,
     and does not change the exit code.

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, ParamSpec
 
 from kvledger import __version__
-from kvledger.cli import disk_check, stored
+from kvledger.cli import disk_check, master_flags, stored
 from kvledger.cli.stored_files import shared_folder
 from kvledger.disk import place
 from kvledger.errors import ConfigError, KvledgerError
@@ -38,6 +38,7 @@ from kvledger.mooncake.host.addresses import own_address
 from kvledger.mooncake.host.installed import check_direct, check_protocol, import_store, installed_distribution
 from kvledger.mooncake.host.memory import check_segment
 from kvledger.mooncake.host.transport import PEERMEM_REMEDY, check_transport, lacks_peermem
+from kvledger.mooncake.native_log import held_back
 from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings
@@ -105,6 +106,7 @@ def examine(text: str, environ: Mapping[str, str], model: str | None = None) -> 
         lambda: round_trip(settings_in(config, environ)),
         lambda: old_store(settings_in(config, environ)),
         lambda: disk(settings_in(config, environ)),
+        lambda: eviction(settings_in(config, environ)),
     ]
     for step in steps:
         well = True
@@ -443,9 +445,9 @@ def round_trip(settings: Settings) -> Findings:
             stack.callback(attachment.release)
             settings = settings.attached_to(attachment.master_address)
         # Memory only as a last resort: the master would put other engines' objects there, and they would leave with it.
-        has_room = _tested(settings, 0)
+        has_room = _tested(settings, 0, needs_room=not settings.rank_segment_bytes)
         if not has_room and settings.rank_segment_bytes:
-            has_room = _tested(settings, min(settings.rank_segment_bytes, TEST_SEGMENT_BYTES))
+            has_room = _tested(settings, min(settings.rank_segment_bytes, TEST_SEGMENT_BYTES), needs_room=True)
     where = f"the store at {settings.master_server_address}"
     if has_room:
         yield Finding(True, f"{where} keeps an object and gives it back")
@@ -456,14 +458,24 @@ def round_trip(settings: Settings) -> Findings:
         )
 
 
-def _tested(settings: Settings, segment_bytes: int) -> bool:
-    """Whether the store had room for the test's object."""
+def _tested(settings: Settings, segment_bytes: int, *, needs_room: bool) -> bool:
+    """Whether the store had room for the test's object. Mooncake's warnings appear only if they explain a failure."""
     secrets = read_secrets(settings)  # with a secret, the store shall not learn the cache prefix
     keys = KeySpace(
         namespace="doctor", cache_prefix=settings.cache_prefix, format=SEALED if secrets else CHECKED, secrets=secrets
     )
-    with stored.connected(settings, segment_bytes=segment_bytes) as client:
-        return self_test(client, keys)
+    with stored.connected(settings, segment_bytes=segment_bytes) as client, held_back() as discard_warnings:
+        has_room = self_test(client, keys)
+        if has_room or not needs_room:
+            discard_warnings()
+    return has_room
+
+
+@_check
+def eviction(settings: Settings) -> Findings:
+    """The eviction flags of the operator's master. An engine also works with other flags, so this only warns."""
+    if settings.master_server_address is not None:
+        yield Finding(True, master_flags.describe(settings.master_server_address))
 
 
 def old_store(settings: Settings) -> Findings:
@@ -472,7 +484,7 @@ def old_store(settings: Settings) -> Findings:
         return
     where = f"the old store at {settings.old_master_address}"
     try:
-        has_room = _tested(settings.of_old_store(), 0)
+        has_room = _tested(settings.of_old_store(), 0, needs_room=False)
     except KvledgerError as error:
         yield _wrong(
             f"an engine would start without {where}: {error}; if the upgrade is over, name only the new master"

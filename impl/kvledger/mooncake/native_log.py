@@ -9,7 +9,7 @@ import ctypes
 import logging
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 logger = logging.getLogger(__name__)
@@ -18,6 +18,7 @@ LEVEL = "MC_LOG_LEVEL"
 _THRESHOLD = "_ZN3fLI17FLAGS_minloglevelE"
 _READ_VARIABLES = "_ZN8mooncake12globalConfigEv"
 _WARNING, _FATAL = 1, 3
+_STDERR = 2
 
 
 @contextmanager
@@ -29,6 +30,25 @@ def quiet_start(native_class: type) -> Iterator[None]:
         yield
     finally:
         threshold.value = _WARNING
+
+
+@contextmanager
+def held_back() -> Iterator[Callable[[], object]]:
+    """Delays the process's standard error until the block ends, unless MC_LOG_LEVEL is set. Only for commands.
+
+    Yields a function that discards what has been written so far.
+    """
+    if LEVEL in os.environ or sys.__stderr__ is None:
+        yield lambda: None
+        return
+    with open(os.dup(_STDERR), "wb") as shown, open(os.memfd_create("mooncake-log"), "r+b", buffering=0) as held:
+        os.dup2(held.fileno(), _STDERR)
+        try:
+            yield lambda: held.truncate(held.seek(0))
+        finally:
+            os.dup2(shown.fileno(), _STDERR)
+            held.seek(0)
+            shown.write(held.read())
 
 
 def _threshold(native_class: type) -> ctypes.c_int:

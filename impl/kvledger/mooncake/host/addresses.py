@@ -230,6 +230,11 @@ def _source(target: str, family: AddressFamily) -> str | None:
         return None
 
 
+def addresses_on_this_host(master: str) -> set[str]:
+    """Those addresses of a master at host:port that belong to this host. Raises StoreError for an unknown name."""
+    return {one for family, one in _addresses(master) if _stays_here(one) or _source(one, family) == one}
+
+
 def without_port(named: str) -> str:
     """The host of `host`, `host:port`, `v6`, `[v6]` or `[v6]:port`."""
     if named.startswith("["):
