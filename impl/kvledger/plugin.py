@@ -33,6 +33,11 @@ class _LevelOfVllm(int):
     """A level that kvledger has taken from vLLM, unlike a level that the user has set."""
 
 
+def own_loggers() -> list[logging.Logger]:
+    known = list(logging.root.manager.loggerDict.values())
+    return [one for one in known if isinstance(one, logging.Logger) and one.name.partition(".")[0] == "kvledger"]
+
+
 def share_vllm_logging() -> None:
     """Let kvledger's log lines appear where vLLM's do. The user's own level and handlers for `kvledger` stay.
 
@@ -40,9 +45,8 @@ def share_vllm_logging() -> None:
     A logging file also disables all loggers that exist and that it does not name. So call this after vLLM has read the file.
     """
     ours, theirs = logging.getLogger("kvledger"), logging.getLogger("vllm")
-    for name, logger in list(logging.root.manager.loggerDict.items()):
-        if isinstance(logger, logging.Logger) and name.partition(".")[0] == "kvledger":
-            logger.disabled = False
+    for logger in own_loggers():
+        logger.disabled = False
     if not ours.handlers:
         ours.addHandler(_ToVllm())
     if ours.level == logging.NOTSET or isinstance(ours.level, _LevelOfVllm):

@@ -25,11 +25,13 @@ from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import LocalStore, ensure_local_store
 from kvledger.local_store.rejoin import rejoining
 from kvledger.observe.export.exporter import Exporter
+from kvledger.observe.start_lines import StartLines
 from kvledger.observe.store_size import capacities, wanted_bytes
 from kvledger.scheduler.build import bind_engine, bind_manager, make_scheduler_side
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
 from kvledger.settings.place import HostId, Joined, settings_here
+from kvledger.settings.releases import check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.transfer_config import check_transfer_config
 from kvledger.vllm_glue import compat, reach
@@ -67,6 +69,14 @@ class Sides:
         self._parts = parts
         self._vllm_config = vllm_config
         self._kv_cache_config = kv_cache_config
+        self._lines = StartLines(_server_id(vllm_config))
+        with self._lines.once():
+            self._start(parts, vllm_config, kv_cache_config, is_scheduler=is_scheduler)
+
+    def _start(
+        self, parts: Parts, vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig", *, is_scheduler: bool
+    ) -> None:
+        check_vllm(vllm.__version__)
         transfer = vllm_config.kv_transfer_config
         settings = settings_here(transfer.kv_connector_extra_config, os.environ)
         self._secrets = read_secrets(settings)  # a bad file shall not start a store first
@@ -185,16 +195,18 @@ class Sides:
             if self._plan.groups:
                 ordered = ordered_groups(self._kv_cache_config, self.keys.heads, self.settings)
                 check_kernel_blocks(ordered, kv_caches, self._plan.num_blocks)
-            register_caches(side, kv_caches, self._vllm_config, self.settings, self._plan, self.keys)
-            # Only vLLM 0.35 has `on_kv_cache_ready`. An extensible cache has its final memory here already (contract R-18).
-            if self._parts.self_tests and side.threads is not None and side.reaches_store():
-                check_round_trip(side.threads, self._self_test_bytes, self.settings.protocol)
+            with self._lines.once():
+                register_caches(side, kv_caches, self._vllm_config, self.settings, self._plan, self.keys)
+                # Only vLLM 0.35 has `on_kv_cache_ready`. An extensible cache has its final memory here already (contract R-18).
+                if self._parts.self_tests and side.threads is not None and side.reaches_store():
+                    check_round_trip(side.threads, self._self_test_bytes, self.settings.protocol)
         except BaseException:
             self.close()
             raise
 
     def close(self) -> None:
         """End threads and clients, within a time limit. Safe on a half-built object, and when called twice."""
+        self._lines.close()
         self.exporter.close()
         if self.rank is not None:
             self.rank.close()
@@ -203,6 +215,13 @@ class Sides:
         if self.attachment is not None:
             self.attachment.release()
             self.attachment = None
+
+
+def _server_id(vllm_config: "VllmConfig") -> str:
+    """Neither id is enough: users may repeat an engine_id, and copies of a configuration have the same instance_id."""
+    engine_id = str(vllm_config.kv_transfer_config.engine_id)
+    without_dp_rank = engine_id.partition("_dp")[0]
+    return f"{vllm_config.instance_id} {without_dp_rank}"
 
 
 def with_disks(settings: Settings, attachment: LocalStore | None) -> Settings:

@@ -74,7 +74,9 @@ def test_a_checkpoint_with_fp8_kv_has_one_namespace_in_one_process_and_in_severa
         json.dumps(config | {"quantization_config": scheme | {"kv_cache_scheme": FP8}})
     )
     namespaces = re.findall(r"kvledger: namespace (\w+)", run(start, "mp") + run(start, "uni"))
-    assert (len(namespaces), len(set(namespaces))) == (4, 1)
+    assert (len(namespaces), len(set(namespaces))) == (2, 1), (
+        "a process with another namespace would log a further line"
+    )
 
 
 def change(folder, master, _):

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -26,12 +27,21 @@ def talk(served: Served, client: int) -> list[str]:
     return [served.complete(prompt[: SHARED_TOKENS + turn * TURN_TOKENS + 1]) for turn in range(1, TURNS + 1)]
 
 
+def assert_each_line_once(log: str) -> None:
+    """vLLM puts the process, the time and the source line before each message."""
+    lines = re.findall(r"\.py:\d+\] ((?:kvledger|rank \d).*)", log)
+    assert [line for line in lines if lines.count(line) > 1] == []
+    for start in ("kvledger: local store at", "kvledger: namespace"):
+        assert sum(line.startswith(start) for line in lines) == 1
+
+
 def serve_and_ask(model: str, log: Path, environment: dict[str, str]) -> tuple[list[list[str]], float]:
     """The answers of a new server to the README's request and to the clients, and how many tokens came from the store."""
     port, request = free_port(), json.loads((ROOT / "docs/first-request.json").read_text())
     command = [*KVLEDGER, "serve", model, "--enforce-eager", "--block-size", "32", "--dtype", "float32"]
     command += ["--host", "127.0.0.1", "--port", str(port), "--served-model-name", NAME]
     with running(command, port, log, **environment) as served:
+        assert_each_line_once(log.read_text())
         with ThreadPoolExecutor(CLIENTS) as pool:
             answer = [[served.complete(**request)], *pool.map(talk, [served] * CLIENTS, range(CLIENTS))]
         served.await_idle()  # on a busy host, saves and their counts come later than the answers

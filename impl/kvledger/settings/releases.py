@@ -22,20 +22,21 @@ CRYPTOGRAPHY: tuple[Number, Number] = (47,), (50,)
 """The first release that can seal, and the first that lets other threads run meanwhile."""
 
 
-def check_vllm(version: str) -> None:
+def check_vllm(version: str, *, warns: bool = True) -> None:
     """Raise ConfigError if this release of vLLM is too old. A newer release than was tried costs a line in the log."""
     first, beyond = map(text, VLLM)
     number = _number(version)
+    doubt = ""
     if number is None or version.startswith("0.1.dev"):  # a build from source that found no tag
-        _say_once(
+        doubt = (
             f"vLLM {version} does not say which release it is; kvledger works with {first} and later, below {beyond}"
         )
     elif number < VLLM[0]:
         raise unusable_vllm(version, "it is too old")
     elif number >= VLLM[1]:
-        _say_once(
-            f"vLLM {version} is newer than any release that kvledger was tested with ({first} and later, below {beyond})"
-        )
+        doubt = f"vLLM {version} is newer than any release that kvledger was tested with ({first} and later, below {beyond})"
+    if doubt and warns:
+        _say_once(doubt)
 
 
 def unusable_vllm(version: str, why: str) -> ConfigError:

@@ -22,6 +22,7 @@ NEEDED: Mapping[str, str] = {
     f"{_CONNECTORS}.metrics": "KVConnectorPromMetrics KVConnectorStats",
     "vllm.config": "get_current_vllm_config_or_none/0",
     "vllm.config:VllmConfig": "max_concurrent_batches max_in_flight_tokens num_prefill_lookahead_tokens",
+    "vllm.config:KVTransferConfig": "engine_id",
     "vllm.config:CacheConfig": """
         cache_dtype kv_cache_dtype_skip_layers prefix_caching_hash_algo enable_prefix_caching user_specified_block_size""",
     "vllm.config:ModelConfig": """
@@ -97,7 +98,7 @@ def check_names(needed: Mapping[str, str] = NEEDED) -> None:
     """Raise ConfigError if the installed vLLM is too old, or lacks a name."""
     import vllm
 
-    check_vllm(vllm.__version__)
+    check_vllm(vllm.__version__, warns=False)  # every process comes here, so the connector's start warns
     wanted = [*needed.items(), *REACHED.items(), *newer_names(vllm.__version__)]
     if missing := [name for owner, names in wanted for name in _missing(owner, names.split())]:
         raise unusable_vllm(vllm.__version__, f"it lacks {', '.join(missing)}")

@@ -1,0 +1,37 @@
+"""The scheduler and the ranks of one server log each line of their start once. tests/e2e/test_restart.py has real processes."""
+
+import logging
+from collections import Counter
+from contextlib import closing
+
+from kvledger.observe.start_lines import StartLines
+from tests.support.fleets import fleet
+from tests.support.secret_files import FIRST
+
+logger = logging.getLogger("kvledger.connector")
+
+
+def test_each_engine_logs_its_lines_once(store, folder, tmp_path, caplog):
+    caplog.set_level(logging.INFO, "kvledger")
+    with fleet(store, tmp_path, "start-lines") as start:
+        for _ in range(2):
+            caplog.clear()
+            start(FIRST, ranks=2, disk_dir=str(folder.root))
+            lines = Counter(record.getMessage() for record in caplog.records if record.name.startswith("kvledger"))
+            assert [line for line, count in lines.items() if count > 1] == []
+            for part in ("kvledger: namespace", "sealed with secret", "rank0 joined", "rank1 joined"):
+                assert caplog.text.count(part) == 1
+
+
+def test_only_equal_lines_of_a_start_are_left_out(tmp_path, caplog):
+    with closing(StartLines(str(tmp_path))) as first, closing(StartLines(str(tmp_path))) as second:
+        with first.once(), second.once():
+            logger.warning("namespace %s", "a")
+        with second.once():
+            logger.warning("namespace %s", "a")
+            logger.warning("namespace %s", "b")
+        assert caplog.messages == ["namespace a", "namespace b"]
+        logger.warning("namespace a")
+    with closing(StartLines(str(tmp_path))) as restarted, restarted.once():
+        logger.warning("namespace b")
+    assert caplog.messages == ["namespace a", "namespace b"] * 2
