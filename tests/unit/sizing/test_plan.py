@@ -120,6 +120,7 @@ def test_thin_but_steady_traffic_has_no_gaps(plan):
 def test_a_trace_without_a_duration_has_no_rates(plan, tmp_path):
     text = plan([[1], [1, 2]], "--memory", "1", "--disk", "9", "--plot", str(tmp_path / "plan.svg"), timestamp=[0, 0])
     assert ("there are no rates" in text, "It adds 33.3 points." in text) == (True, True)
+    assert "The local prefix cache has no hits here" in text
 
 
 def test_records_keep_their_engines_and_are_compared_with_sessions(plan):
