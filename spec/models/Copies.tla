@@ -112,7 +112,7 @@ Put(g, k) ==
   /\ UNCHANGED <<truth, facts, earlier, check, origin, heard, blank, job, content, wrong>>
 
 (* An engine loads from its first request on, or a restart would cost hits.*)
-(* That leaves one gap, which docs/reference/sharing.md names: the facts are wrong, *)
+(* That leaves one gap (docs/internals/keys.md): the facts are wrong,      *)
 (* this engine has not compared yet, and the objects are of an engine that *)
 (* had nothing to compare.                                                 *)
 InTheGap(g) == earlier /\ facts[g] > truth[g] /\ check[g] \in {"open", "asked"}
