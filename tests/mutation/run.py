@@ -34,7 +34,7 @@ SURVIVORS = HERE / "survivors.toml"
 GETTER = "_property_"
 LOAD_STEPS = ("loads", "batch", "head_ranges", "shared", "batches", "codec", "into_blocks")
 """These modules are tested together, by whole loads, saves and copies between tiers."""
-LOAD_TESTS = ("loads", "load_paths", "batch", "sealed_transfers", "mixtures", "upgrade")
+LOAD_TESTS = ("loads", "load_paths", "tier_loads", "batch", "sealed_transfers", "mixtures", "upgrade")
 SAVE_TESTS = ("staged_save", "sealers", "tier_copies")
 FURTHER_TESTS = {
     "send_queue": ("staged_save",),

@@ -17,10 +17,12 @@ from kvledger.keys import (
     Piece,
     by_form,
     fingerprint,
+    group_in,
     is_note,
     mark,
     old_key,
     parse_key,
+    record_seed_key,
 )
 from kvledger.secret import Secret
 from tests.support.secret_files import FIRST, SECOND
@@ -231,3 +233,11 @@ def test_the_agreement_names_the_fingerprint():
 def test_only_in_a_group_with_copies_do_shards_share_a_key(group, shards):
     space = KeySpace(namespace="llama", group=group, copies=((1, 2),))
     assert [parse_key(space.object_key(shard=shard, name=b"a")).shard for shard in range(4)] == shards
+
+
+def test_keys_that_name_no_block_have_the_usual_form_and_their_own_groups():
+    absent = KeySpace(namespace="n").absent_key()
+    seed = record_seed_key("abc")
+    assert absent == "kvl2@n@r0@g1004@" + "0" * 64
+    assert seed == "kvl2@records@r0@g1005@03abc" + "0" * 59
+    assert (group_in(absent), group_in(seed)) == (1004, 1005)

@@ -27,6 +27,7 @@ def test_blocks_are_counted_and_placed_as_they_become_full(sizes):
         blocks = full_blocks(sizes, tokens)
         assert order.count(tokens) == len(blocks)
         assert [order.place(i) for i in range(len(blocks))] == blocks
+        assert [order.index(*place) for place in blocks] == list(range(len(blocks)))
         last = max(((i + 1) * sizes[g] for g, i in blocks), default=0)
         assert order.end(len(blocks)) == last
 

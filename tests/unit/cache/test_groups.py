@@ -317,3 +317,12 @@ def test_a_state_reaches_back_in_whole_blocks_unless_hits_may_end_within_a_block
 @pytest.mark.parametrize(("group", "needed"), [(plans.full(1), range(8)), (plans.sliding(), (0, 2, 4, 5, 6, 7))])
 def test_a_hit_reads_all_blocks_of_full_attention_and_only_the_last_window(group, needed):
     assert plans.make_plan(plans.full(), group).needed(HASHES, 0, len(HASHES)) == [HASHES[i] for i in needed]
+
+
+def test_a_group_has_no_state_where_vllm_hands_over_only_the_state_of_another_group():
+    plan = make_plan(specs=[FULL, STATE, STATE])
+    assert plan.with_states([[1], [2], [3]], {16: {1: 2}}) == [[1], [2], [0]]
+
+
+def test_no_block_ends_before_the_first_block_is_full():
+    assert [plans.make_plan().floor(tokens) for tokens in (-1, 3, 4, 7)] == [0, 0, 4, 4]

@@ -10,6 +10,7 @@ from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -23,7 +24,7 @@ from kvledger.faults import Faults
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.changes import Changes
 from kvledger.identity.media import HEADER, Media
-from kvledger.identity.names import BlockNames
+from kvledger.identity.names import BlockNames, final_tokens, named_tokens
 from kvledger.keys import mark
 from kvledger.scheduler.epochs import Epochs
 from tests.support.plans import full, make_plan
@@ -235,3 +236,23 @@ def test_an_image_that_the_tower_of_another_version_of_the_adapter_may_have_enco
     assert engine.names.of(new) is not None, "the identifier has no adapter, so the tower has none"
     new.mm_features[0].identifier = "style:image 1"
     assert (engine.names.of(old), engine.names.of(new)) == (None, None)
+
+
+def test_the_names_of_a_session_stay_while_vllm_makes_its_hashes_again():
+    engine = Engine(make_plan(full(0, STEP)))
+    request = engine.add(Asked((TOKEN,) * 4))
+    request.resumable = True
+    hashes = list(request.block_hashes)
+    names = engine.names.of(request)
+    request.block_hashes.clear()
+    assert names == hashes
+
+
+@pytest.mark.parametrize(
+    ("tokens", "ahead", "computed", "named", "final"),
+    [(7, 0, 7, 6, 6), (7, 0, 3, 6, 3), (6, 1, 3, 5, 3), (7, 3, 5, 4, 3), (7, 3, 1, 4, 0), (2, 3, 2, 0, 0)],
+)
+def test_a_token_is_final_if_it_has_a_name_and_no_draft_module_computes_it_again(tokens, ahead, computed, named, final):
+    plan = replace(DRAFT, ahead=ahead)
+    request = request_of(Asked((TOKEN,) * tokens))
+    assert (named_tokens(plan, request), final_tokens(plan, request, computed)) == (named, final)

@@ -62,3 +62,9 @@ def test_only_a_renewed_hash_outlives_two_agings():
     assert (known.agings, known.has_young([b"a"]), known.has_young([b"a", b"b"])) == (1, True, False)
     known.add([b"c"])
     assert (known.agings, set(known)) == (2, {b"a", b"c"})
+
+
+def test_a_renewal_forgets_no_other_hash():
+    known = make_known(b"a", b"b", capacity=4)
+    known.renew([b"a"])
+    assert set(known) == {b"a", b"b"}

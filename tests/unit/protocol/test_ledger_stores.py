@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from kvledger.protocol import Decline, Emission, Result, selection
+from kvledger.protocol import Decline, Emission, Ledger, PinTable, Result, selection
 from tests.support.ledgers import (
     BLOCKS,
     HASHES,
@@ -306,3 +306,13 @@ def test_a_renewed_hash_stays_known_while_its_neighbour_expires(monkeypatch):
     ledger.renew_known(HASHES[:1])
     settle(ledger, done(store(ledger, "r", 3)))
     assert (ledger.known_agings, ledger.known_among(HASHES)) == (2, [HASHES[0], HASHES[2]])
+
+
+def test_a_ledger_for_a_large_cache_remembers_more_hashes(monkeypatch):
+    monkeypatch.setattr(selection, "KNOWN_HASHES", 4)
+    times = {"stall_timeout_s": 10.0, "retry_backoff_s": 1.0, "outage_pause_s": 5.0}
+    ledger = Ledger(num_ranks=1, pins=PinTable(9), max_store_attempts=1, cache_blocks=4, **times)
+    ledger.begin_generation("r")
+    for blocks in (2, 4):
+        settle(ledger, done(store(ledger, "r", blocks)))
+    assert ledger.known_among(HASHES) == HASHES[:4]

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from kvledger.protocol import NO_BLOCK, PinTable
-from kvledger.protocol.selection import KNOWN_HASHES, Decline, Selection
+from kvledger.protocol.selection import KNOWN_HASHES, STRETCH, Decline, Selection
 from kvledger.protocol.tracker import Tracker
 
 NAMES = [b"before", b"a", b"b", b"c", b"behind"]
@@ -51,3 +51,12 @@ def test_a_belief_expires_however_often_its_block_is_used(retry, cache, half):
         _, _, names = selection.choose(Tracker(1, retry=dict(retry)), 1, [1], [b"popular"], 0.0)
         saved.append(list(names))
     assert saved == [[], [], [b"popular"]]
+
+
+@pytest.mark.parametrize(("step", "gone"), [(2, STRETCH), (1, 0)])
+def test_in_a_stretch_with_nothing_to_store_only_the_unknown_blocks_count_as_gone(step, gone):
+    selection = Selection(PinTable(3), max_store_attempts=1, retry_backoff_s=2.0, outage_pause_s=5.0)
+    names = [number.to_bytes(2) for number in range(2 * STRETCH)]
+    selection.known.add(names[::step])
+    selection.choose(Tracker(1), len(names), [1, NO_BLOCK] * STRETCH, names, 0.0)
+    assert (selection.declined[Decline.KNOWN], selection.declined[Decline.GONE]) == (len(names) - gone, gone)

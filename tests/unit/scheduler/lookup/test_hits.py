@@ -1,14 +1,18 @@
 """Hits: what the store adds to what core has itself."""
 
+import math
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cache
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
+from harness.memory_store import MemoryStore
 from kvledger.cache.groups import GroupPlan
 from kvledger.disk.folder import Folder
 from kvledger.errors import ProtocolError
@@ -18,18 +22,19 @@ from kvledger.identity.names import BlockNames, group_names
 from kvledger.keys import Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
-from kvledger.protocol import Kind, Result, Settled
+from kvledger.protocol import Kind, Report, Result, Settled
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.hits import Hits
-from kvledger.scheduler.lookup.load_cost import SLOW_DISK, SLOW_IN_A_ROW
+from kvledger.scheduler.lookup.load_cost import SLOW_DISK, SLOW_IN_A_ROW, SLOW_STORE
 from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
 from kvledger.scheduler.request_options import Options
 from kvledger.settings.config import Settings
-from tests.support.ledgers import done, load, make_job, make_ledger, settle, store
+from tests.support.ledgers import OTHER, done, load, make_job, make_ledger, settle, store
 from tests.support.limits import HANG_S
 from tests.support.lookups import HASHES, KEYS, Store
+from tests.support.old_store import JoinedStore
 from tests.support.plans import full, make_plan, sliding
 from tests.support.processes import wait_until
 from tests.unit.scheduler.lookup.services import OPEN_S, TIMEOUT_S, make_service
@@ -315,6 +320,31 @@ def test_a_tail_is_loaded_and_is_no_whole_block(make):
     assert (accepted.indices, accepted.blocks, e.forgotten) == ([0, 1, 2, 3], TABLE, [])
 
 
+def test_a_hit_that_vllm_cuts_short_loads_the_tail_at_its_new_end(make):
+    e = make(WITH_TAILS)
+    e.match(e.a)
+    assert e.accept(e.a, 12).names[2:] == (HASHES[2] + b"\0", HASHES[2] + b"\1")
+
+
+@pytest.mark.parametrize(("tokens", "blocks", "on_disk"), [(1, (11,), 1), (7, (11, 12), 3)])
+def test_without_tails_a_hit_that_vllm_cuts_short_loads_its_last_block_whole(make, folder, tokens, blocks, on_disk):
+    e = make(folder=folder)
+    e.move_to_folder(0)
+    e.match(e.a)
+    accepted = e.accept(e.a, tokens)
+    e.hits.new_step()
+    assert (accepted.blocks, accepted.on_disk, e.hits.declined) == (blocks, on_disk, 0)
+
+
+def test_an_engine_without_lookups_keeps_no_admitted_request(make):
+    e = make(WITH_TAILS, asks=False)
+    references = sys.getrefcount(e.a)
+    e.hits.accept(HitState(e.a), 0, lambda _: [])
+    e.hits.new_step()
+    kept = sys.getrefcount(e.a) - references
+    assert kept == 0
+
+
 def test_a_missing_tail_is_no_hit(make):
     e, tail = make(WITH_TAILS), [HASHES[4] + bytes([group]) for group in (0, 1)]
     e.store.answers[tail[1], 0] = 0
@@ -524,3 +554,233 @@ def test_the_lookup_of_a_session_goes_on_while_vllm_makes_its_hashes_again(make)
     e.await_answers()
     e.a.block_hashes.extend(HASHES)
     assert e.match(e.a) == HIT
+
+
+@pytest.mark.parametrize(("answer", "may_hit"), [(1, True), (0, False)])
+def test_a_new_request_may_hit_unless_its_lookup_finds_nothing(make, answer, may_hit):
+    e = make()
+    e.store.answers[HASHES[0], 0] = answer
+    e.hits.arrived(e.state(e.a))
+    assert e.hits.may_hit(e.a, e.state(e.a)) == may_hit
+
+
+def test_a_request_that_forbids_loads_still_notices_a_lost_block(make):
+    e = make()
+    settle(e.ledger, done(store(e.ledger, "other", 5, hashes=HASHES)))
+    e.store.answers[HASHES[2], 0] = 0
+    e.a.kv_transfer_params = {"kvledger": {"load": False}}
+    assert (e.hits.may_hit(e.a), e.match(e.a)) == (False, NO_HIT)
+    assert e.forgotten == [(HASHES[2:], 100.0, [HASHES[2]])]
+
+
+def test_a_request_whose_load_has_failed_gets_no_recheck(make):
+    e = make()
+    settle(e.ledger, done(store(e.ledger, "other", 5, hashes=HASHES)))
+    e.ledger.begin_generation("a")
+    job = load(e.ledger, "a", **OTHER)
+    settle(e.ledger, Report(job_id=job.job_id, ranks=(0,), result=Result.FAILED, bad=(0,)))
+    assert (e.reason(e.a), e.service.counters.asked) == (Reason.LOAD_FAILED, 0)
+
+
+@pytest.mark.parametrize("local", [8, 20], ids=["by a lookup", "by a recheck"])
+def test_after_the_miss_of_a_stored_block_a_prompt_is_rechecked_again(make, local):
+    e = make()
+    settle(e.ledger, done(store(e.ledger, "other", 5, hashes=HASHES)))
+    e.store.answers[HASHES[4], 0] = 0
+    e.match(e.a, local)
+    e.store.answers[HASHES[0], 0] = 0
+    e.match(e.b, local)
+    assert (HASHES, 100.0, [HASHES[0]]) in e.forgotten
+
+
+def test_after_saves_of_more_than_half_the_cache_a_prompt_is_rechecked_again(make):
+    e = make()
+    job = store(e.ledger, "other", 5, hashes=HASHES)
+    settle(e.ledger, done(job))
+    e.match(e.a, 20)
+    e.hits.saved(job)
+    e.match(e.b, 20)
+    assert e.service.counters.asked == 2
+
+
+def test_a_tail_in_the_cache_of_vllm_is_rechecked_after_the_admission(make):
+    e = make(WITH_TAILS)
+    tail = HASHES[4] + b"\1"
+    settle(e.ledger, done(store(e.ledger, "other", 1, hashes=[tail])))
+    e.store.answers[tail, 0] = 0
+    e.accept(e.a, 0, of_sibling=20)
+    assert e.forgotten == [([tail], 100.0, [tail])]
+
+
+@pytest.mark.parametrize(("in_folder", "blocks"), [((), 0), ((4,), 1)])
+def test_a_load_is_judged_by_the_disk_if_it_reads_any_block_there(make, folder, in_folder, blocks):
+    e = make(folder=folder)
+    old = JoinedStore(MemoryStore())
+    places = {HASHES[0]: Place(tier=old)} | {HASHES[block]: Place(tier=folder) for block in in_folder}
+    e.lookups.result(e.state(e.a), HASHES, 0, 20).lookup.places = places
+    loads = spy(e.hits.overtaking, "loads")
+    assert e.accept(e.a, 20).on_disk == blocks * BLOCK
+    loads.assert_called_once_with(e.state(e.a), 4, math.inf, folder if in_folder else old)
+
+
+@pytest.mark.parametrize("in_tier", [(), (4,)], ids=["own store", "another store"])
+def test_the_disk_is_not_blamed_for_a_slow_store(make, folder, caplog, in_tier):
+    folder.is_disk = False
+    e = make(folder=folder)
+    e.move_to_folder(*in_tier)
+    e.load_slowly()
+    assert e.reason(e.b) == Reason.TOO_SLOW
+    assert SLOW_STORE in caplog.text
+
+
+def spy(owner: object, method: str) -> Mock:
+    """Notes the calls of the method, which still runs."""
+    calls = Mock(wraps=getattr(owner, method))
+    setattr(owner, method, calls)
+    return calls
+
+
+def long_prefill(e: Engine, tokens: int = 100) -> Request:
+    """A later request without a hit. A prefill is long from 20 tokens on."""
+    request = Request("long", [7] * tokens, SamplingParams(max_tokens=1), None)
+    e.state(request).order = (0, 1.0)
+    return request
+
+
+class TestALongPrefill:
+    @pytest.mark.parametrize("end", [Engine.end_load, lambda e: e.hits.ended(e.state(e.a))], ids=["loaded", "aborted"])
+    def test_waits_for_an_earlier_load(self, make, end):
+        e = make()
+        e.begin_load()
+        assert e.match(long_prefill(e)) == LATER
+        end(e)
+        e.hits.new_step()
+        assert e.match(long_prefill(e)) == NO_HIT
+
+    @pytest.mark.parametrize(("is_remote", "answer"), [(True, NO_HIT), (False, LATER)])
+    def test_does_not_wait_if_another_engine_computes_it(self, make, is_remote, answer):
+        e = make()
+        e.begin_load()
+        request = long_prefill(e)
+        request.kv_transfer_params = {"do_remote_prefill": is_remote}
+        assert e.match(request) == answer
+
+    def test_is_only_what_neither_vllm_nor_the_store_has(self, make):
+        e = make()
+        e.hits.overtaking.goes_first(e.state(e.a))
+        e.state(e.b).order = (0, 1.0)
+        assert e.match(e.b, 8) == (12, True)
+
+    def test_waits_for_an_earlier_lookup_only_while_that_lookup_is_open(self, make):
+        e = make(lookup_wait_s=0.0)
+        e.store.gate.close()
+        assert (e.match(e.a), e.match(long_prefill(e))) == (LATER, LATER)
+        e.store.gate.open()
+        e.await_answers()
+        e.hits.new_step()
+        assert (e.match(e.a), e.match(long_prefill(e))) == (HIT, NO_HIT)
+
+    @pytest.mark.parametrize(("bad", "computed", "answer"), [((), 20, LATER), ((), 4, NO_HIT), ((0,), 20, NO_HIT)])
+    def test_stays_out_of_the_first_step_of_a_loaded_hit_that_computes_less(self, make, bad, computed, answer):
+        e = make()
+        e.begin_load()
+        e.end_load(*bad)
+        e.a.num_computed_tokens = computed
+        e.hits.accept(e.state(e.a), 0, lambda _: [TABLE])
+        assert e.match(long_prefill(e, 20)) == answer
+        assert e.state(e.a).has_loaded is False
+
+    def test_may_wait_again_after_a_preemption(self, make):
+        e = make()
+        e.begin_load()
+        request = long_prefill(e)
+        assert e.match(request) == LATER
+        e.accept(request, 0)
+        assert e.match(request) == LATER
+        assert e.state(request).yields_since.step == 1
+
+
+@pytest.mark.parametrize("in_folder", [(), (4,)], ids=["memory", "disk"])
+@pytest.mark.parametrize(
+    ("bad", "current", "expected_s"), [((), True, 0.5), ((0,), True, math.inf), ((0,), False, 2.0)]
+)
+def test_a_load_is_expected_to_take_as_long_as_the_last_load_of_its_tier(
+    *, make, folder, in_folder, bad, current, expected_s
+):
+    """A failure before a reset says nothing about the tier."""
+    e = make(folder=folder)
+    e.move_to_folder(*in_folder)
+    e.begin_load()
+    e.hits.took(1, 2.0)
+    e.end_load()
+    e.begin_load()
+    e.hits.took(1, 0.5)
+    e.end_load(*bad, current=current)
+    loads = spy(e.hits.overtaking, "loads")
+    e.match(e.b, 4)
+    e.accept(e.b, 16)
+    loads.assert_called_once_with(e.state(e.b), 4, expected_s, folder if in_folder else None)
+
+
+class TestAPrefetch:
+    @pytest.fixture
+    def e(self, make, folder):
+        engine = make(folder=folder)
+        engine.move_to_folder(4)
+        engine.hits.prefetches.most_blocks = 99
+        return engine
+
+    @pytest.mark.parametrize(
+        ("budget", "steps", "asked"), [(99, [], 0), (99, [4096], 0), (99, [4097], 1), (0, [4097], 0)]
+    )
+    def test_needs_a_lookup_at_the_arrival_only_behind_a_step_that_is_more_than_half_full(
+        self, e, budget, steps, asked
+    ):
+        e.hits.prefetches.most_blocks = budget
+        for tokens in steps:
+            e.hits.new_step(tokens)
+        e.hits.arrived(e.state(e.a))
+        assert e.service.counters.asked == asked
+
+    def test_needs_no_lookup_at_the_arrival_behind_an_empty_step(self, e):
+        e.hits.overtaking.step_tokens = 1
+        e.hits.new_step()
+        e.hits.arrived(e.state(e.a))
+        assert e.service.counters.asked == 0
+
+    @pytest.mark.parametrize(
+        "leave", [lambda e: e.accept(e.a, 0), lambda e: e.hits.ended(e.state(e.a))], ids=["admitted", "aborted"]
+    )
+    def test_runs_from_the_answer_until_its_request_leaves_the_queue(self, e, leave):
+        e.hits.arrived(e.state(e.a))
+        e.hits.new_step()
+        e.service.result(e.state(e.a).lookup.lookup, HANG_S)
+        ((_, use),) = e.hits.prefetches.take(e.now).new
+        assert use.from_disk == (HASHES[4],)
+        leave(e)
+        assert e.hits.prefetches.take(e.now).order == ()
+
+    def test_does_not_begin_in_a_step_in_which_its_request_waits_only_for_the_lookup(self, make, folder):
+        e = make(folder=folder, lookup_wait_s=0.0)
+        e.move_to_folder(4)
+        e.hits.prefetches.most_blocks = 99
+        e.store.gate.close()
+        assert e.match(e.a) == LATER
+        e.store.gate.open()
+        e.service.result(e.state(e.a).lookup.lookup, HANG_S)
+        assert e.hits.prefetches.take(e.now) is None
+        assert e.hits.prefetches.take(e.now).new
+
+    def test_shortens_its_own_load_and_does_not_make_the_tier_seem_fast(self, e):
+        e.begin_load()
+        e.hits.took(1, 5.0)
+        e.end_load()
+        loads = spy(e.hits.overtaking, "loads")
+        e.match(e.a)
+        e.hits.prefetches.take(e.now)
+        e.now += 0.25
+        for _ in range(3):
+            e.begin_load()
+            e.hits.took(1, 0.125)
+            e.end_load()
+        assert [call.args[2] for call in loads.call_args_list] == [4.75, 5.0, 0.125]

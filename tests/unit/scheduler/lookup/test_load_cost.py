@@ -75,3 +75,19 @@ def test_the_warning_has_both_times_and_is_rare(caplog):
     one_client(after(), 3, 0, 1.5 * WARN_EVERY_S)
     assert ["took 3.000 s and computing takes 1.010 s" in line for line in caplog.messages] == [True, True]
     assert SLOW_STORE in caplog.text
+
+
+@pytest.mark.parametrize(("seconds", "expected_s"), [((), 9), ((2, 3, 5), 5)])
+def test_a_load_is_expected_to_take_as_long_as_the_last_load(seconds, expected_s):
+    cost = after(*seconds)
+    assert cost.has_failed is False
+    assert cost.expected_s(TOKENS, unknown_s=9) == expected_s
+    cost.has_failed = True
+    assert cost.expected_s(TOKENS, unknown_s=9) == float("inf")
+
+
+@pytest.mark.parametrize(("seconds", "expected_s"), [(2.0, 5), (2.1, 2.1)])
+def test_a_prefetched_load_counts_only_if_it_is_still_slow(seconds, expected_s):
+    cost = after(5, token_s=None)
+    cost.took(TOKENS, seconds, was_prefetched=True)
+    assert cost.expected_s(TOKENS, unknown_s=9) == expected_s

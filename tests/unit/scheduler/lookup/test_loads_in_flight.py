@@ -69,3 +69,12 @@ def test_the_most_urgent_load_counts_until_the_last_load_of_its_priority_ends(st
         urgency.append(loads.most_urgent())
         loads.end(states[request])
     assert [*urgency, loads.most_urgent()] == [-1, -1, 3, float("inf")]
+
+
+def test_a_load_from_before_a_reset_does_not_end_a_later_load(states):
+    loads = in_flight(states)
+    loads.clear()
+    loads.begin(states["second"], NAMES[1:])
+    loads.end(states["first"])
+    assert [loads.has(name) for name in NAMES] == [False, True, True]
+    assert (loads.most_urgent(), states["first"].load_in_flight) == (0, None)

@@ -11,6 +11,7 @@ from kvledger.keys import Form, Heads, KeySpace
 from kvledger.observe.meter import Meter
 from kvledger.scheduler.lookup.other_writers import KeyQuery, find_elsewhere
 from kvledger.scheduler.lookup.questions import Lookup, Place
+from tests.support.database import Database
 
 KEYS = KeySpace(namespace="n", heads=Heads(4, 2), reads_old=True)
 NAMES = [bytes([i]) for i in range(4)]
@@ -78,3 +79,11 @@ def test_the_names_of_an_earlier_release_still_work():
     old = OldHits(KEYS, Meter(), float)
     old.found(keys[:1])
     assert [old.loaded(NAMES) for _ in range(2)] == [NAMES[:1], []]
+
+
+@pytest.mark.parametrize(("is_writable", "found"), [(True, [1, 1, 0, 0]), (False, [1, 1, 0, -900])])
+def test_a_failed_answer_becomes_a_miss_only_if_a_save_can_reach_the_tier(tmp_path, is_writable, found):
+    query = KeyQuery(Lookup(NAMES, "e", 0.0), NAMES, Form(), range(1))
+    query.on_answer([[1, -900, 0, -900]])
+    query.add(Database(tmp_path / "tier", is_writable=is_writable), [1])
+    assert query.found == found

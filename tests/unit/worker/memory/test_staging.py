@@ -374,3 +374,24 @@ def test_work_in_the_background_gets_the_last_of_the_longest_free_stretches():
             area.give_back(slot)
     spare = area.take_spare(9)
     assert (spare.first, len(spare.rows)) == (24, 3)
+
+
+@pytest.mark.parametrize(("rows", "taken"), [(1, 0), (2, 0), (32, 15)])
+def test_work_in_the_background_gets_the_last_spare_row_and_no_more(rows, taken):
+    area = make_area(rows)
+    for _ in range(taken):
+        area.get(1)
+    assert (len(area.take_spare(9).rows), area.take_spare(9)) == (1, None)
+
+
+def test_a_slot_and_its_parts_know_where_their_rows_begin():
+    slot = make_area().get(3)
+    addresses = [row.data_ptr() for row in slot.rows]
+    assert (list(slot.addresses), list(slot.subslot(1, 2).addresses)) == (addresses, addresses[1:])
+    assert slot.subslot(0, 3) is slot
+
+
+@pytest.mark.parametrize(("object_bytes", "is_aligned"), [(64, True), (65, False)])
+def test_the_copy_loop_can_write_only_aligned_rows(object_bytes, is_aligned):
+    area = Area(total_bytes=256, batch_bytes=256, object_bytes=object_bytes, quarantine_s=1.0)
+    assert area.is_aligned is is_aligned

@@ -37,3 +37,10 @@ def test_an_unproven_position_fails_the_job_unless_it_only_lacks_a_file(absent, 
     run = make_run(0, 1, 2)
     run.absorb(make_run(0, 1, absent=absent))
     assert (run.outcome.result, run.outcome.unproven) == (result, {0, 1, 2})
+
+
+def test_the_prefetched_positions_of_all_pieces_add_up():
+    run = make_run(0, 1)
+    for position in (0, 1):
+        run.absorb(make_run(position, prefetched={position}))
+    assert run.prefetched == {0, 1}

@@ -6,6 +6,7 @@ The rules: shared memory counts only with a right sum, a get brings the rest, an
 import random
 from functools import partial
 from typing import Any, cast
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -15,6 +16,7 @@ from kvledger.local_store.shared_memory import Located
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import pack
+from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.head_ranges import source_bytes
 from kvledger.worker.transfer.load.loads import StagedLoad
 from kvledger.worker.transfer.store.shared import NO_PROOF
@@ -154,3 +156,38 @@ def test_the_size_of_another_engines_object_is_known(form):
     rank = Loader("loop", form, {})
     (group,) = rank.context.objects.object_groups(rank.start(Kind.LOAD, (2,), forms=(form,)))
     assert source_bytes(rank.context.objects, group, 4 // form.of) == len(stored(2, form).popitem()[1])
+
+
+@pytest.mark.parametrize(("rows", "most"), [(4, 1), (34, 6), (3000, 512)])
+def test_a_long_batch_leaves_rows_for_three_other_long_batches_and_for_short_hits(rows, most):
+    staging = StagingArea(total_bytes=rows, batch_bytes=1, object_bytes=1, pin_memory=False, quarantine_s=1.0)
+    assert StagedLoad(TwoLayerRank("loop").context, staging).long_batch == most
+
+
+@pytest.mark.parametrize(("long_batch", "sizes"), [(1, [4, 3]), (6, [6, 1])])
+def test_beside_a_gpu_a_copy_out_of_shared_memory_may_take_most_rows_because_it_cannot_hang(long_batch, sizes):
+    rank = Loader("loop as beside a GPU", OWN, dict.fromkeys(range(1, 8), "shared"))
+    load = StagedLoad(rank.context, rank.staging)
+    load.long_batch = long_batch
+    with mock.patch.object(rank.layout, "scatter", wraps=rank.layout.scatter) as scatter:
+        load.run(rank.start(Kind.LOAD, tuple(rank.fates)), PASSED)
+    assert [len(call.args[0]) for call in scatter.call_args_list] == sizes
+    assert (rank.loaded(), rank.calls()) == (set(rank.fates), [])
+
+
+def test_a_form_that_shared_memory_lacks_does_not_keep_the_other_forms_from_shared_memory():
+    rank = Loader("loop", Form(COMPRESSED), {2: "shared"})
+    rank.backend.objects |= stored(1)
+    StagedLoad(rank.context, rank.staging).run(rank.start(Kind.LOAD, (1, 2), forms=(OWN, rank.form)), PASSED)
+    assert (rank.loaded(), rank.calls()) == ({1, 2}, [("get", [1])])
+
+
+def test_one_call_to_the_master_locates_the_objects_of_all_waiting_loads():
+    rank = Loader("loop", OWN, {1: "shared", 2: "shared"})
+    calls = before(rank, "locate", lambda: None)
+    jobs = [rank.start(Kind.LOAD, (block,), job_id=block) for block in rank.fates]
+    for job in jobs:
+        rank.context.shared.locations.open(job)
+    for job in jobs:
+        StagedLoad(rank.context, rank.staging).run(job, PASSED)
+    assert (rank.loaded(), rank.calls(), len(calls)) == ({1, 2}, [], 1)

@@ -162,3 +162,11 @@ def test_a_removal_that_raises_is_counted_and_does_not_spoil_the_load(monkeypatc
     monkeypatch.setattr(rank.store, "remove", Mock(side_effect=OSError))
     assert rank.load() == [(Result.FAILED, (2,))]
     assert rank.faults.counts()["remove OSError"] == 1
+
+
+def test_a_good_load_of_two_batches_asks_the_gpu_once_and_the_master_for_no_sizes():
+    rank = Loader(False)
+    event = Mock()
+    located = before(rank.store, "locate", lambda: None)
+    assert rank.load(Fence(event)) == [(Result.DONE, ())]
+    assert (event.query.call_count, located) == (1, [])

@@ -101,11 +101,12 @@ def test_each_compressed_object_is_sent_with_its_own_size():
     assert short == {0, 2, 4, 6}
 
 
-def test_a_slot_of_sealed_objects_has_its_own_limit(monkeypatch):
-    monkeypatch.setattr(staged_save, "SEALED_PIECE_BYTES", 2 * KV_BYTES)
+@pytest.mark.parametrize(("piece_bytes", "sizes"), [(2 * KV_BYTES, [2] * 4), (1, [1] * 8)])
+def test_a_slot_of_sealed_objects_has_its_own_limit(monkeypatch, piece_bytes, sizes):
+    monkeypatch.setattr(staged_save, "SEALED_PIECE_BYTES", piece_bytes)
     rank = SealedRank()
     rank.saver.gather(rank.start(Kind.STORE, BLOCKS), PASSED)
-    assert [len(batch.keys) for batch in rank.queue.waiting()] == [2, 2, 2, 2]
+    assert [len(batch.keys) for batch in rank.queue.waiting()] == sizes
 
 
 @pytest.mark.usefixtures("_private_rows")

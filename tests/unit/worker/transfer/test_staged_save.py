@@ -365,3 +365,46 @@ def test_a_store_that_takes_one_object_in_three_earns_a_third_of_the_budget():
     refused_for_s(rank, 2)
     del rank.store.answers["put", 5]
     assert 0.2 < refused_for_s(rank, 3) < 0.4
+
+
+def add_two_tiers(rank: Storer, *, first_borrows: bool) -> list[mock.Mock]:
+    keepers = [mock.Mock(), mock.Mock()]
+    keepers[0].writes.borrow.return_value = first_borrows
+    rank.save.keepers = keepers
+    return keepers
+
+
+@pytest.mark.parametrize("first_borrows", [True, False])
+def test_each_tier_that_does_not_get_the_slot_copies_from_the_memory_later(first_borrows):
+    rank = Storer()
+    first, second = add_two_tiers(rank, first_borrows=first_borrows)
+    rank.gather()
+    batches = rank.queue.waiting()
+    rank.send()
+    calls = [mock.call.before_save(batches[0].job), *map(mock.call.write_later, batches)]
+    assert [call for call in second.mock_calls if call != mock.call.takes_objects()] == calls
+    assert first.write_later.call_count == (0 if first_borrows else 2)
+
+
+def test_while_the_store_is_away_a_save_waits_only_for_the_first_tier():
+    rank = Storer()
+    _, second = add_two_tiers(rank, first_borrows=False)
+    rank.health.failed("store")
+    rank.gather()
+    assert rank.send() == [(Result.UNAVAILABLE, ALL)]
+    second.writes.borrow.assert_not_called()
+
+
+def test_beside_a_gpu_a_slot_has_at_least_a_quarter_of_the_rows(monkeypatch):
+    monkeypatch.setattr(staged_save, "PIECE_BYTES", 1)
+    rank = TwoLayerRank("loop as beside a GPU")
+    save = StagedSave(rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0)
+    save.gather(rank.start(Kind.STORE, BLOCKS), PASSED)
+    assert [len(batch.keys) for batch in save.send_queue.waiting()] == [2, 1]
+
+
+def test_only_the_code_0_says_that_an_object_is_stored():
+    rank = Storer()
+    rank.store.answers["put", 2] = 1
+    rank.gather()
+    assert [bad for _, bad in rank.send()] == [(1,)]

@@ -7,9 +7,10 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from kvledger.keys import COMPRESSED, Form
+from kvledger.keys import COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind
+from kvledger.worker.memory.compression import pack
 from kvledger.worker.transfer import codec
 from kvledger.worker.transfer.batch import Staged
 from kvledger.worker.transfer.codec import Sealers
@@ -86,3 +87,20 @@ def test_only_a_failed_question_to_the_store_is_a_fault():
     rank.store.answers = {("exists", 1): 1, ("exists", 2): Code.RPC_FAIL}
     assert rank.context.store.has(["key00", "key01", "key02"]) == [0, 1, Code.RPC_FAIL]
     assert rank.faults.counts() == {"exists RPC_FAIL": 1}
+
+
+@pytest.mark.parametrize("form", [OWN, Form(RETIRED)], ids=str)
+def test_shared_memory_gives_a_copy_only_objects_that_have_sums(form):
+    rank = Loader("loop", form, {2: "shared"})
+    key, data = stored(2, form).popitem()
+    (group,) = rank.context.objects.object_groups(rank.start(Kind.LOAD, (2,), forms=(form,)))
+    sizes = rank.context.shared.read_keys([key], group, rank.staging.take(2, 0.0))
+    assert sizes == [len(data) if form == OWN else 0]
+
+
+def test_a_compressed_object_under_a_key_of_format_2_is_not_copied():
+    rank = Loader("loop", OWN, {2: "shared"})
+    for key, data in rank.memory.items():
+        row = data.copy()
+        rank.memory[key] = row[: pack(row)]
+    assert copied(rank, "shared", (2,)) == {}
