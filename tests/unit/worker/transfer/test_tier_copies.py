@@ -104,3 +104,10 @@ def test_a_compressed_object_under_a_key_of_format_2_is_not_copied():
         row = data.copy()
         rank.memory[key] = row[: pack(row)]
     assert copied(rank, "shared", (2,)) == {}
+
+
+def test_a_row_of_format_2_is_not_compressed():
+    rank = Rank()
+    (group,) = rank.context.objects.object_groups(rank.start(Kind.STORE, (2,)))
+    slot = rank.staging.take(1, 0.0)
+    assert (codec.pack_row(group, slot, 0), bool(slot.rows.any())) == (group.object_bytes, False)
