@@ -4,8 +4,11 @@ import logging
 from collections import Counter
 from contextlib import closing
 
+import vllm
+
 from kvledger.observe.start_lines import StartLines
 from tests.support.fleets import fleet
+from tests.support.releases import since
 from tests.support.secret_files import FIRST
 
 logger = logging.getLogger("kvledger.connector")
@@ -21,6 +24,14 @@ def test_each_engine_logs_its_lines_once(store, folder, tmp_path, caplog):
             assert [line for line, count in lines.items() if count > 1] == []
             for part in ("kvledger: namespace", "sealed with secret", "rank0 joined", "rank1 joined"):
                 assert caplog.text.count(part) == 1
+
+
+@since(36)
+def test_an_engine_warns_once_of_a_newer_vllm(store, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(vllm, "__version__", "0.98.7")
+    with fleet(store, tmp_path, "newer-vllm") as start:
+        start(FIRST, ranks=2)
+    assert caplog.text.count("vLLM 0.98.7 is newer than any release") == 1
 
 
 def test_only_equal_lines_of_a_start_are_left_out(tmp_path, caplog):

@@ -96,9 +96,9 @@ def test_a_build_from_source_needs_no_names_of_the_release_that_it_precedes(monk
 
 
 @since(36)
-def test_a_newer_release_that_only_adds_starts_with_one_line(monkeypatch, caplog):
+def test_a_newer_release_that_only_adds_is_imported_in_silence(monkeypatch, caplog):
+    """Each process imports the connector. `test_start_lines.py` shows that an engine warns once."""
     monkeypatch.setattr(vllm, "__version__", "0.98.7")
     monkeypatch.setattr(BlockPool, "touch", lambda self, blocks, reason=None: None)
     start()
-    start()
-    assert ["0.98.7" in line for line in caplog.messages] == [True]
+    assert caplog.messages == []
